@@ -28,7 +28,7 @@ from paceline.core.memory import batch_serialization
 from paceline.network import handshake, wire
 from paceline.protocol import frame, messages
 from paceline.protocol.hosts.link_session import Hello, PeerIdentity, Refused, Welcome
-from tests.fuzz import embedding_conversations, server_messages, worker_messages
+from tests.fuzz import embedding_conversations, run_copy_messages, server_messages, worker_messages
 from tests.support.example_messages import EXAMPLES
 
 STUCK_S = 20.0
@@ -110,6 +110,12 @@ def targets() -> dict[str, Target]:
             embedding_conversations.responses(),
             embedding_conversations.feed_client,
             embedding_conversations.REFUSES,
+            twist=worker_messages.mutate_conversation,
+        ),
+        "run copy": Target(
+            run_copy_messages.conversations(),
+            run_copy_messages.feed_node,
+            run_copy_messages.REFUSES,
             twist=worker_messages.mutate_conversation,
         ),
         "manifest": Target(

@@ -8,11 +8,12 @@ import pytest
 
 from paceline.protocol.hosts import reduce_scatter, remote_messages, server_protocol
 from paceline.protocol.hosts.rpc_methods import CALL_TYPES, NOTIFICATION_TYPES
-from tests.fuzz import decoders, server_messages, worker_messages
+from paceline.starters.copies.run_transfer import TransferMessage
+from tests.fuzz import decoders, run_copy_messages, server_messages, worker_messages
 
 # Fuzz cases per decoder, where a case has several frames; ``make fuzz`` tries more.
 CONVERSATIONS = {"reducers": 800, "reducers of all": 800, "reducers coded": 600, "remote": 2_000, "ranges": 1_400}
-CONVERSATIONS |= {"row requests": 100, "row answers": 1_000}
+CONVERSATIONS |= {"row requests": 100, "row answers": 1_000, "run copy": 300}
 
 
 @pytest.mark.parametrize("name", sorted(decoders.targets()))
@@ -43,7 +44,14 @@ def test_samples_cover_all_host_messages() -> None:
     )
 
 
-@pytest.mark.parametrize("name", ["reducers", "reducers of all", "reducers coded", "remote", "ranges", "spec"])
+def test_samples_cover_all_run_copy_messages() -> None:
+    sent = [*run_copy_messages.copy_messages(), *run_copy_messages.OTHER_MESSAGES]
+    assert set(map(type, sent)) == set(get_args(TransferMessage))
+
+
+@pytest.mark.parametrize(
+    "name", ["reducers", "reducers of all", "reducers coded", "remote", "ranges", "spec", "run copy"]
+)
 def test_undamaged_samples_are_accepted(name: str) -> None:
     for sample in decoders.targets()[name].samples[:1]:
         decoders.targets()[name].feed(sample)

@@ -123,25 +123,6 @@ class CheckpointStore:
             ) from None
         return new
 
-    def adopt_replicated_checkpoint(self, directory: Path, step: int, run_files: Iterable[str]) -> None:
-        """Makes ``directory``, a checkpoint copied from another host, this run's only checkpoint. ``run_files``: names
-        of files in ``directory`` that are moved to the run's directory first. Raises ConfigError, and changes nothing,
-        if the copy is damaged. Raises OSError if files cannot be moved.
-        """
-        if self.load(directory).step != step:
-            raise ConfigError(f"the copy of the checkpoint of step {step} is of another step")
-        for path in (*directory.iterdir(), directory):
-            _fsync_path(path)
-        for name in run_files:
-            if (directory / name).exists():
-                os.rename(directory / name, self.directory.parent / name)
-            else:
-                (self.directory.parent / name).unlink(missing_ok=True)
-        self.directory.mkdir(exist_ok=True)
-        existing = self.list_checkpoint_paths()
-        os.rename(directory, self.directory / _new_directory_name(step, existing))
-        self._delete(existing)
-
     def delete_all_but_last(self) -> None:
         """Deletes all checkpoints but the last one, if this object has written one. Ignores errors."""
         if self._last_written_path is not None:
@@ -163,18 +144,18 @@ class CheckpointStore:
             self._delete(self.list_checkpoint_paths())
             self.directory.rmdir()
 
-    def add_received_checkpoint(self, directory: Path) -> None:
-        """Adds a checkpoint received from another host to this run's checkpoints, and deletes old ones.
+    def add_received_checkpoint(self, directory: Path, step: int | None = None) -> None:
+        """Moves ``directory``, a checkpoint from another host, to this run's checkpoints. Deletes others as ``write``
+        does. ``step``: None if the directory's name has it.
 
-        The caller must have verified it with ``load`` and synced its files to disk. Raises OSError.
+        The caller must have verified it with ``load`` and synced its files to disk. Raises OSError, HostError.
         """
-        new = self.directory / directory.name
-        _fsync_path(directory)
-        if new.exists():
-            shutil.rmtree(self.directory / (_DELETING_PREFIX + new.name), ignore_errors=True)
-            os.rename(new, self.directory / (_DELETING_PREFIX + new.name))
+        step = step_from_checkpoint_path(directory) if step is None else step
+        self.directory.mkdir(exist_ok=True)
+        new = self.directory / _new_directory_name(step, self.list_checkpoint_paths())
+        fsync_path(directory)
         os.rename(directory, new)
-        _fsync_path(self.directory.parent)
+        fsync_path(self.directory.parent)
         self._delete_superseded(new)
 
     def list_checkpoint_paths(self) -> list[Path]:
@@ -227,7 +208,7 @@ class CheckpointStore:
         """Writes a checkpoint and returns its directory. Keeps all older checkpoints. Raises OSError."""
         if not self.directory.exists():
             self.directory.mkdir()
-            _fsync_path(self.directory.parent)
+            fsync_path(self.directory.parent)
         with contextlib.suppress(OSError):  # the cleanup after writing tries again, and reports the error
             self._remove_partial_directories()
         # Check the free space first: the run's log files are on the same disk, which must not become full.
@@ -243,11 +224,11 @@ class CheckpointStore:
             written = {name: _write_file(temporary / name, file.chunks) for name, file in files.items()}
             time = datetime.now().astimezone().isoformat(timespec="seconds")
             _write_file(temporary / _MANIFEST_FILE, [_encode_manifest(_Manifest(_FORMAT_VERSION, step, time, written))])
-            _fsync_path(temporary)
+            fsync_path(temporary)
             os.rename(temporary, new)
         finally:
             shutil.rmtree(temporary, ignore_errors=True)  # exists only if writing has failed
-        _fsync_path(self.directory)
+        fsync_path(self.directory)
         return new
 
     def _delete_superseded(self, new: Path) -> None:
@@ -262,7 +243,7 @@ class CheckpointStore:
         try:
             _try_each_path(paths, lambda path: os.rename(path, self.directory / (_DELETING_PREFIX + path.name)))
         finally:
-            _fsync_path(self.directory)  # the new names must be on disk before any file is deleted
+            fsync_path(self.directory)  # the new names must be on disk before any file is deleted
             self._remove_partial_directories()
 
     def _remove_partial_directories(self) -> None:
@@ -384,7 +365,7 @@ def _write_file(path: Path, buffers: Iterable[memoryview]) -> _ManifestEntry:
     return _ManifestEntry(size_bytes, digest.hexdigest())
 
 
-def _fsync_path(path: Path) -> None:
+def fsync_path(path: Path) -> None:
     """Calls ``fsync`` on a directory or a file. Raises OSError."""
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:

@@ -1,8 +1,9 @@
-"""Copies a run's directory from the coordinator's machine to the others.
+"""Copies a run's directory to another machine: ``RunFileSender`` turns it into messages, ``ReplicaReceiver`` back.
 
-Every machine gets settings, metrics, events and logs once a second, for ``paceline attach`` and ``paceline runs``. The
-standby also gets the newest checkpoint, which replaces its older one only when every byte is checked, and the
-scripts' variables (``variable_copies.py``).
+With ``--hosts``, a ``ReplicaSender`` sends every machine settings, metrics, events and logs once a second, for
+``paceline attach`` and ``paceline runs``. The standby also gets the newest checkpoint, which replaces its older one
+only when every byte is checked, and the scripts' variables (``variable_copies.py``). Under torchrun,
+``run_transfer.py`` sends all of these in one pass.
 """
 
 from __future__ import annotations
@@ -19,13 +20,14 @@ from typing import Annotated, BinaryIO
 
 import msgspec
 
-from paceline.core.checkpoint.checkpoints import CheckpointStore, step_from_checkpoint_path
+from paceline.core.checkpoint.checkpoints import CheckpointStore, fsync_path, step_from_checkpoint_path
 from paceline.core.epochs import epoch_hashes, reduce_history
 from paceline.core.launcher.run_files import replace_file_atomically
-from paceline.errors import PacelineError
+from paceline.errors import ConfigError, PacelineError
 from paceline.network.link import Link, LinkEndedError, LinkEvent, PeerMessage
 from paceline.protocol.hosts.link_session import InvalidMessageError
 from paceline.protocol.messages import NonNegativeInt
+from paceline.starters.copies.disk_space import check_free_space
 from paceline.starters.copies.variable_copies import (
     RanksWithVariableSnapshots,
     VariableSnapshotChunk,
@@ -37,9 +39,13 @@ FRAGMENT_BYTES = 1 << 20
 _SEND_INTERVAL_S = 1.0
 # The fractions of the time that sending may take. Each has its own, so that a large checkpoint delays no variables.
 _CHECKPOINT_TIME_FRACTION, _VARIABLES_TIME_FRACTION = 0.04, 0.01
-_REWRITTEN_FILES = ("config.toml", "run.json", "summary.json")
-_APPEND_ONLY_FILE_PATTERN = re.compile(r"metrics\.jsonl|events\.jsonl|logs/(?:worker|server)-\d{1,4}\.log")
-_CHECKPOINT_FILE_PATTERN = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,127}")
+_FILE_NAME = r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,127}"
+# The files of a run that are copied. Plots, and files that the script has written, are not among them.
+_REWRITTEN_FILES = ("config.toml", "wandb.id", "mlflow.id", "run.json", "summary.json")
+_APPEND_ONLY_FILE_PATTERN = re.compile(
+    rf"metrics\.jsonl|events\.jsonl|events\.out\.tfevents\.{_FILE_NAME}|logs/{_FILE_NAME}\.log"
+)
+_CHECKPOINT_FILE_PATTERN = re.compile(_FILE_NAME)
 # Files of the run's directory that a resume reads.
 _RESUME_SIDECAR_FILES = (epoch_hashes.FILE_NAME, reduce_history.FILE_NAME)
 
@@ -60,9 +66,9 @@ class CheckpointCopyStarted(msgspec.Struct, frozen=True, tag=11):
 
 
 class CheckpointCopyFinished(msgspec.Struct, frozen=True, tag=12):
-    """Tells the standby machine that the whole checkpoint of ``step`` was sent.
+    """Tells the receiver that the whole checkpoint of ``step`` was sent.
 
-    ``step`` is None if the run has no checkpoint yet, or both machines share the directory.
+    ``step`` is None if the run has no checkpoint, or both machines share the directory.
     """
 
     step: NonNegativeInt | None
@@ -85,20 +91,80 @@ ReplicationMessage = (
 )
 
 
-class _TransferThrottle:
+class RunFileSender:
+    """Passes the files of a run's ``directory`` to ``send``, as messages for one ``ReplicaReceiver``. The run may be
+    training. All methods raise what ``send`` raises."""
+
+    def __init__(self, directory: Path, send: Callable[[ReplicationMessage], None]) -> None:
+        self._directory, self._send = directory, send
+        # by file name: the content last sent; for append-only files, the number of bytes sent
+        self._last_sent_contents_by_file, self._sent_bytes_by_file = dict[str, bytes](), dict[str, int]()
+        self._variables_sender = VariableSnapshotSender(directory)
+
+    def send_run_files(self, *, with_summary: bool) -> None:
+        """Sends what has changed in settings, metrics, events and logs. Skips files that cannot be read."""
+        rewritten = dict[str, bytes]()
+        # these files are read first and sent last, so that a summary never arrives before the last log lines
+        for name in _REWRITTEN_FILES:
+            with suppress(OSError):
+                rewritten[name] = (self._directory / name).read_bytes()
+        if not with_summary:
+            rewritten.pop("summary.json", None)
+        paths = (*self._directory.glob("*"), *self._directory.glob("logs/*"))
+        names = (path.relative_to(self._directory).as_posix() for path in paths)
+        for name in filter(_APPEND_ONLY_FILE_PATTERN.fullmatch, names):
+            with suppress(OSError), (self._directory / name).open("rb") as file:
+                size_bytes = os.fstat(file.fileno()).st_size
+                self._send_file_range(name, file, self._sent_bytes_by_file.get(name), size_bytes)
+                self._sent_bytes_by_file[name] = size_bytes
+        for name, data in rewritten.items():
+            if self._last_sent_contents_by_file.get(name) != data and len(data) <= FRAGMENT_BYTES:
+                self._last_sent_contents_by_file[name] = data
+                self._send(ReplicatedFileChunk(name, 0, data))
+
+    def send_variable_snapshots(self) -> bool:
+        """Sends the snapshots that have changed. Returns False if there was nothing to send."""
+        has_sent = False
+        for message in self._variables_sender.iter_update_messages():
+            self._send(message)
+            has_sent = True
+        return has_sent
+
+    def send_checkpoint_files(self, checkpoint: Path) -> None:
+        """Sends a checkpoint, and the files that a resume reads beside it. The receiver uses them once the caller has
+        sent ``CheckpointCopyFinished``. Raises OSError."""
+        with ExitStack() as exit_stack:  # open files stay readable if the checkpoint is deleted
+            sidecars = [path for name in _RESUME_SIDECAR_FILES if (path := self._directory / name).exists()]
+            paths = [path for path in checkpoint.iterdir() if _CHECKPOINT_FILE_PATTERN.fullmatch(path.name)]
+            files = {path.name: exit_stack.enter_context(path.open("rb")) for path in (*sidecars, *paths)}
+            sizes = {name: os.fstat(file.fileno()).st_size for name, file in files.items()}
+            self._send(CheckpointCopyStarted(sum(sizes.values())))
+            for name, file in files.items():
+                self._send_file_range(name, file, None, sizes[name], is_checkpoint_file=True)
+
+    def _send_file_range(
+        self, name: str, file: BinaryIO, start: int | None, stop: int, *, is_checkpoint_file: bool = False
+    ) -> None:
+        """Sends the bytes ``[start, stop)`` of a file. ``start``: None for a new file, which is sent also if empty."""
+        for offset in range(start or 0, max(stop, start is None), FRAGMENT_BYTES):
+            data = os.pread(file.fileno(), min(FRAGMENT_BYTES, stop - offset), offset)
+            self._send(ReplicatedFileChunk(name, offset, data, is_checkpoint_file))
+
+
+class TransferThrottle:
     """Spaces out transfers, so that they take the fraction ``time_fraction`` of the time."""
 
     def __init__(self, time_fraction: float) -> None:
-        self._max_transfer_time_fraction, self._next_transfer_time_s, self._last_duration_s = time_fraction, 0.0, 0.0
+        self._max_transfer_time_fraction, self.next_transfer_time_s, self._last_duration_s = time_fraction, 0.0, 0.0
 
     @property
     def is_due(self) -> bool:
-        return time.monotonic() >= self._next_transfer_time_s
+        return time.monotonic() >= self.next_transfer_time_s
 
-    def record_transfer(self, start_s: float) -> None:
+    def record_transfer(self, start_s: float, stop_s: float) -> None:
         # Uses the faster of the last two transfers, so that one network outage does not cause a long pause.
-        previous_s, self._last_duration_s = self._last_duration_s, time.monotonic() - start_s
-        self._next_transfer_time_s = start_s + min(previous_s, self._last_duration_s) / self._max_transfer_time_fraction
+        previous_s, self._last_duration_s = self._last_duration_s, stop_s - start_s
+        self.next_transfer_time_s = start_s + min(previous_s, self._last_duration_s) / self._max_transfer_time_fraction
 
 
 class ReplicaSender(threading.Thread):
@@ -120,14 +186,12 @@ class ReplicaSender(threading.Thread):
         super().__init__(name="paceline-copies", daemon=True)
         self.link, self._directory, self._is_directory_shared = link, directory, is_shared
         self._is_peer_standby_fn, self._get_samples_for_step = is_standby, get_samples_for_step
-        # by file name: the content last sent; for append-only files, the number of bytes sent
-        self._last_sent_contents_by_file, self._sent_bytes_by_file = dict[str, bytes](), dict[str, int]()
+        self._file_sender = RunFileSender(directory, link.send)
         # Name of the checkpoint that was sent last; "" if the run had none.
         self._last_sent_checkpoint_name: str | None = None
-        self._variables_sender = VariableSnapshotSender(directory)
         self._checkpoint_throttle, self._variables_throttle = (
-            _TransferThrottle(_CHECKPOINT_TIME_FRACTION),
-            _TransferThrottle(_VARIABLES_TIME_FRACTION),
+            TransferThrottle(_CHECKPOINT_TIME_FRACTION),
+            TransferThrottle(_VARIABLES_TIME_FRACTION),
         )
         self._finish_event = threading.Event()
         # True if another machine will continue the run: sends the last checkpoint, and no summary
@@ -156,45 +220,15 @@ class ReplicaSender(threading.Thread):
             self.link.close()
 
     def _send_run_files(self) -> None:
-        if self._is_directory_shared:
-            return
-        rewritten = dict[str, bytes]()
-        # these files are read first and sent last, so that a summary never arrives before the last log lines
-        for name in _REWRITTEN_FILES:
-            with suppress(OSError):
-                rewritten[name] = (self._directory / name).read_bytes()
-        # sends a summary only at the run's end: a restart from a checkpoint also writes one briefly
-        if self.is_failing_over or not self._finish_event.is_set():
-            rewritten.pop("summary.json", None)
-        logs = (f"logs/{path.name}" for path in self._directory.glob("logs/*"))
-        for name in filter(_APPEND_ONLY_FILE_PATTERN.fullmatch, ("events.jsonl", "metrics.jsonl", *logs)):
-            with suppress(OSError), (self._directory / name).open("rb") as file:
-                size_bytes = os.fstat(file.fileno()).st_size
-                self._send_file_range(name, file, self._sent_bytes_by_file.get(name), size_bytes)
-                self._sent_bytes_by_file[name] = size_bytes
-        for name, data in rewritten.items():
-            if self._last_sent_contents_by_file.get(name) != data and len(data) <= FRAGMENT_BYTES:
-                self._last_sent_contents_by_file[name] = data
-                self.link.send(ReplicatedFileChunk(name, 0, data))
-
-    def _send_file_range(
-        self, name: str, file: BinaryIO, start: int | None, stop: int, *, is_checkpoint_file: bool = False
-    ) -> None:
-        """Sends the bytes ``[start, stop)`` of a file. ``start``: None for a new file, which is sent also if empty."""
-        for offset in range(start or 0, max(stop, start is None), FRAGMENT_BYTES):
-            data = os.pread(file.fileno(), min(FRAGMENT_BYTES, stop - offset), offset)
-            self.link.send(ReplicatedFileChunk(name, offset, data, is_checkpoint_file))
+        if not self._is_directory_shared:
+            # sends a summary only at the run's end: a restart from a checkpoint also writes one briefly
+            self._file_sender.send_run_files(with_summary=self._finish_event.is_set() and not self.is_failing_over)
 
     def _send_script_variable_snapshots(self) -> None:
-        if self._is_directory_shared:
-            return
-        start_s, has_sent = time.monotonic(), False
-        for message in self._variables_sender.iter_update_messages():
-            self.link.send(message)
-            has_sent = True
-        if has_sent:
+        start_s = time.monotonic()
+        if not self._is_directory_shared and self._file_sender.send_variable_snapshots():
             self.link.flush()
-            self._variables_throttle.record_transfer(start_s)
+            self._variables_throttle.record_transfer(start_s, time.monotonic())
 
     def _send_checkpoint_if_new(self) -> None:
         latest = next(reversed(CheckpointStore(self._directory).list_checkpoint_paths()), None)
@@ -205,20 +239,10 @@ class ReplicaSender(threading.Thread):
             self.link.send(CheckpointCopyFinished(None, self._get_samples_for_step(step)))
         else:
             start_s = time.monotonic()
-            with ExitStack() as exit_stack:  # open files stay readable if the checkpoint is deleted
-                sidecars = [
-                    path for file_name in _RESUME_SIDECAR_FILES if (path := self._directory / file_name).exists()
-                ]
-                files = {
-                    path.name: exit_stack.enter_context(path.open("rb")) for path in (*sidecars, *latest.iterdir())
-                }
-                sizes = {file_name: os.fstat(file.fileno()).st_size for file_name, file in files.items()}
-                self.link.send(CheckpointCopyStarted(sum(sizes.values())))
-                for file_name, file in files.items():
-                    self._send_file_range(file_name, file, None, sizes[file_name], is_checkpoint_file=True)
+            self._file_sender.send_checkpoint_files(latest)
             self.link.send(CheckpointCopyFinished(step, self._get_samples_for_step(step)))
             self.link.flush()
-            self._checkpoint_throttle.record_transfer(start_s)
+            self._checkpoint_throttle.record_transfer(start_s, time.monotonic())
         self._last_sent_checkpoint_name = name
 
 
@@ -263,10 +287,19 @@ class ReplicaReceiver:
     """Writes the run's files that arrive on one connection to ``directory``.
 
     ``staging_directory``: a directory on the same disk, for an arriving checkpoint. ``on_copy_complete(samples)`` is
-    called when the run can be continued from this copy.
+    called when the run can be continued from this copy. A checkpoint may take half of the free space, or all with
+    ``may_fill_disk``.
     """
 
-    def __init__(self, directory: Path, staging_directory: Path, on_copy_complete: Callable[[int], None]) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        staging_directory: Path,
+        on_copy_complete: Callable[[int], None],
+        *,
+        may_fill_disk: bool = False,
+    ) -> None:
+        self._may_fill_disk = may_fill_disk
         self._directory, self._staging_directory, self._on_checkpoint_copied = (
             directory,
             staging_directory,
@@ -305,16 +338,27 @@ class ReplicaReceiver:
                 self._remaining_checkpoint_bytes, self._is_checkpoint_discarded = size_bytes, True
                 shutil.rmtree(self._staging_directory, ignore_errors=True)
                 self._staging_directory.mkdir()
-                if 2 * size_bytes > (free_bytes := shutil.disk_usage(self._staging_directory).free):
-                    raise OSError(f"it needs {size_bytes / 1e6:,.0f} MB, more than half of {free_bytes / 1e6:,.0f} MB")
+                check_free_space(self._staging_directory, size_bytes, may_fill_disk=self._may_fill_disk)
                 self._is_checkpoint_discarded = False
             case CheckpointCopyFinished(step=None):
                 self._on_checkpoint_copied(message.samples)
             case CheckpointCopyFinished(step=int(step)) if not self._is_checkpoint_discarded:
-                CheckpointStore(self._directory).adopt_replicated_checkpoint(
-                    self._staging_directory, step, _RESUME_SIDECAR_FILES
-                )
+                self._commit_checkpoint(step)
                 self._on_checkpoint_copied(message.samples)
+
+    def _commit_checkpoint(self, step: int) -> None:
+        """Makes the arrived checkpoint the only one. Raises ConfigError, and changes nothing, if it is damaged."""
+        checkpoints, staging = CheckpointStore(self._directory, keep=1), self._staging_directory
+        if checkpoints.load(staging).step != step:
+            raise ConfigError(f"the copy of the checkpoint of step {step} is of another step")
+        for path in staging.iterdir():
+            fsync_path(path)
+        for name in _RESUME_SIDECAR_FILES:
+            if (staging / name).exists():
+                (staging / name).replace(self._directory / name)
+            else:
+                (self._directory / name).unlink(missing_ok=True)
+        checkpoints.add_received_checkpoint(staging, step)
 
     def _store_run_file_fragment(self, fragment: ReplicatedFileChunk) -> None:
         is_whole_file = fragment.name in _REWRITTEN_FILES and not fragment.offset

@@ -1,23 +1,24 @@
-"""Sends a run's checkpoint and files over a link, from the coordinator to another node or back.
+"""Sends a whole run to another node of a torchrun job, in one pass of the messages of ``run_replication.py``.
 
-    sender:   RunManifest   FileFragment   FileFragment  ...  RunSent
-    receiver:              GetNextFragment  GetNextFragment  ...  GetNextFragment  RunStored
+    sender:   RunCopyStarted   checkpoint, variables, other files   CheckpointCopyFinished
+    receiver:                                                                               RunStored
 
-The two sides take turns, so a slow disk slows the sender down, and no data piles up in memory. In its turn either side
-may send TransferRefused, after which the link can be used again. Every wait has a time limit.
+Either side may send TransferRefused in place of its last message, the receiver also earlier. The link can then be used
+again. Every wait has a time limit.
 """
 
 from __future__ import annotations
 
-import os
+import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import suppress
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import Annotated, Any, TypeVar
 
 import msgspec
 
+from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.errors import ConfigError, HostError, PacelineError
 from paceline.network.job_key import JobKey
 from paceline.network.link import (
@@ -33,36 +34,49 @@ from paceline.network.link import (
 from paceline.network.tls import TlsCredentials
 from paceline.protocol.hosts.link_session import InvalidMessageError, LinkLimits, PeerIdentity
 from paceline.protocol.messages import ProcessFailed
-from paceline.starters.copies import received_run
-from paceline.starters.copies.received_run import RUN_FILE_PATTERN, LocalRunPaths, RunManifest
-from paceline.starters.copies.saved_runs import CheckpointName, RunName, SavedRunDescription, read_run_id
+from paceline.starters.copies.received_run import LocalRunPaths, RunCopyStarted, store_received_run
+from paceline.starters.copies.run_replication import (
+    CheckpointCopyFinished,
+    CheckpointCopyStarted,
+    ReplicationMessage,
+    RunFileSender,
+)
+from paceline.starters.copies.saved_runs import (
+    CheckpointName,
+    RunName,
+    SavedRunDescription,
+    parse_checkpoint_step,
+    read_run_id,
+)
 
 T = TypeVar("T")
 
-FRAGMENT_BYTES = 4 * 2**20
 _RESPONSE_TIMEOUT_S = 120.0
 _MIN_DISK_BYTES_PER_S = 10e6  # bytes per second; the assumed disk speed of the receiver, for computing time limits
-_LINK_LIMITS = LinkLimits(heartbeat_interval_s=2.0, silence_timeout_s=30.0, reconnect_timeout_s=5.0)
+_MAX_QUEUED_MESSAGES = 8  # a link then stops reading, so that a slow disk slows the sender down
+_LINK_LIMITS = LinkLimits(
+    heartbeat_interval_s=2.0, silence_timeout_s=30.0, reconnect_timeout_s=5.0, max_unacked_bytes=8 * 2**20
+)
 
 
-class GetLatestRun(msgspec.Struct, frozen=True, tag="which"):
+class GetLatestRun(msgspec.Struct, frozen=True, tag=20):
     """The coordinator asks a node for its newest saved run of the script. The node answers with
     ``LatestRunResponse``."""
 
     args: tuple[str, ...] | None = None  # only runs with these arguments count; None: all do
 
 
-class LatestRunResponse(msgspec.Struct, frozen=True, tag="has"):
+class LatestRunResponse(msgspec.Struct, frozen=True, tag=21):
     run: SavedRunDescription | None
 
 
-class FetchRun(msgspec.Struct, frozen=True, tag="fetch"):
+class FetchRun(msgspec.Struct, frozen=True, tag=22):
     """The coordinator asks a node to send this checkpoint of the run that the node has reported."""
 
     checkpoint: CheckpointName
 
 
-class ProbeSharedDirectory(msgspec.Struct, frozen=True, tag="probe"):
+class ProbeSharedDirectory(msgspec.Struct, frozen=True, tag=23):
     """The coordinator tests whether a node shares its directory: the node looks for ``marker_file`` in the directory
     of run ``run_name``, and answers with ``SharedDirectoryResponse``.
     """
@@ -71,40 +85,26 @@ class ProbeSharedDirectory(msgspec.Struct, frozen=True, tag="probe"):
     marker_file: Annotated[str, msgspec.Meta(pattern=r"\A\.shared-[0-9a-f]{16}\Z")]
 
 
-class SharedDirectoryResponse(msgspec.Struct, frozen=True, tag="sees"):
+class SharedDirectoryResponse(msgspec.Struct, frozen=True, tag=24):
     is_shared: bool
 
 
-class GetNextFragment(msgspec.Struct, frozen=True, tag="next"):
-    """Asks the sender for the next chunk of a file or, after the last chunk, for the end-of-transfer message."""
-
-
-class FileFragment(msgspec.Struct, frozen=True, tag="piece"):
-    """A message whose payload is the next chunk of a file."""
-
-
-class RunSent(msgspec.Struct, frozen=True, tag="sent"):
+class RunStored(msgspec.Struct, frozen=True, tag=26):
     pass
 
 
-class RunStored(msgspec.Struct, frozen=True, tag="stored"):
-    pass
-
-
-class TransferRefused(msgspec.Struct, frozen=True, tag="refusal"):
+class TransferRefused(msgspec.Struct, frozen=True, tag=27):
     failure: ProcessFailed
 
 
-_TransferMessage = (
+TransferMessage = (
     GetLatestRun
     | LatestRunResponse
     | FetchRun
     | ProbeSharedDirectory
     | SharedDirectoryResponse
-    | RunManifest
-    | GetNextFragment
-    | FileFragment
-    | RunSent
+    | RunCopyStarted
+    | ReplicationMessage
     | RunStored
     | TransferRefused
 )
@@ -119,11 +119,22 @@ class RunTransferLink:
 
     def __init__(self, link: Link) -> None:
         self.link = link
-        self.inbox = SimpleQueue[PeerMessage | LinkClosed]()
+        self._inbox = SimpleQueue[PeerMessage | LinkClosed]()
+        self._free_inbox_slots = threading.Semaphore(_MAX_QUEUED_MESSAGES)
 
-    def send(self, message: _TransferMessage, payload: bytes | None = None) -> None:
+    def queue_event(self, event: PeerMessage | LinkClosed) -> None:
+        """Called by the link's reading thread. Blocks while the inbox is full."""
+        if isinstance(event, PeerMessage) and not self._free_inbox_slots.acquire(timeout=_RESPONSE_TIMEOUT_S):
+            raise InvalidMessageError(f"what {event.link.peer} sends was not stored within {_RESPONSE_TIMEOUT_S:g} s")
+        self._inbox.put(event)
+
+    @property
+    def has_queued_event(self) -> bool:
+        return not self._inbox.empty()
+
+    def send(self, message: TransferMessage) -> None:
         try:
-            self.link.send(message, payload, _RESPONSE_TIMEOUT_S)
+            self.link.send(message, timeout_s=_RESPONSE_TIMEOUT_S)
         except (LinkEndedError, TimeoutError) as error:
             raise self.abort_and_make_error(str(error)) from None
 
@@ -135,12 +146,13 @@ class RunTransferLink:
     def receive_expected_event(self, kinds: Any, timeout_s: float | None) -> PeerMessage:
         """Returns the next event, whose message must have one of these types. ``timeout_s``: None for no limit."""
         try:
-            event = self.inbox.get(timeout=timeout_s)
+            event = self._inbox.get(timeout=timeout_s)
         except Empty:
             raise self.abort_and_make_error(f"no answer within {timeout_s:.0f} s") from None
         if isinstance(event, LinkClosed):
-            self.inbox.put(event)  # puts the event back, so that later calls raise too
+            self._inbox.put(event)  # puts the event back, so that later calls raise too
             raise self.abort_and_make_error(event.reason)
+        self._free_inbox_slots.release()
         if isinstance(event.message, TransferRefused):
             raise event.message.failure.as_error()
         if not isinstance(event.message, kinds):
@@ -173,25 +185,15 @@ def transfer_link_settings(
         elif isinstance(event, Disconnected):
             event.link.abort(event.reason)  # does not wait for a reconnect: a node that is alive opens a new link
         elif isinstance(event, PeerMessage):
-            if links[event.link].inbox.qsize() > 1:
-                raise InvalidMessageError(f"{event.link.peer} sends without waiting for answers")
-            links[event.link].inbox.put(event)
+            links[event.link].queue_event(event)
         elif isinstance(event, LinkClosed) and event.link in links:
-            links.pop(event.link).inbox.put(event)
-
-    def get_buffer(link: Link, message: Any, size_bytes: int) -> memoryview | None:
-        return (
-            memoryview(bytearray(size_bytes))
-            if isinstance(message, FileFragment) and size_bytes <= FRAGMENT_BYTES
-            else None
-        )
+            links.pop(event.link).queue_event(event)
 
     return LinkSettings(
         identity=PeerIdentity(rank, "node"),
         job_name=job,
-        message_types=_TransferMessage,
+        message_types=TransferMessage,
         on_event=sink,
-        get_buffer=get_buffer,
         credentials=None if key is None else TlsCredentials.issue(key),
         insecure=key is None,
         limits=_LINK_LIMITS,
@@ -201,94 +203,61 @@ def transfer_link_settings(
 def send_run(link: RunTransferLink, directory: Path, checkpoint: str | None) -> None:
     """Sends a run with one of its checkpoints, and returns when the receiver has stored it. The run may be training.
 
-    Raises NodeLost, the receiver's error, or ConfigError if a file cannot be read. The receiver is told of that too.
+    Raises NodeLost, the receiver's error, or ConfigError if the checkpoint cannot be read.
     """
+    step, start_time_ns, timeout_s = parse_checkpoint_step(checkpoint) if checkpoint else None, 0, _RESPONSE_TIMEOUT_S
+
+    def send_unless_refused(message: ReplicationMessage) -> None:
+        nonlocal timeout_s
+        if isinstance(message, CheckpointCopyStarted):
+            timeout_s += message.size_bytes / _MIN_DISK_BYTES_PER_S
+        if not link.has_queued_event:
+            link.send(message)
+
+    with suppress(OSError):  # the receiver refuses a run without this file
+        start_time_ns = (directory / "config.toml").stat().st_mtime_ns
+    link.send(RunCopyStarted(read_run_id(directory), directory.name, start_time_ns, step))
+    sender = RunFileSender(directory, send_unless_refused)
     try:
-        with ExitStack() as exit_stack:
-            # All files are opened first: the run may delete this checkpoint, and it appends to the other files.
-            files = {
-                name: exit_stack.enter_context((directory / name).open("rb"))
-                for name in _files_to_send(directory, checkpoint)
-            }
-            sizes = {name: os.fstat(file.fileno()).st_size for name, file in files.items()}
-            start_time_ns = (directory / "config.toml").stat().st_mtime_ns
-            link.send(RunManifest(read_run_id(directory), directory.name, start_time_ns, checkpoint, sizes))
-            timeout_s = _RESPONSE_TIMEOUT_S + sum(sizes.values()) / _MIN_DISK_BYTES_PER_S
-            link.receive(GetNextFragment)
-            for name, file in files.items():
-                for start in range(0, sizes[name], FRAGMENT_BYTES):
-                    size_bytes = min(FRAGMENT_BYTES, sizes[name] - start)
-                    if len(fragment := file.read(size_bytes)) < size_bytes:
-                        raise OSError(0, "it has become shorter", name)
-                    link.send(FileFragment(), fragment)
-                    link.receive(GetNextFragment, timeout_s)
-    except OSError as error:
-        failure = ConfigError(f"{error.filename or directory} cannot be read: {error.strerror}")
-        link.send_error_to_peer(failure)
-        raise failure from None
-    link.send(RunSent())
+        if checkpoint:  # first, since the run may soon delete it, and the other files must not be older
+            sender.send_checkpoint_files(CheckpointStore(directory).directory / checkpoint)
+        sender.send_variable_snapshots()
+        sender.send_run_files(with_summary=True)
+        link.send(CheckpointCopyFinished(step, samples=0))
+    except OSError as error:  # the receiver answers with the same error
+        link.send_error_to_peer(ConfigError(f"{error.filename or directory} cannot be read: {error.strerror}"))
     link.receive(RunStored, timeout_s)
 
 
 def receive_run(
     link: RunTransferLink,
-    run: RunManifest,
+    run: RunCopyStarted,
     location: LocalRunPaths,
     *,
-    headroom: float = 0.0,
+    may_fill_disk: bool = False,
     on_progress: Callable[[], None] = lambda: None,
 ) -> Path:
-    """Receives the run that the peer has announced, and returns its directory. Calls ``on_progress`` after each
-    fragment.
+    """Receives the run that the peer has announced, and returns its directory. Calls ``on_progress`` for each message.
 
-    Raises NodeLost, the sender's error, or the errors of ``received_run.store_received_run``. The sender is told of
-    these too.
+    Raises NodeLost, the sender's error, or the errors of ``store_received_run``. The sender is told of these too.
     """
-    num_files_remaining = len(run.size_by_file)
-    may_send = True
 
-    def request_next(kind: type[FileFragment | RunSent]) -> memoryview:
-        nonlocal may_send
-        may_send = False
-        link.send(GetNextFragment())
-        payload = link.receive_expected_event(kind, _RESPONSE_TIMEOUT_S).payload
-        may_send = True
-        return payload or memoryview(b"")
-
-    def read(size_bytes: int) -> Iterator[memoryview]:
-        nonlocal num_files_remaining
-        for start in range(0, size_bytes, FRAGMENT_BYTES):
-            if len(fragment := request_next(FileFragment)) != min(FRAGMENT_BYTES, size_bytes - start):
-                raise link.abort_and_make_error(
-                    f"it sent a piece of {len(fragment)} bytes, which does not fit the file's size"
-                )
-            yield fragment
+    def iter_messages() -> Iterator[ReplicationMessage]:
+        message = None
+        while not isinstance(message, CheckpointCopyFinished):
+            yield (message := link.receive_expected_event(ReplicationMessage, _RESPONSE_TIMEOUT_S).message)
             on_progress()
-        num_files_remaining -= 1
-        if not num_files_remaining:
-            request_next(RunSent)
 
+    messages = iter_messages()
     try:
-        directory = received_run.store_received_run(run, read, location, headroom=headroom)
+        directory = store_received_run(run, messages, location, may_fill_disk=may_fill_disk)
+    except InvalidMessageError as error:
+        raise link.abort_and_make_error(str(error)) from None
     except PacelineError as error:
-        if may_send and not isinstance(error, NodeLostError):
+        with suppress(PacelineError):
             link.send_error_to_peer(error)
+            for _ in messages:  # discards what is still on its way
+                pass
         raise
     link.send(RunStored())
     return directory
-
-
-def _files_to_send(directory: Path, checkpoint: str | None) -> list[str]:
-    """Returns the paths of the files to send, relative to ``directory``."""
-
-    def matching_files(*patterns: str) -> list[str]:
-        return [
-            path.relative_to(directory).as_posix() for pattern in patterns for path in sorted(directory.glob(pattern))
-        ]
-
-    checkpoint_files = matching_files(f"checkpoints/{checkpoint}/[!.]*") if checkpoint else []
-    return [
-        name
-        for name in (*checkpoint_files, *filter(RUN_FILE_PATTERN.fullmatch, matching_files("*", "logs/*")))
-        if (directory / name).is_file()
-    ]

@@ -1,7 +1,7 @@
 """Copies the snapshots of the scripts' variables to the standby machine, whenever they have changed.
 
 The checkpoint that the standby writes in a takeover (``hosts/remote/standby_checkpoint.py``) has no variables, so the
-resume uses these files. ``run_replication.py`` carries the messages.
+resume uses these files. Other checkpoints lack only those of lost workers. ``run_replication.py`` carries the messages.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from shutil import disk_usage
 from typing import Annotated
 
 import msgspec
@@ -19,6 +18,7 @@ from paceline.config import MAX_VARIABLES_MB
 from paceline.core.variables import variable_files
 from paceline.protocol.hosts.link_session import InvalidMessageError
 from paceline.protocol.messages import NonNegativeInt
+from paceline.starters.copies.disk_space import check_free_space
 
 _FRAGMENT_BYTES = 1 << 20
 _MAX_SNAPSHOT_BYTES = (MAX_VARIABLES_MB + 100) << 20  # a snapshot also has names and positions
@@ -120,6 +120,5 @@ class VariableSnapshotReceiver:
     def _write_snapshot(self, rank: int, data: memoryview) -> None:
         if (decoded := variable_files.split_snapshot_file(data)) is None:
             raise InvalidMessageError(f"the variables of worker {rank} are damaged")
-        if 2 * len(data) > (free_bytes := disk_usage(self._directory).free):
-            raise OSError(f"it needs {len(data) / 1e6:,.0f} MB, more than half of {free_bytes / 1e6:,.0f} MB")
+        check_free_space(self._directory, len(data))
         variable_files.write_snapshot(variable_files.snapshot_path(self._directory, rank), *decoded)

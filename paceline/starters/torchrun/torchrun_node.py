@@ -25,7 +25,7 @@ from paceline.network.connect import connect
 from paceline.network.job_key import JobKey
 from paceline.run_lock import is_locked, still_running_error
 from paceline.starters.copies import run_transfer
-from paceline.starters.copies.received_run import LocalRunPaths, RunManifest
+from paceline.starters.copies.received_run import LocalRunPaths, RunCopyStarted
 from paceline.starters.copies.run_transfer import (
     FetchRun,
     GetLatestRun,
@@ -37,8 +37,6 @@ from paceline.starters.copies.run_transfer import (
 )
 from paceline.starters.copies.saved_runs import SavedRunDescription, latest_saved_run
 
-# The fraction of the free disk space that a copy must leave free, as for automatic checkpoints.
-_DISK_HEADROOM_FRACTION = 0.5
 _LAST_COPY_TIMEOUT_S = 60.0  # how long a process whose script has ended waits for the last copy to begin
 _POLL_INTERVAL_S = 0.5
 
@@ -103,7 +101,7 @@ class ReplicaNode:
     def _handle_next_request(self, link: RunTransferLink) -> None:
         try:
             message = link.receive_expected_event(
-                GetLatestRun | FetchRun | ProbeSharedDirectory | RunManifest, None
+                GetLatestRun | FetchRun | ProbeSharedDirectory | RunCopyStarted, None
             ).message
             self._is_handling_request = True
             match message:
@@ -118,8 +116,8 @@ class ReplicaNode:
                     link.send(
                         SharedDirectoryResponse(os.path.lexists(self._run_location.runs_directory / name / marker))
                     )
-                case RunManifest():
-                    run_transfer.receive_run(link, message, self._run_location, headroom=_DISK_HEADROOM_FRACTION)
+                case RunCopyStarted():
+                    run_transfer.receive_run(link, message, self._run_location)
         except NodeLostError:
             raise
         except PacelineError:

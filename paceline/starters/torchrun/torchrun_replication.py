@@ -20,7 +20,8 @@ from paceline.errors import ConfigError, HostError, PacelineError, format_warnin
 from paceline.network.job_key import JobKey
 from paceline.network.listener import Listener
 from paceline.starters.copies import run_transfer, saved_runs
-from paceline.starters.copies.received_run import LocalRunPaths, RunManifest
+from paceline.starters.copies.received_run import LocalRunPaths, RunCopyStarted
+from paceline.starters.copies.run_replication import TransferThrottle
 from paceline.starters.copies.run_transfer import (
     FetchRun,
     GetLatestRun,
@@ -133,10 +134,10 @@ def _fetch_checkpoint(
     assert source.checkpoint is not None
     sys.stderr.write(f"note: fetching step {source.step} of run {source.run.name!r} from rank {source.rank}\n")
     link.send(FetchRun(source.checkpoint))
-    run = link.receive(RunManifest)
-    if (run.run_id, run.checkpoint) != (source.run.run_id, source.checkpoint):
+    run = link.receive(RunCopyStarted)
+    if (run.run_id, run.step) != (source.run.run_id, source.step):
         raise link.abort_and_make_error("it sent another checkpoint than the one that was asked for")
-    return run_transfer.receive_run(link, run, location, on_progress=on_progress)
+    return run_transfer.receive_run(link, run, location, may_fill_disk=True, on_progress=on_progress)
 
 
 class CheckpointReplicator:
@@ -150,7 +151,7 @@ class CheckpointReplicator:
         self._last_copied_link_and_checkpoint: tuple[RunTransferLink, str | None] | None = None
         self._has_had_checkpoint = not is_new  # True once the run has had a checkpoint
         self._has_warned_of_copy_failure = self._is_directory_shared = False
-        self._stop_requested = threading.Event()
+        self._stop_requested, self._throttle = threading.Event(), TransferThrottle(COPY_TIME_FRACTION)
         with suppress(OSError):  # ignores a full disk, on which no checkpoint can be written either
             for stale_marker in self._run_directory.glob(f"{_MARKER_FILE_PREFIX}*"):
                 stale_marker.unlink()
@@ -179,7 +180,6 @@ class CheckpointReplicator:
             self._stop_requested.wait(pause_s)
             latest_seen = self._checkpoint_names()[-1:]
             is_last = self._stop_requested.wait(_METRICS_DELAY_S)
-            start_s = time.monotonic()
             try:
                 if latest_seen or is_last:
                     present = self._checkpoint_names()
@@ -192,7 +192,7 @@ class CheckpointReplicator:
                     self._has_warned_of_copy_failure = True
                     fix = "" if isinstance(error, NodeLostError) else error.fix
                     _warn("the newest checkpoint is only on this node", why=error.what, fix=fix)
-            pause_s = pause_after_copy_s(time.monotonic() - start_s, min_pause_s)
+            pause_s = max(self._throttle.next_transfer_time_s - time.monotonic(), min_pause_s)
         self._replica_node_links.close()
 
     def _checkpoint_names(self) -> list[str]:
@@ -218,7 +218,11 @@ class CheckpointReplicator:
         self._is_directory_shared = self._probe_shared_directory(link)
         if self._is_directory_shared:
             return
-        run_transfer.send_run(link, self._run_directory, latest)
+        start_s = time.monotonic()
+        try:
+            run_transfer.send_run(link, self._run_directory, latest)
+        finally:
+            self._throttle.record_transfer(start_s, time.monotonic())
         if (
             latest
             and not is_done
@@ -236,12 +240,6 @@ class CheckpointReplicator:
     def _probe_shared_directory(self, link: RunTransferLink) -> bool:
         link.send(ProbeSharedDirectory(self._run_directory.name, self._shared_directory_probe_file.name))
         return link.receive(SharedDirectoryResponse).is_shared
-
-
-def pause_after_copy_s(copy_s: float, min_pause_s: float) -> float:
-    """Returns how long to wait after a copy that took ``copy_s``, so that copies take COPY_TIME_FRACTION of the
-    time."""
-    return max(copy_s * (1 / COPY_TIME_FRACTION - 1), min_pause_s)
 
 
 def _warn(what: str, *, why: str = "", fix: str = "") -> None:

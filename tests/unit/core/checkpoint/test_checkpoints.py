@@ -745,7 +745,7 @@ def test_unsupported_directory_fsync_is_tolerated() -> None:
     with pytest.raises(OSError, match="Invalid argument"):
         os.fsync(descriptor)
     os.close(descriptor)
-    checkpoints._fsync_path(directory)
+    checkpoints.fsync_path(directory)
 
 
 def test_failed_removal_of_old_checkpoints_is_reported(

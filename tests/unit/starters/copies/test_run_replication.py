@@ -1,21 +1,63 @@
-"""Claims about the copy of a run's directory on another machine."""
+"""Claims about copies of a run on other machines. The machines are folders, with links over loopback."""
 
 from __future__ import annotations
 
+import json
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from pathlib import Path
+from queue import SimpleQueue
 
+import msgspec
 import pytest
 
+from paceline import config_file
+from paceline.cli.commands.resume import resume_checkpoint_from_env
 from paceline.core.checkpoint.checkpoints import CheckpointStore
-from paceline.errors import ConfigError
+from paceline.core.variables.variable_files import SnapshotHeader, read_snapshot, snapshot_path, write_snapshot
+from paceline.errors import ConfigError, HostError, UsageError
+from paceline.events import RunInfo, Summary
+from paceline.network.connect import connect
+from paceline.network.job_key import JobKey
 from paceline.protocol.hosts.link_session import InvalidMessageError
+from paceline.report.run_directories import list_runs
+from paceline.run_lock import lock_run_directory
+from paceline.starters.copies import received_run, run_transfer
+from paceline.starters.copies.received_run import LocalRunPaths, RunCopyStarted
 from paceline.starters.copies.run_replication import (
+    FRAGMENT_BYTES,
     CheckpointCopyFinished,
     CheckpointCopyStarted,
     ReplicaReceiver,
     ReplicatedFileChunk,
     ReplicationMessage,
+    RunFileSender,
+    TransferThrottle,
 )
+from paceline.starters.copies.run_transfer import (
+    FetchRun,
+    GetLatestRun,
+    LatestRunResponse,
+    NodeLostError,
+    RunTransferLink,
+)
+from paceline.starters.copies.saved_runs import SavedRunDescription
+from paceline.starters.torchrun import torchrun_replication
+from paceline.starters.torchrun.torchrun_node import ReplicaNode, local_runs_directory
+from paceline.starters.torchrun.torchrun_replication import (
+    CheckpointReplicator,
+    ReplicaNodeLinks,
+    fetch_latest_run_from_nodes,
+)
+
+KEY = JobKey(bytes(range(32)))
+NAME, LATER = "20260131-0900-train-sync", "20260131-0901-train-sync"
+WAIT_S = 30.0
+TRACKER_FILES = ("wandb.id", "mlflow.id", "events.out.tfevents.1.node.2.0")
+COPIED_FILES = (*TRACKER_FILES, "run.json", "config.toml", "metrics.jsonl", "events.jsonl", "logs/party-0.log")
+
+
+# --- the files, and their messages ---
 
 
 def checkpoint_messages(directory: Path, step: int) -> list[ReplicationMessage]:
@@ -67,6 +109,11 @@ def test_resent_file_replaces_old_lines(tmp_path: Path) -> None:
     [
         [ReplicatedFileChunk("../train.py", 0, b"x")],
         [ReplicatedFileChunk("logs/../../worker-0.log", 0, b"x")],
+        [ReplicatedFileChunk("/x.log", 0, b"x")],
+        [ReplicatedFileChunk("id", 0, b"x")],
+        [ReplicatedFileChunk("checkpoints/step-00000002/a", 0, b"x")],
+        [ReplicatedFileChunk("events.out.tfevents./../../x", 0, b"x")],
+        [CheckpointCopyStarted(1), ReplicatedFileChunk("..", 0, b"x", is_checkpoint_file=True)],
         [ReplicatedFileChunk("hands/0/order.json", 0, b"x")],
         [ReplicatedFileChunk("metrics.jsonl", 2**40, b"x")],
         [ReplicatedFileChunk("state.json", 0, b"x", is_checkpoint_file=True)],
@@ -83,3 +130,338 @@ def test_wrong_names_and_sizes_are_refused(tmp_path: Path, messages: list[Replic
 def test_checkpoint_leaves_half_of_disk_free(tmp_path: Path) -> None:
     with pytest.raises(OSError, match="more than half"):
         receive(tmp_path, [CheckpointCopyStarted(2**60)], [])
+
+
+def test_run_files_are_copied_and_each_line_is_sent_once(tmp_path: Path) -> None:
+    source, sent = tmp_path / "source", list[ReplicationMessage]()
+    (source / "logs").mkdir(parents=True)
+    for name in (*COPIED_FILES, "best.pt", "summary.json"):
+        (source / name).write_text(name)
+    sender = RunFileSender(source, sent.append)
+    sender.send_run_files(with_summary=False)
+    receive(tmp_path, sent, [])
+    assert file_contents(tmp_path / "copy") == {name: name.encode() for name in COPIED_FILES}
+    sent.clear()
+    (source / "metrics.jsonl").write_text("metrics.jsonl and more")
+    sender.send_run_files(with_summary=True)
+    assert sent == [
+        ReplicatedFileChunk("metrics.jsonl", len("metrics.jsonl"), b" and more"),
+        ReplicatedFileChunk("summary.json", 0, b"summary.json"),
+    ]
+
+
+def file_contents(directory: Path) -> dict[str, bytes]:
+    return {str(path.relative_to(directory)): path.read_bytes() for path in directory.rglob("*") if path.is_file()}
+
+
+# --- whole runs between the nodes of a torchrun job ---
+
+
+@pytest.fixture
+def places(tmp_path: Path) -> list[LocalRunPaths]:
+    """By rank. The script has another path on each node."""
+    return [LocalRunPaths(tmp_path / node / "runs", tmp_path / node / "train.py") for node in "abc"]
+
+
+@contextmanager
+def job(*others: LocalRunPaths) -> Iterator[ReplicaNodeLinks]:
+    with closing(ReplicaNodeLinks("job", "127.0.0.1", 0, KEY, len(others))) as nodes:
+        for rank, place in enumerate(others, 1):
+            ReplicaNode(rank, nodes.address, KEY, place)
+        assert nodes.wait_until_connected(WAIT_S) == 0
+        yield nodes
+
+
+def run(place: LocalRunPaths, *steps: int, name: str = NAME, run_id: str = "one", more: str = "") -> Path:
+    directory = place.runs_directory / name
+    (directory / "logs").mkdir(parents=True)
+    info = RunInfo(run=name, status="running", argv=[], seed=0, pace="sync", workers=2, servers=0)
+    (directory / "run.json").write_bytes(msgspec.json.encode(info))
+    (directory / "config.toml").write_text(f"script = {json.dumps(str(place.script_path))}\n{more}")
+    (directory / "id").write_text(run_id)
+    (directory / "metrics.jsonl").write_text(f"up to {steps}\n")
+    (directory / "logs" / "worker-0.log").touch()
+    for step in steps:
+        save(directory, step)
+    return directory
+
+
+def save(directory: Path, step: int) -> None:
+    CheckpointStore(directory, keep=9).write(step, {"model": {}}, {"state": {"step": step}})
+
+
+def finish(directory: Path, steps: int) -> None:
+    numbers = {"samples": 0, "seconds": 0, "samples_per_s": 0, "loss": None, "waiting": 0, "bytes_sent": 0}
+    summary = {"run": "", "status": "done", "pace": "sync", "workers": 2, "servers": 0, "steps": steps} | numbers
+    (directory / "summary.json").write_bytes(msgspec.json.encode(msgspec.convert(summary, Summary)))
+    CheckpointStore(directory).clear()
+
+
+def damage(directory: Path) -> None:
+    state = CheckpointStore(directory).list_checkpoint_paths()[-1] / "state.json"
+    state.write_text(state.read_text().replace("step", "stop"))
+
+
+def saved_steps(directory: Path) -> list[int]:
+    return [CheckpointStore(directory).load(path).step for path in CheckpointStore(directory).list_checkpoint_paths()]
+
+
+def fetch_latest_run(places: list[LocalRunPaths]) -> Path | SavedRunDescription | None:
+    with job(*places[1:]) as nodes:
+        return fetch_latest_run_from_nodes(nodes, places[0], lambda: None)
+
+
+def copy(directory: Path, *others: LocalRunPaths) -> list[str]:
+    """Copies as a run does that ends at once. Returns what the user is told."""
+    notices: list[str] = []
+    with job(*others) as nodes:
+        CheckpointReplicator(nodes, directory, notices.append, is_new=False).close()
+    return notices
+
+
+def test_highest_step_of_latest_run_is_fetched_with_files(places: list[LocalRunPaths]) -> None:
+    run(places[0], 99, name="20260130-0900-train-sync", run_id="older")
+    run(places[1], 10)
+    source = run(places[2], 10, 20, more='interface = "10.0.0.3"\nseed = 7\n')
+    large = bytes(range(256)) * (20 * FRAGMENT_BYTES // 256 + 1)  # more than the link's window and inbox
+    (source / "sums").write_bytes(large)
+    (source / "best.pt").touch()
+    directory = places[0].runs_directory / NAME
+    assert fetch_latest_run(places) == directory
+    assert directory.stat().st_mode & 0o077 == 0
+    loaded = resume_checkpoint_from_env({"PACELINE_RESUME": "last"}, places[0].script_path, places[0].runs_directory)
+    assert loaded is not None
+    assert loaded.json_documents == {"state": {"step": 20}}
+    assert (directory / "sums").read_bytes() == large
+    assert config_file.load_config(directory / "config.toml") == {"script": str(places[0].script_path), "seed": 7}
+    names = {"checkpoints", "config.toml", "id", "logs", "metrics.jsonl", "run.json", "sums"}
+    assert {path.name for path in directory.iterdir()} == names
+
+
+def test_nothing_is_fetched_if_no_node_is_ahead(places: list[LocalRunPaths]) -> None:
+    assert fetch_latest_run(places) is None
+    run(places[0], 20)
+    run(places[1], 20)
+    run(LocalRunPaths(places[2].runs_directory, Path("other.py")), 30, name=LATER, run_id="of another script")
+    assert fetch_latest_run(places) is None
+
+
+def test_run_finished_on_other_node_is_not_resumed(places: list[LocalRunPaths]) -> None:
+    run(places[0], 20)
+    finish(run(places[1], 20), 20)
+    assert isinstance(fetch_latest_run(places), SavedRunDescription)
+
+
+def test_damaged_checkpoints_are_skipped(places: list[LocalRunPaths], capsys: pytest.CaptureFixture[str]) -> None:
+    damage(run(places[0], 5, 20))
+    damage(run(places[1], 10, 30))
+    run(places[2], 20)
+    assert fetch_latest_run(places) == places[0].runs_directory / NAME
+    assert saved_steps(places[0].runs_directory / NAME) == [5, 20]
+    assert (places[0].runs_directory / NAME / "metrics.jsonl").read_text() == "up to (20,)\n"
+    assert "step-00000030 on the node of rank 1 is skipped" in capsys.readouterr().err
+
+
+def test_no_new_run_starts_without_intact_checkpoint(places: list[LocalRunPaths]) -> None:
+    damage(run(places[1], 10))
+    with pytest.raises(ConfigError, match="no node has an intact checkpoint"):
+        fetch_latest_run(places)
+    assert list_runs(places[0].runs_directory) == []
+
+
+@pytest.mark.parametrize("rank", [0, 1])
+def test_active_run_is_neither_fetched_nor_overwritten(places: list[LocalRunPaths], rank: int) -> None:
+    directories = [run(places[0], 10), run(places[1], 20)]
+    with lock_run_directory(directories[rank]), pytest.raises(UsageError, match="is still running"):
+        fetch_latest_run(places)
+    assert saved_steps(directories[0]) == [10]
+
+
+def test_unconnected_node_causes_warning(
+    places: list[LocalRunPaths], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(torchrun_replication, "CONNECT_TIMEOUT_S", 0.0)
+    with closing(ReplicaNodeLinks("job", "127.0.0.1", 0, KEY, 1)) as nodes:
+        with pytest.raises(HostError, match="job key"):
+            connect(run_transfer.transfer_link_settings(1, "job", JobKey(bytes(range(1, 33))), print), address(nodes))
+        assert fetch_latest_run_from_nodes(nodes, places[0], lambda: None) is None
+    assert "1 of the other nodes did not say" in capsys.readouterr().err
+
+
+def address(nodes: ReplicaNodeLinks) -> tuple[str, int]:
+    return nodes.address.host, nodes.address.port
+
+
+def run_messages(directory: Path, step: int) -> list[ReplicationMessage]:
+    messages = list[ReplicationMessage]()
+    sender = RunFileSender(directory, messages.append)
+    sender.send_checkpoint_files(directory / "checkpoints" / f"step-{step:08d}")
+    sender.send_run_files(with_summary=True)
+    return [*messages, CheckpointCopyFinished(step, 0)]
+
+
+@pytest.mark.parametrize(
+    "last",
+    [None, ReplicatedFileChunk("state.json", 0, b"more than announced", True), ReplicatedFileChunk("../x", 0, b"")],
+)
+def test_partial_copy_changes_nothing(places: list[LocalRunPaths], last: ReplicatedFileChunk | None) -> None:
+    """In place of its last message, the sender is lost, or sends what no run has."""
+    directory, links = run(places[0], 10), SimpleQueue[RunTransferLink]()
+    before, unsent = file_contents(directory), [*run_messages(run(places[1], 20), 20)[:-1], last]
+    with closing(ReplicaNodeLinks("job", "127.0.0.1", 0, KEY, 1)) as nodes:
+        connect(run_transfer.transfer_link_settings(1, "job", KEY, links.put), address(nodes))
+        assert nodes.wait_until_connected(WAIT_S) == 0
+        sender, (link,) = links.get(), nodes.connected_links()
+
+        def send_next() -> None:
+            sender.send(message) if (message := unsent.pop(0)) else sender.link.abort("killed")
+
+        send_next()
+        with pytest.raises(NodeLostError):
+            run_transfer.receive_run(link, RunCopyStarted("one", NAME, 0, 20), places[0], on_progress=send_next)
+    assert (unsent, file_contents(directory)) == ([], before)
+    assert [path.name for path in (directory / "checkpoints").iterdir()] == ["step-00000010"]
+
+
+@pytest.mark.parametrize("lacking", ["run.json", "config.toml", "state.json", "manifest.json", None])
+def test_copy_without_needed_file_changes_nothing(places: list[LocalRunPaths], lacking: str | None) -> None:
+    """None: only the last message is missing, so the checkpoint was never verified."""
+    directory, messages = run(places[0], 10), run_messages(run(places[1], 20), 20)
+    before = file_contents(directory)
+    rest = [message for message in messages if getattr(message, "name", "") != lacking] if lacking else messages[:-1]
+    with pytest.raises(ConfigError):
+        received_run.store_received_run(RunCopyStarted("one", NAME, 0, 20), rest, places[0])
+    assert file_contents(directory) == before
+
+
+def test_link_works_after_either_side_has_refused_copy(places: list[LocalRunPaths]) -> None:
+    directory, source = run(places[0], 10), run(places[1], 20)
+    (source / "sums").write_bytes(bytes(30 * FRAGMENT_BYTES))
+    with job(places[1]) as nodes:
+        (link,) = nodes.connected_links()
+        with lock_run_directory(directory), pytest.raises(UsageError, match="is still running"):
+            fetch_latest_run_from_nodes(nodes, places[0], lambda: None)
+        link.send(FetchRun("step-00000099"))
+        with pytest.raises(ConfigError, match="step-00000099 cannot be read"):
+            run_transfer.receive_run(link, link.receive(RunCopyStarted), places[0])
+        assert fetch_latest_run_from_nodes(nodes, places[0], lambda: None) == directory
+    assert saved_steps(directory) == [10, 20]
+
+
+def test_variables_and_tracker_files_survive_copy_and_fetch(places: list[LocalRunPaths]) -> None:
+    directory, header = run(places[0], 10), SnapshotHeader(4, 1, 2, 3)
+    write_snapshot(snapshot_path(directory, 1), header, b"kept")
+    write_snapshot(snapshot_path(run(places[1], 5), 0), header, b"gone")
+    for name in (*TRACKER_FILES, "passes"):
+        (directory / name).write_text(name)
+    copy(directory, places[1])
+    fetched = fetch_latest_run([places[2], places[1]])
+    assert isinstance(fetched, Path)
+    assert [read_snapshot(snapshot_path(fetched, rank)) for rank in (0, 1)] == [None, (header, b"kept")]
+    assert snapshot_path(fetched, 1).stat().st_mode & 0o777 == 0o600
+    assert all((fetched / name).read_text() == name for name in (*TRACKER_FILES, "passes"))
+
+
+def test_unresponsive_node_is_abandoned() -> None:
+    with closing(ReplicaNodeLinks("job", "127.0.0.1", 0, KEY, 1)) as nodes:
+        connect(run_transfer.transfer_link_settings(1, "job", KEY, lambda link: None), address(nodes))
+        assert nodes.wait_until_connected(WAIT_S) == 0
+        (link,) = nodes.connected_links()
+        link.send(GetLatestRun())
+        with pytest.raises(NodeLostError, match="no answer"):
+            link.receive(LatestRunResponse, 0.0)
+        with pytest.raises(NodeLostError):
+            link.send(GetLatestRun())
+
+
+@pytest.mark.parametrize("wrong", [{"name": ".."}, {"name": "a/b"}, {"name": ""}, {"step": -1}])
+def test_wrong_run_names_and_steps_are_not_decoded(wrong: dict[str, object]) -> None:
+    good = msgspec.to_builtins(RunCopyStarted("one", NAME, 0, 1))
+    msgspec.convert(good, RunCopyStarted)
+    with pytest.raises(msgspec.ValidationError):
+        msgspec.convert(good | wrong, RunCopyStarted)
+
+
+def test_path_as_checkpoint_name_is_not_decoded() -> None:
+    with pytest.raises(msgspec.ValidationError):
+        msgspec.convert(msgspec.to_builtins(FetchRun("step-00000001/..")), FetchRun)
+
+
+def test_copy_larger_than_disk_is_refused(places: list[LocalRunPaths]) -> None:
+    announced = RunCopyStarted("one", NAME, 0, 1)
+    with pytest.raises(HostError, match=r"needs [\d,.]+ MB, more than the free"):
+        received_run.store_received_run(announced, [CheckpointCopyStarted(2**61)], places[0], may_fill_disk=True)
+
+
+def test_only_second_node_gets_copies_during_training(places: list[LocalRunPaths]) -> None:
+    directory, notices = run(places[0], 10), SimpleQueue[str]()
+    with job(*places[1:]) as nodes:
+        copier = CheckpointReplicator(nodes, directory, notices.put, is_new=True)
+        assert notices.get(timeout=WAIT_S) == "the node of rank 1 has a copy of step 10"
+        save(directory, 20)
+        copier.close()
+    assert saved_steps(places[1].runs_directory / NAME) == [10, 20]
+    assert [listed.status for listed in list_runs(places[1].runs_directory)] == ["copy"]
+    assert not places[2].runs_directory.exists()
+
+
+@pytest.mark.parametrize(("more", "kept"), [("", [3, 10]), ("keep = 3\n", [2, 3, 10])])
+def test_copy_keeps_as_many_checkpoints_as_run(places: list[LocalRunPaths], more: str, kept: list[int]) -> None:
+    earlier = run(places[1], 1, 2, 3)
+    copy(run(places[0], 10, more=more), places[1])
+    assert saved_steps(earlier) == kept
+
+
+def test_copy_of_finished_run_has_no_checkpoints(places: list[LocalRunPaths]) -> None:
+    earlier, directory = run(places[1], 10), run(places[0], 10)
+    finish(directory, 24)
+    copy(directory, places[1])
+    assert ([listed.status for listed in list_runs(places[1].runs_directory)], saved_steps(earlier)) == (["done"], [])
+
+
+def test_other_run_with_same_name_is_not_overwritten(places: list[LocalRunPaths]) -> None:
+    other, directory = run(places[1], 5, run_id="other"), run(places[0], 10)
+    copy(directory, places[1])
+    save(directory, 20)
+    copy(directory, places[1])
+    assert (saved_steps(other), saved_steps(places[1].runs_directory / f"{NAME}-2")) == ([5], [10, 20])
+
+
+def test_nothing_is_copied_to_node_with_shared_directory(places: list[LocalRunPaths]) -> None:
+    directory = run(places[0], 10)
+    assert copy(directory, LocalRunPaths(places[0].runs_directory, places[1].script_path)) == []
+    assert [(listed.name, listed.status) for listed in list_runs(places[0].runs_directory)] == [(NAME, "running")]
+
+
+def test_failed_copy_is_warning(places: list[LocalRunPaths], capsys: pytest.CaptureFixture[str]) -> None:
+    directory = run(places[0], 10)
+    places[1].runs_directory.parent.touch()
+    assert copy(directory, places[1]) == []
+    stderr = capsys.readouterr().err
+    assert stderr.count("warning: the newest checkpoint is only on this node") == 1
+    assert "PACELINE_RUN_DIR" in stderr
+
+
+@pytest.mark.parametrize("copy_s", [0.0, 0.1, 4.0, 600.0])
+def test_copies_take_at_most_five_percent_of_time(copy_s: float) -> None:
+    throttle = TransferThrottle(torchrun_replication.COPY_TIME_FRACTION)
+    throttle.record_transfer(0.0, copy_s)
+    throttle.record_transfer(copy_s, 2 * copy_s)
+    assert copy_s <= 0.05 * (throttle.next_transfer_time_s - copy_s) + 1e-9
+
+
+def test_node_stores_copies_in_rank_0_location(tmp_path: Path) -> None:
+    (tmp_path / "job.toml").write_text('run_dir = "c"\n')
+    config = {"PACELINE_CONFIG": str(tmp_path / "job.toml")}
+    assert local_runs_directory({"run_dir": "a"}, config | {"PACELINE_RUN_DIR": "b"}) == Path("a")
+    assert local_runs_directory({}, config | {"PACELINE_RUN_DIR": "b"}) == Path("b")
+    assert local_runs_directory({}, config) == Path("c")
+    assert local_runs_directory({}, {"PACELINE_CONFIG": str(tmp_path / "missing.toml")}) == Path("runs")
+
+
+def test_run_with_other_arguments_is_not_fetched(places: list[LocalRunPaths]) -> None:
+    run(places[0], 50, name=LATER, run_id="other", more='args = ["5"]\n')
+    run(places[1], 10, more='args = ["1"]\n')
+    run(places[2], 60, name=LATER, run_id="other", more='args = ["5"]\n')
+    with job(*places[1:]) as nodes:
+        assert fetch_latest_run_from_nodes(nodes, places[0], lambda: None, ("1",)) == places[0].runs_directory / NAME
