@@ -1,6 +1,7 @@
 """Makes fixed-length learning rate schedulers keep their last rate after their last step, instead of raising an error.
 
-With ``--assign lease``, a fast worker gets more batches than the script expects, and so takes more steps.
+With ``--assign lease``, a fast worker gets more batches than the script expects. Wrapped schedulers then follow the
+run's progress (``core/epochs/leased_schedules.py``); others take more steps.
 """
 
 from __future__ import annotations
@@ -30,10 +31,18 @@ def patch_scheduler_step(scheduler: LRScheduler, worker: Worker) -> None:
     _patched_schedulers.add(scheduler)
     original_step = scheduler.step
 
-    @wraps(original_step)
-    def step(*args: Any, **kwargs: Any) -> None:
+    leased_schedules = worker.script_loops.leased_schedules
+
+    def step_unless_ended(*args: Any, **kwargs: Any) -> None:
         if not worker.schedulers_frozen and not _is_schedule_exhausted(scheduler):
             original_step(*args, **kwargs)
+
+    @wraps(original_step)
+    def step(*args: Any, **kwargs: Any) -> None:
+        if args or kwargs or not leased_schedules.on_scheduler_step(scheduler):
+            step_unless_ended(*args, **kwargs)
+
+    leased_schedules.add_scheduler(scheduler, step_unless_ended)
 
     def state_dict() -> dict[str, Any]:
         return without_patched_methods(original_state_dict())

@@ -243,6 +243,7 @@ def _status() -> remote_messages.RemoteStatus:
         shardings=[None, ShardAssignment(0, 2, ((1, 2),))],
         num_workers=2,
         param_group_scalars=[{"group.d": 0.5}],
+        started_batch_counts={0: (24, 5)},
     )
 
 

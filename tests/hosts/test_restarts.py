@@ -17,6 +17,7 @@ from tests.support.hosts.scripts import COUNT_SCRIPT, counts
 from tests.support.hosts.torchrun_command import torchrun
 from tests.support.processes import pause_points
 from tests.support.processes.kills import COUNTING_MODULE
+from tests.support.processes.leased_schedule import LEASED_SCHEDULE_SCRIPT, assert_leased_schedule_ends_with_run
 from tests.support.processes.runner import Runner
 
 pytestmark = [pytest.mark.timeout(400), pytest.mark.long]
@@ -49,3 +50,16 @@ def test_killed_coordinator_resumes_from_checkpoint(runner: Runner, hosts: tuple
     # After step 20, or later if worker 0 has trained without worker 1 for some steps.
     assert int(re.findall(r"continues after step (\d+)", ended.out)[-1]) >= newest >= 20
     assert counts(ended) == [3.0] * 64
+
+
+def test_leased_schedule_ends_with_run_after_remote_worker_is_killed(runner: Runner, hosts: tuple[Host, Host]) -> None:
+    create_job_key_file(runner.cwd / "job.key")
+    runner.write("train.py", LEASED_SCHEDULE_SCRIPT)
+    settings = {"PACELINE_JOB_KEY_FILE": "job.key", "PACELINE_PACE": "async"}
+    first, second = (
+        runner.start_in(host.exec_prefix, *torchrun("static", node, hosts), "train.py", "1:2", **settings)
+        for node, host in enumerate(hosts)
+    )
+    assert second.end().code == 0
+    assert_leased_schedule_ends_with_run(first.end())
+    assert (runner.cwd / "died-1").exists()

@@ -6,6 +6,7 @@ import pytest
 import torch
 from torch import optim
 
+from tests.support.processes.leased_schedule import LEASED_SCHEDULE_SCRIPT, assert_leased_schedule_ends_with_run
 from tests.support.processes.runner import CommandResult, Runner
 
 LENGTH = 41  # steps; one more than a worker takes
@@ -133,3 +134,29 @@ def test_per_epoch_schedule_survives_killed_worker_0(runner: Runner, workers: st
     assert (ended.cwd / "died").exists()
     assert ended.log(0).splitlines()[-1] == f"rate {0.1 / 2**4}"
     assert ended.out.count("evaluated 1") == 1
+
+
+@pytest.mark.parametrize(
+    ("pace", "deaths"),
+    [
+        pytest.param("async", ["1:2"], marks=pytest.mark.slow),
+        pytest.param("async", ["0:0"], marks=pytest.mark.long),
+        pytest.param("async", ["0:2", "1:2"], marks=pytest.mark.long),
+        pytest.param("bounded:4", ["0:1"], marks=pytest.mark.long),
+        pytest.param("local:8", ["1:2"], marks=pytest.mark.long),
+    ],
+)
+def test_leased_schedule_ends_with_run_after_kill(runner: Runner, pace: str, deaths: list[str]) -> None:
+    ended = runner.run(LEASED_SCHEDULE_SCRIPT, "--pace", pace, "--assign", "lease", args=deaths)
+    assert_leased_schedule_ends_with_run(ended)
+    assert len(list(ended.cwd.glob("died-*"))) == len(deaths)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("pace", "steps"), [("async", "50"), ("async", "40"), ("local:8", "50")])
+def test_leased_schedule_ends_with_run_after_resume(runner: Runner, pace: str, steps: str) -> None:
+    first = runner.run(
+        LEASED_SCHEDULE_SCRIPT, "--pace", pace, "--assign", "lease", "--checkpoint-every", steps, "--steps", steps
+    )
+    assert first.code == 0, first.err
+    assert_leased_schedule_ends_with_run(runner.paceline("resume", "--json", "--steps", "999", str(first.directory)))

@@ -267,7 +267,9 @@ class UnwrappedCheck:
         """Returns a warning if a scheduler was created before ``run.wrap`` and steps after every batch."""
         if not (cause := self._fewer_steps_reason()):
             return []
-        steps = progress.num_worker_steps
+        step_counts = [progress.num_worker_steps]
+        if self._context is not None and self._context.job.assign == "lease":
+            step_counts.append(step_counts[0] // self._context.job.workers)  # a fast worker's scheduler follows the run
         # Only the latest scheduler, the last in this list, is named: with nesting (SequentialLR), it is the outer one.
         early = [
             scheduler
@@ -277,7 +279,7 @@ class UnwrappedCheck:
         names = [
             type(scheduler).__name__
             for scheduler in early
-            if scheduler.last_epoch >= steps - 1 > progress.num_finished_epochs
+            if any(scheduler.last_epoch >= steps - 1 > progress.num_finished_epochs for steps in step_counts)
         ]
         return [
             format_warning(

@@ -17,6 +17,7 @@ from paceline.protocol.update_log import SharedInts
 RING_SIZE = 1024
 _HEADER_WORDS = 8
 _EPOCH, _NEXT_BATCH, _NUM_COMMITTED, _NUM_RELEASED = 0, 1, 2, 3
+_NUM_STARTED, _NUM_STARTED_IN_PREVIOUS_EPOCH = 4, 5  # of all workers, without batches that were released again
 # Offsets in a worker's record in shared memory. The first three fields point into its ring buffer of reserved batches:
 # the oldest not trained on, the oldest unread, and the end. _GUARANTEED_BATCH holds 1 + the index of a batch set aside
 # for this worker, or 0. The ring buffer follows.
@@ -40,6 +41,11 @@ class LeaseTable:
     @property
     def num_committed_batches(self) -> int:
         return self._words[_NUM_COMMITTED]
+
+    @property
+    def started_batch_counts(self) -> tuple[int, int]:
+        """How many batches all workers have started: in the previous epoch, and in the current one. Needs no lock."""
+        return self._words[_NUM_STARTED_IN_PREVIOUS_EPOCH], self._words[_NUM_STARTED]
 
     @property
     def num_released_batches(self) -> int:
@@ -71,6 +77,7 @@ class LeaseTable:
         batches."""
         words = self._words
         words[_EPOCH], words[_NEXT_BATCH], words[_NUM_COMMITTED] = epoch + 1, first_unleased, committed
+        words[_NUM_STARTED] = committed
         capacity = self._max_workers * RING_SIZE
         if len(untrained) > capacity:
             raise ValueError(f"{len(untrained)} batches were released, and there is room for {capacity}")
@@ -84,6 +91,7 @@ class LeaseTable:
         words, start = self._words, self._worker_offset(worker)
         if words[_EPOCH] != epoch + 1:
             words[_EPOCH] = epoch + 1
+            words[_NUM_STARTED_IN_PREVIOUS_EPOCH], words[_NUM_STARTED] = words[_NUM_STARTED], 0
             words[_NEXT_BATCH], words[_NUM_COMMITTED], words[_NUM_RELEASED] = len(active_workers), 0, 0
             for batch_index, rank in enumerate(active_workers):
                 words[self._worker_offset(rank) + _GUARANTEED_BATCH] = batch_index + 1
@@ -152,7 +160,9 @@ class LeaseTable:
         words, start = self._words, self._worker_offset(worker)
         position = words[start + _FIRST_UNSTARTED]
         words[start + _FIRST_UNSTARTED] = position + 1
-        return not words[start + 4 + position % RING_SIZE] & _STOLEN
+        is_held = not words[start + 4 + position % RING_SIZE] & _STOLEN
+        words[_NUM_STARTED] += is_held
+        return is_held
 
     def cancel_last_lease(self, worker: int) -> None:
         self._words[self._worker_offset(worker) + _RING_END] -= 1
@@ -179,6 +189,8 @@ class LeaseTable:
         """
         words, start = self._words, self._worker_offset(worker)
         first = words[start + _FIRST_UNCOMMITTED] if include_started else words[start + _FIRST_UNSTARTED]
+        num_started = sum(1 for _ in self._unstolen_leases(worker, first, words[start + _FIRST_UNSTARTED]))
+        words[_NUM_STARTED] = max(words[_NUM_STARTED] - num_started, 0)  # they may be of the previous epoch
         guaranteed, words[start + _GUARANTEED_BATCH] = words[start + _GUARANTEED_BATCH], 0
         for lease in (
             *self._unstolen_leases(worker, first, words[start + _RING_END]),

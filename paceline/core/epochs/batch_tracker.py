@@ -114,6 +114,10 @@ class BatchTracker:
         """Returns this worker's reserved batches in a training epoch with ``--assign lease``, otherwise None."""
         return self._leases_by_loader[loader] if loader in self._leased_loaders else None
 
+    def started_batch_counts(self, loader: int) -> tuple[int, int]:
+        leases = self._leases_by_loader.get(loader)
+        return (0, 0) if leases is None else leases.lease_table.started_batch_counts
+
     def _start_leased_epoch(self, loader: int) -> bool:
         if (
             loader not in self._leases_by_loader

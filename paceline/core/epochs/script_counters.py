@@ -231,8 +231,10 @@ class ScriptCounters:
         """
         rank, (epoch, batches) = self._context.rank, record.data_position
         is_trained = epoch != 0 and num_trained_batches(self._context.run_state.data_positions, rank, epoch) >= batches
+        # With leases, the steps between two batches vary, and ``leased_schedules.py`` adds those that are missing.
+        is_leased = self._context.job.assign == "lease" and not self._context.job.pace.averages_gradients
         return [
-            steps + rate * is_trained
+            steps + (min(rate, 1) if is_leased else rate) * is_trained
             for steps, rate in zip(
                 record.scheduler_steps, record.scheduler_step_rates or [0] * len(record.scheduler_steps), strict=True
             )

@@ -19,6 +19,7 @@ from torch import nn
 from paceline.core.data.indexed_batches import BatchClaimSource
 from paceline.core.data.loader_iterator import BatchRetryBuffer, LeaseSource, LoopRestorer
 from paceline.core.data.prefetch_tracker import PrefetchTracker
+from paceline.core.epochs.leased_schedules import LeasedSchedules, LeaseProgress
 from paceline.core.epochs.script_variables import ScriptVariables
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.process.script_signals import call_deferred_handlers
@@ -28,7 +29,7 @@ from paceline.protocol.loop_calls import LoopCalls
 from paceline.protocol.sharding import ShardAssignment
 
 
-class LoopState(Protocol):
+class LoopState(LeaseProgress, Protocol):
     """The run's state that controls a worker's loops. A remote worker sees the values of its latest reply."""
 
     @property
@@ -45,10 +46,6 @@ class LoopState(Protocol):
     @property
     def may_drop_gradients(self) -> bool:
         """True if a slow worker's gradient may be dropped. The batch of a dropped gradient is read again."""
-
-    def epoch(self, loader: int) -> int: ...
-
-    def shard_assignment(self, loader: int) -> ShardAssignment | None: ...
 
     def was_gradient_applied(self, loader: int) -> bool | None: ...
 
@@ -82,7 +79,9 @@ class ScriptLoopTracker:
         dist_optimizers: Sequence[DistOptimizerBase],
         step_claims: EpochBatchClaims | None,
         before_batch: Callable[[], None],
+        leased_schedules: LeasedSchedules,
     ) -> None:
+        self.leased_schedules = leased_schedules
         self._loop_calls, self._loop_state, self._dist_optimizers = loop_calls, loop_state, dist_optimizers
         self._step_claims, self._before_batch_callback = step_claims, before_batch
         self._in_training_mode_by_loader: dict[int, bool] = {}  # loader -> True if its last loop began in training mode
@@ -151,9 +150,12 @@ class ScriptLoopTracker:
         if self.script_variables is not None:
             self.script_variables.record_starting_loop(loader, self.current_epoch)
         is_peek = self.script_variables is not None and self.script_variables.is_peek_in_first_epoch(loader)
+        if is_training:
+            self.leased_schedules.before_loop(loader, length)
         is_real, self._batches_to_skip_by_loader[loader], self._is_leased_by_loader[loader] = (
             self._loop_calls.begin_loop(loader, length, is_training and not is_peek, version)
         )
+        self.leased_schedules.after_loop_start(loader, is_leased=self._is_leased_by_loader[loader])
         # If this worker has just joined the run, it has cleared a dummy batch's gradients.
         self._ignore_gradient_change()
         self._in_training_mode_by_loader[loader] = is_training
@@ -221,6 +223,10 @@ class ScriptLoopTracker:
         self.after_fast_forward_callback()
         self._last_loader, self._last_batch_is_real = loader, True
         self.num_batches_yielded += 1
+        if self._is_leased_by_loader[loader] and not self.prefetch_tracker.num_prefetched(loader):
+            self.leased_schedules.start_batch(loader)
+        else:  # a script that prefetches steps its scheduler for an earlier batch than this one
+            self.leased_schedules.end_loop(loader)
         self._loop_calls.on_batch(loader, samples)
 
     def on_step_boundary(self, loader: int) -> None:
@@ -241,7 +247,9 @@ class ScriptLoopTracker:
         return not self.finished and is_in_next_without_stop_handler()
 
     def wait_for_more_batches(self, loader: int) -> bool:
+        self.leased_schedules.on_batches_exhausted(loader, is_epoch_over=False)
         has_more = self._loop_calls.wait_for_more_batches(loader)
+        self.leased_schedules.on_batches_exhausted(loader, is_epoch_over=not has_more)
         self._batches_to_skip_by_loader[loader] = 0  # batches taken over from other workers are never skipped
         return has_more
 
@@ -275,6 +283,7 @@ class ScriptLoopTracker:
         gradient, its batches are not queued to be read again.
         """
         self._active_loaders.discard(loader)
+        self.leased_schedules.end_loop(loader)
         had_dummy = self.has_dummy_batch or (not self._last_batch_is_real and self._last_loader == loader)
         if (
             had_dummy

@@ -17,6 +17,7 @@ from paceline.core.advice.shuffle_check import ManualShuffleCheck
 from paceline.core.checkpoint.script_setup import ResumeSetupChecker
 from paceline.core.data.loader_wrapper import CountSamplesFn, wrap_loader
 from paceline.core.epochs.batch_sizes import have_batch_norm
+from paceline.core.epochs.leased_schedules import LeasedSchedules
 from paceline.core.epochs.script_loops import ScriptLoopTracker
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.memory.reduce_buffer import ReduceValues
@@ -46,6 +47,7 @@ class Worker:
             self.dist_optimizers,
             self._step_claims,
             self._run_checks_before_batch,
+            LeasedSchedules(self.job, runtime.loop_state, is_restarted=bool(runtime.variable_calls.restart_reason)),
         )
         self.zero_grad_tracker = ZeroGradTracker(
             self.dist_optimizers, runtime.on_zero_grad, self._run_checks_before_zero_grad

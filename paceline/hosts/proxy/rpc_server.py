@@ -433,6 +433,7 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
             needs_script_state_restore=runtime.fast_forward.is_restore_pending,
             num_param_edit_discards=runtime.fast_forward.num_param_change_discards,
             is_checkpoint_due=runtime.checkpointer.is_due,
+            started_batch_counts={loader: epoch_tracker.started_batch_counts(loader) for loader in runtime.leases},
             server_wait_by_optimizer=server_waits,
             optimizers_sent_compressed=[
                 index for index in updated if self._proxy_optimizer_by_index[index].has_lossy_parameters

@@ -75,6 +75,9 @@ class RemoteLoopState:
     def was_gradient_applied(self, loader: int) -> bool | None:
         return self._was_batch_applied_by_loader.pop(loader, None)
 
+    def started_batch_counts(self, loader: int) -> tuple[int, int]:
+        return self._runtime.status.started_batch_counts.get(loader, (0, 0))
+
     def leases(self, loader: int) -> _RemoteLeases:
         return _RemoteLeases(self._runtime.proxy, loader, prefetches=loader in self._prefetching_loaders)
 

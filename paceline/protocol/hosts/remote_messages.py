@@ -176,6 +176,8 @@ class RemoteStatus(msgspec.Struct, frozen=True, array_like=True):
     param_group_scalars: list[dict[str, float]] = []
     recent_steps: dict[int, RecentSteps] = {}  # optimizer with embeddings -> its steps since the last answer
     num_param_edit_discards: int = 0  # rises when a restarted script's changes to its parameters must be overwritten
+    # Loader with leases -> how many batches all workers have started: in the previous epoch, and in the current one.
+    started_batch_counts: dict[int, tuple[NonNegativeInt, NonNegativeInt]] = {}
 
 
 class RpcResponse(RemoteMessage, frozen=True, tag=3):

@@ -1,0 +1,223 @@
+"""Steps per-batch learning-rate schedulers by the run's progress, when workers take unequal numbers of batches.
+
+A script counts its schedule by the wrapped ``len(loader)``: one step for as many batches as the run has workers. With
+``--assign lease`` a fast worker would overrun that schedule, and a slow one would never reach its end. So the scheduler
+steps when all workers together have started that many batches. docs/design/data.md has the reasons.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Protocol
+
+from torch.optim.lr_scheduler import LRScheduler
+
+from paceline.config import Job
+from paceline.protocol.sharding import ShardAssignment
+
+# A scheduler counts as per-batch after this many batches in a row with one ``step()`` each. A scheduler that steps on
+# every n-th batch has short streaks around the end of an epoch, so these cases need longer ones.
+_MIN_STREAK, _MIN_STREAK_ACROSS_EPOCHS, _MIN_STREAK_AFTER_SKIP = 2, 3, 8
+# The state from which a worker restarts may lack this many of the last steps of an epoch that has ended since.
+_MAX_MISSING_STEPS = 2
+
+
+class LeaseProgress(Protocol):
+    def epoch(self, loader: int) -> int: ...
+
+    def shard_assignment(self, loader: int) -> ShardAssignment | None: ...
+
+    def started_batch_counts(self, loader: int) -> tuple[int, int]:
+        """Returns how many leased batches all workers have started: in the previous epoch, and in the current one."""
+
+
+@dataclass
+class _SchedulerProgress:
+    """How the script steps one scheduler in its loops over one loader."""
+
+    scheduler: LRScheduler
+    step: Callable[[], None]
+    initial_steps: int  # its ``last_epoch`` before the first of these loops
+    initial_epoch: int | None = None  # the epoch of that loop
+    lag: int = 0  # how many steps the scheduler is behind the run; negative if it is ahead
+    num_calls_in_batch: int = 0
+    streak: int = 0  # number of batches in a row with exactly one ``step()``
+    min_streak: int = _MIN_STREAK
+
+    @property
+    def is_per_batch(self) -> bool:
+        return self.streak >= self.min_streak
+
+
+@dataclass
+class _LoaderProgress:
+    schedulers: dict[int, _SchedulerProgress] = field(default_factory=dict)  # by ``id`` of the scheduler
+    length: int | None = None  # steps per epoch; None if unknown
+    first_epoch: int | None = None  # the first epoch with leases in this process
+    epoch: int | None = None  # the epoch of this process's last batch
+    position: int = 0  # the run's steps in that epoch
+    batch_position: int = 0  # ``position`` when the last batch began
+    is_in_batch: bool = False  # True from the start of a batch until the script asks for the next
+    was_left_before_step: bool = False  # True if a ``break`` came before the scheduler's step on its batch
+
+
+class LeasedSchedules:
+    """The wrapped schedulers of one worker. ``is_restarted``: the script's schedulers are restored after a replay."""
+
+    def __init__(self, job: Job, run: LeaseProgress, *, is_restarted: bool) -> None:
+        self._run, self._num_workers, self._is_restarted = run, job.workers, is_restarted
+        self._is_enabled = job.assign == "lease" and not job.pace.averages_gradients
+        self._round_length = job.pace.local_steps if job.pace.averages_parameters else 0
+        self._schedulers: list[tuple[LRScheduler, Callable[[], None]]] = []
+        self._progress_by_loader: dict[int, _LoaderProgress] = {}
+        self._open_loaders: list[int] = []  # loaders with a leased loop; the last has given the latest batch
+        self._is_stepping = False
+
+    def add_scheduler(self, scheduler: LRScheduler, step: Callable[[], None]) -> None:
+        """``step``: really steps the scheduler."""
+        if self._is_enabled:
+            self._schedulers.append((scheduler, step))
+
+    def on_scheduler_step(self, scheduler: LRScheduler) -> bool:
+        """Called for the script's ``scheduler.step()``. Returns False if the caller must step the scheduler itself."""
+        if not self._open_loaders or self._is_stepping:  # a scheduler may step others, as ``SequentialLR`` does
+            return False
+        progress = self._progress_by_loader[loader := self._open_loaders[-1]]
+        if not progress.is_in_batch or (state := progress.schedulers.get(id(scheduler))) is None:
+            return False
+        state.num_calls_in_batch += 1
+        state.streak = state.streak + 1 if state.num_calls_in_batch == 1 else 0
+        if state.is_per_batch:
+            self._add_lag(progress, self._position(loader, is_batch_done=True))
+            self._catch_up(state)
+        else:
+            self._step(state)
+        return True
+
+    # --- the script's loops; called by ``ScriptLoopTracker`` ---
+
+    def before_loop(self, loader: int, length: int | None) -> None:
+        """Called before each loop in training mode, also a replayed one, and before any state is restored."""
+        if not self._schedulers:
+            return
+        self.end_loop(loader)
+        progress, assignment = self._add_new_schedulers(loader), self._run.shard_assignment(loader)
+        # After a worker was lost or added, ``length`` is divided by another number than the schedule's.
+        progress.length = length if assignment is None or assignment.num_shards == self._num_workers else None
+
+    def after_loop_start(self, loader: int, *, is_leased: bool) -> None:
+        if (progress := self._progress_by_loader.get(loader)) is not None:
+            epoch = self._run.epoch(loader)
+            for state in progress.schedulers.values():
+                state.initial_epoch = epoch if state.initial_epoch is None else state.initial_epoch
+            if is_leased and progress.first_epoch is None:
+                progress.first_epoch = epoch
+
+    def start_batch(self, loader: int) -> None:
+        """Called before the script gets a leased batch."""
+        if not self._schedulers:
+            return
+        progress, epoch = self._progress_by_loader.setdefault(loader, _LoaderProgress()), self._run.epoch(loader)
+        if progress.epoch not in (None, epoch):
+            # After a ``break``, the length of an epoch is known only when all workers have left it.
+            length = -(-self._run.started_batch_counts(loader)[0] // self._num_workers) - progress.was_left_before_step
+            for state in progress.schedulers.values():
+                state.lag += length - progress.position
+                if not state.is_per_batch:
+                    state.min_streak = max(state.min_streak, _MIN_STREAK_ACROSS_EPOCHS)
+            progress.position = progress.batch_position = 0
+        position = self._position(loader, is_batch_done=False)
+        if progress.epoch is None and self._is_restarted:
+            self._align_restored_schedulers(progress, epoch, position)
+        elif loader in self._open_loaders:
+            self._end_batch(progress, position)
+        else:  # the script may use another scheduler in this epoch, so none catches up before its next ``step()``
+            self._add_lag(progress, position)
+        self._add_new_schedulers(loader)
+        progress.epoch, progress.batch_position, progress.is_in_batch = epoch, progress.position, True
+        self._open_loaders = [*(other for other in self._open_loaders if other != loader), loader]
+
+    def on_batches_exhausted(self, loader: int, *, is_epoch_over: bool) -> None:
+        """Called when no batch is left for this worker, and again when none is left for any worker."""
+        if loader in self._open_loaders:
+            num_started = self._run.started_batch_counts(loader)[1]
+            self._end_batch(self._progress_by_loader[loader], (num_started - 1) // self._num_workers + is_epoch_over)
+
+    def end_loop(self, loader: int) -> None:
+        if loader in self._open_loaders:
+            self._open_loaders.remove(loader)
+            progress = self._progress_by_loader[loader]
+            has_stepped = any(state.num_calls_in_batch for state in progress.schedulers.values())
+            progress.was_left_before_step, progress.is_in_batch = progress.is_in_batch and not has_stepped, False
+            for state in progress.schedulers.values():
+                state.num_calls_in_batch = 0
+
+    # --- the run's position, and the steps up to it ---
+
+    def _add_new_schedulers(self, loader: int) -> _LoaderProgress:
+        progress = self._progress_by_loader.setdefault(loader, _LoaderProgress())
+        for scheduler, step in self._schedulers[len(progress.schedulers) :]:
+            progress.schedulers[id(scheduler)] = _SchedulerProgress(scheduler, step, _num_steps(scheduler))
+        return progress
+
+    def _position(self, loader: int, *, is_batch_done: bool) -> int:
+        """Returns the step of the epoch to which this worker's batch belongs, or its next one if ``is_batch_done``."""
+        progress, num_earlier = self._progress_by_loader[loader], max(self._run.started_batch_counts(loader)[1] - 1, 0)
+        if self._round_length:
+            # In a whole round of local SGD all workers take equally many steps, each at its own speed.
+            start = num_earlier // self._num_workers // self._round_length * self._round_length
+            if (stop := start + self._round_length) <= (progress.length or 0):
+                return min(max(progress.batch_position + progress.is_in_batch, start), stop)
+        return (num_earlier + is_batch_done) // self._num_workers
+
+    def _end_batch(self, progress: _LoaderProgress, position: int) -> None:
+        self._add_lag(progress, position)
+        for state in progress.schedulers.values():
+            if progress.is_in_batch and state.num_calls_in_batch != 1:
+                state.lag, state.streak, state.min_streak = 0, 0, _MIN_STREAK_AFTER_SKIP
+            state.num_calls_in_batch = 0
+            self._catch_up(state)
+        progress.is_in_batch = False
+
+    def _add_lag(self, progress: _LoaderProgress, position: int) -> None:
+        """Moves to ``position``, but never back: batches that a lost worker had started are started again."""
+        for state in progress.schedulers.values():
+            state.lag += max(position - progress.position, 0)
+        progress.position = max(position, progress.position)
+
+    def _catch_up(self, state: _SchedulerProgress) -> None:
+        while state.is_per_batch and state.lag > 0:
+            self._step(state)
+
+    def _step(self, state: _SchedulerProgress) -> None:
+        state.lag, self._is_stepping = state.lag - 1, True
+        try:
+            state.step()
+        finally:
+            self._is_stepping = False
+
+    def _align_restored_schedulers(self, progress: _LoaderProgress, epoch: int, position: int) -> None:
+        """Finds how far the run has come since the schedulers' restored state, before a restarted worker's first batch.
+
+        A scheduler that has not taken one step per batch of the run up to that state goes on from where it is.
+        """
+        progress.position = position
+        if progress.length is None or progress.first_epoch is None:
+            return
+        for state in progress.schedulers.values():
+            if state.initial_epoch is None:
+                continue
+            steps, initial_steps = _num_steps(state.scheduler), state.initial_steps
+            min_steps = initial_steps + (progress.first_epoch - state.initial_epoch) * progress.length
+            epoch_start = initial_steps + (epoch - state.initial_epoch) * progress.length
+            if min_steps - _MAX_MISSING_STEPS <= steps <= epoch_start + progress.length:
+                state.lag = epoch_start + position - steps
+                if steps > min_steps > initial_steps:  # it has stepped with each batch of an epoch, and is still in use
+                    state.streak = state.min_streak
+                    state.scheduler.optimizer._opt_called = True  # type: ignore[attr-defined]  # else torch warns
+                    self._catch_up(state)
+
+
+def _num_steps(scheduler: LRScheduler) -> int:
+    return int(getattr(scheduler, "last_epoch", 0))  # ``ChainedScheduler`` has none
