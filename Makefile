@@ -132,7 +132,7 @@ docs: $(READY) ## make the manual a site with a search: site/
 soak: $(READY) ## kill KILLS processes of real jobs at every pace (200), and count every sample
 	@$(BIN)/python -m tests.soak.workers $(or $(KILLS),200) $(ARGS)
 
-machines: $(READY) ## lose and cut off virtual machines of a run for MINUTES (60), and count every sample (root, sshd)
+machines: $(READY) ## lose and cut off firewalled virtual machines for MINUTES (60), and count every sample (root, sshd, nft)
 	@$(BIN)/python -m tests.soak.machines $(or $(MINUTES),60) $(ARGS)
 
 fuzz: $(READY) ## N damaged inputs for every decoder of bytes from elsewhere (1000000)

@@ -12,6 +12,7 @@ from paceline.errors import HostError
 from paceline.network import handshake, tls
 from paceline.network.job_key import KEY_FILE_ENV_VAR
 from paceline.network.link import HANDSHAKE_TIMEOUT_S, Link, LinkSettings
+from paceline.network.shared_port import current_shared_port, firewall_advice, format_address, open_connection
 from paceline.network.tcp_connection import DOWN, UP, DuplexConnection, PeerRefusedError, configure_socket
 from paceline.protocol.frame import FrameError
 from paceline.protocol.hosts.link_session import (
@@ -58,11 +59,12 @@ def connect(settings: LinkSettings, address: tuple[str, int], timeout_s: float =
         link.first_connect_done_event.wait(HANDSHAKE_TIMEOUT_S)
     if not link.has_ever_connected:
         assert link.end_reason is not None
-        address_text = f"{address[0]}:{address[1]}"
         if "job key" in link.end_reason:
             fix = f"copy the same key file to all machines, and set there: {KEY_FILE_ENV_VAR}=job.key"
+        elif current_shared_port() is not None:
+            fix = fix or firewall_advice()
         raise HostError(
-            f"cannot connect to {address_text}: {link.end_reason}",
+            f"cannot connect to {format_address(address)}: {link.end_reason}",
             fix=fix
             or f"test the connection: paceline doctor --listen there, then here: paceline doctor --peer {address[0]}",
         )
@@ -74,7 +76,7 @@ def _dial(link: Link, settings: LinkSettings, address: tuple[str, int], hello: H
     welcomes: list[Welcome] = []
     with ExitStack() as opened:
         for direction in (UP, DOWN):
-            sock = opened.enter_context(socket.create_connection(address, HANDSHAKE_TIMEOUT_S))
+            sock = opened.enter_context(open_connection(address, HANDSHAKE_TIMEOUT_S))
             configure_socket(sock, HANDSHAKE_TIMEOUT_S, settings.limits.silence_timeout_s)
             if settings.credentials is not None:
                 sock = opened.enter_context(

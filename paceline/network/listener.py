@@ -21,6 +21,7 @@ from dataclasses import dataclass, field
 from paceline.errors import HostError
 from paceline.network import handshake, tls
 from paceline.network.link import HANDSHAKE_TIMEOUT_S, Link, LinkSettings
+from paceline.network.shared_port import accept_connection, current_shared_port
 from paceline.protocol.frame import FrameError
 from paceline.protocol.hosts.link_session import (
     ExistingSession,
@@ -79,7 +80,7 @@ class Listener:
         reuse_port: bool = False,
     ) -> None:
         """Listens at ``port`` (0: any free port). ``reuse_port``: True if ``reserve_port`` has reserved the port.
-        Raises HostError."""
+        Behind a shared port, ``port`` is only the listener's number, and ``host`` is that port's. Raises HostError."""
         self._settings = settings
         self._on_refused = on_refused
         self._log_limiter = RefusalLogLimiter()
@@ -87,8 +88,12 @@ class Listener:
         self._links: dict[tuple[int, str], Link] = {}
         # file descriptor -> connection that has not finished the handshake, the oldest first
         self._half_open_connection_by_fd: dict[int, _HalfOpenConnection] = {}
-        self._sock = open_listening_socket(host, port, reuse_port=reuse_port)
-        self.port: int = self._sock.getsockname()[1]
+        if (shared := current_shared_port()) is None:
+            self._sock = open_listening_socket(host, port, reuse_port=reuse_port)
+            port = self._sock.getsockname()[1]
+        else:
+            host, (self._sock, port) = shared.address, shared.listen(port)
+        self.host, self.port = host, port  # the address for ``connect``
         self._selector = selectors.DefaultSelector()
         self._selector.register(self._sock, selectors.EVENT_READ)
         self._wakeup_reader, self._wakeup_writer = socket.socketpair()
@@ -139,13 +144,18 @@ class Listener:
 
     def _accept(self) -> None:
         try:
-            sock, (host, port, *_) = self._sock.accept()
+            sock = accept_connection(self._sock)
         except OSError as error:
             if error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM):
                 if self._half_open_connection_by_fd:
                     self._drop_oldest_half_open("this process has too many open files")
                 # pause, since the connection is still pending and would wake this thread again at once
                 self._stop_event.wait(0.1)
+            return
+        try:
+            host, port, *_ = sock.getpeername()
+        except OSError:  # the peer has reset the connection
+            sock.close()
             return
         if len(self._half_open_connection_by_fd) >= MAX_HALF_OPEN:
             self._drop_oldest_half_open(f"more than {MAX_HALF_OPEN} concurrent unfinished handshakes")

@@ -24,7 +24,7 @@ class RemoteProcessTask(msgspec.Struct, frozen=True):
     num_workers: int
     num_stages: int
     num_micro_batches: int
-    tcp_store_port: int  # the port of torch's TCPStore, through which stages find each other
+    tcp_store_port: int  # the port of the key-value store, through which workers and stages find each other
     seed: int
     host_by_rank: tuple[str, ...] = ()  # by rank: the host of each worker, if several hosts average gradients
     local_rank: int = 0  # the worker's local rank, which selects its GPU

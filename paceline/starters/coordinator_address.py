@@ -19,7 +19,9 @@ import msgspec
 
 from paceline.config import Job
 from paceline.errors import ConfigError
-from paceline.network.job_key import KEY_BYTES, KEY_ENV_VAR, KEY_FILE_ENV_VAR
+from paceline.hosts.links.proxy_endpoints import ProxyEndpoints
+from paceline.network.job_key import KEY_BYTES, KEY_ENV_VAR, KEY_FILE_ENV_VAR, job_key_from_env
+from paceline.network.key_value_store import KeyValueServer
 from paceline.network.listener import reserve_port
 from paceline.starters.shell_quoting import quote_command_for_any_shell
 from paceline.system.spawn import python_call_command
@@ -27,9 +29,10 @@ from paceline.system.spawn import python_call_command
 
 def reserve_proxy_ports(host: str, job: Job) -> list[socket.socket]:
     """Reserves a port for each worker that the run may have, then one for each remote server, until the sockets are
-    closed. The ports count up from the job's port; if that is 0, any free ports are used. Raises HostError."""
-    count = job.worker_limit + len(job.servers_elsewhere)
-    return [reserve_port(host, job.port + candidate if job.port else 0) for candidate in range(count)]
+    closed. The ports count up from the job's port; if that is 0, any free ports are used. With ``--hosts`` the job's
+    port is the shared one, and the reserved ports only number the listeners behind it. Raises HostError."""
+    count, first = job.worker_limit + len(job.servers_elsewhere), 0 if job.hosts else job.port
+    return [reserve_port(host, first + candidate if first else 0) for candidate in range(count)]
 
 
 def worker_and_server_ports(
@@ -93,13 +96,10 @@ def is_insecure_env_set(environment: Mapping[str, str]) -> bool:
     return insecure
 
 
-def start_tcp_store_server(host: str) -> Any:
-    """Serves a torch TCPStore, through which the run's processes find each other."""
-    os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # else torch warns about IP addresses without a hostname
-    from torch.distributed import TCPStore  # type: ignore[attr-defined]
-
-    sock = reserve_port(host)
-    return TCPStore(host, sock.getsockname()[1], is_master=True, wait_for_workers=False, master_listen_fd=sock.detach())
+def start_tcp_store_server(endpoint: ProxyEndpoints) -> KeyValueServer:
+    """Serves the store through which the run's processes find each other, until it is closed. Takes the job key from
+    the environment, as the proxies do. Raises HostError."""
+    return KeyValueServer(endpoint.host, endpoint.job_name, None if endpoint.insecure else job_key_from_env(os.environ))
 
 
 def start_module_process(

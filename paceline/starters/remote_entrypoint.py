@@ -11,9 +11,8 @@ import os
 import socket
 import sys
 import threading
-from datetime import timedelta
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import NoReturn
 
 import msgspec
 import torch
@@ -24,20 +23,20 @@ from paceline.core.process import main_module
 from paceline.core.process import process_context as contexts
 from paceline.core.process.gpu_assignment import assign_gpu
 from paceline.core.process.snapshot_reads import install_snapshot_reads
-from paceline.errors import ConfigError, HostError, PacelineError, ScriptError
+from paceline.errors import ConfigError, PacelineError, ScriptError
 from paceline.extensions.layouts.hosts.stage_runner import MultiHostPipeline, StageConfig, StageScriptRunner
 from paceline.hosts.allreduce.topology import Topology
 from paceline.hosts.remote.adopted_worker import AdoptedWorker
 from paceline.hosts.remote.remote_worker import RemoteWorker
 from paceline.hosts.servers.remote_server import run_remote_server
 from paceline.network.job_key import JobKey, job_key_from_env
+from paceline.network.key_value_store import KeyValueClient
 from paceline.starters.actor_task import RemoteProcessTask
 from paceline.starters.coordinator_address import local_address_for_peer
 from paceline.starters.remote_process import WorkerExitHandler, connect_worker_to_proxy
 from paceline.system.prctl import die_with_parent, set_process_name
 
 _READ_CHUNK_BYTES = 1 << 15
-_STORE_CONNECT_TIMEOUT = timedelta(seconds=30)
 _FINAL_FLUSH_TIMEOUT_S = 2.0  # time limit for sending the last output
 _LOCAL_DATA_REASON = "with --data own, each machine reads its own files, except for modules"
 
@@ -141,18 +140,9 @@ def _pipeline_stage_config(task: RemoteProcessTask, key: JobKey | None) -> Stage
     )
 
 
-def _connect_tcp_store(task: RemoteProcessTask) -> Any:
-    """Connects to torch's TCPStore at the coordinator, through which the run's processes find each other."""
-    from torch.distributed import TCPStore  # type: ignore[attr-defined]
-
-    host = task.endpoint.host
-    try:
-        return TCPStore(host, task.tcp_store_port, wait_for_workers=False, timeout=_STORE_CONNECT_TIMEOUT)
-    except RuntimeError:
-        raise HostError(
-            f"this node cannot connect to {host} port {task.tcp_store_port}, where `paceline run` is",
-            fix="check the firewall; --interface chooses another address",
-        ) from None
+def _connect_tcp_store(task: RemoteProcessTask) -> KeyValueClient:
+    """Connects to the store at the coordinator, through which the run's processes find each other."""
+    return KeyValueClient((task.endpoint.host, task.tcp_store_port), task.endpoint.job_name, _resolve_job_key(task))
 
 
 def _resolve_job_key(task: RemoteProcessTask) -> JobKey | None:

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import cached_property
-from typing import Any
 
 from paceline.config_values import parse_layout
 from paceline.core.process.entrypoint import Script
+from paceline.network.key_value_store import KeyValueServer
 from paceline.starters.actor_task import RemoteProcessTask
 from paceline.starters.coordinator_address import start_tcp_store_server
 from paceline.starters.starter import Placement, ProcessId
@@ -21,6 +20,8 @@ class TaskFactory:
         self._job, self._endpoints = placement.job, placement.endpoints
         self._host_id_by_rank = tuple(host_id_by_rank) if placement.job.stages == 1 else ()
         self._job_key_hex, self._hash_seed = job_key_hex, hash_seed
+        # Workers of several hosts, and pipeline stages, find each other there.
+        self._store: KeyValueServer | None = None
 
     def make_task(self, process: ProcessId, script: Script, threads: int) -> RemoteProcessTask:
         job, endpoints, rank, is_server = self._job, self._endpoints, process.rank, process.role == "server"
@@ -42,12 +43,15 @@ class TaskFactory:
             num_workers=job.workers,
             num_stages=job.stages,
             num_micro_batches=parse_layout(job.layout)[1],
-            tcp_store_port=self._store.port if may_allreduce or job.stages > 1 else 0,
+            tcp_store_port=self._get_store_port() if may_allreduce or job.stages > 1 else 0,
             seed=job.seed,
             host_by_rank=() if is_server else hosts,
         )
 
-    @cached_property
-    def _store(self) -> Any:
-        """The key-value store through which workers of several hosts, and pipeline stages, find each other."""
-        return start_tcp_store_server(self._endpoints.host)
+    def _get_store_port(self) -> int:
+        self._store = self._store or start_tcp_store_server(self._endpoints)
+        return self._store.port
+
+    def close(self) -> None:
+        if self._store is not None:
+            self._store.close()

@@ -1,4 +1,5 @@
-"""Loses, shuts down and cuts off random machines of a run for some minutes, then counts each sample. Needs root, sshd.
+"""Loses, shuts down and cuts off random machines of a run for some minutes, then counts each sample. Needs root, sshd
+and nft: the machines are behind firewalls.
 
 python -m tests.soak.machines MINUTES [PACE [SEED]]
 """
@@ -55,7 +56,7 @@ def inject_fault(machines: Machines, chance: random.Random) -> str:
 
 def main(minutes: str, pace: str = "sync", seed: str = "0") -> None:
     chance, began_s, faults = random.Random(seed), time.monotonic(), 0
-    with tempfile.TemporaryDirectory() as directory, start_machines(3, Path(directory)) as machines:
+    with tempfile.TemporaryDirectory() as directory, start_machines(3, Path(directory), firewall=True) as machines:
         machines.reads_output = False
         machines.run("--pace", pace)
         while time.monotonic() < began_s + 60 * float(minutes):

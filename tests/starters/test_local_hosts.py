@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import os
+import socket
 
 import pytest
 
@@ -23,6 +25,21 @@ def test_local_host_trains_without_ssh(runner: Runner) -> None:
     for a, b in zip(two, one, strict=True):
         assert a == pytest.approx(b, rel=1e-12, abs=1e-12)
     assert (ended.summary["status"], ended.summary["workers"], ended.summary["bytes_sent"]) == ("done", 2, 0)
+
+
+@pytest.mark.long
+def test_hosts_that_are_one_machine_share_port_in_consecutive_runs(runner: Runner) -> None:
+    runner.write("train.py", TRAIN_SCRIPT)
+    runner.write("ssh", '#!/bin/sh\nfor last; do :; done\nexec sh -c "$last"\n')
+    (runner.cwd / "ssh").chmod(0o755)
+    with socket.create_server(("127.0.0.1", 0)) as sock:
+        port = sock.getsockname()[1]
+    words = ("run", "--hosts", "localhost,node7", "--port", str(port), "train.py", "two.json")
+    for options in ((), ("--insecure",)):
+        path = f"{runner.cwd}:{os.environ['PATH']}"
+        ended = runner.start("-m", "paceline", words[0], *options, *words[1:], PATH=path).end()
+        assert ended.code == 0, ended.err
+        assert f"port {port}, " in ended.out + ended.err
 
 
 @pytest.mark.long

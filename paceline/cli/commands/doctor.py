@@ -1,4 +1,4 @@
-"""``paceline doctor``: prints whether this machine can train, or how fast the network to another machine is."""
+"""``paceline doctor``: prints whether this machine can train, whether machines reach each other, or how fast."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from ipaddress import ip_address
 from rich.console import Console as Screen
 from rich.text import Text
 
-from paceline.cli.commands.doctor_checks import CheckResult, NetworkProbe, run_host_checks
+from paceline.cli.commands.doctor_checks import CheckResult, NetworkProbe, check_ports_of_hosts, run_host_checks
 from paceline.cli.parsing.options import Flags, int_option, runs_root_directory
 from paceline.cli.terminal.output import create_screen, print_json
 from paceline.errors import HostError, UsageError
@@ -30,6 +30,12 @@ def run_doctor(arguments: Sequence[str], flags: Flags) -> int:
         why = "one machine listens, the other one measures"
         raise UsageError("--listen and --peer are given together", why=why, options={"listen": None})
     screen = create_screen()
+    if (hosts := flags.get("hosts")) is not None:
+        if is_listening or peer is not None:
+            other = "listen" if is_listening else "peer"
+            why = "--hosts tests all machines from this one"
+            raise UsageError(f"--hosts and --{other} are given together", why=why, options={other: None})
+        return _print_check_results(check_ports_of_hosts(hosts, port or 0, flags.get("interface")), is_json, screen)
     if is_listening:
         return serve_network_probes(os.environ, DEFAULT_PORT if port is None else port, insecure, screen)
     if peer is not None:

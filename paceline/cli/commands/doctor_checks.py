@@ -29,6 +29,7 @@ from paceline.network.link import Link, LinkClosed, LinkEndedError, LinkSettings
 from paceline.network.listener import open_listening_socket
 from paceline.network.tls import TlsCredentials
 from paceline.protocol.hosts.link_session import PeerIdentity
+from paceline.starters.ssh import port_check, ssh_hosts
 from paceline.system import host_limits, segment
 
 OK, ADVICE, FAILED = "ok", "advice", "trouble"
@@ -218,6 +219,21 @@ def _check_job_key(environment: Mapping[str, str]) -> tuple[str, str]:
         return f"none; torchrun on several machines needs one ({KEY_FILE_ENV_VAR})", ""
     TlsCredentials.issue(key)
     return f"found, fingerprint {key.fingerprint}", ""
+
+
+def check_ports_of_hosts(hosts: str, port: int, interface: str | None) -> list[CheckResult]:
+    """Tests the connections that ``paceline run`` needs. Raises UsageError, ConfigError, HostError."""
+    local_names = ssh_hosts.local_names_and_addresses()
+    remote_hosts = [host for host in dict.fromkeys(ssh_hosts.parse_worker_hosts(hosts)) if host not in local_names]
+    if not remote_hosts:
+        return [CheckResult("ports", "--hosts names no other machine", ADVICE, "paceline doctor --hosts HOST,HOST")]
+    address = advertised_address.detect_local_address(interface).address if interface else ""
+    choose_port = "open one port on all machines, and name it here and for paceline run: --port N"
+    port_text = f"port {port}" if port else "a free port"
+    return [
+        CheckResult("ports", closed.message, FAILED, closed.fix if port else choose_port)
+        for closed in port_check.find_closed_ports(remote_hosts, address, port)
+    ] or [CheckResult("ports", f"all {len(remote_hosts) + 1} machines can connect to each other at {port_text}")]
 
 
 @dataclass(frozen=True)

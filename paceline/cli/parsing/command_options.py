@@ -53,6 +53,7 @@ PEER_OPTION = {
 DOCTOR_OPTIONS = {
     "--listen": "wait for another machine that runs --peer",
     "--peer HOST[:PORT]": "measure the network to a machine that runs --listen",
+    "--hosts LIST": "check over SSH that this machine and these can all connect to each other, at --port",
     "--port N": "port to check, or to listen on [default: 29777 with --listen]",
     "--interface WHICH": "network to check: interface name, address or subnet",
     "--insecure": "connect without encryption and authentication",

@@ -304,7 +304,8 @@ a test without a key, use --insecure on both machines.
 Examples:
   paceline doctor
   paceline doctor --listen               on one machine
-  paceline doctor --peer node7           on the other one""",
+  paceline doctor --peer node7           on the other one
+  paceline doctor --hosts node7,node8 --port 29500""",
     ),
     "export": Command("", "Write a job for SLURM or Kubernetes, or a Flower app.", "COMMAND"),
     "export slurm": Command(

@@ -130,7 +130,8 @@ JOB_OPTIONS: OptionTable = {
         "--codec HOW": f"compress gradients between machines: {', '.join(CODECS)} [default: none]",
         "--interface WHICH": "network that workers connect to: interface name, address or subnet [default: "
         "the one that SSH or Ray uses]",
-        "--port N": "first port for workers to connect to; each worker needs one, --hosts one more [default: any free]",
+        "--port N": "the only port of each machine with --hosts; else the first of one port for each worker "
+        "[default: any free]",
         "--insecure": "connect without encryption and authentication [default: off]",
         "--server-hosts N": "number of machines for the parameter servers; own or own:N: 1 or N machines without "
         "workers [default: one per server with Ray, else 1]",

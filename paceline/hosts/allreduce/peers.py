@@ -1,7 +1,7 @@
 """Connects the lowest ranks of all hosts with each other, so that gradients need not pass through the coordinator.
 
-Each worker listens at a port and publishes it in torch's store. Of two workers, the one with the higher rank connects.
-If a link ends, all gradients go to the coordinator from then on.
+Each worker listens at a port and publishes it in the run's key-value store. Of two workers, the one with the higher
+rank connects. If a link ends, all gradients go to the coordinator from then on.
 """
 
 from __future__ import annotations
@@ -107,13 +107,12 @@ class PeerLinks:
             on_event=self._on_event,
             get_buffer=self._get_buffer,
         )
-        self._local_address = coordinator.local_address
-        self._listener = Listener(self._link_settings, self._local_address)
+        self._listener = Listener(self._link_settings, coordinator.local_address)
 
     def wait_for_links(self) -> bool:
         """Waits for links to all other hosts. Returns False if a link fails, or if a host's CPU or torch differs."""
         self._topology.publish_to_store(
-            f"peer/{self.rank}", f"{self._local_address} {self._listener.port} {arithmetic_fingerprint()}"
+            f"peer/{self.rank}", f"{self._listener.host} {self._listener.port} {arithmetic_fingerprint()}"
         )
         deadline_s = time.monotonic() + _CONNECT_TIMEOUT_S
         try:

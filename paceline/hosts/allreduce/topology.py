@@ -18,7 +18,7 @@ class Topology:
     """Which host each worker is on. ``host_by_rank``: by rank; empty if all workers are on this host."""
 
     host_by_rank: Sequence[str] = ()
-    store: Any = None  # torch.distributed's key-value store; None if the run has none
+    store: Any = None  # a ``KeyValueClient``, or under torchrun torch's store; None if the run has none
 
     def host_name(self, rank: int) -> str:
         return self.host_by_rank[rank] if self.host_by_rank else host_id()

@@ -105,7 +105,7 @@ class RemoteServer:
             ),
             host,
         )
-        self._coordinator_link.send(server_protocol.ServerAddress(host, self._listener.port))
+        self._coordinator_link.send(server_protocol.ServerAddress(self._listener.host, self._listener.port))
 
     # --- called by the links' threads, which must register receive buffers before they read the next message ---
 

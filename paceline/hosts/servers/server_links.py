@@ -28,6 +28,7 @@ from paceline.hosts.servers.remote_server import SERVER_ROLE
 from paceline.hosts.servers.server_sharding import param_range_of_servers, server_shards
 from paceline.network.connect import connect
 from paceline.network.link import Link, LinkClosed, LinkEndedError, LinkEvent, PeerMessage
+from paceline.network.shared_port import format_address
 from paceline.network.tensor_inbox import TensorInbox, send_range, send_tensor
 from paceline.protocol.hosts import remote_messages, server_protocol
 from paceline.protocol.hosts.link_session import InvalidMessageError
@@ -62,7 +63,7 @@ class ServerLinks:
         for server, address in addresses.items():
             link = self.links_by_server[server] = connect(settings, address, _CONNECT_TIMEOUT_S)
             if (link.peer.role, link.peer.rank) != (SERVER_ROLE, server):
-                raise HostError(f"{link.peer} answered at the address of server {server}, {address[0]}:{address[1]}")
+                raise HostError(f"{link.peer} answered at the address of server {server}, {format_address(address)}")
 
     def close_links(self) -> None:
         for link in self.links_by_server.values():

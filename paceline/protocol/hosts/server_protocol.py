@@ -26,7 +26,7 @@ SYNC_SHARD, ALL_SHARDS = 0, -1
 
 _ShardIndex = Annotated[int, msgspec.Meta(ge=ALL_SHARDS, lt=2**62)]
 _Host = Annotated[str, msgspec.Meta(pattern=r"\A[!-~]{1,255}\Z")]
-_Port = Annotated[int, msgspec.Meta(ge=1, le=65535)]
+_Port = Annotated[int, msgspec.Meta(ge=1, lt=2**32)]  # behind a shared port, the listener's number
 
 
 def is_remote_server(server: int, num_hosts: int) -> bool:

@@ -78,6 +78,7 @@ class RayStarter:
         endpoints = ProxyEndpoints(address.address, ports, os.urandom(8).hex(), os.getpid(), job.insecure, server_ports)
         placement = Placement(job, endpoints)
         self._tasks = TaskFactory(placement, host_ids, self._job_key_hex, python_hash_seed(job, resume))
+        self._exit_stack.callback(self._tasks.close)
         self._stopped_ranks, self._should_try_scale_up = set(), True
         return placement
 

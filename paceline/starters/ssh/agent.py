@@ -37,6 +37,8 @@ from paceline.core.variables import variable_files
 from paceline.errors import HostError, PacelineError, format_warning
 from paceline.events import Summary, read_records
 from paceline.network.link import Link, LinkEvent, PeerConnected, PeerMessage
+from paceline.network.port_acceptor import serve_shared_port
+from paceline.network.shared_port import FIRST_FIXED_NUMBER
 from paceline.protocol import messages
 from paceline.protocol.hosts.leader_election import NO_CHECKPOINT, LeaderElection
 from paceline.run_lock import COORDINATOR_FILE, agent_directory, is_locked, lock_run_directory
@@ -415,7 +417,7 @@ def _choose_listen_address(config: AgentConfig) -> tuple[str, int]:
     assert first is not None
     return config.agent_addresses[config.host_index] or (
         local_address_for_peer(first[0]),
-        job.port and job.port + job.worker_limit,
+        job.port and FIRST_FIXED_NUMBER + config.host_index,
     )
 
 
@@ -448,6 +450,8 @@ def main(coordinator_fd: int = -1) -> NoReturn:
             config = _load_or_init_config(config)
             exit_stack.enter_context(lock_run_directory(agent_directory(config.run_directory, config.host_index)))
             config.save()
+            address, port = _choose_listen_address(config)[0], decode_job(config.encoded_job).port
+            exit_stack.enter_context(serve_shared_port(address, port, config.session_id))
             agent = Agent(
                 config, AgentCoordinatorChannel(socket.socket(fileno=coordinator_fd)) if coordinator_fd >= 0 else None
             )

@@ -28,7 +28,8 @@ from paceline.errors import Interrupted, PacelineError, format_warning
 from paceline.events import Record, Summary
 from paceline.network.advertised_address import AdvertisedAddress, detect_local_address
 from paceline.network.job_key import KEY_BYTES
-from paceline.network.listener import open_listening_socket, reserve_port
+from paceline.network.listener import open_listening_socket
+from paceline.network.shared_port import use_shared_port
 from paceline.starters.coordinator_address import (
     describe_coordinator_address,
     reserve_proxy_ports,
@@ -37,6 +38,7 @@ from paceline.starters.coordinator_address import (
 )
 from paceline.starters.ssh import agent, host_report, ssh_hosts
 from paceline.starters.ssh.agent_messages import AgentConfig, AgentCoordinatorChannel, RunHostDescription
+from paceline.starters.ssh.port_check import require_open_ports
 from paceline.starters.ssh.ssh_coordinator import (
     AGENT_EXIT_TIMEOUT_S,
     CoordinatorSteppedDownError,
@@ -97,6 +99,8 @@ class SshClusterRunner:
         ssh_hosts.check_hosts_fit_layout(job, self._local_host_names)
         advertised = detect_local_address(job.interface) if job.interface else None
         remote_hosts = self._host_names[1:]
+        if job.port:
+            require_open_ports(remote_hosts, advertised.address if advertised else "", job.port, log)
         with open_listening_socket("", job.port) as endpoint:
             address = advertised.address if advertised else ""
             requirements = self._describe_requirements(address, endpoint.getsockname()[1])
@@ -127,15 +131,13 @@ class SshClusterRunner:
         )
         for sock in self._reserved_port_sockets:
             self._exit_stack.callback(sock.close)
-        self._agent_port_socket = reserve_port(
-            advertised.address, job.port + len(self._reserved_port_sockets) if job.port else 0
-        )
+        self._agent_port_socket = open_listening_socket(advertised.address, job.port)
         self._exit_stack.callback(self._agent_port_socket.close)
         log(
             describe_coordinator_address(
                 advertised.address,
                 advertised.reason,
-                [*self._reserved_port_sockets, self._agent_port_socket],
+                [*([] if job.port else self._reserved_port_sockets), self._agent_port_socket],
                 insecure=job.insecure,
             )
         )
@@ -171,6 +173,7 @@ class SshClusterRunner:
         self, program: Script, watch: Callable[[Record], None], argv: Sequence[str], notice: str
     ) -> Summary:
         config = self._build_agent_config(self._job, program, argv)
+        self._exit_stack.enter_context(use_shared_port(self._coordinator_address, self._job.port, config.session_id))
         parent_socket, child_socket = socket.socketpair()
         self._agent_port_socket.close()  # releases the reserved port, at which this machine's agent will listen
         with child_socket:

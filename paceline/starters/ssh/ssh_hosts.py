@@ -23,6 +23,10 @@ SSH_COMMAND = (
     *("ssh", "-T", "-o", "BatchMode=yes", "-o", "ConnectTimeout=10", "-o", "ServerAliveInterval=15"),
     *("-o", "ControlMaster=no", "-o", "ControlPath=none", "-o", "ClearAllForwardings=yes", "--"),
 )
+# BatchMode does not apply to jump hosts. These variables make their password prompts fail instead of waiting.
+NO_PASSWORD_PROMPT_ENV = {"SSH_ASKPASS": "false", "SSH_ASKPASS_REQUIRE": "force"}
+RETRY_INTERVAL_S = 2.0  # pause before a host is tried again
+OVERLOAD_RETRY_TIMEOUT_S = 20.0  # how long to retry if an SSH server refuses because too many clients are logging in
 _HOST_SPEC_PATTERN = re.compile(r"((?:[\w.-]+@)?(?:\w[\w.-]*|\[[\da-fA-F:]+(?:%\w+)?\]))(?::(\d+))?")
 # Prefixes of a system Python, whose directories also hold other programs.
 SYSTEM_PYTHON_PREFIXES = ("/usr", "/usr/local")
@@ -157,6 +161,10 @@ def ssh_connection_error(host: str, output: str) -> PacelineError:
     return HostError(f"no SSH connection to {host}", why=last_line, fix=f"ssh {host} true")
 
 
+def ssh_not_installed_error() -> ConfigError:
+    return ConfigError("the command ssh is not installed", fix="sudo apt install openssh-client")
+
+
 def _has_ssh_key() -> bool:
     """True if ``ssh-copy-id`` finds a key of this user to copy."""
     return any((Path.home() / ".ssh").glob("id*.pub")) or "SSH_AUTH_SOCK" in os.environ
@@ -199,7 +207,8 @@ def launcher_unreachable_error(host: str, remote: HostReport, port: int) -> Host
     return HostError(
         f"{host} cannot connect to this machine at {remote.launcher_address} port {port}",
         why="a firewall blocks the port, or the address is not this machine's",
-        fix=f"sudo ufw allow from {remote.host_address}; or choose an address of this machine: --interface",
+        fix=f"sudo ufw allow from {remote.host_address}; or open one port on all machines and name it: --port N; "
+        "or choose an address of this machine: --interface",
     )
 
 

@@ -30,10 +30,6 @@ from paceline.system.spawn import IMPORT_ROOT
 # Dependencies whose wheels may need a newer glibc than Python.
 _COMPILED_DEPENDENCIES = ("torch", "numpy", "cryptography.x509")
 _REPORT_TIMEOUT_S = 60.0  # time limit for a host's report
-_RETRY_INTERVAL_S = 2.0  # pause before a host is tried again
-_OVERLOAD_RETRY_TIMEOUT_S = 20.0  # how long to retry if an SSH server refuses because too many clients are logging in
-# BatchMode does not apply to jump hosts. These variables make their password prompts fail instead of waiting.
-_NO_PASSWORD_PROMPT_ENV = {"SSH_ASKPASS": "false", "SSH_ASKPASS_REQUIRE": "force"}
 
 
 @dataclass(frozen=True)
@@ -177,7 +173,7 @@ def fetch_host_report(host: str, python: Sequence[str], requirements: HostRequir
 
 def _run_over_ssh(host: str, command: str, stdin_data: bytes) -> subprocess.CompletedProcess[bytes]:
     """Runs a command on a host, with ``stdin_data`` as its input. Raises ConfigError, HostError."""
-    start_s, variables = time.monotonic(), os.environ | _NO_PASSWORD_PROMPT_ENV
+    start_s, variables = time.monotonic(), os.environ | ssh_hosts.NO_PASSWORD_PROMPT_ENV
     try:
         while True:
             remaining_s = start_s + _REPORT_TIMEOUT_S - time.monotonic()
@@ -186,10 +182,10 @@ def _run_over_ssh(host: str, command: str, stdin_data: bytes) -> subprocess.Comp
             is_overloaded = ssh_hosts.is_ssh_server_overloaded(
                 process.returncode, process.stderr.decode(errors="replace")
             )
-            if not is_overloaded or time.monotonic() > start_s + _OVERLOAD_RETRY_TIMEOUT_S:
+            if not is_overloaded or time.monotonic() > start_s + ssh_hosts.OVERLOAD_RETRY_TIMEOUT_S:
                 return process
-            time.sleep(_RETRY_INTERVAL_S)
+            time.sleep(ssh_hosts.RETRY_INTERVAL_S)
     except FileNotFoundError:
-        raise ConfigError("the command ssh is not installed", fix="sudo apt install openssh-client") from None
+        raise ssh_hosts.ssh_not_installed_error() from None
     except subprocess.TimeoutExpired:
         raise HostError(f"{host} has not answered within {_REPORT_TIMEOUT_S:g} s", fix=f"ssh {host}") from None

@@ -8,6 +8,7 @@ import os
 import socket
 import time
 from collections.abc import Collection, Iterator, Sequence
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from itertools import count
@@ -62,7 +63,7 @@ class SshStarter:
         self._host_by_rank, self._available_hosts = host_by_rank, available_hosts
         self._requested_job, self._reserved_port_sockets = decode_job(config.encoded_job), reserved_port_sockets
         self._launcher: LauncherClient | None = None  # None until training has started for the first time
-        self._attempts = count(1)
+        self._attempts, self._exit_stack = count(1), ExitStack()
         self._progress: TrainingProgress | None = None
         self._last_sent_progress: TrainingProgress | None = None
 
@@ -102,6 +103,7 @@ class SshStarter:
         )
         placement = Placement(job, endpoints)
         self._tasks = TaskFactory(placement, [host.host_id for host in hosts], config.job_key_hex, config.hash_seed)
+        self._exit_stack.callback(self._tasks.close)
         return placement
 
     def _wait_for_surviving_hosts(self, launcher: LauncherClient) -> Collection[int]:
@@ -220,7 +222,8 @@ class SshStarter:
         return None
 
     def release(self) -> None:
-        """Does nothing: processes end with their links, and agents kill those that are left."""
+        """Processes end with their links, and agents kill those that are left."""
+        self._exit_stack.close()
 
     # --- lost machines ---
 

@@ -20,6 +20,7 @@ from tests.support.hosts.ssh_server import processes_on, ssh_server, trust
 from tests.support.processes.runner import Runner, RunningCommand, await_death
 
 WAIT_S = 150.0
+OPEN_PORT = 29500  # with firewalls, the only one besides SSH
 # Adam without averages moves each parameter that has a gradient by 1, however many workers share the step. The script
 # ends after the epoch in which the file ``end`` appears: all workers learn that through a parameter.
 COUNTING_SCRIPT = """
@@ -66,6 +67,7 @@ class Machines:
     def __init__(self, hosts: Sequence[Host], directory: Path, runner: Runner, disks: Sequence[Path]) -> None:
         self.hosts, self.disks, self.shared_directory, self._runner = hosts, disks, directory / "board", runner
         self._path = f"{directory / 'bin'}:{os.environ['PATH']}"
+        self.port_options: tuple[str, ...] = ()  # what a run needs to pass the machines' firewalls
         self.reads_output = True  # False: the output of commands is dropped, so that it fills no pipe
 
     def paceline(self, machine: int, *arguments: str) -> RunningCommand:
@@ -86,7 +88,7 @@ class Machines:
         standby has a checkpoint if one is due ``every`` few seconds."""
         names = ",".join(["localhost", *(host.address for host in self.hosts[1:] for _ in range(each))])
         words = ("--hosts", names, "--checkpoint-every", every, *options, "train.py", f"at:{self.shared_directory}")
-        running = self.paceline(0, "run", *words)
+        running = self.paceline(0, "run", *self.port_options, *words)
         self.await_steps(*range(len(self.hosts)))
         if "none" not in options and every.endswith("s"):
             self.await_checkpoint_copy(1)
@@ -200,9 +202,16 @@ class Machines:
 
 @contextmanager
 def start_machines(
-    count: int, directory: Path, *, timeout_s: float = 600.0, shares: bool = False, variables: str = ""
+    count: int,
+    directory: Path,
+    *,
+    timeout_s: float = 600.0,
+    shares: bool = False,
+    variables: str = "",
+    firewall: bool = False,
 ) -> Iterator[Machines]:
-    """``shares``: the machines have one disk, as with a file server. ``variables``: names of those that SSH passes."""
+    """``shares``: the machines have one disk, as with a file server. ``variables``: names of those that SSH passes.
+    ``firewall``: each machine lets only SSH and OPEN_PORT in, and ``Machines.run`` uses that port."""
     for name in ("work", "board", "bin"):
         (directory / name).mkdir()
     runner, settings = Runner(directory / "work", timeout_s), ["IdentitiesOnly yes", "IdentityAgent none"]
@@ -231,6 +240,10 @@ def start_machines(
         )
         (directory / "bin" / "ssh").chmod(0o755)
         machines = Machines(hosts, directory, runner, disks)
+        if firewall:
+            machines.port_options = ("--port", str(OPEN_PORT))
+            for host in hosts:
+                host.set_firewall(OPEN_PORT)
         for machine in range(count):
             opened.callback(machines.kill, machine)
         yield machines

@@ -1,5 +1,5 @@
 """Hosts on one machine: network namespaces, each with an interface on a bridge. Needs root and ``ip``, for slow ones
-``tc``."""
+``tc``, for firewalls ``nft``."""
 
 from __future__ import annotations
 
@@ -23,6 +23,19 @@ with open(sys.argv[2], "wb", buffering=0) as file:
         file.write(wire.recv(1 << 17))
 """
 
+_FIREWALL = """
+add table inet firewall
+flush table inet firewall
+table inet firewall {{
+    chain input {{
+        type filter hook input priority 0; policy drop;
+        iif lo accept
+        ct state established,related accept
+        tcp dport {{ {ports} }} accept
+    }}
+}}
+"""
+_SSH_PORT = 22
 _PIECE_BYTES = 60_000  # with its headers less than the shaper's burst
 
 
@@ -52,6 +65,11 @@ class Host:
             # What TCP hands over in one piece a network card cuts into frames. Here the shaper does, on the processor,
             # if it is larger than the burst: that alone kept two cores busy.
             subprocess.run([*where, "ip", "link", "set", interface, "gso_max_size", str(_PIECE_BYTES)], check=True)
+
+    def set_firewall(self, *open_ports: int) -> None:
+        """From now on other hosts can connect only to SSH and these TCP ports; other packets are dropped."""
+        rules = _FIREWALL.format(ports=", ".join(map(str, (_SSH_PORT, *open_ports))))
+        subprocess.run([*self.exec_prefix, "nft", "-f", "-"], input=rules, text=True, check=True)
 
     def cut_from(self, other: Host) -> None:
         """Nothing goes from here to that one any more; nobody is told."""
@@ -149,6 +167,17 @@ def unavailable_reason() -> str:
     _ip("netns", "del", f"paceline-{mark}")
     _ip("link", "del", f"pcp{mark}")
     return ""
+
+
+def firewall_unavailable_reason() -> str:
+    """Why hosts can have no firewalls here, or nothing."""
+    if why := unavailable_reason():
+        return why
+    if shutil.which("nft") is None:
+        return "the command nft is not installed (nftables)"
+    rules = _FIREWALL.format(ports=_SSH_PORT)
+    made = subprocess.run(["unshare", "--net", "nft", "-f", "-"], input=rules, capture_output=True, text=True)
+    return f"a firewall cannot be made here: {made.stderr.strip()}" if made.returncode else ""
 
 
 def _bridge(name: str) -> tuple[str, ...]:

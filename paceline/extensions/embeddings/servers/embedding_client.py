@@ -21,6 +21,7 @@ from paceline.extensions.embeddings.servers.embedding_messages import (
     EmbeddingServerAddress,
 )
 from paceline.extensions.embeddings.table_spec import ids_to_servers
+from paceline.network.shared_port import firewall_advice
 from paceline.protocol.applied_steps import RecentSteps
 
 T = TypeVar("T")
@@ -178,7 +179,7 @@ class EmbeddingClient:
                     raise HostError(
                         f"embedding server {server} does not answer: {error.strerror or error}",
                         why="a firewall is in the way, or the server is killed whenever it gets this request",
-                        fix="open all ports between the machines; see whether memory is short there: dmesg | tail",
+                        fix=f"{firewall_advice()}; see whether memory is short there: dmesg | tail",
                     ) from None
                 time.sleep(_RETRY_INTERVAL_S * (num_retries > 3))
 

@@ -27,6 +27,7 @@ from paceline.errors import ConfigError, HostError, PacelineError, ServerLost
 from paceline.extensions.embeddings.servers import embedding_messages, server_sockets
 from paceline.extensions.embeddings.servers.embedding_client import MAX_CHUNK_BYTES, EmbeddingClient
 from paceline.extensions.embeddings.servers.embedding_messages import EmbeddingClusterInfo, HostServerAddresses
+from paceline.network.shared_port import firewall_advice
 from paceline.protocol import messages
 
 _SERVER_START_TIMEOUT_S = 180.0  # time limit for embedding servers to start; a slow host needs a minute to import torch
@@ -205,7 +206,7 @@ def _servers_lost_error(host: HostServerAddresses, error: OSError, *, was_connec
     if not was_connected:
         return HostError(
             f"cannot connect to the embedding servers on {host_name}: {error.strerror or error}",
-            fix="open all ports between the machines of the run",
+            fix=firewall_advice(),
         )
     return ServerLost(
         f"the embedding servers on {host_name} are lost, with their rows since the last checkpoint",

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import socket
-import struct
 from contextlib import ExitStack
 from functools import cache
 
@@ -16,33 +15,44 @@ from paceline.errors import HostError
 from paceline.extensions.embeddings.servers.embedding_messages import EmbeddingServerAddress
 from paceline.network import tls
 from paceline.network.job_key import JobKey
+from paceline.network.shared_port import check_peer_uid, current_shared_port, open_connection
 from paceline.system.map_via_proc import host_id
 from paceline.system.socket_frames import receive_frame, send_frame
 
 MAX_MESSAGE_BYTES = 1 << 32  # maximum message size: enough for the gradient of eight million rows of 128 floats
 _HANDSHAKE_TIMEOUT_S = 10.0
 _TCP_USER_TIMEOUT_S = 20  # the other host counts as lost after this long without a TCP acknowledgement
-_PEER_CREDENTIALS = struct.Struct("3i")
 
 
 def listen(address: str) -> tuple[EmbeddingServerAddress, list[socket.socket]]:
-    """Opens a listening Unix socket, and a TCP socket at ``address`` for other hosts unless it is empty. Raises
-    HostError.
+    """Opens a listening Unix socket, and a socket at ``address`` for other hosts unless it is empty. Pass them to
+    ``accept_connection``. Raises HostError.
     """
     name, unix_socket = b"\0paceline-rows-" + os.urandom(12).hex().encode(), socket.socket(socket.AF_UNIX)
     unix_socket.bind(name)
     unix_socket.listen(socket.SOMAXCONN)
     if not address:
         return EmbeddingServerAddress(host_id(), name, None), [unix_socket]
+    try:
+        remote_socket, tcp_address = _listen_for_other_hosts(address)
+    except HostError:
+        unix_socket.close()
+        raise
+    return EmbeddingServerAddress(host_id(), name, tcp_address), [unix_socket, remote_socket]
+
+
+def _listen_for_other_hosts(address: str) -> tuple[socket.socket, tuple[str, int]]:
+    if (shared := current_shared_port()) is not None:
+        sock, number = shared.listen()
+        return sock, (shared.address, number)
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     try:
-        tcp_socket = socket.create_server((address, 0), family=family, backlog=socket.SOMAXCONN)
+        sock = socket.create_server((address, 0), family=family, backlog=socket.SOMAXCONN)
     except OSError as error:
-        unix_socket.close()
         raise HostError(
             f"embedding servers cannot listen at {address}: {error.strerror}", fix="--interface NAME"
         ) from None
-    return EmbeddingServerAddress(host_id(), name, (address, tcp_socket.getsockname()[1])), [unix_socket, tcp_socket]
+    return sock, (address, sock.getsockname()[1])
 
 
 def connect(address: EmbeddingServerAddress, key: bytes, timeout_s: float) -> socket.socket:
@@ -51,9 +61,9 @@ def connect(address: EmbeddingServerAddress, key: bytes, timeout_s: float) -> so
         if address.host_id == host_id() or address.tcp_address is None:
             sock = stack.enter_context(socket.socket(socket.AF_UNIX))
             sock.connect(address.unix_socket)
-            _check_peer_uid(sock)
+            check_peer_uid(sock)
         else:
-            sock = stack.enter_context(socket.create_connection(address.tcp_address, _HANDSHAKE_TIMEOUT_S))
+            sock = stack.enter_context(open_connection(address.tcp_address, _HANDSHAKE_TIMEOUT_S))
             _configure_tcp(sock, timeout_s)
             sock = stack.enter_context(
                 _tls_credentials(key).client_context.wrap_socket(sock, server_hostname=tls.SERVER_NAME)
@@ -69,7 +79,7 @@ def authenticate_peer(sock: socket.socket, key: bytes) -> socket.socket:
     with ExitStack() as stack:
         stack.enter_context(sock)
         if sock.family == socket.AF_UNIX:
-            _check_peer_uid(sock)
+            check_peer_uid(sock)
         else:
             _configure_tcp(sock, _HANDSHAKE_TIMEOUT_S)
             sock = stack.enter_context(_tls_credentials(key).server_context.wrap_socket(sock, server_side=True))
@@ -90,12 +100,6 @@ def send_message(sock: socket.socket, data: bytes) -> None:
 def receive_message(sock: socket.socket) -> bytearray:
     """Blocks until a whole message has arrived. Raises OSError, also if the peer has closed the connection."""
     return receive_frame(sock, MAX_MESSAGE_BYTES)
-
-
-def _check_peer_uid(sock: socket.socket) -> None:
-    _, uid, _ = _PEER_CREDENTIALS.unpack(sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER_CREDENTIALS.size))
-    if uid != os.geteuid():
-        raise PermissionError(f"the socket belongs to user {uid}")
 
 
 def _configure_tcp(sock: socket.socket, timeout_s: float) -> None:

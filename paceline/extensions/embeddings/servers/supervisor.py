@@ -31,6 +31,7 @@ import msgspec
 from paceline.core.process import lazy_dynamo
 from paceline.core.process.script_signals import PREEMPTION_SIGNALS
 from paceline.extensions.embeddings.servers import server_sockets
+from paceline.network.shared_port import accept_connection
 from paceline.protocol.coordinator import describe_exit_status
 from paceline.system.prctl import die_with_parent, set_process_name
 
@@ -121,7 +122,7 @@ class ServerSupervisor:
         while (remaining_s := deadline_s - time.monotonic()) > 0:
             for ready in _wait_readable([*listeners], remaining_s):
                 with suppress(OSError):
-                    return server_sockets.authenticate_peer(listeners[ready].accept()[0], self._config.auth_key)
+                    return server_sockets.authenticate_peer(accept_connection(listeners[ready]), self._config.auth_key)
         return None
 
     def _fork_server(self, server_id: int) -> None:
@@ -173,7 +174,7 @@ def run_server(server_id: int, directory: Path, listeners: Sequence[socket.socke
     while True:
         for ready in _wait_readable([*by_descriptor]):
             with suppress(OSError):
-                sock = by_descriptor[ready].accept()[0]
+                sock = accept_connection(by_descriptor[ready])
                 handshake_slots.acquire()
                 threading.Thread(
                     target=_serve_connection, args=(server, sock, key, handshake_slots.release), daemon=True

@@ -28,7 +28,7 @@ class StageChannels:
 
 
 class StageListener:
-    """Listens at ``port`` for the processes that connect to this stage."""
+    """Listens at ``address`` for the processes that connect to this stage."""
 
     def __init__(self, connector: ChannelConnector, stage: int, host: str, num_workers: int = 1) -> None:
         self._connector, self._stage_index, self._prev_channel, self._next_channel = (
@@ -40,7 +40,8 @@ class StageListener:
         self._replica_channels = (
             {} if connector.rank else {worker: RemoteTensorChannel() for worker in range(1, num_workers)}
         )
-        self.port = connector.listen((host, 0), "stage", self._accept).port
+        listener = connector.listen((host, 0), "stage", self._accept)
+        self.address = listener.host, listener.port
 
     def connect_channels(self, stages: Sequence[Address], server: Address | None = None) -> StageChannels:
         """Connects to the next stage. Also connects to worker 0's stage if that stage's address, ``server``, is given.

@@ -52,7 +52,7 @@ class StageConfig:
     job_id: str
     job_key: JobKey | None
     host: str  # the address at which other processes reach this process
-    store: Any  # a ``torch.distributed.Store``
+    store: Any  # a ``KeyValueClient``, or under torchrun torch's store
 
 
 def stage_host_address(*, is_one_host: bool) -> str:
@@ -233,7 +233,7 @@ class StageScriptRunner(_WrappedObjectRecorder):
         )
         stage_config.store.set(
             _address_store_key(stage_config.worker_rank, stage_config.stage_index),
-            msgspec.json.encode((stage_config.host, listener.port)),
+            msgspec.json.encode(listener.address),
         )
         (server,) = (
             _wait_for_stage_addresses(stage_config, 0, [stage_config.stage_index])

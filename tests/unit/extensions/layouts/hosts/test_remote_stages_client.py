@@ -56,7 +56,7 @@ class ThreadStages:
         endpoints = [
             StageListener(ChannelConnector(0, "job", None), number, "127.0.0.1") for number in range(1, len(models) + 1)
         ]
-        self.addresses = [("127.0.0.1", endpoint.port) for endpoint in endpoints]
+        self.addresses = [endpoint.address for endpoint in endpoints]
         self.threads = [
             threading.Thread(
                 target=lambda n, d, m, o: serve_remote_stage(n, m, [o], d.connect_channels(self.addresses)),

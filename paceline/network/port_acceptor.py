@@ -1,0 +1,150 @@
+"""Listens at a machine's shared port (``shared_port.py``), and hands each connection to the listener that it names.
+
+The socket itself goes to the listener's process, so no data is relayed and TLS stays end to end. The acceptor reaches
+only Unix sockets of its own run and user. It limits connections that name no listener as ``listener.py`` does.
+"""
+
+from __future__ import annotations
+
+import errno
+import selectors
+import socket
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import dataclass
+
+from paceline.errors import HostError
+from paceline.network import shared_port
+from paceline.network.link import HANDSHAKE_TIMEOUT_S
+from paceline.network.listener import MAX_HALF_OPEN, open_listening_socket
+from paceline.network.shared_port import REQUEST, SharedPort
+
+_POLL_INTERVAL_S = 0.5
+
+
+@contextmanager
+def serve_shared_port(address: str, port: int, run_id: str) -> Iterator[None]:
+    """Like ``use_shared_port``, and accepts this machine's connections in a thread. Raises HostError."""
+    with ExitStack() as stack:
+        stack.enter_context(shared_port.use_shared_port(address, port, run_id))
+        if port:
+            stack.enter_context(closing(PortAcceptor(SharedPort(address, port, run_id))))
+        yield
+
+
+@dataclass
+class _PendingRequest:
+    deadline_s: float
+    data: bytes = b""
+
+
+class PortAcceptor:
+    """Accepts connections at a shared port, in its own thread. Raises HostError.
+
+    If another acceptor of the run has the same address, as when two names in ``--hosts`` mean one machine, that one
+    serves the listeners of both, and this one waits to replace it.
+    """
+
+    def __init__(self, shared: SharedPort) -> None:
+        self._shared_port = shared
+        self._pending_by_socket: dict[socket.socket, _PendingRequest] = {}  # the oldest first
+        self._stop_event = threading.Event()
+        with ExitStack() as self._opened:
+            self._selector = self._opened.enter_context(selectors.DefaultSelector())
+            self._wakeup_reader, self._wakeup_writer = map(self._opened.enter_context, socket.socketpair())
+            self._selector.register(self._wakeup_reader, selectors.EVENT_READ)
+            self._sock = self._claim_port()
+            self._opened = self._opened.pop_all()
+        self._thread = threading.Thread(target=self._serve, name=f"paceline-port-{shared.port}", daemon=True)
+        self._thread.start()
+
+    def close(self) -> None:
+        """Frees the port. Connections that listeners have got stay open."""
+        self._stop_event.set()
+        self._wakeup_writer.send(b"!")
+        self._thread.join()
+        for sock in self._pending_by_socket:
+            sock.close()
+        self._opened.close()
+
+    def _claim_port(self) -> socket.socket | None:
+        """Returns the listening socket, or None while another acceptor of this run has it. Raises HostError."""
+        shared = self._shared_port
+        with ExitStack() as opened:
+            try:
+                opened.enter_context(socket.socket(socket.AF_UNIX)).bind(shared.socket_name(f"at-{shared.address}"))
+            except OSError:
+                return None
+            sock = opened.enter_context(open_listening_socket(shared.address, shared.port))
+            sock.setblocking(False)
+            self._selector.register(sock, selectors.EVENT_READ)
+            self._opened.enter_context(opened.pop_all())
+            return sock
+
+    def _serve(self) -> None:
+        while not self._stop_event.is_set():
+            if self._sock is None:
+                with suppress(HostError):
+                    self._sock = self._claim_port()
+            is_idle = self._sock is not None and not self._pending_by_socket
+            for key, _ in self._selector.select(None if is_idle else _POLL_INTERVAL_S):
+                if self._sock is not None and key.fileobj is self._sock:
+                    self._accept(self._sock)
+                elif isinstance(key.fileobj, socket.socket) and key.fileobj in self._pending_by_socket:
+                    self._read_request(key.fileobj)
+            for sock, pending in list(self._pending_by_socket.items()):
+                if pending.deadline_s <= time.monotonic():
+                    self._drop(sock)
+
+    def _accept(self, listening_socket: socket.socket) -> None:
+        try:
+            sock, _ = listening_socket.accept()
+        except OSError as error:
+            if error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM):
+                self._stop_event.wait(0.1)  # the connection is still pending, and would wake this thread again at once
+            return
+        if len(self._pending_by_socket) >= MAX_HALF_OPEN:
+            self._drop(next(iter(self._pending_by_socket)))
+        sock.setblocking(False)
+        self._pending_by_socket[sock] = _PendingRequest(time.monotonic() + HANDSHAKE_TIMEOUT_S)
+        self._selector.register(sock, selectors.EVENT_READ)
+        self._read_request(sock)  # in a burst of peers, most requests have arrived already
+
+    def _read_request(self, sock: socket.socket) -> None:
+        pending = self._pending_by_socket[sock]
+        try:
+            chunk = sock.recv(REQUEST.size - len(pending.data))  # later bytes are for the listener
+            pending.data += chunk
+            if chunk and len(pending.data) < REQUEST.size:
+                return
+            if chunk and pending.data.startswith(shared_port.MAGIC):
+                sock.send(self._pass_to_listener(sock, pending.data))
+        except BlockingIOError:
+            if len(pending.data) < REQUEST.size:
+                return
+        except OSError:
+            pass  # the peer has gone
+        self._drop(sock)
+
+    def _pass_to_listener(self, sock: socket.socket, request: bytes) -> bytes:
+        """Sends the socket to the listener that ``request`` names, without blocking. Returns the answer to the peer."""
+        _, run_id, number = REQUEST.unpack(request)
+        if run_id.rstrip(b"\0") != self._shared_port.run_id.encode():
+            return shared_port.OTHER_RUN
+        try:
+            with socket.socket(socket.AF_UNIX) as listener:
+                listener.setblocking(False)
+                listener.connect(self._shared_port.socket_name(number))
+                shared_port.check_peer_uid(listener)
+                socket.send_fds(listener, [b"!"], [sock.fileno()])
+        except OSError:
+            return shared_port.NO_LISTENER
+        return shared_port.ACCEPTED
+
+    def _drop(self, sock: socket.socket) -> None:
+        """Closes this process's descriptor of a connection. One that a listener has got stays open."""
+        del self._pending_by_socket[sock]
+        self._selector.unregister(sock)
+        sock.close()

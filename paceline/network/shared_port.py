@@ -1,0 +1,145 @@
+"""Lets all listeners of a run on one machine share one TCP port, so that a firewall needs to open only that port.
+
+    client --"PCLP" | run's ID, 16 bytes | listener's number u32--> acceptor (port_acceptor.py) --the socket--> listener
+           <--one byte: accepted, or why not-----------------------
+
+A listener then has a Unix socket in place of a TCP port, and the "port" of its address is only a number. The port is
+the same on all machines. A process shares it inside ``use_shared_port``, and so do the processes that it starts there.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import secrets
+import socket
+import struct
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+
+from paceline.errors import HostError
+
+MAGIC = b"PCLP"
+REQUEST = struct.Struct("<4s16sI")
+ACCEPTED, NO_LISTENER, OTHER_RUN = b"+", b"-", b"?"
+# A listener's number is a port that ``reserve_port`` has reserved, one that its owner counts from FIRST_FIXED_NUMBER,
+# or a random one.
+FIRST_FIXED_NUMBER = 2**16
+_RANDOM_NUMBERS = range(2**17, 2**31)
+_ENV_VAR = "_PACELINE_SHARED_PORT"
+_SOCKET_NAME_PREFIX = b"\0paceline-port-"
+_HANDOFF_TIMEOUT_S = 1.0  # the acceptor sends the socket right after it has connected
+_PREDECESSOR_TIMEOUT_S, _RETRY_INTERVAL_S = 5.0, 0.05
+_PEER_CREDENTIALS = struct.Struct("3i")
+
+
+@dataclass(frozen=True)
+class SharedPort:
+    """The one port of this machine. ``address``: where the acceptor listens. ``run_id``: up to 16 letters or digits
+    that tell runs apart; it is no secret."""
+
+    address: str
+    port: int
+    run_id: str
+
+    def socket_name(self, listener: int | str) -> bytes:
+        """Returns the name of a listener's abstract Unix socket."""
+        return _SOCKET_NAME_PREFIX + f"{self.run_id}-{listener}".encode()
+
+    def listen(self, number: int = 0) -> tuple[socket.socket, int]:
+        """Returns a socket for ``accept_connection``, and the listener's number (0: any). Raises HostError."""
+        number = number or secrets.choice(_RANDOM_NUMBERS)
+        deadline_s = time.monotonic() + _PREDECESSOR_TIMEOUT_S
+        sock = socket.socket(socket.AF_UNIX)
+        while True:
+            try:
+                sock.bind(self.socket_name(number))
+                sock.listen(socket.SOMAXCONN)
+                return sock, number
+            except OSError as error:
+                # A process that replaces a killed one may be here before the kernel has closed the old socket.
+                if error.errno != errno.EADDRINUSE or time.monotonic() > deadline_s:
+                    sock.close()
+                    raise HostError(f"cannot listen behind port {self.port}: {error.strerror}") from None
+                time.sleep(_RETRY_INTERVAL_S)
+
+
+@contextmanager
+def use_shared_port(address: str, port: int, run_id: str) -> Iterator[None]:
+    """Makes this process and its new children listen and connect through ``port``. With port 0, each listener has a
+    TCP port of its own."""
+    previous = os.environ.get(_ENV_VAR, "")
+    os.environ[_ENV_VAR] = f"{address} {port} {run_id}" if port else ""
+    try:
+        yield
+    finally:
+        os.environ[_ENV_VAR] = previous
+        if not previous:
+            del os.environ[_ENV_VAR]
+
+
+def current_shared_port() -> SharedPort | None:
+    """Returns the port that this process shares, or None if its listeners have their own."""
+    if not (text := os.environ.get(_ENV_VAR)):
+        return None
+    address, port, run_id = text.split()
+    return SharedPort(address, int(port), run_id)
+
+
+def open_connection(address: tuple[str, int], timeout_s: float) -> socket.socket:
+    """Connects to a listener, like ``socket.create_connection``; through the shared port if there is one. Raises
+    OSError: ConnectionRefusedError if the machine answers, but has no such listener."""
+    if (shared := current_shared_port()) is None:
+        return socket.create_connection(address, timeout_s)
+    with ExitStack() as opened:
+        sock = opened.enter_context(socket.create_connection((address[0], shared.port), timeout_s))
+        sock.sendall(REQUEST.pack(MAGIC, shared.run_id.encode(), address[1]))
+        answer = sock.recv(1)
+        if answer == NO_LISTENER:
+            raise ConnectionRefusedError(errno.ECONNREFUSED, "the port is open, but the process does not listen")
+        if not answer:
+            raise ConnectionResetError(errno.ECONNRESET, "the peer closed the connection")
+        if answer != ACCEPTED:
+            owner = "run" if answer == OTHER_RUN else "program"
+            raise ConnectionRefusedError(errno.ECONNREFUSED, f"another {owner} has this port")
+        opened.pop_all()
+        return sock
+
+
+def accept_connection(listening_socket: socket.socket) -> socket.socket:
+    """Returns the next connection of a listening socket, or of one from ``SharedPort.listen``. Raises OSError."""
+    sock, _ = listening_socket.accept()
+    if sock.family != socket.AF_UNIX or not listening_socket.getsockname().startswith(_SOCKET_NAME_PREFIX):
+        return sock
+    with sock:
+        check_peer_uid(sock)
+        sock.settimeout(_HANDOFF_TIMEOUT_S)
+        _, descriptors, _, _ = socket.recv_fds(sock, 1, 1)
+    if not descriptors:
+        raise ConnectionAbortedError(errno.ECONNABORTED, "the acceptor has sent no socket")
+    connection = socket.socket(fileno=descriptors[0])
+    connection.set_inheritable(False)
+    connection.setblocking(True)
+    return connection
+
+
+def check_peer_uid(sock: socket.socket) -> None:
+    """Raises PermissionError if the other end of a Unix socket belongs to another user."""
+    _, uid, _ = _PEER_CREDENTIALS.unpack(sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER_CREDENTIALS.size))
+    if uid != os.geteuid():
+        raise PermissionError(f"the socket belongs to user {uid}")
+
+
+def format_address(address: tuple[str, int]) -> str:
+    """Returns a listener's address for messages, with the port that a firewall sees."""
+    shared = current_shared_port()
+    return f"{address[0]}:{address[1] if shared is None else shared.port}"
+
+
+def firewall_advice() -> str:
+    """Returns the fix for a listener that another machine cannot reach."""
+    if (shared := current_shared_port()) is None:
+        return "open all ports between the machines; with --hosts, --port N needs only one"
+    return f"open port {shared.port} on all machines; to test it: paceline doctor --hosts HOSTS --port {shared.port}"

@@ -1,0 +1,78 @@
+"""Listens at a port, and tries to connect to the same port of other machines, for ``port_check.py``.
+
+The text of this file is sent to Python on each host, which may lack paceline. So it needs only the standard library of
+Python 3.7.
+"""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+import socket
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+ANSWER_PREFIX = "paceline-probe "  # login scripts may print other lines
+_CONNECT_TIMEOUT_S = 4.0  # TCP tries three times within it
+_IN_USE_TIMEOUT_S = 5.0  # the agent of a run that has just ended may still have the port
+
+
+def main(launcher_address: str, port: int) -> None:
+    """Listens and prints where. Then tries the addresses on a line of its input, prints the errors, and listens until
+    the input ends. An empty ``launcher_address`` means the source of the SSH connection."""
+    launcher_address = launcher_address or os.environ.get("SSH_CONNECTION", "127.0.0.1").split()[0].partition("%")[0]
+    try:
+        # The machine's agent will listen at the same address.
+        with socket.socket(_address_family(launcher_address), socket.SOCK_DGRAM) as route:
+            route.connect((launcher_address, 1))
+            sock = listen(route.getsockname()[0], port)
+    except OSError as error:
+        _answer({"launcher_address": launcher_address, "error": error.strerror or str(error)})
+        return
+    with sock:
+        _answer({"launcher_address": launcher_address, "address": sock.getsockname()[:2]})
+        _answer(try_addresses(json.loads(sys.stdin.buffer.readline() or "[]")))
+        sys.stdin.buffer.read()
+
+
+def listen(address: str, port: int) -> socket.socket:
+    """Returns a socket at which the kernel completes connections. Raises OSError."""
+    deadline_s = time.monotonic() + _IN_USE_TIMEOUT_S
+    while True:
+        sock = socket.socket(_address_family(address))
+        try:
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)  # two hosts may be one machine
+            sock.bind((address, port))
+            sock.listen(socket.SOMAXCONN)
+            return sock
+        except OSError as error:
+            sock.close()
+            if error.errno != errno.EADDRINUSE or time.monotonic() > deadline_s:
+                raise
+        time.sleep(0.1)
+
+
+def try_addresses(addresses: list[tuple[str, int]]) -> list[str]:
+    """Returns for each address why this machine cannot connect to it; "" if it can."""
+    with ThreadPoolExecutor(max(len(addresses), 1)) as threads:
+        return list(threads.map(_try_address, addresses))
+
+
+def _try_address(address: tuple[str, int]) -> str:
+    try:
+        socket.create_connection((address[0], address[1]), _CONNECT_TIMEOUT_S).close()
+    except OSError as error:
+        return error.strerror.lower() if error.strerror else f"no answer within {_CONNECT_TIMEOUT_S:g} s"
+    return ""
+
+
+def _address_family(address: str) -> socket.AddressFamily:
+    return socket.AF_INET6 if ":" in address else socket.AF_INET
+
+
+def _answer(value: object) -> None:
+    sys.stdout.write(f"\n{ANSWER_PREFIX}{json.dumps(value)}\n")
+    sys.stdout.flush()
