@@ -111,6 +111,7 @@ class LongWait(msgspec.Struct, frozen=True, tag="waiting"):
 
     whom: tuple[str, ...]
     seconds: float
+    is_for_hosts: bool = False  # True if ``whom`` are silent machines of ``--hosts``; training may continue meanwhile
 
 
 class Notice(msgspec.Struct, frozen=True, tag="notice"):

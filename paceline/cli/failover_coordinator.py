@@ -17,6 +17,7 @@ from paceline.cli.parsing.options import OutputFlags
 from paceline.cli.terminal.formatting import count_with_plural_noun
 from paceline.config import Job
 from paceline.core.checkpoint.checkpoints import CheckpointStore
+from paceline.core.launcher.spare_forkserver import fork_spare_forkserver
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.process_config import decode_job
 from paceline.events import Record, Summary
@@ -26,17 +27,19 @@ from paceline.starters.ssh.agent_messages import AgentCoordinatorChannel, Failov
 from paceline.starters.ssh.ssh_coordinator import SshCoordinator
 from paceline.starters.ssh.standby_worker import collect_standby_checkpoint
 from paceline.starters.supervisor import NO_CHECKPOINT_TEXT, latest_checkpoint_or_reset
-from paceline.system.prctl import die_with_parent
+from paceline.system.prctl import die_with_parent, set_process_name
 
 
 def main(parent_pid: int, agent_fd: int, worker_fd: int) -> NoReturn:
     """Continues the run as its new coordinator, and exits with the run's exit code.
 
-    ``parent_pid``: the PID of the agent process that started this one. ``agent_fd``: the file descriptor of a socket to
-    that agent. ``worker_fd``: that of a socket to the surviving worker, which saves the last step as a checkpoint.
+    ``parent_pid``: the PID of the agent's forkserver. ``agent_fd``: the file descriptor of a socket to this machine's
+    agent. ``worker_fd``: that of a socket to the surviving worker, which saves the last step as a checkpoint.
     """
     die_with_parent(parent_pid)
     takeover = msgspec.json.decode(sys.stdin.buffer.read(), type=FailoverConfig)
+    fork_spare_forkserver((agent_fd, worker_fd))
+    set_process_name("paceline:coord", [takeover.agent_config.run_directory.name])
     config, to_agent = takeover.agent_config, AgentCoordinatorChannel(socket.socket(fileno=agent_fd))
     local_host, address = config.hosts[config.host_index], config.agent_addresses[config.host_index]
     surviving_ranks = [host for host in takeover.surviving_hosts for _ in range(config.host_by_rank.count(host))]

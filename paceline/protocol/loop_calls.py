@@ -73,3 +73,13 @@ class LoopCalls(LoopNotifications, Protocol):
     def needs_dummy_batch(self, loader: NonNegativeInt) -> bool:
         """Returns whether the loader must yield a dummy batch, since the script might fail on an epoch without
         batches."""
+
+    def count_finished_calls(self) -> tuple[NonNegativeInt, NonNegativeInt]:
+        """Returns the size in bytes of the run's stored ``run.sum`` results, and how many collective calls such as
+        ``run.wrap`` the script has made."""
+
+    def skip_finished_epochs(
+        self, loader: NonNegativeInt, start: NonNegativeInt, stop: NonNegativeInt, reduce_history_bytes: NonNegativeInt
+    ) -> bool:
+        """In a resumed run, counts the epochs ``[start, stop)`` as replayed, and skips so many bytes of ``run.sum``
+        results. Returns False, and does nothing, unless these are the next epochs to replay."""

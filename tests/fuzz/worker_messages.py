@@ -172,6 +172,8 @@ def _calls() -> list[Any]:
     proxy.join_run_unless_replaying()
     proxy.before_first_fetch()
     proxy.needs_dummy_batch(0)
+    proxy.count_finished_calls()
+    proxy.skip_finished_epochs(0, 2, 20, 64)
     proxy.leave_allreduce(0)
     proxy.is_host_healthy(0)
     proxy.push_store(0, {0: 1}, settings)

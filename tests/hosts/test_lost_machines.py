@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from paceline.protocol.hosts.leader_election import UNRESPONSIVE_TIMEOUT_TICKS
 from tests.support.hosts.machines import Machines, start_machines
 from tests.support.hosts.namespaces import unavailable_reason
 from tests.support.hosts.ssh_server import SERVER
@@ -52,6 +53,7 @@ def test_first_host_is_lost_and_rejoins(three_hosts: Machines) -> None:
     watching.wait_for_output("Ctrl-C leaves it alone")
     three_hosts.lose(0)
     three_hosts.await_coordinator(1, 2)
+    watching.wait_for_output("waiting for 10.77.0.1")
     watching.wait_for_output("10.77.0.1 is lost; 10.77.0.2 continues after step")
     assert [status(three_hosts, machine) for machine in range(3)] == ["lost", "running", "running"]
     three_hosts.hosts[0].plug()
@@ -66,6 +68,7 @@ def test_first_host_is_lost_and_rejoins(three_hosts: Machines) -> None:
 def test_second_host_is_lost_and_rejoins(three_hosts: Machines) -> None:
     running = three_hosts.run()
     three_hosts.lose(1)
+    running.wait_for_output("waiting for 10.77.0.2")
     running.wait_for_output("worker 1 on 10.77.0.2 is lost")
     three_hosts.await_coordinator(0, 2)
     three_hosts.await_checkpoint_copy(2)
@@ -137,6 +140,41 @@ def test_other_host_shutdown_does_not_stop_run(store_with_two_steps: Machines) -
     store_with_two_steps.await_steps(0, count=100)
     store_with_two_steps.finish()
     assert running.end().code == 0
+
+
+def test_busy_host_is_not_lost(store_with_two_steps: Machines) -> None:
+    machines = store_with_two_steps
+    running = machines.run()
+    for busy, other in ((0, 1), (1, 0)):
+        machines.signal_agent(busy, signal.SIGSTOP)
+        machines.wait(lambda other=other: machines.silent_ticks(other) > UNRESPONSIVE_TIMEOUT_TICKS + 1, "late beats")  # type: ignore[misc]
+        machines.signal_agent(busy, signal.SIGCONT)
+        machines.wait(lambda other=other: not machines.silent_ticks(other), "a heartbeat")  # type: ignore[misc]
+    machines.finish()
+    assert (machines.coordinator(1), "reconnected" in machines.events(0), running.end().code) == (0, False, 0)
+
+
+def test_host_behind_saturated_link_is_not_lost(store_with_two_steps: Machines) -> None:
+    machines = store_with_two_steps
+    running = machines.run()
+    machines.hosts[1].slow("20mbit", queue_s=3)
+    machines.hosts[0].flood(machines.hosts[1], size_bytes=60_000_000)
+    machines.await_steps(0, 1)
+    machines.finish()
+    assert (machines.coordinator(1), "reconnected" in machines.events(0), running.end().code) == (0, False, 0)
+
+
+def test_failover_skips_finished_epochs(store_with_two_steps: Machines) -> None:
+    machines = store_with_two_steps
+    machines.run(every="1h")
+    machines.hurry_through(14)
+    machines.await_steps(0, 1, count=40)
+    machines.lose(0)
+    machines.await_coordinator(1)
+    result = machines.finish()
+    assert "worker 0 skips the finished epochs 3 to" in machines.events(1), machines.report()
+    assert len(set(result["steps"])) == 1
+    assert result["sums"] == [600 * epoch for epoch in range(1, result["epochs"] + 1)]
 
 
 def test_single_cut_link_keeps_coordinator(three_hosts: Machines) -> None:

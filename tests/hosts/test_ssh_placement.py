@@ -1,4 +1,7 @@
-"""Claims about stages and servers on the machines of ``--hosts``, and about ``paceline scale --hosts``."""
+"""Claims about stages and servers on the machines of ``--hosts``, and about ``paceline scale --hosts``.
+
+The machines are behind firewalls with one open port.
+"""
 
 from __future__ import annotations
 
@@ -11,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.hosts.machines import Machines, start_machines
-from tests.support.hosts.namespaces import unavailable_reason
+from tests.support.hosts.machines import OPEN_PORT, Machines, start_machines
+from tests.support.hosts.namespaces import firewall_unavailable_reason
 from tests.support.hosts.ssh_server import SERVER
 from tests.support.hosts.stage_scripts import SCRIPT
 from tests.support.processes.runner import RunningCommand
@@ -37,20 +40,28 @@ WAITING_SCRIPT = MARKING_SCRIPT.replace(
 
 @pytest.fixture
 def machines(tmp_path: Path) -> Iterator[Machines]:
-    if why := unavailable_reason():
+    if why := firewall_unavailable_reason():
         pytest.skip(why)
-    with start_machines(3, tmp_path) as started:
+    with start_machines(3, tmp_path, firewall=True) as started:
         yield started
 
 
 def start_script(machines: Machines, script: str, *options: str) -> RunningCommand:
     for disk in machines.disks:
         (disk / "small.py").write_text(script)
-    return machines.paceline(0, "run", *options, "small.py")
+    return machines.paceline(0, "run", "--port", str(OPEN_PORT), *options, "small.py")
 
 
 def start_counting(machines: Machines, *options: str) -> RunningCommand:
-    words = "--checkpoint-every", "2s", *options, "train.py", f"at:{machines.shared_directory}"
+    words = (
+        "--checkpoint-every",
+        "2s",
+        "--port",
+        str(OPEN_PORT),
+        *options,
+        "train.py",
+        f"at:{machines.shared_directory}",
+    )
     return machines.paceline(0, "run", *words)
 
 

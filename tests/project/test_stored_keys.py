@@ -33,7 +33,7 @@ KEYS: dict[Any, str] = {
     InitialHyperparameters: "kind constructed assigned schedulers is_loaded is_finished",
     DataSummary: "samples sampler columns",
     SavedVariables: "loop batches is_loop_over changes positions generators source kept log_sizes training_began_s "
-    "kept_state",
+    "kept_state epoch_start",
     EmbeddingManifest: "tables servers size_bytes",
     _Manifest: "format step time files",
     _ManifestEntry: "size_bytes sha256",

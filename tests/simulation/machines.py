@@ -1,5 +1,5 @@
-"""Simulates the agents of a run with the real ``LeaderElection``: beats are delayed, cables cut and machines lost, at
-any beat. ``python -m tests.simulation.machines N`` tries N random schedules."""
+"""Simulates the agents of a run with the real ``LeaderElection``: beats are delayed, cables cut, and machines busy,
+lost or shut down, at any beat. ``python -m tests.simulation.machines N`` tries N random schedules."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import random
 import sys
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from itertools import permutations
 
 from paceline.protocol.hosts.leader_election import HOST_TIMEOUT_TICKS, NO_CHECKPOINT, ElectionHeartbeat, LeaderElection
@@ -26,6 +27,7 @@ class Machines:
         self.agents = {me: self._new(me, is_leader=me == 0) for me in range(count)}
         self.random, self.now, self.beats, self.takeovers = random.Random(seed), 0, 0, 0
         self.cuts: set[frozenset[int]] = set()
+        self.busy_until: dict[int, int] = {}  # by machine: until then its agent does nothing, but its kernel responds
         self.delays = range(MAX_DELAY_TICKS)
         self.trained = {0: 0}  # by machine: the samples of its coordinator
         self.fault: Callable[[], None] = lambda: None
@@ -38,6 +40,12 @@ class Machines:
     def lose(self, machine: int) -> None:
         self.agents.pop(machine, None)
         self.trained.pop(machine, None)
+
+    def shut_down(self, machine: int) -> None:
+        if machine in self.agents:
+            self.agents[machine].shut_down()
+            self._broadcast(machine)
+            self.lose(machine)
 
     def boot(self, machine: int) -> None:
         """Starts a new agent, which knows nothing. Its links are new as well."""
@@ -56,19 +64,27 @@ class Machines:
             self.now += 1
             for me in self.random.sample(list(self.agents), len(self.agents)):
                 self._tick(me)
-                self._deliver()
+                self.deliver()
 
     def _tick(self, me: int) -> None:
-        if (agent := self.agents.get(me)) is None:
+        if (agent := self.agents.get(me)) is None or self._is_busy(me):
             return
         if agent.is_leader:
             self._train(me, agent)
-        self._checked(me, agent.tick)
-        for (sender, _), wire in self._wires.items():
-            if sender == me:
-                wire.append((self.now + self.random.choice(self.delays), agent.outgoing_heartbeat))
+        peers = (peer for sender, peer in self._wires if sender == me)
+        unresponsive = [peer for peer in peers if peer not in self.agents or frozenset((me, peer)) in self.cuts]
+        self._checked(me, partial(agent.tick, unresponsive))
+        self._broadcast(me)
         if agent.should_exit:
             self.lose(me)
+
+    def _is_busy(self, machine: int) -> bool:
+        return self.now < self.busy_until.get(machine, 0)
+
+    def _broadcast(self, me: int) -> None:
+        for (sender, _), wire in self._wires.items():
+            if sender == me:
+                wire.append((self.now + self.random.choice(self.delays), self.agents[me].outgoing_heartbeat))
 
     def _train(self, me: int, agent: LeaderElection) -> None:
         self.trained[me] += len(agent.member_hosts)
@@ -83,10 +99,11 @@ class Machines:
                 else other.checkpoint_samples
             )
 
-    def _deliver(self) -> None:
+    def deliver(self) -> None:
+        """Delivers the beats that are due."""
         for (sender, me), wire in self._wires.items():
             while wire and wire[0][0] <= self.now:
-                if frozenset((sender, me)) in self.cuts or me not in self.agents:
+                if frozenset((sender, me)) in self.cuts or me not in self.agents or self._is_busy(me):
                     while len(wire) > HOST_TIMEOUT_TICKS:  # a link repeats the beats of a short cut
                         wire.popleft()
                     break
@@ -103,7 +120,8 @@ class Machines:
         assert agent.term >= term, "a hand's term has decreased"
         if agent.term.coordinator_id != term.coordinator_id:
             assert not agent.accepts_coordinator(term), "a hand obeys an old coordinator"
-            assert led or not heard or not arguments, "a hand has left a leader that it hears"
+            has_left = agent.is_leader and arguments[:1] == (term.leader_host,)  # by the leader's own last beat
+            assert led or not heard or not arguments or has_left, "a hand has left a leader that it hears"
         if agent.is_leader and not led:
             assert agent.checkpoint_samples != NO_CHECKPOINT, "a hand has taken over without a copy"
             self.trained[me], self.takeovers = agent.checkpoint_samples, self.takeovers + 1
@@ -111,11 +129,14 @@ class Machines:
             assert isinstance(rival := arguments[1], ElectionHeartbeat)
             assert rival.trained_samples >= agent.checkpoint_samples, "a leader has yielded to one with fewer samples"
             del self.trained[me]
+        if arguments and (agent.term, agent.is_leader, agent.has_leader) != (term, led, heard):
+            self._broadcast(me)  # an agent reports these changes without waiting for its tick
 
     def settle(self) -> None:
         """Mends all cuts. Then one coordinator must have all hands, if any of them has a copy."""
         self.fault = lambda: None
         self.cuts.clear()
+        self.busy_until.clear()
         self.run(CALM_TICKS)
         if any(agent.checkpoint_samples != NO_CHECKPOINT for agent in self.agents.values()):
             assert len(self.leaders) == 1, f"the leaders are {self.leaders}"
@@ -136,7 +157,7 @@ def random_schedule(seed: int, kind: type[LeaderElection] = LeaderElection) -> N
 
     def happen() -> None:
         one, other = chance.sample(range(count), 2)
-        match chance.randrange(6):
+        match chance.randrange(8):
             case 0:
                 world.lose(one)
             case 1:
@@ -145,6 +166,10 @@ def random_schedule(seed: int, kind: type[LeaderElection] = LeaderElection) -> N
                 world.cut(one)
             case 3:
                 world.cut(one, other)
+            case 4:
+                world.shut_down(one)
+            case 5:
+                world.busy_until[one] = world.now + chance.randrange(2 * HOST_TIMEOUT_TICKS)
             case _:
                 world.cuts = {cut for cut in world.cuts if one not in cut}
 

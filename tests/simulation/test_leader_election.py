@@ -10,7 +10,12 @@ from types import ModuleType
 import pytest
 
 from paceline.protocol.hosts import leader_election
-from paceline.protocol.hosts.leader_election import HOST_TIMEOUT_TICKS, LEADERLESS_TICKS, LeaderElection
+from paceline.protocol.hosts.leader_election import (
+    HOST_TIMEOUT_TICKS,
+    LEADERLESS_TICKS,
+    UNRESPONSIVE_TIMEOUT_TICKS,
+    LeaderElection,
+)
 from tests.simulation.machines import CALM_TICKS, Machines, random_schedule
 
 Kind = type[LeaderElection]
@@ -39,6 +44,57 @@ def standby_takes_over_from_lost_leader(kind: Kind) -> None:
         world.lose(1)
         world.run(2 * HOST_TIMEOUT_TICKS)
         assert world.leaders == [2]
+
+
+def started_machines(kind: Kind) -> Iterator[Machines]:
+    """Yields three machines whose beats arrive at once, for several orders of their ticks."""
+    for seed in range(6):
+        world = Machines(3, seed, kind)
+        world.delays = range(1)
+        world.run(15)
+        yield world
+
+
+def unresponsive_host_is_lost_before_heartbeat_timeout(kind: Kind) -> None:
+    for lost, leader, members in ((0, 1, [1, 2]), (2, 0, [0, 1])):
+        for world in started_machines(kind):
+            world.lose(lost)
+            world.run(UNRESPONSIVE_TIMEOUT_TICKS - 1)
+            assert (world.takeovers, world.agents[1].member_hosts) == (0, [0, 1, 2])
+            assert world.agents[1].awaited_ticks_by_host[lost] >= UNRESPONSIVE_TIMEOUT_TICKS - 1
+            world.run(3)
+            assert (world.leaders, world.agents[leader].member_hosts) == ([leader], members)
+            assert lost not in world.agents[1].awaited_ticks_by_host
+
+
+def leaving_host_is_lost_at_once(kind: Kind) -> None:
+    for lost, leader in ((0, 1), (2, 0)):
+        for world in started_machines(kind):
+            world.shut_down(lost)
+            world.deliver()
+            assert world.leaders == [leader]
+            assert lost not in world.agents[leader].member_hosts
+
+
+def busy_host_is_lost_only_after_heartbeat_timeout(kind: Kind) -> None:
+    for world in started_machines(kind):
+        world.busy_until[0] = world.now + CALM_TICKS
+        world.run(HOST_TIMEOUT_TICKS - 2)
+        assert (world.takeovers, world.agents[1].member_hosts) == (0, [0, 1, 2])
+        world.run(4)
+        assert world.takeovers == 1
+        world.settle()
+
+
+def short_outages_of_busy_host_do_not_add_up(kind: Kind) -> None:
+    for world in started_machines(kind):
+        world.busy_until[0] = world.now + CALM_TICKS
+        for _ in range(2):
+            world.cut(0)
+            world.run(UNRESPONSIVE_TIMEOUT_TICKS - 1)
+            world.cuts.clear()
+            world.run(1)
+        assert world.takeovers == 0
 
 
 def single_cut_link_keeps_coordinator(kind: Kind) -> None:
@@ -139,6 +195,10 @@ CLAIMS = [
     agent_without_copy_eventually_exits,
     agents_exit_without_standby,
     standby_takes_over_from_lost_leader,
+    unresponsive_host_is_lost_before_heartbeat_timeout,
+    leaving_host_is_lost_at_once,
+    busy_host_is_lost_only_after_heartbeat_timeout,
+    short_outages_of_busy_host_do_not_add_up,
     single_cut_link_keeps_coordinator,
     only_latest_copy_is_resumed,
     rebooted_host_rejoins,
@@ -175,6 +235,19 @@ MUTANTS = {
         killed_coordinator_ends_all_agents,
     ),
     "keeps a stop to itself": ("self.stop_requested |= heartbeat.stop_requested", "pass", user_stop_prevents_failover),
+    "ignores the kernel": (
+        "if peer in unresponsive_hosts",
+        "if False",
+        unresponsive_host_is_lost_before_heartbeat_timeout,
+    ),
+    "takes busy for lost": ("if peer in unresponsive_hosts", "if True", busy_host_is_lost_only_after_heartbeat_timeout),
+    "adds up outages": (
+        "unresponsive_hosts else 0",
+        "unresponsive_hosts else self._unresponsive_ticks_by_host[peer]",
+        short_outages_of_busy_host_do_not_add_up,
+    ),
+    "leaves without a word": ("if heartbeat.is_leaving:", "if False:", leaving_host_is_lost_at_once),
+    "takes over only at a tick": ("if was_known:", "if False:", leaving_host_is_lost_at_once),
     "waits for ever": (" or self._leaderless_ticks > wait_ticks", "", agents_exit_without_standby),
 }
 

@@ -1,7 +1,9 @@
 """Loses, shuts down and cuts off random machines of a run for some minutes, then counts each sample. Needs root, sshd
 and nft: the machines are behind firewalls.
 
-python -m tests.soak.machines MINUTES [PACE [SEED]]
+python -m tests.soak.machines MINUTES [PACE [SEED [EPOCHS]]]
+
+The faults begin after EPOCHS epochs. At the end it prints how long the other machines have paused.
 """
 
 from __future__ import annotations
@@ -10,7 +12,9 @@ import random
 import sys
 import tempfile
 import time
+from collections import defaultdict
 from pathlib import Path
+from statistics import median
 
 from tests.support.hosts.machines import Machines, start_machines
 from tests.support.timeouts import scaled_timeout
@@ -33,8 +37,9 @@ def longest_pause_s(machines: Machines, others: list[int], since_s: float) -> fl
     return max(later - earlier for earlier, later in zip([since_s, *times], times, strict=False))
 
 
-def inject_fault(machines: Machines, chance: random.Random) -> str:
-    """Makes one fault, waits until the others train without that machine, and mends it. Returns what has happened."""
+def inject_fault(machines: Machines, chance: random.Random) -> tuple[str, float]:
+    """Makes one fault, waits until the others train without that machine, and mends it. Returns the kind of the fault,
+    and the others' longest pause."""
     leader = wait_for_common_leader(machines)
     victim, how = chance.choice((leader, *_ALL)), chance.choice(("lost", "shut down", "cut off", "cut off"))
     others = [host for host in _ALL if host != victim]
@@ -51,19 +56,30 @@ def inject_fault(machines: Machines, chance: random.Random) -> str:
     if how != "cut off":
         machines.paceline(victim, "attach")
     role = "the coordinator's" if victim == leader else "another"
-    return f"machine {victim} ({role}) {how}: the others paused for {pause_s:.0f} s"
+    print(f"machine {victim} ({role}) {how}: the others paused for {pause_s:.1f} s", flush=True)
+    return f"{role} machine {how}", pause_s
 
 
-def main(minutes: str, pace: str = "sync", seed: str = "0") -> None:
-    chance, began_s, faults = random.Random(seed), time.monotonic(), 0
+def print_pauses(pauses_by_kind: dict[str, list[float]]) -> None:
+    print(f"{'fault':<36}{'times':>6}{'median':>9}{'worst':>9}")
+    for kind, pauses_s in sorted(pauses_by_kind.items(), reverse=True):
+        print(f"{kind:<36}{len(pauses_s):>6}{median(pauses_s):>7.1f} s{max(pauses_s):>7.1f} s")
+
+
+def main(minutes: str, pace: str = "sync", seed: str = "0", epochs: str = "0") -> None:
+    chance, pauses_by_kind = random.Random(seed), defaultdict[str, list[float]](list)
     with tempfile.TemporaryDirectory() as directory, start_machines(3, Path(directory), firewall=True) as machines:
         machines.reads_output = False
         machines.run("--pace", pace)
+        machines.hurry_through(int(epochs))
+        began_s = time.monotonic()
         while time.monotonic() < began_s + 60 * float(minutes):
-            print(inject_fault(machines, chance), flush=True)
-            faults += 1
+            kind, pause_s = inject_fault(machines, chance)
+            pauses_by_kind[kind].append(pause_s)
         wait_for_common_leader(machines)
         machines.finish()
+    print_pauses(pauses_by_kind)
+    faults = sum(map(len, pauses_by_kind.values()))
     print(f"{faults} faults in {(time.monotonic() - began_s) / 60:.0f} minutes; each sample counted once per epoch")
 
 

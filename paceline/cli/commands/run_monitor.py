@@ -13,6 +13,7 @@ from pathlib import Path
 import msgspec
 
 from paceline.cli.commands.runs import run_name_for_command_line
+from paceline.core.launcher.awaited_hosts import AwaitedHostsReader
 from paceline.core.launcher.control_socket import send_control_request
 from paceline.core.launcher.interrupts import InterruptCounter
 from paceline.errors import HostError, Interrupted, PacelineError, UsageError
@@ -32,6 +33,7 @@ def follow_run(directory: Path, watch: Callable[[Record], None]) -> Summary:
     Raises HostError if the run ends on this machine without writing a summary."""
     metrics, output = _FileTailer(directory / "metrics.jsonl"), _FileTailer(directory / "logs" / "worker-0.log")
     output.read_new_bytes()
+    awaited_hosts = AwaitedHostsReader(directory)
     decoder, seen_lines, is_first = getincrementaldecoder("utf-8")("replace"), set[bytes](), True
     while True:
         is_last = not is_running(directory)
@@ -50,6 +52,8 @@ def follow_run(directory: Path, watch: Callable[[Record], None]) -> Summary:
                 watch(record)
         if printed := decoder.decode(output.read_new_bytes()):
             watch(Output(printed))
+        if (waiting := awaited_hosts.poll_long_wait()) is not None:
+            watch(waiting)
         if is_last:
             break
         is_first = False

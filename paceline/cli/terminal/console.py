@@ -30,6 +30,7 @@ from paceline.events import Epoch, LongWait, Metric, Notice, Output, Record, Sta
 REDRAW_INTERVAL_S = 0.1
 PLAIN_LINE_INTERVAL_S = 10.0
 HIDE_AFTER_TQDM_S = 1.0  # seconds to hide the progress line after a script's tqdm bar ends, in case another bar follows
+STALL_S = 2.0  # after so long without a step, the run is taken to wait for a machine that is silent
 BAR_WIDTH = 20
 MAX_LOGGED_VALUES = 3  # number of values from ``run.log`` that are shown beside the loss
 ERASE_LINE = "\r\x1b[2K\x1b[0m"  # go to the start of the line, erase it, reset colours
@@ -70,6 +71,7 @@ class Console:
         self._last_script_output_time_s = 0.0  # time of the script's last output
         self._needs_redraw = False  # True if steps have finished since the progress line was last drawn
         self._current_long_wait: LongWait | None = None  # shown instead of speed and ETA while workers wait long
+        self._last_step_time_s = 0.0
         # Messages of workers' exceptions, held back until it is known whether the run continues
         self._pending_exception_messages = list[str]()
         self.summary: Summary | None = None
@@ -80,18 +82,26 @@ class Console:
         match record:
             case Metric():
                 self.progress.add_metric(record)
-                self._needs_redraw = True
-                self._draw_progress_if_due()
+                self._needs_redraw, self._last_step_time_s = True, self._clock()
+                if self._current_long_wait is not None and self._current_long_wait.is_for_hosts:
+                    self._current_long_wait = None
+                self._draw_progress_if_due(self._last_step_time_s)
             case Output():
                 self._print_script_output(record.text)
                 if self._is_live_redraw_enabled and self._needs_redraw:
                     # Catches up on steps that were not drawn because redraws are rate-limited.
-                    self._draw_progress_if_due()
+                    self._draw_progress_if_due(self._clock())
+            case LongWait(is_for_hosts=True) if record.whom and self._clock() < self._last_step_time_s + STALL_S:
+                pass  # the run trains without these machines
+            case LongWait(is_for_hosts=True) if not self._is_live_redraw_enabled:
+                if record.whom and (self._current_long_wait is None or self._current_long_wait.whom != record.whom):
+                    self.log(with_timestamp(f"waiting for {format_names(record.whom)}"))
+                self._current_long_wait = record if record.whom else None
             case LongWait() if self._is_live_redraw_enabled:
                 self._current_long_wait = record if record.whom else None
                 # No further record may come to redraw the line.
                 self._next_redraw_time_s = self._next_redraw_time_s if record.whom else 0.0
-                self._draw_progress_if_due()
+                self._draw_progress_if_due(self._clock())
             case Epoch():
                 self.progress.reset_epoch_progress(record)
             case Started():
@@ -148,8 +158,7 @@ class Console:
         if self._unfinished_script_output_line:
             self._print_script_output("\n")
 
-    def _draw_progress_if_due(self) -> None:
-        now = self._clock()
+    def _draw_progress_if_due(self, now: float) -> None:
         if now < self._next_redraw_time_s or self._is_quiet:
             return
         if self._unfinished_script_output_line and self._shares_output_stream:

@@ -11,11 +11,12 @@ import struct
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import TYPE_CHECKING
 
-import torch
-
-from paceline.core.data.fingerprint import fingerprint_of_batch
 from paceline.core.epochs import reduce_history
+
+if TYPE_CHECKING:
+    import torch
 
 FILE_NAME = "passes"
 # Hash of the parameters, number of the loader, size of the file of ``run.sum`` results.
@@ -39,8 +40,7 @@ class EpochParameterHashes:
         if self._last_record is None:
             return
         epoch, fingerprint, loader = self._last_record
-        history_path = self._directory / reduce_history.FILE_NAME
-        row = _RECORD_STRUCT.pack(fingerprint, loader, history_path.stat().st_size if history_path.exists() else 0)
+        row = _RECORD_STRUCT.pack(fingerprint, loader, reduce_history.file_size_bytes(self._directory))
         with suppress(OSError):  # if the disk is full, the script's checkpoint of this epoch is not recognized later
             file = os.open(self._directory / FILE_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o666)
             try:
@@ -62,4 +62,6 @@ class EpochParameterHashes:
 
 def params_fingerprint(parameters: Sequence[torch.Tensor]) -> int:
     """Returns a hash of some values of each parameter."""
+    from paceline.core.data.fingerprint import fingerprint_of_batch  # agents import this module, and not torch
+
     return fingerprint_of_batch([parameter.detach() for parameter in parameters])

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import threading
 
+from paceline.core.epochs import reduce_history
 from paceline.core.epochs.batch_tracker import BatchTracker
 from paceline.core.epochs.data_position import make_epoch_id, num_trained_batches
 from paceline.core.epochs.epoch_barrier import EpochBarrier
@@ -41,7 +42,7 @@ class EpochTracker(BatchTracker):
         # Loaders that the script left after one batch, as ``next(iter(loader))`` does -> (number of steps, version
         # counter of the gradients, samples read before the batch). The sample count is None inside another loop.
         self._peek_state_by_loader: dict[int, tuple[int, int, int | None]] = {}
-        self._stored_variables = components.stored_variables
+        self._stored_variables, self._collectives = components.stored_variables, components.collectives
         # Loader -> version counter of the gradients when its replay began.
         self._grad_version_at_replay_start: dict[int, int] = {}
         # On worker 0: loader -> the script's line of the last loop over it; "" if that loop ignores its batches.
@@ -104,6 +105,19 @@ class EpochTracker(BatchTracker):
                 break
             self._fast_forward.start_replay(loader, is_training=True)
             self._end_replayed_epoch(loader)
+
+    def count_finished_calls(self) -> tuple[int, int]:
+        return reduce_history.file_size_bytes(self._context.directory), self._collectives.last_collective_id
+
+    def skip_finished_epochs(self, loader: int, start: int, stop: int, reduce_history_bytes: int) -> bool:
+        has_sums = reduce_history_bytes <= reduce_history.file_size_bytes(self._context.directory)
+        if self.active_loaders or not has_sums or not self._fast_forward.can_skip_epochs(loader, start, stop):
+            return False
+        self.skipped_sum_history_bytes = reduce_history_bytes
+        for _ in range(start, stop):
+            self._fast_forward.start_replay(loader, is_training=True)
+            self._end_replayed_epoch(loader)
+        return True
 
     def _warn_of_script_checkpoint(self, what: str, fix: str) -> None:
         text = format_warning(

@@ -30,7 +30,7 @@ class ReduceHistory:
     def __init__(self, directory: Path) -> None:
         self._fd = os.open(directory / FILE_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o666)
         weakref.finalize(self, os.close, self._fd)
-        self._read_offset = 0
+        self._read_offset = self._skipped_bytes = 0
         # ID of a script line -> its unread results.
         self._unread_results_by_call_site: defaultdict[int, list[list[ReduceValues]]] = defaultdict(list)
         self._preallocated_end_offset = 0
@@ -42,7 +42,9 @@ class ReduceHistory:
 
     def skip_to_offset(self, end: int) -> None:
         """Skips all results before byte ``end`` of the file: the script does not repeat the calls that made them."""
-        self._read_offset = max(self._read_offset, end)
+        if end > self._skipped_bytes:
+            self._read_offset = self._skipped_bytes = end
+            self._unread_results_by_call_site.clear()
 
     def append_sum_result(
         self, end: int, call_site_id: int, step: int, total: ReduceValues, *, is_repeat_call: bool
@@ -92,6 +94,13 @@ class ReduceHistory:
                 epochs.append([])
             epochs[-1].append(ReduceValues.from_bytes(data, num_integers, num_floats))
             self._read_offset += _HEADER.size + len(data)
+
+
+def file_size_bytes(directory: Path) -> int:
+    try:
+        return (directory / FILE_NAME).stat().st_size
+    except OSError:
+        return 0
 
 
 def truncate_after_step(directory: Path, step: int) -> None:

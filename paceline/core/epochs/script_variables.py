@@ -17,6 +17,7 @@ import torch
 
 from paceline.config import Job
 from paceline.core.checkpoint.script_state import ScriptState
+from paceline.core.epochs.epoch_skipping import EpochSkipper
 from paceline.core.epochs.peer_variables import PeerVariables, load_snapshot
 from paceline.core.epochs.stored_variables import REPLACED, RESUMED, VariableSnapshotCalls
 from paceline.core.epochs.variable_restorer import OUTDATED_SNAPSHOT_REASON, VariableRestorer
@@ -126,6 +127,10 @@ class ScriptVariables:
         self._does_script_prefetch = self._should_save_soon = self._has_forbidden_replay = (
             self._warned_of_nested_loader
         ) = False
+        self._epoch_skipper: EpochSkipper | None = None
+        if runtime.job.engine == "ssh" and not (runtime.job.batches_per_step or runtime.job.is_ddp_script):
+            self._epoch_skipper = EpochSkipper(runtime.loop_calls, self._variable_tracker)
+            self._saver.describe_epoch_start = self._epoch_skipper.describe_epoch_start
         runtime.script_state.take_variable_snapshot = self._snapshot_for_checkpoint
         self._saver.is_only_worker = lambda: runtime.num_workers == 1 and not runtime.job.batches_per_step
         if self.snapshot_to_restore is not None:
@@ -160,6 +165,15 @@ class ScriptVariables:
         self.unmute_after_last_replay()
         if self._outer_loop is None and loader in self._last_step_epoch_by_loader and torch.is_grad_enabled():
             self._starting_loop_args = loader, get_epoch
+        if self._epoch_skipper is not None and self._outer_loop is None and torch.is_grad_enabled():
+            self._epoch_skipper.before_outermost_loop()
+            if self._starting_loop_args is not None and self.snapshot_to_restore is not None:
+                self._skip_epochs_if_safe(self._epoch_skipper, loader, self.snapshot_to_restore)
+
+    def _skip_epochs_if_safe(self, skipper: EpochSkipper, loader: int, saved: SavedVariables) -> None:
+        if self._variable_calls.restart_reason == RESUMED and (skipped := skipper.try_skip_to_snapshot(loader, saved)):
+            text = f"worker {self._runtime.rank} skips the finished epochs {skipped.start + 1:,} to {skipped.stop:,}"
+            self._runtime.show_notice(text, "resume")
 
     def begin_loop(self, loader: int, epoch: int, skip: int, *, is_real: bool, is_training: bool, rereads: bool) -> int:
         """Returns how many batches the loader must skip: fewer than ``skip`` if the script replays them. ``rereads``:
@@ -176,6 +190,8 @@ class ScriptVariables:
             loader, epoch, self._loop_count_by_loader_epoch[loader, epoch], is_real, is_for_loop
         )
         self._loop_count_by_loader_epoch[loader, epoch] += 1
+        if self._epoch_skipper is not None and is_training:
+            self._epoch_skipper.record_outermost_loop(loader, epoch)
         try:
             self._variable_tracker.record_initial_values()
         except Exception as error:  # noqa: BLE001  of the script's own objects

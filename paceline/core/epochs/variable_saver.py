@@ -16,9 +16,9 @@ from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.variables.log_files import LogFileTracker
 from paceline.core.variables.loop_positions import loop_positions
 from paceline.core.variables.rng_states import global_rng_states
-from paceline.core.variables.saved_variables import SavedVariables, SnapshotTimeBudget, source_checksum
+from paceline.core.variables.saved_variables import EpochStart, SavedVariables, SnapshotTimeBudget, source_checksum
 from paceline.core.variables.value_capture import ValueCapture
-from paceline.core.variables.variable_changes import VariableTracker
+from paceline.core.variables.variable_changes import VariablesView, VariableTracker
 from paceline.errors import format_warning
 
 
@@ -66,6 +66,7 @@ class VariableSaver:
         self.initial_rng_states: list[bytes] = []  # the global generators before training
         self.kept_state = SingleWorkerState(script_state, dist_optimizers, limit_bytes)
         self.is_only_worker: Callable[[], bool] = lambda: False  # True if no other worker could hand over that state
+        self.describe_epoch_start: Callable[[VariablesView], EpochStart | None] = lambda _: None
         self._has_warned_of_read_error = False
 
     def _new_value_capture(self) -> ValueCapture:
@@ -123,6 +124,7 @@ class VariableSaver:
                 log_sizes=self.log_files.flush_and_get_log_sizes(),
                 training_start_s=self.training_start_s,
                 kept_state=self.kept_state.encode_components() if self.is_only_worker() else None,
+                epoch_start=self.describe_epoch_start(captured),
             )
             return msgspec.msgpack.encode(saved)
         except Exception as error:  # noqa: BLE001  of the script's own objects, or another thread has changed one

@@ -36,10 +36,10 @@ def main(descriptor: int, parent_pid: int) -> None:
     channel = Channel(socket.socket(fileno=descriptor))
     stdin = SharedStdin()
     gc.disable()  # makes the imports a sixth faster
-    versions = _preload_modules()
+    versions = preload_modules()
     gc.freeze()  # keeps the collector from writing to memory that forked processes share
     gc.enable()
-    wakeup_fd = _open_child_exit_pipe()
+    wakeup_fd = open_child_exit_pipe()
     children: dict[int, tuple[str, int]] = {}
     poll = select.poll()  # select.select() fails for file descriptors above 1023
     poll.register(channel, select.POLLIN)
@@ -64,7 +64,8 @@ def main(descriptor: int, parent_pid: int) -> None:
     os._exit(0)  # sys.exit() would take 0.25 s, as torch is imported
 
 
-def _preload_modules() -> dict[str, str]:
+def preload_modules() -> dict[str, str]:
+    """Imports what every worker needs. Returns the versions of the main packages."""
     import platform
 
     import numpy
@@ -89,7 +90,7 @@ def _preload_modules() -> dict[str, str]:
     }
 
 
-def _open_child_exit_pipe() -> int:
+def open_child_exit_pipe() -> int:
     """Returns a descriptor that becomes readable when a child process has ended."""
     readable, writable = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
     signal.signal(signal.SIGCHLD, lambda *_: None)

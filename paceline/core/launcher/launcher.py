@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import os
 import signal
-import subprocess
 import time
 from collections import deque
 
@@ -21,6 +20,7 @@ from paceline.core.advice.first_step_notice import should_check_first_step, skip
 from paceline.core.checkpoint.async_writer import AsyncCheckpointWriter
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.launcher.autotuner import Autotuner
+from paceline.core.launcher.awaited_hosts import AwaitedHostsReader
 from paceline.core.launcher.control_socket import ControlSocket
 from paceline.core.launcher.embedding_server_monitor import EmbeddingServerMonitor, unsaved_embeddings_warning
 from paceline.core.launcher.emergency_checkpoint import EmergencyCheckpoint
@@ -41,6 +41,7 @@ from paceline.protocol import effects, messages
 from paceline.protocol.coordinator import NEVER_WRAPPED_WARNING, Coordinator, describe_exit_status, likely_exit_cause
 from paceline.protocol.sync_steps import EXITED
 from paceline.system import segment
+from paceline.system.child_process import ChildProcess
 from paceline.system.host_limits import usable_cores
 
 _POLL_INTERVAL_S = 0.2  # time between two checks for Ctrl-C, output and stuck processes, if no message arrives
@@ -61,7 +62,7 @@ class Launcher:
         self,
         config: ProcessConfig,
         reporter: RunReporter,
-        forkserver: subprocess.Popen[bytes],
+        forkserver: ChildProcess,
         channel: Channel,
         descriptors: tuple[int, ...],
         interrupts: InterruptCounter,
@@ -102,6 +103,7 @@ class Launcher:
         self._shared_segments = SharedSegments(run_state, lock)
         self._deadlock_check = DeadlockCheck(run_state, lock, is_ddp_script=job.is_ddp_script)
         self._long_wait_detector = LongWaitDetector(run_state)
+        self._awaited_hosts = AwaitedHostsReader(reporter.directory) if job.engine == "ssh" else None
         self._hang_detector = HangDetector(run_state, job.hang_timeout, reporter.warn)
         logs, num_processes = reporter.directory / "logs", job.workers + job.servers + job.parties_here
         self._processes = RunProcesses(channel, logs, msgspec.msgpack.encode(config), descriptors, num_processes)
@@ -474,7 +476,10 @@ class Launcher:
         self._last_hang_check_time_s = now_s
         self._shared_segments.try_undo_unfinished_writes()  # undoes a dead worker's unfinished writes to shared memory
         alive = self._processes.live_pid_by_process
-        if (waiting := self._long_wait_detector.poll_long_wait(alive, self._watchdog_clock_s)) is not None:
+        waiting = self._long_wait_detector.poll_long_wait(alive, self._watchdog_clock_s)
+        if self._awaited_hosts is not None:
+            waiting = self._awaited_hosts.poll_long_wait() or waiting
+        if waiting is not None:
             self._reporter.write(waiting)
         if self._first_failure is not None or self._num_handled_interrupts:
             return

@@ -11,7 +11,7 @@ import platform
 import subprocess
 from array import array
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime
 from pathlib import Path
 
@@ -53,11 +53,6 @@ class RunRecorder:
             (self.directory / name).mkdir(exist_ok=True)
         self._json_encoder = msgspec.json.Encoder()
         metrics_path, events_path = self.directory / "metrics.jsonl", self.directory / "events.jsonl"
-        old_metrics = events.read_records(metrics_path, events.Metric)
-        retained = (metric for metric in old_metrics if resume_step is not None and metric.step <= resume_step)
-        replace_file_atomically(metrics_path, (self._json_encoder.encode(metric) + b"\n" for metric in retained))
-        truncate_partial_line(events_path)
-        self._metrics_writer, self._events_writer = RetryingLineWriter(metrics_path), RetryingLineWriter(events_path)
         self._buffered_metrics: list[tuple[bytes, events.Metric]] = []
         self._loss_history = array("d")  # the loss of each step; 10 million steps take 80 MB
         self._compute_wait_exchange_totals_s = [0.0, 0.0, 0.0]
@@ -67,18 +62,19 @@ class RunRecorder:
         self._num_step_records = self._num_dropped_gradients = 0
         self.straggler_advice = ""
         self.summary: events.Summary | None = None  # set by ``close``
-        first_s: float | None = None  # ``time_s`` of the first metric from before the resume, if there is one
+        self._first_resumed_metric_s: float | None = None  # ``time_s`` of the first metric from before the resume
         self._resumed_samples_by_epoch = Counter[int]()  # epoch -> number of samples trained on before the resume
-        for metric in events.read_records(metrics_path, events.Metric):
-            self._add_metric_to_totals(metric)
-            self._resumed_samples_by_epoch[metric.epoch] += metric.samples
-            first_s = metric.time_s if first_s is None else first_s
+        replace_file_atomically(
+            metrics_path, () if resume_step is None else self._resume_metrics(metrics_path, resume_step)
+        )
+        truncate_partial_line(events_path)
+        self._metrics_writer, self._events_writer = RetryingLineWriter(metrics_path), RetryingLineWriter(events_path)
         self._samples_before_resume, self._usage_meter = (
             self._num_samples,
             EnergyAndCpuMeter() if job.engine == "local" else None,
         )
         self.elapsed_before_resume_s = self._last_metric_time_s
-        self._trained_before_resume_s = self.elapsed_before_resume_s - (first_s or 0.0)
+        self._trained_before_resume_s = self.elapsed_before_resume_s - (self._first_resumed_metric_s or 0.0)
         self.run_info = events.RunInfo(
             run=self.directory.name,
             status="starting",
@@ -93,6 +89,23 @@ class RunRecorder:
             started=datetime.now().astimezone().isoformat(timespec="seconds"),
         )
         self.write_run_info()
+
+    def _resume_metrics(self, path: Path, step: int) -> Iterator[bytes]:
+        """Adds the metrics up to ``step`` to the totals, and yields their lines. Reads the file only once: a failover
+        waits for it."""
+        decode = msgspec.json.Decoder(events.Metric).decode
+        with contextlib.suppress(FileNotFoundError), path.open("rb") as lines:
+            for line in lines:
+                try:
+                    metric = decode(line)
+                except (msgspec.DecodeError, UnicodeDecodeError):
+                    continue
+                if metric.step <= step:
+                    self._add_metric_to_totals(metric)
+                    self._resumed_samples_by_epoch[metric.epoch] += metric.samples
+                    if self._first_resumed_metric_s is None:
+                        self._first_resumed_metric_s = metric.time_s
+                    yield line if line.endswith(b"\n") else line + b"\n"
 
     @property
     def is_latest_loss_nonfinite(self) -> bool:

@@ -34,6 +34,7 @@ from paceline.core.launcher.merge_traces import merge_traces
 from paceline.core.launcher.recorder import create_run_directory
 from paceline.core.launcher.reporter import RecordQueue, RunReporter
 from paceline.core.launcher.run_files import replace_or_overwrite, write_errors_as_host_error
+from paceline.core.launcher.spare_forkserver import take_spare_forkserver
 from paceline.core.memory.channel import Channel
 from paceline.core.memory.run_state import RunState
 from paceline.core.process.entrypoint import (
@@ -50,6 +51,7 @@ from paceline.core.variables import variable_files
 from paceline.protocol import messages
 from paceline.run_lock import lock_run_directory
 from paceline.system import allocator, segment
+from paceline.system.child_process import ChildProcess
 from paceline.system.host_limits import usable_cores
 from paceline.system.spawn import python_call_command
 from paceline.system.system_calls import memfd_create
@@ -207,12 +209,14 @@ def python_hash_seed(job: Job, resume: LoadedCheckpoint | None) -> str:
     return str(job.seed % 2**32) if chosen in (None, "", "random") else str(chosen)
 
 
-def _start_forkserver(threads: int, hash_seed: str) -> tuple[subprocess.Popen[bytes], Channel]:
+def _start_forkserver(threads: int, hash_seed: str) -> tuple[ChildProcess, Channel]:
     """Starts the process that forks workers, in a new session so that the terminal's Ctrl-C does not reach it."""
-    launcher_socket, child_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
     env = {"OMP_NUM_THREADS": str(threads), "OPENBLAS_NUM_THREADS": "1", "PYTHONHASHSEED": hash_seed}
     env["OMP_PROC_BIND"] = "false"  # else libgomp ties the forkserver to one core, which all workers would share
     env |= allocator.malloc_environment(os.environ)
+    if (spare := take_spare_forkserver(os.environ | env)) is not None:
+        return spare[0], Channel(spare[1])
+    launcher_socket, child_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
     with child_socket:
         process = subprocess.Popen(
             python_call_command("paceline.core.launcher.forkserver", "main", child_socket.fileno(), os.getpid()),
@@ -224,7 +228,7 @@ def _start_forkserver(threads: int, hash_seed: str) -> tuple[subprocess.Popen[by
     return process, Channel(launcher_socket)
 
 
-def _wait_or_kill(forkserver: subprocess.Popen[bytes]) -> None:
+def _wait_or_kill(forkserver: ChildProcess) -> None:
     try:
         forkserver.wait(timeout=_FORKSERVER_EXIT_TIMEOUT_S)
     except subprocess.TimeoutExpired:

@@ -55,12 +55,26 @@ def analyze_liveness(code: CodeType, offset: int) -> Liveness:
     return Liveness(dead, dead - written[current], names - live[body])
 
 
-@cache
 def enclosing_loops(code: CodeType, offset: int) -> tuple[ForLoop, ...]:
     """Returns the ``for`` loops around the instruction at ``offset``, outermost first."""
+    return _loops_and_stack_depth(code, offset)[0]
+
+
+def num_values_beneath_result(code: CodeType, offset: int) -> int:
+    """Returns how many values the stack holds beneath the result of the call or the loop's head at ``offset``: one for
+    each open ``for`` and ``with`` statement, and the operands of an unfinished expression."""
+    graph = _control_flow_graph(code)
+    instruction = graph.instructions[graph.instruction_index(offset)]
+    return (
+        _loops_and_stack_depth(code, offset)[1] + dis.stack_effect(instruction.opcode, instruction.arg, jump=False) - 1
+    )
+
+
+@cache
+def _loops_and_stack_depth(code: CodeType, offset: int) -> tuple[tuple[ForLoop, ...], int]:
     graph = _control_flow_graph(code)
     start = next(index for index, instruction in enumerate(graph.instructions) if instruction.opname == "RESUME")
-    loops_at: dict[int, tuple[ForLoop, ...]] = {}
+    loops_at: dict[int, tuple[tuple[ForLoop, ...], int]] = {}
     pending: list[tuple[int, int, tuple[ForLoop, ...]]] = [(start, 0, ())]  # (instruction, stack depth, open loops)
     while pending:
         index, depth, loops = pending.pop()
@@ -72,7 +86,7 @@ def enclosing_loops(code: CodeType, offset: int) -> tuple[ForLoop, ...]:
         )
         if instruction.opname == "FOR_ITER":
             loops += (ForLoop(instruction.offset, depth - 1),)
-        loops_at[index] = loops
+        loops_at[index] = loops, depth
         for target, is_jump in graph.non_exception_successors(index):
             pending.append((target, depth + dis.stack_effect(instruction.opcode, instruction.arg, jump=is_jump), loops))
         if (handler := graph.exception_handlers.get(index)) is not None:
@@ -84,7 +98,7 @@ def enclosing_loops(code: CodeType, offset: int) -> tuple[ForLoop, ...]:
                     tuple(loop for loop in loops if loop.iterator_stack_slot < handler_depth),
                 )
             )
-    return loops_at.get(graph.instruction_index(offset), ())
+    return loops_at.get(graph.instruction_index(offset), ((), 0))
 
 
 def innermost_loop_head(code: CodeType, offset: int) -> int | None:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import inspect
 import itertools
 from collections.abc import Iterator, Mapping
+from operator import length_hint
+from types import GeneratorType
 from typing import Any, TypeAlias
 
 from paceline.core.variables.bytecode import (
@@ -13,6 +15,7 @@ from paceline.core.variables.bytecode import (
     enclosing_loops,
     instruction_start_offset,
     loop_target_names,
+    num_values_beneath_result,
 )
 from paceline.core.variables.iterator_positions import (
     COUNTING_ITERATOR_TYPES,
@@ -74,6 +77,43 @@ def find_per_epoch_variables(
             }, outer_positions
         names |= {(name, variable) for variable in scope.read_variables() if scope.module_globals is None}
     return set(), saved
+
+
+def find_epoch_counters(scopes: Mapping[str, VariableScope], saved: LoopPositions, num_epochs: int) -> list[Any]:
+    """Returns the iterators of the loop over epochs, if moving them by ``num_epochs`` items is all that brings the
+    script's loops to their saved positions. Returns none otherwise. Call it while the script waits for a batch."""
+    loops = [
+        (scope, loop, iterators, targets)
+        for name, scope in scopes.items()
+        for (loop, iterators), targets in zip(_loops_with_iterators(scope), saved.get(name, ()), strict=False)
+    ]
+    if len(loops) < 2 or len(loops) != sum(map(len, saved.values())) or not _is_fetching_item(*loops[-1][:2]):
+        return []
+    *outer_loops, (epoch_scope, epoch_loop, iterators, targets), (_, _, batch_iterators, _) = loops
+    counters = [iterator for iterator in iterators if type(iterator) in COUNTING_ITERATOR_TYPES]
+    sources = [counter for counter in counters if type(counter) not in _COUNT_ONLY_TYPES]
+    is_movable = (
+        len(sources) == 1
+        and length_hint(sources[0], num_epochs) >= num_epochs  # ``itertools.count`` has no length
+        and all(type(iterator) in (type(sources[0]), enumerate, GeneratorType) for iterator in iterators)
+        and [iterator_position(counter) + num_epochs for counter in counters] == targets
+    )
+    are_outer_loops_in_place = all(
+        positions and positions == [iterator_position(it) for it in outer if type(it) in COUNTING_ITERATOR_TYPES]
+        for _, _, outer, positions in outer_loops
+    )
+    # The script may have computed these from the number of an earlier epoch, and no snapshot restores them.
+    has_stale_values = any(type(iterator) in (zip, map, filter, itertools.islice) for iterator in batch_iterators) or (
+        _count_stack_values_from(epoch_scope, scopes) != epoch_loop.iterator_stack_slot + 2  # the two loops' iterators
+    )
+    return counters if is_movable and are_outer_loops_in_place and not has_stale_values else []
+
+
+def _count_stack_values_from(first: VariableScope, scopes: Mapping[str, VariableScope]) -> int:
+    """Returns how many values are on the interpreter's stacks of this scope's function and of those that it calls."""
+    frames = [scope.frame for scope in scopes.values() if scope.frame is not None]
+    assert first.frame is not None
+    return sum(num_values_beneath_result(frame.f_code, frame.f_lasti) for frame in frames[frames.index(first.frame) :])
 
 
 def for_loop_target_variables(scopes: Mapping[str, VariableScope]) -> set[tuple[str, str]]:

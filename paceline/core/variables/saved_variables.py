@@ -18,6 +18,14 @@ _MAX_TIME_FRACTION = 0.008  # of the time; half of it may go to snapshots within
 _INITIAL_BUDGET_S = 0.25  # lets the first snapshots be taken
 
 
+class EpochStart(msgspec.Struct, frozen=True, array_like=True):
+    """What a restarted script needs in order to skip the epochs before a snapshot (``epochs/epoch_skipping.py``)."""
+
+    structure_checksum: int
+    reduce_history_bytes: int  # size of the stored ``run.sum`` results when the snapshot's loop began
+    num_collectives: int  # how many calls such as ``run.wrap`` and ``run.barrier`` the script had made by then
+
+
 class SavedVariables(msgspec.Struct, frozen=True):
     # The loader, its finished epochs, and how many loops over it this epoch had before.
     loop_id: tuple[int, int, int] = msgspec.field(name="loop")
@@ -33,6 +41,7 @@ class SavedVariables(msgspec.Struct, frozen=True):
     training_start_s: float = msgspec.field(name="training_began_s")  # as ``time.time()``
     # Only in a run with one worker; see ``checkpoint/single_worker_state.py``.
     kept_state: dict[str, bytes] | None = None
+    epoch_start: EpochStart | None = None  # only with ``--hosts``
 
 
 class SnapshotTimeBudget:
@@ -67,8 +76,12 @@ class SnapshotTimeBudget:
 
 
 def source_checksum(scopes: Iterable[VariableScope]) -> int:
+    return zlib.crc32(ascii((source_file_checksums(scopes), sys.argv[1:])).encode())
+
+
+def source_file_checksums(scopes: Iterable[VariableScope]) -> list[int]:
     files = {scope.frame.f_code.co_filename for scope in scopes if scope.frame is not None}
-    return zlib.crc32(ascii((sorted(map(_file_checksum, files)), sys.argv[1:])).encode())
+    return sorted(map(_file_checksum, files))
 
 
 @cache

@@ -63,7 +63,6 @@ class ScalarReducer:
             reduce_buffer.size_bytes(max_workers), reduce_buffer.per_worker_regions(max_workers)
         )
         self._memory, self._result_history = ReduceBuffer(memory, max_workers), ReduceHistory(context.directory)
-        self._result_history.skip_to_offset(runtime.epoch_tracker.skipped_sum_history_bytes)
         with self._lock:
             self._memory.record_initial_file_size(self._result_history.size_bytes)
             self._memory.cancel_call(self._rank)
@@ -222,6 +221,7 @@ class ScalarReducer:
         The result is the one that the other workers have saved, or else just this worker's own values.
         """
         runtime, memory, run_state, rank = self._runtime, self._memory, self._run_state, self._rank
+        self._result_history.skip_to_offset(runtime.epoch_tracker.skipped_sum_history_bytes)
         while not runtime.has_joined:
             is_dummy_batch, end = runtime.fast_forward.are_steps_ignored, memory.results_file_size
             if (

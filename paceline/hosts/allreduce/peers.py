@@ -16,6 +16,7 @@ from typing import Any, Protocol
 from paceline.errors import HostError
 from paceline.hosts.allreduce.mirror import arithmetic_fingerprint
 from paceline.hosts.allreduce.topology import Topology
+from paceline.hosts.links.lost_hosts import abort_when_host_is_lost
 from paceline.network.connect import connect
 from paceline.network.link import Link, LinkClosed, LinkEndedError, LinkEvent, PeerConnected, PeerMessage
 from paceline.network.listener import Listener
@@ -127,6 +128,8 @@ class PeerLinks:
                 time.sleep(_POLL_INTERVAL_S)
         except (HostError, TimeoutError, ValueError):
             return False
+        for peer, link in list(self._links.items()):
+            abort_when_host_is_lost(link, self._topology.host_name(peer))
         return self.are_all_connected
 
     @property

@@ -9,13 +9,15 @@ in office. Time is counted in ticks, so a machine that sleeps sees no time pass.
 3. An agent takes over only if no agent that it reaches hears the leader, and none has a newer checkpoint.
 4. If two leaders reach each other, the one with fewer trained samples steps down. Never both do.
 5. If a coordinator ends while its machine runs, the run ends: no agent takes over. A machine that shuts down is lost.
+6. A machine is lost at once if its agent says that it leaves, soon if its kernel does not respond, and late if only its
+   heartbeats are missing: it may just be busy.
 
 No majority is needed: two machines cannot tell a dead peer from a cut cable, so each network partition keeps training.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Annotated
 
 import msgspec
@@ -23,10 +25,13 @@ import msgspec
 from paceline.protocol.messages import NonNegativeInt
 
 HOST_TIMEOUT_TICKS = 20  # a machine counts as lost after this many heartbeat intervals without a heartbeat
+# The same limit while the machine's kernel does not respond either. TCP repeats a segment after 3 s and after 6.2 s, so
+# a lower limit would take an outage of 4 s for a loss.
+UNRESPONSIVE_TIMEOUT_TICKS = 7
 LEADERLESS_TICKS = 600  # a machine's agent process exits after this many heartbeat intervals without a coordinator
 # The same limit as LEADERLESS_TICKS, used if no machine may take over as coordinator, or if no coordinator was ever
-# reached.
-SHORT_LEADERLESS_TICKS = 20
+# reached. Together with UNRESPONSIVE_TIMEOUT_TICKS it outlasts the workers' links to the coordinator.
+SHORT_LEADERLESS_TICKS = 30
 NO_CHECKPOINT = -1
 
 
@@ -55,6 +60,7 @@ class ElectionHeartbeat(msgspec.Struct, frozen=True, array_like=True):
     checkpoint_samples: Annotated[int, msgspec.Meta(ge=NO_CHECKPOINT)]
     stop_requested: bool  # True once the user has asked to stop the run
     has_ended: bool  # True once the sender's coordinator has ended the run
+    is_leaving: bool = False  # True in the last heartbeat of an agent that exits while the run continues
 
 
 class LeaderElection:
@@ -82,7 +88,10 @@ class LeaderElection:
         # Machine -> its last heartbeat; lost machines are removed.
         self._last_heartbeat_by_host: dict[int, ElectionHeartbeat] = {}
         self._silent_ticks_by_host: dict[int, int] = {}  # machine -> heartbeat intervals since its last heartbeat
+        # Machine -> how many of these intervals in a row its kernel has not responded.
+        self._unresponsive_ticks_by_host: dict[int, int] = {}
         self._leaderless_ticks = 0  # number of heartbeat intervals since a coordinator was last heard of
+        self._leader_silent_ticks = 0  # the same for this machine's own leader, which may be lost by now
         self._has_seen_leader = is_leader
 
     @property
@@ -95,6 +104,7 @@ class LeaderElection:
             self._takeover_checkpoint_samples,
             self.stop_requested,
             self._has_run_ended,
+            self._has_given_up and not self._has_run_ended,
         )
 
     @property
@@ -142,6 +152,23 @@ class LeaderElection:
             else next((host for host in self.member_hosts if host != self._local_host_index), None)
         )
 
+    @property
+    def silent_ticks_by_host(self) -> dict[int, int]:
+        """For each other machine that is not lost, the ticks since its last heartbeat."""
+        return dict(self._silent_ticks_by_host)
+
+    @property
+    def awaited_ticks_by_host(self) -> dict[int, int]:
+        """The same for the machines on which this machine's training depends. A lost leader counts until another one
+        is found."""
+        if self.has_leader or not self._has_seen_leader:
+            return {host: ticks for host, ticks in self._silent_ticks_by_host.items() if host in self.member_hosts}
+        return (
+            {}
+            if self.term.leader_host == self._local_host_index
+            else {self.term.leader_host: self._leader_silent_ticks}
+        )
+
     def host_checkpoint_samples(self, host: int) -> int:
         return (
             self._last_heartbeat_by_host[host].checkpoint_samples
@@ -156,18 +183,35 @@ class LeaderElection:
     # --- events ---
 
     def on_heartbeat(self, peer: int, heartbeat: ElectionHeartbeat) -> None:
-        self._last_heartbeat_by_host[peer], self._silent_ticks_by_host[peer] = heartbeat, 0
+        was_known = peer in self._last_heartbeat_by_host
+        self._last_heartbeat_by_host[peer] = heartbeat
+        self._silent_ticks_by_host[peer] = self._unresponsive_ticks_by_host[peer] = 0
         self.stop_requested |= heartbeat.stop_requested
-        if self.is_leader:
-            self._handle_as_leader(heartbeat)
-        if not self.is_leader:
-            self._handle_as_follower(heartbeat)
+        if heartbeat.is_leaving:
+            self._forget_host(peer)
+        else:
+            if self.is_leader:
+                self._handle_as_leader(heartbeat)
+            if not self.is_leader:
+                self._handle_as_follower(heartbeat)
+        if peer == self.term.leader_host:
+            self._leader_silent_ticks = 0
+        if was_known:  # after a partition, the leader's heartbeat may be just behind this one
+            self._take_over_if_due()
 
-    def tick(self) -> None:
-        self._silent_ticks_by_host = {
-            peer: ticks + 1 for peer, ticks in self._silent_ticks_by_host.items() if ticks + 1 < HOST_TIMEOUT_TICKS
-        }
-        self._last_heartbeat_by_host = {peer: self._last_heartbeat_by_host[peer] for peer in self._silent_ticks_by_host}
+    def tick(self, unresponsive_hosts: Collection[int] = ()) -> None:
+        """``unresponsive_hosts``: the machines whose kernels have acknowledged nothing since the last tick."""
+        self._leader_silent_ticks += 1
+        for peer in list(self._last_heartbeat_by_host):
+            self._silent_ticks_by_host[peer] += 1
+            self._unresponsive_ticks_by_host[peer] = (
+                self._unresponsive_ticks_by_host[peer] + 1 if peer in unresponsive_hosts else 0
+            )
+            if (
+                self._silent_ticks_by_host[peer] >= HOST_TIMEOUT_TICKS
+                or self._unresponsive_ticks_by_host[peer] >= UNRESPONSIVE_TIMEOUT_TICKS
+            ):
+                self._forget_host(peer)
         is_leader_alive = self.has_leader or any(
             heartbeat.has_leader for heartbeat in self._last_heartbeat_by_host.values()
         )
@@ -179,19 +223,7 @@ class LeaderElection:
         )
         if (self.stop_requested and not is_leader_alive) or self._leaderless_ticks > wait_ticks:
             self._has_given_up = True
-        elif not self.stop_requested and self._should_take_over():
-            term_number = (
-                max(
-                    known_heartbeat.term.number
-                    for known_heartbeat in (self.outgoing_heartbeat, *self._last_heartbeat_by_host.values())
-                )
-                + 1
-            )
-            self.term, self.is_leader, self.trained_samples = (
-                Term(term_number, self._local_host_index, term_number),
-                True,
-                self.checkpoint_samples,
-            )
+        self._take_over_if_due()
 
     def record_trained_samples(self, samples: int) -> None:
         """Records how many samples this machine's coordinator has trained on. Of two rival leaders, the one with fewer
@@ -204,10 +236,21 @@ class LeaderElection:
         self._has_run_ended |= self.is_leader
 
     def shut_down(self) -> None:
-        """Ends this host's agent process, but not the run. The other machines will treat this machine as lost."""
+        """Ends this host's agent process, but not the run. Its last heartbeat makes the others count it as lost."""
         self._has_given_up = True
 
     # --- the rules ---
+
+    def _forget_host(self, host: int) -> None:
+        del self._last_heartbeat_by_host[host], self._silent_ticks_by_host[host], self._unresponsive_ticks_by_host[host]
+
+    def _take_over_if_due(self) -> None:
+        if self.has_leader or self.should_exit or self.stop_requested or not self._should_take_over():
+            return
+        heartbeats = (self.outgoing_heartbeat, *self._last_heartbeat_by_host.values())
+        number = max(heartbeat.term.number for heartbeat in heartbeats) + 1
+        self.term, self.is_leader = Term(number, self._local_host_index, number), True
+        self.trained_samples = self.checkpoint_samples
 
     def _handle_as_leader(self, heartbeat: ElectionHeartbeat) -> None:
         if (

@@ -5,8 +5,8 @@ copy of the run's directory. If the coordinator's machine is lost, it may start 
     coordinator (agent_manager.py) <--socket--> agent of its machine: the leader <--links--> other agents --start-->
     workers
 
-An agent needs no torch. It ends with the run, or after ten minutes without a coordinator; the kernel then kills its
-workers.
+An agent does not import torch; its forkserver does (agent_forkserver.py). It ends with the run, or after ten minutes
+without a coordinator; the kernel then kills its workers.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ import msgspec
 from msgspec.structs import replace
 
 from paceline.core.checkpoint.checkpoints import CheckpointStore, step_from_checkpoint_path
+from paceline.core.launcher.awaited_hosts import write_awaited_hosts
 from paceline.core.launcher.control_socket import ControlSocket
 from paceline.core.launcher.run_files import replace_file_atomically
 from paceline.core.process.process_config import decode_job
@@ -40,15 +41,16 @@ from paceline.network.link import Link, LinkEvent, PeerConnected, PeerMessage
 from paceline.network.port_acceptor import serve_shared_port
 from paceline.network.shared_port import FIRST_FIXED_NUMBER
 from paceline.protocol import messages
-from paceline.protocol.hosts.leader_election import NO_CHECKPOINT, LeaderElection
+from paceline.protocol.hosts.leader_election import NO_CHECKPOINT, ElectionHeartbeat, LeaderElection
 from paceline.run_lock import COORDINATOR_FILE, agent_directory, is_locked, lock_run_directory
-from paceline.starters.coordinator_address import local_address_for_peer, start_module_process
+from paceline.starters.coordinator_address import local_address_for_peer
 from paceline.starters.copies.run_replication import (
     ReplicaReceiver,
     ReplicaSender,
     ReplicaSenderGroup,
     ReplicationFailed,
 )
+from paceline.starters.ssh.agent_forkserver import AgentForkserver, ForkedProcess
 from paceline.starters.ssh.agent_links import REPLICATION_LINK_ROLE, AgentHeartbeat, AgentLinks
 from paceline.starters.ssh.agent_messages import (
     HOST_UNREACHABLE_EXIT_CODE,
@@ -64,12 +66,17 @@ from paceline.starters.ssh.agent_messages import (
     load_agent_config,
 )
 from paceline.starters.ssh.standby_worker import StandbyWorkerHandle
-from paceline.starters.ssh.worker_processes import ProcessTracker, start_worker_process
+from paceline.starters.ssh.worker_notices import HostLost, ShutdownStarted
+from paceline.starters.ssh.worker_processes import WORKER_MODULE, ProcessTracker, WorkerStarter
 from paceline.system.prctl import set_process_name
 
 AGENT_MODULE = "paceline.starters.ssh.agent"
 _FAILOVER_MODULE = "paceline.cli.failover_coordinator"
+# What a new coordinator and its proxies need.
+_FAILOVER_IMPORTS = (_FAILOVER_MODULE, "paceline.hosts.proxy.remote_worker_proxy")
 _TICK_INTERVAL_S = 1.0
+_HANDOVER_POLL_INTERVAL_S = 0.02
+_AWAITED_TICKS = 3  # after so many ticks without its heartbeat, the progress line names a machine
 _POLL_INTERVAL_S = 0.2
 _STATE_TRANSFER_TIMEOUT_S = 60.0  # time limit for sending the last checkpoint at a shutdown; systemd waits for 90 s
 _FINAL_FLUSH_TIMEOUT_S = 3.0  # time limit for sending the last lines of the run's logs and metrics
@@ -92,7 +99,11 @@ class Agent:
         self._worker_processes = ProcessTracker(
             lambda exited: self._callback_queue.put(partial(self._report_worker_exit, exited))
         )
-        self._standby_worker = StandbyWorkerHandle(self._agent_directory)
+        self._forkserver = AgentForkserver(
+            (WORKER_MODULE, *(_FAILOVER_IMPORTS if config.has_standby else ())), config.hash_seed
+        )
+        self._worker_starter = WorkerStarter(self._forkserver)
+        self._standby_worker = StandbyWorkerHandle(self._agent_directory, self._worker_starter)
         # The socket on which ``paceline stop`` reaches this process.
         self._control_socket = ControlSocket(self._agent_directory)
         self._links = AgentLinks(
@@ -107,10 +118,13 @@ class Agent:
         self._replication_link: Link | None = None
         # True while this machine's old coordinator, which has stepped down, may still be running
         self._has_stepped_down = False
+        self._live_hosts = set[int]()  # the other machines that were not lost when the agent last looked
+        self._peer_hosts = set[int]()  # those of them that this machine's workers may exchange gradients with
+        self._announced_state: object = None  # what the other agents must learn without waiting for a tick
         # The following fields are used only while the coordinator runs on this machine.
         self._coordinator_channel: AgentCoordinatorChannel | None = None
         # the coordinator process that this agent has started in a takeover
-        self._failover_coordinator_process: subprocess.Popen[bytes] | None = None
+        self._failover_coordinator_process: ForkedProcess | None = None
         self._last_sent_cluster_view: ClusterView | None = None
         self._training_progress: TrainingProgress | None = None
         self._replica_senders = ReplicaSenderGroup()
@@ -127,29 +141,31 @@ class Agent:
         signal.signal(signal.SIGTERM, lambda *_: self._callback_queue.put(self._begin_shutdown_on_sigterm))
         signal.signal(signal.SIGHUP, signal.SIG_IGN)  # systemd sends SIGHUP after SIGTERM; workers inherit this setting
         self._write_coordinator_host_file()
+        if self._host_index or 0 in self._agent_config.host_by_rank:  # else this machine only coordinates
+            self._forkserver.start_if_not_running()
         next_tick_s = time.monotonic()
         while not self._election.should_exit:
             if time.monotonic() >= next_tick_s:
                 next_tick_s = time.monotonic() + _TICK_INTERVAL_S
                 self._tick_election_and_heartbeat()
             else:
+                is_handing_over = self._handover_copy_deadline_s is not None
+                timeout_s = _HANDOVER_POLL_INTERVAL_S if is_handing_over else max(next_tick_s - time.monotonic(), 0.0)
                 with suppress(Empty):
-                    self._callback_queue.get(timeout=max(next_tick_s - time.monotonic(), 0.0))()
+                    self._callback_queue.get(timeout=timeout_s)()
             self._apply_election_state()
         self._close()
 
     def _tick_election_and_heartbeat(self) -> None:
-        election, previous_leader = self._election, self._election.term.leader_host
+        election = self._election
         self._control_socket.serve_pending_requests(self._record_stop_request)
         election.is_checkpoint_unlocked = not is_locked(self._run_directory)
-        election.tick()
-        if self._handover_copy_deadline_s is not None and (
-            time.monotonic() > self._handover_copy_deadline_s or self._replica_senders.wait(0.0)
-        ):
-            election.shut_down()
-        if election.is_leader and self._coordinator_channel is None and not election.should_exit:
-            self._start_failover_coordinator(previous_leader)
+        late_hosts = [host for host, ticks in election.silent_ticks_by_host.items() if ticks]
+        election.tick(self._links.find_unresponsive_hosts(late_hosts, _TICK_INTERVAL_S))
         self._links.broadcast_heartbeat(election.outgoing_heartbeat)
+        awaited = {host: ticks for host, ticks in election.awaited_ticks_by_host.items() if ticks >= _AWAITED_TICKS}
+        names = tuple(self._agent_config.hosts[host].display_name for host in sorted(awaited))
+        write_awaited_hosts(self._agent_directory, names, max(awaited.values(), default=0) * _TICK_INTERVAL_S)
         if self._coordinator_channel is not None and (standby := election.standby_host) is not None:
             self._warn_if_standby_unreachable(self._coordinator_channel, standby)
         if self._agent_config.agent_addresses != tuple(self._links.addresses):
@@ -173,8 +189,14 @@ class Agent:
         return messages.ScaleResponse()
 
     def _apply_election_state(self) -> None:
-        """Acts on the failover state: steps down, ends an old coordinator's workers, and updates the coordinator."""
+        """Acts on the election: takes over or steps down, ends an old coordinator's workers, and informs the others."""
         election = self._election
+        if self._handover_copy_deadline_s is not None and (
+            time.monotonic() > self._handover_copy_deadline_s or self._replica_senders.wait(0.0)
+        ):
+            election.shut_down()
+        if election.is_leader and self._coordinator_channel is None and not election.should_exit:
+            self._start_failover_coordinator(self._current_coordinator_id[0])
         if self._coordinator_channel is not None and not election.is_leader:
             self._step_down_as_coordinator(self._coordinator_channel)
         if self._current_coordinator_id != election.term.coordinator_id:
@@ -182,7 +204,14 @@ class Agent:
             self._worker_processes.kill()
             self._write_coordinator_host_file()
         self._is_coordinator_alive = election.has_leader
-        if self._coordinator_channel is None or election.should_exit:
+        if election.should_exit:
+            return
+        self._end_links_to_lost_hosts()
+        state = election.term, election.is_leader, election.has_leader, self._live_hosts
+        if state != self._announced_state:
+            self._announced_state = state
+            self._links.broadcast_heartbeat(election.outgoing_heartbeat)
+        if self._coordinator_channel is None:
             return
         self._standby_host_index = standby = election.standby_host
         is_ready = standby is not None and election.host_checkpoint_samples(standby) != NO_CHECKPOINT
@@ -197,6 +226,20 @@ class Agent:
         if self._training_progress is not None:
             self._replica_senders.start()
 
+    def _end_links_to_lost_hosts(self) -> None:
+        """Ends this agent's links to lost machines, and its workers' links to those that it or the leader has lost."""
+        election, leader = self._election, self._election.term.leader_host
+        previous, self._live_hosts = self._live_hosts, set(election.silent_ticks_by_host)
+        for host in previous - self._live_hosts:
+            self._links.disconnect(host)
+        peers = {host for host in self._live_hosts if election.is_leader or self._links.is_linked(leader, host)}
+        config = self._agent_config
+        # The links stay if the run must wait for the machine anyway, as for the leader's: the outage may be short.
+        if sum(host in peers or host == self._host_index for host in config.host_by_rank) >= config.min_workers:
+            for host in self._peer_hosts - peers - {leader}:
+                self._worker_starter.notify_all(HostLost(config.hosts[host].host_id))
+        self._peer_hosts = peers
+
     def _write_coordinator_host_file(self) -> None:
         with suppress(OSError):
             replace_file_atomically(
@@ -210,6 +253,7 @@ class Agent:
         self._replica_senders.wait(_FINAL_FLUSH_TIMEOUT_S)
         self._links.broadcast_heartbeat(self._election.outgoing_heartbeat)
         self._links.close()
+        write_awaited_hosts(self._agent_directory, (), 0.0)
         self._control_socket.close()
         if self._replication_link is not None:
             self._replication_link.close(_FINAL_FLUSH_TIMEOUT_S)  # waits until the last received file data is written
@@ -231,6 +275,7 @@ class Agent:
     def _begin_shutdown_on_sigterm(self) -> None:
         """Handles SIGTERM. A coordinator on this machine first saves a checkpoint, for the standby to continue from."""
         self._is_shutting_down = True
+        self._worker_starter.notify_all(ShutdownStarted())
         if self._coordinator_channel is None:
             self._election.shut_down()
 
@@ -248,7 +293,7 @@ class Agent:
                     election_heartbeat.term.leader_host < len(self._agent_config.hosts)
                 ):
                     self._links.learn_addresses_from_heartbeat(heartbeat)
-                    self._election.on_heartbeat(peer_host, election_heartbeat)
+                    self._on_heartbeat(peer_host, election_heartbeat)
                 case StartWorker() as start if self._election.accepts_coordinator(start.term):
                     self._start_worker_or_forward_request(start)
                 case WorkerExited() as exited if (
@@ -261,13 +306,26 @@ class Agent:
                         AgentNotice(format_warning(f"{name} cannot keep a copy of this run", why=why, fix="free space"))
                     )
 
+    def _on_heartbeat(self, host: int, heartbeat: ElectionHeartbeat) -> None:
+        """Passes a heartbeat to the election; a leader's last one only once its last checkpoint is stored here."""
+        deliver, link = partial(self._election.on_heartbeat, host, heartbeat), self._replication_link
+        if not heartbeat.is_leaving or link is None or link.peer.rank != host:
+            deliver()
+            return
+
+        def deliver_after_last_file() -> None:
+            link.close(_STATE_TRANSFER_TIMEOUT_S)
+            self._callback_queue.put(deliver)
+
+        threading.Thread(target=deliver_after_last_file, daemon=True).start()
+
     def _start_worker_or_forward_request(self, start: StartWorker) -> None:
         if start.host_index == self._host_index:
             files = self._agent_config.file_snapshot.for_remote_hosts(decode_job(self._agent_config.encoded_job))
             task = replace(
                 start.task, file_snapshot=files, run_directory=os.path.abspath(self._agent_config.run_directory)
             )
-            process = self._standby_worker.start(task) if task.is_standby else start_worker_process(task)
+            process = self._standby_worker.start(task) if task.is_standby else self._worker_starter.start(task)
             self._worker_processes.add(task.process_index, start.attempt, process)
         elif self._coordinator_channel is not None and not self._links.send(
             start.host_index, replace(start, term=self._election.term)
@@ -383,9 +441,7 @@ class Agent:
         parent_socket, child_socket = socket.socketpair()
         with child_socket, worker_socket, (self._agent_directory / "coordinator.log").open("ab") as log:
             fds = child_socket.fileno(), worker_socket.fileno()
-            self._failover_coordinator_process = start_module_process(
-                _FAILOVER_MODULE, takeover, os.getpid(), *fds, stdout=log, stderr=log, pass_fds=fds
-            )
+            self._failover_coordinator_process = self._forkserver.fork(_FAILOVER_MODULE, takeover, *fds, log=log)
         self._start_coordinator_reader(AgentCoordinatorChannel(parent_socket))
 
     def _step_down_as_coordinator(self, channel: AgentCoordinatorChannel) -> None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from typing import Any
 
@@ -26,11 +26,13 @@ from paceline.protocol.hosts.leader_election import ElectionHeartbeat
 from paceline.protocol.hosts.link_session import LinkLimits, PeerIdentity
 from paceline.starters.copies.run_replication import ReplicationMessage
 from paceline.starters.ssh.agent_messages import Address, AgentConfig, StartWorker, WorkerExited
+from paceline.system.tcp_silence import find_unresponsive_addresses
 
 # Kinds of connection; files use a separate one, so that they delay no heartbeat.
 AGENT_LINK_ROLE, REPLICATION_LINK_ROLE = "hand", "copies"
+# A silent connection outlasts UNRESPONSIVE_TIMEOUT_TICKS: it shows whether the peer's kernel responds.
 _LINK_LIMITS = LinkLimits(
-    heartbeat_interval_s=1.0, silence_timeout_s=5.0, reconnect_timeout_s=10.0, max_unacked_bytes=8 * 2**20
+    heartbeat_interval_s=1.0, silence_timeout_s=10.0, reconnect_timeout_s=10.0, max_unacked_bytes=8 * 2**20
 )
 _OUTAGE_WARNING_TICKS = 30
 _CONNECT_TIMEOUT_S, _RECONNECT_INTERVAL_S, _CLOSE_TIMEOUT_S = 10.0, 0.5, 2.0
@@ -82,9 +84,23 @@ class AgentLinks:
         for host, address in enumerate(heartbeat.addresses[: len(self.addresses)]):
             self.addresses[host] = self.addresses[host] or address
 
+    def find_unresponsive_hosts(self, hosts: Collection[int], silence_s: float) -> list[int]:
+        """Returns those of ``hosts`` whose kernels have acknowledged nothing for ``silence_s``."""
+        unresponsive = find_unresponsive_addresses(silence_s) if hosts else ()
+        return [host for host in hosts if (address := self.addresses[host]) is not None and address[0] in unresponsive]
+
+    def disconnect(self, host: int) -> None:
+        """Ends the link to a lost machine. A new link connects sooner than TCP would repeat the old one's segments."""
+        if (link := self._link_by_host.get(host)) is not None:
+            link.abort("the machine is lost")
+
+    def is_linked(self, host: int, peer_host: int) -> bool:
+        """False if ``host`` has reported that it has no link to ``peer_host``."""
+        return peer_host in self._reported_peers_by_host.get(host, (peer_host,))
+
     def is_outage_warning_due(self, host: int, peer_host: int) -> bool:
         """Returns True once per outage, when ``host`` has had no link to ``peer_host`` for 30 s. Call every second."""
-        is_missing = peer_host not in self._reported_peers_by_host.get(host, (peer_host,))
+        is_missing = not self.is_linked(host, peer_host)
         self._outage_ticks_by_pair[host, peer_host] = (
             self._outage_ticks_by_pair[host, peer_host] + 1 if is_missing else 0
         )

@@ -2,7 +2,7 @@
 the run.
 
 The machine's agent process sends the request before it ends the other workers. The new coordinator reads the answer, so
-that the worker writes while the coordinator imports torch.
+that the worker writes while the coordinator starts.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ from __future__ import annotations
 import os
 import shutil
 import socket
-import subprocess
 from contextlib import suppress
 from pathlib import Path
 
@@ -18,7 +17,8 @@ from paceline.core.checkpoint.checkpoints import CheckpointStore, step_from_chec
 from paceline.core.epochs import reduce_history
 from paceline.errors import PacelineError
 from paceline.starters.actor_task import RemoteProcessTask
-from paceline.starters.ssh.worker_processes import ProcessTracker, start_worker_process
+from paceline.starters.ssh.agent_forkserver import ForkedProcess
+from paceline.starters.ssh.worker_processes import ProcessTracker, WorkerStarter
 
 # The subdirectory of the agent's directory in which the worker writes the checkpoint.
 _LAST_STEP_DIRECTORY = "last-step"
@@ -31,18 +31,18 @@ class StandbyWorkerHandle:
     ``directory``: the directory of this machine's agent process.
     """
 
-    def __init__(self, directory: Path) -> None:
-        self._checkpoint_directory = directory / _LAST_STEP_DIRECTORY
+    def __init__(self, directory: Path, starter: WorkerStarter) -> None:
+        self._checkpoint_directory, self._worker_starter = directory / _LAST_STEP_DIRECTORY, starter
         # The worker's rank, and the socket to its newest process.
         self._rank_and_socket: tuple[int, socket.socket] | None = None
 
-    def start(self, task: RemoteProcessTask) -> subprocess.Popen[bytes]:
+    def start(self, task: RemoteProcessTask) -> ForkedProcess:
         if self._rank_and_socket is not None:
             self._rank_and_socket[1].close()
         parent_socket, child_socket = socket.socketpair()
         self._rank_and_socket = task.rank, parent_socket
         with child_socket:
-            return start_worker_process(task, child_socket.fileno())
+            return self._worker_starter.start(task, child_socket.fileno())
 
     def request_checkpoint_and_exit(self, workers: ProcessTracker) -> socket.socket:
         """Makes the worker write the checkpoint and exit.

@@ -3,15 +3,33 @@
 from __future__ import annotations
 
 import os
-import subprocess
+import socket
 import threading
 from collections.abc import Callable
+from contextlib import suppress
+from typing import IO, Protocol
+
+import msgspec
 
 from paceline.starters.actor_task import RemoteProcessTask
-from paceline.starters.coordinator_address import start_module_process
+from paceline.starters.ssh.agent_forkserver import AgentForkserver, ForkedProcess
 from paceline.starters.ssh.agent_messages import WorkerExited
+from paceline.starters.ssh.worker_notices import WorkerNotice
+from paceline.system.socket_frames import send_frame
 
+WORKER_MODULE = "paceline.starters.ssh.agent_worker"
 _OUTPUT_TAIL_BYTES = 2000  # how many characters of a process's last output an error message shows
+
+
+class TrackedProcess(Protocol):
+    """A ``subprocess.Popen`` or a ``ForkedProcess``."""
+
+    @property
+    def stdout(self) -> IO[bytes] | None: ...
+
+    def kill(self) -> None: ...
+
+    def wait(self) -> int: ...
 
 
 class ProcessTracker:
@@ -19,12 +37,12 @@ class ProcessTracker:
     itself."""
 
     def __init__(self, on_exit: Callable[[WorkerExited], None]) -> None:
-        self._on_exit, self._process_by_rank = on_exit, dict[int, subprocess.Popen[bytes]]()
+        self._on_exit, self._process_by_rank = on_exit, dict[int, TrackedProcess]()
 
     def __contains__(self, rank: int) -> bool:
         return rank in self._process_by_rank
 
-    def add(self, rank: int, attempt: int, process: subprocess.Popen[bytes]) -> None:
+    def add(self, rank: int, attempt: int, process: TrackedProcess) -> None:
         self.kill(rank)
         self._process_by_rank[rank] = process
         threading.Thread(target=self._wait_and_report_exit, args=(rank, attempt, process), daemon=True).start()
@@ -39,7 +57,7 @@ class ProcessTracker:
         """Stops tracking the process of a rank without killing it; the process will end by itself."""
         self._process_by_rank.pop(rank, None)
 
-    def _wait_and_report_exit(self, rank: int, attempt: int, process: subprocess.Popen[bytes]) -> None:
+    def _wait_and_report_exit(self, rank: int, attempt: int, process: TrackedProcess) -> None:
         assert process.stdout is not None
         output_tail = b""
         with process.stdout:
@@ -51,19 +69,30 @@ class ProcessTracker:
             self._on_exit(WorkerExited(rank, attempt, code, output_tail.decode(errors="replace").strip()))
 
 
-def start_worker_process(task: RemoteProcessTask, *descriptors: int) -> subprocess.Popen[bytes]:
-    """Starts a worker on this machine. The worker ends with the thread that calls this.
+class WorkerStarter:
+    """Starts this machine's workers, and sends them the agent's notices."""
 
-    ``descriptors``: for the worker that saves the last step in a takeover, its socket to this machine's agent.
-    """
-    return start_module_process(
-        "paceline.starters.remote_entrypoint",
-        task,
-        os.getpid(),
-        *descriptors,
-        pass_fds=descriptors,
-        env=os.environ | {"PYTHONHASHSEED": task.hash_seed},
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        start_new_session=True,  # Ctrl-C reaches the launcher only, which stops all workers
-    )
+    def __init__(self, forkserver: AgentForkserver) -> None:
+        self._forkserver, self._notice_sockets = forkserver, list[socket.socket]()
+
+    def start(self, task: RemoteProcessTask, *descriptors: int) -> ForkedProcess:
+        """``descriptors``: for the worker that saves the last step in a takeover, its socket to the agent."""
+        self._close_sockets_of_ended_workers()
+        notices, worker_socket = socket.socketpair()
+        notices.setblocking(False)
+        self._notice_sockets.append(notices)
+        with worker_socket:
+            return self._forkserver.fork(WORKER_MODULE, task, worker_socket.fileno(), *descriptors)
+
+    def notify_all(self, notice: WorkerNotice) -> None:
+        for notices in self._notice_sockets:
+            with suppress(OSError):  # the worker has ended
+                send_frame(notices, msgspec.json.encode(notice))
+
+    def _close_sockets_of_ended_workers(self) -> None:
+        for notices in list(self._notice_sockets):
+            with suppress(BlockingIOError):  # a worker sends nothing, so ``recv`` returns only after its end
+                with suppress(ConnectionError):
+                    notices.recv(1)
+                notices.close()
+                self._notice_sockets.remove(notices)

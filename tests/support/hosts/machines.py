@@ -21,8 +21,10 @@ from tests.support.processes.runner import Runner, RunningCommand, await_death
 
 WAIT_S = 150.0
 OPEN_PORT = 29500  # with firewalls, the only one besides SSH
+SAMPLES = 600  # as in the script
 # Adam without averages moves each parameter that has a gradient by 1, however many workers share the step. The script
-# ends after the epoch in which the file ``end`` appears: all workers learn that through a parameter.
+# ends after the epoch in which the file ``end`` appears: all workers learn that through a parameter. While the file
+# ``hurry`` exists, steps take no time, and only the last one of an epoch is recorded.
 COUNTING_SCRIPT = """
 import itertools, json, os, sys, time
 import torch, paceline
@@ -38,7 +40,8 @@ steps = open(f"{board}/steps-{open('machine').read()}", "a", buffering=1)
 sums = []
 for epoch in itertools.count(1):
     for numbers in loader:
-        time.sleep(0.05)  # stands for the computing of a larger model
+        hurries = os.path.exists(f"{board}/hurry")
+        time.sleep(0 if hurries else 0.05)  # stands for the computing of a larger model
         before = model["counts"].sum().item()
         loss = -model["counts"][numbers].sum() - os.path.exists(f"{board}/end") * model["end"].sum()
         optimizer.zero_grad()
@@ -47,7 +50,7 @@ for epoch in itertools.count(1):
         schedule.step()
         kept.steps += 1
         run.log(loss=loss.item())
-        if (now := model["counts"].sum().item()) > before:
+        if (now := model["counts"].sum().item()) > before and not (hurries and round(now) % SAMPLES):
             steps.write(f"{time.time()} {now:.0f}\\n")
     sums.append(run.sum(model["counts"].sum().item() * run.is_main))
     if model["end"].item():
@@ -94,6 +97,13 @@ class Machines:
             self.await_checkpoint_copy(1)
         return running
 
+    def hurry_through(self, epochs: int) -> None:
+        """Lets the run train as fast as it can, until it has finished so many epochs."""
+        (self.shared_directory / "hurry").touch()
+        while self.steps(0)[-1][1] < epochs * SAMPLES:
+            self.await_steps(0, count=1)
+        (self.shared_directory / "hurry").unlink()
+
     # --- faults ---
 
     def lose(self, machine: int) -> None:
@@ -120,6 +130,10 @@ class Machines:
                         opened[pid] = opened.get(pid) or pidfd_open(pid)
                         os.kill(pid, number)
             await_death(opened)
+
+    def signal_agent(self, machine: int, number: int) -> None:
+        (pid,) = (pid for pid in self._pids(machine) if _process_name(pid) == "paceline:hand")
+        os.kill(pid, number)
 
     def _pids(self, machine: int) -> list[int]:
         output = subprocess.check_output(["ip", "netns", "pids", self.hosts[machine].namespace], text=True)
@@ -149,6 +163,13 @@ class Machines:
         """Returns the machine whose coordinator this machine's agent follows."""
         names = [path.read_text() for path in self.disks[machine].glob(f"runs/*/hands/{machine}/coordinator")]
         return next((number for number, host in enumerate(self.hosts) if host.address in names), None)
+
+    def silent_ticks(self, machine: int) -> float:
+        """Returns for how many of its ticks a machine's agent has missed another's heartbeats; 0 at first."""
+        for path in self.disks[machine].glob(f"runs/*/hands/{machine}/awaited.json"):
+            with suppress(OSError):
+                return float(json.loads(path.read_text())["seconds"])
+        return 0
 
     def await_steps(self, *machines: int, count: int = 10) -> None:
         before = {machine: len(self.steps(machine)) for machine in machines}
@@ -198,6 +219,12 @@ class Machines:
                 *(command[:100] for command in processes_on(host)),
             ]
         return "\n".join(lines)
+
+
+def _process_name(pid: int) -> str:
+    with suppress(OSError):
+        return Path(f"/proc/{pid}/comm").read_text().strip()
+    return ""
 
 
 @contextmanager

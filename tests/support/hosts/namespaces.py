@@ -6,6 +6,7 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -36,6 +37,23 @@ table inet firewall {{
 }}
 """
 _SSH_PORT = 22
+# Eight connections share the bytes; the receiver ends when it has them all.
+_FLOOD_RECEIVER = """
+import socket, threading
+server = socket.create_server(("", 0))
+print(server.getsockname()[1], flush=True)
+def drain(sock):
+    while sock.recv(1 << 16):
+        pass
+for _ in range(8):
+    threading.Thread(target=drain, args=(server.accept()[0],)).start()
+"""
+_FLOOD_SENDER = """
+import socket, sys, threading
+for sock in [socket.create_connection((sys.argv[1], int(sys.argv[2]))) for _ in range(8)]:
+    threading.Thread(target=sock.sendall, args=(bytes(int(sys.argv[3]) // 8),)).start()
+"""
+
 _PIECE_BYTES = 60_000  # with its headers less than the shaper's burst
 
 
@@ -55,11 +73,11 @@ class Host:
         """The interface's other end, at the bridge."""
         return self.interface + "o"
 
-    def slow(self, rate: str, stretch: float = 1) -> None:
+    def slow(self, rate: str, stretch: float = 1, queue_s: float = 0.1) -> None:
         """From now on so much comes and goes at most, say 1gbit; in ``stretch`` seconds what one second would bring."""
         number = rate.rstrip("kmgbit")
         slower = f"{float(number) / stretch:g}{rate.removeprefix(number)}"
-        shape = ("root", "tbf", "rate", slower, "burst", "64kb", "latency", f"{100 * stretch:g}ms")
+        shape = ("root", "tbf", "rate", slower, "burst", "64kb", "latency", f"{1000 * queue_s * stretch:g}ms")
         for where, interface in ((self.exec_prefix, self.interface), ((), self.bridge_interface)):
             subprocess.run([*where, "tc", "qdisc", "replace", "dev", interface, *shape], check=True)
             # What TCP hands over in one piece a network card cuts into frames. Here the shaper does, on the processor,
@@ -70,6 +88,18 @@ class Host:
         """From now on other hosts can connect only to SSH and these TCP ports; other packets are dropped."""
         rules = _FIREWALL.format(ports=", ".join(map(str, (_SSH_PORT, *open_ports))))
         subprocess.run([*self.exec_prefix, "nft", "-f", "-"], input=rules, text=True, check=True)
+
+    def flood(self, other: Host, size_bytes: int) -> None:
+        """Sends so many bytes to that host as fast as TCP can, and waits until they have arrived."""
+        command = [*other.exec_prefix, sys.executable, "-c", _FLOOD_RECEIVER]
+        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as receiver:
+            assert receiver.stdout is not None
+            arguments = other.address, receiver.stdout.readline(), str(size_bytes)
+            try:
+                subprocess.run([*self.exec_prefix, sys.executable, "-c", _FLOOD_SENDER, *arguments], check=True)
+                receiver.wait(timeout=300)
+            finally:
+                receiver.kill()
 
     def cut_from(self, other: Host) -> None:
         """Nothing goes from here to that one any more; nobody is told."""

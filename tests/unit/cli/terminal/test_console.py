@@ -308,3 +308,23 @@ def test_progress_line_names_straggler() -> None:
     assert terminal.lines() == ["epoch 1/1   10 %  waiting for worker 1 (0:07)"]
     console(LongWait((), 0.0))
     assert "ETA" in terminal.lines()[0]
+
+
+def test_progress_line_names_silent_machine_only_while_steps_wait() -> None:
+    terminal, silent = Terminal(), LongWait(("desktop",), 4.0, is_for_hosts=True)
+    console = live_console(terminal, tick_s=0.5)
+    console(metric(1))
+    console(silent)
+    assert "waiting" not in terminal.getvalue()
+    for _ in range(4):
+        console(silent)
+    assert terminal.lines()[-1].endswith("waiting for desktop (0:04)")
+    console(metric(2))
+    assert "waiting" not in terminal.lines()[-1]
+
+
+def test_plain_output_names_silent_machine_once() -> None:
+    console, stream = plain_console(tick_s=3.0)
+    for seconds in (3.0, 4.0):
+        console(LongWait(("desktop",), seconds, is_for_hosts=True))
+    assert stream.getvalue().count("waiting for desktop") == 1

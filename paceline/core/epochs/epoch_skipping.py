@@ -1,0 +1,69 @@
+"""Lets the script of a resumed ``--hosts`` run skip finished epochs, so that a failover takes no longer as a run grows.
+
+A restarted script repeats each finished epoch with one batch (``fast_forward.py``), which also repeats what no snapshot
+restores, such as freezing a layer in epoch 5. Once the script has the structure that it had at its snapshot, its loop
+over epochs is moved there. Whenever that is in doubt, all epochs are repeated. docs/design/variables.md lists when.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from paceline.core.variables import value_nodes
+from paceline.core.variables.iterator_positions import iterator_position, set_iterator_position
+from paceline.core.variables.loop_positions import find_epoch_counters
+from paceline.core.variables.saved_variables import EpochStart, SavedVariables
+from paceline.core.variables.script_structure import structure_checksum
+from paceline.core.variables.variable_changes import VariablesView, VariableTracker
+from paceline.protocol.loop_calls import LoopCalls
+
+_MIN_SKIPPED_EPOCHS = 8  # fewer are repeated quickly enough
+
+
+class EpochSkipper:
+    def __init__(self, loop_calls: LoopCalls, variables: VariableTracker) -> None:
+        self._loop_calls, self._variable_tracker = loop_calls, variables
+        self._call_counts: tuple[int, int] | None = None  # the result of ``count_finished_calls`` before this loop
+        self._last_loader_and_epoch = -1, -1
+
+    def before_outermost_loop(self) -> None:
+        self._call_counts = self._loop_calls.count_finished_calls()
+
+    def record_outermost_loop(self, loader: int, epoch: int) -> None:
+        self._last_loader_and_epoch = loader, epoch
+
+    def describe_epoch_start(self, view: VariablesView) -> EpochStart | None:
+        """Returns what a snapshot needs, so that a restarted script can skip the epochs before it."""
+        with suppress(Exception):  # of the script's own objects
+            if self._call_counts is not None:
+                return EpochStart(structure_checksum(view), *self._call_counts)
+        return None
+
+    def try_skip_to_snapshot(self, loader: int, saved: SavedVariables) -> range:
+        """Called before a loop over ``loader`` begins. Makes that the loop of the snapshot if that is safe, and returns
+        the skipped epochs, counted from 0."""
+        last_loader, last_epoch = self._last_loader_and_epoch
+        skipped = range(last_epoch + 1, saved.loop_id[1])
+        # Tries after 2, 4, 8, ... epochs, since a comparison may cost more than an epoch with one batch.
+        is_due = skipped.start > 1 and skipped.start.bit_count() == 1 and len(skipped) >= _MIN_SKIPPED_EPOCHS
+        if not is_due or saved.epoch_start is None or saved.loop_id != (last_loader, skipped.stop, 0):
+            return range(0)
+        if loader != last_loader or any(
+            value_nodes.contains_kind(change.value, value_nodes.OPAQUE) for change in saved.changes
+        ):
+            return range(0)
+        view, start = self._variable_tracker.current_view(), saved.epoch_start
+        counters = find_epoch_counters(view.scopes, saved.loop_positions, len(skipped))
+        current = self.describe_epoch_start(view) if counters else None
+        if (
+            current is None
+            or (current.structure_checksum, current.num_collectives)
+            != (start.structure_checksum, start.num_collectives)
+            or not self._loop_calls.skip_finished_epochs(
+                loader, skipped.start, skipped.stop, start.reduce_history_bytes
+            )
+        ):
+            return range(0)
+        for counter in counters:
+            set_iterator_position(counter, iterator_position(counter) + len(skipped))
+        return skipped

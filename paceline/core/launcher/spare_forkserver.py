@@ -1,0 +1,64 @@
+"""Lets a process that has torch imported become a launcher without waiting for a new forkserver's imports.
+
+The process forks a spare while it has one thread. The next run in this process takes the spare as its forkserver.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import traceback
+from collections.abc import Mapping, Sequence
+from typing import NoReturn
+
+import msgspec
+
+from paceline.core.launcher import forkserver
+from paceline.system import allocator
+from paceline.system.child_process import ForkedChild
+from paceline.system.prctl import die_with_parent
+from paceline.system.socket_frames import receive_frame, send_frame
+
+_spares: list[tuple[ForkedChild, socket.socket]] = []
+
+
+def fork_spare_forkserver(private_fds: Sequence[int]) -> None:
+    """Call it in the main thread, before any other starts. ``private_fds``: what the spare must not keep open."""
+    parent_pid = os.getpid()
+    launcher_socket, child_socket = socket.socketpair()
+    if not (pid := os.fork()):
+        for fd in (launcher_socket.detach(), *private_fds):
+            os.close(fd)
+        _run_spare(child_socket, parent_pid)
+    child_socket.close()
+    _spares.append((ForkedChild(pid), launcher_socket))
+
+
+def take_spare_forkserver(environment: Mapping[str, str]) -> tuple[ForkedChild, socket.socket] | None:
+    """Returns the spare, which now has this environment, and the socket to it. None if there is none that fits."""
+    if not _spares or environment["PYTHONHASHSEED"] != os.environ.get("PYTHONHASHSEED"):
+        return None
+    process, sock = _spares.pop()
+    try:
+        send_frame(sock, msgspec.msgpack.encode({os.fsencode(k): os.fsencode(v) for k, v in environment.items()}))
+    except OSError:  # the spare was killed
+        sock.close()
+        return None
+    return process, sock
+
+
+def _run_spare(sock: socket.socket, parent_pid: int) -> NoReturn:
+    try:
+        die_with_parent(parent_pid)
+        os.setsid()
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)  # the launcher handles it
+        environment = msgspec.msgpack.decode(receive_frame(sock), type=dict[bytes, bytes])
+        allocator.retain_freed_memory(os.environ)  # glibc has read its variables already
+        os.environb.clear()
+        os.environb.update(environment)
+        forkserver.main(sock.detach(), parent_pid)
+    except BaseException:  # noqa: BLE001  the outermost line
+        traceback.print_exc()
+    finally:
+        os._exit(1)

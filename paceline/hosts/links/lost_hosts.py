@@ -1,0 +1,23 @@
+"""Ends a worker's links to a host as soon as the process that has started the worker reports that host as lost.
+
+A link alone needs 35 s for that, since it cannot tell a lost host from a worker that holds the GIL.
+"""
+
+from __future__ import annotations
+
+from weakref import WeakKeyDictionary
+
+from paceline.network.link import Link
+
+_host_id_by_link = WeakKeyDictionary[Link, str]()
+
+
+def abort_when_host_is_lost(link: Link, host_id: str) -> None:
+    _host_id_by_link[link] = host_id
+
+
+def report_lost_host(host_id: str) -> None:
+    """Ends the links to that host. Any thread may call it."""
+    for reference in _host_id_by_link.keyrefs():
+        if (link := reference()) is not None and _host_id_by_link[link] == host_id:
+            link.abort("its machine is lost")

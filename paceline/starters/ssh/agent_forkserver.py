@@ -1,0 +1,191 @@
+"""The forkserver of a machine's agent: a process with torch imported, from which the agent's workers and a failover
+coordinator are forked. So a takeover waits for no import.
+
+    agent --request, descriptors--> forkserver --fork--> ``main`` of a module
+          <--"forked", exit code--- (a socket for each process; the agent shuts it down to kill the process)
+
+The forkserver has one thread and does not use CUDA: neither survives a fork. It ends with the agent, and its processes
+end with it. The launcher has its own (``core/launcher/forkserver.py``), whose processes share a run's memory.
+"""
+
+from __future__ import annotations
+
+import gc
+import importlib
+import os
+import select
+import signal
+import socket
+import subprocess
+import sys
+import threading
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import IO, Any
+
+import msgspec
+
+from paceline.core.launcher.forkserver import open_child_exit_pipe, preload_modules
+from paceline.system.prctl import die_with_parent, set_process_name
+from paceline.system.spawn import python_call_command
+
+_FORKED = b"forked"
+_MAX_MESSAGE_BYTES, _MAX_DESCRIPTORS = 4096, 16
+
+
+class AgentForkserver:
+    """Starts processes on this machine. Use it in the agent's main thread, with which the forkserver ends.
+
+    ``modules``: what the forkserver imports ahead. ``hash_seed``: the PYTHONHASHSEED of all processes.
+    """
+
+    def __init__(self, modules: Sequence[str], hash_seed: str) -> None:
+        self._modules, self._hash_seed = modules, hash_seed
+        self._process_and_socket: tuple[subprocess.Popen[bytes], socket.socket] | None = None
+
+    def start_if_not_running(self) -> tuple[subprocess.Popen[bytes], socket.socket]:
+        """Returns the forkserver and the socket to it, without waiting for its imports."""
+        if self._process_and_socket is not None:
+            if self._process_and_socket[0].poll() is None:
+                return self._process_and_socket
+            self._process_and_socket[1].close()
+        requests, server_socket = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        requests.send(" ".join(self._modules).encode() + b"\n")
+        with server_socket:
+            process = subprocess.Popen(
+                python_call_command(__name__, "main", os.getpid(), server_socket.fileno()),
+                pass_fds=(server_socket.fileno(),),
+                # Without OMP_PROC_BIND, libgomp may tie the forkserver to one core, which all workers would share.
+                env=os.environ | {"PYTHONHASHSEED": self._hash_seed, "OMP_PROC_BIND": "false"},
+                # Pipes, as the forked processes have: they inherit Python's objects for these streams.
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                start_new_session=True,  # Ctrl-C reaches the launcher only, which stops all workers
+            )
+        threading.Thread(target=process.communicate, daemon=True).start()
+        self._process_and_socket = process, requests
+        return process, requests
+
+    def fork(self, module: str, config: Any, *descriptors: int, log: IO[bytes] | None = None) -> ForkedProcess:
+        """Starts a process that calls ``main(parent_pid, *descriptors)`` of ``module``, and reads ``config`` as JSON
+        from its stdin. Its output goes to ``log``, or else to the result's ``stdout``. Does not block."""
+        server, requests = self.start_if_not_running()
+        status, server_status = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        config_reader, config_writer = os.pipe()
+        output_reader, output_writer = os.pipe() if log is None else (None, os.dup(log.fileno()))
+        with server_status, suppress(ConnectionError):  # the forkserver has just died, which ``wait`` reports
+            sent = (server_status.fileno(), config_reader, output_writer, *descriptors)
+            socket.send_fds(requests, [module.encode()], sent)
+        os.close(config_reader)
+        os.close(output_writer)
+        # A config with the user's files does not fit into the pipe.
+        threading.Thread(target=_write_config, args=(config_writer, msgspec.json.encode(config)), daemon=True).start()
+        return ForkedProcess(server, status, None if output_reader is None else os.fdopen(output_reader, "rb"))
+
+
+class ForkedProcess:
+    """A process of the forkserver, with the methods of ``subprocess.Popen`` that the agent needs."""
+
+    def __init__(self, server: subprocess.Popen[bytes], status: socket.socket, stdout: IO[bytes] | None) -> None:
+        self.stdout, self._status_socket = stdout, status
+        self._is_forked, self._exit_code, self._exit_event = False, -int(signal.SIGKILL), threading.Event()
+        threading.Thread(target=self._read_status, args=(server,), daemon=True).start()
+
+    def kill(self) -> None:
+        with suppress(OSError):  # the process has ended
+            self._status_socket.shutdown(socket.SHUT_WR)
+        if not self._is_forked:  # the forkserver may import for another minute, in which the agent must not wait
+            self._exit_event.set()
+
+    def wait(self, timeout: float | None = None) -> int:
+        """Returns the exit code. Raises subprocess.TimeoutExpired."""
+        if not self._exit_event.wait(timeout):
+            raise subprocess.TimeoutExpired("a forked process", timeout or 0.0)
+        return self._exit_code
+
+    def _read_status(self, server: subprocess.Popen[bytes]) -> None:
+        with self._status_socket, suppress(OSError):
+            self._is_forked = self._status_socket.recv(_MAX_MESSAGE_BYTES) == _FORKED
+            exit_code = self._status_socket.recv(_MAX_MESSAGE_BYTES)
+            self._exit_code = int(exit_code) if exit_code else server.wait()
+        self._exit_event.set()
+
+
+def _write_config(descriptor: int, data: bytes) -> None:
+    with suppress(BrokenPipeError), open(descriptor, "wb") as pipe:
+        pipe.write(data)
+
+
+def main(parent_pid: int, requests_fd: int) -> None:
+    """Runs the forkserver. Returns only in a forked process, which then exits as any Python program does."""
+    die_with_parent(parent_pid)
+    set_process_name("paceline:zygote")
+    for signum in (signal.SIGTERM, signal.SIGHUP):  # at a shutdown, the workers must first save a checkpoint
+        signal.signal(signum, signal.SIG_IGN)
+    server_pid = os.getpid()
+    with socket.socket(fileno=requests_fd) as requests:
+        _import_ahead(requests.recv(_MAX_MESSAGE_BYTES).decode().split())
+        module, (config_fd, output_fd, *descriptors) = _serve_until_forked(requests)
+    os.setsid()
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    for source, target in ((config_fd, 0), (output_fd, 1), (output_fd, 2)):
+        os.dup2(source, target)
+    os.close(config_fd)
+    os.close(output_fd)
+    importlib.import_module(module).main(server_pid, *descriptors)
+
+
+def _import_ahead(modules: Sequence[str]) -> None:
+    gc.disable()  # makes the imports a sixth faster
+    with suppress(Exception):  # a forked process meets the same error, and its output reaches the user
+        preload_modules()
+        for module in modules:
+            importlib.import_module(module)
+    gc.freeze()  # keeps the collector from writing to memory that forked processes share
+    gc.enable()
+    sys.stdout.flush()
+
+
+def _serve_until_forked(requests: socket.socket) -> tuple[str, list[int]]:
+    """Forks a process for each request, and returns the request's module and descriptors in that process."""
+    wakeup_fd, status_by_pid = open_child_exit_pipe(), dict[int, socket.socket]()
+    killed_pids = set[int]()
+    while True:
+        pid_by_fd = {status.fileno(): pid for pid, status in status_by_pid.items() if pid not in killed_pids}
+        poll = select.poll()
+        for fd in (wakeup_fd, requests.fileno(), *pid_by_fd):
+            poll.register(fd, select.POLLIN)
+        ready = {fd for fd, _ in poll.poll()}
+        for fd in ready & pid_by_fd.keys():
+            os.kill(pid_by_fd[fd], signal.SIGKILL)
+            killed_pids.add(pid_by_fd[fd])
+        if wakeup_fd in ready:
+            os.read(wakeup_fd, 4096)
+            _report_exits(status_by_pid)
+            killed_pids &= status_by_pid.keys()
+        if requests.fileno() in ready:
+            module, descriptors, _, _ = socket.recv_fds(requests, _MAX_MESSAGE_BYTES, _MAX_DESCRIPTORS)
+            if not module:
+                os._exit(0)  # sys.exit() would take 0.25 s, as torch is imported
+            status = socket.socket(fileno=descriptors.pop(0))
+            if not (pid := os.fork()):
+                signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+                os.close(signal.set_wakeup_fd(-1))
+                os.close(wakeup_fd)
+                for sock in (status, *status_by_pid.values()):
+                    sock.close()
+                return module.decode(), descriptors
+            status_by_pid[pid] = status
+            with suppress(OSError):
+                status.send(_FORKED)
+            for descriptor in descriptors:
+                os.close(descriptor)
+
+
+def _report_exits(status_by_pid: dict[int, socket.socket]) -> None:
+    for pid in list(status_by_pid):
+        exited_pid, wait_status = os.waitpid(pid, os.WNOHANG)
+        if exited_pid:
+            with status_by_pid.pop(pid) as status, suppress(OSError):
+                status.send(str(os.waitstatus_to_exitcode(wait_status)).encode())

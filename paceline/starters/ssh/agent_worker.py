@@ -1,0 +1,38 @@
+"""Runs a worker that a machine's agent has started (``remote_entrypoint.py``), and acts on the agent's notices."""
+
+from __future__ import annotations
+
+import signal
+import socket
+import threading
+from contextlib import suppress
+from typing import NoReturn
+
+import msgspec
+
+from paceline.core.process.script_signals import SigtermHandler
+from paceline.hosts.links.lost_hosts import report_lost_host
+from paceline.starters import remote_entrypoint
+from paceline.starters.ssh.worker_notices import HostLost, ShutdownStarted, WorkerNotice
+from paceline.system.socket_frames import receive_frame
+
+
+def main(parent_pid: int, notices_fd: int, standby_fd: int = -1) -> NoReturn:
+    """``notices_fd``: a socket from the agent. ``standby_fd``: see ``agent_fd`` of ``remote_entrypoint.main``."""
+    notices, shutdown_event = socket.socket(fileno=notices_fd), threading.Event()
+    notices.set_inheritable(False)
+    threading.Thread(target=_read_notices, args=(notices, shutdown_event), name="paceline-agent", daemon=True).start()
+    # At a shutdown the worker finishes its step. Otherwise the others would wait until its death is noticed.
+    signal.signal(signal.SIGTERM, SigtermHandler(shutdown_event.is_set))
+    remote_entrypoint.main(parent_pid, standby_fd)
+
+
+def _read_notices(notices: socket.socket, shutdown_event: threading.Event) -> None:
+    decoder = msgspec.json.Decoder(WorkerNotice)
+    with suppress(OSError):
+        while True:
+            match decoder.decode(receive_frame(notices)):
+                case ShutdownStarted():
+                    shutdown_event.set()
+                case HostLost(host_id=host_id):
+                    report_lost_host(host_id)
