@@ -68,7 +68,7 @@ test: $(READY) ## run the tests
 ci: $(LIBRARIES) ## the tests that CI runs after test: SSH, torchrun, Ray, other libraries, and a rotating part of long
 	@$(PYTEST) -m ci $(ARGS)
 
-long: $(LIBRARIES) ## all tests that test leaves out, then groups and elsewhere: an hour
+long: $(LIBRARIES) ## all tests that test leaves out, then groups and elsewhere: three hours on two cores
 	@$(INSTALL) -qq -e '.[test-trackers]'
 	@$(PYTEST) -m long $(ARGS)
 	@$(if $(ARGS),,$(MAKE) --no-print-directory groups elsewhere)

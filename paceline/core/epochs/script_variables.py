@@ -173,7 +173,8 @@ class ScriptVariables:
     def _skip_epochs_if_safe(self, skipper: EpochSkipper, loader: int, saved: SavedVariables) -> None:
         if self._variable_calls.restart_reason == RESUMED and (skipped := skipper.try_skip_to_snapshot(loader, saved)):
             text = f"worker {self._runtime.rank} skips the finished epochs {skipped.start + 1:,} to {skipped.stop:,}"
-            self._runtime.show_notice(text, "resume")
+            limit = "; what they changed outside of the script's variables, such as torch.backends, is not restored"
+            self._runtime.show_notice(text + limit, "resume" if self._runtime.rank else "machine")
 
     def begin_loop(self, loader: int, epoch: int, skip: int, *, is_real: bool, is_training: bool, rereads: bool) -> int:
         """Returns how many batches the loader must skip: fewer than ``skip`` if the script replays them. ``rereads``:
