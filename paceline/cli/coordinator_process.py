@@ -40,8 +40,8 @@ from paceline.starters.coordinator_address import (
 )
 from paceline.starters.copies.received_run import LocalRunPaths
 from paceline.starters.copies.saved_runs import SavedRunDescription
+from paceline.starters.run_supervisor import Supervisor
 from paceline.starters.starter import Placement
-from paceline.starters.supervisor import Supervisor
 from paceline.starters.torchrun.torchrun_coordinator import (
     FETCHING_REPORT,
     REPLICATION_REPORT,

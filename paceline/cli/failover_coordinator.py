@@ -23,10 +23,10 @@ from paceline.core.process.process_config import decode_job
 from paceline.events import Record, Summary
 from paceline.run_lock import agent_directory
 from paceline.starters.coordinator_address import reserve_proxy_ports
+from paceline.starters.run_supervisor import NO_CHECKPOINT_TEXT, latest_checkpoint_or_reset
 from paceline.starters.ssh.agent_messages import AgentCoordinatorChannel, FailoverConfig
 from paceline.starters.ssh.ssh_coordinator import SshCoordinator
 from paceline.starters.ssh.standby_worker import collect_standby_checkpoint
-from paceline.starters.supervisor import NO_CHECKPOINT_TEXT, latest_checkpoint_or_reset
 from paceline.system.prctl import die_with_parent, set_process_name
 
 

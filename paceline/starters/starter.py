@@ -1,4 +1,4 @@
-"""The interface between the supervisor (``supervisor.py``) and the ways to start processes: SSH, Ray and torchrun."""
+"""The interface between the supervisor (``run_supervisor.py``) and SSH, Ray or torchrun, which start processes."""
 
 from __future__ import annotations
 

@@ -24,7 +24,7 @@ from paceline.network.job_key import job_key_from_env
 from paceline.starters.coordinator_address import temporary_job_key, warn_insecure
 from paceline.starters.ray.ray_nodes import resources_per_worker
 from paceline.starters.ray.ray_starter import RayStarter
-from paceline.starters.supervisor import Supervisor
+from paceline.starters.run_supervisor import Supervisor
 from paceline.system.host_limits import usable_cores
 
 _CONNECT_TIMEOUT_S = 10.0

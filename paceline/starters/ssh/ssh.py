@@ -36,6 +36,7 @@ from paceline.starters.coordinator_address import (
     start_module_process,
     warn_insecure,
 )
+from paceline.starters.run_supervisor import describe_restart, latest_checkpoint_or_reset
 from paceline.starters.ssh import agent, host_report, ssh_hosts
 from paceline.starters.ssh.agent_messages import AgentConfig, AgentCoordinatorChannel, RunHostDescription
 from paceline.starters.ssh.port_check import require_open_ports
@@ -48,7 +49,6 @@ from paceline.starters.ssh.ssh_coordinator import (
 )
 from paceline.starters.ssh.ssh_hosts import SSH_COMMAND, HostReport
 from paceline.starters.ssh.ssh_paths import HostPythonAndPaths, HostRequirements, probe_and_sync_hosts
-from paceline.starters.supervisor import describe_restart, latest_checkpoint_or_reset
 
 
 class SshClusterRunner:

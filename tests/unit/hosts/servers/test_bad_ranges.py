@@ -171,7 +171,7 @@ def test_unexpected_message_ends_link(sent: SentMessage, why: str) -> None:
         (PROXY, server_protocol.ServerAddress("", 1)),
         (PROXY, server_protocol.ServerAddress("a\n", 1)),
         (PROXY, server_protocol.ServerAddress("a", 0)),
-        (PROXY, server_protocol.ServerAddress("a", 2**16)),
+        (PROXY, server_protocol.ServerAddress("a", 2**32)),
         (AT_WORKER, remote_messages.RunEnded("over")),
         (AT_WORKER, server_protocol.ParamsOrStateFetched(0, 1)),
         (AT_WORKER, server_protocol.ParametersUpdated(0, -2, 1, [])),
