@@ -22,6 +22,7 @@ from paceline.protocol import messages
 from paceline.protocol.stopping import LOSS_CHECK_INTERVAL, StopRules
 from paceline.protocol.update_log import LogEntry
 
+_LAST_CHECKPOINT_ID = 2**61  # after Ctrl-C in asynchronous modes, where workers stop at different steps
 # A script that keeps calling step() after training has ended is stopped once it exceeds both limits: calls, seconds.
 _MAX_STEPS_AFTER_END, _TIMEOUT_AFTER_END_S = 1000, 10.0
 _TRAINING, _DONE, _INTERRUPTED = 0, 1, 2  # a worker's status: still training, finished, or stopped by Ctrl-C
@@ -313,15 +314,18 @@ class TrainingTermination:
         if status != _INTERRUPTED:
             return
         if self._dist_optimizers:
-            step = self._progress.num_global_updates
+            checkpoint_id = self._progress.num_global_updates
             with self._lock:
                 saves_shared = not any(status == _INTERRUPTED for status in self._run_state.end_status)
                 self._run_state.end_status[self._rank] = _INTERRUPTED
             if not self._progress.is_synchronous:
                 for dist_optimizer in self._dist_optimizers:
                     dist_optimizer.refresh_parameters()
-            if saves_shared or self._progress.is_synchronous:
-                self._checkpointer.schedule_checkpoint(step, self._progress.step_number, with_shared_state=saves_shared)
+                # Whoever comes first begins the checkpoint. Else a worker could exit before there is one for its part.
+                checkpoint_id, saves_shared = _LAST_CHECKPOINT_ID if checkpoint_id else 0, True
+            self._checkpointer.schedule_checkpoint(
+                checkpoint_id, self._progress.step_number, with_shared_state=saves_shared
+            )
         self.end_training(messages.INTERRUPTED, _INTERRUPTED)
         self._is_interrupt_pending = True
         self.raise_if_interrupted()
