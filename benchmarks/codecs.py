@@ -10,11 +10,7 @@ which take a few seconds to begin. Hosts are network namespaces (root, ``ip``, `
 from __future__ import annotations
 
 import argparse
-import itertools
-import json
-import os
 import re
-import subprocess
 import sys
 import tempfile
 from collections.abc import Sequence
@@ -23,11 +19,10 @@ from statistics import mean
 
 from benchmarks.one_host import names, positive
 from benchmarks.teams import ROOT
+from benchmarks.virtual_hosts import train_on_hosts
 from paceline.config import CODECS
-from paceline.network.job_key import KEY_FILE_ENV_VAR, create_job_key_file
 from tests.support.hosts.namespaces import Host, two_hosts, unavailable_reason
 
-_ports = itertools.count(29700)
 _HELD_OUT = re.compile(r"held-out loss: ([\d.]+)")
 
 
@@ -44,7 +39,6 @@ def main(argv: Sequence[str] | None = None) -> int:
         return 2
     results: dict[str, list[tuple[float, float, float]]] = {codec: [] for codec in options.codecs}
     with two_hosts() as hosts, tempfile.TemporaryDirectory(prefix="codecs-") as directory:
-        create_job_key_file(Path(directory) / "job.key")
         for host in hosts:
             host.slow(options.rate)
         for seed in range(options.seeds):
@@ -66,21 +60,9 @@ def _train(
     hosts: tuple[Host, Host], directory: str, codec: str, pace: str, samples: int, seed: int
 ) -> tuple[float, float, float]:
     """The loss, how many seconds it took, and MB sent."""
-    port, started = next(_ports), []
-    for rank, host in enumerate(hosts):
-        place = {"RANK": rank, "WORLD_SIZE": 2, "LOCAL_WORLD_SIZE": 1, "MASTER_ADDR": hosts[0].address}
-        asked = {"CODEC": codec, "PACE": pace, "SEED": seed, "RUN_DIR": f"{directory}/runs", "JSON": 1}
-        variables = place | {"MASTER_PORT": port, "OMP_NUM_THREADS": 1, KEY_FILE_ENV_VAR: f"{directory}/job.key"}
-        variables |= {f"PACELINE_{name}": value for name, value in asked.items()}
-        command = [*host.exec_prefix, sys.executable, f"{ROOT}/examples/text.py", "--samples", str(samples)]
-        environment = os.environ | {name: str(value) for name, value in variables.items()}
-        started.append(
-            subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
-        )
-    (out, err), *_ = [process.communicate() for process in started]
-    if any(process.returncode for process in started):
-        raise SystemExit(f"error: a run with codec {codec} has failed:\n{err}")
-    summary, held_out = json.loads(out.strip().splitlines()[-1]), _HELD_OUT.search(out + err)
+    script = f"{ROOT}/examples/text.py", "--samples", str(samples)
+    summary, output = train_on_hosts(hosts, Path(directory), script, {"codec": codec, "pace": pace, "seed": seed})
+    held_out = _HELD_OUT.search(output)
     assert held_out is not None
     return float(held_out[1]), summary["seconds"], summary["bytes_sent"] / 1e6
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import secrets
 import signal
 import tempfile
 import warnings
@@ -12,11 +11,10 @@ from typing import Any
 
 import pytest
 
+from tests.support.hosts import ray_commands
 from tests.support.hosts.namespaces import Host
 from tests.support.hosts.scripts import TRAIN_SCRIPT
 from tests.support.processes.runner import Runner, RunningCommand
-
-_RAY_START = "-m", "ray.scripts.scripts", "start", "--block", "--num-cpus", "1", "--disable-usage-stats"
 
 # Writes how often each sample was counted, and what the schedule has come to. In its third step of epoch 1 each worker
 # reads a byte from a pipe: it waits until the test has taken a node away.
@@ -60,17 +58,12 @@ if run.is_main:
 def offline_ray(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> None:
     """Keeps the Ray clusters of a test from contacting other machines. Skips the test without Ray.
 
-    The head node of Ray 2.60 asks the clouds' metadata servers where it runs, even with usage statistics off, unless
-    ~/ray_bootstrap_config.yaml exists. All tests of a process have one home, since Ray keeps its token there.
+    All tests of a process have one home, since Ray keeps its token there.
     """
     if find_spec("ray") is None:
         pytest.skip("Ray is not installed (make ci installs it)")
-    home = tmp_path_factory.getbasetemp() / "home-of-ray"
-    home.mkdir(exist_ok=True)
-    (home / "ray_bootstrap_config.yaml").write_text("{}")
-    monkeypatch.setenv("HOME", str(home))
-    monkeypatch.setenv("RAY_USAGE_STATS_ENABLED", "0")
-    monkeypatch.setenv("RAY_worker_niceness", "0")  # at the default of 15, other tests would starve Ray's workers
+    for name, value in ray_commands.offline_variables(tmp_path_factory.getbasetemp() / "home-of-ray").items():
+        monkeypatch.setenv(name, value)
 
 
 @pytest.fixture
@@ -111,21 +104,16 @@ def start_ray_cluster(
     runner: Runner, offline_ray: None, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Callable[[Sequence[Host]], tuple[str, ...]]]:
     """Starts a node of Ray on each host, and returns the start of a command that trains there."""
-    # Without these, the head node of Ray 2.60 requires a token if ~/.ray has one, and the other nodes send none.
-    monkeypatch.setenv("RAY_AUTH_MODE", "token")
-    monkeypatch.setenv("RAY_AUTH_TOKEN", secrets.token_hex(32))
-    with tempfile.TemporaryDirectory(dir="/tmp") as short:  # the paths of Ray's sockets must be short
+    for name, value in ray_commands.token_variables().items():
+        monkeypatch.setenv(name, value)
+    with tempfile.TemporaryDirectory(dir="/tmp") as short:
 
         def start(hosts: Sequence[Host]) -> tuple[str, ...]:
-            head = f"{hosts[0].address}:6379"
             for host in hosts:
-                first = "--head", "--include-dashboard", "false", "--temp-dir", short
-                own = "--node-ip-address", host.address, "--object-store-memory", "80000000"
-                role = first if host is hosts[0] else ("--address", head)
-                runner.start_in(host.exec_prefix, *_RAY_START, *own, *role, PYTHONUNBUFFERED="1").wait_for_output(
-                    "Ray runtime started"
-                )
-            return "-m", "paceline", "run", "--engine", "ray", "--ray-address", head, "--workers", str(len(hosts))
+                arguments = ray_commands.node_arguments(host, hosts[0], short)
+                node = runner.start_in(host.exec_prefix, *arguments, PYTHONUNBUFFERED="1")
+                node.wait_for_output(ray_commands.NODE_STARTED_TEXT)
+            return ray_commands.run_arguments(hosts)
 
         yield start
         runner.close()
