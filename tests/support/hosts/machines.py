@@ -113,12 +113,17 @@ class Machines:
 
     def shut_down(self, machine: int) -> None:
         """Ends all processes of a machine as systemd does, and then cuts the power."""
+        ssh_servers = self._pids(machine, of_ssh_server=True)
+        for pid in ssh_servers:  # else the coordinator could start a new agent meanwhile
+            os.kill(pid, signal.SIGSTOP)
         for pid in self._pids(machine):
             for number in (signal.SIGTERM, signal.SIGHUP):
                 with suppress(ProcessLookupError):
                     os.kill(pid, number)
         self.wait(lambda: not self._pids(machine), "the end of the machine's processes")
         self.hosts[machine].unplug()
+        for pid in ssh_servers:
+            os.kill(pid, signal.SIGCONT)
 
     def kill(self, machine: int) -> None:
         """Kills all processes of a machine at once, but for its SSH server."""
@@ -135,12 +140,13 @@ class Machines:
         (pid,) = (pid for pid in self._pids(machine) if _process_name(pid) == "paceline:hand")
         os.kill(pid, number)
 
-    def _pids(self, machine: int) -> list[int]:
+    def _pids(self, machine: int, *, of_ssh_server: bool = False) -> list[int]:
         output = subprocess.check_output(["ip", "netns", "pids", self.hosts[machine].namespace], text=True)
         pids_alive = []
         for pid in map(int, output.split()):
             with suppress(OSError):
-                pids_alive += [] if b"[listener]" in Path(f"/proc/{pid}/cmdline").read_bytes() else [pid]
+                if (b"[listener]" in Path(f"/proc/{pid}/cmdline").read_bytes()) == of_ssh_server:
+                    pids_alive.append(pid)
         return pids_alive
 
     # --- what the machines do ---
