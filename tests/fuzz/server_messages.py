@@ -141,6 +141,7 @@ def _messages_to_server() -> list[list[tuple[int, Any, bytes]]]:
         ],
         [(UNKNOWN_PEER, server_protocol.PullParameters(0, 1, 0), b"")],
         [(WORKER + 1, server_protocol.ApplySyncStep(0, _FOLLOW), b"")],
+        [(COORDINATOR, server_protocol.StartEmbeddingServers(b"\x80", "run"), b"")],
         *([one] for one in filled[:1]),
         filled,
     ]
@@ -155,6 +156,7 @@ def _messages_to_proxy() -> list[list[tuple[int, Any, bytes]]]:
         server_protocol.AsyncStepApplied(1, 3, 3),
         server_protocol.ParamsOrStateFetched(0, 7),
         server_protocol.ServerSigtermReceived(),
+        server_protocol.EmbeddingServerAddresses(b"addresses"),
         server_protocol.ServerFailed(messages.ProcessFailed("ConfigError", "w", "y", "f")),
     ]
     pieces = [

@@ -81,6 +81,12 @@ def test_torchrun_matches_single_process(
 
 
 @long
+def test_torchrun_with_server_machines_matches_single_process(runner: Runner, make_hosts: HostFactory) -> None:
+    running = torchrun(runner, make_hosts(4), ORACLE_SCRIPT, "found.json", servers="2", server_hosts="own:2")
+    check_oracle(await_finish(running), 2)
+
+
+@long
 @pytest.mark.parametrize("pace", ["sync", "bounded:2"])
 def test_torchrun_loses_no_gradient_when_processes_are_killed(
     runner: Runner, make_hosts: HostFactory, pace: str
@@ -121,6 +127,16 @@ def test_ray_matches_single_process(runner: Runner, make_hosts: HostFactory, sta
     hosts = make_hosts(2)
     check_oracle(runner.start_in(hosts[0].exec_prefix, *start_ray_cluster(hosts), ORACLE_SCRIPT, "found.json").end(), 2)
     assert not [*runner.cwd.glob("paceline-rows-*")]
+
+
+@long
+def test_ray_with_server_nodes_matches_single_process(
+    runner: Runner, make_hosts: HostFactory, start_ray_cluster: Callable
+) -> None:
+    hosts = make_hosts(3)
+    command = *start_ray_cluster(hosts)[:-1], "1", "--servers", "2", "--server-hosts", "own:2"  # one worker
+    running = runner.start_in(hosts[0].exec_prefix, *command, ORACLE_SCRIPT, "found.json")
+    check_oracle(running.end(), 2)
 
 
 @long

@@ -15,16 +15,16 @@ import pytest
 
 from tests.support.embeddings.scripts import DENSE_REFERENCE_SCRIPT, FAULTS, ORACLE_SCRIPT, checked_result
 from tests.support.hosts.machines import Machines, start_machines
-from tests.support.hosts.namespaces import unavailable_reason
+from tests.support.hosts.namespaces import firewall_unavailable_reason, unavailable_reason
 from tests.support.hosts.ssh_server import SERVER, processes_on
-from tests.support.processes.runner import CommandResult
+from tests.support.processes.runner import CommandResult, RunningCommand
 
 pytestmark = [
     pytest.mark.timeout(600),
     pytest.mark.long,
     pytest.mark.skipif(SERVER is None or not shutil.which("ssh"), reason="sshd is not installed (openssh-server)"),
 ]
-MachineFactory = Callable[[int], Machines]
+MachineFactory = Callable[..., Machines]
 EPOCHS = 20
 # Makes dense_reference.py a script for ``Machines.run``: it notes its steps, which are slow until the file ``end``
 # appears.
@@ -45,8 +45,12 @@ def make_hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Mach
         pytest.skip(why)
     with ExitStack() as opened:
 
-        def make(count: int) -> Machines:
-            machines = opened.enter_context(start_machines(count, tmp_path, variables="TMPDIR STARTED_BY_A_TEST"))
+        def make(count: int, *, firewall: bool = False) -> Machines:
+            if firewall and (why := firewall_unavailable_reason()):
+                pytest.skip(why)
+            machines = opened.enter_context(
+                start_machines(count, tmp_path, variables="TMPDIR STARTED_BY_A_TEST", firewall=firewall)
+            )
             monkeypatch.setenv("TMPDIR", str(tmp_path / "work"))
             for disk in machines.disks:
                 (disk / "train.py").write_text(SLOW)
@@ -129,6 +133,35 @@ def test_lost_host_rolls_run_back_and_rejoins(make_hosts: MachineFactory, pace: 
     ended = running.end()
     assert ended.code == 0, ended.err
     assert "error" not in ended.out + ended.err
+
+
+@pytest.mark.parametrize(("server_hosts", "with_rows"), [("own", [0]), ("own:2", [0, 1])])
+def test_rows_live_on_server_machines(make_hosts: MachineFactory, server_hosts: str, with_rows: list[int]) -> None:
+    machines = make_hosts(3, firewall=True)
+    running = _start_with_server_machines(machines, server_hosts)
+    assert hosts_with_rows(machines) == with_rows
+    finish(machines)
+    assert "on 3 embedding servers" in running.end().out + running.err
+
+
+def test_lost_server_machine_rolls_rows_back(make_hosts: MachineFactory) -> None:
+    machines = make_hosts(3)
+    _start_with_server_machines(machines, "own:2")
+    machines.await_checkpoint_copy(1)
+    machines.lose(1)
+    machines.wait(lambda: "continues from the checkpoint of step" in machines.events(0), "the return to a checkpoint")
+    machines.await_steps(2)
+    shutil.rmtree(machines.disks[1])
+    assert hosts_with_rows(machines) == [0]
+    finish(machines)
+
+
+def _start_with_server_machines(machines: Machines, server_hosts: str) -> RunningCommand:
+    hosts = f"localhost,{machines.hosts[1].address},{machines.hosts[2].address}" + ":2" * (server_hosts == "own:2")
+    options = "--servers", "3", "--server-hosts", server_hosts, "--checkpoint-every", "3s", *machines.port_options
+    running = machines.paceline(0, "run", "--hosts", hosts, *options, *_script(machines))
+    machines.await_steps(2)
+    return running
 
 
 def test_partitioned_host_deletes_rows_and_run_restarts(make_hosts: MachineFactory) -> None:

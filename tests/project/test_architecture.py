@@ -66,6 +66,8 @@ NAMED_IN_STRINGS = {
     "core/process/main_module.py": ("run.ddp_script",),
     # loaded when a worker reports embedding servers
     "core/launcher/embedding_server_monitor.py": ("extensions.embeddings.servers.embedding_hosts",),
+    # loaded when a worker has placed embedding servers on machines without workers
+    "hosts/servers/embedding_start.py": ("extensions.embeddings.servers.server_startup",),
     # never loaded: only compared with the module names of stack frames
     "extensions/first_step/fork_isolation.py": ("extensions.embeddings.servers.server_sockets",),
 }

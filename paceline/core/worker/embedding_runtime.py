@@ -24,6 +24,11 @@ from paceline.protocol.applied_steps import RecentSteps
 
 _NAME_PATTERN = re.compile(r"[a-z]{1,20}(-[0-9]{1,6})?")
 _MAX_VALUE_BYTES = 1 << 20
+PLACEMENT_KEY = "plan"
+
+
+def server_addresses_key(host_index: int) -> str:
+    return f"keeper-{host_index}"
 
 
 class EmbeddingCalls(Protocol):

@@ -25,6 +25,7 @@ from paceline.errors import HostError, PacelineError
 from paceline.hosts.allreduce.mirror import register_param_and_state_buffers
 from paceline.hosts.links.worker_link import STOPPED_EXIT_CODE
 from paceline.hosts.servers import spec_checks
+from paceline.hosts.servers.embedding_start import start_embedding_servers
 from paceline.hosts.servers.server_optimizer import ServerOptimizer
 from paceline.hosts.servers.server_sharding import send_optimizer_state, send_parameters
 from paceline.network.connect import connect
@@ -266,8 +267,15 @@ class RemoteServer:
                 # Waits until the parameters have arrived. Once the reply is sent, the next step may overwrite them.
                 self._coordinator_link.flush()
                 self._coordinator_link.send(server_protocol.ParamsOrStateFetched(index, version))
+            case server_protocol.StartEmbeddingServers(placement=placement, run_name=run_name):
+                start_embedding_servers(
+                    self._server_index, placement, run_name, self._listener.host, self._send_embedding_addresses
+                )
             case RunEnded(reason=reason):
                 raise ServerStoppedError(reason)
+
+    def _send_embedding_addresses(self, addresses: bytes) -> None:
+        self._coordinator_link.send(server_protocol.EmbeddingServerAddresses(addresses))
 
     def _get_optimizer(self, index: int) -> ServerOptimizer:
         dist_optimizer = self._server_optimizer_by_index.get(index)

@@ -35,6 +35,7 @@ from paceline.hosts.links.worker_link_proxy import (
     report_state_to_starter,
     send_run_end_on_error,
 )
+from paceline.hosts.servers import embedding_start
 from paceline.hosts.servers.remote_server import SERVER_ROLE
 from paceline.hosts.servers.server_sharding import param_range_of_servers, send_optimizer_state, send_parameters
 from paceline.network.job_key import JobKey, job_key_from_env
@@ -58,6 +59,13 @@ def run_server_proxy(forked: ForkArguments) -> None:
             context, endpoints, forked.payload_fd, None if endpoints.insecure else job_key_from_env(os.environ)
         )
     else:
+        publish = partial(embedding_start.publish_addresses, context)
+        embedding_start.call_when_embeddings_are_placed(
+            context,
+            lambda placement: embedding_start.start_embedding_servers(
+                0, placement, context.directory.name, endpoints.host, publish
+            ),
+        )
         run_colocated_server(context)
 
 
@@ -86,6 +94,10 @@ def proxy_remote_server(context: ProcessContext, endpoints: ProxyEndpoints, repo
         unfinished = address.with_suffix(".new")  # renamed when complete, so that readers never see a part of the text
         unfinished.write_text(f"{server_address.host} {server_address.port}")
         unfinished.rename(address)
+        embedding_start.call_when_embeddings_are_placed(
+            context,
+            lambda placement: link.send(server_protocol.StartEmbeddingServers(placement, context.directory.name)),
+        )
         with send_run_end_on_error(context, link):
             run_parameter_server(context, proxy.attach_optimizer)
 
@@ -176,6 +188,8 @@ class _ServerProxy:
                         f"the server reported exchange {completion.dist_optimizer}, which it does not have"
                     )
                 self._remote_shard_by_optimizer[completion.dist_optimizer].publish_completed_request(completion)
+            case PeerMessage(message=server_protocol.EmbeddingServerAddresses(encoded=addresses)):
+                embedding_start.publish_addresses(self._context, addresses)
             case PeerMessage(message=server_protocol.ServerFailed(failure=failure)):
                 self._failure = failure.as_error()
             case PeerMessage(message=server_protocol.ServerSigtermReceived()):

@@ -109,7 +109,8 @@ class ServerOptimizer:
         sources = message.command.contributors
         coefs = effective_averaging_weights([weight for _, weight, _, _ in sources])
         contributors = [source[0] for source, coef in zip(sources, coefs, strict=True) if coef is not None]
-        if not all(mask for worker, _, _, mask in sources if worker in contributors):
+        num_parameters = self._size_limits.num_parameters  # 0 if embedding servers hold them all
+        if any(len(mask) != num_parameters for worker, _, _, mask in sources if worker in contributors):
             raise HostError(f"the coordinator did not say which gradients workers {contributors} have")
         self._check_row_indices(contributors)
         self._decode_gradients(contributors, server_protocol.SYNC_SHARD)

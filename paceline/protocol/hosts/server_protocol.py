@@ -93,6 +93,13 @@ class FetchParamsOrState(OptimizerMessage, frozen=True, tag=84):
     fetch_id: NonNegativeInt  # encodes which values are requested; ``decode_fetch_id`` decodes it
 
 
+class StartEmbeddingServers(RemoteMessage, frozen=True, tag=85):
+    """Makes the server start the embedding servers of its machine. Answer: EmbeddingServerAddresses."""
+
+    placement: bytes
+    run_name: str
+
+
 # Messages from a server to the coordinator.
 
 
@@ -130,6 +137,10 @@ class ServerSigtermReceived(RemoteMessage, frozen=True, tag=97):
     """The server's process got a SIGTERM, so all workers should stop after the same step and save a checkpoint."""
 
 
+class EmbeddingServerAddresses(RemoteMessage, frozen=True, tag=89):
+    encoded: Annotated[bytes, msgspec.Meta(min_length=1, max_length=2**20)]
+
+
 # Messages between a worker and a server.
 
 
@@ -151,7 +162,14 @@ class ParametersUpdated(OptimizerMessage, frozen=True, tag=96):
 
 
 CoordinatorToServer: TypeAlias = (
-    TensorFragment | RunEnded | AttachOptimizer | ParametersLoaded | ApplySyncStep | ApplyAsyncStep | FetchParamsOrState
+    TensorFragment
+    | RunEnded
+    | AttachOptimizer
+    | ParametersLoaded
+    | ApplySyncStep
+    | ApplyAsyncStep
+    | FetchParamsOrState
+    | StartEmbeddingServers
 )
 ServerToCoordinator: TypeAlias = (
     TensorFragment
@@ -161,6 +179,7 @@ ServerToCoordinator: TypeAlias = (
     | ParamsOrStateFetched
     | ServerFailed
     | ServerSigtermReceived
+    | EmbeddingServerAddresses
 )
 WorkerToServer: TypeAlias = TensorFragment | PullParameters
 ServerToWorker: TypeAlias = TensorFragment | ParametersUpdated

@@ -1,7 +1,7 @@
-"""Starts the embedding servers of a run on the hosts of its workers, or finds those that run already.
+"""Starts the embedding servers of a run on its hosts, or finds those that run already.
 
-Workers start them, so that it works alike on one host and under SSH, torchrun and Ray. Where workers must agree on a
-value, the first one proposed wins.
+Workers start them, so that it works alike on one host and under SSH, torchrun and Ray. With ``--server-hosts own``, the
+parameter servers do. Where workers must agree on a value, the first one proposed wins.
 """
 
 from __future__ import annotations
@@ -10,19 +10,21 @@ import os
 import secrets
 import subprocess
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 
 import msgspec
 
 from paceline.config import Job
 from paceline.core.memory.disk_tensors import disk_temp_directory
-from paceline.core.worker.embedding_runtime import EmbeddingCalls
+from paceline.core.worker.embedding_runtime import PLACEMENT_KEY, EmbeddingCalls, server_addresses_key
 from paceline.errors import HostError
 from paceline.extensions.embeddings.servers import server_sockets, supervisor
 from paceline.extensions.embeddings.servers.embedding_messages import EmbeddingServerAddress, HostServerAddresses
 from paceline.network.job_key import KEY_BYTES
+from paceline.paces import MAX_WORKERS
 from paceline.system.map_via_proc import host_id
 from paceline.system.spawn import python_call_command
 
@@ -32,7 +34,8 @@ _SUPERVISOR_TIMEOUT_S = 120.0
 
 
 class ServerPlacement(msgspec.Struct, frozen=True):
-    """The embedding servers' key and placement: server s runs on ``hosts[s % len(hosts)]``."""
+    """The embedding servers' key and placement: server s runs on ``hosts[s % len(hosts)]``. A host without workers
+    has an empty ID."""
 
     auth_key: bytes
     hosts: list[str]
@@ -52,14 +55,15 @@ def find_or_start_servers(
     ``run_name``: the run's name. ``address``: this host's IP address; empty if the run has only one host.
     """
     placement = msgspec.msgpack.decode(
-        run.set_shared_value_if_absent("plan", b"")
-        or run.set_shared_value_if_absent("plan", _propose_placement(run, job)),
+        run.set_shared_value_if_absent(PLACEMENT_KEY, b"")
+        or run.set_shared_value_if_absent(PLACEMENT_KEY, _propose_placement(run, job)),
         type=ServerPlacement,
     )
     if host_id() in placement.hosts:
         host_index = placement.hosts.index(host_id())
-        if not run.set_shared_value_if_absent(f"keeper-{host_index}", b""):
-            _start_supervisor(run, host_index, placement, run_name, address)
+        publish = partial(run.set_shared_value_if_absent, server_addresses_key(host_index))
+        if not publish(b""):
+            _start_supervisor(host_index, placement, run_name, address, publish)
     else:  # this host runs no embedding servers now, but a crash may have left their files here
         supervisor.delete_abandoned_row_directories(Path(disk_temp_directory()))
     return placement.auth_key, [
@@ -67,18 +71,39 @@ def find_or_start_servers(
     ]
 
 
+def start_on_server_host(
+    host_index: int, placement: bytes, run_name: str, address: str, publish: Callable[[bytes], None]
+) -> None:
+    """Starts the embedding servers of a host without workers. Raises HostError."""
+
+    def publish_without_rival(addresses: bytes) -> bytes:
+        publish(addresses)
+        return addresses
+
+    try:
+        decoded = msgspec.msgpack.decode(placement, type=ServerPlacement)
+    except msgspec.DecodeError as error:
+        raise HostError(f"received an invalid placement of embedding servers: {error}") from None
+    if not host_index < len(decoded.hosts) <= decoded.num_servers <= MAX_WORKERS:
+        raise HostError(f"received {decoded.num_servers} embedding servers for {len(decoded.hosts)} machines")
+    _start_supervisor(host_index, decoded, run_name, address, publish_without_rival)
+
+
 def _propose_placement(run: EmbeddingCalls, job: Job) -> bytes:
     worker_hosts = (run.set_shared_value_if_absent(f"host-{rank}", b"").decode() for rank in range(job.workers))
     hosts = [host for host in dict.fromkeys(worker_hosts) if host] or [host_id()]
+    if job.servers_apart:
+        hosts = [""] * job.server_hosts
     num_servers = job.servers or len(hosts)
     return msgspec.msgpack.encode(ServerPlacement(secrets.token_bytes(KEY_BYTES), hosts[:num_servers], num_servers))
 
 
 def _start_supervisor(
-    run: EmbeddingCalls, host_index: int, placement: ServerPlacement, run_name: str, address: str
+    host_index: int, placement: ServerPlacement, run_name: str, address: str, publish: Callable[[bytes], bytes]
 ) -> None:
     """Starts the process that supervises this host's embedding servers, and then publishes their addresses. In the
-    reverse order, a worker killed in between would leave addresses that nobody serves.
+    reverse order, a worker killed in between would leave addresses that nobody serves. ``publish`` returns the
+    addresses that were published first.
     """
     with ExitStack() as stack:
 
@@ -108,7 +133,7 @@ def _start_supervisor(
         )
         with suppress(BrokenPipeError):  # if the new process has died, the launcher reports it
             process.stdin.write(msgspec.json.encode(config) + b"\n")
-            is_first = run.set_shared_value_if_absent(f"keeper-{host_index}", addresses) == addresses
+            is_first = publish(addresses) == addresses
             process.stdin.write(b"\n" if is_first else supervisor.ALREADY_RUNNING_MESSAGE + b"\n")
 
 
@@ -128,11 +153,10 @@ def _spawn_supervisor_process(descriptors: Sequence[int]) -> subprocess.Popen[by
 
 def _wait_for_server_addresses(run: EmbeddingCalls, host_index: int) -> HostServerAddresses:
     deadline_s = time.monotonic() + _SUPERVISOR_TIMEOUT_S
-    while not (payload := run.set_shared_value_if_absent(f"keeper-{host_index}", b"")):
+    while not (payload := run.set_shared_value_if_absent(server_addresses_key(host_index), b"")):
         if time.monotonic() > deadline_s:
             raise HostError(
-                f"no worker has started the embedding servers of machine {host_index} "
-                f"within {_SUPERVISOR_TIMEOUT_S:g} s"
+                f"the embedding servers of machine {host_index} have not started within {_SUPERVISOR_TIMEOUT_S:g} s"
             )
         time.sleep(POLL_INTERVAL_S)
     return msgspec.msgpack.decode(payload, type=HostServerAddresses)

@@ -23,6 +23,7 @@ from paceline.core.params import optimizers
 from paceline.core.params.flat_layout import DTYPES_BY_NAME, unique_parameter_names
 from paceline.core.process.entrypoint import EMBEDDINGS_SAVED_FILE
 from paceline.core.steps import clipping
+from paceline.core.worker.embedding_runtime import PLACEMENT_KEY
 from paceline.core.worker.extension import Extension
 from paceline.core.worker.worker import Worker
 from paceline.errors import ConfigError, HostError
@@ -191,7 +192,7 @@ class WorkerEmbeddingTables(Extension):
             if state == embedding_messages.TABLE_FILLED:
                 return
             # The result is unused: the call updates whether this is the first worker, and notices if the run has ended.
-            self._runtime.embedding_calls.set_shared_value_if_absent("plan", b"")
+            self._runtime.embedding_calls.set_shared_value_if_absent(PLACEMENT_KEY, b"")
             if state == embedding_messages.TABLE_EMPTY and self._runtime.is_main:
                 for encoded_metadata, records in table.active_rows.row_source.iter_partitions():
                     client.restore_snapshot(table.table_id, encoded_metadata, records)
