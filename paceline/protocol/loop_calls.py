@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import Protocol
 
 from paceline.protocol.messages import NonNegativeInt
+from paceline.protocol.stream_log import ShardClaimed, StreamLogEntry, StreamOpened
 
 
 class LoopNotifications(Protocol):
@@ -22,6 +23,9 @@ class LoopNotifications(Protocol):
     def report_data_fingerprint(self, loader: NonNegativeInt, fingerprint: NonNegativeInt) -> None:
         """Reports a hash of the data that this worker reads, so that workers can be compared. ``fingerprint`` hashes
         the epoch's sample order, or the first batch of a stream."""
+
+    def append_to_stream_log(self, loader: NonNegativeInt, entries: list[StreamLogEntry]) -> None:
+        """Does nothing if the loop over this loader has no log."""
 
     def on_batch(self, loader: NonNegativeInt, samples: NonNegativeInt) -> None:
         """The loader gives the script a batch, which has this number of ``samples``."""
@@ -73,6 +77,18 @@ class LoopCalls(LoopNotifications, Protocol):
     def needs_dummy_batch(self, loader: NonNegativeInt) -> bool:
         """Returns whether the loader must yield a dummy batch, since the script might fail on an epoch without
         batches."""
+
+    def is_read_by_shard(self, loader: NonNegativeInt) -> bool:
+        """True if the run divides this loader's stream by shard. The first worker that wraps it decides for all."""
+
+    def open_stream_log(self, loader: NonNegativeInt, opened: StreamOpened) -> list[StreamLogEntry]:
+        """Returns the log of this epoch; [] if the loop has none, since the workers do not share its epoch.
+
+        Raises ConfigError if the epoch is continued with another stream than it began with.
+        """
+
+    def claim_shard(self, loader: NonNegativeInt, claim: ShardClaimed) -> NonNegativeInt:
+        """Logs a claim, and returns how many claims of its sharding came before."""
 
     def count_finished_calls(self) -> tuple[NonNegativeInt, NonNegativeInt]:
         """Returns the size in bytes of the run's stored ``run.sum`` results, and how many collective calls such as

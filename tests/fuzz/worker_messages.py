@@ -41,6 +41,7 @@ from paceline.protocol.hosts.rpc_methods import (
     make_rpc_stub,
 )
 from paceline.protocol.sharding import ShardAssignment
+from paceline.protocol.stream_log import ReadersStarted, ShardClaimed, ShardEnded, ShardOpened, StreamOpened
 
 REFUSES = (FrameError, InvalidMessageError, ConfigError)
 _MAX_BYTES = 2**20  # of what has come, and of what is made of it
@@ -102,6 +103,9 @@ def _notifications() -> list[Any]:
     notes: Notifications = make_rpc_stub(made.append)
     notes.on_batch_fetched(0)
     notes.report_data_fingerprint(0, 9)
+    notes.append_to_stream_log(
+        0, [ShardOpened(1, 9, False), ShardEnded(1, 50), ReadersStarted(0, 1, 2, 8, False, True)]
+    )
     notes.on_batch(0, 4)
     notes.report_prefetched_samples(0, 3, 1)
     notes.report_prefetched_batches(0, 2)
@@ -144,7 +148,10 @@ def _calls() -> list[Any]:
     proxy.register(RemoteProcessInfo("host", 77, b"\0door", is_multi_host=True))
     proxy.broadcast(msgspec.msgpack.encode(build_layout([("w", 0, torch.zeros(2))])), [7])
     proxy.wrap_buffers(msgspec.msgpack.encode(_table()))
-    proxy.wrap_loader(9, 32)
+    proxy.wrap_loader(9, 32, 0)
+    proxy.is_read_by_shard(0)
+    proxy.open_stream_log(0, StreamOpened(1, 4, 9, 7))
+    proxy.claim_shard(0, ShardClaimed(0, 1, 0))
     proxy.set_if_absent("plan", b"\1")
     proxy.register_embedding_optimizer(0)
     proxy.report_servers(b"\1")

@@ -89,6 +89,16 @@ def test_digits_are_classified_after_few_steps(runner: Runner) -> None:
 
 
 @pytest.mark.long
+def test_digits_are_learned_from_a_folder_of_parquet_files(runner: Runner) -> None:
+    pytest.importorskip("datasets", reason="datasets is not installed (make ci installs it)")
+    command = "-m", "paceline", "run", "--workers", "2", str(EXAMPLES / "parquet_folder.py")
+    ended = runner.python(*command, HF_HUB_OFFLINE="1", HF_HOME=str(runner.cwd / "home"))
+    (accuracy,) = printed_numbers(ended, r"accuracy: (\S+)")
+    assert accuracy > 0.92
+    assert "warning" not in ended.out + ended.err
+
+
+@pytest.mark.long
 def test_mlp_matches_ddp(runner: Runner) -> None:
     options = ("--epochs", "3", "--samples", "320", "--save")
     paceline_run = runner.paceline("run", "--json", str(EXAMPLES / "mlp.py"), *options, "ours.safetensors")

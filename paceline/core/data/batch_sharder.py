@@ -23,6 +23,7 @@ from paceline.core.data.loader_iterator import CountedBatch, LeaseSource, Loader
 from paceline.core.data.sample_count import count_samples
 from paceline.core.data.seeds import iter_with_isolated_rng
 from paceline.core.data.split_batches import split_collated_batches
+from paceline.protocol.stream_log import StreamOpened
 
 T = TypeVar("T")
 CountSamplesFn: TypeAlias = "Callable[[Any], int]"
@@ -147,8 +148,7 @@ class StreamSharder(BatchSharder):
             all_batches = iter_with_isolated_rng(
                 lambda: iter(self._source), data_shard.shuffle_seed(self._loader_id, epoch)
             )
-            if epoch == 0 and not self._has_reported_fingerprint:
-                all_batches = self._iter_and_report_first_hash(all_batches)
+            all_batches = self._iter_and_report_first_hash(all_batches, epoch)
         batch_size, dummy_slices = loader_batch_size(self._source), list[Any]()
         if (num_slices := data_shard.slices_per_batch(self._loader_id, epoch)) > 1:
             all_batches, total, batch_size = (
@@ -162,12 +162,19 @@ class StreamSharder(BatchSharder):
 
         return all_batches, total, batch_size, sample_counter
 
-    def _iter_and_report_first_hash(self, batches: Iterable[T]) -> Iterator[T]:
-        for batch in batches:
-            if not self._has_reported_fingerprint:
-                self._has_reported_fingerprint = True
-                self._epoch_tracker.report_data_fingerprint(self._loader_id, fingerprint_of_batch(batch))
+    def _iter_and_report_first_hash(self, batches: Iterable[T], epoch: int) -> Iterator[T]:
+        for index, batch in enumerate(batches):
+            if not index:
+                self._report_first_hash(fingerprint_of_batch(batch), epoch)
             yield batch
+
+    def _report_first_hash(self, fingerprint: int, epoch: int) -> None:
+        if epoch == 0 and not self._has_reported_fingerprint:
+            self._has_reported_fingerprint = True
+            self._epoch_tracker.report_data_fingerprint(self._loader_id, fingerprint)
+        if not self._is_dummy_loop and not hasattr(self._source, "__next__"):  # an iterator has no first batch to keep
+            rank, seed, batch_size = self._data_shard.rank, self._data_shard.seed, loader_batch_size(self._source)
+            self._epoch_tracker.open_stream_log(self._loader_id, StreamOpened(rank, 0, fingerprint, seed, batch_size))
 
     def num_batches_in_shard(self, data_shard: DataShard) -> int:
         epoch = self._epoch_tracker.current_epoch(self._loader_id)

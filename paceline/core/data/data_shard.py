@@ -46,6 +46,7 @@ class DataShard:
     # False if a step need not average over all workers (``--pace`` quorum, bounded, async).
     averages_all_workers: bool = True
     batches_per_step: int = 0  # the value of ``--batches-per-step``; 0 if it is not set
+    claims_shards: bool = False  # True if faster workers take more shards of a stream (``--assign lease``)
     # The (loader, epoch) pairs begun by paceline 0.1.0, which shuffled all loaders with the same seed.
     legacy_shuffle_epochs: frozenset[tuple[int, int]] = frozenset()
 
@@ -69,6 +70,7 @@ class DataShard:
             trained,
             split_batches=job.split_batches,
             averages_all_workers=averages,
+            claims_shards=job.assign == "lease",
             legacy_shuffle_epochs=legacy_epochs,
         )
         return replace(data_shard, batches_per_step=job.batches_per_step or 0)

@@ -16,6 +16,7 @@ from paceline.core.data.indexed_batches import CountedBatch as CountedBatch
 from paceline.core.data.prefetch_tracker import PrefetchTracker
 from paceline.errors import ConfigError
 from paceline.protocol.sharding import ShardAssignment
+from paceline.protocol.stream_log import ShardClaimed, StreamLogEntry, StreamOpened
 
 
 class LoaderHooks(Protocol):
@@ -51,6 +52,13 @@ class LoaderHooks(Protocol):
         """Reports a hash (``fingerprint``) of a stream's first batch or of an epoch's sample order, to check that all
         workers read the same data.
         """
+
+    def open_stream_log(self, loader: int, opened: StreamOpened) -> list[StreamLogEntry]:
+        """This method and the next two are those of ``LoopCalls`` (``protocol/loop_calls.py``)."""
+
+    def append_to_stream_log(self, loader: int, entries: list[StreamLogEntry]) -> None: ...
+
+    def claim_shard(self, loader: int, claim: ShardClaimed) -> int: ...
 
     def on_batch_fetched(self, loader: int) -> None:
         """Called for each new batch that this worker reads; not for a batch repeated after a dropped gradient."""

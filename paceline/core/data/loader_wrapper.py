@@ -30,6 +30,8 @@ from paceline.core.data.epoch_plan import ShardedSampler, nested_samplers
 from paceline.core.data.indexed_batches import LoaderStepReader, RandomAccessLoader, StepBatchReader
 from paceline.core.data.loader_iterator import CountedBatch, LeaseSource, LoaderHooks
 from paceline.core.data.sample_count import count_collated_samples, count_samples
+from paceline.core.data.shard_sources import ShardSource
+from paceline.core.data.sharded_stream import ShardedStream
 from paceline.errors import ConfigError
 
 
@@ -40,9 +42,16 @@ def wrap_loader(
     epoch_tracker: LoaderHooks,
     sample_counter: CountSamplesFn | None,
     orders: dict[int, Any] | None = None,
+    *,
+    shards: ShardSource | None = None,
 ) -> Any:
-    """Returns a replacement for the script's loader that yields only this worker's batches. Raises ConfigError."""
-    sharder = make_sharder(loader, loader_id, data_shard, epoch_tracker, sample_counter, orders)
+    """Returns a replacement for the script's loader that yields only this worker's batches. ``shards``: divides the
+    loader's stream by these. Raises ConfigError."""
+    sharder = (
+        make_sharder(loader, loader_id, data_shard, epoch_tracker, sample_counter, orders)
+        if shards is None
+        else ShardedStream(loader, loader_id, data_shard, epoch_tracker, sample_counter, shards)
+    )
     sharder.original_loader = loader
     if not is_data_loader(loader):
         return (_WrappedIterator if hasattr(loader, "__next__") else _WrappedIterable)(sharder, loader)

@@ -12,6 +12,7 @@ from paceline.core.epochs.epoch_barrier import EpochBarrier
 from paceline.core.epochs.epoch_sharding import EpochSharding
 from paceline.core.epochs.leases import WorkerLeases
 from paceline.core.epochs.membership import Membership
+from paceline.core.epochs.stream_logs import StreamLog
 from paceline.core.epochs.unsynced_epochs import UnsyncedEpochs
 from paceline.core.epochs.worker_components import WorkerComponents
 from paceline.core.memory.run_state import COLLECTIVES_LOADER_ID
@@ -19,6 +20,7 @@ from paceline.errors import ConfigError
 from paceline.protocol import messages
 from paceline.protocol.batch_claims import BatchClaim
 from paceline.protocol.sharding import ShardAssignment
+from paceline.protocol.stream_log import READ_BY_SHARD, READ_WHOLE, ShardClaimed, StreamLogEntry, StreamOpened
 from paceline.protocol.sync_steps import UNSYNCED
 
 
@@ -51,6 +53,7 @@ class BatchTracker:
         # ``resharded_on_resume``: loaders whose unfinished epoch is resharded, because the run resumed with another
         # batch size.
         self.resharded_on_resume: dict[int, TrainedBatches] = {}
+        self._stream_log_by_loader: dict[int, StreamLog] = {}
         self._epoch_sharding = EpochSharding(context, components.leases)
         self._unsynced_epochs = UnsyncedEpochs()
         self._latest_loop_by_loader = self._unsynced_epochs.latest_loop_by_loader
@@ -216,6 +219,46 @@ class BatchTracker:
                     loader, fingerprint, is_first_batch=True, epoch=self._num_synced_epochs(loader)
                 )
             )
+
+    # --- streams ---
+
+    def choose_stream_reading(self, loader: int, num_shards: int) -> None:
+        """Decides whether a new loader is read by shard, unless another worker or a checkpoint has. ``num_shards``: 0
+        if it cannot be. Raises ConfigError."""
+        readings = self._run_state.stream_readings
+        with self._context.lock:
+            has_enough = num_shards >= max(self._context.job.workers, 2)
+            readings[loader] = readings[loader] or (READ_BY_SHARD if has_enough else READ_WHOLE)
+        if self.is_read_by_shard(loader) and not num_shards:
+            raise ConfigError(
+                f"this run divides loader {loader} by shard, but worker {self._rank} cannot",
+                why="its data set or an option has changed since the epoch began, or differs between the workers",
+                fix="keep the data set, --assign and --data until the epoch ends",
+            )
+
+    def is_read_by_shard(self, loader: int) -> bool:
+        return self._run_state.stream_readings[loader] == READ_BY_SHARD
+
+    def open_stream_log(self, loader: int, opened: StreamOpened) -> list[StreamLogEntry]:
+        log, epoch = self._stream_log_by_loader.pop(loader, None), self._num_synced_epochs(loader)
+        is_unsynced = self._unsynced_epochs.next_unsynced_epoch(loader) is not None
+        if is_unsynced or self._fast_forward.is_replaying_epoch(loader) or not self._epoch_sharding.is_data_shared:
+            return []
+        if log is None or log.epoch != epoch:
+            log = StreamLog(self._context, loader, epoch)
+        self._stream_log_by_loader[loader] = log
+        return log.open(opened)
+
+    def append_to_stream_log(self, loader: int, entries: list[StreamLogEntry]) -> None:
+        if (log := self._stream_log_by_loader.get(loader)) is not None:
+            log.append(entries)
+
+    def claim_shard(self, loader: int, claim: ShardClaimed) -> int:
+        if (log := self._stream_log_by_loader.get(loader)) is None:
+            raise ConfigError(f"worker {self._rank} has claimed a shard of loader {loader} outside an epoch")
+        return log.claim(claim)
+
+    # --- batches ---
 
     def on_batch_fetched(self, loader: int) -> None:
         epoch_id, count = self._data_position_by_loader[loader]

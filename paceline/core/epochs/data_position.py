@@ -13,9 +13,11 @@ from paceline.core.data.consumed_batches import TrainedBatches
 from paceline.core.data.data_shard import DataShard, trained_counts_since_resume
 from paceline.core.data.load_balancing import BatchSizeChanges
 from paceline.core.epochs.leases import WorkerLeases
+from paceline.core.epochs.stream_logs import read_log_text
 from paceline.core.process.process_context import ProcessContext
 from paceline.errors import ConfigError
 from paceline.protocol.sharding import ALL_BATCHES, ShardingHistory
+from paceline.protocol.stream_log import READ_BY_SHARD
 from paceline.protocol.sync_steps import EXITED
 
 
@@ -94,6 +96,8 @@ def data_state_dict(
             "trained": loader in trained,
             "uncut": not data_shard.averages_all_workers,
         }
+        if stream_log := read_log_text(context.directory, loader, epoch):
+            loader_state |= {"stream_log": stream_log, "by_shard": run_state.stream_readings[loader] == READ_BY_SHARD}
         loader_states.append(loader_state)
     job_state = {"workers": len(workers), "assign": job.assign, "seed": job.seed, "splits": job.split_batches}
     job_state["per_step"] = job.batches_per_step

@@ -64,7 +64,8 @@ class EpochTracker(BatchTracker):
         self._membership.serve_new_state_requests()
         # A worker may leave within an epoch only if it has no fixed shard, so that other workers can take its batches.
         may_leave = self._leases_by_loader or not self.num_loaders or self._batches_per_step_loader is not None
-        if self._run_state.leaving[self._rank] and not self._termination.finished and may_leave:
+        is_leaving = self._run_state.leaving[self._rank] and not self._termination.finished
+        if is_leaving and may_leave and not any(map(self.is_read_by_shard, self._loaders_with_unfinished_shard)):
             self._membership.leave_run()
 
     @property

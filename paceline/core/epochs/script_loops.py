@@ -27,6 +27,7 @@ from paceline.core.steps.sample_weights import gradient_versions
 from paceline.core.variables.stack_frames import is_in_next_without_stop_handler
 from paceline.protocol.loop_calls import LoopCalls
 from paceline.protocol.sharding import ShardAssignment
+from paceline.protocol.stream_log import ShardClaimed, StreamLogEntry, StreamOpened
 
 
 class LoopState(LeaseProgress, Protocol):
@@ -210,6 +211,15 @@ class ScriptLoopTracker:
 
     def report_data_fingerprint(self, loader: int, fingerprint: int) -> None:
         self._loop_calls.report_data_fingerprint(loader, fingerprint)
+
+    def open_stream_log(self, loader: int, opened: StreamOpened) -> list[StreamLogEntry]:
+        return self._loop_calls.open_stream_log(loader, opened)
+
+    def append_to_stream_log(self, loader: int, entries: list[StreamLogEntry]) -> None:
+        self._loop_calls.append_to_stream_log(loader, entries)
+
+    def claim_shard(self, loader: int, claim: ShardClaimed) -> int:
+        return self._loop_calls.claim_shard(loader, claim)
 
     def on_batch_fetched(self, loader: int) -> None:
         self._loaders_with_batch.add(loader)

@@ -39,6 +39,7 @@ from paceline.core.process.process_config import ProcessConfig, decode_job
 from paceline.core.steps.metrics import compute_times_per_step
 from paceline.protocol import effects, messages
 from paceline.protocol.coordinator import NEVER_WRAPPED_WARNING, Coordinator, describe_exit_status, likely_exit_cause
+from paceline.protocol.stream_log import READ_BY_SHARD
 from paceline.protocol.sync_steps import EXITED
 from paceline.system import segment
 from paceline.system.child_process import ChildProcess
@@ -249,6 +250,7 @@ class Launcher:
                 self._apply_scale_request(message)
             case messages.EpochStarted(epoch=epoch_index, num_batches=steps):
                 self._scale_handler.current_epoch = epoch_index + 1
+                self._scale_handler.has_sharded_stream = READ_BY_SHARD in self._run_state.stream_readings
                 self._reporter.write(events.Epoch(self._reporter.elapsed_s(), epoch_index + 1, steps))
             case messages.Interrupt(num_ctrl_c_presses=num_requests):
                 self._stop_workers_on_interrupt(num_requests)

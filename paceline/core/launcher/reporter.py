@@ -22,7 +22,7 @@ from paceline.config_conflicts import balance_conflict
 from paceline.core.advice.straggler_report import straggler_advice
 from paceline.core.epochs import reduce_history
 from paceline.core.launcher.recorder import RunRecorder
-from paceline.core.launcher.resume_progress import last_recorded_step
+from paceline.core.launcher.resume_progress import last_recorded_step, restarted_epoch_warning
 from paceline.core.launcher.run_files import replace_or_overwrite
 from paceline.core.process.process_config import ProcessConfig
 from paceline.core.steps.metrics import MetricsMerger
@@ -69,6 +69,8 @@ class RunReporter(RunRecorder):
         self.add_process_to_run_info("front", os.getpid())
         if steps is not None:
             self.show_notice("resume", f"continues from the checkpoint of step {steps:,}")
+        if documents is not None and (warning := restarted_epoch_warning(documents["state"], job)):
+            self.warn(warning)
 
     def elapsed_s(self) -> float:
         return round(time.monotonic() - self._start_time_s, 6)

@@ -10,8 +10,11 @@ from paceline.config import Job
 from paceline.core.checkpoint import safetensors
 from paceline.core.checkpoint.checkpoints import LoadedCheckpoint
 from paceline.core.epochs.data_position import has_same_sharding, make_epoch_id, saved_batch_counts
+from paceline.core.epochs.stream_logs import has_epoch_begun
 from paceline.core.memory.run_state import RunState
 from paceline.core.variables import variable_files
+from paceline.errors import format_warning
+from paceline.protocol.stream_log import READ_BY_SHARD, READ_WHOLE
 
 
 def last_recorded_step(state: dict[str, Any], job: Job) -> int:
@@ -27,6 +30,18 @@ def first_checkpoint_notice(job: Job) -> str:
     """Returns the message that announces the first automatic checkpoint; "" if checkpoints are not automatic."""
     command = "PACELINE_RESUME=last torchrun ..." if job.engine == "torchrun" else "paceline resume"
     return f"first checkpoint saved; whatever ends this run, `{command}` continues it" if job.saves_by_itself else ""
+
+
+def restarted_epoch_warning(state: dict[str, Any], job: Job) -> str:
+    """Returns a warning if workers that have data of their own cannot continue the checkpoint's epoch; else ""."""
+    begun = [loader_state for loader_state in state["loaders"] if any(loader_state["done"])]
+    if job.data != "own" or all(has_same_sharding(state, loader_state, job) for loader_state in begun):
+        return ""
+    return format_warning(
+        "the interrupted epoch begins again, so the samples from before the checkpoint count twice in it",
+        why="with --data own, the run cannot know what other workers than the checkpoint's have left to read",
+        fix=f"to continue an epoch, keep its {state['workers']} workers; or let paceline divide the stream by shard",
+    )
 
 
 def restore_run_state(state: dict[str, Any], run_state: RunState, job: Job) -> None:
@@ -53,6 +68,8 @@ def restore_run_state(state: dict[str, Any], run_state: RunState, job: Job) -> N
         run_state.loader_evaluated[loader_id] = loader_state["evaluated"]
         run_state.loader_trained[loader_id] = loader_state["trained"]
         run_state.drained_epochs[loader_id] = epoch
+        if has_epoch_begun(loader_state):
+            run_state.stream_readings[loader_id] = READ_BY_SHARD if loader_state.get("by_shard") else READ_WHOLE
     run_state.early_stopping_stats.restore(state["accounts"])
     run_state.early_stopping_stats.total_steps = float(state["step"] * job.workers)
     run_state.journal.commit()

@@ -25,6 +25,7 @@ from paceline.config import NEVER, Job
 from paceline.core.checkpoint.checkpoints import CheckpointStore, LoadedCheckpoint
 from paceline.core.checkpoint.saved_scalings import load_initial_feature_scalings
 from paceline.core.checkpoint.sync_mode_conversion import convert_step_counts
+from paceline.core.epochs import stream_logs
 from paceline.core.epochs.data_position import load_trained_batches
 from paceline.core.launcher import resume_progress
 from paceline.core.launcher.interrupts import InterruptCounter
@@ -107,6 +108,7 @@ def run_local(
             for address in directory.glob(f"{GROUP_FILE_PREFIX}*"):
                 address.unlink()
             resume_progress.rewind_variable_snapshots(directory, resume)
+            stream_logs.rewind_logs(directory, [] if resume is None else resume.json_documents["state"]["loaders"])
             (directory / "logs").mkdir(exist_ok=True)
             # If this run is killed, the old summary would make it look finished.
             (directory / "summary.json").unlink(missing_ok=True)

@@ -14,7 +14,7 @@ class ScaleRequestValidator:
 
     def __init__(self, job: Job, coordinator: Coordinator) -> None:
         self._job, self._coordinator = job, coordinator
-        self.current_epoch = 0
+        self.current_epoch, self.has_sharded_stream = 0, False
         # Backend of the process groups that average gradients on the workers' devices, or "".
         self.process_group_backend = ""
 
@@ -114,7 +114,7 @@ class ScaleRequestValidator:
 
     def _join_and_leave_timing_texts(self) -> tuple[str, str]:
         """Returns two phrases for the answer: when new workers join the run, and when workers leave the run."""
-        if self._job.assign == "lease" or self._job.batches_per_step:
+        if (self._job.assign == "lease" and not self.has_sharded_stream) or self._job.batches_per_step:
             return "after catching up with the others", "after the step in progress"
         shard_phrase = ", with a part of the next epoch" if self._job.data == "shared" else ""
         return f"after catching up with the others{shard_phrase}", f"at the end of epoch {self.current_epoch}"

@@ -50,6 +50,8 @@ class _PeerLoaderHooksStub:
 
     def report_data_fingerprint(self, loader: int, fingerprint: int) -> None: ...
 
+    def open_stream_log(self, loader: int, opened: object) -> None: ...
+
 
 class BatchDispatcher:
     """Reads batches in worker 0 for the other workers, in a thread for each, until they close their connections."""

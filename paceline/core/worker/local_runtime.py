@@ -199,13 +199,14 @@ class LocalRuntime(RuntimeSteps):
     def barrier(self) -> None:
         self.collectives.barrier()
 
-    def add_loader(self, loader: Any) -> int:
-        return self.register_loader(fingerprint_of_loader(loader), loader_batch_size(loader))
+    def add_loader(self, loader: Any, num_shards: int) -> int:
+        return self.register_loader(fingerprint_of_loader(loader), loader_batch_size(loader), num_shards)
 
-    def register_loader(self, data_fingerprint: int, batch_size: int) -> int:
+    def register_loader(self, data_fingerprint: int, batch_size: int, num_shards: int) -> int:
         """Registers a loader and returns its number. ``data_fingerprint``: hash of its data. ``batch_size``: batch
         size, 0 if unknown. With ``--assign lease``, all workers must call this together."""
         index = self.epoch_tracker.add_loader(batch_size)
+        self.epoch_tracker.choose_stream_reading(index, num_shards)
         self.data_shard = self.data_shard.adjust_resume_to_batch_size(index, batch_size)
         trained_batches = self.data_shard.trained_at_old_batch_size(index)
         if trained_batches is not None:
@@ -213,7 +214,7 @@ class LocalRuntime(RuntimeSteps):
         self.progress.add_loader(index)
         if self.job.data == "shared":
             self._channel.send(messages.DataFingerprint(index, data_fingerprint))
-        if self.job.assign == "lease":
+        if self.job.assign == "lease" and not self.epoch_tracker.is_read_by_shard(index):
             self._allocate_shared_lease_table(index)
         return index
 

@@ -134,7 +134,7 @@ class WorkerRuntime(Protocol):
     def register_buffers_to_average(self, tensors: Sequence[tuple[str, torch.Tensor]]) -> None:
         """Averages these tensors over the workers at the end of every epoch from now on."""
 
-    def add_loader(self, loader: Any) -> int:
+    def add_loader(self, loader: Any, num_shards: int) -> int:
         """Registers a loader and returns its number."""
 
     def broadcast(self, tensors: Sequence[tuple[str, torch.Tensor]]) -> None:

@@ -15,7 +15,9 @@ from paceline.core.advice.duplicate_gradient_check import DuplicateGradientCheck
 from paceline.core.advice.grad_after_step_check import GradAfterStepCheck
 from paceline.core.advice.shuffle_check import ManualShuffleCheck
 from paceline.core.checkpoint.script_setup import ResumeSetupChecker
+from paceline.core.data import sharded_stream
 from paceline.core.data.loader_wrapper import CountSamplesFn, wrap_loader
+from paceline.core.data.shard_sources import ShardSource
 from paceline.core.epochs.batch_sizes import have_batch_norm
 from paceline.core.epochs.leased_schedules import LeasedSchedules
 from paceline.core.epochs.script_loops import ScriptLoopTracker
@@ -104,18 +106,34 @@ class Worker:
         """Returns a loader that yields this worker's shard of the batches. All workers must call this together with
         ``--assign lease`` or ``--data served``."""
         self.resume_setup_checker.add_loader(loader)
-        index = self.runtime_for_collective.add_loader(loader)
+        index, shards = self._register_loader(loader)
         if self.job.data == "served" and self.job.workers > 1:
             from paceline.core.worker.dispatched_loaders import wrap_dispatched_loader
 
             return wrap_dispatched_loader(self.runtime, loader, index, self.script_loops, count)
-        wrapped = wrap_loader(loader, index, self.runtime.data_shard, self.script_loops, count)
+        wrapped = wrap_loader(loader, index, self.runtime.data_shard, self.script_loops, count, shards=shards)
         if self.runtime.unwrapped_check is not None:
             self.runtime.unwrapped_check.lr_schedule_check.add_loader(loader, wrapped._paceline)
         if self._user_shuffle_check is not None:
             self._user_shuffle_check.add_loader(index, loader)
             wrapped._paceline.before_epoch = partial(self._user_shuffle_check.before_epoch, index, loader)
         return wrapped
+
+    def _register_loader(self, loader: Any) -> tuple[int, ShardSource | None]:
+        """Returns the loader's number, and its shards if the run divides it by these."""
+        if (source := sharded_stream.shard_source_of_loader(loader)) is None:
+            return self.runtime_for_collective.add_loader(loader, 0), None
+        reason = sharded_stream.read_whole_reason(loader, source, self.job)
+        index = self.runtime_for_collective.add_loader(loader, 0 if reason else source.num_shards)
+        is_by_shard = self.runtime.loop_calls.is_read_by_shard(index)
+        note = (
+            sharded_stream.by_shard_note(index, source)
+            if is_by_shard
+            else sharded_stream.read_whole_note(index, source, reason, self.job)
+        )
+        if note and self.rank == 0:
+            self.runtime.show_notice(note, "note")
+        return index, source if is_by_shard else None
 
     def register_models(self, models: Sequence[nn.Module]) -> None:
         """Registers the wrapped models. Their ``training`` flag distinguishes a training epoch from an evaluation."""

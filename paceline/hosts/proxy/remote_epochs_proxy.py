@@ -73,7 +73,7 @@ class ProxyEpochHandler:
     def handle_loop_call(self, call: RpcCall) -> Any:
         """Validates a call about the script's loop over a data loader, and returns the answer to it."""
         loader: Any = getattr(call, "loader", None)
-        if call.is_call_to(RpcMethods.begin_loop, RpcMethods.report_data_fingerprint):
+        if call.is_call_to(RpcMethods.begin_loop, RpcMethods.report_data_fingerprint, RpcMethods.is_read_by_shard):
             self._validate_loader_index(loader)
         elif loader is not None:
             self._require_started_epoch(
@@ -88,8 +88,8 @@ class ProxyEpochHandler:
                 self._loaders_past_replay.add(loader)
         return result
 
-    def wrap_loader(self, fingerprint: int, batch_size: int) -> int:
-        return self._runtime.register_loader(fingerprint, batch_size)
+    def wrap_loader(self, fingerprint: int, batch_size: int, num_shards: int) -> int:
+        return self._runtime.register_loader(fingerprint, batch_size, num_shards)
 
     def get_split_sizes(self, loader: int, epoch: int, sharding: int, global_batch: int) -> list[int]:
         sizes = self._runtime.batch_balancer

@@ -206,9 +206,9 @@ class RemoteRuntime(RpcClient):
         self._send_model_buffers(len(self._model_buffers) - 1)
         self.proxy.wrap_buffers(msgspec.msgpack.encode(layout))
 
-    def add_loader(self, loader: Any) -> int:
+    def add_loader(self, loader: Any, num_shards: int) -> int:
         size = loader_batch_size(loader)
-        index = self.proxy.wrap_loader(fingerprint_of_loader(loader), size)
+        index = self.proxy.wrap_loader(fingerprint_of_loader(loader), size, num_shards)
         self.data_shard = self.data_shard.adjust_resume_to_batch_size(index, size)
         self.loop_state.add_loader(index, loader)
         return index

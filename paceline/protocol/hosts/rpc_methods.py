@@ -284,9 +284,9 @@ class ProxyCalls(ProxyNotifications, Protocol):
 
     # --- epochs: ``loader`` is the index of the loader ---
 
-    def wrap_loader(self, fingerprint: int, batch_size: NonNegativeInt) -> NonNegativeInt:
+    def wrap_loader(self, fingerprint: int, batch_size: NonNegativeInt, num_shards: NonNegativeInt) -> NonNegativeInt:
         """Registers a loader and returns its number. ``fingerprint``: hash of its data. ``batch_size``: batch size, 0
-        if unknown."""
+        if unknown. ``num_shards``: of its stream, 0 if it cannot be read by shard."""
 
     def get_split_sizes(
         self, loader: NonNegativeInt, epoch: NonNegativeInt, sharding: NonNegativeInt, global_batch: NonNegativeInt

@@ -1,0 +1,165 @@
+"""Reads batches from several shards of a stream at once, in the worker or in a DataLoader's process.
+
+    worker --the next shard--> reader --a batch, or a request for a shard; entries for the log--> worker
+
+Each process has a DataLoader of its own, so the worker decides whose turn it is, and a data set that divides itself by
+``get_worker_info()`` yields its whole shard.
+"""
+
+from __future__ import annotations
+
+import multiprocessing
+import os
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from functools import partial
+from itertools import chain
+from multiprocessing.connection import Connection
+from typing import Any, NamedTuple
+
+import msgspec
+import torch
+from torch.utils.data import DataLoader, IterableDataset
+
+from paceline.core.data.fingerprint import fingerprint_of_batch
+from paceline.core.data.sample_assignment import epoch_seed
+from paceline.core.data.seeds import iter_with_isolated_rng
+from paceline.core.data.shard_positions import Cursor
+from paceline.core.data.shard_sources import ShardSource
+from paceline.protocol.stream_log import ShardEnded, ShardOpened, StreamLogEntry
+
+_PARENT_CHECK_INTERVAL_S = 1.0
+_END = object()
+
+
+class ReaderMessage(NamedTuple):
+    """The worker must log ``entries`` before it trains on the batch. ``batches`` has at most one."""
+
+    entries: list[StreamLogEntry]
+    batches: list[Any]
+    needs_shard: bool = False
+
+
+@dataclass(frozen=True)
+class BatchSettings:
+    """``batch_size``: None if the items of the shards are batches already."""
+
+    source: ShardSource
+    seed: int
+    batch_size: int | None
+    drop_last: bool
+    collate: Callable[[Any], Any]
+
+
+class Reader:
+    """Yields the messages of a reader that begins at ``open_shards``. ``loader``: the script's, if the reader needs a
+    process; ``index`` is the number that its ``worker_init_fn`` gets, and ``process_seed`` seeds the process."""
+
+    def __init__(
+        self,
+        settings: BatchSettings,
+        open_shards: Iterable[Cursor],
+        loader: DataLoader[Any] | None,
+        index: int,
+        process_seed: int,
+    ) -> None:
+        self._receiving_end, self._sending_end = multiprocessing.Pipe(duplex=False)
+        dataset = _ReaderDataset(settings, list(open_shards), self._receiving_end)
+        self.messages: Iterator[ReaderMessage] = (
+            iter(dataset) if loader is None else iter(_single_process_loader(dataset, loader, index, process_seed))
+        )
+
+    def send_shard(self, shard: Cursor | None) -> None:
+        self._sending_end.send_bytes(msgspec.msgpack.encode(shard))
+
+    def close(self) -> None:
+        self.send_shard(None)  # a process that waits for a shard cannot exit
+        self.messages = iter(())
+        self._sending_end.close()
+        self._receiving_end.close()
+
+
+def _single_process_loader(
+    dataset: _ReaderDataset, loader: DataLoader[Any], index: int, seed: int
+) -> DataLoader[ReaderMessage]:
+    return DataLoader(
+        dataset,
+        batch_size=None,
+        num_workers=1,
+        collate_fn=unchanged,
+        pin_memory=loader.pin_memory,
+        timeout=loader.timeout,
+        worker_init_fn=partial(_initialize_process, loader.worker_init_fn, index),
+        multiprocessing_context=loader.multiprocessing_context,
+        generator=torch.Generator().manual_seed(seed),
+        prefetch_factor=loader.prefetch_factor,
+    )
+
+
+def unchanged(item: Any) -> Any:
+    return item
+
+
+def _initialize_process(initialize: Callable[[int], None] | None, index: int, _: int) -> None:
+    if initialize is not None:
+        initialize(index)
+
+
+class _ReaderDataset(IterableDataset[ReaderMessage]):
+    def __init__(self, settings: BatchSettings, open_shards: list[Cursor], next_shards: Connection) -> None:
+        self._settings, self._open_shards, self._next_shards = settings, open_shards, next_shards
+        self._entries = list[StreamLogEntry]()
+
+    def __iter__(self) -> Iterator[ReaderMessage]:
+        settings, parent_pid, has_more_shards = self._settings, os.getppid(), True
+        shards, samples = deque(map(self._iter_samples, self._open_shards)), list[Any]()
+        while shards:
+            if (sample := next(shards[0], _END)) is not _END:
+                samples.append(sample)
+                shards.rotate(-1)
+                if len(samples) == (settings.batch_size or 1):
+                    yield self._message([self._collate(samples)])
+                continue
+            shards.popleft()
+            if has_more_shards:
+                yield self._message([], needs_shard=True)
+                while not self._next_shards.poll(_PARENT_CHECK_INTERVAL_S):
+                    if os.getppid() != parent_pid:
+                        return
+                shard = msgspec.msgpack.decode(self._next_shards.recv_bytes(), type=Cursor | None)
+                if has_more_shards := shard is not None:
+                    shards.appendleft(self._iter_samples(shard))
+        yield self._message([self._collate(samples)] if samples and not settings.drop_last else [])
+
+    def _collate(self, samples: list[Any]) -> Any:
+        """Empties ``samples``."""
+        batch = self._settings.collate(samples[0] if self._settings.batch_size is None else [*samples])
+        samples.clear()
+        return batch
+
+    def _message(self, batches: list[Any], *, needs_shard: bool = False) -> ReaderMessage:
+        entries, self._entries = self._entries, []
+        return ReaderMessage(entries, batches, needs_shard)
+
+    def _iter_samples(self, shard: Cursor) -> Iterator[Any]:
+        """Reads with random numbers of the shard's own, so that a random filter chooses the same samples again."""
+        if shard.position >= shard.length:
+            return
+        seed = epoch_seed(self._settings.seed, shard.index)
+        yield from chain.from_iterable(iter_with_isolated_rng(partial(self._iter_chunks, shard, seed), seed))
+
+    def _iter_chunks(self, shard: Cursor, seed: int) -> Iterator[list[Any]]:
+        """Yields several samples at once, since switching the random generators takes longer than many a sample."""
+        samples, chunk, length = iter(self._settings.source.open_shard(shard.index, seed)), [], 0
+        chunk_size = -(-(self._settings.batch_size or 1) // len(self._open_shards))
+        for length, sample in enumerate(samples, 1):
+            if length == 1:
+                self._entries.append(ShardOpened(shard.index, fingerprint_of_batch(sample), shard.position > 0))
+            if length > shard.position:
+                chunk.append(sample)
+            if len(chunk) == chunk_size:
+                yield chunk
+                chunk = []
+        self._entries.append(ShardEnded(shard.index, length))
+        yield chunk

@@ -1,0 +1,147 @@
+"""Divides a stream among the workers by its shards, so that each shard is read once (docs/design/streams.md)."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator
+from contextlib import ExitStack
+from itertools import islice
+from typing import Any
+
+import torch
+from torch.utils.data import DataLoader, IterableDataset
+
+from paceline.config import Job
+from paceline.core.data.batch_sharder import CountSamplesFn, StreamSharder
+from paceline.core.data.data_shard import DataShard
+from paceline.core.data.loader_iterator import CountedBatch, LeaseSource, LoaderHooks, length_or_none
+from paceline.core.data.sample_count import count_samples
+from paceline.core.data.shard_positions import Cursor, ReaderPosition, ShardPlan
+from paceline.core.data.shard_readers import BatchSettings, Reader, unchanged
+from paceline.core.data.shard_sources import ShardSource, find_shard_source
+from paceline.errors import ConfigError
+from paceline.protocol.stream_log import ReadersStarted, ShardClaimed, StreamOpened
+
+
+def shard_source_of_loader(loader: Any) -> ShardSource | None:
+    if not isinstance(loader, DataLoader):
+        return find_shard_source(loader)
+    dataset = vars(loader).get("dataset")
+    return find_shard_source(dataset) if isinstance(dataset, IterableDataset) else None
+
+
+def read_whole_reason(loader: Any, source: ShardSource, job: Job) -> str:
+    """Returns why this job cannot divide the stream by shard, however many it has; "" if it can."""
+    conflicts = {
+        f"the run has --data {job.data}": job.data != "shared",
+        f"the run has --assign {job.assign}": job.assign not in ("round_robin", "lease"),
+        "the run has --split-batches": job.split_batches,
+        "the run has --batches-per-step": bool(job.batches_per_step),
+        "its DataLoader has an __iter__ of its own": isinstance(loader, DataLoader)
+        and type(loader).__iter__ is not DataLoader.__iter__,
+        "it has a length, which promises each worker as many batches": length_or_none(loader) is not None,
+    }
+    return next((reason for reason, applies in conflicts.items() if applies), source.indivisible_reason)
+
+
+def by_shard_note(loader_id: int, source: ShardSource) -> str:
+    return f"note: the workers divide the {source.num_shards:,} shards of loader {loader_id}, in random order"
+
+
+def read_whole_note(loader_id: int, source: ShardSource, reason: str, job: Job) -> str:
+    """``reason``: the result of ``read_whole_reason``."""
+    if job.workers == 1 or job.data != "shared":
+        return ""
+    has_too_few = source.num_shards < job.workers
+    reason = reason or ("it has fewer shards than there are workers" if has_too_few else "the resumed epoch began so")
+    return f"note: each worker reads all of loader {loader_id}, and keeps its share, since {reason}"
+
+
+class ShardedStream(StreamSharder):
+    def __init__(
+        self,
+        loader: Any,
+        loader_id: int,
+        data_shard: DataShard,
+        epoch_tracker: LoaderHooks,
+        sample_counter: CountSamplesFn | None,
+        shard_source: ShardSource,
+    ) -> None:
+        super().__init__(loader, loader_id, data_shard, epoch_tracker, sample_counter)
+        self._shard_source = shard_source
+        self._data_loader = loader if isinstance(loader, DataLoader) else None
+        self._fingerprint = shard_source.fingerprint()  # before the script's first ``set_epoch``
+
+    def iter_shard(self, leases: LeaseSource | None, skip: int = 0, /) -> Iterator[CountedBatch]:
+        tracker, loader_id, num_shards = self._epoch_tracker, self._loader_id, self._shard_source.num_shards
+        epoch, data_shard = self._current_epoch_and_shard()
+        tracker.before_first_fetch()
+        seed = data_shard.shuffle_seed(loader_id, epoch)
+        if self._is_dummy_loop:
+            position = ReaderPosition(0, deque([Cursor(-1, 0, 0)]), map(Cursor, range(num_shards)))
+            return self._iter_batches([position], seed, 0, None)
+        if data_shard.rank < 0:
+            return iter(())
+        trained = [record.batches_per_worker for record in data_shard.trained_batch_records(loader_id, epoch)]
+        opened = StreamOpened(self._data_shard.rank, num_shards, self._fingerprint, seed)
+        log = tracker.open_stream_log(loader_id, opened)
+        if torch.is_grad_enabled() and not data_shard.trained_before_reshard:
+            tracker.report_data_fingerprint(loader_id, self._fingerprint ^ num_shards)
+        seed = next((entry.seed for entry in log if isinstance(entry, StreamOpened)), seed)
+        plan = ShardPlan(num_shards, seed, log, trained, data_shard.num_workers)
+        readers = self._choose_readers(plan, data_shard.rank, is_continued=skip > 0, is_logged=bool(log))
+        if not log:  # nobody has recorded the lengths of the shards
+            return islice(self._iter_batches(plan.skip_batches(readers, 0), seed, 0, (plan, readers)), skip, None)
+        tracker.append_to_stream_log(loader_id, [readers])
+        return self._iter_batches(plan.skip_batches(readers, skip), seed, skip, (plan, readers))
+
+    def _choose_readers(self, plan: ShardPlan, worker: int, *, is_continued: bool, is_logged: bool) -> ReadersStarted:
+        loader, logged = self._data_loader, plan.logged_readers(worker)
+        if is_continued and logged is not None:
+            return logged
+        if is_continued and is_logged:
+            raise ConfigError(f"the run has no record of the shards that it has read from loader {self._loader_id}")
+        # Earlier claims belong to readers, so their number stays.
+        num_readers = logged.num_readers if logged else 1 if loader is None else max(loader.num_workers, 1)
+        batch_size, drop_last = (1, False) if loader is None else (loader.batch_size or 1, loader.drop_last)
+        is_training = is_logged and not self._epoch_tracker.was_last_loop_evaluation(self._loader_id)
+        return ReadersStarted(
+            plan.sharding, worker, num_readers, batch_size, drop_last, self._data_shard.claims_shards and is_training
+        )
+
+    def _iter_batches(
+        self, positions: list[ReaderPosition], seed: int, skip: int, plan: tuple[ShardPlan, ReadersStarted] | None
+    ) -> Iterator[CountedBatch]:
+        """Takes batches from the readers in turn. ``plan``: None for a dummy batch, which leaves no trace."""
+        loader = self._data_loader
+        batching = (
+            (None, False, unchanged) if loader is None else (loader.batch_size, loader.drop_last, loader.collate_fn)
+        )
+        settings = BatchSettings(self._shard_source, seed, *batching)
+        process_loader = loader if loader is not None and loader.num_workers and plan is not None else None
+        with ExitStack() as stack:
+            turns = deque[tuple[Reader, ReaderPosition]]()
+            for position in positions:
+                process_seed = hash((seed, self._data_shard.rank, position.index, skip)) % 2**63
+                reader = Reader(settings, position.open_shards, process_loader, position.index, process_seed)
+                stack.callback(reader.close)
+                turns.append((reader, position))
+            while turns:
+                reader, position = turns[0]
+                if (message := next(reader.messages, None)) is None:
+                    turns.popleft()
+                    continue
+                if message.entries and plan is not None:
+                    self._epoch_tracker.append_to_stream_log(self._loader_id, message.entries)
+                if message.needs_shard:
+                    reader.send_shard(next(position.next_shards, None) or self._claim_shard(position.index, plan))
+                if message.batches:
+                    turns.rotate(-1)
+                    num_samples = (self.sample_counter or count_samples)(message.batches[0])
+                    yield message.batches.pop(), num_samples
+
+    def _claim_shard(self, reader: int, plan: tuple[ShardPlan, ReadersStarted] | None) -> Cursor | None:
+        if plan is None or not plan[1].claims_shards:
+            return None
+        claim = ShardClaimed(plan[1].sharding, plan[1].worker, reader)
+        return plan[0].claimed_shard(self._epoch_tracker.claim_shard(self._loader_id, claim))

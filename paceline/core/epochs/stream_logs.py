@@ -1,0 +1,150 @@
+"""Keeps the log of each stream's epoch in a file on the coordinator's host, and notices if the stream has changed.
+
+A checkpoint has the text of the open epoch's log, and a resumed run begins with that.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from paceline.core.process.process_context import ProcessContext
+from paceline.errors import ConfigError, HostError, format_warning
+from paceline.protocol import messages
+from paceline.protocol.stream_log import RunResumed, ShardClaimed, ShardOpened, StreamLogEntry, StreamOpened
+
+_DIRECTORY = "streams"
+_CHANGED_STREAM_REASON = "the rest of this epoch repeats some samples, and leaves out others"
+_encoder = msgspec.json.Encoder()
+_decoder = msgspec.json.Decoder[StreamLogEntry](StreamLogEntry)
+
+
+def read_log_text(directory: Path, loader: int, epoch: int) -> str:
+    try:
+        return _log_path(directory, loader, epoch).read_text()
+    except FileNotFoundError:
+        return ""
+
+
+def rewind_logs(directory: Path, loader_states: Sequence[Mapping[str, Any]]) -> None:
+    """Replaces the logs by those of a checkpoint. Raises OSError."""
+    shutil.rmtree(directory / _DIRECTORY, ignore_errors=True)
+    for loader, state in enumerate(loader_states):
+        if state.get("stream_log") and has_epoch_begun(state):
+            (directory / _DIRECTORY).mkdir(exist_ok=True)
+            _log_path(directory, loader, state["passes"]).write_bytes(
+                state["stream_log"].encode() + _encoder.encode_lines([RunResumed()])
+            )
+
+
+def has_epoch_begun(loader_state: Mapping[str, Any]) -> bool:
+    """True if a checkpoint counts batches of the loader's open epoch as trained on."""
+    leases = loader_state["ledger"]
+    has_leased = leases is not None and leases[0] == loader_state["passes"] and leases[1] > len(leases[2])
+    return any(loader_state["done"]) or bool(loader_state.get("before")) or has_leased
+
+
+def _log_path(directory: Path, loader: int, epoch: int) -> Path:
+    return directory / _DIRECTORY / f"{loader}-{epoch}.jsonl"
+
+
+class StreamLog:
+    """A worker's view of the log of one epoch, to which all workers append. Methods raise HostError."""
+
+    def __init__(self, context: ProcessContext, loader: int, epoch: int) -> None:
+        self._context, self._loader, self.epoch = context, loader, epoch
+        self._path, self._size_bytes = _log_path(context.directory, loader, epoch), 0
+        self._entries = list[StreamLogEntry]()
+        self._num_claims_by_sharding, self._first_sample_by_shard = Counter[int](), dict[int, int]()
+        self._has_warned = False
+
+    def open(self, opened: StreamOpened) -> list[StreamLogEntry]:
+        """Returns all entries. Raises ConfigError if this process continues the epoch with another stream."""
+        is_first_loop = not self._entries
+        _log_path(self._context.directory, self._loader, self.epoch - 2).unlink(missing_ok=True)
+        with self._context.lock:
+            self._append([])
+            if is_first_loop:
+                self._check_unchanged(opened)
+            if opened not in self._entries:
+                self._append([opened])
+        return [*self._entries]
+
+    def append(self, entries: Sequence[StreamLogEntry]) -> None:
+        with self._context.lock:
+            self._append(entries)
+        for entry in entries:
+            if (
+                isinstance(entry, ShardOpened)
+                and entry.is_continued
+                and self._first_sample_by_shard[entry.shard] != entry.fingerprint
+            ):
+                self._warn_once(
+                    f"a shard of loader {self._loader} begins with another sample than when it was first read",
+                    fix="make each shard yield the same samples each time: seed its shuffle, and leave its file alone",
+                )
+
+    def claim(self, claim: ShardClaimed) -> int:
+        """Returns how many claims of the sharding came before this one."""
+        with self._context.lock:
+            self._append([claim])
+        return self._num_claims_by_sharding[claim.sharding] - 1
+
+    def _check_unchanged(self, opened: StreamOpened) -> None:
+        """Compares the stream with that of the checkpoint, or of the process that this one replaces."""
+        context = self._context
+        is_replacement = context.run_state.num_deaths[context.rank] > 0
+        num_restored = max((i for i, entry in enumerate(self._entries) if isinstance(entry, RunResumed)), default=0)
+        comparable = [
+            entry
+            for entry in (self._entries if is_replacement else self._entries[:num_restored])
+            if isinstance(entry, StreamOpened) and entry.batch_size == opened.batch_size
+        ]
+        streams = {(entry.num_shards, entry.fingerprint) for entry in comparable}
+        # Workers that have disagreed from the start have caused a warning of their own.
+        if len(streams) != 1 or (opened.num_shards, opened.fingerprint) in streams:
+            return
+        before, now = comparable[0].num_shards, opened.num_shards
+        change = f"it has {now} shards, and had {before}" if before != now else "it begins with other data"
+        what = f"loader {self._loader} is not the stream with which this epoch began: {change}"
+        fix = "restore its files and their order until the epoch ends, and seed its shuffle"
+        # A stream that only one worker has read may be random by design.
+        is_known_repeatable = now > 0 or len({entry.rank for entry in comparable}) > 1
+        if context.job.allow_changes or not is_known_repeatable or (is_replacement and not now):
+            self._warn_once(what, fix=fix)
+            return
+        anyway = "PACELINE_ALLOW_CHANGES=1" if context.job.engine == "torchrun" else "paceline resume --allow-changes"
+        raise ConfigError(what, why=_CHANGED_STREAM_REASON, fix=f"{fix}; to continue anyway: {anyway}")
+
+    def _warn_once(self, what: str, *, fix: str) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            self._context.channel.send(messages.UserNotice(format_warning(what, why=_CHANGED_STREAM_REASON, fix=fix)))
+
+    def _append(self, entries: Sequence[StreamLogEntry]) -> None:
+        """Also reads what other workers have appended. Call it under the run's lock."""
+        try:
+            self._path.parent.mkdir(exist_ok=True)
+            with self._path.open("a+b") as file:
+                file.seek(self._size_bytes)
+                text = file.read()
+                text = text[: text.rfind(b"\n") + 1]  # a kill or a full disk may have cut the last line
+                file.truncate(self._size_bytes + len(text))
+                file.write(lines := _encoder.encode_lines(entries))
+            new_entries = _decoder.decode_lines(text + lines)
+        except OSError as error:
+            raise HostError(f"cannot write to {self._path}: {error.strerror}", fix="--run-dir DIR") from None
+        except msgspec.DecodeError as error:
+            raise HostError(f"{self._path} is damaged: {error}") from None
+        self._size_bytes += len(text) + len(lines)
+        self._entries += new_entries
+        for entry in new_entries:
+            if isinstance(entry, ShardClaimed):
+                self._num_claims_by_sharding[entry.sharding] += 1
+            elif isinstance(entry, ShardOpened):
+                self._first_sample_by_shard.setdefault(entry.shard, entry.fingerprint)
