@@ -76,7 +76,7 @@ def main() -> None:
             marker.touch()
             os.kill(os.getpid(), signal.SIGKILL)
         optimizer.zero_grad()
-        counts[numbers].mean().backward()  # type: ignore[no-untyped-call]
+        counts[numbers].mean().backward()
         optimizer.step()
     report(options.folder, "memory", 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss)
     if counts.round().unique().tolist() != [1]:

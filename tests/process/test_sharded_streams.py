@@ -41,7 +41,10 @@ def start(runner: Runner, command: str, **variables: str):
     ],
 )
 def test_killed_worker_rereads_only_its_open_shards(runner: Runner, options: str, processes: int) -> None:
-    assert_each_sample_once(paceline(runner, f"run {options}", KILL="1:30", PROCESSES=str(processes)))
+    """Without snapshots of variables, since a replacement replays the batches after the last one."""
+    assert_each_sample_once(
+        paceline(runner, f"run {options} --save-variables 0", KILL="1:30", PROCESSES=str(processes))
+    )
     assert (runner.cwd / "KILL-1:30").exists()
     assert reads_per_epoch(runner.cwd) < 1.05
 
@@ -49,7 +52,7 @@ def test_killed_worker_rereads_only_its_open_shards(runner: Runner, options: str
 @long
 def test_local_steps_train_on_each_sample_once(runner: Runner) -> None:
     """Averages of parameters do not count, so the run's own count of samples is the witness."""
-    ended = paceline(runner, "run --workers 2 --pace local:4", KILL="1:30")
+    ended = paceline(runner, "run --workers 2 --pace local:4 --save-variables 0", KILL="1:30")
     assert (ended.code, ended.summary["samples"]) == (0, 2 * NUM_SAMPLES), ended.err
     assert reads_per_epoch(runner.cwd) < 1.05
 

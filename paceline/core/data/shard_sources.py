@@ -58,7 +58,7 @@ def find_shard_source(dataset: Any) -> ShardSource | None:
     if isinstance(dataset, getattr(datasets, "IterableDataset", ())):
         return _HuggingFaceSource(dataset)
     if isinstance(dataset, getattr(webdataset, "DataPipeline", ())):
-        return _WebDatasetSource(dataset) if type(dataset.pipeline[0]).__name__ == "SimpleShardList" else None
+        return _WebDatasetSource(dataset) if _stage_name(vars(dataset)["pipeline"][0]) == "SimpleShardList" else None
     has_shards = isinstance(getattr(dataset, "num_shards", None), int) and callable(getattr(dataset, "shard", None))
     return ShardSource(dataset) if has_shards else None
 
@@ -77,6 +77,10 @@ class _HuggingFaceSource(ShardSource):
 
     def open_shard(self, index: int, seed: int) -> Iterable[Any]:
         shard: Any = super().open_shard(index, seed)
+        for step in self._steps(shard._ex_iterable):
+            # ``shuffle`` reads its shards in threads, and sleeps for 5 s after the last Parquet file.
+            if type(getattr(step, "ex_iterable", None)).__name__ == "InterleavedShardsExamplesIterable":
+                step.ex_iterable = step.ex_iterable.ex_iterable
         shard.set_epoch(seed % 2**31)  # reseeds ``shuffle``, which would else permute all shards in the same way
         return shard  # type: ignore[no-any-return]
 

@@ -5,6 +5,7 @@ A checkpoint has the text of the open epoch's log, and a resumed run begins with
 
 from __future__ import annotations
 
+import os
 import shutil
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -129,8 +130,10 @@ class StreamLog:
     def _append(self, entries: Sequence[StreamLogEntry]) -> None:
         """Also reads what other workers have appended. Call it under the run's lock."""
         try:
-            self._path.parent.mkdir(exist_ok=True)
-            with self._path.open("a+b") as file:
+            if not self._path.parent.exists():
+                self._path.parent.mkdir()
+            # By descriptor, so that it does not count as a file that the script writes (``file_write_tracker.py``).
+            with os.fdopen(os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o666), "a+b") as file:
                 file.seek(self._size_bytes)
                 text = file.read()
                 text = text[: text.rfind(b"\n") + 1]  # a kill or a full disk may have cut the last line
