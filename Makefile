@@ -14,6 +14,7 @@ BIN := .venv/bin
 TRAINS := .venv/.trains
 READY := .venv/.ready
 LIBRARIES := .venv/.libraries
+S3_SERVER := .cache/seaweedfs
 
 APT_INSTALL = { apt-get update -qq || true; } >/dev/null; \
 	DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends
@@ -175,4 +176,6 @@ $(READY): $(TRAINS)
 $(LIBRARIES): $(READY)
 	@echo "installing Ray, Flower, Transformers, Lightning and Accelerate into .venv: once, for some minutes"
 	@$(INSTALL) -qq -e '.[test-libraries]'
+	@[ -x $(S3_SERVER)/bin/weed ] || micromamba create -qy -p "$$PWD/$(S3_SERVER)" --override-channels -c conda-forge seaweedfs \
+	  >/dev/null || echo "SeaweedFS could not be installed with micromamba: the tests with an S3 server skip"
 	@touch $@

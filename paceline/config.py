@@ -26,6 +26,7 @@ from paceline.paces import (
     require_int_in_range,
     require_option,
 )
+from paceline.store_address import check_local_path, check_store_address
 
 # Most steps that --profile records. A transformer's uncompressed trace takes 0.1 MB per step, worker and layer.
 MAX_PROFILED_STEPS = 20
@@ -187,9 +188,14 @@ class Job:
     allow_changes: bool = False
     script_kind: str | None = None
     script_env: str | None = None
+    copy_to: str | None = None
 
     def __post_init__(self) -> None:
         attributes = vars(self)  # a frozen dataclass cannot assign to its attributes
+        for name in ("run_dir", "begin_with", "leave"):
+            check_local_path(option_name(name).replace("_", "-"), attributes[name])
+        if self.copy_to is not None:
+            check_store_address(self.copy_to)
         attributes["run_dir"] = Path(self.run_dir)
         if attributes["keep"] is None:
             attributes["keep"] = _DEFAULT_KEEP

@@ -18,6 +18,7 @@ import msgspec
 from paceline.config import DEPRECATED_OPTION, FIELD_ALIASES, Job, option_name
 from paceline.errors import ConfigError, UsageError
 from paceline.paces import parse_pace
+from paceline.store_address import parse_run_dir
 
 JOB_KEYS = tuple(field.name for field in dataclasses.fields(Job))
 CONFIG_KEYS = ("script", "args", *JOB_KEYS)
@@ -142,7 +143,7 @@ def _convert_value(path: Path, key: str, value: object) -> object:
     return _VALUE_PARSERS[key](converted) if key in _VALUE_PARSERS else converted
 
 
-_VALUE_PARSERS: dict[str, Callable[[str], object]] = {"pace": parse_pace, "run_dir": Path}
+_VALUE_PARSERS: dict[str, Callable[[str], object]] = {"pace": parse_pace, "run_dir": parse_run_dir}
 _STRING_TYPE = (str, "a string", '"..."')
 # Type annotation of a ``Job`` field -> (type in TOML, type in words, example)
 _TYPES_BY_ANNOTATION: dict[str, tuple[Any, str, str]] = {

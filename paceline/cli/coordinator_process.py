@@ -6,6 +6,7 @@ import contextlib
 import os
 import sys
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -18,7 +19,7 @@ from paceline.cli.commands.resume import (
     checkpoint_run_directory,
     resume_checkpoint_from_env,
 )
-from paceline.cli.commands.run import train_and_report
+from paceline.cli.commands.run import train_and_report, with_store_copy
 from paceline.cli.parsing.options import resolve_options, resolve_output_flags
 from paceline.cli.terminal.console import Console
 from paceline.cli.terminal.output import print_error
@@ -38,8 +39,10 @@ from paceline.starters.coordinator_address import (
     warn_insecure,
     worker_and_server_ports,
 )
+from paceline.starters.copies.object_store import require_store_driver
 from paceline.starters.copies.received_run import LocalRunPaths
 from paceline.starters.copies.saved_runs import SavedRunDescription
+from paceline.starters.copies.store_download import fetch_run_if_newer
 from paceline.starters.run_supervisor import Supervisor
 from paceline.starters.starter import Placement
 from paceline.starters.torchrun.torchrun_coordinator import (
@@ -82,9 +85,8 @@ def _run_coordinator(config: CoordinatorConfig, exit_stack: contextlib.ExitStack
             if len(config.processes_per_host) > 1
             else None
         )
-        resume = _find_resume_checkpoint(
-            config, nodes, LocalRunPaths(job.run_dir, script.path), None if job.allow_changes else script.args
-        )
+        require_store_driver(job.copy_to)
+        resume = _find_resume_checkpoint(config, nodes, job, script)
         if resume is not None:
             job = build_job_from_options(config, checkpoint_run_directory(resume) / "config.toml")
         interface = detect_local_address(job.interface) if job.interface is not None else None
@@ -151,7 +153,9 @@ def _run_coordinator(config: CoordinatorConfig, exit_stack: contextlib.ExitStack
             )
         )
 
-    return train_and_report(job, script, resolve_output_flags({}, os.environ), engine, before_training=before_training)
+    return train_and_report(
+        job, script, resolve_output_flags({}, os.environ), with_store_copy(engine), before_training=before_training
+    )
 
 
 def _listen_for_replica_nodes(config: CoordinatorConfig, job: Job) -> ReplicaNodeLinks:
@@ -173,13 +177,18 @@ def _listen_for_replica_nodes(config: CoordinatorConfig, job: Job) -> ReplicaNod
 
 
 def _find_resume_checkpoint(
-    config: CoordinatorConfig, nodes: ReplicaNodeLinks | None, location: LocalRunPaths, args: tuple[str, ...] | None
+    config: CoordinatorConfig, nodes: ReplicaNodeLinks | None, job: Job, script: Script
 ) -> LoadedCheckpoint | None:
     """Returns the checkpoint that PACELINE_RESUME selects, or None for a new run. With PACELINE_RESUME=last, the other
-    nodes are asked for their newest checkpoint too, and only runs with ``args`` count, unless that is None."""
+    nodes and the store of ``--copy-to`` are asked for their newest checkpoint too."""
+    location, args = LocalRunPaths(job.run_dir, script.path), None if job.allow_changes else script.args
     requested = os.environ.get(RESUME_ENV_VAR, "")
-    if nodes is not None and requested == RESUME_LAST:
-        latest = fetch_latest_run_from_nodes(nodes, location, lambda: _notify_rank_0(config, FETCHING_REPORT), args)
+    if requested == RESUME_LAST:
+        on_progress = partial(_notify_rank_0, config, FETCHING_REPORT)
+        latest = None if nodes is None else fetch_latest_run_from_nodes(nodes, location, on_progress, args)
+        finished = latest if isinstance(latest, SavedRunDescription) else None
+        if job.copy_to is not None and fetch_run_if_newer(job.copy_to, location, args, finished, on_progress):
+            latest = None  # the newest run is now the newest local one
         if isinstance(latest, SavedRunDescription):
             print(
                 f"note: run {latest.name!r} is done, so {RESUME_ENV_VAR}={RESUME_LAST} begins a new one",

@@ -12,7 +12,7 @@ from typing import NoReturn
 
 import msgspec
 
-from paceline.cli.commands.run import train_and_report
+from paceline.cli.commands.run import train_and_report, with_store_copy
 from paceline.cli.parsing.options import OutputFlags
 from paceline.cli.terminal.formatting import count_with_plural_noun
 from paceline.config import Job
@@ -68,4 +68,5 @@ def main(parent_pid: int, agent_fd: int, worker_fd: int) -> NoReturn:
 
     # No experiment tracker: this machine may not be logged in to it
     initial_job = replace(decode_job(config.encoded_job), workers=len(surviving_ranks), track=None)
-    sys.exit(train_and_report(initial_job, Script(Path(local_host.script), local_host.args), OutputFlags(), engine))
+    program = Script(Path(local_host.script), local_host.args)
+    sys.exit(train_and_report(initial_job, program, OutputFlags(), with_store_copy(engine)))

@@ -5,15 +5,33 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 
+from paceline.cli.commands.resume import RESUME_ENV_VAR, RESUME_LAST, resume_checkpoint_from_env, train_from_checkpoint
 from paceline.cli.commands.run import TrainingEngine, run_script
-from paceline.cli.parsing.options import Flags, options_set_to_auto
+from paceline.cli.parsing.options import Flags, options_set_to_auto, resolve_output_flags
+from paceline.cli.parsing.script import resolve_new_run
 from paceline.run.local_launch import launch_locally
+from paceline.starters.copies.object_store import require_store_driver
+from paceline.starters.copies.received_run import LocalRunPaths
+from paceline.starters.copies.store_download import fetch_run_if_newer
 
 
 def resolve_and_run(arguments: Sequence[str], flags: Flags, engine: TrainingEngine = launch_locally) -> int:
-    """Chooses values for ``--workers auto`` and ``--pace auto``, runs the script, and returns the exit code."""
+    """Chooses values for ``--workers auto`` and ``--pace auto``, runs the script, and returns the exit code.
+
+    With ``--copy-to`` and PACELINE_RESUME=last, continues the script's newest run if it is unfinished.
+    """
     if options_set_to_auto(flags, os.environ):
         from paceline.cli.planning.auto_config import resolve_auto_options  # imported late: most runs need no planning
 
         flags = resolve_auto_options(arguments, flags, engine)
+    show = resolve_output_flags(flags, os.environ)
+    if os.environ.get(RESUME_ENV_VAR) == RESUME_LAST and not show.dry_run:
+        settings, program = resolve_new_run(arguments, flags)
+        job = settings.to_job(program.name)
+        if job.copy_to is not None and job.engine != "torchrun":
+            args = None if job.allow_changes else program.args
+            require_store_driver(job.copy_to)
+            fetch_run_if_newer(job.copy_to, LocalRunPaths(job.run_dir, program.path), args)
+            if checkpoint := resume_checkpoint_from_env(os.environ, program.path, job.run_dir, args):
+                return train_from_checkpoint(job, program, show, engine, checkpoint)
     return run_script(arguments, flags, engine)

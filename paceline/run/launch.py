@@ -61,6 +61,11 @@ def launch(
             f"paceline.launch starts workers on this machine only; engine is {job.engine!r}",
             fix="paceline run --engine ray SCRIPT",
         )
+    if job.copy_to is not None:
+        raise UsageError(
+            "paceline.launch has no use for copy_to: only scripts can be resumed",
+            fix=f"paceline run --copy-to {job.copy_to} SCRIPT",
+        )
     try:
         inspect.signature(fn).bind(0, *args)
     except TypeError as error:

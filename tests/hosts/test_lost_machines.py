@@ -291,3 +291,23 @@ def test_failover_workers_use_original_source_files(store_with_two_steps: Machin
     store_with_two_steps.lose(0)
     store_with_two_steps.await_coordinator(1)
     store_with_two_steps.finish()
+
+
+def test_new_coordinator_copies_to_store_and_run_outlives_all_disks(store_with_two_steps: Machines) -> None:
+    machines = store_with_two_steps
+    store = machines.shared_directory / "store"
+    machines.run("--copy-to", f"file://{store}")
+    machines.lose(0)
+    machines.await_coordinator(1)
+    machines.wait(lambda: "is copied to" in machines.events(1).partition("is lost")[2], "a copy after the takeover")
+    machines.paceline(1, "stop").end()
+    machines.await_all_exited()
+    last_step = max(path.name for path in machines.disks[1].glob("runs/*/checkpoints/step-*"))[5:13].lstrip("0")
+    (key,) = {json.loads(path.read_text())["key"] for path in machines.disks[0].glob("runs/*/hands/*/order.json")}
+    assert not [path for path in store.rglob("*") if path.is_file() and key.encode() in path.read_bytes()]
+    for disk in machines.disks:
+        shutil.rmtree(disk / "runs")
+    machines.hosts[0].plug()
+    machines.paceline(0, "resume", f"file://{store}").wait_for_output(f"continues after step {last_step},")
+    machines.await_steps(0, 1)
+    machines.finish()

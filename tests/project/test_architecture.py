@@ -25,7 +25,7 @@ from tests.support.paths import ROOT
 
 PACKAGE = ROOT / "paceline"
 
-TOP_MODULES = {"errors", "events", "paces", "run_lock"}
+TOP_MODULES = {"errors", "events", "paces", "run_lock", "store_address"}
 TOP_MODULES |= {"config", "config_values", "config_conflicts", "config_ddp_scripts", "config_file"}
 LAYERS = ["protocol system", "core", "network", "hosts extensions", "starters report", "run", "cli"]  # lowest first
 LAYER_OF = {directory: index for index, layer in enumerate(LAYERS) for directory in layer.split()}

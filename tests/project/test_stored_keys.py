@@ -25,6 +25,10 @@ from paceline.extensions.embeddings.row_table import CommittedTableState
 from paceline.extensions.embeddings.table_spec import TableSpec
 from paceline.protocol.data_changes import DataSummary
 from paceline.run_lock import _Owner
+from paceline.starters.copies.run_replication import CheckpointCopyStarted, ReplicatedFileChunk
+from paceline.starters.copies.saved_runs import SavedRunDescription
+from paceline.starters.copies.store_commits import StoreCommit, StoredBlock
+from paceline.starters.copies.variable_copies import RanksWithVariableSnapshots, VariableSnapshotChunk
 from paceline.starters.ssh.agent_messages import AgentConfig, RunHostDescription
 
 KEYS: dict[Any, str] = {
@@ -48,6 +52,13 @@ KEYS: dict[Any, str] = {
     LookupOptions: "padding_idx mode include_last_offset",
     _Owner: "pid host began_s",
     AgentConfig: "name key job argv hash_seed machines ranks fewest has_standby addresses me folder files",
+    StoreCommit: "format number writer run script args checkpoint_blocks file_blocks",
+    StoredBlock: "name size_bytes",
+    SavedRunDescription: "run_id name start_time_ns final_step checkpoints",
+    ReplicatedFileChunk: "name offset data is_checkpoint_file",
+    CheckpointCopyStarted: "size_bytes",
+    VariableSnapshotChunk: "rank size_bytes offset data",
+    RanksWithVariableSnapshots: "ranks",
     RunHostDescription: "name host cores script args directory",
     CachedAutoConfig: "asked options why measured",
     RunInfo: "run status argv seed pace workers servers engine git versions machines processes started exit_code",

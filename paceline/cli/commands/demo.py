@@ -28,6 +28,7 @@ from paceline.cli.commands.run import (
     require_local_engine,
     run_timed_speed_trial,
     train_and_report,
+    with_store_copy,
 )
 from paceline.cli.parsing.command_line import closest_match
 from paceline.cli.parsing.options import Flags, OutputFlags, resolve_options, resolve_output_flags
@@ -76,7 +77,7 @@ def run_demo(arguments: Sequence[str], flags: Flags, engine: TrainingEngine = la
             job,
             program,
             show,
-            engine,
+            with_store_copy(engine),
             after_training=lambda _: ExtraResultOutput(slowdown_reason=""),
             next_command=suggest_next_command(name),
         )
@@ -86,7 +87,7 @@ def run_demo(arguments: Sequence[str], flags: Flags, engine: TrainingEngine = la
         job,
         program,
         show,
-        demo.run,
+        with_store_copy(demo.run),
         before_training=demo.measure_single_process_speed,
         after_training=demo.build_speedup_report,
         next_command=suggest_next_command(name),
@@ -275,7 +276,7 @@ def _run_vertical_federated_demo(job: Job, program: Script, show: OutputFlags, e
         job,
         program,
         show,
-        engine,
+        with_store_copy(engine),
         before_training=train_baselines,
         after_training=report_aucs,
         next_command=suggest_next_command("columns"),

@@ -285,6 +285,8 @@ def render_kuberay_job_yaml(
     num_head_servers = len(job.spread(min(job.server_hosts or job.servers, 1 + pods)).servers_on(0))
     options = options_to_flags(job, [option for option in user_options if option not in _LAUNCHER_OPTIONS])
     entry = ["paceline", "run", "--engine=ray", f"--workers={job.workers}", *options, "--", *command]
+    if job.copy_to is not None:
+        entry = ["env", "PACELINE_RESUME=last", *entry]
     ray_settings = ""
     with suppress(metadata.PackageNotFoundError):
         version = metadata.version("ray")

@@ -13,6 +13,7 @@ from paceline.cli.parsing.script import resolve_new_run
 from paceline.cli.parsing.script_kind import refuse_ddp_script
 from paceline.config import Job
 from paceline.errors import HostError, UsageError
+from paceline.store_address import check_local_path
 from paceline.system.spawn import PACKAGE_DIRECTORY
 
 _MAX_APP_NAME_LENGTH = 32  # Flower refuses longer names of apps
@@ -40,6 +41,7 @@ def export_flower(arguments: Sequence[str], flags: Flags) -> int:
     if job.steps is not None:
         what = "--steps does not work with Flower: in each round, a client trains for a number of epochs"
         raise UsageError(what, options={"steps": None, "epochs": 1})
+    check_local_path("output", flags.get("output"))
     directory = Path(flags.get("output") or f"{safe_job_name(job.name)}-flower").absolute()
     user_options = [
         option

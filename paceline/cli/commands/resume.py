@@ -13,8 +13,8 @@ import msgspec
 
 from paceline import config_file
 from paceline.cli.commands.dry_run import dry_run
-from paceline.cli.commands.run import torchrun_command, train_and_report, train_via_ray_or_ssh
-from paceline.cli.parsing.options import Flags, resolve_options, resolve_output_flags, runs_root_directory
+from paceline.cli.commands.run import torchrun_command, train_and_report, train_via_ray_or_ssh, with_store_copy
+from paceline.cli.parsing.options import Flags, OutputFlags, resolve_options, resolve_output_flags, runs_root_directory
 from paceline.cli.parsing.script import resolve_script
 from paceline.cli.terminal.console import Console
 from paceline.cli.terminal.formatting import count_with_plural_noun
@@ -22,14 +22,17 @@ from paceline.config import Job
 from paceline.config_ddp_scripts import FIXED_WORLD_SIZE_REASON
 from paceline.core.checkpoint.checkpoint_schedule import FIRST_SAVE_DELAY_S
 from paceline.core.checkpoint.checkpoints import CheckpointStore, LoadedCheckpoint
-from paceline.core.process.entrypoint import MODULE_FLAG
+from paceline.core.process.entrypoint import MODULE_FLAG, Script
 from paceline.core.process.file_snapshot import SNAPSHOT_DOCUMENT, FileSnapshot, diff_file_snapshots, take_file_snapshot
 from paceline.errors import ConfigError, PacelineError, UsageError, format_names, format_warning
 from paceline.events import Summary
 from paceline.report.run_directories import RunDirectoryContents, find_run, is_running, list_runs
 from paceline.run.local_launch import launch_locally
 from paceline.run_lock import is_locked, still_running_error
+from paceline.starters.copies.object_store import require_store_driver
 from paceline.starters.copies.saved_runs import run_matches_script
+from paceline.starters.copies.store_download import fetch_run
+from paceline.store_address import check_store_address, is_address
 
 RESUME_ENV_VAR = "PACELINE_RESUME"
 RESUME_LAST = "last"
@@ -38,6 +41,11 @@ RESUME_LAST = "last"
 def resume_run(arguments: Sequence[str], flags: Flags, engine: Callable[..., Summary] = launch_locally) -> int:
     """Runs ``paceline resume``. ``engine`` is the function that trains; it is called with ``resume=checkpoint``."""
     show, directory = resolve_output_flags(flags, os.environ), runs_root_directory(flags)
+    if arguments and is_address(arguments[0]):
+        check_store_address(arguments[0])
+        require_store_driver(arguments[0])
+        fetched, address = fetch_run(arguments[0], directory)
+        arguments, flags = [str(fetched)], {"copy_to": address, **flags}
     run_files = find_run(directory, arguments[0]) if arguments else _latest_run_with_valid_config(directory)
     settings = resolve_options(flags, os.environ, str(run_files.directory / "config.toml"))
     if settings.script is None:
@@ -56,12 +64,25 @@ def resume_run(arguments: Sequence[str], flags: Flags, engine: Callable[..., Sum
     checkpoint = _load_checkpoint(run_files)
     if show.dry_run:
         return dry_run(job, program, settings, show)
-    before_training = partial(
-        announce_resume, checkpoint, take_file_snapshot(program), done=job if run_files.status == "done" else None
-    )
+    return train_from_checkpoint(job, program, show, engine, checkpoint, is_done=run_files.status == "done")
+
+
+def train_from_checkpoint(
+    job: Job,
+    program: Script,
+    show: OutputFlags,
+    engine: Callable[..., Summary],
+    checkpoint: LoadedCheckpoint,
+    *,
+    is_done: bool = False,
+) -> int:
+    """Continues a run, and returns the exit code. ``is_done``: the run had already finished."""
+    require_store_driver(job.copy_to)
+    before_training = partial(announce_resume, checkpoint, take_file_snapshot(program), done=job if is_done else None)
     if job.engine != "local":
         return train_via_ray_or_ssh(job, program, show, checkpoint, before_training=before_training)
-    return train_and_report(job, program, show, partial(engine, resume=checkpoint), before_training=before_training)
+    engine = with_store_copy(partial(engine, resume=checkpoint))
+    return train_and_report(job, program, show, engine, before_training=before_training)
 
 
 def resume_checkpoint_from_env(

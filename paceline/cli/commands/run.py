@@ -42,6 +42,8 @@ from paceline.events import Metric, Notice, Record, Summary, Wrapped
 from paceline.report.plots import plot_gradient_norms, plot_loss
 from paceline.report.trackers import wrap_callback_with_trackers
 from paceline.run.local_launch import launch_locally
+from paceline.starters.copies.object_store import require_store_driver
+from paceline.starters.copies.store_uploader import copy_run_to_store
 from paceline.system.host_limits import usable_cores
 from paceline.system.signals import handle_signals
 
@@ -118,9 +120,20 @@ def run_script(arguments: Sequence[str], flags: Flags, engine: TrainingEngine = 
     _reject_flags_unused_by_engine(job, program, settings)
     if show.dry_run:
         return dry_run(job, program, settings, show)
+    require_store_driver(job.copy_to)
     if job.engine != "local":
         return train_via_ray_or_ssh(job, program, show)
-    return train_and_report(job, program, show, engine)
+    return train_and_report(job, program, show, with_store_copy(engine))
+
+
+def with_store_copy(engine: TrainingEngine) -> TrainingEngine:
+    """Returns an engine that also copies the run to the store of ``--copy-to``, if the job has one."""
+
+    def train(job: Job, program: Script, *, watch: Callable[[Record], None], argv: Sequence[str]) -> Summary:
+        with copy_run_to_store(job, program, watch) as watch_and_copy:
+            return engine(job, program, watch=watch_and_copy, argv=argv)
+
+    return train
 
 
 def require_local_engine(job: Job, command: str) -> None:
@@ -156,7 +169,7 @@ def train_via_ray_or_ssh(
 
     def engine(job: Job, program: Script, *, watch: Callable[[Record], None], argv: Sequence[str]) -> Summary:
         try:
-            return cluster.run(job, program, watch=watch, argv=argv)
+            return with_store_copy(cluster.run)(job, program, watch=watch, argv=argv)
         except CoordinatorSteppedDownError as stepped_down:
             watch(Notice(0.0, "machine", stepped_down.what))
             return follow_run_with_interrupts(stepped_down.run_directory, watch)

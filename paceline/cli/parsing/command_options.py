@@ -29,7 +29,9 @@ COMPARE_SWEEP_OPTIONS = {
 }
 COMPARE_SHARED_OPTIONS = {  # options that all compared runs have in common
     title: {
-        label: text for label, text in options.items() if parse_option_label(label)[0] not in ("--workers", "--pace")
+        label: text
+        for label, text in options.items()
+        if parse_option_label(label)[0] not in ("--workers", "--pace", "--copy-to")
     }
     for title, options in JOB_OPTIONS.items()
     if title != "Several machines"

@@ -93,10 +93,12 @@ Examples:
 Options given here replace those of the run. The script starts again from its
 first line, and quickly repeats the finished epochs: one batch for each, without
 training. Then training continues from the checkpoint.
+RUN may also be the address of --copy-to.
 
 Examples:
   paceline resume
-  paceline resume 20260131-0900-train-sync --workers 4""",
+  paceline resume 20260131-0900-train-sync --workers 4
+  paceline resume s3://bucket/runs""",
     ),
     "runs": Command("", "List runs, show one in detail, or compare several.", "COMMAND"),
     "runs list": Command(

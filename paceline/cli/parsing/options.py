@@ -33,6 +33,7 @@ from paceline.config_values import parse_duration_s, parse_layout
 from paceline.errors import UsageError, format_warning
 from paceline.paces import parse_pace
 from paceline.starters.ssh.ssh_hosts import count_workers_on_hosts
+from paceline.store_address import parse_run_dir
 
 # Help texts: maps the title of each group in ``--help`` to its options and their descriptions. The key "" holds the
 # description of the group itself. docs/cli.md must have the same descriptions.
@@ -54,6 +55,8 @@ JOB_OPTIONS: OptionTable = {
         "--checkpoint-every N": "save a checkpoint every N steps, or every 30s, 5m, 2h; never: only at a signal "
         "[default: every 1 to 30 minutes]",
         "--keep-checkpoints N": "number of checkpoints to keep, also when the run is done [default: 2 while it trains]",
+        "--copy-to ADDRESS": "keep a copy of the newest checkpoint in an object store: s3://bucket/runs "
+        "[default: none]",
         "--restarts N": "replace a worker that dies, at most N times in a row without progress [default: 3]",
         "--min-workers N": "keep training while at least N workers are left [default: all; 1 with --hosts]",
         "--hang-timeout S": "replace a worker that blocks the others for S seconds [default: 600]",
@@ -283,7 +286,7 @@ def options_set_to_auto(flags: Flags, environment: Mapping[str, str]) -> list[st
 
 
 def runs_root_directory(flags: Flags) -> Path:
-    return Path(flags.get("run_dir") or os.environ.get("PACELINE_RUN_DIR") or "runs")
+    return parse_run_dir(flags.get("run_dir") or os.environ.get("PACELINE_RUN_DIR") or "runs")
 
 
 def int_option(flags: Flags, option: str, default: int | None = None) -> Any:
@@ -356,5 +359,5 @@ _PARSER_BY_OPTION: dict[str, _ValueParser] = {
     "pace": (parse_pace, "a pace", "sync"),
     "server_hosts": (_parse_server_hosts, "an integer, own or own:N", 2),
     "until_loss": (float, "a number", 0.1),
-    "run_dir": (Path, "a directory", "runs"),
+    "run_dir": (parse_run_dir, "a directory", "runs"),
 }

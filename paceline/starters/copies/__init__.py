@@ -1,1 +1,1 @@
-"""Replicates a run and its latest checkpoint to a second host."""
+"""Replicates a run and its latest checkpoint to a second host, or to an object store."""

@@ -3,7 +3,8 @@
 With ``--hosts``, a ``ReplicaSender`` sends every machine settings, metrics, events and logs once a second, for
 ``paceline attach`` and ``paceline runs``. The standby also gets the newest checkpoint, which replaces its older one
 only when every byte is checked, and the scripts' variables (``variable_copies.py``). Under torchrun,
-``run_transfer.py`` sends all of these in one pass.
+``run_transfer.py`` sends all of these in one pass. ``store_writer.py`` keeps the messages in an object store, so later
+versions must still read them.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from paceline.network.link import Link, LinkEndedError, LinkEvent, PeerMessage
 from paceline.protocol.hosts.link_session import InvalidMessageError
 from paceline.protocol.messages import NonNegativeInt
 from paceline.starters.copies.disk_space import check_free_space
+from paceline.starters.copies.saved_runs import RUN_ID_FILE, STORE_ID_FILE
 from paceline.starters.copies.variable_copies import (
     RanksWithVariableSnapshots,
     VariableSnapshotChunk,
@@ -41,7 +43,7 @@ _SEND_INTERVAL_S = 1.0
 _CHECKPOINT_TIME_FRACTION, _VARIABLES_TIME_FRACTION = 0.04, 0.01
 _FILE_NAME = r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,127}"
 # The files of a run that are copied. Plots, and files that the script has written, are not among them.
-_REWRITTEN_FILES = ("config.toml", "wandb.id", "mlflow.id", "run.json", "summary.json")
+_REWRITTEN_FILES = ("config.toml", "wandb.id", "mlflow.id", RUN_ID_FILE, STORE_ID_FILE, "run.json", "summary.json")
 _APPEND_ONLY_FILE_PATTERN = re.compile(
     rf"metrics\.jsonl|events\.jsonl|events\.out\.tfevents\.{_FILE_NAME}|logs/{_FILE_NAME}\.log"
 )

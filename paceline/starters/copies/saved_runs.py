@@ -22,6 +22,7 @@ from paceline.events import Summary
 from paceline.protocol.messages import NonNegativeInt
 
 RUN_ID_FILE = "id"
+STORE_ID_FILE = "store.id"  # has the name of the run's directory in the store of --copy-to
 TIMESTAMP_LENGTH = len("20260131-0900")  # the length of the timestamp with which a run's name begins
 _MAX_CHECKPOINTS = 16
 
@@ -57,7 +58,7 @@ def latest_saved_run(directory: Path, script: Path, args: tuple[str, ...] | None
     for info in directory.glob("*/run.json"):
         with suppress(PacelineError, OSError):
             if run_matches_script(info.parent, script, args):
-                runs.append(_describe_saved_run(info.parent))
+                runs.append(describe_saved_run(info.parent))
     return max(
         (run for run in runs if run.checkpoints or run.final_step is not None), key=_recency_sort_key, default=None
     )
@@ -113,7 +114,7 @@ def read_final_step_if_done(directory: Path) -> int | None:
     return summary.steps if summary.status == "done" else None
 
 
-def _describe_saved_run(directory: Path) -> SavedRunDescription:
+def describe_saved_run(directory: Path) -> SavedRunDescription:
     names = [path.name for path in CheckpointStore(directory).list_checkpoint_paths()[-_MAX_CHECKPOINTS:]]
     start_time_ns = (directory / "config.toml").stat().st_mtime_ns
     return SavedRunDescription(

@@ -80,6 +80,7 @@ _AWAITED_TICKS = 3  # after so many ticks without its heartbeat, the progress li
 _POLL_INTERVAL_S = 0.2
 _STATE_TRANSFER_TIMEOUT_S = 60.0  # time limit for sending the last checkpoint at a shutdown; systemd waits for 90 s
 _FINAL_FLUSH_TIMEOUT_S = 3.0  # time limit for sending the last lines of the run's logs and metrics
+_UPLOAD_TIMEOUT_S = 3600.0  # time limit for the last upload of --copy-to, which ends earlier if the store stalls
 
 
 class Agent:
@@ -258,8 +259,9 @@ class Agent:
         if self._replication_link is not None:
             self._replication_link.close(_FINAL_FLUSH_TIMEOUT_S)  # waits until the last received file data is written
         if self._failover_coordinator_process is not None:
+            is_uploading = decode_job(self._agent_config.encoded_job).copy_to and not is_locked(self._run_directory)
             with suppress(subprocess.TimeoutExpired):
-                self._failover_coordinator_process.wait(_FINAL_FLUSH_TIMEOUT_S)
+                self._failover_coordinator_process.wait(_UPLOAD_TIMEOUT_S if is_uploading else _FINAL_FLUSH_TIMEOUT_S)
         # an unfinished run keeps its saved settings, so that ``paceline attach`` can rejoin it
         if self._election.outgoing_heartbeat.has_ended or self._election.stop_requested:
             self._agent_config.delete_saved_copy()

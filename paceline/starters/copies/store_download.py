@@ -1,0 +1,128 @@
+"""Finds the newest run in an object store, and downloads it. ``received_run.py`` validates and stores what arrives."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import msgspec
+
+from paceline.errors import ConfigError, HostError, format_warning
+from paceline.protocol.hosts.link_session import InvalidMessageError
+from paceline.starters.copies import saved_runs
+from paceline.starters.copies.disk_space import check_free_space
+from paceline.starters.copies.object_store import StoreDirectory
+from paceline.starters.copies.received_run import LocalRunPaths, RunCopyStarted, find_existing_copy, store_received_run
+from paceline.starters.copies.run_replication import CheckpointCopyFinished, ReplicationMessage
+from paceline.starters.copies.saved_runs import TIMESTAMP_LENGTH, SavedRunDescription
+from paceline.starters.copies.store_commits import StoreCommit
+
+_StoredRun = tuple[StoreDirectory, StoreCommit]
+
+
+def fetch_run(address: str, runs_directory: Path) -> tuple[Path, str]:
+    """Downloads the run at ``address``, or the newest run under it, unless this machine has as much of it.
+
+    Returns the run's local directory, and the address for its ``--copy-to``. Raises ConfigError, HostError, UsageError.
+    """
+    directory = StoreDirectory(address)
+    if (commit := directory.read_newest_commit()[0]) is not None:
+        address = address.rstrip("/").rpartition("/")[0]
+    elif (newest := _choose_newest(_read_newest_runs(directory, lambda commit: True), [])) is not None:
+        directory, commit = newest
+    else:
+        why = "a run with --copy-to ADDRESS appears there after its first checkpoint"
+        raise ConfigError(f"there is no run in {address}", why=why, fix="check the address, or start a new run")
+    local = find_existing_copy(runs_directory, commit.run.run_id, commit.run.name)
+    if local is not None and (local / "run.json").exists():
+        steps = map(saved_runs.parse_checkpoint_step, saved_runs.describe_saved_run(local).checkpoints)
+        if max(steps, default=-1) >= (commit.checkpoint_step or 0):
+            return local, address
+    return _download(directory, commit, LocalRunPaths(runs_directory, _find_script(commit.script))), address
+
+
+def fetch_run_if_newer(
+    address: str,
+    location: LocalRunPaths,
+    args: tuple[str, ...] | None,
+    other_node_run: SavedRunDescription | None = None,
+    on_progress: Callable[[], None] = lambda: None,
+) -> Path | None:
+    """Downloads the script's newest run if it is ahead of the local runs and ``other_node_run``, for
+    PACELINE_RESUME=last. Only runs with ``args`` count, unless that is None. A finished run comes without a checkpoint.
+
+    If the store fails, warns if a local run can continue instead. Else raises HostError or ConfigError: a new run would
+    hide the stored one from later resumes.
+    """
+
+    def is_same_job(commit: StoreCommit) -> bool:  # the script's directory may differ between machines
+        return Path(commit.script).name == location.script_path.name and args in (None, commit.args)
+
+    local = saved_runs.latest_saved_run(location.runs_directory, location.script_path, args)
+    try:
+        stored = _read_newest_runs(StoreDirectory(address), is_same_job)
+        if (newest := _choose_newest(stored, [run for run in (local, other_node_run) if run is not None])) is None:
+            return None
+        directory, commit = newest
+        if commit.run.final_step is not None:
+            run = msgspec.structs.replace(commit.run, checkpoints=[])
+            commit = msgspec.structs.replace(commit, run=run, checkpoint_blocks=[])
+        return _download(directory, commit, location, on_progress)
+    except (HostError, ConfigError) as error:
+        if local is None or local.final_step is not None:
+            error.fix = f"{error.fix or 'restore the copy'}; or start a new run: unset PACELINE_RESUME"
+            raise
+        what = "the run continues from a local checkpoint, although the store may have a newer one"
+        sys.stderr.write(format_warning(what, why=error.what, fix=error.fix) + "\n")
+        return None
+
+
+def _read_newest_runs(root: StoreDirectory, is_wanted: Callable[[StoreCommit], bool]) -> list[_StoredRun]:
+    """Returns the wanted runs that began in the latest minute. Does not read the older ones."""
+    runs, minute = list[_StoredRun](), ""
+    for name in sorted(root.list_sizes(), reverse=True):
+        if name[:TIMESTAMP_LENGTH] < minute:
+            break
+        commit = root.child(name).read_newest_commit()[0] if name[:8].isdecimal() else None
+        if commit is not None and is_wanted(commit):
+            runs.append((root.child(name), commit))
+            minute = name[:TIMESTAMP_LENGTH]
+    return runs
+
+
+def _choose_newest(stored: list[_StoredRun], nearer: list[SavedRunDescription]) -> _StoredRun | None:
+    """Returns the newest stored run, or None if one of the ``nearer`` runs is as new."""
+    runs = [*nearer, *(commit.run for _, commit in stored)]
+    sources = saved_runs.ranked_checkpoint_sources(dict(enumerate(runs)))
+    return stored[sources[0].rank - len(nearer)] if sources and sources[0].rank >= len(nearer) else None
+
+
+def _find_script(stored_path: str) -> Path:
+    """Returns the stored path if it exists here, else its longest end that does: the project may be elsewhere now."""
+    parts = Path(stored_path).parts
+    return next(filter(os.path.isfile, (Path(*parts[start:]) for start in range(len(parts)))), Path(stored_path))
+
+
+def _download(
+    directory: StoreDirectory,
+    commit: StoreCommit,
+    location: LocalRunPaths,
+    on_progress: Callable[[], None] = lambda: None,
+) -> Path:
+    run, step = commit.run, commit.checkpoint_step
+
+    def iter_messages() -> Iterator[ReplicationMessage]:
+        check_free_space(location.runs_directory, sum(block.size_bytes for block in commit.blocks), may_fill_disk=True)
+        for block in commit.blocks:
+            yield from msgspec.msgpack.decode(directory.read_block(block), type=list[ReplicationMessage])
+            on_progress()
+        yield CheckpointCopyFinished(step, samples=0)
+
+    sys.stderr.write(f"note: fetching run {run.name!r} from {directory.address}\n")
+    announcement = RunCopyStarted(run.run_id, run.name, run.start_time_ns, step)
+    try:
+        return store_received_run(announcement, iter_messages(), location, may_fill_disk=True)
+    except (InvalidMessageError, msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise ConfigError(f"the copy in {directory.address} is damaged: {error}") from None

@@ -1,0 +1,169 @@
+"""Keeps the newest checkpoint of a run in the store of ``--copy-to``, in a thread of the coordinator.
+
+Training never waits for the store. Only the end of the run does, and only while the upload makes progress.
+"""
+
+from __future__ import annotations
+
+import signal
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from pathlib import Path
+
+import msgspec
+
+from paceline.config import Job
+from paceline.core.checkpoint.checkpoints import CheckpointStore
+from paceline.core.process.entrypoint import Script
+from paceline.errors import PacelineError, format_warning
+from paceline.events import Notice, Record, Started, Summary
+from paceline.starters.copies.saved_runs import read_final_step_if_done
+from paceline.starters.copies.store_commits import StoreCommit
+from paceline.starters.copies.store_writer import StoreConflictError, StoreWriter
+from paceline.system.signals import handle_signals
+
+STALL_TIMEOUT_S = 60.0  # time limit for one block at the end of a run; during the run, the time before a warning
+# Also the least time between a checkpoint and its upload: workers report a step's metrics up to 0.2 s late.
+_POLL_INTERVAL_S = 0.5
+_RETRY_INTERVAL_S = 10.0
+
+
+@contextmanager
+def copy_run_to_store(job: Job, program: Script, watch: Callable[[Record], None]) -> Iterator[Callable[[Record], None]]:
+    """Copies the run that trains in the ``with`` block to ``job.copy_to``. Yields the ``watch`` to train with."""
+    if job.copy_to is None:
+        yield watch
+        return
+    uploader = StoreUploader(job.copy_to, program, watch)
+    try:
+        yield uploader.watch
+    finally:
+        # Schedulers repeat SIGTERM, and kill the process when its time is over.
+        with handle_signals([signal.SIGTERM, signal.SIGHUP], signal.SIG_IGN):
+            uploader.close()
+
+
+class StoreUploader:
+    """Uploads from the run's ``Started`` record until ``close``. Passes all records and its own notices to ``show``."""
+
+    def __init__(self, address: str, program: Script, show: Callable[[Record], None]) -> None:
+        self._address, self._program, self._show, self._show_lock = address, program, show, threading.RLock()
+        self._thread = threading.Thread(target=self._upload_until_closed, name="paceline-store", daemon=True)
+        self._closing = threading.Event()
+        self._has_summary = self._is_uploading = self._is_failing = False
+        self._copied_checkpoint: str | None = None
+        self._elapsed_s = 0.0
+
+    def watch(self, record: Record) -> None:
+        with self._show_lock:
+            self._show(record)
+        self._elapsed_s = getattr(record, "time_s", self._elapsed_s)
+        self._has_summary |= isinstance(record, Summary)
+        if isinstance(record, Started) and self._thread.ident is None:
+            self._directory = Path(record.directory)
+            self._writer = StoreWriter(self._address, self._directory, self._program)
+            self._thread.start()
+        elif self._is_uploading and self._idle_s > STALL_TIMEOUT_S:
+            self._warn_once(f"the store has not answered for {STALL_TIMEOUT_S:g} s")
+
+    def close(self, stall_timeout_s: float = STALL_TIMEOUT_S) -> None:
+        """Uploads the last checkpoint and the summary. Gives up at Ctrl-C, or if the store stalls.
+
+        Uploads nothing if the run has had no summary: then another machine coordinates it.
+        """
+        self._closing.set()
+        if self._thread.ident is None or not self._has_summary:
+            return
+        self._writer.last_progress_time_s, why = time.monotonic(), "the store has stopped answering"
+        try:
+            self._thread.join(min(2.0, stall_timeout_s))
+            if self._thread.is_alive():
+                self._notify(f"copying the run to {self._address}; Ctrl-C skips this")
+            while self._thread.is_alive() and self._idle_s < stall_timeout_s:
+                self._thread.join(_POLL_INTERVAL_S)
+        except KeyboardInterrupt:
+            why = "Ctrl-C has ended the upload"
+        if self._thread.is_alive():
+            self._warn_of_missing_end(why)
+
+    @property
+    def _idle_s(self) -> float:
+        return time.monotonic() - self._writer.last_progress_time_s
+
+    def _upload_until_closed(self) -> None:
+        # Finds wrong credentials before the first checkpoint.
+        has_failed = not self._try(lambda: self._writer.open().list_commits(), self._warn_once)
+        while True:
+            seen = self._checkpoint_names()[-1:]
+            if self._closing.wait(_RETRY_INTERVAL_S if has_failed else _POLL_INTERVAL_S):
+                break
+            present = self._checkpoint_names()
+            if seen and present and seen[0] != self._copied_checkpoint:
+                checkpoint = seen[0] if seen[0] in present else present[-1]
+                has_failed = not self._try(partial(self._copy, checkpoint), self._warn_once)
+        last = next(reversed(self._checkpoint_names()), None)
+        if self._has_summary and (last or read_final_step_if_done(self._directory) is not None):
+            self._try(partial(self._copy, last, is_last=True), self._warn_of_missing_end)
+
+    def _try(self, action: Callable[[], object], warn: Callable[[str, str], None]) -> bool:
+        self._writer.last_progress_time_s, self._is_uploading = time.monotonic(), True
+        try:
+            action()
+        except PacelineError as error:
+            warn(error.what, error.fix)
+        except OSError as error:
+            warn(f"the run's files cannot be used: {error}", "")
+        else:
+            return True
+        finally:
+            self._is_uploading = False
+        return False
+
+    def _copy(self, checkpoint: str | None, *, is_last: bool = False) -> None:
+        try:
+            commit = self._write_or_move_aside(checkpoint)
+        except FileNotFoundError:
+            if checkpoint is None or checkpoint in self._checkpoint_names():
+                raise
+            if not is_last:
+                return  # the run has just replaced the checkpoint, and the next poll finds the newer one
+            commit = self._write_or_move_aside(None)  # the finished run has just deleted it
+        if is_last or self._is_failing or self._copied_checkpoint is None:
+            what = f"step {commit.checkpoint_step}" if commit.run.final_step is None else "the finished run"
+            self._notify(f"{what} is copied to {self._writer.open().address}")
+        self._copied_checkpoint, self._is_failing = checkpoint, False
+
+    def _write_or_move_aside(self, checkpoint: str | None) -> StoreCommit:
+        try:
+            return self._writer.write(checkpoint)
+        except StoreConflictError as error:
+            why = f"that copy stays as it is; this run's copies now go to {self._writer.open_new_directory().address}"
+            self._notify(format_warning(error.what, why=why, fix="if the run trains twice, stop one of the two"))
+            return self._writer.write(checkpoint)
+
+    def _checkpoint_names(self) -> list[str]:
+        with suppress(PacelineError):  # the launcher reports this error when it saves a checkpoint
+            return [path.name for path in CheckpointStore(self._directory).list_checkpoint_paths()]
+        return []
+
+    def _warn_once(self, why: str, fix: str = "") -> None:
+        """Warns once for each outage."""
+        if not self._is_failing:
+            self._is_failing = True
+            what = "checkpoints are not copied to the store; training continues, and paceline tries again"
+            self._notify(format_warning(what, why=why, fix=fix))
+
+    def _warn_of_missing_end(self, why: str, fix: str = "") -> None:
+        what = f"the end of the run is not copied to the store; keep {self._directory}"
+        self._notify(format_warning(what, why=why, fix=fix))
+
+    def _notify(self, text: str) -> None:
+        notice = Notice(self._elapsed_s, "alarm" if text.startswith("warning: ") else "store", text)
+        # Appends the line itself, because the launcher may have ended.
+        with suppress(OSError), (self._directory / "events.jsonl").open("ab") as file:
+            file.write(msgspec.json.encode(notice) + b"\n")
+        with self._show_lock:
+            self._show(notice)

@@ -1,0 +1,137 @@
+"""Writes copies of a run to an object store: the blocks that have changed, then the commit, then deletes the rest."""
+
+from __future__ import annotations
+
+import hashlib
+import secrets
+import time
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from paceline.core.checkpoint.checkpoints import CheckpointStore, step_from_checkpoint_path
+from paceline.core.launcher.run_files import replace_file_atomically
+from paceline.core.process.entrypoint import Script
+from paceline.errors import HostError
+from paceline.starters.copies.object_store import StoreDirectory
+from paceline.starters.copies.run_replication import FRAGMENT_BYTES, ReplicationMessage, RunFileSender
+from paceline.starters.copies.saved_runs import (
+    RUN_ID_FILE,
+    STORE_ID_FILE,
+    RunName,
+    describe_saved_run,
+)
+from paceline.starters.copies.store_commits import BLOCK_BYTES, StoreCommit, StoredBlock, may_replace, unused_blocks
+
+
+class StoreConflictError(HostError):
+    """Another coordinator writes to the run's directory in the store."""
+
+
+class StoreWriter:
+    """Copies the run in ``directory`` to its own directory under ``address``. The run may be training.
+
+    Not thread-safe. All methods block, and raise HostError or OSError.
+    """
+
+    def __init__(self, address: str, directory: Path, program: Script) -> None:
+        self._root, self._directory, self._program = StoreDirectory(address), directory, program
+        self._writer_id = secrets.token_hex(8)
+        checkpoints = CheckpointStore(directory).list_checkpoint_paths()
+        self._resumed_step = max(map(step_from_checkpoint_path, checkpoints), default=None)
+        self._target: StoreDirectory | None = None
+        self._block_by_sha256 = dict[str, StoredBlock]()  # those that the present upload need not send
+        self.last_progress_time_s = time.monotonic()
+
+    def open(self) -> StoreDirectory:
+        """Returns the run's directory in the store. Notes it in the run's files, which copies and resumes keep."""
+        if self._target is None:
+            if not (self._directory / RUN_ID_FILE).exists():
+                replace_file_atomically(self._directory / RUN_ID_FILE, [secrets.token_hex(16).encode()])
+            try:
+                self._target = self._root.child(msgspec.convert((self._directory / STORE_ID_FILE).read_text(), RunName))
+            except (FileNotFoundError, ValueError):
+                return self.open_new_directory()
+        return self._target
+
+    def open_new_directory(self) -> StoreDirectory:
+        """Makes later copies go to an empty directory of the store, and returns it."""
+        name = f"{self._directory.name}-{secrets.token_hex(4)}"
+        replace_file_atomically(self._directory / STORE_ID_FILE, [name.encode()])
+        self._target = self._root.child(name)
+        return self._target
+
+    def write(self, checkpoint: str | None) -> StoreCommit:
+        """Copies the run with this checkpoint. With None, the copy keeps the checkpoint that it has.
+
+        Raises StoreConflictError, and leaves the other coordinator's copy as it is.
+        """
+        target, run = self.open(), describe_saved_run(self._directory)
+        newest, last_number = target.read_newest_commit()
+        conflict = StoreConflictError(f"another coordinator has written to {target.address}")
+        if not may_replace(newest, self._writer_id, self._resumed_step):
+            raise conflict
+        number, present = last_number + 1, set(target.list_blocks())
+        committed = newest.blocks if newest else []
+        self._block_by_sha256 = {block.sha256: block for block in committed if block.name in present}
+        checkpoints, checkpoint_blocks = (newest.run.checkpoints, newest.checkpoint_blocks) if newest else ([], [])
+        try:
+            if checkpoint:  # first, since the run may soon delete it, and the other files must not be older
+                path, checkpoints = CheckpointStore(self._directory).directory / checkpoint, [checkpoint]
+                checkpoint_blocks = self._upload(number, lambda sender: sender.send_checkpoint_files(path))
+            file_blocks = self._upload(number, _send_other_files)
+        except HostError:
+            with suppress(HostError):  # failed uploads must not fill the store
+                self._delete([], unused_blocks(target.list_blocks(), committed, 0, self._writer_id))
+            raise
+        run, program = msgspec.structs.replace(run, checkpoints=checkpoints), self._program
+        commit = StoreCommit(
+            1, number, self._writer_id, run, str(program.path), program.args, checkpoint_blocks, file_blocks
+        )
+        # A writer that was paused may find its number free, because the other writer has deleted that commit.
+        if not target.create_commit(commit) or max(numbers := target.list_commits(), default=0) > number:
+            raise conflict
+        self._resumed_step = None
+        with suppress(HostError):  # the copy is whole, and the next one deletes these too
+            unused = unused_blocks(target.list_blocks(), commit.blocks, number, self._writer_id)
+            self._delete([old for old in numbers if old < number], unused)
+        return commit
+
+    def _upload(self, number: int, send_files: Callable[[RunFileSender], None]) -> list[StoredBlock]:
+        """Returns the blocks of the messages that ``send_files`` sends. Holds one block in memory at a time."""
+        blocks, messages = list[StoredBlock](), list[ReplicationMessage]()
+
+        def flush() -> None:
+            if messages:
+                blocks.append(self._upload_block_if_new(number, msgspec.msgpack.encode(messages)))
+                messages.clear()
+
+        def add(message: ReplicationMessage) -> None:
+            # Each file begins a block, so that its blocks stay the same when other files change.
+            if not getattr(message, "offset", 0) or len(messages) == BLOCK_BYTES // FRAGMENT_BYTES:
+                flush()
+            messages.append(message)
+
+        send_files(RunFileSender(self._directory, add))
+        flush()
+        return blocks
+
+    def _upload_block_if_new(self, number: int, data: bytes) -> StoredBlock:
+        sha256 = hashlib.sha256(data).hexdigest()
+        if sha256 not in self._block_by_sha256:
+            block = StoredBlock(f"{number:08}-{self._writer_id}-{sha256}", len(data))
+            self.open().write_block(block, data)
+            self._block_by_sha256[sha256] = block
+        self.last_progress_time_s = time.monotonic()
+        return self._block_by_sha256[sha256]
+
+    def _delete(self, commit_numbers: Iterable[int], block_names: Iterable[str]) -> None:
+        for _ in self.open().delete(commit_numbers, block_names):
+            self.last_progress_time_s = time.monotonic()
+
+
+def _send_other_files(sender: RunFileSender) -> None:
+    sender.send_variable_snapshots()
+    sender.send_run_files(with_summary=True)
