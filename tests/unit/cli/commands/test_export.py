@@ -212,6 +212,16 @@ def test_ray_job_has_token_if_ray_version_supports_tokens(
     assert cluster.get("authOptions") == ({"mode": "token"} if asks else None)
 
 
+def test_exported_jobs_with_store_resume_from_it(workdir: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    options = ["--copy-to", "s3://bucket/runs", "train.py"]
+    assert "export PACELINE_COPY_TO=s3://bucket/runs\n" in run_export(capsys, "slurm", *options)
+    variables = {entry["name"]: entry.get("value") for entry in manifest(capsys, *options)["spec"]["trainer"]["env"]}
+    assert (variables["PACELINE_COPY_TO"], variables["PACELINE_RESUME"]) == ("s3://bucket/runs", "last")
+    typed = shlex.split(manifest(capsys, "--kind", "rayjob", *options)["spec"]["entrypoint"])
+    assert typed[:3] == ["env", "PACELINE_RESUME=last", "paceline"]
+    assert "--copy-to=s3://bucket/runs" in typed
+
+
 def test_export_counts_every_layout_process(workdir: Path, capsys: pytest.CaptureFixture[str]) -> None:
     options = ["--nodes", "2", "--workers", "1", "--layout", "pipeline:4", "train.py"]
     assert manifest(capsys, *options)["spec"]["trainer"]["numProcPerNode"] == 2

@@ -291,6 +291,35 @@ def test_finished_run_keeps_checkpoint_in_store(faulty: str, run: Path, tmp_path
     assert fetch_step(faulty, tmp_path / "second") == 5
 
 
+def test_uploader_moves_aside_for_another_coordinator(faulty: str, run: Path, tmp_path: Path) -> None:
+    uploader, notices = start_uploader(faulty, run)
+    save(run, 5)
+    first_address = notices.get().removeprefix("step 5 is copied to ")
+    twin, _ = fetch_run(faulty, tmp_path / "second")
+    StoreWriter(faulty, twin, PROGRAM).write(save(twin, 6))
+    save(run, 7)
+    assert notices.get().startswith("warning: another coordinator has written to ")
+    uploader.watch(SUMMARY)
+    uploader.close()
+    assert (fetch_step(first_address, tmp_path / "third"), fetch_step(faulty, tmp_path / "fourth")) == (6, 7)
+
+
+@pytest.mark.long  # waits for two retries
+def test_outage_is_reported_once_and_upload_continues(faulty: str, run: Path) -> None:
+    errors = [OSError("No space left on device")] * 2
+
+    def fail_twice(path: str) -> None:
+        if errors:
+            raise errors.pop()
+
+    FaultyFileSystem.before_write = fail_twice
+    uploader, notices = start_uploader(faulty, run)
+    save(run, 5)
+    assert "No space left" in notices.get()
+    assert notices.get().startswith("step 5 is copied to ")
+    uploader.close()
+
+
 def test_hanging_store_blocks_neither_records_nor_exit(faulty: str, run: Path) -> None:
     entered, released = threading.Event(), threading.Event()
     FaultyFileSystem.before_write = lambda path: (entered.set(), released.wait())
