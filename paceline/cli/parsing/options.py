@@ -55,8 +55,6 @@ JOB_OPTIONS: OptionTable = {
         "--checkpoint-every N": "save a checkpoint every N steps, or every 30s, 5m, 2h; never: only at a signal "
         "[default: every 1 to 30 minutes]",
         "--keep-checkpoints N": "number of checkpoints to keep, also when the run is done [default: 2 while it trains]",
-        "--copy-to ADDRESS": "keep a copy of the newest checkpoint in an object store: s3://bucket/runs "
-        "[default: none]",
         "--restarts N": "replace a worker that dies, at most N times in a row without progress [default: 3]",
         "--min-workers N": "keep training while at least N workers are left [default: all; 1 with --hosts]",
         "--hang-timeout S": "replace a worker that blocks the others for S seconds [default: 600]",
@@ -141,6 +139,8 @@ JOB_OPTIONS: OptionTable = {
         "--reconnect-timeout S": "wait S seconds for a lost worker to reconnect [default: 60]",
     },
     "Output": {
+        "--copy-to ADDRESS": "keep a copy of the newest checkpoint in an object store: s3://bucket/runs "
+        "[default: none]",
         "--track NAMES": f"send the loss, the speed and what run.log gets to {', '.join(TRACKERS)}; separate several "
         "by commas [default: none]",
         "--watch-gradients N": "record each layer's gradient norm every N steps, and warn before it vanishes or "

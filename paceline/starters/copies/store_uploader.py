@@ -124,19 +124,19 @@ class StoreUploader:
 
     def _copy(self, checkpoint: str | None, *, is_last: bool = False) -> None:
         try:
-            commit = self._write_or_move_aside(checkpoint)
+            commit = self._write_without_overwriting(checkpoint)
         except FileNotFoundError:
             if checkpoint is None or checkpoint in self._checkpoint_names():
                 raise
             if not is_last:
                 return  # the run has just replaced the checkpoint, and the next poll finds the newer one
-            commit = self._write_or_move_aside(None)  # the finished run has just deleted it
+            commit = self._write_without_overwriting(None)  # the finished run has just deleted it
         if is_last or self._is_failing or self._copied_checkpoint is None:
             what = f"step {commit.checkpoint_step}" if commit.run.final_step is None else "the finished run"
             self._notify(f"{what} is copied to {self._writer.open().address}")
         self._copied_checkpoint, self._is_failing = checkpoint, False
 
-    def _write_or_move_aside(self, checkpoint: str | None) -> StoreCommit:
+    def _write_without_overwriting(self, checkpoint: str | None) -> StoreCommit:
         try:
             return self._writer.write(checkpoint)
         except StoreConflictError as error:

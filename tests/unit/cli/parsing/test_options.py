@@ -93,6 +93,7 @@ def test_every_option_has_environment_variable() -> None:
         "leave": "last.safetensors",
         "apart": ",",  # none: they need pace sync
         "party": ",",
+        "copy_to": "s3://bucket/runs",
         "track": "wandb",
         "watch_gradients": "10",
         "profile": "0",

@@ -291,7 +291,7 @@ def test_finished_run_keeps_checkpoint_in_store(faulty: str, run: Path, tmp_path
     assert fetch_step(faulty, tmp_path / "second") == 5
 
 
-def test_uploader_moves_aside_for_another_coordinator(faulty: str, run: Path, tmp_path: Path) -> None:
+def test_uploader_uses_new_directory_after_conflict(faulty: str, run: Path, tmp_path: Path) -> None:
     uploader, notices = start_uploader(faulty, run)
     save(run, 5)
     first_address = notices.get().removeprefix("step 5 is copied to ")
