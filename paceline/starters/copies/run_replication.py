@@ -29,7 +29,7 @@ from paceline.network.link import Link, LinkEndedError, LinkEvent, PeerMessage
 from paceline.protocol.hosts.link_session import InvalidMessageError
 from paceline.protocol.messages import NonNegativeInt
 from paceline.starters.copies.disk_space import check_free_space
-from paceline.starters.copies.saved_runs import RUN_ID_FILE, STORE_ID_FILE
+from paceline.starters.copies.saved_runs import STORE_ID_FILE
 from paceline.starters.copies.variable_copies import (
     RanksWithVariableSnapshots,
     VariableSnapshotChunk,
@@ -43,7 +43,7 @@ _SEND_INTERVAL_S = 1.0
 _CHECKPOINT_TIME_FRACTION, _VARIABLES_TIME_FRACTION = 0.04, 0.01
 _FILE_NAME = r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,127}"
 # The files of a run that are copied. Plots, and files that the script has written, are not among them.
-_REWRITTEN_FILES = ("config.toml", "wandb.id", "mlflow.id", RUN_ID_FILE, STORE_ID_FILE, "run.json", "summary.json")
+_REWRITTEN_FILES = ("config.toml", "wandb.id", "mlflow.id", STORE_ID_FILE, "run.json", "summary.json")
 _APPEND_ONLY_FILE_PATTERN = re.compile(
     rf"metrics\.jsonl|events\.jsonl|events\.out\.tfevents\.{_FILE_NAME}|logs/{_FILE_NAME}\.log"
 )

@@ -94,11 +94,11 @@ def ranked_checkpoint_sources(runs: Mapping[int, SavedRunDescription]) -> list[C
 
 
 def read_run_id(directory: Path) -> str:
-    """Returns the ID of a run. A run that began on a single node has its name as ID."""
-    try:
-        return (directory / RUN_ID_FILE).read_text(errors="replace") or directory.name
-    except OSError:
-        return directory.name
+    """Returns the ID of a run. A run that began on a single node has its name as ID, in the store if it has one."""
+    for name in (RUN_ID_FILE, STORE_ID_FILE):
+        with suppress(OSError):
+            return (directory / name).read_text(errors="replace") or directory.name
+    return directory.name
 
 
 def parse_checkpoint_step(checkpoint: str) -> int:

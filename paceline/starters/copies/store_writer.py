@@ -22,6 +22,7 @@ from paceline.starters.copies.saved_runs import (
     STORE_ID_FILE,
     RunName,
     describe_saved_run,
+    read_run_id,
 )
 from paceline.starters.copies.store_commits import BLOCK_BYTES, StoreCommit, StoredBlock, may_replace, unused_blocks
 
@@ -48,12 +49,12 @@ class StoreWriter:
     def open(self) -> StoreDirectory:
         """Returns the run's directory in the store. Notes it in the run's files, which copies and resumes keep."""
         if self._target is None:
-            if not (self._directory / RUN_ID_FILE).exists():
-                replace_file_atomically(self._directory / RUN_ID_FILE, [secrets.token_hex(16).encode()])
             try:
                 self._target = self._root.child(msgspec.convert((self._directory / STORE_ID_FILE).read_text(), RunName))
             except (FileNotFoundError, ValueError):
-                return self.open_new_directory()
+                self._target = self.open_new_directory()
+            if not (self._directory / RUN_ID_FILE).exists():  # the ID must outlast a change of the directory
+                replace_file_atomically(self._directory / RUN_ID_FILE, [read_run_id(self._directory).encode()])
         return self._target
 
     def open_new_directory(self) -> StoreDirectory:

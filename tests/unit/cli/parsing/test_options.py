@@ -154,6 +154,7 @@ def test_every_option_has_environment_variable() -> None:
         apart=",",
         party=",",
         track="wandb",
+        copy_to="s3://bucket/runs",
         watch_gradients=10,
         adapt=",",
     )
