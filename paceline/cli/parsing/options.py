@@ -33,6 +33,7 @@ from paceline.config_values import parse_duration_s, parse_layout
 from paceline.errors import UsageError, format_warning
 from paceline.paces import parse_pace
 from paceline.starters.ssh.ssh_hosts import count_workers_on_hosts
+from paceline.store_address import parse_run_dir
 
 # Help texts: maps the title of each group in ``--help`` to its options and their descriptions. The key "" holds the
 # description of the group itself. docs/cli.md must have the same descriptions.
@@ -138,6 +139,8 @@ JOB_OPTIONS: OptionTable = {
         "--reconnect-timeout S": "wait S seconds for a lost worker to reconnect [default: 60]",
     },
     "Output": {
+        "--copy-to ADDRESS": "keep a copy of the newest checkpoint in an object store: s3://bucket/runs "
+        "[default: none]",
         "--track NAMES": f"send the loss, the speed and what run.log gets to {', '.join(TRACKERS)}; separate several "
         "by commas [default: none]",
         "--watch-gradients N": "record each layer's gradient norm every N steps, and warn before it vanishes or "
@@ -283,7 +286,7 @@ def options_set_to_auto(flags: Flags, environment: Mapping[str, str]) -> list[st
 
 
 def runs_root_directory(flags: Flags) -> Path:
-    return Path(flags.get("run_dir") or os.environ.get("PACELINE_RUN_DIR") or "runs")
+    return parse_run_dir(flags.get("run_dir") or os.environ.get("PACELINE_RUN_DIR") or "runs")
 
 
 def int_option(flags: Flags, option: str, default: int | None = None) -> Any:
@@ -356,5 +359,5 @@ _PARSER_BY_OPTION: dict[str, _ValueParser] = {
     "pace": (parse_pace, "a pace", "sync"),
     "server_hosts": (_parse_server_hosts, "an integer, own or own:N", 2),
     "until_loss": (float, "a number", 0.1),
-    "run_dir": (Path, "a directory", "runs"),
+    "run_dir": (parse_run_dir, "a directory", "runs"),
 }
