@@ -33,7 +33,7 @@ class LogFileTracker:
         self.append_mode_paths = set[str]()
         self._paths_by_open_file = weakref.WeakKeyDictionary[IO[Any], str]()
         for file in gc.get_objects():
-            if type(file) in (io.TextIOWrapper, io.BufferedWriter) and not file.closed and file.writable():
+            if type(file) in (io.TextIOWrapper, io.BufferedWriter) and _is_open_for_writing(file):
                 name = getattr(file, "name", None)
                 if isinstance(name, str | os.PathLike) and os.path.isfile(name):
                     self._track_file(file, os.path.abspath(name), "a")
@@ -110,3 +110,10 @@ def regular_file_size(path: str) -> int | None:
     except OSError:
         return None
     return status.st_size if stat.S_ISREG(status.st_mode) else None
+
+
+def _is_open_for_writing(file: IO[Any]) -> bool:
+    try:
+        return not file.closed and file.writable()
+    except ValueError:  # it is detached, or another thread is just opening it
+        return False
