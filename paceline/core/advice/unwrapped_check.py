@@ -12,6 +12,7 @@ from typing import Any
 
 from torch import nn
 
+from paceline.config import Job
 from paceline.core.advice.lr_schedule_check import LrScheduleLengthCheck
 from paceline.core.advice.unwrapped_optimizers import UnwrappedOptimizerFinder
 from paceline.core.checkpoint import schedulers
@@ -217,10 +218,10 @@ class UnwrappedCheck:
         self._has_unsummed_eval = any(evaluated[loader] == 1 and not trained[loader] for loader in range(num_loaders))
         return self._has_unsummed_eval
 
-    def _fewer_steps_reason(self) -> str:
+    def _fewer_steps_reason(self, job: Job | None = None) -> str:
         """Says why an epoch has fewer steps than in one process. Returns "" if it has not, or if the script may have
         allowed for that."""
-        job = None if self._context is None else self._context.job
+        job = job if self._context is None else self._context.job
         batches = None if job is None else job.batches_per_step
         if (
             self.has_script_read_rank
@@ -253,15 +254,16 @@ class UnwrappedCheck:
         if not what or self._has_overlong_lr_schedule or self._pre_wrap_scheduler_warnings(dist_optimizers, progress):
             return []
         self._has_overlong_lr_schedule = True
-        return [
-            format_warning(
-                what,
-                why=f"{cause}, so an epoch has fewer steps than in one process, and a schedule that is counted by "
-                "samples, or by len(loader) before run.wrap, does not reach its end",
-                fix="if it is counted so: paceline run --split-batches, which keeps the number of steps; or count "
-                "after run.wrap: steps = epochs * len(loader)",
-            )
-        ]
+        return [_overlong_lr_schedule_warning(what, cause)]
+
+    def remote_lr_schedule_warning(self, job: Job, *, epochs: int, at_end: bool) -> str:
+        """The same for a remote worker, which records its rates in ``lr_schedule_check`` itself. Returns it once."""
+        cause = self._fewer_steps_reason(job)
+        if not cause or job.data == "own" or job.steps or self._has_overlong_lr_schedule:
+            return ""
+        what = self.lr_schedule_check.describe_overlong_schedule(epochs=epochs, has_ended=at_end)
+        self._has_overlong_lr_schedule = bool(what)
+        return what and _overlong_lr_schedule_warning(what, cause)
 
     def _pre_wrap_scheduler_warnings(self, dist_optimizers: Sequence[Any], progress: WorkerProgress) -> list[str]:
         """Returns a warning if a scheduler was created before ``run.wrap`` and steps after every batch."""
@@ -346,3 +348,13 @@ class UnwrappedCheck:
                 )
             ]
         return []
+
+
+def _overlong_lr_schedule_warning(what: str, cause: str) -> str:
+    return format_warning(
+        what,
+        why=f"{cause}, so an epoch has fewer steps than in one process, and a schedule that is counted by samples, or "
+        "by len(loader) before run.wrap, does not reach its end",
+        fix="if it is counted so: paceline run --split-batches, which keeps the number of steps; or count after "
+        "run.wrap: steps = epochs * len(loader)",
+    )

@@ -260,6 +260,8 @@ class RemoteRuntime(RpcClient):
 
     def step_optimizer(self, index: int, *, skip_gradient: bool) -> bool:
         dist_optimizer = self.dist_optimizers[index]
+        if index == 0:
+            self._check_lr_schedule(at_end=False)
         if dist_optimizer.inner_optimizer is not None:
             self._local_step(dist_optimizer, skip_gradient=skip_gradient)
             return not skip_gradient
@@ -413,6 +415,16 @@ class RemoteRuntime(RpcClient):
         if self.is_notification_queue_full:
             self.proxy.flush({})
 
+    def _check_lr_schedule(self, *, at_end: bool) -> None:
+        if self.unwrapped_check is None or self.rank or self.num_workers == 1 or not self.dist_optimizers:
+            return
+        if not at_end:
+            lr, step = self.dist_optimizers[0].optimizer.param_groups[0].get("lr"), self.step_number + 1
+            self.unwrapped_check.lr_schedule_check.record_lr(lr, batch=step, step=step)
+        epochs = max(self.status.loader_epochs, default=0)
+        if warning := self.unwrapped_check.remote_lr_schedule_warning(self.job, epochs=epochs, at_end=at_end):
+            self.show_notice(warning)
+
     def warn_of_unwrapped_objects(self) -> None:
         """Does nothing: the proxy warns the user when the script has ended."""
 
@@ -436,6 +448,7 @@ class RemoteRuntime(RpcClient):
             raise SystemExit(STOPPED_EXIT_CODE)
         if not self.channel.finished:
             self._broadcast_loaded_parameters(self.dist_optimizers)
+            self._check_lr_schedule(at_end=not self.finished)
             self.channel.is_script_finished = True
             unwrapped_check = self.unwrapped_check
             assert unwrapped_check is not None
