@@ -51,12 +51,12 @@ class Recordings(Dataset[Any]):
 class Text(nn.Module):
     """A transformer that predicts the next of 256 tokens."""
 
-    def __init__(self) -> None:
+    def __init__(self, context: int = 64) -> None:
         super().__init__()
-        self.tokens, self.places = nn.Embedding(256, 128), nn.Parameter(torch.zeros(64, 128))
+        self.tokens, self.places = nn.Embedding(256, 128), nn.Parameter(torch.zeros(context, 128))
         layer = nn.TransformerEncoderLayer(128, 4, 512, dropout=0.0, batch_first=True, norm_first=True)
         self.layers, self.head = nn.TransformerEncoder(layer, 2, enable_nested_tensor=False), nn.Linear(128, 256)
-        self.register_buffer("mask", nn.Transformer.generate_square_subsequent_mask(64))
+        self.register_buffer("mask", nn.Transformer.generate_square_subsequent_mask(context))
 
     def forward(self, ids: Tensor) -> Tensor:
         found: Tensor = self.head(self.layers(self.tokens(ids) + self.places, self.mask, is_causal=True))

@@ -1,6 +1,6 @@
 """Is a run on a Ray cluster as fast as under torchrun? Both train ``examples/text.py`` at ``sync``, in turns.
 
-    python -m benchmarks.ray_hosts --hosts 4 --rate 100mbit
+    python -m benchmarks.ray_hosts --hosts 3 --rate 100mbit
 
 Hosts are network namespaces (root, ``ip``, ``tc``) with one worker each. Needs Ray.
 """
@@ -44,7 +44,7 @@ def ray_cluster(hosts: Sequence[Host], directory: str, environment: Mapping[str,
 
 def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--hosts", type=positive(int), default=4, help="how many (default 4)")
+    parser.add_argument("--hosts", type=positive(int), default=3, help="how many (default 3)")
     parser.add_argument("--rate", default="100mbit", help="as tc has it (default 100mbit)")
     parser.add_argument("--steps", type=positive(int), default=30, help="of each run (default 30)")
     parser.add_argument("--rounds", type=positive(int), default=3, help="runs with each starter (default 3)")

@@ -19,8 +19,7 @@ import subprocess
 import sys
 import tempfile
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Sequence
 from itertools import pairwise, product
 from pathlib import Path
 from statistics import median
@@ -35,20 +34,7 @@ from tests.support.hosts.namespaces import some_hosts, unavailable_reason
 _RESULT = re.compile(r"held-out loss ([\d.]+) after ([\d.]+) s")
 _BASELINE_SHARES = (0.25, 0.5, 1.0, 2.0)
 
-
-@dataclass(frozen=True)
-class Mode:
-    options: Mapping[str, object]
-    learning_rate_factor: float = 1.0
-
-
-MODES = {
-    "sync": Mode({"pace": "sync", "codec": "int4"}),
-    "local16": Mode({"pace": "local:16"}),
-    "local64": Mode({"pace": "local:64", "codec": "int4"}),
-    "async": Mode({"pace": "async", "codec": "int4"}),
-    "async_half_lr": Mode({"pace": "async", "codec": "int4"}, 0.5),
-}
+MODES = {"sync": "sync", "local": "local:64", "async": "async"}  # all with int4; sync balances unequal workers
 
 
 class Result(NamedTuple):
@@ -75,10 +61,10 @@ def train_alone(script: Sequence[str]) -> Result:
     return Result.from_output(subprocess.check_output([sys.executable, *script], env=environment, text=True))
 
 
-def train_together(script: Sequence[str], speeds: Sequence[float], rate: str, mode: Mode) -> Result:
-    options = {"check_first_step": "off", **mode.options}
-    if options["pace"] == "sync" and len(set(speeds)) > 1:
-        options["balance"] = 1
+def train_together(script: Sequence[str], speeds: Sequence[float], rate: str, pace: str) -> Result:
+    options = {"pace": pace, "codec": "int4", "check_first_step": "off"}
+    if pace == "sync" and len(set(speeds)) > 1:
+        options["balance"] = "1"
     with some_hosts(len(speeds)) as hosts, tempfile.TemporaryDirectory(prefix="time-to-loss-") as directory:
         for host in hosts:
             host.slow(rate)
@@ -90,9 +76,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--speeds", nargs="+", default=["3,1,1", "1,1"], help="of each machine (default 3,1,1 1,1)")
     parser.add_argument("--rates", default="100mbit,20mbit", help="as tc has it (default 100mbit,20mbit)")
     parser.add_argument("--modes", type=names(MODES), default=list(MODES), help=f"of {','.join(MODES)}")
-    parser.add_argument("--seconds", type=positive(float), default=24.0, help="of each run (default 24)")
+    parser.add_argument("--seconds", type=positive(float), default=20.0, help="of each run (default 20)")
     parser.add_argument("--batch-ms", type=positive(float), default=20.0, help="of the fastest machine (default 20)")
-    parser.add_argument("--lr", type=positive(float), default=4e-3, help="tuned for one machine (default 0.004)")
+    parser.add_argument("--lr", type=positive(float), default=2e-3, help="tuned for one machine (default 0.002)")
     parser.add_argument("--seeds", type=positive(int), default=2, help="runs of each mode (default 2)")
     options = parser.parse_args(argv)
     if why := unavailable_reason():
@@ -108,12 +94,12 @@ def main(argv: Sequence[str] | None = None) -> int:
         baseline = [train_alone(script(share * options.seconds, options.lr, seed, [1])) for share in _BASELINE_SHARES]
         print(f"seed {seed}, alone:", ", ".join(f"{loss:.3f} in {s:.0f} s" for loss, s in baseline), flush=True)
         for cluster, rate, name in product(options.speeds, options.rates.split(","), options.modes):
-            mode, speeds = MODES[name], [*map(float, cluster.split(","))]
-            words = script(options.seconds, options.lr * mode.learning_rate_factor, seed, speeds)
-            loss, seconds = train_together(words, speeds, rate, mode)
-            speedups[row := f"{cluster:8}{rate:9}{name:14}"].append(seconds_to_reach(loss, baseline) / seconds)
+            speeds = [*map(float, cluster.split(","))]
+            words = script(options.seconds, options.lr, seed, speeds)
+            loss, seconds = train_together(words, speeds, rate, MODES[name])
+            speedups[row := f"{cluster:8}{rate:9}{name:7}"].append(seconds_to_reach(loss, baseline) / seconds)
             print(f"seed {seed}, {row}{loss:.3f} in {seconds:.0f} s: {speedups[row][-1]:.2f}", flush=True)
-    print(f"\n{'speeds':8}{'network':9}{'mode':14}speedup over the fastest machine alone")
+    print(f"\n{'speeds':8}{'network':9}{'mode':7}speedup over the fastest machine alone")
     for row, values in speedups.items():
         print(f"{row}{median(values):.2f} ({min(values):.2f} to {max(values):.2f})")
     return 0

@@ -12,6 +12,7 @@ import sys
 import sysconfig
 import time
 from pathlib import Path
+from statistics import median
 
 import torch
 import torch.nn.functional as F
@@ -21,8 +22,8 @@ from torch.utils.data import DataLoader, TensorDataset
 import paceline
 from benchmarks.five_trainings import Text
 
-_CONTEXT, _BATCH = 64, 8
-_NUM_SAMPLES = 200_000  # more than any run trains on
+_CONTEXT, _BATCH = 32, 4
+_NUM_SAMPLES = 50_000  # more than any run trains on
 _WARMUP = 0.05
 
 
@@ -38,15 +39,16 @@ def loss_per_byte(model: nn.Module, windows: Tensor) -> Tensor:
 
 def main(seconds: float, learning_rate: float, seed: int, batch_ms_by_rank: list[float]) -> None:
     torch.manual_seed(seed)
-    windows, model = text_windows(), Text()
+    windows, model = text_windows(), Text(_CONTEXT)
     for embedding in (model.tokens.weight, model.places):
         nn.init.normal_(embedding, std=0.1)
     held_out_start = len(windows) * 95 // 100
     data = TensorDataset(windows[torch.randint(held_out_start - _CONTEXT, (_NUM_SAMPLES,))])
-    optimizer = torch.optim.AdamW(model.parameters(), lr=0.0, betas=(0.9, 0.95))
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.0, betas=(0.9, 0.95), fused=True)
     run = paceline.init()
     model, optimizer, loader = run.wrap(model, optimizer, DataLoader(data, _BATCH, shuffle=True))
     start_s, backward_s = run.broadcast(time.monotonic()), 0.0  # virtual hosts share a clock
+    pauses_s = list[float]()
     for (batch,) in loader:
         began_s = time.monotonic()
         if (progress := (began_s - start_s) / seconds) >= 1:
@@ -55,15 +57,18 @@ def main(seconds: float, learning_rate: float, seed: int, batch_ms_by_rank: list
         optimizer.zero_grad()
         loss = loss_per_byte(model, batch)
         done_s = began_s + batch_ms_by_rank[run.rank] / 1000 * len(batch) / _BATCH
-        time.sleep(max(done_s - backward_s - time.monotonic(), 0.0))  # before backward, which overlaps with sending
+        pauses_s.append(done_s - backward_s - time.monotonic())
+        time.sleep(max(pauses_s[-1], 0.0))  # before backward, which overlaps with sending
         backward_began_s = time.monotonic()
         loss.backward()
         backward_s = time.monotonic() - backward_began_s
         optimizer.step()
+    if run.num_workers == 1 and median(pauses_s) < 0:
+        raise SystemExit("error: a batch takes longer than MILLISECONDS on this machine")
     if run.is_main:
         trained_s = time.monotonic() - start_s
         with torch.no_grad():
-            loss = loss_per_byte(model, windows[torch.linspace(held_out_start, len(windows) - 1, 512).long()])
+            loss = loss_per_byte(model, windows[torch.linspace(held_out_start, len(windows) - 1, 1024).long()])
         print(f"held-out loss {loss:.4f} after {trained_s:.2f} s")
 
 
