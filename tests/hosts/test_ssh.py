@@ -122,6 +122,6 @@ def test_no_process_remains_on_either_host(runner: Runner, hosts: tuple[Host, Ho
         ended = running.end()
         assert ended.code == 5
         assert f"worker 1 on {hosts[1].address} did not reconnect within 20 s" in ended.err
-        assert f"connect to host {hosts[1].address} port 22" in ended.err
+        assert f"connect to host {hosts[1].address} port 22" in ended.err or "does not answer" in ended.err
         assert "--min-workers 1 trains on without it" in ended.err
     await_no_processes(hosts)

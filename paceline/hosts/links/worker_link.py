@@ -16,6 +16,7 @@ import torch
 from paceline.network.link import Link, LinkClosed, LinkEndedError, LinkEvent, PeerMessage
 from paceline.network.tensor_inbox import TensorInbox, send_nested_dict, send_tensor
 from paceline.protocol.hosts import mirror_messages, remote_messages
+from paceline.protocol.hosts.remote_messages import STOPPED_EXIT_CODE as STOPPED_EXIT_CODE
 
 # The requests that the proxy may send to a worker while the worker waits for the answer to its own call.
 ProxyRequest: TypeAlias = (
@@ -29,7 +30,6 @@ ProxyRequest: TypeAlias = (
     | mirror_messages.SendLocalGradient
     | mirror_messages.ApplyMirrorStep
 )
-STOPPED_EXIT_CODE = 75  # the exit code of a worker that was told to stop, or has lost the coordinator
 _KILL_GRACE_S = 2.0  # how long the script may continue after the run has ended, before its process is killed
 
 

@@ -33,6 +33,8 @@ if TYPE_CHECKING:
 else:  # at run time, the decoder needs all message types
     AnyNotification, AnyCall = reduce(or_, NOTIFICATION_TYPES.values()), reduce(or_, CALL_TYPES.values())
 
+STOPPED_EXIT_CODE = 75  # the exit code of a worker that was told to stop, or has lost the coordinator
+
 
 class TensorFragment(RemoteMessage, frozen=True, tag=1):
     """A piece of tensor ``name``, which has ``total_bytes`` bytes. The payload belongs at byte ``offset_bytes``."""

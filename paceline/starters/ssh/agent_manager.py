@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from paceline.errors import HostError
 from paceline.protocol import messages
 from paceline.protocol.hosts.leader_election import HOST_TIMEOUT_TICKS
+from paceline.protocol.hosts.remote_messages import STOPPED_EXIT_CODE
 from paceline.starters.launcher_client import LauncherClient
 from paceline.starters.ssh.agent_messages import (
     AgentChannelMessage,
@@ -109,6 +110,11 @@ class AgentManager:
             time.sleep(0.05)
         self._ssh_sessions.kill()  # ends only the ssh processes: an agent outlives its SSH session
 
+    def record_restart_failure(self, exited: WorkerExited) -> None:
+        # The last output of a process that was killed or told to stop does not say why another one is missing.
+        if exited.exit_code > 0 and exited.exit_code != STOPPED_EXIT_CODE:
+            self.restart_failure_reason = exited.last_output.rpartition("\n")[2]
+
     def _read_agent_messages(self) -> None:
         for message in self._agent_channel:
             self._callback_queue.put(partial(self._on_agent_message, message))
@@ -137,6 +143,7 @@ class AgentManager:
             self._hosts_ever_connected.add(host)
         for host in set(previous.connected_hosts) - set(view.connected_hosts):
             self._ssh_sessions.kill(host)  # ssh would notice the loss only after 45 s
+            self.restart_failure_reason = "its machine does not answer"
             self._next_agent_start_s_by_host[host] = 0.0
         if view.standby_host not in (None, self._announced_standby_host):
             assert view.standby_host is not None
@@ -167,7 +174,7 @@ class AgentManager:
     def _retry_or_fail_after_ssh_exit(self, exited: WorkerExited, launcher: LauncherClient) -> None:
         host = exited.rank
         self._next_agent_start_s_by_host[host] = time.monotonic() + RESTART_DELAY_S
-        self.restart_failure_reason = exited.last_output.rpartition("\n")[2]
+        self.record_restart_failure(exited)
         if host not in self._hosts_ever_connected and not is_ssh_server_overloaded(
             exited.exit_code, exited.last_output
         ):

@@ -173,7 +173,7 @@ class SshStarter:
         for exited in self._agents.poll(launcher):
             if (process := self._process_by_attempt.pop(exited.attempt, None)) is None:
                 continue
-            self._agents.restart_failure_reason = exited.last_output.rpartition("\n")[2]
+            self._agents.record_restart_failure(exited)
             if exited.exit_code == HOST_UNREACHABLE_EXIT_CODE:
                 self._due_time_s_by_process[process] = time.monotonic() + RESTART_DELAY_S
             else:
