@@ -13,6 +13,11 @@ from paceline.cli.terminal.formatting import count_with_plural_noun
 
 # Gradient compression -> compressed size as a fraction of the full size.
 _SIZE_RATIO_BY_CODEC = {"none": 1.0, "int4": 1 / 7}
+_SLOW_NETWORK_ADVICE = (  # docs/performance.md, "Slow networks"
+    "  on this network, this machine alone may reach a loss sooner than both; compare the loss after the same time",
+    "      equally fast machines: --pace local:64 --codec int4",
+    "      unequal machines: --pace async --codec int4, started on the faster one",
+)
 
 
 @dataclass(frozen=True)
@@ -55,6 +60,8 @@ class PeerHost:
                 f"each:"
             )
             lines.append(f"      --hosts localhost:{count},{self.host}:{count}")
+            if self.predict_speedups(candidates)["none"][0] < 1:
+                lines += _SLOW_NETWORK_ADVICE
         return lines
 
 
