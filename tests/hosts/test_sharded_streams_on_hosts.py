@@ -21,6 +21,8 @@ SCRIPT = COUNTING_SCRIPT.replace(
     """
 class Stream(torch.utils.data.IterableDataset):
     num_shards = 47
+    def __iter__(self):
+        return iter(range(SAMPLES))
     def shard(self, num_shards, index):
         return range(index, SAMPLES, num_shards)
 loader = torch.utils.data.DataLoader(Stream(), batch_size=4)""",
