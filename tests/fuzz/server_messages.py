@@ -7,6 +7,7 @@ import queue
 import random
 import threading
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -272,6 +273,7 @@ class _Server:
     def __init__(self) -> None:
         self.is_spoilt = False
         server = self._server = RemoteServer.__new__(RemoteServer)
+        vars(server)["_listener"] = SimpleNamespace(host="")
         self._coordinator: Any = _Link(PeerIdentity(_SERVER, "proxy"))
         server._server_index, server._coordinator_link, server._event_queue = (
             _SERVER,
@@ -439,6 +441,7 @@ class _Context:
     """The run state and the channel of a proxy."""
 
     rank = _SERVER
+    is_aborting = True  # so that the proxy writes no file
 
     def __init__(self) -> None:
         self.run_state = self.channel = self

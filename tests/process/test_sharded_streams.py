@@ -40,7 +40,7 @@ def start(runner: Runner, command: str, **variables: str):
         pytest.param("--workers 3 --min-workers 2 --restarts 0 --pace async", 2, marks=long),
     ],
 )
-def test_killed_worker_rereads_only_its_open_shards(runner: Runner, options: str, processes: int) -> None:
+def test_replacement_rereads_only_open_shards(runner: Runner, options: str, processes: int) -> None:
     """Without snapshots of variables, since a replacement replays the batches after the last one."""
     assert_each_sample_once(
         paceline(runner, f"run {options} --save-variables 0", KILL="1:30", PROCESSES=str(processes))
