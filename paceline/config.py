@@ -14,7 +14,14 @@ from typing import Any
 
 from paceline.config_conflicts import check_conflicts, server_sharding_conflict
 from paceline.config_ddp_scripts import DDP_SCRIPT_LABELS, check_ddp_script_settings
-from paceline.config_values import MAX_SERVERS, parse_adapt, parse_duration_s, parse_layout, parse_server_hosts
+from paceline.config_values import (
+    MAX_SERVERS,
+    parse_adapt,
+    parse_duration_s,
+    parse_layout,
+    parse_server_hosts,
+    parse_size_bytes,
+)
 from paceline.errors import UsageError
 from paceline.paces import (
     MAX_INT_OPTION,
@@ -189,6 +196,7 @@ class Job:
     script_kind: str | None = None
     script_env: str | None = None
     copy_to: str | None = None
+    embedding_memory: str | None = None
 
     def __post_init__(self) -> None:
         attributes = vars(self)  # a frozen dataclass cannot assign to its attributes
@@ -258,6 +266,8 @@ class Job:
                 "a number of seconds above 0",
                 60,
             )
+        is_size = self.embedding_memory is None or self.embedding_memory_bytes > 0
+        require_option(is_size, "embedding-memory", self.embedding_memory, "a size in MB, GB or TB", "8GB")
         require_option(self.until_loss == self.until_loss, "until-loss", self.until_loss, "a number", 0.1)
         if self.clip is not None:
             require_option(
@@ -313,6 +323,11 @@ class Job:
         """The environment variables that each worker sets before it runs the script."""
         items = (item.partition("=") for item in (self.script_env or "").split(",") if item)
         return {name: value for name, _, value in items}
+
+    @property
+    def embedding_memory_bytes(self) -> int:
+        """0 if no limit is given."""
+        return parse_size_bytes(str(self.embedding_memory))
 
     @property
     def slowed(self) -> dict[int, float]:

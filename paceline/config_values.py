@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 from paceline.errors import UsageError
 from paceline.paces import require_option
 
@@ -66,3 +68,9 @@ def parse_duration_s(text: str) -> float:
     digits, unit = text[:-1], text[-1:]
     is_integer = digits.isascii() and digits.isdigit()
     return float(int(digits) * _SECONDS_PER_UNIT.get(unit, 0)) if is_integer and len(digits) < 10 else 0.0
+
+
+def parse_size_bytes(text: str) -> int:
+    """Converts "500MB", "1.5 GiB" or "8g" to bytes. Returns 0 for anything else."""
+    match = re.fullmatch(r"\s*([0-9]{1,6}(?:\.[0-9]{1,6})?)\s*([mgt])(i?)b?\s*", text.lower())
+    return int(float(match[1]) * (1024 if match[3] else 1000) ** (2 + "mgt".index(match[2]))) if match else 0

@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 _PROC, _CGROUP_ROOT = Path("/proc"), Path("/sys/fs/cgroup")
@@ -46,6 +47,16 @@ def ulimit_headroom_bytes() -> int:
         if limits.get(name, resource.RLIM_INFINITY) != resource.RLIM_INFINITY:
             headroom = min(headroom, limits[name] - int(used.split()[0]) * 1024)
     return headroom
+
+
+def raise_open_file_limit_if_near(fd: int) -> None:
+    """Doubles the soft limit on open files, within the hard one, if the new descriptor ``fd`` is above half of it."""
+    with suppress(ImportError, ValueError, OSError):  # Windows has no such limit, and macOS a hidden one
+        import resource
+
+        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        if 0 < soft < 2 * fd:
+            resource.setrlimit(resource.RLIMIT_NOFILE, (2 * soft if hard < 0 else min(2 * soft, hard), hard))
 
 
 def page_cache_capacity_bytes() -> int:

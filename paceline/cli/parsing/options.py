@@ -117,6 +117,8 @@ JOB_OPTIONS: OptionTable = {
         "H of local:H); separate several by commas; workers:8 means at most 8 [default: workers with --workers auto]",
         "--max-workers N": "limit for `paceline scale --workers` [default: 2 x workers, at least 8]",
         "--max-servers K": "limit for `paceline scale --servers` [default: 2 x servers]",
+        "--embedding-memory SIZE": "memory of each machine for the rows of paceline.Embedding, such as 8GB; other rows "
+        "are on disk [default: half of the free memory]",
     },
     "Several machines": {
         "": "These are for --hosts and --engine ray. Under torchrun, set environment variables instead: "

@@ -10,6 +10,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, optim
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
@@ -18,10 +19,13 @@ from torch.utils.hooks import unserializable_hook
 from paceline.core.params import sparse_kernels
 from paceline.core.params.flat_layout import ACTIVE_ROWS_ATTRIBUTE
 from paceline.errors import ConfigError
+from paceline.extensions.embeddings import lookup_kernels
 from paceline.extensions.embeddings.local_rows import LocalRows
+from paceline.extensions.embeddings.lookups import Lookup, read_lookup
+from paceline.extensions.embeddings.row_gradient import RowGradient
 from paceline.extensions.embeddings.row_source import RowSource
 from paceline.extensions.embeddings.row_state_dicts import optimizer_state_dict
-from paceline.extensions.embeddings.row_store import RowGradient, RowOptimizerSpec, check_optimizer_supported
+from paceline.extensions.embeddings.row_updates import RowOptimizerSpec, check_optimizer_supported
 
 # Optimizers whose state_dict hooks are registered.
 _hooked_optimizers: weakref.WeakSet[optim.Optimizer] = weakref.WeakSet()
@@ -42,7 +46,8 @@ class ActiveRows:
         self.weight, self.row_source = weight, row_source
         self.lookup_callback: Callable[[Tensor], None] | None = None
         self.save_callback: Callable[[], None] = lambda: None
-        self.ids = self._lookup_ids = self._lookup_counts = torch.empty(0, dtype=torch.int64)
+        self.ids = self._lookup_ids = torch.empty(0, dtype=torch.int64)
+        self._lookup_counts: Tensor | None = None  # occurrences of ``_lookup_ids`` that no step has counted yet
         self._grad_version = -1  # torch's version counter of ``weight.grad`` after the last backward pass
         setattr(weight, ACTIVE_ROWS_ATTRIBUTE, weakref.ref(self))
         weight.register_hook(_reject_direct_gradient)
@@ -57,46 +62,62 @@ class ActiveRows:
                 ]
             )
 
-    def accumulate_gradient(self, ids: Tensor, values: Tensor, lookup_ids: Tensor, counts: Tensor) -> None:
-        """Adds the rows of one lookup and their gradient, ``values.grad``. Several lookups may have the same ids."""
-        gradient, values.grad, old_gradient = values.grad, None, self.weight.grad
-        assert gradient is not None
-        values = values.detach()
-        # Accumulates unless ``zero_grad`` was called. The version counter tells a gradient that was zeroed in place
-        # from one that happens to be zero.
-        if old_gradient is not None and (old_gradient._version == self._grad_version or old_gradient.any()):
-            has_same_ids = lookup_ids is ids and self._lookup_ids is self.ids
-            ids, inverse = torch.unique(torch.cat([self.ids, ids]), return_inverse=True)
-            lookup_ids, lookup_inverse = (
-                (ids, inverse)
-                if has_same_ids
-                else torch.cat([self._lookup_ids, lookup_ids]).unique(return_inverse=True)
-            )
-            counts = torch.zeros_like(lookup_ids).index_add_(
-                0, lookup_inverse, torch.cat([self._lookup_counts, counts])
-            )
-            inverse, shape = inverse.to(values.device), (len(ids), values.shape[1])
-            gradient = values.new_zeros(shape).index_add_(0, inverse, torch.cat([old_gradient, gradient]))
-            values = values.new_empty(shape).index_copy_(0, inverse, torch.cat([self.weight.data, values]))
-        self.set_rows_and_gradient(ids, values, gradient)
-        self._lookup_ids, self._lookup_counts = lookup_ids, counts
+    def look_up(self, ids: Tensor) -> Lookup:
+        """``ids``: int64 on the CPU, of any shape."""
+        look_up: Callable[[Tensor], Lookup] | None = getattr(self.row_source, "look_up", None)
+        return read_lookup(ids, self.row_source.read) if look_up is None else look_up(ids)
 
-    def set_rows_and_gradient(self, ids: Tensor, values: Tensor, gradient: Tensor) -> None:
-        self.ids, self.weight.grad = ids, None
-        self.weight.data = values
-        self.weight.grad, self._grad_version = gradient, gradient._version
-        self._lookup_ids, self._lookup_counts = ids, torch.zeros_like(ids)
+    def accumulate_gradient(
+        self, ids: Tensor, values: Tensor, gradient: Tensor, lookup_ids: Tensor, counts: Tensor | None
+    ) -> None:
+        """Adds the rows of one lookup and their gradient. Several lookups may have the same ids. ``lookup_ids``: these
+        ids and those without a row, with their ``counts``."""
+        with torch._C.DisableTorchFunctionSubclass():
+            weight, old_gradient = self.weight, self.weight.grad
+            # Accumulates unless ``zero_grad`` was called. The version counter tells a gradient that was zeroed in place
+            # from one that happens to be zero.
+            if old_gradient is not None and (old_gradient._version == self._grad_version or old_gradient.any()):
+                has_same_ids = lookup_ids is ids and self._lookup_ids is self.ids
+                counts = torch.cat(
+                    [self._counts_or_zeros(), torch.zeros_like(lookup_ids) if counts is None else counts]
+                )
+                ids, inverse = _merge_ids(self.ids, ids)
+                lookup_ids, lookup_inverse = (
+                    (ids, inverse) if has_same_ids else _merge_ids(self._lookup_ids, lookup_ids)
+                )
+                counts = torch.zeros_like(lookup_ids).index_add_(0, lookup_inverse, counts)
+                inverse, shape = inverse.to(values.device), (len(ids), values.shape[1])
+                gradient = values.new_zeros(shape).index_add_(0, inverse, torch.cat([old_gradient, gradient]))
+                values = values.new_empty(shape).index_copy_(0, inverse, torch.cat([weight.data, values]))
+            weight.grad, weight.data = None, values
+            weight.grad, self._grad_version = gradient, gradient._version
+        self.ids, self._lookup_ids, self._lookup_counts = ids, lookup_ids, counts
 
     def row_gradient(self) -> RowGradient | None:
         """Returns the gradient on the CPU, with the ids' occurrence counts. May share memory with ``weight.grad``."""
-        if self.weight.grad is None:
-            return None
-        return RowGradient(self.ids, self.weight.grad.detach().cpu(), self._lookup_ids, self._lookup_counts)
+        with torch._C.DisableTorchFunctionSubclass():
+            if (gradient := self.weight.grad) is None:
+                return None
+        ids, counts = self.ids, self._counts_or_zeros()
+        if self._lookup_ids is not ids:
+            ids, inverse = _merge_ids(ids, self._lookup_ids)
+            counts = torch.zeros_like(ids).index_copy_(0, inverse[len(self.ids) :], counts)
+        return RowGradient.of_one_table(ids.numpy(), counts.numpy(), gradient.detach().cpu())
 
     def after_step(self) -> None:
         """Resets the ids' occurrence counts after a step. The gradient stays until ``zero_grad``, as in torch."""
         self._grad_version = -1  # forget the version counter: it would not show a ``grad.data.zero_()``
-        self._lookup_ids, self._lookup_counts = self.ids, torch.zeros_like(self.ids)
+        self._lookup_ids, self._lookup_counts = self.ids, None
+
+    def _counts_or_zeros(self) -> Tensor:
+        return torch.zeros_like(self._lookup_ids) if self._lookup_counts is None else self._lookup_counts
+
+
+def _merge_ids(first: Tensor, second: Tensor) -> tuple[Tensor, Tensor]:
+    """Returns the distinct ids of both, those of ``first`` first, and the index of each given id among them."""
+    ids = torch.cat([first, second]).numpy()
+    firsts, inverse = lookup_kernels.unique_keys(np.zeros(len(ids), np.uint8), ids)
+    return torch.from_numpy(ids[firsts]), torch.from_numpy(inverse)
 
 
 @unserializable_hook  # type: ignore[untyped-decorator]

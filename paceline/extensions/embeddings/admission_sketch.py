@@ -42,14 +42,19 @@ def num_counters(spec: TableSpec) -> int:
     return NUM_SHARDS << max(counters_per_shard.bit_length(), _MIN_BITS) if spec.admission_threshold > 1 else 0
 
 
-def estimate_counts_and_updates(sketch: Array, ids: Array, counts: Array, admit: int) -> tuple[Array, Array]:
-    """Returns the estimated occurrences of each id so far, and the counter updates that would add ``counts``.
+def estimate_counts_and_updates(
+    sketches: Array, tables: Array, ids: Array, counts: Array, admit: int
+) -> tuple[Array, Array]:
+    """Returns the estimated occurrences of each key so far, and the counter updates that would add ``counts``.
 
-    Does not change the sketch. A counter stops at ``admit - 1``. An update is an int64: ``index << 8 | new value``.
+    Does not change ``sketches``, uint8 [tables, counters]. A counter stops at ``admit - 1``. An update is an int64:
+    ``flat index << 8 | new value``.
     """
-    hashes, size = splitmix64(ids.view(np.uint64) ^ _HASH_SALT).view(np.int64), len(sketch) // NUM_SHARDS
-    indices = ids_to_shards(ids) * size + ((hashes >> _HASH_SHIFTS) & (size - 1))
-    estimates = np.minimum(sketch[indices].min(axis=0).astype(np.int64), admit - 1)
+    hashes, size = splitmix64(ids.view(np.uint64) ^ _HASH_SALT).view(np.int64), sketches.shape[1] // NUM_SHARDS
+    indices = (tables.astype(np.int64) * NUM_SHARDS + ids_to_shards(ids)) * size + (
+        (hashes >> _HASH_SHIFTS) & (size - 1)
+    )
+    estimates = np.minimum(sketches.take(indices).min(axis=0).astype(np.int64), admit - 1)
     return estimates, ((indices << 8) | np.minimum(estimates + counts, admit - 1)).reshape(-1)
 
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 import os
 from typing import Any, Self
 
-import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
@@ -20,10 +19,10 @@ from paceline.errors import ConfigError
 from paceline.extensions.embeddings import active_rows
 from paceline.extensions.embeddings.guarded_weight import GuardedEmbeddingWeight
 from paceline.extensions.embeddings.local_rows import PER_ROW_KEYS, LocalRows
+from paceline.extensions.embeddings.lookups import GatherRows, Lookup
 from paceline.extensions.embeddings.row_state_dicts import module_state_dict
 from paceline.extensions.embeddings.serving import TableModule, export_model, open_table
 from paceline.extensions.embeddings.table_spec import DEFAULT_DISTINCT_IDS, TableSpec, parse_expiry
-from paceline.extensions.embeddings.unique_ids import unique_with_inverse
 
 
 class Embedding(TableModule):
@@ -73,8 +72,16 @@ class Embedding(TableModule):
             self.rare = nn.Parameter((2 * torch.rand(embedding_dim, dtype=dtype) - 1) * scale)
         self.window = active_rows.ActiveRows(self.weight, rows)
 
+    @_disable_dynamo  # torch.compile calls this method without compiling it
     def forward(self, ids: Tensor) -> Tensor:
-        indices, rows, padding_row = self._fetch_rows(ids)
+        lookup = self._look_up(ids)
+        with torch._C.DisableTorchFunctionSubclass():
+            weight = self.weight
+            is_plain = weight.is_cpu and weight.dtype is lookup.rows.dtype and weight.itemsize >= 4
+            is_trained = weight.requires_grad and torch.is_grad_enabled()
+        if is_plain and is_trained and lookup.is_rare is None and self.padding_idx is None:
+            return GatherRows.of(lookup, self.window.accumulate_gradient)
+        indices, rows, padding_row = self._weight_matrix(lookup)
         return F.embedding(indices, rows, padding_idx=padding_row)
 
     @classmethod
@@ -144,25 +151,28 @@ class Embedding(TableModule):
         """Raises ConfigError, which tells the user why this module cannot be saved whole or deep-copied."""
         return self.window.row_source.__reduce_ex__(protocol)
 
-    @_disable_dynamo  # torch.compile calls this method without compiling it
+    @_disable_dynamo
     def _fetch_rows(self, ids: Tensor) -> tuple[Tensor, Tensor, int | None]:
-        """Fetches the rows of ``ids`` into a small matrix. Returns each id's row index in it, the matrix, and the row
-        index of ``padding_idx`` (None if that id does not occur).
-        """
+        return self._weight_matrix(self._look_up(ids))
+
+    def _look_up(self, ids: Tensor) -> Lookup:
         if not isinstance(ids, Tensor):
             fix = "for texts: table(paceline.ids(texts)); for numbers: table(torch.tensor(numbers))"
             raise ConfigError(f"ids have type {type(ids).__name__}; they must be a tensor of integers", fix=fix)
         if self.window.lookup_callback is not None:
             self.window.lookup_callback(ids)
-        unique_ids, indices, counts = _unique_with_counts(_as_int64(ids))
+        return self.window.look_up(_as_int64(ids))
+
+    def _weight_matrix(self, lookup: Lookup) -> tuple[Tensor, Tensor, int | None]:
+        """Returns each id's row index in a small matrix, the matrix, and the row index of ``padding_idx`` (None if that
+        id does not occur).
+        """
+        unique_ids, indices, counts, rows, is_rare = lookup
         has_padding = False
         if self.padding_idx is not None and (has_padding := bool((is_padding := unique_ids == self.padding_idx).any())):
-            indices, unique_ids, counts = (
-                _reindex_without_rows(indices, is_padding),
-                unique_ids[~is_padding],
-                counts[~is_padding],
-            )
-        rows, is_rare = self.window.row_source.read(unique_ids)
+            indices, is_kept = _reindex_without_rows(indices, is_padding), ~is_padding
+            unique_ids, counts, rows = unique_ids[is_kept], counts[is_kept], rows[is_kept]
+            is_rare = None if is_rare is None else is_rare[is_kept]
         # The matrix holds the fetched rows, then one vector for all ids too rare to have a row, then zeros for padding.
         admitted, extra_rows = unique_ids, []
         if is_rare is not None:
@@ -174,9 +184,10 @@ class Embedding(TableModule):
             uncounted = [counts]  # the first backward pass pops these id counts, so a second one adds none
 
             def on_gradient(rows: Tensor) -> None:
-                self.window.accumulate_gradient(
-                    admitted, rows, unique_ids, uncounted.pop() if uncounted else torch.zeros_like(unique_ids)
-                )
+                gradient, rows.grad = rows.grad, None
+                assert gradient is not None
+                counts = uncounted.pop() if uncounted else None
+                self.window.accumulate_gradient(admitted, rows.detach(), gradient, unique_ids, counts)
 
             rows.requires_grad_().register_post_accumulate_grad_hook(on_gradient)
         if has_padding:
@@ -277,16 +288,6 @@ class EmbeddingBag(Embedding):
         )
 
 
-def _unique_with_counts(ids: Tensor) -> tuple[Tensor, Tensor, Tensor]:
-    """Returns the same as ``torch.unique`` with inverse and counts."""
-    unique_ids, indices = unique_with_inverse(ids.numpy().reshape(-1))
-    return (
-        torch.from_numpy(unique_ids),
-        torch.from_numpy(indices.reshape(ids.shape)),
-        torch.from_numpy(np.bincount(indices)),
-    )
-
-
 def _reindex_without_rows(indices: Tensor, is_removed: Tensor) -> Tensor:
     """Renumbers row indices for a matrix without the removed rows. Removed rows all map to one index past its end."""
     num_remaining = (~is_removed).cumsum(0)
@@ -294,6 +295,8 @@ def _reindex_without_rows(indices: Tensor, is_removed: Tensor) -> Tensor:
 
 
 def _as_int64(ids: Tensor) -> Tensor:
+    if ids.dtype is torch.int64 and ids.is_cpu:
+        return ids
     if ids.dtype == torch.uint64:
         return ids.cpu().view(torch.int64)
     if ids.is_floating_point() or ids.is_complex() or ids.dtype == torch.bool:

@@ -11,13 +11,12 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache
+from itertools import starmap
 from math import prod
 from typing import Any, TypeAlias
 
 import torch
 from torch import Tensor
-
-from paceline.extensions.embeddings.unique_ids import sorted_unique
 
 _BatchPath: TypeAlias = tuple[Any, ...]  # keys and indices from a batch to one of its tensors
 _Slices: TypeAlias = tuple[tuple[int, int | None, int], ...]  # (start, stop, step) for each dimension
@@ -85,20 +84,16 @@ class BatchIdPredictor:
             if location.is_copy and location.expiry_batch - batch_index < _MAX_VALUE_SEARCHES:
                 self._renew_location_if_valid(location, ids)
 
-    def predict_ids(self, batch: Any) -> dict[int, Tensor]:
-        """Returns table -> sorted unique ids, int64[n] on the CPU. Leaves out tables whose ids were not found."""
+    def predict_ids(self, batch: Any) -> list[tuple[int, Tensor]]:
+        """Returns the table and the ids of each expected lookup: int64 on the CPU, possibly views of the batch. Leaves
+        out lookups whose ids were not found."""
         leaves = _batch_leaf_tensors(batch)
         structure = self._locations_by_structure.get(_batch_structure_key(leaves))
-        predicted = {}
-        for table, table_locations in structure.locations_by_table.items() if structure else ():
-            if id_tensors := [
-                _flatten_ids(_apply_slices(leaves[location.tensor_path], location.candidate_slices[0]))
-                for location in table_locations.locations
-            ]:
-                predicted[table] = torch.from_numpy(
-                    sorted_unique((id_tensors[0] if len(id_tensors) == 1 else torch.cat(id_tensors)).numpy())
-                )
-        return predicted
+        return [
+            (table, _as_ids(_apply_slices(leaves[location.tensor_path], location.candidate_slices[0])))
+            for table, table_locations in (structure.locations_by_table.items() if structure else ())
+            for location in table_locations.locations
+        ]
 
     def _locate_ids_by_value(self, table_locations: _TableIdLocations, ids: Tensor) -> None:
         """Searches the current batch for slices whose values equal ``ids``, and records them in ``table_locations``."""
@@ -314,10 +309,15 @@ def _find_slices_by_value(leaf: Tensor, flat_ids: Tensor) -> list[tuple[_Slices,
 
 
 def _apply_slices(leaf: Tensor, slices: _Slices) -> Tensor:
-    return leaf[tuple(slice(*bounds) for bounds in slices)]
+    return leaf[tuple(starmap(slice, slices))]
+
+
+def _as_ids(values: Tensor) -> Tensor:
+    """Returns int64 on the CPU. Like ``Embedding``, keeps the bits of uint64."""
+    if values.dtype is torch.int64 and values.is_cpu:
+        return values
+    return values.cpu().view(torch.int64) if values.dtype == torch.uint64 else values.to("cpu", torch.int64)
 
 
 def _flatten_ids(values: Tensor) -> Tensor:
-    """Returns int64[n] on the CPU. Like ``Embedding``, keeps the bits of uint64."""
-    ids = values.cpu().view(torch.int64) if values.dtype == torch.uint64 else values.to("cpu", torch.int64)
-    return ids.reshape(-1)
+    return _as_ids(values).reshape(-1)

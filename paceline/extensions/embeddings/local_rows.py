@@ -14,19 +14,24 @@ from msgspec.structs import replace
 from torch import Tensor, optim
 
 from paceline.errors import ConfigError
-from paceline.extensions.embeddings import admission_sketch
+from paceline.extensions.embeddings import admission_sketch, lookup_kernels
 from paceline.extensions.embeddings.row_adagrad import RowAdagrad
 from paceline.extensions.embeddings.row_files import rows_per_chunk
+from paceline.extensions.embeddings.row_gradient import RowGradient
 from paceline.extensions.embeddings.row_records import (
     COUNT_FIELD,
     ID_FIELD,
     LAST_STEP_FIELD,
     WEIGHT_COLUMN,
     OptimizerStateColumn,
+    RecordLayout,
+    TableMetadata,
     last_use_times,
     view_records_as_int64,
 )
-from paceline.extensions.embeddings.row_store import RowGradient, RowOptimizerSpec, RowSnapshot, RowStore
+from paceline.extensions.embeddings.row_snapshot import RowSnapshot
+from paceline.extensions.embeddings.row_store import RowStore, take_snapshots
+from paceline.extensions.embeddings.row_updates import RowOptimizerSpec
 from paceline.extensions.embeddings.row_warnings import WarningDeduplicator
 from paceline.extensions.embeddings.table_spec import Array, TableSpec
 
@@ -38,7 +43,7 @@ class LocalRows:
     """Holds an embedding's rows and their optimizer state in this process, when no embedding servers are used."""
 
     def __init__(self, spec: TableSpec) -> None:
-        self.store = RowStore(spec, None)
+        self.store = RowStore([spec])
         # The optimizer whose state is stored with the rows.
         self._optimizer_ref: weakref.ref[optim.Optimizer] | None = None
         # Optimizers that stepped these rows earlier; their state was dropped when another optimizer took over.
@@ -47,7 +52,11 @@ class LocalRows:
 
     @property
     def spec(self) -> TableSpec:
-        return self.store.spec
+        return self.metadata.spec
+
+    @property
+    def metadata(self) -> TableMetadata:
+        return self.store.metadata(0)
 
     def __len__(self) -> int:
         return len(self.store)
@@ -59,36 +68,61 @@ class LocalRows:
         )
 
     def read(self, ids: Tensor) -> tuple[Tensor, Tensor | None]:
-        return self.store.read(ids)
+        keys = _keys(ids)
+        self.store.files.refresh()  # in a process that the script has forked
+        self.store.files.read_ahead(*keys)
+        values, is_missing = self.store.read(*keys)
+        return values, torch.from_numpy(is_missing) if self.store.files.admission_counters.size else None
 
     def write(self, ids: Tensor, values: Tensor) -> None:
-        """Sets the values [n, width] of the unique ``ids``, and creates their rows. For expiry, they are used now."""
-        table = self.store.table
-        for start in range(0, len(ids), chunk_rows := rows_per_chunk(table.metadata.record_layout.record_bytes)):
-            chunk_ids = ids[start : start + chunk_rows].contiguous().numpy()
-            records = table.gather_records(
-                self.store.unexpired_row_indices(chunk_ids), 0, self.store.build_initial_records(chunk_ids)
-            )
-            view_records_as_int64(records)[:, LAST_STEP_FIELD] = table.metadata.num_steps
-            last_use_times(records)[:] = max(time.time(), table.metadata.last_step_time_s)
-            table.metadata.record_layout.column_views(records)[WEIGHT_COLUMN].copy_(
-                values[start : start + chunk_rows].detach()
-            )
-            self.store.put_records(records)
+        """Sets the values [n, width] of the unique ``ids``, and creates their rows. For expiry, they are used now.
+
+        The other rows keep their order, by which an optimizer's loaded state is matched to them."""
+        metadata, (_, id_array) = self.metadata, _keys(ids)
+        layout, order, is_written = metadata.record_layout, id_array.argsort(), np.zeros(len(ids), bool)
+        sorted_ids = id_array[order]
+
+        def new_records(positions: Array) -> Array:
+            records = self._records_or_initial(ids[positions])
+            view_records_as_int64(records)[:, LAST_STEP_FIELD] = metadata.num_steps
+            last_use_times(records)[:] = max(time.time(), metadata.last_step_time_s)
+            layout.column_views(records)[WEIGHT_COLUMN].copy_(values[positions].detach())
+            is_written[positions] = True
+            return records
+
+        def overwrite(records: Array) -> Array:
+            stored_ids = view_records_as_int64(records)[:, ID_FIELD]
+            positions = order[sorted_ids.searchsorted(stored_ids).clip(max=len(ids) - 1)]
+            is_given = id_array[positions] == stored_ids
+            records[is_given] = new_records(positions[is_given])
+            return records
+
+        if self.store.files.would_move(*_keys(ids)):
+            self.store.files.rewrite(self.store.files.state, overwrite)
+        remaining, chunk_rows = np.flatnonzero(~is_written), rows_per_chunk(layout.record_bytes)
+        for start in range(0, len(remaining), chunk_rows):
+            self.store.put_records(0, new_records(remaining[start : start + chunk_rows]))
+
+    def _records_or_initial(self, ids: Tensor) -> Array:
+        records = np.empty((len(ids), self.store.files.log.record_bytes), np.uint8)
+        self.store.files.read_ahead(*_keys(ids))
+        self.store.gather_records(*_keys(ids), records)
+        return records
+
+    def restore(self, encoded_metadata: bytes, records: Array) -> None:
+        """See ``RowStore.restore``."""
+        self.store.restore(0, encoded_metadata, records)
 
     def iter_partitions(self) -> Iterator[tuple[bytes, Iterator[Array]]]:
-        snapshot = self.store.snapshot()
+        (snapshot,) = take_snapshots([self.store], [0])
         yield snapshot.encoded_metadata, _iter_snapshot_chunks(snapshot)
 
     def convert_dtype(self, dtype: torch.dtype) -> None:
         """Converts the rows and their optimizer state to this dtype, as after ``model.double()``."""
-        metadata, dtype_name = self.store.table.metadata, str(dtype).removeprefix("torch.")
-        if dtype_name != metadata.spec.dtype:
-            spec = replace(metadata.spec, dtype=dtype_name)
-            spec.validate()
-            self.store.table.set_metadata(
-                replace(metadata, spec=spec, record_layout=replace(metadata.record_layout, dtype=dtype_name))
-            )
+        layout, dtype_name = self.store.files.state.layout, str(dtype).removeprefix("torch.")
+        if dtype_name != layout.dtype:
+            replace(self.spec, dtype=dtype_name).validate()
+            self.store.set_layout(replace(layout, dtype=dtype_name))
 
     # --- the optimizer ---
 
@@ -96,10 +130,9 @@ class LocalRows:
         return self._optimizer_ref is not None and self._optimizer_ref() is optimizer
 
     def step(self, gradient: RowGradient, optimizer: RowOptimizerSpec) -> None:
-        self.store.apply_step(self.store.last_applied_step + 1, gradient, optimizer)
-        for text in self._warning_deduplicator.format_new_warnings(
-            f"Embedding({self.spec.embedding_dim})", self.store.warnings.values()
-        ):
+        self.store.apply_step(self.store.last_applied_step + 1, gradient, {0: optimizer})
+        name, row_warnings = f"Embedding({gradient.values.shape[1]})", self.store.files.state.warnings
+        for text in self._warning_deduplicator.format_new_warnings(name, (warning for _, warning in row_warnings)):
             warnings.warn(text.removeprefix("warning: "), stacklevel=4)  # points to the script's optimizer.step()
 
     def adopt_optimizer_state(self, optimizer: optim.Optimizer, weight: Tensor) -> None:
@@ -139,14 +172,8 @@ class LocalRows:
         self._optimizer_ref = weakref.ref(optimizer)
 
     def drop_optimizer_state(self) -> None:
-        metadata = self.store.table.metadata
-        self.store.table.set_metadata(
-            replace(
-                metadata,
-                record_layout=replace(metadata.record_layout, state_columns=(), optimizer_name=""),
-                optimizer_scalars={},
-            )
-        )
+        self.store.set_layout(RecordLayout(self.spec.embedding_dim, self.spec.dtype))
+        self.store.update_table_state(0, optimizer_scalars={})
 
     def _load_optimizer_state(
         self, optimizer_class: type, row_state: dict[str, Tensor], scalars: dict[str, float], initial_value: float
@@ -154,12 +181,10 @@ class LocalRows:
         """Stores loaded optimizer state with the rows. Each tensor in ``row_state`` has one row per stored row, in
         storage order, with or without the expired ones.
         """
-        table, lengths = self.store.table, {len(values) for values in row_state.values()}
+        files, metadata, lengths = self.store.files, self.metadata, {len(values) for values in row_state.values()}
         includes_expired = lengths <= {len(self)}
         if not includes_expired and lengths != {
-            num_live := sum(
-                int(table.metadata.unexpired_mask(records_chunk).sum()) for _, records_chunk in table.iter_chunks()
-            )
+            num_live := sum(int(metadata.unexpired_mask(records).sum()) for _, records in files.iter_chunks())
         }:
             raise ConfigError(
                 f"the optimizer has loaded state of {max(lengths):,} rows, and the Embedding has {num_live:,}",
@@ -174,16 +199,21 @@ class LocalRows:
                 fix="load the state that the same optimizer class has saved for this Embedding",
             )
         state = tuple(OptimizerStateColumn(name, values.shape[1], initial_value) for name, values in row_state.items())
-        layout = replace(table.metadata.record_layout, state_columns=state, optimizer_name=optimizer_class.__name__)
-        table.set_metadata(replace(table.metadata, record_layout=layout, optimizer_scalars=scalars))
+        layout = replace(metadata.record_layout, state_columns=state, optimizer_name=optimizer_class.__name__)
         num_copied = 0
-        for _, chunk in table.iter_chunks() if row_state else ():
-            records = chunk.copy() if includes_expired else chunk[table.metadata.unexpired_mask(chunk)]
-            columns = layout.column_views(records)
+
+        def add_state(records: Array) -> Array:
+            nonlocal num_copied
+            records = layout.convert_records(records, metadata.record_layout)
+            has_state = np.ones(len(records), bool) if includes_expired else metadata.unexpired_mask(records)
+            columns, mask, stop = layout.column_views(records), torch.from_numpy(has_state), int(has_state.sum())
             for name, values in row_state.items():
-                columns[name].copy_(values[num_copied : num_copied + len(records)].detach())
-            self.store.put_records(records)
-            num_copied += len(records)
+                columns[name][mask] = values[num_copied : num_copied + stop].detach().to(columns[name])
+            num_copied += stop
+            return records
+
+        files.rewrite(replace(files.state, layout=layout), add_state)
+        self.store.update_table_state(0, optimizer_scalars=scalars)
 
     # --- load_state_dict ---
 
@@ -195,33 +225,32 @@ class LocalRows:
         As with any parameter, loading keeps the optimizer's state: it is copied from ``old_rows``, the old rows, by id.
         """
         rows = cls(replace(spec, seed=int(saved["seed"])))
-        table = rows.store.table
-        metadata = replace(table.metadata, num_steps=int(saved["steps"]), last_step_time_s=float(saved["time"]))
+        store = rows.store
+        store.update_table_state(0, num_steps=int(saved["steps"]), last_step_time_s=float(saved["time"]))
         if old_rows is not None:
-            old_metadata = old_rows.store.table.metadata
-            metadata = replace(
-                metadata, record_layout=old_metadata.record_layout, optimizer_scalars=old_metadata.optimizer_scalars
-            )
+            store.set_layout(old_rows.metadata.record_layout)
+            store.update_table_state(0, optimizer_scalars=old_rows.metadata.optimizer_scalars)
             rows._optimizer_ref, rows._previous_optimizers = old_rows._optimizer_ref, old_rows._previous_optimizers
-        table.set_metadata(metadata)
         if spec.admission_threshold > 1 and "sketch" in saved:
-            admission_sketch.merge_sketch(table.admission_counters, saved["sketch"].cpu().numpy().tobytes())
-        for start in range(0, len(saved["ids"]), chunk_rows := rows_per_chunk(metadata.record_layout.record_bytes)):
+            admission_sketch.merge_sketch(store.files.admission_counters[0], saved["sketch"].cpu().numpy().tobytes())
+        layout = rows.metadata.record_layout
+        for start in range(0, len(saved["ids"]), chunk_rows := rows_per_chunk(layout.record_bytes)):
             chunk = {name: saved[name][start : start + chunk_rows].detach().cpu() for name in PER_ROW_KEYS}
-            ids, records = (
-                chunk["ids"].contiguous().numpy(),
-                metadata.record_layout.template_record().repeat(len(chunk["ids"]), axis=0),
-            )
-            if (np.diff(np.sort(ids)) == 0).any() or (table.find_row_indices(ids) >= 0).any():
+            if len(lookup_kernels.unique_keys(*_keys(chunk["ids"]))[0]) < len(chunk["ids"]):
                 raise ValueError("has an id twice")
-            if old_rows is not None:
-                old_rows.store.table.gather_records(old_rows.store.unexpired_row_indices(ids), 0, records)
+            records = (rows if old_rows is None else old_rows)._records_or_initial(chunk["ids"])
             for word, name in ((ID_FIELD, "ids"), (COUNT_FIELD, "count"), (LAST_STEP_FIELD, "last_step")):
                 view_records_as_int64(records)[:, word] = chunk[name].numpy()
             last_use_times(records)[:] = chunk["last_time"].double().numpy()
-            metadata.record_layout.column_views(records)[WEIGHT_COLUMN].copy_(chunk[WEIGHT_COLUMN])
-            rows.store.put_records(records)
+            layout.column_views(records)[WEIGHT_COLUMN].copy_(chunk[WEIGHT_COLUMN])
+            store.put_records(0, records)
+        if len(rows) < len(saved["ids"]):
+            raise ValueError("has an id twice")
         return rows
+
+
+def _keys(ids: Tensor) -> tuple[Array, Array]:
+    return np.zeros(len(ids), np.uint8), ids.contiguous().numpy()
 
 
 def _iter_snapshot_chunks(snapshot: RowSnapshot) -> Iterator[Array]:

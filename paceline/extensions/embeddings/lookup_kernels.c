@@ -1,19 +1,32 @@
-/* A hash index from 64-bit ids to row numbers (places), and gather and scatter on a file of fixed-size records.
+/* Finds distinct keys, assigns keys to partitions, and finds and copies records through a hash index.
  *
- * An index entry has 24 bits of the id's hash, then 40 bits with the row number + 1. A free entry is 0. The id
- * itself is the first 8 bytes of the record. lookup_kernels.py has the same functions in numpy, with bitwise equal
- * results.
+ * A key is a table's number and an id. An index entry has 24 bits of the key's hash, then 40 bits with the record's
+ * address + 1. A free entry is 0. The id is the first 8 bytes of the record. lookup_kernels.py has the same functions
+ * in numpy, with bitwise equal results.
  */
-#define _GNU_SOURCE
 #include <stdint.h>
 #include <string.h>
-#include <sys/mman.h>
-#include <sys/resource.h>
-#include <unistd.h>
 
 #define AHEAD 16
-#define BLOCK 256
-#define PLACE ((1ull << 40) - 1)
+#define LOW ((1ull << 40) - 1)
+#define GOLDEN 0x9e3779b97f4a7c15ull
+#define NUM_SHARDS 1024
+#define SHARD_SALT 0xd6e8feb86659fd93ull
+#define ON_DISK 2
+#define SEGMENT_WORDS 4
+
+/* The records of record_log.py. The first word of a segment's description says which file has its records. */
+typedef struct {
+    char *memory, *disk;
+    const int64_t *segments;
+    int64_t segment_shift, record_bytes, capacity;
+} Log;
+
+static inline char *record_at(const Log *log, int64_t address)
+{
+    int is_on_disk = log->segments[(address >> log->segment_shift) * SEGMENT_WORDS] == ON_DISK;
+    return (is_on_disk ? log->disk : log->memory) + address * log->record_bytes;
+}
 
 /* The finalizer of splitmix64: neighbouring ids get unrelated hashes. */
 static inline uint64_t mix(uint64_t x)
@@ -23,136 +36,165 @@ static inline uint64_t mix(uint64_t x)
     return x ^ (x >> 31);
 }
 
+/* One id has other upper bits in each table. So a record need not name its table. */
+static inline uint64_t hash_key(uint64_t table, int64_t id)
+{
+    uint64_t hash = mix(id);
+    return ((hash ^ table << 40) & ~LOW) | ((hash + table * GOLDEN) & LOW);
+}
+
+/* Calls to memcpy cost more than the copy of a short row. */
+static inline void copy_row(char *restrict to, const char *restrict from, int64_t size)
+{
+    if (size % 16 || size > 256)
+        memcpy(to, from, size);
+    else
+        for (int64_t byte = 0; byte < size; byte += 16) {
+            memcpy(to + byte, from + byte, 16);
+            __asm__("" : "+r"(byte)); /* keeps the compiler from making a call of the loop */
+        }
+}
+
+/* Writes the position of each distinct key's first occurrence to `firsts`, and each key's number among the distinct
+ * ones to `inverse`. Returns their count. `slots`: mask + 1 zeros, a power of 2 above `count`. */
+int64_t paceline_unique(const uint8_t *tables, const int64_t *ids, int64_t count, uint32_t *slots, int64_t mask,
+                        int64_t *firsts, int64_t *inverse)
+{
+    int64_t found = 0;
+    for (int64_t i = 0; i < count; i++) {
+        uint64_t at = hash_key(tables[i], ids[i]);
+        uint32_t slot;
+        while ((slot = slots[at & mask]) && (ids[slot - 1] != ids[i] || tables[slot - 1] != tables[i]))
+            at++;
+        int64_t first = slot ? slot - 1 : i;
+        slots[at & mask] = first + 1, firsts[found] = i, inverse[i] = found;
+        inverse[i] = inverse[first];
+        found += !slot;
+    }
+    return found;
+}
+
+/* A stable counting sort of ids by the destination of their shard. `starts`: `destinations` + 2 zeros; afterwards
+ * destination d has order[starts[d] : starts[d + 1]]. */
+void paceline_route(const int64_t *ids, int64_t count, const int64_t *destination_by_shard, int64_t destinations,
+                    int64_t *scratch, int64_t *order, int64_t *starts)
+{
+    for (int64_t i = 0; i < count; i++)
+        starts[(scratch[i] = destination_by_shard[mix(ids[i] ^ SHARD_SALT) % NUM_SHARDS]) + 2]++;
+    for (int64_t d = 2; d < destinations + 2; d++)
+        starts[d] += starts[d - 1];
+    for (int64_t i = 0; i < count; i++)
+        order[starts[scratch[i] + 1]++] = i;
+}
+
 /* Returns the first position from `at` on whose entry is free or has these hash bits. */
 static inline uint64_t probe(const uint64_t *index, uint64_t mask, uint64_t hash, uint64_t at)
 {
-    while (index[at & mask] && (index[at & mask] ^ hash) > PLACE)
+    while (index[at & mask] && (index[at & mask] ^ hash) > LOW)
         at++;
     return at & mask;
 }
 
-static long major_faults(void)
+/* Writes the address in the first entry with each key's hash bits, or -1. The index has mask + 1 entries. */
+void paceline_probe(const uint64_t *index, int64_t mask, const uint8_t *tables, const int64_t *ids, int64_t count,
+                    int64_t *addresses)
 {
-    struct rusage usage;
-    return getrusage(RUSAGE_THREAD, &usage) ? 0 : usage.ru_majflt;
-}
-
-/* Detects that a loop waits for the disk. Polls the page fault count at growing intervals, to save system calls. */
-struct watch {
-    long faults;
-    int64_t block, next;
-};
-
-/* True at most once per loop: soon after the first page fault that has read from the disk. */
-static inline int has_waited(struct watch *watch, int64_t i)
-{
-    if (i != watch->next)
-        return 0;
-    if (major_faults() != watch->faults)
-        return 1;
-    watch->next += watch->block = watch->block < BLOCK ? 4 * watch->block : BLOCK;
-    return 0;
-}
-
-/* Makes the kernel read the pages of these bytes from the disk, without waiting for them. */
-static void ask(const void *bytes, int64_t size)
-{
-    uintptr_t start = (uintptr_t)bytes, offset = start % sysconf(_SC_PAGESIZE);
-    madvise((void *)(start - offset), offset + size, MADV_WILLNEED);
-}
-
-/* Writes to `places` the row number in the first entry with each id's hash bits, or -1, and loads those records into
- * memory. Ignores row numbers >= `rows`. Only reads the table, so another thread may change it meanwhile. The index
- * has mask + 1 entries, a power of 2. After the first wait for the disk, requests all remaining pages at once. */
-void paceline_fetch(const uint64_t *index, int64_t mask, const char *table, int64_t size, int64_t rows,
-                    const int64_t *ids, int64_t count, int64_t *places)
-{
-    struct watch watch = {major_faults(), 4, 4};
-    for (int64_t i = 0; i < count; i++) {
-        if (has_waited(&watch, i))
-            for (int64_t j = i; j < count; j++)
-                ask(index + (mix(ids[j]) & mask), 8);
-        if (i + AHEAD < count)
-            __builtin_prefetch(index + (mix(ids[i + AHEAD]) & mask));
-        uint64_t hash = mix(ids[i]);
-        int64_t place = (int64_t)(__atomic_load_n(index + probe(index, mask, hash, hash), __ATOMIC_RELAXED) & PLACE) - 1;
-        places[i] = place < rows ? place : -1;
-    }
-    watch = (struct watch){major_faults(), 4, 4};
-    for (int64_t i = 0; i < count; i++) {
-        if (has_waited(&watch, i))
-            for (int64_t j = i; j < count; j++)
-                if (places[j] >= 0)
-                    ask(table + places[j] * size, size);
-        if (i + AHEAD < count && places[i + AHEAD] >= 0) {
-            __builtin_prefetch(table + places[i + AHEAD] * size);
-            __builtin_prefetch(table + places[i + AHEAD] * size + size - 1);
-        }
-        if (places[i] >= 0) { /* a record may lie in two pages */
-            (void)*(const volatile char *)(table + places[i] * size);
-            (void)*(const volatile char *)(table + places[i] * size + size - 1);
+    for (int64_t i = 0; i < count + AHEAD; i++) {
+        if (i < count)
+            __builtin_prefetch(index + ((addresses[i] = hash_key(tables[i], ids[i])) & mask));
+        if (i >= AHEAD) {
+            uint64_t hash = addresses[i - AHEAD];
+            addresses[i - AHEAD] = (int64_t)(index[probe(index, mask, hash, hash)] & LOW) - 1;
         }
     }
 }
 
-/* Writes the row number of each id to `places`, -1 if it has no row. */
-void paceline_locate(const uint64_t *index, int64_t mask, const char *table, int64_t size, const int64_t *ids,
-                     int64_t count, int64_t *places)
+static inline int has_other_id(const Log *log, int64_t address, int64_t id)
 {
-    paceline_fetch(index, mask, table, size, PLACE, ids, count, places);
-    for (int64_t i = 0; i < count; i++) {
-        if (places[i] < 0 || *(const int64_t *)(table + places[i] * size) == ids[i])
-            continue;
-        uint64_t hash = mix(ids[i]), at = hash; /* another id has the same hash bits */
-        do {
-            at = probe(index, mask, hash, at);
-            places[i] = (int64_t)(index[at++] & PLACE) - 1;
-        } while (places[i] >= 0 && *(const int64_t *)(table + places[i] * size) != ids[i]);
+    return address >= 0 && (address >= log->capacity || *(const int64_t *)record_at(log, address) != id);
+}
+
+static inline void prefetch_record(const Log *log, int64_t address, int64_t size)
+{
+    if ((uint64_t)address < (uint64_t)log->capacity) {
+        const char *record = record_at(log, address);
+        for (int64_t byte = 0; byte < size; byte += 64)
+            __builtin_prefetch(record + byte);
+        __builtin_prefetch(record + size - 1);
     }
 }
 
-/* Inserts ids with consecutive row numbers starting at `first`. Each entry is written atomically, and existing
- * entries are not duplicated, so the call can be repeated after a kill. */
-void paceline_insert(uint64_t *index, int64_t mask, const int64_t *ids, int64_t count, int64_t first)
+/* Writes each key's address, or -1, and copies `width` bytes from byte `start` of its record to `out`. */
+void paceline_find(const uint64_t *index, int64_t mask, const Log *log, const uint8_t *tables, const int64_t *ids,
+                   int64_t count, int64_t *addresses, int64_t start, int64_t width, char *out)
+{
+    paceline_probe(index, mask, tables, ids, count, addresses);
+    for (int64_t i = 0; i < count; i++) {
+        if (i + AHEAD < count)
+            prefetch_record(log, addresses[i + AHEAD], start + width);
+        if (has_other_id(log, addresses[i], ids[i])) { /* another key has the same hash bits */
+            uint64_t hash = hash_key(tables[i], ids[i]), at = hash;
+            do {
+                at = probe(index, mask, hash, at);
+                addresses[i] = (int64_t)(index[at++] & LOW) - 1;
+            } while (has_other_id(log, addresses[i], ids[i]));
+        }
+        if (addresses[i] >= 0)
+            copy_row(out + i * width, record_at(log, addresses[i]) + start, width);
+    }
+}
+
+/* Replaces each key's entry with the address `old`, or adds one if that is -1. Each entry is written atomically, and
+ * the call can be repeated after a kill. */
+void paceline_update_index(uint64_t *index, int64_t mask, const uint8_t *tables, const int64_t *ids, int64_t count,
+                           const int64_t *old, const int64_t *new)
 {
     for (int64_t i = 0; i < count; i++) {
         if (i + AHEAD < count)
-            __builtin_prefetch(index + (mix(ids[i + AHEAD]) & mask), 1);
-        uint64_t hash = mix(ids[i]), entry = (hash & ~PLACE) | (uint64_t)(first + i + 1), at = hash & mask;
-        while (index[at] && index[at] != entry)
+            __builtin_prefetch(index + (hash_key(tables[i + AHEAD], ids[i + AHEAD]) & mask), 1);
+        uint64_t hash = hash_key(tables[i], ids[i]), at = hash & mask;
+        uint64_t before = (hash & ~LOW) | (uint64_t)(old[i] + 1), after = (hash & ~LOW) | (uint64_t)(new[i] + 1);
+        while (index[at] && index[at] != before && index[at] != after)
             at = (at + 1) & mask;
-        __atomic_store_n(index + at, entry, __ATOMIC_RELAXED);
+        __atomic_store_n(index + at, after, __ATOMIC_RELAXED);
     }
 }
 
-/* Copies `width` bytes of each record `places[i]` to `out`. `size`: record stride in bytes. Skips negative indices. */
-void paceline_gather(const char *table, int64_t size, const int64_t *places, int64_t count, int64_t width, char *out)
-{
-    for (int64_t i = 0; i < count; i++) {
-        if (i + AHEAD < count && places[i + AHEAD] >= 0)
-            for (int64_t byte = 0; byte < width + 63; byte += 64)
-                __builtin_prefetch(table + places[i + AHEAD] * size + byte);
-        if (places[i] >= 0)
-            memcpy(out + i * width, table + places[i] * size, width);
-    }
-}
-
-void paceline_scatter(char *table, int64_t size, const int64_t *places, int64_t count, int64_t width, const char *from)
+/* Copies the first `width` bytes of the records at these addresses to `out`. */
+void paceline_read_records(const Log *log, const int64_t *addresses, int64_t count, int64_t width, char *out)
 {
     for (int64_t i = 0; i < count; i++) {
         if (i + AHEAD < count)
-            for (int64_t byte = 0; byte < width + 63; byte += 64)
-                __builtin_prefetch(table + places[i + AHEAD] * size + byte, 1);
-        memcpy(table + places[i] * size, from + i * width, width);
+            prefetch_record(log, addresses[i + AHEAD], width);
+        copy_row(out + i * width, record_at(log, addresses[i]), width);
     }
 }
 
-/* Writes values in [-1, 1) that depend on seed, id and column alone. They have 24 bits, so float32 holds them exactly. */
-void paceline_initial(const int64_t *ids, int64_t count, int64_t width, uint64_t seed, float *out)
+/* out[i] = rows[positions[i]], for rows of `size` bytes. */
+void paceline_gather(const char *rows, int64_t size, const int64_t *positions, int64_t count, char *out)
+{
+    for (int64_t i = 0; i < count; i++)
+        copy_row(out + i * size, rows + positions[i] * size, size);
+}
+
+/* rows[positions[i]] = from[i], for rows of `size` bytes. */
+void paceline_scatter(char *rows, int64_t size, const int64_t *positions, int64_t count, const char *from)
 {
     for (int64_t i = 0; i < count; i++) {
-        uint64_t own = mix((uint64_t)ids[i] + seed);
+        if (i + AHEAD < count)
+            for (int64_t byte = 0; byte < size; byte += 64)
+                __builtin_prefetch(rows + positions[i + AHEAD] * size + byte, 1);
+        copy_row(rows + positions[i] * size, from + i * size, size);
+    }
+}
+
+/* Writes values in [-1, 1) that depend on `seeded_ids` and the column alone. They have 24 bits, so float32 holds them
+ * exactly. */
+void paceline_initial_values(const uint64_t *seeded_ids, int64_t count, int64_t width, float *out)
+{
+    for (int64_t i = 0; i < count; i++) {
+        uint64_t own = mix(seeded_ids[i]);
         for (int64_t j = 0; j < width; j++)
-            *out++ = (float)(int32_t)(mix(own + (uint64_t)j * 0x9e3779b97f4a7c15ull) >> 40) * 0x1p-23f - 1.0f;
+            *out++ = (float)(int32_t)(mix(own + (uint64_t)j * GOLDEN) >> 40) * 0x1p-23f - 1.0f;
     }
 }

@@ -1,14 +1,16 @@
-"""Finds rows by their ids, copies rows, and computes initial values: in C (lookup_kernels.c), or in numpy if that file
-was not compiled when paceline was installed (hatch_build.py).
+"""Finds distinct keys, finds and copies records, and computes initial values: in C (lookup_kernels.c), or in numpy if
+that file was not compiled when paceline was installed (hatch_build.py).
 
-``records`` is a contiguous uint8 array [n, bytes of a record], and a row index refers to it; the caller checks
-the bounds. Ids and row indices are contiguous int64 arrays. A hash index is a uint64 array [2^k]; an entry has 24 bits
-of an id's hash and 40 bits with its row index + 1.
+A *key* is a table's number in its store and an id: ``tables`` is uint8 [n], ``ids`` int64 [n]. Addresses and positions
+are int64 [n], and the caller checks their bounds. All arrays are contiguous. A hash index is a uint64 array [2^k]; an
+entry has 24 bits of a key's hash and 40 bits with its record's address + 1.
 """
 
 from __future__ import annotations
 
 import ctypes
+from functools import cache
+from itertools import pairwise
 from pathlib import Path
 
 import numpy as np
@@ -16,31 +18,35 @@ import torch
 from torch import Tensor
 
 from paceline.core.params.flat_layout import DTYPES_BY_NAME
-from paceline.extensions.embeddings.table_spec import Array, TableSpec, splitmix64
+from paceline.extensions.embeddings.table_spec import NUM_SHARDS, Array, TableSpec, ids_to_shards, splitmix64
 
-_ROW_INDEX_MASK = np.uint64((1 << 40) - 1)
+ON_DISK = 2  # the first word of a segment's description if its records are in the file on disk
+_ADDRESS_MASK, _GOLDEN = np.uint64((1 << 40) - 1), np.uint64(0x9E3779B97F4A7C15)
+# The arguments of each C function: p is a pointer, i an int64, f a float and d a double.
+_SIGNATURES = {
+    "unique": "ppipipp",
+    "route": "pipippp",
+    "probe": "pippip",
+    "find": "pipppipiip",
+    "update_index": "pippipp",
+    "read_records": "ppiip",
+    "gather": "pipip",
+    "scatter": "pipip",
+    "initial_values": "piip",
+    "step_float32": "ipipiiffff",
+    "step_float64": "ipipiidddd",
+    "add_rows_float32": "pppiiif",
+    "add_rows_float64": "pppiiid",
+}
 
 
 def _load_native_library() -> ctypes.CDLL | None:
-    pointer, int64 = ctypes.c_void_p, ctypes.c_int64
+    types = {"p": ctypes.c_void_p, "i": ctypes.c_int64, "f": ctypes.c_float, "d": ctypes.c_double}
     try:
         library = ctypes.CDLL(str(Path(__file__).with_name("libcompiled.so")))
-        library.paceline_locate.argtypes = [pointer, int64, pointer, int64, pointer, int64, pointer]
-        library.paceline_fetch.argtypes = [pointer, int64, pointer, int64, int64, pointer, int64, pointer]
-        library.paceline_insert.argtypes = [pointer, int64, pointer, int64, int64]
-        library.paceline_gather.argtypes = library.paceline_scatter.argtypes = [
-            pointer,
-            int64,
-            pointer,
-            int64,
-            int64,
-            pointer,
-        ]
-        library.paceline_initial.argtypes = [pointer, int64, int64, ctypes.c_uint64, pointer]
-        library.paceline_step_float32.argtypes = [int64, pointer, int64, pointer, int64, int64, *[ctypes.c_float] * 4]
-        library.paceline_step_float64.argtypes = [int64, pointer, int64, pointer, int64, int64, *[ctypes.c_double] * 4]
-        library.paceline_add_float32.argtypes = [pointer, pointer, pointer, int64, int64, ctypes.c_float]
-        library.paceline_add_float64.argtypes = [pointer, pointer, pointer, int64, int64, ctypes.c_double]
+        for name, signature in _SIGNATURES.items():
+            function = getattr(library, f"paceline_{name}")
+            function.argtypes, function.restype = [types[letter] for letter in signature], ctypes.c_int64
     except (OSError, AttributeError):  # not compiled, or compiled from older sources
         return None
     return library
@@ -49,84 +55,166 @@ def _load_native_library() -> ctypes.CDLL | None:
 native_library = _load_native_library()
 
 
-def find_row_indices(index: Array, records: Array, ids: Array) -> Array:
-    """Returns each id's row number in ``records``, or -1. The C version also prefetches the records from disk."""
-    row_indices = np.full(len(ids), -1, np.int64)
+class RecordArrays:
+    """The arrays of a ``RecordLog``. ``memory``, ``disk``: uint8 [capacity, bytes of a record]. ``segments``: int64
+    [capacity >> segment_shift, 4]."""
+
+    def __init__(self, memory: Array, disk: Array, segments: Array, segment_shift: int) -> None:
+        self.memory, self.disk, self.segments, self.segment_shift = memory, disk, segments, segment_shift
+        pointers = memory.ctypes.data, disk.ctypes.data, segments.ctypes.data
+        self.c_struct = (ctypes.c_int64 * 6)(*pointers, segment_shift, memory.shape[1], len(memory))
+
+    def on_disk_mask(self, addresses: Array) -> Array:
+        mask: Array = self.segments[addresses >> self.segment_shift, 0] == ON_DISK
+        return mask
+
+
+def unique_keys(tables: Array, ids: Array) -> tuple[Array, Array]:
+    """Returns the ascending positions at which distinct keys first occur, and each key's index among those."""
+    count = len(ids)
+    inverse = np.empty(count, np.int64)
     if native_library is not None:
-        table = records.ctypes.data, records.shape[1]
-        native_library.paceline_locate(
-            index.ctypes.data, len(index) - 1, *table, ids.ctypes.data, len(ids), row_indices.ctypes.data
+        slots, firsts = np.zeros(2 << count.bit_length(), np.uint32), np.empty(count, np.int64)
+        keys = tables.ctypes.data, ids.ctypes.data, count
+        found = native_library.paceline_unique(
+            *keys, slots.ctypes.data, len(slots) - 1, firsts.ctypes.data, inverse.ctypes.data
         )
-        return row_indices
-    hashes, pending, stored_ids = splitmix64(ids.view(np.uint64)), np.arange(len(ids)), records.view(np.int64)[:, 0]
+        return firsts[:found], inverse
+    order, is_first = np.lexsort((ids, tables)), np.ones(count, bool)
+    is_first[1:] = (np.diff(ids[order]) != 0) | (np.diff(tables[order]) != 0)
+    firsts = order[is_first]
+    inverse[order] = firsts.argsort().argsort()[is_first.cumsum() - 1]
+    return np.sort(firsts), inverse
+
+
+def route_ids(ids: Array, num_servers: int, num_partitions: int) -> tuple[Array, list[slice]]:
+    """Returns the stable order of the ids by server and then by partition, and each partition's slice of that order."""
+    destinations, count = _destination_by_shard(num_servers, num_partitions), num_servers * num_partitions
+    if native_library is not None:
+        scratch, order, starts = np.empty_like(ids), np.empty_like(ids), np.zeros(count + 2, np.int64)
+        outputs = scratch.ctypes.data, order.ctypes.data, starts.ctypes.data
+        native_library.paceline_route(ids.ctypes.data, len(ids), destinations.ctypes.data, count, *outputs)
+    else:
+        order = np.argsort(of_ids := destinations[ids_to_shards(ids)].astype(np.uint16), kind="stable")
+        starts = np.searchsorted(of_ids[order], np.arange(count + 1))
+    return order, [slice(*bounds) for bounds in pairwise(starts[: count + 1].tolist())]
+
+
+@cache
+def _destination_by_shard(num_servers: int, num_partitions: int) -> Array:
+    shards = np.arange(NUM_SHARDS, dtype=np.int64)
+    return shards % num_servers * num_partitions + shards // num_servers % num_partitions
+
+
+def probe_index(index: Array, tables: Array, ids: Array) -> Array:
+    """Returns each key's probable address, or -1, without reading a record."""
+    if native_library is None:
+        return _probe_with_numpy(index, tables, ids, None)
+    addresses = np.empty_like(ids)
+    keys = tables.ctypes.data, ids.ctypes.data, len(ids)
+    native_library.paceline_probe(index.ctypes.data, len(index) - 1, *keys, addresses.ctypes.data)
+    return addresses
+
+
+def find_records(index: Array, log: RecordArrays, tables: Array, ids: Array, start: int, out: Array) -> Array:
+    """Returns each key's address, or -1. Copies the records that exist to ``out``, uint8 [n, bytes], from their byte
+    ``start`` on."""
+    if native_library is None:
+        addresses = _probe_with_numpy(index, tables, ids, log)
+        out[addresses >= 0] = read_records(log, addresses[addresses >= 0], start + out.shape[1])[:, start:]
+        return addresses
+    addresses = np.empty_like(ids)
+    keys, copied = (tables.ctypes.data, ids.ctypes.data, len(ids)), (start, out.shape[1], out.ctypes.data)
+    native_library.paceline_find(index.ctypes.data, len(index) - 1, log.c_struct, *keys, addresses.ctypes.data, *copied)
+    return addresses
+
+
+def _probe_with_numpy(index: Array, tables: Array, ids: Array, log: RecordArrays | None) -> Array:
+    addresses, hashes, pending = np.full(len(ids), -1, np.int64), _hash_keys(tables, ids), np.arange(len(ids))
     slots = hashes.view(np.int64) & (len(index) - 1)
     while len(pending):
         entries = index[slots]
-        candidates = (entries & _ROW_INDEX_MASK).view(np.int64) - 1
-        is_hit = (candidates >= 0) & ((entries ^ hashes[pending]) <= _ROW_INDEX_MASK)
-        is_hit[is_hit] = stored_ids[candidates[is_hit]] == ids[pending[is_hit]]
-        row_indices[pending[is_hit]] = candidates[is_hit]
+        candidates = (entries & _ADDRESS_MASK).view(np.int64) - 1
+        is_hit = (candidates >= 0) & ((entries ^ hashes[pending]) <= _ADDRESS_MASK)
+        if log is not None:
+            is_hit[is_hit] = read_records(log, candidates[is_hit], 8).view(np.int64)[:, 0] == ids[pending[is_hit]]
+        addresses[pending[is_hit]] = candidates[is_hit]
         continues = (candidates >= 0) & ~is_hit
         pending, slots = pending[continues], (slots[continues] + 1) % len(index)
-    return row_indices
+    return addresses
 
 
-def page_in_records(index: Array, records: Array, ids: Array) -> None:
-    """Waits until the records of these ids are in memory. Another thread may change both arrays meanwhile. Does nothing
-    without the C function: numpy would hold the GIL while it waits for the disk."""
+def update_index(index: Array, tables: Array, ids: Array, old_addresses: Array, new_addresses: Array) -> None:
+    """Changes the addresses of distinct keys, and adds the keys whose old address is -1. Can be repeated. The index
+    must have room."""
     if native_library is not None:
-        table, row_indices = (records.ctypes.data, records.shape[1], len(records)), np.empty(len(ids), np.int64)
-        native_library.paceline_fetch(
-            index.ctypes.data, len(index) - 1, *table, ids.ctypes.data, len(ids), row_indices.ctypes.data
+        keys, addresses = (tables.ctypes.data, ids.ctypes.data, len(ids)), (old_addresses, new_addresses)
+        native_library.paceline_update_index(
+            index.ctypes.data, len(index) - 1, *keys, *(array.ctypes.data for array in addresses)
         )
-
-
-def insert_ids_into_index(index: Array, ids: Array, first_row: int) -> None:
-    """Inserts ids into the hash index, with consecutive row numbers starting at ``first_row``. Skips entries that are
-    there already. The index must have room.
-    """
-    if native_library is not None:
-        native_library.paceline_insert(index.ctypes.data, len(index) - 1, ids.ctypes.data, len(ids), first_row)
         return
-    hashes = splitmix64(ids.view(np.uint64))
-    entries = (hashes & ~_ROW_INDEX_MASK) | np.arange(first_row + 1, first_row + 1 + len(ids), dtype=np.uint64)
+    hashes = _hash_keys(tables, ids)
+    old, new = ((hashes & ~_ADDRESS_MASK) | (array + 1).view(np.uint64) for array in (old_addresses, new_addresses))
     slots = hashes.view(np.int64) & (len(index) - 1)
-    while len(entries):
-        is_free = index[slots] == 0
-        index[slots[is_free]] = entries[is_free]  # if several ids want the same entry, one gets it
-        continues = index[slots] != entries
-        entries, slots = entries[continues], (slots[continues] + 1) % len(index)
+    while len(new):
+        is_writable = (index[slots] == 0) | (index[slots] == old)
+        index[slots[is_writable]] = new[is_writable]  # if several keys want the same entry, one gets it
+        continues = index[slots] != new
+        old, new, slots = old[continues], new[continues], (slots[continues] + 1) % len(index)
 
 
-def gather_records(records: Array, row_indices: Array, start: int, out: Array) -> None:
-    """Copies n bytes from offset ``start`` of each ``records[row_indices]`` to ``out``, uint8 [len(places), n]. Skips
-    negative indices.
-    """
+def _hash_keys(tables: Array, ids: Array) -> Array:
+    hashes, numbers = splitmix64(ids.view(np.uint64)), tables.astype(np.uint64)
+    upper = (hashes ^ (numbers << np.uint64(40))) & ~_ADDRESS_MASK
+    result: Array = upper | ((hashes + numbers * _GOLDEN) & _ADDRESS_MASK)
+    return result
+
+
+def read_records(log: RecordArrays, addresses: Array, size_bytes: int) -> Array:
+    """Returns the first ``size_bytes`` of each record."""
+    out = np.empty((len(addresses), size_bytes), np.uint8)
     if native_library is not None:
-        table = records.ctypes.data + start, records.shape[1]
-        native_library.paceline_gather(*table, row_indices.ctypes.data, len(row_indices), out.shape[1], out.ctypes.data)
-    else:
-        out[row_indices >= 0] = records[row_indices[row_indices >= 0], start : start + out.shape[1]]
+        native_library.paceline_read_records(
+            log.c_struct, addresses.ctypes.data, len(addresses), size_bytes, out.ctypes.data
+        )
+        return out
+    is_on_disk = log.on_disk_mask(addresses)
+    out[is_on_disk] = log.disk[addresses[is_on_disk], :size_bytes]
+    out[~is_on_disk] = log.memory[addresses[~is_on_disk], :size_bytes]
+    return out
 
 
-def scatter_records(records: Array, row_indices: Array, new_records: Array) -> None:
-    """Sets ``records[row_indices] = new_records``."""
+def gather_rows(rows: Tensor, positions: Tensor) -> Tensor:
+    """Returns ``rows[positions]``, which is no view. ``rows``: [m, width]. ``positions``: any shape."""
+    if native_library is None:
+        return rows[positions]
+    width = rows.shape[1]
+    out = torch.empty((*positions.shape, width), dtype=rows.dtype, device="cpu")
+    native_library.paceline_gather(
+        rows.data_ptr(), width * rows.itemsize, positions.data_ptr(), positions.numel(), out.data_ptr()
+    )
+    return out
+
+
+def scatter_rows(rows: Array, positions: Array, new_rows: Array) -> None:
+    """Sets ``rows[positions] = new_rows``. Both are uint8 matrices."""
     if native_library is not None:
-        size = records.shape[1]
         native_library.paceline_scatter(
-            records.ctypes.data, size, row_indices.ctypes.data, len(row_indices), size, new_records.ctypes.data
+            rows.ctypes.data, rows.shape[1], positions.ctypes.data, len(positions), new_rows.ctypes.data
         )
     else:
-        records[row_indices] = new_records
+        rows[positions] = new_rows
 
 
-def initial_row_values(spec: TableSpec, ids: Array) -> Tensor:
-    """Returns the values of untrained rows: [ids, width]. They depend on seed, id and column alone."""
-    out, seed = np.empty((len(ids), spec.embedding_dim), np.float32), spec.seed % 2**64
+def initial_row_values(spec: TableSpec, ids: Array, seeds: Array | None = None) -> Tensor:
+    """Returns the values of untrained rows: [ids, width]. They depend on seed, id and column alone. ``seeds``: uint64,
+    one for each id, in place of ``spec.seed``."""
+    seeded_ids = ids.view(np.uint64) + (np.array([spec.seed % 2**64], np.uint64) if seeds is None else seeds)
+    out = np.empty((len(ids), spec.embedding_dim), np.float32)
     if native_library is not None:
-        native_library.paceline_initial(ids.ctypes.data, len(ids), spec.embedding_dim, seed, out.ctypes.data)
+        native_library.paceline_initial_values(seeded_ids.ctypes.data, len(ids), spec.embedding_dim, out.ctypes.data)
     else:
-        row_seeds = splitmix64(ids.view(np.uint64) + np.array([seed], np.uint64))
-        columns = np.arange(spec.embedding_dim, dtype=np.uint64) * np.uint64(0x9E3779B97F4A7C15)
-        out[:] = (splitmix64(row_seeds[:, None] + columns) >> np.uint64(40)).astype(np.float32) * np.float32(2**-23) - 1
+        columns = np.arange(spec.embedding_dim, dtype=np.uint64) * _GOLDEN
+        bits = splitmix64(splitmix64(seeded_ids)[:, None] + columns) >> np.uint64(40)
+        out[:] = bits.astype(np.float32) * np.float32(2**-23) - 1
     return torch.from_numpy(out).to(DTYPES_BY_NAME[spec.dtype]).mul_(spec.init_scale)

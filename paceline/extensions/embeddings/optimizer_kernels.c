@@ -5,11 +5,14 @@
 #include <math.h>
 #include <stdint.h>
 
+#include "../../target_clones.h"
+
 enum { SGD, ADAGRAD, SPARSE_ADAM, ROW_ADAGRAD };
 
 /* A row has `width` values, then its optimizer state. `size`: row stride in bytes. `first`, `second`: 1 - beta1, 1 -
  * beta2. */
 #define STEP_ROWS(name, T, root)                                                                                       \
+    CLONED("avx2")                                                                                                     \
     void name(int64_t formula, char *rows, int64_t size, const T *gradient, int64_t count, int64_t width, T rate,      \
               T eps, T first, T second)                                                                                \
     {                                                                                                                  \
@@ -46,14 +49,16 @@ enum { SGD, ADAGRAD, SPARSE_ADAM, ROW_ADAGRAD };
 STEP_ROWS(paceline_step_float32, float, sqrtf)
 STEP_ROWS(paceline_step_float64, double, sqrt)
 
-/* Adds `share` times row i of `rows` to row `places[i]` of `sums`. */
+/* Adds `weight` times row i of `rows` to row `positions[i]` of `sums`. `stride`: of `rows`, in values. */
 #define ADD_ROWS(name, T)                                                                                              \
-    void name(T *restrict sums, const int64_t *places, const T *restrict rows, int64_t count, int64_t width, T share)  \
+    CLONED("avx2")                                                                                                     \
+    void name(T *restrict sums, const int64_t *positions, const T *restrict rows, int64_t stride, int64_t count,       \
+              int64_t width, T weight)                                                                                 \
     {                                                                                                                  \
         for (int64_t i = 0; i < count; i++)                                                                            \
             for (int64_t j = 0; j < width; j++)                                                                        \
-                sums[places[i] * width + j] += rows[i * width + j] * share;                                            \
+                sums[positions[i] * width + j] += rows[i * stride + j] * weight;                                       \
     }
 
-ADD_ROWS(paceline_add_float32, float)
-ADD_ROWS(paceline_add_float64, double)
+ADD_ROWS(paceline_add_rows_float32, float)
+ADD_ROWS(paceline_add_rows_float64, double)

@@ -7,6 +7,8 @@ Each operation rounds once, in the rows' dtype, so a row's result does not depen
 from __future__ import annotations
 
 import numpy as np
+import torch
+from torch import Tensor
 
 from paceline.extensions.embeddings import lookup_kernels
 from paceline.extensions.embeddings.table_spec import Array
@@ -44,13 +46,14 @@ def apply_step(kernel: int, rows: Array, gradient: Array, hyperparameters: tuple
             values -= lr * (gradient / (np.sqrt(sums) + eps))
 
 
-def add_scaled_rows(sums: Array, row_indices: Array, rows: Array, weight: float) -> None:
-    """Computes ``sums[row_indices] += weight * rows``. The indices must be unique, and all arrays contiguous."""
-    assert rows.shape == (len(row_indices), sums.shape[1]), "each place has a row"
-    assert rows.dtype == sums.dtype, "all gradients of a table have one dtype"
-    if (native := lookup_kernels.native_library) is not None:
-        add = native.paceline_add_float32 if sums.itemsize == 4 else native.paceline_add_float64
-        add(sums.ctypes.data, row_indices.ctypes.data, rows.ctypes.data, *rows.shape, weight)
-    else:
+def add_scaled_rows(sums: Tensor, positions: Tensor, rows: Tensor, weight: float = 1.0) -> None:
+    """Adds ``weight * rows[i]`` to ``sums[positions[i]]``, in the order of i.
+
+    ``sums``: contiguous float32 or float64 [m, width]. ``positions``: contiguous int64 [n]. ``rows``: [n, width]."""
+    if (native := lookup_kernels.native_library) is None:
         with np.errstate(all="ignore"):
-            sums[row_indices] += rows * sums.dtype.type(weight)
+            np.add.at(sums.numpy(), positions.numpy(), (rows.detach() * weight).numpy())
+        return
+    rows = rows if rows.stride(1) == 1 else rows.contiguous()
+    add = native.paceline_add_rows_float32 if sums.dtype is torch.float32 else native.paceline_add_rows_float64
+    add(sums.data_ptr(), positions.data_ptr(), rows.data_ptr(), rows.stride(0), *rows.shape, weight)

@@ -1,9 +1,15 @@
-"""Memory-mapped files that can grow, such as the file of a table's rows. The kernel caches the pages in use."""
+"""The memory-mapped files of a row store, which grow, and which all processes of a host can open by name.
+
+Most are *memory files* (memfd), which Linux never writes to a disk. In a run, the servers' supervisor creates and holds
+them (servers/memory_files.py), and their names in the directory are links to its descriptors.
+"""
 
 from __future__ import annotations
 
 import mmap
 import os
+import socket
+import sys
 import tempfile
 import weakref
 from contextlib import suppress
@@ -14,94 +20,155 @@ import numpy as np
 from paceline.core.memory.disk_tensors import disk_temp_directory
 from paceline.errors import HostError
 from paceline.extensions.embeddings.table_spec import Array
-from paceline.system.segment import reserve_and_map_file
+from paceline.system.host_limits import raise_open_file_limit_if_near
+from paceline.system.socket_frames import receive_frame, send_frame
+from paceline.system.system_calls import allocate_file_range, memfd_create
 
 CHUNK_BYTES = 4 << 20  # chunk size for copying a whole table, which bounds the memory used
+HAS_MEMORY_FILES = sys.platform == "linux"  # elsewhere, temporary files on disk take their place
 _MIN_FILE_BYTES = 1 << 14
-_MAX_HEADROOM_BYTES = 1 << 28  # maximum disk space reserved in advance; below this, a file grows by a quarter
 # Size of one read-ahead request. The kernel truncates larger requests on some devices.
 _READ_AHEAD_BYTES = 1 << 17
 
 
-class GrowableMappedFile:
-    """A memory-mapped file whose disk space is reserved before use, so a full disk raises HostError and not SIGBUS.
+class RowDirectory:
+    """Opens the files of a store. If ``path`` is None, they have no names. ``supervisor_socket``: where to ask for
+    memory files; without it, they are ordinary files in ``path``. Methods raise HostError."""
 
-    If ``directory`` or ``name`` is None, the file is temporary and is deleted with this object. ``data``: its bytes.
-    """
+    def __init__(self, path: Path | None = None, supervisor_socket: bytes = b"") -> None:
+        self.path, self._supervisor_socket = path, supervisor_socket
+        self._disk_path = path or Path(disk_temp_directory())
 
-    def __init__(self, directory: Path | None, name: str | None, size_bytes: int = 0) -> None:
-        self._directory = directory or Path(disk_temp_directory())
-        self._path = directory / name if directory and name else None
+    def subdirectory(self, name: str) -> RowDirectory:
+        assert self.path is not None
+        with suppress(OSError):  # opening the first file reports the error
+            (self.path / name).mkdir(exist_ok=True)
+        return RowDirectory(self.path / name, self._supervisor_socket)
+
+    def open_in_memory(self, name: str) -> MappedFile:
         try:
-            if self._path is None:
-                with tempfile.TemporaryFile(dir=self._directory) as file:
-                    self._fd = os.dup(file.fileno())
-            else:
-                self._fd = os.open(self._path, os.O_RDWR | os.O_CREAT | getattr(os, "O_BINARY", 0), 0o600)
+            if self.path is None and HAS_MEMORY_FILES:
+                return MappedFile(memfd_create("embedding-rows"), self._disk_path, is_sparse=True)
+            self._ask_supervisor(name)
+            return MappedFile(self._open(name), self._disk_path, is_sparse=bool(self._supervisor_socket))
         except OSError as error:
-            raise HostError(
-                f"a file for an Embedding's rows cannot be opened in {self._directory}: {error.strerror}",
-                fix="make sure that the directory is writable and has free space, or set TMPDIR to another one",
-            ) from None
-        weakref.finalize(self, os.close, self._fd)
-        self.data: Array = np.zeros(0, np.uint8)
-        self._resize_and_map(max(os.fstat(self._fd).st_size, size_bytes, _MIN_FILE_BYTES))
+            raise self._open_error(error) from None
 
-    def reserve(self, size_bytes: int) -> None:
-        """Makes ``data`` at least this long. Earlier views of ``data`` stay valid."""
-        if size_bytes > len(self.data):
-            try:
-                self._resize_and_map(size_bytes + min(size_bytes // 4, _MAX_HEADROOM_BYTES))
-            except HostError:
-                self._resize_and_map(size_bytes)
-
-    def read_ahead(self, start: int, stop: int) -> None:
-        """Makes the kernel read the bytes ``[start, stop)`` from the disk, without waiting for them."""
-        if not hasattr(os, "posix_fadvise"):  # macOS, Windows
-            return
-        for offset in range(start, stop, _READ_AHEAD_BYTES):
-            os.posix_fadvise(self._fd, offset, min(_READ_AHEAD_BYTES, stop - offset), os.POSIX_FADV_WILLNEED)
-
-    def drop_from_memory(self) -> None:
-        self._mmap.flush()
-        if hasattr(os, "posix_fadvise"):
-            self._mmap.madvise(mmap.MADV_DONTNEED)
-            os.posix_fadvise(self._fd, 0, 0, os.POSIX_FADV_DONTNEED)
-
-    def _resize_and_map(self, size_bytes: int) -> None:
-        old_size_bytes = os.fstat(self._fd).st_size
+    def open_on_disk(self, name: str) -> DiskFile:
         try:
-            self._mmap = reserve_and_map_file(self._fd, size_bytes, self._directory)
-        except HostError as error:
-            with suppress(OSError):  # Windows cannot shorten a mapped file
-                os.ftruncate(self._fd, old_size_bytes)  # a failed reservation may have taken all free space
-            raise HostError(error.what, fix="free some space there, or set TMPDIR to a larger disk") from None
-        if hasattr(mmap, "MADV_RANDOM"):  # not available on Windows
-            self._mmap.madvise(mmap.MADV_RANDOM)  # no read-ahead: a lookup needs only the page of its row
+            return DiskFile(self._open(name), self._disk_path, is_sparse=True)
+        except OSError as error:
+            raise self._open_error(error) from None
+
+    def delete_all_but(self, pattern: str, kept_suffix: str) -> None:
+        paths = [path for path in self.path.glob(pattern) if path.suffix != kept_suffix] if self.path else []
+        for path in paths:
+            path.unlink()
+        if paths:
+            with suppress(OSError):
+                self._ask_supervisor("")
+
+    def _ask_supervisor(self, name: str) -> None:
+        """Makes the supervisor create the memory file ``name``, unless that is empty, and free the deleted ones."""
+        if self._supervisor_socket:
+            with socket.socket(socket.AF_UNIX) as sock:
+                sock.connect(self._supervisor_socket)
+                send_frame(sock, os.fsencode(self._disk_path / name) if name else b"")
+                if code := int.from_bytes(receive_frame(sock, 4), "little"):
+                    raise OSError(code, os.strerror(code))
+
+    def _open(self, name: str) -> int:
+        if self.path is not None:
+            return os.open(self.path / name, os.O_RDWR | os.O_CREAT | getattr(os, "O_BINARY", 0), 0o600)
+        with tempfile.TemporaryFile(dir=self._disk_path) as file:
+            return os.dup(file.fileno())
+
+    def _open_error(self, error: OSError) -> HostError:
+        return HostError(
+            f"a file for an Embedding's rows cannot be opened in {self._disk_path}: {error.strerror or error}",
+            fix="make sure that the directory is writable and has free space, or set TMPDIR to another one",
+        )
+
+
+class MappedFile:
+    """Owns the descriptor ``fd``. ``data``: the file's bytes. Unless ``is_sparse``, disk space is reserved before use,
+    so that a full disk raises HostError and not SIGBUS."""
+
+    _access = mmap.ACCESS_WRITE
+
+    def __init__(self, fd: int, directory: Path, *, is_sparse: bool) -> None:
+        self.fd, self._directory, self._is_sparse = fd, directory, is_sparse
+        weakref.finalize(self, os.close, fd)
+        raise_open_file_limit_if_near(fd)
+        self.data: Array = np.zeros(0, np.uint8)
+
+    def reserve(self, size_bytes: int) -> Array:
+        """Returns the first ``size_bytes`` of ``data``, and extends the file if needed, which only one process at a
+        time may do. Earlier views stay valid. Raises HostError."""
+        if size_bytes > len(self.data):
+            old_bytes = os.fstat(self.fd).st_size
+            try:
+                if size_bytes > old_bytes:
+                    self._extend(max(size_bytes, 2 * old_bytes, _MIN_FILE_BYTES))
+                self._map()
+            except OSError as error:
+                with suppress(OSError):  # Windows cannot shorten a mapped file
+                    os.ftruncate(self.fd, old_bytes)  # a failed reservation may have taken all free space
+                raise self._no_room_error(error) from None
+        return self.data[:size_bytes]
+
+    def release(self, start: int, stop: int) -> None:
+        """Frees the pages within the bytes ``[start, stop)``, whose content is no longer needed."""
+        start, stop = -(-start // mmap.PAGESIZE) * mmap.PAGESIZE, stop // mmap.PAGESIZE * mmap.PAGESIZE
+        if self._is_sparse and start < stop:
+            with suppress(OSError):  # in an isolated copy of the script, the mapping is private
+                self._mmap.madvise(mmap.MADV_REMOVE, start, stop - start)
+
+    def _extend(self, size_bytes: int) -> None:
+        if self._is_sparse:
+            os.ftruncate(self.fd, size_bytes)
+        else:
+            allocate_file_range(self.fd, 0, size_bytes)
+
+    def _map(self) -> None:
+        self._mmap = mmap.mmap(self.fd, 0, access=self._access)
         self.data = np.frombuffer(self._mmap, np.uint8)
 
+    def _no_room_error(self, error: OSError) -> HostError:
+        return HostError(
+            f"{self._directory} has no room for the rows of an Embedding: {error.strerror}",
+            fix="free some space there, or set TMPDIR to a larger disk",
+        )
 
-class RecordFile(GrowableMappedFile):
-    """A memory-mapped file of records (stored table rows), each ``record_bytes`` long."""
 
-    def __init__(self, directory: Path | None, name: str | None, record_bytes: int) -> None:
-        super().__init__(directory, name)
-        self.record_bytes = record_bytes
+class DiskFile(MappedFile):
+    """Is written in large pieces, and read through a read-only mapping. So Linux writes no page back twice."""
 
-    @property
-    def records(self) -> Array:
-        """A view of all reserved records: uint8 [n, record_bytes]."""
-        data = self.data  # read once, since another thread may replace self.data
-        num_records = len(data) // self.record_bytes
-        return data[: num_records * self.record_bytes].reshape(num_records, self.record_bytes)
+    _access = mmap.ACCESS_READ
 
-    def reserve_records(self, num_records: int) -> None:
-        self.reserve(num_records * self.record_bytes)
+    def write(self, offset: int, data: Array) -> None:
+        """Raises HostError."""
+        written = 0
+        try:
+            while written < len(data):
+                written += os.pwrite(self.fd, data[written:].data, offset + written)
+        except OSError as error:
+            raise self._no_room_error(error) from None
+        # Starts the writeback, and keeps the pages: a cgroup that is full of dirty pages stalls.
+        os.posix_fadvise(self.fd, offset, len(data), os.POSIX_FADV_DONTNEED)
 
-    def view_and_prefetch_records(self, start: int, stop: int) -> Array:
-        """Returns a view of the records ``[start, stop)``, and asks the kernel to prefetch them from disk."""
-        self.read_ahead(start * self.record_bytes, stop * self.record_bytes)
-        return self.records[start:stop]
+    def read_ahead(self, offsets: Array, size_bytes: int) -> None:
+        """Makes the kernel read ``size_bytes`` at each offset from the disk, without waiting for them."""
+        starts = np.sort(offsets)
+        is_first = np.ones(len(starts), bool)  # of a run of pieces that one request reads
+        is_first[1:] = (np.diff(starts) > size_bytes + mmap.PAGESIZE) | (np.diff(starts // _READ_AHEAD_BYTES) > 0)
+        stops = starts[np.roll(is_first, -1)] + size_bytes
+        for start, stop in zip(starts[is_first].tolist(), stops.tolist(), strict=True):
+            os.posix_fadvise(self.fd, start, stop - start, os.POSIX_FADV_WILLNEED)
+
+    def _map(self) -> None:
+        super()._map()
+        self._mmap.madvise(mmap.MADV_RANDOM)  # no read-ahead: a lookup needs only the page of its row
 
 
 def rows_per_chunk(record_bytes: int) -> int:

@@ -1,4 +1,4 @@
-"""The gradient of some rows of a table, and the mean of several workers' gradients."""
+"""The gradient of some rows of a store's tables, and the mean of several workers' gradients."""
 
 from __future__ import annotations
 
@@ -9,48 +9,51 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from paceline.extensions.embeddings import optimizer_kernels
-from paceline.extensions.embeddings.unique_ids import unique_with_inverse
+from paceline.extensions.embeddings import lookup_kernels, optimizer_kernels
+from paceline.extensions.embeddings.table_spec import Array
 
 
 class RowGradient(NamedTuple):
-    """The gradient of some rows of a table, and how often each id was looked up.
+    """The distinct keys that training has looked up, with their ``counts`` of occurrences (int64 [m]).
 
-    ``ids``: int64 [n], unique. ``values``: their gradient, [n, width]. ``lookup_ids``: int64 [m], unique: all ids
-    looked up in training, including those still too rare to have a row. ``lookup_counts``: int64 [m], the occurrences
-    of each.
+    ``values``: [n, width], the gradient of the first n keys. The others are still too rare to have a row.
     """
 
-    ids: Tensor
+    tables: Array
+    ids: Array
+    counts: Array
     values: Tensor
-    lookup_ids: Tensor
-    lookup_counts: Tensor
+
+    @classmethod
+    def of_one_table(cls, ids: Array, counts: Array, values: Tensor) -> RowGradient:
+        return cls(np.zeros(len(ids), np.uint8), ids, counts, values)
+
+
+def concatenate_keys(gradients: Sequence[RowGradient]) -> tuple[Array, Array, Array]:
+    """Returns the tables, ids and counts of all gradients: first of the keys with values, then of the others."""
+    parts = [(gradient, slice(len(gradient.values))) for gradient in gradients]
+    parts += [(gradient, slice(first.stop, None)) for gradient, first in parts if first.stop < len(gradient.ids)]
+    return (
+        np.concatenate([gradient.tables[part] for gradient, part in parts]),
+        np.concatenate([gradient.ids[part] for gradient, part in parts]),
+        np.concatenate([gradient.counts[part] for gradient, part in parts]),
+    )
 
 
 def average_gradients(gradients: Sequence[RowGradient], weights: Sequence[float]) -> RowGradient:
     """Returns the sum of one or more gradients, weighted by ``weights`` and added in order; their counts are summed. A
-    row's result does not depend on which other ids are present, even in rounding.
+    row's result does not depend on which other keys are present, even in rounding.
     """
-    if len(gradients) == 1:
-        return gradients[0] if weights[0] == 1 else gradients[0]._replace(values=gradients[0].values * weights[0])
-    ids, inverse = unique_with_inverse(
-        np.concatenate([gradient.ids.numpy() for gradient in gradients]), has_sorted_runs=True
-    )
+    tables, ids, counts = concatenate_keys(gradients)
+    firsts, inverse = lookup_kernels.unique_keys(tables, ids)
+    num_with_values = int(firsts.searchsorted(sum(len(gradient.values) for gradient in gradients)))
     dtype, start = gradients[0].values.dtype, 0
-    sum_dtype = torch.promote_types(dtype, torch.float32)
+    sum_dtype = torch.float64 if dtype is torch.float64 else torch.float32
     # Adding to -0.0 changes no bit.
-    values = torch.full((len(ids), gradients[0].values.shape[1]), -0.0, dtype=sum_dtype)
+    sums = torch.full((num_with_values, gradients[0].values.shape[1]), -0.0, dtype=sum_dtype, device="cpu")
     for gradient, weight in zip(gradients, weights, strict=True):
-        gradient_values = gradient.values.detach().to(sum_dtype).contiguous().numpy()
-        optimizer_kernels.add_scaled_rows(
-            values.numpy(), inverse[start : start + len(gradient_values)], gradient_values, weight
-        )
-        start += len(gradient_values)
-    lookup_ids = ids
-    if not all(gradient.lookup_ids is gradient.ids for gradient in gradients):
-        lookup_ids, inverse = unique_with_inverse(
-            np.concatenate([gradient.lookup_ids.numpy() for gradient in gradients]), has_sorted_runs=True
-        )
-    counts = np.zeros_like(lookup_ids)
-    np.add.at(counts, inverse, np.concatenate([gradient.lookup_counts.numpy() for gradient in gradients]))
-    return RowGradient(torch.from_numpy(ids), values.to(dtype), torch.from_numpy(lookup_ids), torch.from_numpy(counts))
+        positions = torch.from_numpy(inverse[start : (start := start + len(gradient.values))])
+        optimizer_kernels.add_scaled_rows(sums, positions, gradient.values.to(sum_dtype), weight)
+    total_counts = np.zeros(len(firsts), np.int64)
+    np.add.at(total_counts, inverse, counts)
+    return RowGradient(tables.take(firsts), ids.take(firsts), total_counts, sums.to(dtype))

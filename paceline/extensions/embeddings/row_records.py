@@ -61,6 +61,16 @@ class RecordLayout(msgspec.Struct, frozen=True):
         """True if both layouts have the same dtype, and the same columns at the same offsets."""
         return self.dtype == other.dtype and [*self.column_widths.items()] == [*other.column_widths.items()]
 
+    def merge(self, newer: RecordLayout) -> RecordLayout:
+        """Returns the layout for records of both kinds: with all columns if they are of one optimizer, else with the
+        state of ``newer``, if it has any."""
+        if not newer.optimizer_name and not newer.state_columns:
+            return self
+        if newer.optimizer_name != self.optimizer_name:
+            return newer
+        columns = {column.name: column for column in (*self.state_columns, *newer.state_columns)}
+        return msgspec.structs.replace(newer, state_columns=tuple(columns.values()))
+
     def column_views(self, records: Array) -> dict[str, Tensor]:
         """Returns a view of each column. ``records``: uint8 [n, size_bytes], contiguous and writable."""
         dtype, widths = DTYPES_BY_NAME[self.dtype], self.column_widths
@@ -113,12 +123,16 @@ class TableMetadata(msgspec.Struct, frozen=True):
 
         Age is measured at the table's last step, not now, so no row expires while the table is not trained.
         """
-        live = np.ones(len(records), bool)
-        if self.spec.expire_steps:
-            live &= view_records_as_int64(records)[:, LAST_STEP_FIELD] > self.num_steps - self.spec.expire_steps
-        if self.spec.expire_s:
-            live &= last_use_times(records) > self.last_step_time_s - self.spec.expire_s
-        return live
+        return unexpired_mask(self.spec, records, self.num_steps, self.last_step_time_s)
+
+
+def unexpired_mask(spec: TableSpec, records: Array, num_steps: int | Array, last_step_time_s: float | Array) -> Array:
+    live = np.ones(len(records), bool)
+    if spec.expire_steps:
+        live &= view_records_as_int64(records)[:, LAST_STEP_FIELD] > num_steps - spec.expire_steps
+    if spec.expire_s:
+        live &= last_use_times(records) > last_step_time_s - spec.expire_s
+    return live
 
 
 def view_records_as_int64(records: Array) -> Array:

@@ -2,75 +2,78 @@
 
 from __future__ import annotations
 
-import mmap
-from pathlib import Path
+from collections.abc import Iterator, Sequence
 
 import numpy as np
 
-from paceline.extensions.embeddings import lookup_kernels
-from paceline.extensions.embeddings.row_files import GrowableMappedFile, RecordFile
+from paceline.extensions.embeddings.record_log import (
+    LIVE_BIT,
+    SEGMENT_RECORDS,
+    RecordLog,
+    masked_addresses,
+    scan_slices,
+)
 from paceline.extensions.embeddings.table_spec import Array
 
 
+class LogSnapshot:
+    """Remembers, in one bit each, which records of a log were live at the position ``end``. While this object exists,
+    the store neither changes these records nor reuses their segments. So reading takes no lock."""
+
+    def __init__(self, log: RecordLog, end: int, num_rows_by_table: Sequence[int]) -> None:
+        self.log, self.end, self.num_rows_by_table = log, end, num_rows_by_table
+        self._segments, self._first_positions = log.used_segments()
+        self._live_bits = np.empty((len(self._segments), SEGMENT_RECORDS // 8), np.uint8)
+        for part in scan_slices(len(self._segments)):
+            self._live_bits[part] = np.packbits(log.segment_tags(self._segments[part]) >= LIVE_BIT, axis=1)
+
+    def iter_addresses(self, table: int, since: int) -> Iterator[Array]:
+        """Yields the addresses of the table's records from the position ``since`` on."""
+        first = int(np.searchsorted(self._first_positions + SEGMENT_RECORDS, since, "right"))
+        for part in scan_slices(len(self._segments), first):
+            mask = np.unpackbits(self._live_bits[part], axis=1).view(bool)
+            mask &= self.log.segment_tags(self._segments[part]) & (LIVE_BIT - 1) == table
+            mask[0, : max(since - int(self._first_positions[part.start]), 0)] = False
+            yield masked_addresses(self._segments[part], mask)
+
+
 class RowSnapshot:
-    """A copy-on-write snapshot of a table. ``encoded_metadata``: its encoded metadata. ``num_rows``: the number of
-    records, including expired ones.
+    """Reads the table number ``table`` from the snapshots of its partitions. ``num_rows``: the number of records that
+    it returns, including expired ones. ``num_table_rows``: that number without ``restart_since``."""
 
-    Before a step overwrites a record that was not read yet, the snapshot copies it to a temporary file. Do not call its
-    methods while another thread uses the table.
-    """
+    _next: tuple[RecordLog, Array] | None  # the rest of the addresses that were last taken from ``_unread``
 
-    def __init__(self, encoded_metadata: bytes, file: RecordFile, num_rows: int, directory: Path | None) -> None:
-        self.encoded_metadata, self.num_rows, self.record_bytes = encoded_metadata, num_rows, file.record_bytes
-        self._record_file: RecordFile | None = file
-        self._temp_file_directory, self._num_read_rows, self._num_preserved_rows = directory, 0, 0
-        # The old contents of overwritten rows, and a map: row number -> 1 + index of its old contents (0: none).
-        self._preserved_records: tuple[RecordFile, Array] | None = None
+    def __init__(self, encoded_metadata: bytes, logs: Sequence[LogSnapshot], table: int) -> None:
+        self.encoded_metadata, self._logs, self._table = encoded_metadata, logs, table
+        self.record_bytes, self.positions = logs[0].log.record_bytes, [snapshot.end for snapshot in logs]
+        self.num_rows = self.num_table_rows = sum(snapshot.num_rows_by_table[table] for snapshot in logs)
+        self.restart_since([0] * len(logs))
+
+    def restart_since(self, positions: Sequence[int]) -> None:
+        """Reads only the records that were written after an earlier snapshot with these ``positions``."""
+        starts = [*zip(self._logs, positions, strict=True)]
+        self._unread, self._next = _iter_addresses(starts, self._table), None
+        self.num_rows = (
+            sum(len(addresses) for _, addresses in _iter_addresses(starts, self._table))
+            if any(positions)
+            else self.num_table_rows
+        )
 
     def read_next_records(self, max_rows: int) -> Array:
-        """Returns a copy of the next records: uint8 [at most count, record_bytes]. It is empty at the end."""
-        if self._record_file is None:
-            return np.empty((0, self.record_bytes), np.uint8)
-        start, stop = self._num_read_rows, min(self._num_read_rows + max_rows, self.num_rows)
-        records = self._record_file.view_and_prefetch_records(start, stop).copy()
-        if self._preserved_records is not None:
-            copies, copy_indices = self._preserved_records
-            lookup_kernels.gather_records(copies.records, copy_indices[start:stop] - 1, 0, records)
-        self._num_read_rows = stop
-        if stop == self.num_rows:
-            self.close()
-        return records
-
-    def page_in_next_records(self, max_rows: int) -> None:
-        """Waits until the next ``max_rows`` records are in memory. Safe to call while another thread uses the table."""
-        if (file := self._record_file) is not None:
-            records = file.view_and_prefetch_records(
-                self._num_read_rows, min(self._num_read_rows + max_rows, self.num_rows)
-            ).reshape(-1)
-            records[:: mmap.PAGESIZE].copy()  # touches each page, without the GIL
+        """Returns a copy of the next records: uint8 [at most max_rows, record_bytes]. It is empty at the end."""
+        pieces = list[Array]()
+        while max_rows and (current := self._next or next(self._unread, None)):
+            log, addresses = current
+            pieces.append(log.read(addresses[:max_rows], self.record_bytes))
+            self._next = (log, addresses[max_rows:]) if len(addresses) > max_rows else None
+            max_rows -= len(pieces[-1])
+        return pieces[0] if len(pieces) == 1 else np.concatenate([np.empty((0, self.record_bytes), np.uint8), *pieces])
 
     def close(self) -> None:
-        """Frees the snapshot's files."""
-        self._record_file = self._preserved_records = None
+        """Lets the store reuse the space of records that have changed since."""
+        self._logs, self._unread, self._next = [], iter(()), None
 
-    def copy_rows_before_overwrite(self, file: RecordFile, row_indices: Array) -> None:
-        """Copies the records that the table is about to overwrite in ``file``. Raises HostError if the disk is full."""
-        if file is not self._record_file:  # the snapshot is closed, or the table has moved to a new file
-            return
-        row_indices = row_indices[(row_indices >= self._num_read_rows) & (row_indices < self.num_rows)]
-        if not len(row_indices):
-            return
-        if self._preserved_records is None:
-            copy_indices = (
-                GrowableMappedFile(self._temp_file_directory, None, 8 * self.num_rows)
-                .data[: 8 * self.num_rows]
-                .view(np.int64)
-            )
-            self._preserved_records = RecordFile(self._temp_file_directory, None, self.record_bytes), copy_indices
-        copies, copy_indices = self._preserved_records
-        row_indices = row_indices[copy_indices[row_indices] == 0]
-        start, stop = self._num_preserved_rows, self._num_preserved_rows + len(row_indices)
-        copies.reserve_records(stop)
-        lookup_kernels.gather_records(file.records, row_indices, 0, copies.view_and_prefetch_records(start, stop))
-        self._num_preserved_rows = stop
-        copy_indices[row_indices] = np.arange(start + 1, stop + 1)
+
+def _iter_addresses(starts: Sequence[tuple[LogSnapshot, int]], table: int) -> Iterator[tuple[RecordLog, Array]]:
+    for snapshot, since in starts:
+        yield from ((snapshot.log, addresses) for addresses in snapshot.iter_addresses(table, since))

@@ -18,7 +18,7 @@ class RowSource(Protocol):
 
     def read(self, ids: Tensor) -> tuple[Tensor, Tensor | None]:
         """Returns the values [n, width], which the caller may keep, and if ``spec.admit`` > 1 a mask of the ids that
-        are still too rare to have a row. ``ids``: int64 [n], unique and sorted.
+        are still too rare to have a row. ``ids``: int64 [n], unique.
         """
 
     def iter_partitions(self) -> Iterator[tuple[bytes, Iterator[Array]]]:

@@ -1,28 +1,21 @@
-"""Keeps a table's records in mapped files, and changes them atomically, even if the process is killed.
+"""Keeps the records of a group of tables and their hash index, and changes them atomically, even if the process is
+killed. Several processes may use the same files if they hold a lock: an exclusive one to write.
 
-The files:
-    records.N   the records, in the order in which their ids first occurred. Frequent ids tend to occur early, so
-                the pages in memory answer most lookups.
-    index.N     a hash index from ids to row indices in ``records.N``
-    sketch      the occurrence counters of ids that have no row yet
-    redo        a redo log: the row numbers, new records and counter updates of the last change
-    commit      one byte, and two slots for a ``CommittedTableState``. The byte selects the valid slot.
+    commit   a word with a version and flags, the oldest open snapshot, two slots for a ``StoreState``, and the staged
+             records of the last change
+    index    a hash index from keys to addresses, 11 to 21 bytes a row
+    *.N      the files of the ``RecordLog`` of generation N; changing the records' columns makes a new one
 
-A change reserves all disk space, writes ``redo`` and the unused slot, and commits by writing the byte. Then it copies
-``redo`` to the other files, and marks that in the byte. A new process repeats an unfinished copy. A new records or
-index file takes effect when the valid slot names it. There is no fsync: the files survive the process, but not a crash
-of the host.
-
-The records may be much larger than memory. The index, 11 to 21 bytes a row, must fit with room to spare: new ids go to
-random pages of it.
+A change stages its records, writes the unused slot, and commits by writing the word. Then it copies the records to the
+log, and clears the word's flag. The next process repeats an unfinished copy. Staging costs a tenth of a step, and lets
+numpy and torch's own optimizers update rows with the same safety as C.
 """
 
 from __future__ import annotations
 
+import threading
 import weakref
-from collections.abc import Iterator
-from pathlib import Path
-from typing import Any
+from collections.abc import Callable, Iterator, Sequence
 
 import msgspec
 import numpy as np
@@ -30,286 +23,326 @@ from msgspec.structs import replace
 
 from paceline.errors import ConfigError
 from paceline.extensions.embeddings import admission_sketch, lookup_kernels
-from paceline.extensions.embeddings.row_files import GrowableMappedFile, RecordFile, rows_per_chunk
+from paceline.extensions.embeddings.memory_budget import MemoryBudget
+from paceline.extensions.embeddings.record_log import LIVE_BIT, SEGMENT_RECORDS, RecordLog
+from paceline.extensions.embeddings.row_files import MappedFile, RowDirectory, rows_per_chunk
 from paceline.extensions.embeddings.row_records import (
     ID_FIELD,
+    RECORD_HEADER_BYTES,
     RecordLayout,
-    TableMetadata,
-    damaged_rows_error,
-    encode_metadata,
     view_records_as_int64,
 )
-from paceline.extensions.embeddings.row_snapshot import RowSnapshot
+from paceline.extensions.embeddings.row_snapshot import LogSnapshot
+from paceline.extensions.embeddings.row_warnings import RowWarning
 from paceline.extensions.embeddings.table_spec import Array, TableSpec
 
-# Bits of the commit file's first byte. _ACTIVE_SLOT_BIT selects which of two saved table states is current.
-# _REDO_PENDING_BIT is set until the redo log is fully applied. _VALID_BIT is set once a state was saved.
-_ACTIVE_SLOT_BIT, _REDO_PENDING_BIT, _VALID_BIT = 1, 2, 4
-_STATE_SLOT_BYTES = 1 << 13
+_COMMIT_WORD, _OLDEST_SNAPSHOT_WORD = 0, 1  # the latter has the snapshot's position + 1, or 0
+# The commit word has these flags, and above them a version whose lowest bit selects the slot.
+_COPY_PENDING, _INDEX_STALE, _VERSION_SHIFT = 1, 2, 2
+_SLOTS_OFFSET, _SLOT_BYTES = 64, 1 << 15
+_STAGING_OFFSET = _SLOTS_OFFSET + 2 * _SLOT_BYTES
 _MIN_INDEX_ENTRIES = 1 << 11
 _MAX_LOAD_FACTOR = 0.75  # load factor at which the hash index doubles in size
 _NEAR_DOUBLING_LOAD_FACTOR = 0.6
+_NO_COUNTERS = np.zeros(0, np.int64)
 
 
-class CommittedTableState(msgspec.Struct, frozen=True):
-    """The table's metadata, which is committed atomically together with its rows and occurrence counters."""
+class TableState(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """What differs between the tables of a store; ``TableMetadata`` explains the fields."""
 
-    metadata: TableMetadata = msgspec.field(name="head")
-    # Number of the last applied step, as the caller counts steps.
-    last_applied_step: int = msgspec.field(default=0, name="applied")
-    # The table's step at which expired records were last removed.
-    last_compaction_step: int = msgspec.field(default=0, name="dropped_at")
-    restored_at: int = -1  # the table's step after the last restore
-    records_file_version: int = msgspec.field(default=0, name="records_file")
-    index_file_version: int = msgspec.field(default=0, name="index_file")
-    num_index_entries: int = msgspec.field(default=_MIN_INDEX_ENTRIES, name="entries")
-    # Contents of the redo log: number of records, number of counter updates, row number of the first new record.
-    redo_log_extent: tuple[int, int, int] = msgspec.field(default=(0, 0, 0), name="redo")
+    seed: int
+    num_steps: int = 0
+    last_step_time_s: float = 0.0
+    optimizer_scalars: dict[str, float] = {}
+    restored_at: int = -1  # ``num_steps`` after the last restore
+
+
+class StoreState(msgspec.Struct, frozen=True, array_like=True):
+    """Everything that is committed together with the records."""
+
+    layout: RecordLayout
+    tables: Sequence[TableState]
+    num_rows: Sequence[int]  # of each table, including expired ones
+    last_applied_step: int = 0  # as the caller counts steps
+    warnings: Sequence[tuple[int, RowWarning]] = ()  # the first of each kind, with its table
+    num_rows_at_next_expiry_check: int = 0
+    generation: int = 0
+    num_segments: int = 1
+    log_end: int = 0
+    sealed_end: int = 0  # the log's end at the last snapshot
+    has_spilled: bool = False
+    num_index_entries: int = _MIN_INDEX_ENTRIES
+    staged: tuple[int, int] = (0, 0)  # the numbers of records and of counter updates
+
+
+_STATE_DECODER = msgspec.msgpack.Decoder(StoreState)
 
 
 class RowTableFiles:
-    """A table's records and hash index, in files in ``directory``. If it is None, the files are temporary.
+    """The rows of tables whose ``specs`` differ only in their seeds. ``sketch_file``: for their occurrence counters.
 
     Methods that write raise HostError if the disk is full, and then have changed no row.
     """
 
-    def __init__(self, spec: TableSpec, directory: Path | None) -> None:
-        self._directory = directory
-        self._open_snapshots: weakref.WeakSet[RowSnapshot] = weakref.WeakSet()
-        self._commit_file = GrowableMappedFile(directory, "commit", 3 * _STATE_SLOT_BYTES)
-        self.state = self._read_state(spec)
-        self._check_files_not_truncated()
-        self._remove_unused_files()
-        self._record_file = RecordFile(
-            directory, f"records.{self.state.records_file_version}", self.metadata.record_layout.record_bytes
-        )
-        self._hash_index = self._open_index(self.state.index_file_version, self.state.num_index_entries)
-        self._redo_log = GrowableMappedFile(directory, "redo")
-        num_counters = admission_sketch.num_counters(spec)
-        has_sketch = num_counters or self.state.redo_log_extent[1]
-        self.admission_counters = (
-            GrowableMappedFile(directory, "sketch", num_counters).data if has_sketch else np.zeros(0, np.uint8)
-        )
-        if self._commit_file.data[0] & _REDO_PENDING_BIT:
-            self._apply_redo_log()
+    state: StoreState
+    log: RecordLog
+
+    def __init__(
+        self, specs: Sequence[TableSpec], directory: RowDirectory, budget: MemoryBudget, sketch_file: MappedFile | None
+    ) -> None:
+        assert 0 < len(specs) <= LIVE_BIT
+        self._directory, self._budget = directory, budget
+        self._commit_file, self._index_file = directory.open_in_memory("commit"), directory.open_in_memory("index")
+        self._words = self._commit_file.reserve(_STAGING_OFFSET)[:_SLOTS_OFFSET].view(np.int64)
+        self._snapshot_ends, self._snapshot_lock = list[int](), threading.RLock()
+        size = len(specs) * admission_sketch.num_counters(specs[0])
+        counters = (sketch_file or directory.open_in_memory("sketch")).reserve(size) if size else np.zeros(0, np.uint8)
+        self.admission_counters = counters.reshape(len(specs), size // len(specs))
+        layout = RecordLayout(specs[0].embedding_dim, specs[0].dtype)
+        self._version = 0
+        if not self._words[_COMMIT_WORD]:
+            self.write_state(StoreState(layout, [TableState(spec.seed) for spec in specs], [0] * len(specs)))
+        self.recover()
+        check_layout_compatible(specs[0], self.state.layout)
+        budget.stores.add(self)
+
+    # --- the committed state ---
+
+    def refresh(self) -> bool:
+        """Reads what other processes have committed. Returns False if ``recover`` must be called before any use."""
+        word = int(self._words[_COMMIT_WORD])
+        if (version := word >> _VERSION_SHIFT) != self._version:
+            slot = self._slot(version)
+            self._adopt(_STATE_DECODER.decode(slot[4 : 4 + int.from_bytes(slot[:4].data, "little")].data))
+            self._version = version
+        return not word & (_COPY_PENDING | _INDEX_STALE)
+
+    def recover(self) -> None:
+        """Like ``refresh``, and finishes the change of a killed process."""
+        if self.refresh():
+            return
+        if self._words[_COMMIT_WORD] & _INDEX_STALE:
+            self._rebuild_index(self.state.num_index_entries)
+        else:
+            self._copy_staged_records()
+            self.log.count_live_records()
+            self._words[_COMMIT_WORD] &= ~_COPY_PENDING
+
+    def write_state(self, state: StoreState, flags: int = 0) -> None:
+        encoded, version = msgspec.msgpack.encode(state), self._version + 1
+        self._slot(version)[: 4 + len(encoded)] = np.frombuffer(len(encoded).to_bytes(4, "little") + encoded, np.uint8)
+        self._words[_COMMIT_WORD] = version << _VERSION_SHIFT | flags
+        self._adopt(state)
+        self._version = version
+
+    def _adopt(self, state: StoreState) -> None:
+        if not self._version or self.log.generation != state.generation:
+            self.log = RecordLog(self._directory, state.generation, state.layout.record_bytes)
+        self.log.reserve_segments(state.num_segments)
+        self._index = self._index_file.reserve(8 * state.num_index_entries).view(np.uint64)
+        self.state = state
+
+    def _slot(self, version: int) -> Array:
+        start = _SLOTS_OFFSET + version % 2 * _SLOT_BYTES
+        return self._commit_file.data[start : start + _SLOT_BYTES]
+
+    # --- reading ---
+
+    def find(self, tables: Array, ids: Array, start: int, out: Array) -> Array:
+        """Returns each key's address, or -1. Copies the records that exist to ``out``, from byte ``start`` on."""
+        return lookup_kernels.find_records(self._index, self.log.arrays, tables, ids, start, out)
+
+    def read_ahead(self, tables: Array, ids: Array) -> None:
+        """Starts reading those of the keys' records that are on disk."""
+        if self.state.has_spilled:
+            addresses = lookup_kernels.probe_index(self._index, tables, ids)
+            self.log.read_ahead(addresses[addresses >= 0])
+
+    def iter_chunks(self) -> Iterator[tuple[Array, Array]]:
+        """Yields the addresses and copies of all records, in the order of snapshots."""
+        log = self.log
+        for addresses in log.iter_live_addresses(rows_per_chunk(log.record_bytes)):
+            yield addresses, log.read(addresses, log.record_bytes)
+
+    def snapshot(self) -> LogSnapshot:
+        """Only one process may have open snapshots."""
+        self.write_state(replace(self.state, sealed_end=self.state.log_end))
+        snapshot = LogSnapshot(self.log, self.state.log_end, self.state.num_rows)
+        self._snapshot_ends.append(snapshot.end)
+        self.publish_open_snapshots()
+        weakref.finalize(snapshot, self.publish_open_snapshots, snapshot.end).atexit = False
+        return snapshot
+
+    def publish_open_snapshots(self, closed_end: int | None = None) -> None:
+        """Tells all processes which records this process's snapshots need, in place of those of a killed process."""
+        with self._snapshot_lock:
+            if closed_end is not None:
+                self._snapshot_ends.remove(closed_end)
+            self._words[_OLDEST_SNAPSHOT_WORD] = min(self._snapshot_ends, default=-1) + 1
+
+    # --- writing ---
+
+    def staging_buffer(self, num_records: int) -> Array:
+        """Returns the buffer for the records of the next ``commit``: uint8 [num_records, record bytes]."""
+        return self._staged_arrays(num_records, 0)[0]
+
+    def commit(
+        self,
+        tables: Array,
+        addresses: Array,
+        counters: Array = _NO_COUNTERS,
+        /,
+        *,
+        moves: bool = False,
+        **changes: object,
+    ) -> None:
+        """Atomically writes the records in ``staging_buffer``, updates the occurrence counters, and changes these
+        fields of the state. ``addresses``: where the records are now, -1 for new ones. ``moves``: appends them all."""
+        _, old, new, staged_counters, staged_tables = self._staged_arrays(len(addresses), len(counters))
+        old[:], new[:], staged_counters[:], staged_tables[:] = addresses, addresses, counters, tables
+        if len(appended := self._to_append(addresses, moves=moves)):
+            end, num_rows = self.state.log_end, self.state.num_rows
+            num_rows = (np.bincount(tables[addresses < 0], minlength=len(num_rows)) + num_rows).tolist()
+            self._grow_index(sum(num_rows))
+            if num_new_segments := (end + len(appended) - 1) // SEGMENT_RECORDS - (end - 1) // SEGMENT_RECORDS:
+                self._budget.make_room(num_new_segments * SEGMENT_RECORDS * self.log.record_bytes)
+            if self.state.has_spilled:  # making room may have spilled more of these records
+                appended = self._to_append(addresses, moves=moves)
+            if (num_segments := self.log.segments_needed(len(appended))) > self.state.num_segments:
+                self.log.reserve_segments(num_segments)
+                self.write_state(replace(self.state, num_segments=num_segments))
+            new[appended] = self.log.allocate(end, len(appended))
+            changes |= {"num_rows": num_rows, "log_end": end + len(appended)}
+        try:
+            self.write_state(replace(self.state, staged=(len(addresses), len(counters)), **changes), _COPY_PENDING)
+            self._copy_staged_records()
+            self._words[_COMMIT_WORD] &= ~_COPY_PENDING
+        except BaseException:  # such as KeyboardInterrupt: the script may still save the table
+            self.recover()
+            raise
+
+    def would_move(self, tables: Array, ids: Array) -> bool:
+        """True if writing these keys may change the order of the existing records."""
+        addresses = lookup_kernels.probe_index(self._index, tables, ids)
+        existing = addresses[addresses >= 0]
+        return bool(len(existing) and (len(existing) < len(ids) or len(self._to_append(existing, moves=False))))
+
+    def _to_append(self, addresses: Array, *, moves: bool) -> Array:
+        sealed_end = self.state.log_end if moves else self.state.sealed_end
+        if sealed_end or self.state.has_spilled:
+            return np.flatnonzero(self.log.immutable_mask(addresses, sealed_end))
+        return np.flatnonzero(addresses < 0)
+
+    def _staged_arrays(self, num_records: int, num_counters: int) -> tuple[Array, Array, Array, Array, Array]:
+        """Returns the records, their old and new addresses, the counter updates, and the records' tables."""
+        words_start = num_records * self.log.record_bytes
+        tables_start = words_start + 8 * (2 * num_records + num_counters)
+        data = self._commit_file.reserve(_STAGING_OFFSET + tables_start + num_records)[_STAGING_OFFSET:]
+        records, words = data[:words_start], data[words_start:tables_start].view(np.int64)
+        old, new, counters = words[:num_records], words[num_records : 2 * num_records], words[2 * num_records :]
+        return records.reshape(num_records, self.log.record_bytes), old, new, counters, data[tables_start:]
+
+    def _copy_staged_records(self) -> None:
+        records, old, new, counters, tables = self._staged_arrays(*self.state.staged)
+        self.log.write(new, records)
+        if len(appended := np.flatnonzero(old != new)):
+            old, new, tables = old[appended], new[appended], tables[appended]
+            self.log.mark_live(new, tables)
+            self.log.mark_dead(old[old >= 0], self.state.log_end)
+            ids = view_records_as_int64(records)[appended, ID_FIELD]
+            lookup_kernels.update_index(self._index, tables, ids, old, new)
+        admission_sketch.apply_counter_updates(self.admission_counters.reshape(-1), counters)
+
+    def _grow_index(self, num_rows: int) -> None:
+        num_entries = len(self._index)
+        while num_rows > _MAX_LOAD_FACTOR * num_entries:
+            num_entries *= 2
+        if num_entries > len(self._index):
+            self._budget.make_room(8 * (num_entries - len(self._index)))
+            self._rebuild_index(num_entries)
+
+    def _rebuild_index(self, num_entries: int, is_obsolete: Callable[[Array, Array], Array] | None = None) -> None:
+        """Reads all records. Drops those for which ``is_obsolete(tables, headers)`` is True."""
+        self._index_file.reserve(8 * num_entries)
+        try:
+            self.write_state(replace(self.state, num_index_entries=num_entries), _INDEX_STALE)
+            self._index[:], num_rows = 0, np.zeros(len(self.state.tables), np.int64)
+            for addresses in self.log.iter_live_addresses(rows_per_chunk(self.log.record_bytes)):
+                tables, headers = self.log.tables_at(addresses), self.log.read(addresses, RECORD_HEADER_BYTES)
+                kept = np.ones(len(addresses), bool) if is_obsolete is None else ~is_obsolete(tables, headers)
+                self.log.mark_dead(addresses[~kept], self.state.log_end)
+                ids = view_records_as_int64(headers)[kept, ID_FIELD]
+                lookup_kernels.update_index(self._index, tables[kept], ids, np.full_like(ids, -1), addresses[kept])
+                num_rows += np.bincount(tables[kept], minlength=len(num_rows))
+            self.log.count_live_records()
+            self._directory.delete_all_but("*.[0-9]*", f".{self.state.generation}")
+            self.write_state(replace(self.state, num_rows=num_rows.tolist()))
+        except KeyboardInterrupt:
+            self.recover()
+            raise
+
+    def drop_records(self, is_obsolete: Callable[[Array, Array], Array]) -> None:
+        """Drops the records for which ``is_obsolete(tables, headers)`` is True. A kill may leave some of them."""
+        self._rebuild_index(self.state.num_index_entries, is_obsolete)
+
+    def rewrite(self, state: StoreState, convert: Callable[[Array], Array]) -> None:
+        """Copies all records, in their order, to a new log with ``state.layout``, and sets ``state``. ``convert`` gets
+        the records chunk by chunk. Open snapshots keep the old log."""
+        self._directory.delete_all_but("*.[0-9]*", f".{self.state.generation}")
+        log = RecordLog(self._directory, self.state.generation + 1, state.layout.record_bytes)
+        end, has_spilled = -(-self.state.log_end // SEGMENT_RECORDS) * SEGMENT_RECORDS, False
+        for old_addresses, records in self.iter_chunks():
+            limit_bytes = self._budget.update_limit(records.nbytes)
+            if (excess_bytes := self._budget.used_bytes + log.memory_bytes - limit_bytes) > 0:
+                log.spill_oldest_segments(end, excess_bytes)
+                has_spilled = True
+            log.reserve_segments(log.segments_needed(len(records)))
+            addresses, end = log.allocate(end, len(records)), end + len(records)
+            log.write(addresses, convert(records))
+            log.mark_live(addresses, self.log.tables_at(old_addresses))
+        fields = {"num_segments": log.num_segments, "log_end": end, "has_spilled": has_spilled, "sealed_end": 0}
+        old_log, self.log = self.log, log
+        try:
+            self.write_state(replace(state, generation=log.generation, **fields), _INDEX_STALE)
+        finally:
+            self.log = log if self._words[_COMMIT_WORD] & _INDEX_STALE else old_log
+            self.recover()
+
+    # --- freeing memory and disk space ---
+
+    def compact(self, num_changed_records: int) -> None:
+        """Moves the live records out of some half-dead segments, and frees the dead segments. So at most one record is
+        moved for each that has died, and the log has at most about twice the size of the live ones."""
+        if self.state.log_end == sum(self.state.num_rows):  # no record has ever died
+            return
+        segments = self.log.half_dead_segments(self.state.log_end)[: 2 + 2 * num_changed_records // SEGMENT_RECORDS]
+        if len(segments):
+            addresses = self.log.live_addresses(segments)
+            self.staging_buffer(len(addresses))[:] = self.log.read(addresses, self.log.record_bytes)
+            self.commit(self.log.tables_at(addresses), addresses, moves=True)
+        self.log.free_dead_segments(self.state.log_end, (int(self._words[_OLDEST_SNAPSHOT_WORD]) or 2**62) - 1)
 
     @property
-    def metadata(self) -> TableMetadata:
-        return self.state.metadata
+    def record_memory_bytes(self) -> int:
+        return self.log.memory_bytes
+
+    @property
+    def index_bytes(self) -> int:
+        return self._index.nbytes + sum(self.state.num_rows)  # and a tag for each row
 
     @property
     def projected_index_bytes(self) -> int:
         """The size of the index, or twice that if it is about to double."""
-        return self.state.num_index_entries * (
-            16 if self.metadata.num_rows > _NEAR_DOUBLING_LOAD_FACTOR * self.state.num_index_entries else 8
-        )
+        is_near_doubling = sum(self.state.num_rows) > _NEAR_DOUBLING_LOAD_FACTOR * len(self._index)
+        return self._index.nbytes * (1 + is_near_doubling)
 
-    def find_row_indices(self, ids: Array) -> Array:
-        """Returns the row number of each id, -1 for ids without a record."""
-        return lookup_kernels.find_row_indices(self._hash_index, self._record_file.records, ids)
-
-    def page_in_records(self, ids: Array) -> None:
-        """Waits until the records of these ids are in memory. Any thread may call this at any time."""
-        lookup_kernels.page_in_records(self._hash_index, self._record_file.records, ids)
-
-    def gather_records(self, row_indices: Array, start: int, out: Array) -> Array:
-        """Copies the records with these row numbers to ``out``, from byte ``start`` on. Skips negative row numbers."""
-        lookup_kernels.gather_records(self._record_file.records, row_indices, start, out)
-        return out
-
-    def iter_chunks(self) -> Iterator[tuple[int, Array]]:
-        """Yields all records in chunks: the chunk's first row number, and a view of its records."""
-        file, num_rows = self._record_file, self.metadata.num_rows
-        for start in range(0, num_rows, chunk_rows := rows_per_chunk(file.record_bytes)):
-            yield start, file.view_and_prefetch_records(start, min(start + chunk_rows, num_rows))
-
-    def snapshot(self) -> RowSnapshot:
-        metadata = encode_metadata(self.metadata, admission_sketch.encode_sketch(self.admission_counters))
-        snapshot = RowSnapshot(metadata, self._record_file, self.metadata.num_rows, self._directory)
-        self._open_snapshots.add(snapshot)
-        return snapshot
-
-    def drop_from_memory(self) -> None:
-        self._record_file.drop_from_memory()
-
-    def staging_buffer(self, num_records: int) -> Array:
-        """Returns a buffer in the redo log for the rows of the next ``commit``: uint8 [count, record bytes]."""
-        self._redo_log.reserve(num_records * (self._record_file.record_bytes + 8))
-        return self._redo_log_views(num_records, 0)[0]
-
-    def commit(self, state: CommittedTableState, row_indices: Array, counters: Array | None = None) -> None:
-        """Atomically writes the records prepared with ``staging_buffer`` to the row numbers ``row_indices``, updates
-        the occurrence counters, and sets ``state``. Records with a negative row number are appended.
-        """
-        counters = np.zeros(0, np.int64) if counters is None else counters
-        first_new_row, is_new = self.metadata.num_rows, row_indices < 0
-        num_rows = first_new_row + int(np.count_nonzero(is_new))
-        self._record_file.reserve_records(num_rows)
-        self._redo_log.reserve(len(row_indices) * (self._record_file.record_bytes + 8) + counters.nbytes)
-        if num_rows > _MAX_LOAD_FACTOR * self.state.num_index_entries:
-            self._grow_index(num_rows)
-        for snapshot in self._open_snapshots:
-            snapshot.copy_rows_before_overwrite(self._record_file, row_indices)
-        _, targets, counter_updates = self._redo_log_views(len(row_indices), len(counters))
-        targets[:], counter_updates[:] = row_indices, counters
-        targets[is_new] = np.arange(first_new_row, num_rows)
-        index_fields = {
-            "index_file_version": self.state.index_file_version,
-            "num_index_entries": self.state.num_index_entries,
-        }
-        state = replace(
-            state,
-            metadata=replace(state.metadata, num_rows=num_rows),
-            redo_log_extent=(len(row_indices), len(counters), first_new_row),
-            **index_fields,
-        )
-        try:
-            self._write_state(state, _REDO_PENDING_BIT)
-            self._apply_redo_log()
-        except BaseException:  # such as KeyboardInterrupt: the script may still save the table
-            self.state = self._read_state(self.metadata.spec)
-            if self._commit_file.data[0] & _REDO_PENDING_BIT:
-                self._apply_redo_log()
-            raise
-
-    def set_metadata(self, metadata: TableMetadata, **changes: Any) -> None:
-        """Sets the table's metadata and other fields of its state. Copies all records to a new file if their columns
-        change.
-        """
-        state = replace(self.state, metadata=replace(metadata, num_rows=self.metadata.num_rows), **changes)
-        if metadata.record_layout.is_binary_compatible(self.metadata.record_layout):
-            self._write_state(state)
-        else:
-            old_layout = self.metadata.record_layout
-            self._rewrite_record_file(
-                state,
-                (metadata.record_layout.convert_records(records, old_layout) for _, records in self.iter_chunks()),
-            )
-
-    def compact_without_expired_rows(self) -> None:
-        """Copies the live records to a new file. Open snapshots keep the old file until they are closed."""
-        live = (records[self.metadata.unexpired_mask(records)] for _, records in self.iter_chunks())
-        self._rewrite_record_file(replace(self.state, last_compaction_step=self.metadata.num_steps), live)
-
-    def _redo_log_views(self, num_records: int, num_counters: int) -> tuple[Array, Array, Array]:
-        size = self._record_file.record_bytes
-        int64_values = self._redo_log.data[num_records * size : num_records * (size + 8) + 8 * num_counters].view(
-            np.int64
-        )
-        return (
-            self._redo_log.data[: num_records * size].reshape(num_records, size),
-            int64_values[:num_records],
-            int64_values[num_records:],
-        )
-
-    def _apply_redo_log(self) -> None:
-        num_records, num_counters, first_new_row = self.state.redo_log_extent
-        records, row_indices, counter_updates = self._redo_log_views(num_records, num_counters)
-        self._record_file.read_ahead(
-            first_new_row * self._record_file.record_bytes, self.metadata.num_rows * self._record_file.record_bytes
-        )
-        lookup_kernels.scatter_records(self._record_file.records, row_indices, records)
-        lookup_kernels.insert_ids_into_index(
-            self._hash_index, view_records_as_int64(records)[:, ID_FIELD][row_indices >= first_new_row], first_new_row
-        )
-        admission_sketch.apply_counter_updates(self.admission_counters, counter_updates)
-        self._commit_file.data[0] &= _VALID_BIT | _ACTIVE_SLOT_BIT
-
-    def _grow_index(self, num_rows: int) -> None:
-        try:
-            state, index = self._build_index(self.state, self._record_file, num_rows)
-            self._write_state(state)
-            self._hash_index = index
-        finally:
-            self._remove_unused_files()
-
-    def _rewrite_record_file(self, state: CommittedTableState, chunks: Iterator[Array]) -> None:
-        try:
-            file_version, num_rows = state.records_file_version + 1, 0
-            file = RecordFile(self._directory, f"records.{file_version}", state.metadata.record_layout.record_bytes)
-            for records in chunks:
-                file.reserve_records(num_rows + len(records))
-                file.view_and_prefetch_records(num_rows, num_rows + len(records))[:] = records
-                num_rows += len(records)
-            state, index = (
-                replace(state, metadata=replace(state.metadata, num_rows=num_rows), records_file_version=file_version),
-                self._hash_index,
-            )
-            if num_rows != self.metadata.num_rows:
-                state, index = self._build_index(state, file, num_rows)
-            self._write_state(state)
-            self._record_file, self._hash_index = file, index
-        finally:
-            self._remove_unused_files()
-
-    def _build_index(
-        self, state: CommittedTableState, file: RecordFile, capacity: int
-    ) -> tuple[CommittedTableState, Array]:
-        """Builds an index of the records in ``file``, with room for ``capacity`` ids."""
-        num_entries, num_rows = _MIN_INDEX_ENTRIES, state.metadata.num_rows
-        while capacity > _MAX_LOAD_FACTOR * num_entries:
-            num_entries *= 2
-        index = self._open_index(state.index_file_version + 1, num_entries)
-        for start in range(0, num_rows, chunk_rows := rows_per_chunk(file.record_bytes)):
-            lookup_kernels.insert_ids_into_index(
-                index,
-                view_records_as_int64(file.view_and_prefetch_records(start, min(start + chunk_rows, num_rows)))[
-                    :, ID_FIELD
-                ].copy(),
-                start,
-            )
-        return replace(state, index_file_version=state.index_file_version + 1, num_index_entries=num_entries), index
-
-    def _open_index(self, file_version: int, num_entries: int) -> Array:
-        file = GrowableMappedFile(self._directory, f"index.{file_version}", 8 * num_entries)
-        file.read_ahead(0, 8 * num_entries)
-        return file.data[: 8 * num_entries].view(np.uint64)
-
-    def _check_files_not_truncated(self) -> None:
-        """Raises ConfigError if one of the table's files is missing or truncated."""
-        if self._directory is None or not self.metadata.num_rows:
-            return
-        sizes = {
-            f"records.{self.state.records_file_version}": self.metadata.num_rows
-            * self.metadata.record_layout.record_bytes,
-            f"index.{self.state.index_file_version}": 8 * self.state.num_index_entries,
-        }
-        for name, size_bytes in sizes.items():
-            if not (path := self._directory / name).exists() or path.stat().st_size < size_bytes:
-                raise damaged_rows_error(f"{path} is missing or shorter than {size_bytes:,} bytes")
-
-    def _remove_unused_files(self) -> None:
-        if self._directory is not None:
-            used = f"records.{self.state.records_file_version}", f"index.{self.state.index_file_version}"
-            for path in [*self._directory.glob("records.[0-9]*"), *self._directory.glob("index.[0-9]*")]:
-                if path.name not in used:
-                    path.unlink()
-
-    def _write_state(self, state: CommittedTableState, flags: int = 0) -> None:
-        slot, encoded = ~int(self._commit_file.data[0]) & _ACTIVE_SLOT_BIT, msgspec.msgpack.encode(state)
-        self._state_slot_view(slot)[: 4 + len(encoded)] = np.frombuffer(
-            len(encoded).to_bytes(4, "little") + encoded, np.uint8
-        )
-        self._commit_file.data[0] = _VALID_BIT | slot | flags
-        self.state = state
-
-    def _read_state(self, spec: TableSpec) -> CommittedTableState:
-        byte = int(self._commit_file.data[0])
-        if not byte & _VALID_BIT:
-            return CommittedTableState(TableMetadata(spec, RecordLayout(spec.embedding_dim, spec.dtype)))
-        slot = self._state_slot_view(byte & _ACTIVE_SLOT_BIT).tobytes()
-        try:
-            state = msgspec.msgpack.decode(slot[4 : 4 + int.from_bytes(slot[:4], "little")], type=CommittedTableState)
-        except (msgspec.DecodeError, UnicodeDecodeError) as error:
-            raise damaged_rows_error(f"the file commit in {self._directory} cannot be decoded: {error}") from None
-        check_spec_compatible(spec, state.metadata.spec)
-        return replace(state, metadata=replace(state.metadata, spec=replace(spec, seed=state.metadata.spec.seed)))
-
-    def _state_slot_view(self, slot: int) -> Array:
-        return self._commit_file.data[(1 + slot) * _STATE_SLOT_BYTES : (2 + slot) * _STATE_SLOT_BYTES]
+    def spill(self, size_bytes: int) -> None:
+        if not self.state.has_spilled:
+            self.write_state(replace(self.state, has_spilled=True))
+        self.log.spill_oldest_segments(self.state.log_end, size_bytes)
 
 
-def check_spec_compatible(spec: TableSpec, saved: TableSpec) -> None:
+def check_layout_compatible(spec: TableSpec, saved: RecordLayout) -> None:
     """Raises ConfigError if saved rows cannot be rows of this table."""
     if (saved.embedding_dim, saved.dtype) != (spec.embedding_dim, spec.dtype):
         raise ConfigError(

@@ -20,7 +20,7 @@ from paceline.extensions.embeddings.row_records import (
     RECORD_HEADER_BYTES,
     WEIGHT_COLUMN,
     OptimizerStateColumn,
-    TableMetadata,
+    RecordLayout,
 )
 from paceline.extensions.embeddings.table_spec import Array
 
@@ -63,7 +63,7 @@ def check_optimizer_supported(optimizer_class: type) -> None:
 
 
 class RowUpdater:
-    """Updates embedding rows like one optimizer class, with the hyperparameters last passed to ``prepare_step``."""
+    """Updates embedding rows like one optimizer class, with the hyperparameters that were last set."""
 
     def __init__(self, optimizer_class: type[optim.Optimizer]) -> None:
         check_optimizer_supported(optimizer_class)
@@ -77,45 +77,32 @@ class RowUpdater:
         self._torch_optimizer: Any = None
         self._probed_state_by_options: dict[Any, dict[str, Tensor]] = {}
 
-    def prepare_step(self, group: dict[str, Any], metadata: TableMetadata) -> TableMetadata:
-        """Sets the hyperparameters. Returns the table's metadata with the optimizer state columns that the step
-        needs.
-        """
+    def set_hyperparameters(self, group: dict[str, Any]) -> None:
         self._hyperparameters = (
             self._default_hyperparameters
             | {name: _to_python_scalars(value) for name, value in group.items()}
             | _NO_FOREACH_OR_FUSED_OPTIONS
         )
-        layout, initial_value = (
-            metadata.record_layout,
-            float(self._hyperparameters.get("initial_accumulator_value", 0.0)),
-        )
-        required = {
-            name: OptimizerStateColumn(name, width, initial_value)
-            for name, width in self._state_column_widths(layout.embedding_dim).items()
-        }
-        present, name = {column.name: column for column in layout.state_columns}, self.optimizer_class.__name__
-        has_same_columns = {key: column.width for key, column in required.items()} == {
-            key: column.width for key, column in present.items()
-        }
-        # Unused state is kept, e.g. while momentum is 0 for some steps.
-        if has_same_columns or layout.optimizer_name == name:
-            return replace(
-                metadata,
-                record_layout=replace(layout, state_columns=tuple((present | required).values()), optimizer_name=name),
-            )
-        return replace(
-            metadata,
-            record_layout=replace(layout, state_columns=tuple(required.values()), optimizer_name=name),
-            optimizer_scalars={},
-        )
 
-    def apply_step(self, metadata: TableMetadata, records: Array, gradient: Tensor) -> dict[str, float]:
-        """Updates the stored rows ``records`` in place. Returns the optimizer's new scalar state, such as its step."""
-        layout, group, kernel = metadata.record_layout, self._hyperparameters, self._select_optimizer_kernel()
+    def required_layout(self, layout: RecordLayout) -> RecordLayout:
+        """Returns ``layout`` with the columns of state that the step needs, such as Adam's moments."""
+        initial_value = float(self._hyperparameters.get("initial_accumulator_value", 0.0))
+        widths, name = self._state_column_widths(layout.embedding_dim), self.optimizer_class.__name__
+        columns = {key: OptimizerStateColumn(key, width, initial_value) for key, width in widths.items()}
+        present = {column.name: column for column in layout.state_columns}
+        # Unused state is kept, e.g. while momentum is 0 for some steps.
+        if layout.optimizer_name == name or widths == {key: column.width for key, column in present.items()}:
+            columns = present | columns
+        return replace(layout, state_columns=tuple(columns.values()), optimizer_name=name)
+
+    def apply_step(
+        self, layout: RecordLayout, scalars: dict[str, float], records: Array, gradient: Tensor
+    ) -> dict[str, float]:
+        """Updates ``records`` in place. Returns the successor of ``scalars``, the state that all rows share."""
+        group, kernel = self._hyperparameters, self._select_optimizer_kernel()
         if kernel is None:
-            return self._apply_with_torch(metadata, records, gradient)
-        step = metadata.optimizer_scalars.get("step", 0.0) + 1
+            return self._apply_with_torch(layout, scalars, records, gradient)
+        step = scalars.get("step", 0.0) + 1
         lr, (beta1, beta2) = group["lr"] * (-1 if group.get("maximize") else 1), group.get("betas", (0.0, 0.0))
         if kernel == optimizer_kernels.ADAGRAD:
             lr /= 1 + (step - 1) * group["lr_decay"]
@@ -134,7 +121,7 @@ class RowUpdater:
             optimizer_kernels.apply_step(kernel, rows.numpy(), gradient.to(compute_dtype).numpy(), hyperparameters)
             for name, updated in zip(names, rows.split([layout.column_widths[name] for name in names], 1), strict=True):
                 columns[name].copy_(updated)
-        return metadata.optimizer_scalars if self.optimizer_class in (optim.SGD, RowAdagrad) else {"step": step}
+        return scalars if self.optimizer_class in (optim.SGD, RowAdagrad) else {"step": step}
 
     def _select_optimizer_kernel(self) -> int | None:
         if self.optimizer_class in (optim.SGD, optim.Adagrad) and (
@@ -170,21 +157,21 @@ class RowUpdater:
             )
         return self._probed_state_by_options[key]
 
-    def _apply_with_torch(self, metadata: TableMetadata, records: Array, gradient: Tensor) -> dict[str, float]:
+    def _apply_with_torch(
+        self, layout: RecordLayout, scalars: dict[str, float], records: Array, gradient: Tensor
+    ) -> dict[str, float]:
         probed, columns, numel, group = (
             self._probe_optimizer_state(),
-            metadata.record_layout.column_views(records),
+            layout.column_views(records),
             gradient.numel(),
             self._hyperparameters,
         )
         # torch's first momentum is the gradient itself.
-        if self.optimizer_class is optim.SGD and "step" not in metadata.optimizer_scalars:
+        if self.optimizer_class is optim.SGD and "step" not in scalars:
             group = group | {"dampening": 0.0}
         flat = {name: _flatten_and_pad(columns[name]) for name in columns if name == WEIGHT_COLUMN or name in probed}
-        gradient, scalars = _flatten_and_pad(gradient), [name for name, value in probed.items() if not value.dim()]
-        old_scalars = {
-            name: metadata.optimizer_scalars.get(name, 1.0 if name == "mu_product" else 0.0) for name in scalars
-        }
+        gradient, names = _flatten_and_pad(gradient), [name for name, value in probed.items() if not value.dim()]
+        old_scalars = {name: scalars.get(name, 1.0 if name == "mu_product" else 0.0) for name in names}
         for start in range(0, len(gradient), _CHUNK_NUMEL):
             state = {name: values[start : start + _CHUNK_NUMEL] for name, values in flat.items()}
             state |= {name: torch.tensor(value, dtype=probed[name].dtype) for name, value in old_scalars.items()}
@@ -192,12 +179,8 @@ class RowUpdater:
         for name, values in flat.items():
             columns[name].copy_(values[:numel].view(columns[name].shape))
         if self.optimizer_class is optim.SGD:
-            return (
-                {"step": metadata.optimizer_scalars.get("step", 0.0) + 1}
-                if group["momentum"]
-                else metadata.optimizer_scalars
-            )
-        return {name: float(state[name]) for name in scalars}
+            return {"step": scalars.get("step", 0.0) + 1} if group["momentum"] else scalars
+        return {name: float(state[name]) for name in names}
 
     def _step_torch_optimizer(
         self, weight: Tensor, gradient: Tensor, state: dict[str, Tensor], group: dict[str, Any]

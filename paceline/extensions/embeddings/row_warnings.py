@@ -12,8 +12,6 @@ from paceline.extensions.embeddings.table_spec import MAX_DISTINCT_IDS, TableSpe
 
 _MAX_EARLY_ADMISSION_RATE = 0.05
 _MIN_DISTINCT_IDS = 160_000  # number of distinct ids that the smallest sketch can count
-# Measured: building an index of 128 MB with 160 MB for all files did not finish within 100 s.
-_MAX_INDEX_MEMORY_FRACTION = 0.5
 
 
 class RowWarning(msgspec.Struct, frozen=True, array_like=True):
@@ -56,13 +54,13 @@ def early_admission_warning(spec: TableSpec, early_rate: float) -> RowWarning | 
     )
 
 
-def index_memory_warning(index_bytes: int, cache_bytes: int) -> RowWarning | None:
-    """Returns a warning if the hash indexes of a process need too much of the memory in which it can cache files."""
-    if index_bytes <= _MAX_INDEX_MEMORY_FRACTION * cache_bytes:
+def index_memory_warning(index_bytes: int, limit_bytes: int) -> RowWarning | None:
+    """Returns a warning if the hash indexes of a host leave no memory for its rows."""
+    if index_bytes <= limit_bytes:
         return None
     return RowWarning(
-        "is outgrowing the memory for its index, and training may soon slow down severely",
-        f"the indexes of the tables need up to {index_bytes / 1e6:,.0f} MB of the {cache_bytes / 1e6:,.0f} MB"
-        " that the machine has left; rows may be on disk, but indexes must stay in memory",
+        "is outgrowing the memory for its index, and the machine may soon run out of memory",
+        f"the indexes of the tables need up to {index_bytes / 1e6:,.0f} MB, and the tables may take "
+        f"{limit_bytes / 1e6:,.0f} MB; rows may be on disk, but indexes must stay in memory",
         "resume on more machines or with more memory, or keep fewer rows with admit= or expire=",
     )

@@ -6,7 +6,7 @@ import os
 import socket
 import threading
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, TypeVar
 
@@ -18,7 +18,9 @@ from paceline.extensions.embeddings.servers import embedding_messages, server_so
 from paceline.extensions.embeddings.servers.embedding_messages import (
     EmbeddingCommand,
     EmbeddingRequest,
+    EmbeddingResponse,
     EmbeddingServerAddress,
+    RowCommand,
 )
 from paceline.extensions.embeddings.table_spec import ids_to_servers
 from paceline.network.shared_port import firewall_advice
@@ -26,6 +28,7 @@ from paceline.protocol.applied_steps import RecentSteps
 
 T = TypeVar("T")
 RecordArray = np.ndarray[Any, np.dtype[np.uint8]]  # [rows, bytes of a record]; a record begins with its id
+RowCommandHandler = Callable[[RowCommand, Mapping[int, RecentSteps]], EmbeddingResponse]
 
 MAX_CHUNK_BYTES = 4 << 20  # maximum size of the records in one message
 _SERVER_START_TIMEOUT_S = 180.0  # time limit for a server to start; a slow host needs a minute to import torch
@@ -55,6 +58,8 @@ class EmbeddingClient:
         # Servers whose last answer must be read before the next request.
         self._servers_with_unread_response = set[int]()
         self.recent_steps: Mapping[int, RecentSteps] = {}  # each optimizer's latest steps; sent with every request
+        # For servers on this host, what handles a request in this process. A forked process uses the sockets.
+        self.local_handlers = dict[int, RowCommandHandler]()
 
     def __len__(self) -> int:
         return len(self._addresses)
@@ -62,32 +67,46 @@ class EmbeddingClient:
     def send_request_per_server(self, commands: Mapping[int, EmbeddingCommand], response_type: type[T]) -> dict[int, T]:
         """Sends each server its request, and returns the answers by server. Each answer must be of type
         ``response_type``."""
-        requests = {server: self._encode_request(command) for server, command in commands.items()}
+        responses: dict[int, Any] = dict.fromkeys(commands)
+        local = self._local_commands(commands)
+        requests = {server: self._encode_request(commands[server]) for server in commands if server not in local}
         sent = {server for server, request in requests.items() if self._try_to_send(server, request)}
-        return {
-            server: self._receive_with_retries(server, request, response_type, server in sent)
-            for server, request in requests.items()
-        }
+        for server, command in local.items():  # while the other servers work
+            responses[server] = self.local_handlers[server](command, self.recent_steps)
+        for server, request in requests.items():
+            responses[server] = self._receive_with_retries(server, request, response_type, server in sent)
+        return responses
 
     def broadcast_request(self, command: EmbeddingCommand, response_type: type[T]) -> list[T]:
         return [*self.send_request_per_server(dict.fromkeys(range(len(self)), command), response_type).values()]
 
-    def tell_servers_to_apply_steps(self) -> None:
-        """Tells the servers to apply the latest optimizer steps now. Does not wait; the next request lists them
-        again.
-        """
-        request = self._encode_request(None)
-        for server in range(len(self)):
-            self._try_to_send(server, request)
+    def send_without_waiting(self, commands: Mapping[int, EmbeddingCommand | None]) -> None:
+        """Sends requests that may get lost. None makes a server apply the latest optimizer steps now."""
+        local = self._local_commands(commands)
+        for server in commands.keys() - local.keys():
+            self._try_to_send(server, self._encode_request(commands[server]))
+        for server, command in local.items():
+            self.local_handlers[server](command, self.recent_steps)
+
+    def _local_commands(self, commands: Mapping[int, EmbeddingCommand | None]) -> dict[int, RowCommand]:
+        if self._owner_pid != os.getpid():
+            self._owner_pid, self.local_handlers = os.getpid(), {}
+            self.close()
+        return {
+            server: command
+            for server, command in commands.items()
+            if server in self.local_handlers and isinstance(command, RowCommand)
+        }
 
     def read_snapshot(
-        self, server: int, table: int, checkpoint: int | None = None
+        self, server: int, table: int, checkpoint: int | None = None, since: bytes = b""
     ) -> tuple[embedding_messages.SnapshotInfo, Iterator[RecordArray]]:
         """Returns a snapshot of one server's rows of a table: a new one, or the one taken for ``checkpoint``. Only one
-        snapshot per server and table can be read at a time.
+        snapshot per server and table can be read at a time. ``since``: see ``OpenSnapshot``. Until a chunk is read, the
+        call can be repeated with another ``since``.
         """
         info = self.send_request_per_server(
-            {server: embedding_messages.OpenSnapshot(table, checkpoint)}, embedding_messages.SnapshotInfo
+            {server: embedding_messages.OpenSnapshot(table, checkpoint, since)}, embedding_messages.SnapshotInfo
         )[server]
 
         def iter_chunks() -> Iterator[RecordArray]:
@@ -139,9 +158,6 @@ class EmbeddingClient:
         return server in self._servers_with_unread_response
 
     def _send(self, server: int, request: bytes) -> None:
-        if self._owner_pid != os.getpid():
-            self._owner_pid = os.getpid()
-            self.close()
         if server in self._servers_with_unread_response:
             self._receive(server)
         if server not in self._socket_by_server:

@@ -1,7 +1,9 @@
 """Requests to an embedding server, and its answers. A connection carries one request at a time; any may be sent twice.
 
-Tables are numbered in the order in which the script wraps their optimizers. Arrays are sent as raw bytes: ids and
-counts are int64, values have the table's dtype, masks have a byte for each id.
+Tables are numbered in the order in which the script wraps their optimizers. Lookups and gradients name a *group*
+of tables (row_store.py), and a table by its index in the group. Arrays are sent as raw bytes: those indices are uint8,
+ids int64, counts uint32, values have the table's dtype, masks have a byte for each id. ``lookup_kernels.route_ids``
+divides ids among servers and their partitions.
 """
 
 from __future__ import annotations
@@ -19,8 +21,13 @@ from paceline.protocol.messages import NonNegativeInt, ProcessFailed
 
 if TYPE_CHECKING:
     Bytes: TypeAlias = Any  # the encoder accepts any buffer
+    BytesView: TypeAlias = Any
 else:
     Bytes = bytearray  # decoded as a copy, since arrays must be aligned
+    BytesView = memoryview  # not copied, since a process needs only the piece of one partition
+
+MAX_PARTITIONS = 8  # each costs every lookup a lock and some calls
+MAX_GROUP_TABLES = 128
 
 Rank = Annotated[int, msgspec.Meta(ge=0, lt=MAX_WORKERS)]
 GradientSlot = Annotated[int, msgspec.Meta(ge=0, le=2)]
@@ -35,14 +42,29 @@ class EmbeddingMessage(msgspec.Struct, frozen=True, array_like=True, tag=True):
     pass
 
 
-class OpenTable(EmbeddingMessage, frozen=True):
-    """Creates a table unless it exists. Response: TableStatus."""
+class OpenGroup(EmbeddingMessage, frozen=True):
+    """Creates a group of tables unless it exists. Response: ServerFiles.
 
-    table_id: NonNegativeInt
-    name: str
-    spec: TableSpec
+    ``memory_limit_bytes``: for the rows of all ``num_servers_on_host``; 0 if the user has set none.
+    """
+
+    group_id: NonNegativeInt
+    table_ids: Annotated[list[NonNegativeInt], msgspec.Meta(min_length=1, max_length=MAX_GROUP_TABLES)]
+    names: list[str]
+    specs: Annotated[list[TableSpec], msgspec.Meta(min_length=1, max_length=MAX_GROUP_TABLES)]
     optimizer_index: NonNegativeInt
     num_optimizer_steps: NonNegativeInt
+    num_servers: Annotated[int, msgspec.Meta(ge=1, le=MAX_WORKERS)] = 1
+    num_partitions: Annotated[int, msgspec.Meta(ge=1, le=MAX_PARTITIONS)] = 1
+    num_servers_on_host: Annotated[int, msgspec.Meta(ge=1)] = 1
+    memory_limit_bytes: NonNegativeInt = 0
+
+
+class ServerFiles(EmbeddingMessage, frozen=True):
+    """Tells the workers of a server's host how to open its files: the arguments of a ``RowDirectory``."""
+
+    path: bytes
+    supervisor_socket: bytes = b""
 
 
 class TableStatus(EmbeddingMessage, frozen=True):
@@ -66,59 +88,66 @@ class RestoreRecords(EmbeddingMessage, frozen=True):
     records: Bytes
 
 
-class RowQuery(msgspec.Struct, frozen=True, array_like=True):
-    """The ids to read from one table. If ``changed_since_step`` is set, only rows changed after that step of the table
-    are sent."""
+class Keys(msgspec.Struct, frozen=True, array_like=True):
+    tables: BytesView
+    ids: BytesView
 
-    table_id: NonNegativeInt
-    ids: Bytes
-    changed_since_step: NonNegativeInt | None = None
+
+class RowQuery(msgspec.Struct, frozen=True, array_like=True):
+    group_id: NonNegativeInt
+    keys: list[Keys]  # for each partition
 
 
 class ReadRows(EmbeddingMessage, frozen=True):
-    """Asks for rows of one or more tables. Response: ReadRowsResponse."""
+    """Asks for rows. ``is_prefetched``: True if ``PrefetchRows`` has named them. Response: ReadRowsResponse."""
+
+    queries: list[RowQuery]
+    is_prefetched: bool = False
+
+
+class PrefetchRows(EmbeddingMessage, frozen=True):
+    """Makes the server start reading those of these rows that are on disk."""
 
     queries: list[RowQuery]
 
 
-class RowQueryResult(msgspec.Struct, frozen=True, array_like=True):
-    num_table_steps: NonNegativeInt
-    changed_mask: Bytes  # mask of the requested ids that are in ``values``; empty if the request was for all of them
+class RowValues(msgspec.Struct, frozen=True, array_like=True):
     values: Bytes
-    rare_mask: Bytes  # mask of the returned ids that are still too rare to have a row; empty if ``admit`` <= 1
-    warnings: Sequence[RowWarning] = ()
+    rare_mask: Bytes  # mask of the ids that are still too rare to have a row; empty if ``admit`` <= 1
 
 
 class ReadRowsResponse(EmbeddingMessage, frozen=True):
-    results: list[RowQueryResult]
+    results: list[list[RowValues]]  # for each query and partition
+    has_rows_on_disk: bool = False
+    warnings: Sequence[tuple[NonNegativeInt, RowWarning]] = ()  # each with its table's number
 
 
-class TableGradient(msgspec.Struct, frozen=True, array_like=True):
-    """A worker's gradient for one table, with the optimizer's class name (``optimizer_name``) and hyperparameters.
+class GradientPiece(msgspec.Struct, frozen=True, array_like=True):
+    """A ``RowGradient``."""
 
-    ``lookup_ids``: all ids that were looked up, or None if they equal ``ids``. ``lookup_counts``: how often each
-    occurred.
-    """
+    keys: Keys
+    counts: BytesView
+    values: BytesView
 
-    table_id: NonNegativeInt
-    ids: Bytes
-    values: Bytes
-    lookup_ids: Bytes | None
-    lookup_counts: Bytes
-    optimizer_name: str
-    hyperparameters: bytes
+
+class GroupGradient(msgspec.Struct, frozen=True, array_like=True):
+    # For each table with a gradient, the index of its parameter group. These tables take the step on every server.
+    param_group_by_table: dict[NonNegativeInt, NonNegativeInt]
+    pieces: list[GradientPiece]  # for each partition
 
 
 class StoreGradients(EmbeddingMessage, frozen=True):
-    """Stores a worker's gradients on the server, replacing those in the same slot. ``num_restarts``: how many times the
-    worker has been restarted.
+    """Stores a worker's gradients, by group, replacing those in the same slot. ``num_restarts``: how many times the
+    worker has been restarted. ``hyperparameters``: of all parameter groups.
     """
 
     optimizer_index: NonNegativeInt
     rank: Rank
     num_restarts: NonNegativeInt
     slot: GradientSlot
-    gradients: list[TableGradient]
+    optimizer_name: str
+    hyperparameters: bytes
+    gradients: dict[NonNegativeInt, GroupGradient]
 
 
 class GetRowGradientNorm(EmbeddingMessage, frozen=True):
@@ -149,17 +178,20 @@ class SnapshotSize(EmbeddingMessage, frozen=True):
 
 class OpenSnapshot(EmbeddingMessage, frozen=True):
     """Starts reading a table's snapshot on this connection: the one taken for ``checkpoint_id``, or else a new one.
-    Response: SnapshotInfo.
+    ``since``: the ``position`` of an earlier snapshot, to read only the rows written after it. Response: SnapshotInfo.
     """
 
     table_id: NonNegativeInt
     checkpoint_id: NonNegativeInt | None = None
+    since: bytes = b""
 
 
 class SnapshotInfo(EmbeddingMessage, frozen=True):
     encoded_metadata: bytes
-    num_rows: NonNegativeInt
+    num_rows: NonNegativeInt  # that will be sent
     record_bytes: Annotated[int, msgspec.Meta(ge=8)]
+    num_table_rows: NonNegativeInt = 0  # that would be sent without ``since``
+    position: bytes = b""
 
 
 class ReadSnapshotChunk(EmbeddingMessage, frozen=True):
@@ -180,19 +212,14 @@ class RequestFailed(EmbeddingMessage, frozen=True):
     failure: ProcessFailed
 
 
+# The requests that a worker handles itself if the server is on its host.
+RowCommand: TypeAlias = ReadRows | PrefetchRows | StoreGradients | GetRowGradientNorm
 EmbeddingCommand: TypeAlias = (
-    OpenTable
-    | TableStatus
-    | RestoreRecords
-    | ReadRows
-    | StoreGradients
-    | GetRowGradientNorm
-    | TakeSnapshots
-    | OpenSnapshot
-    | ReadSnapshotChunk
+    RowCommand | OpenGroup | TableStatus | RestoreRecords | TakeSnapshots | OpenSnapshot | ReadSnapshotChunk
 )
 EmbeddingResponse: TypeAlias = (
     TableStatus
+    | ServerFiles
     | ReadRowsResponse
     | PartialGradientNorm
     | SnapshotSize

@@ -1,170 +1,199 @@
-"""Reads the rows of a worker's embeddings from the embedding servers: at a lookup, or by prefetching them for the next
-batch.
+"""Reads the rows of a worker's embeddings from the embedding servers, on this host through shared memory.
 
-Prefetched rows may be a step old. So the batch's first lookup reads again those that have changed, for all tables in
-one request. The result is the same as without prefetching.
+A batch's first lookup reads the rows of all lookups that are expected with it, in one request to each server. Those on
+disk are requested a step earlier. An unexpected lookup makes a request of its own.
 """
 
 from __future__ import annotations
 
-import os
-from collections.abc import Callable, Iterator, Mapping
-from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import suppress
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NoReturn
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from paceline.core.params.flat_layout import DTYPES_BY_NAME
-from paceline.errors import ConfigError, HostError, PacelineError
+from paceline.errors import ConfigError, HostError
+from paceline.extensions.embeddings import lookup_kernels
+from paceline.extensions.embeddings.lookups import Lookup, read_lookup
 from paceline.extensions.embeddings.row_warnings import RowWarning, WarningDeduplicator
 from paceline.extensions.embeddings.servers import embedding_messages
 from paceline.extensions.embeddings.servers.embedding_client import EmbeddingClient, RecordArray
-from paceline.extensions.embeddings.servers.tensor_encoding import bytes_to_tensor, tensor_to_bytes
-from paceline.extensions.embeddings.table_spec import TableSpec, ids_to_servers
-from paceline.protocol.applied_steps import RecentSteps
+from paceline.extensions.embeddings.servers.table_groups import TableGroup, by_server
+from paceline.extensions.embeddings.servers.tensor_encoding import bytes_to_tensor, encode_keys
+from paceline.extensions.embeddings.table_spec import Array, TableSpec
 
-IdPositions = Tensor | slice  # the positions of one server's ids in a tensor of ids
-_MAX_PREFETCHED_BATCHES = 3  # maximum number of upcoming batches whose rows are prefetched
-
-
-def id_positions_by_server(ids: Tensor, num_servers: int) -> list[IdPositions]:
-    if num_servers == 1:
-        return [slice(None)]
-    server_indices = ids_to_servers(ids.numpy(), num_servers)
-    return [torch.from_numpy((server_indices == server).nonzero()[0]) for server in range(num_servers)]
+_MAX_PLANNED_BATCHES = 3  # maximum number of upcoming batches whose lookups are kept
 
 
-class FetchedRows:
-    """The rows of some ids of one table. ``ids``: unique and sorted."""
+class GroupKeys:
+    """Keys of one group of tables, divided among the servers, and their rows once they are read."""
 
-    def __init__(self, spec: TableSpec, ids: Tensor, num_servers: int) -> None:
-        self.ids, self.positions_by_server = ids, id_positions_by_server(ids, num_servers)
-        self.values = torch.empty(len(ids), spec.embedding_dim, dtype=DTYPES_BY_NAME[spec.dtype])
-        self.unadmitted_id_mask = torch.empty(len(ids), dtype=torch.bool) if spec.admission_threshold > 1 else None
-        # For each server, the table's step count when these rows were read; None before the first read.
-        self.read_step_by_server: list[int | None] = [None] * num_servers
-        self.warnings = list[RowWarning]()  # from all servers
-        self._encoded_ids_by_server = [
-            tensor_to_bytes(ids if isinstance(positions, slice) else ids.index_select(0, positions))
-            for positions in self.positions_by_server
-        ]
+    rows: Tensor
+    is_rare: Tensor | None = None
 
-    def build_query(self, table: int, server: int) -> embedding_messages.RowQuery:
-        return embedding_messages.RowQuery(table, self._encoded_ids_by_server[server], self.read_step_by_server[server])
+    def __init__(self, group: TableGroup, tables: Array, ids: Array, num_servers: int, num_partitions: int) -> None:
+        self.group = group
+        self._order, self._slices = lookup_kernels.route_ids(ids, num_servers, num_partitions)
+        tables, ids = tables.take(self._order), ids.take(self._order)
+        keys = by_server([encode_keys(tables[part], ids[part]) for part in self._slices], num_partitions)
+        self.queries = [embedding_messages.RowQuery(group.group_id, server_keys) for server_keys in keys]
 
-    def apply_query_result(self, server: int, result: embedding_messages.RowQueryResult) -> None:
-        positions = self.positions_by_server[server]
-        num_rows = (self.ids if isinstance(positions, slice) else positions).numel()
-        if self.read_step_by_server[server] is not None:
-            changed = torch.from_numpy(bytes_to_tensor(result.changed_mask, torch.bool, num_rows).numpy().nonzero()[0])
-            positions, num_rows = changed if isinstance(positions, slice) else positions[changed], len(changed)
-        _copy_to_positions(
-            self.values, positions, bytes_to_tensor(result.values, self.values.dtype, num_rows, self.values.shape[1])
-        )
-        if self.unadmitted_id_mask is not None:
-            _copy_to_positions(
-                self.unadmitted_id_mask, positions, bytes_to_tensor(result.rare_mask, torch.bool, num_rows)
-            )
-        self.read_step_by_server[server] = result.num_table_steps
-        self.warnings += result.warnings
-
-    def copy_rows_if_fetched(self, ids: Tensor) -> tuple[Tensor, Tensor | None] | None:
-        """Returns copies of the values of ``ids`` and of the mask of ids without a row; None if any id was not
-        fetched.
-        """
-        if torch.equal(ids, self.ids):
-            return self.values.clone(), None if self.unadmitted_id_mask is None else self.unadmitted_id_mask.clone()
-        if not len(self.ids):
-            return None
-        positions = torch.searchsorted(self.ids, ids).clamp_(max=len(self.ids) - 1)
-        if not torch.equal(self.ids[positions], ids):
-            return None
-        return self.values.index_select(
-            0, positions
-        ), None if self.unadmitted_id_mask is None else self.unadmitted_id_mask[positions]
+    def set_rows(self, pieces: Sequence[embedding_messages.RowValues]) -> None:
+        """``pieces``: of all servers and partitions. Raises ConfigError, HostError if they do not fit the keys."""
+        if len(pieces) != len(self._slices):
+            raise HostError(f"embedding servers have sent rows of {len(pieces)} partitions, not {len(self._slices)}")
+        spec = self.group.spec
+        self.rows = torch.empty(len(self._order), spec.embedding_dim, dtype=DTYPES_BY_NAME[spec.dtype], device="cpu")
+        self.is_rare = torch.empty(len(self._order), dtype=torch.bool) if spec.admission_threshold > 1 else None
+        rows = self.rows.view(torch.uint8).numpy()
+        for part, piece in zip(self._slices, pieces, strict=True):
+            positions = self._order[part]
+            values = bytes_to_tensor(piece.values, torch.uint8, len(positions), rows.shape[1])
+            lookup_kernels.scatter_rows(rows, positions, values.numpy())
+            if self.is_rare is not None:
+                self.is_rare.numpy()[positions] = bytes_to_tensor(piece.rare_mask, torch.uint8, len(positions)).numpy()
 
 
-@dataclass
-class _PrefetchedBatchRows:
-    rows_by_table: dict[int, FetchedRows]
-    recent_steps: Mapping[int, RecentSteps]  # the latest optimizer steps that these rows reflect
+class _ExpectedLookups:
+    """The lookups in one group that are expected with a batch: the table's index in the group, and the ids."""
+
+    def __init__(self, group: TableGroup, lookups: Sequence[tuple[int, Array]], servers: tuple[int, int]) -> None:
+        sizes = [ids.size for _, ids in lookups]
+        ids, starts = np.concatenate([ids for _, ids in lookups], axis=None), np.cumsum([0, *sizes])
+        # The lookup's number stands in for the table's, so that each lookup gets its own distinct ids.
+        firsts, inverse = lookup_kernels.unique_keys(np.arange(len(sizes), dtype=np.uint8).repeat(sizes), ids)
+        unique_starts, unique_ids = firsts.searchsorted(starts), ids.take(firsts)
+        self._unique_sizes = np.diff(unique_starts).tolist()
+        tables = np.array([table for table, _ in lookups], np.uint8).repeat(self._unique_sizes)
+        self.keys = GroupKeys(group, tables, unique_ids, *servers)
+        self._counts = torch.from_numpy(np.bincount(inverse)).split_with_sizes(self._unique_sizes)
+        inverse -= unique_starts[:-1].repeat(sizes)
+        self._indices = torch.from_numpy(inverse).split_with_sizes(sizes)
+        self._unique_ids = torch.from_numpy(unique_ids).split_with_sizes(self._unique_sizes)
+        self._ids_by_table = dict[int, list[tuple[int, bytes]]]()
+        for number, ((table, _), start, size) in enumerate(zip(lookups, starts.tolist(), sizes, strict=False)):
+            self._ids_by_table.setdefault(table, []).append((number, ids[start : start + size].tobytes()))
+
+    def split_rows(self) -> None:
+        """Call it after the rows of ``keys`` were read."""
+        self._rows, is_rare = self.keys.rows.split_with_sizes(self._unique_sizes), self.keys.is_rare
+        self._is_rare = [None] * len(self._rows) if is_rare is None else is_rare.split_with_sizes(self._unique_sizes)
+
+    def find(self, table: int, ids: Tensor) -> Lookup | None:
+        """Returns the lookup if it was expected with exactly these ids."""
+        encoded = ids.numpy().tobytes()
+        for number, expected in self._ids_by_table.get(table, ()):
+            if encoded == expected:
+                indices = self._indices[number] if ids.dim() == 1 else self._indices[number].view(ids.shape)
+                unique_ids, counts = self._unique_ids[number], self._counts[number]
+                return Lookup(unique_ids, indices, counts, self._rows[number], self._is_rare[number])
+        return None
+
+    def read(self, table: int, ids: Tensor) -> tuple[Tensor, Tensor | None] | None:
+        """Like ``RowSource.read``, if one expected lookup has all these ids, as after a transposition."""
+        for number, _ in self._ids_by_table.get(table, ()):
+            both, num_known = torch.cat([self._unique_ids[number], ids]).numpy(), len(self._unique_ids[number])
+            firsts, inverse = lookup_kernels.unique_keys(np.zeros(len(both), np.uint8), both)
+            if len(firsts) == num_known:
+                positions, is_rare = torch.from_numpy(inverse[num_known:]), self._is_rare[number]
+                return self._rows[number][positions], None if is_rare is None else is_rare[positions]
+        return None
+
+
+class _BatchPlan:
+    def __init__(self, lookups_by_group: dict[int, _ExpectedLookups]) -> None:
+        self.lookups_by_group, self.is_prefetched = lookups_by_group, False
+        self.read_at_steps: object = None  # the optimizers' steps when the rows were read
 
 
 class RemoteRowReader:
-    """Reads and prefetches rows from the servers. The script's thread uses ``client``, and the prefetch thread uses
-    ``prefetch_client``. ``refresh_recent_steps`` is called before reading, to put the latest optimizer steps in
-    ``client.recent``.
-    """
+    """Reads the rows of all tables. ``refresh_recent_steps`` puts the latest optimizer steps in ``client``."""
 
-    def __init__(
-        self, client: EmbeddingClient, prefetch_client: EmbeddingClient, refresh_recent_steps: Callable[[], None]
-    ) -> None:
-        self.client, self._prefetch_client, self.refresh_recent_steps = client, prefetch_client, refresh_recent_steps
-        self.table_specs = list[TableSpec]()  # indexed by table number
-        self.warnings = dict[int, list[RowWarning]]()  # table -> what the servers warned of at its last lookup
-        self._prefetch_executor, self._owner_pid = ThreadPoolExecutor(1, "paceline-rows"), os.getpid()
-        # ``id(batch)`` -> its prefetched rows.
-        self._prefetch_future_by_batch = dict[int, Future[_PrefetchedBatchRows]]()
-        self._current_prefetch: Future[_PrefetchedBatchRows] | None = None
+    def __init__(self, client: EmbeddingClient, num_partitions: int, refresh_recent_steps: Callable[[], None]) -> None:
+        self.client, self.num_partitions, self.refresh_recent_steps = client, num_partitions, refresh_recent_steps
+        self.groups = list[TableGroup]()
+        self.warnings = dict[int, set[RowWarning]]()  # table -> what the servers have warned of
+        self._group_and_index_by_table = dict[int, tuple[TableGroup, int]]()
+        self._servers_with_rows_on_disk = set[int]()
+        self._plan_by_batch = dict[int, _BatchPlan]()  # by ``id(batch)``
+        self._plan = _BatchPlan({})  # for the script's current batch
 
-    def prefetch(self, batch: Any, ids: Mapping[int, Tensor]) -> None:
-        """Starts prefetching the rows that the script will probably look up with ``batch``. ``ids``: table number ->
-        ids.
-        """
-        if ids and self._owner_pid == os.getpid():
-            self.refresh_recent_steps()
-            with suppress(RuntimeError):  # submit() raises this once the main thread has ended
-                self._prefetch_future_by_batch[id(batch)] = self._prefetch_executor.submit(
-                    self._run_prefetch, ids, self.client.recent_steps
-                )
-            if len(self._prefetch_future_by_batch) > _MAX_PREFETCHED_BATCHES:
-                self._prefetch_future_by_batch.pop(next(iter(self._prefetch_future_by_batch))).cancel()
+    def add_group(self, group: TableGroup) -> None:
+        self.groups.append(group)
+        self._group_and_index_by_table |= {table: (group, index) for index, table in enumerate(group.table_ids)}
+
+    def prefetch(self, batch: Any, lookups: Sequence[tuple[int, Tensor]]) -> None:
+        """Prepares these lookups, each a table's number and ids, which the script will probably make with ``batch``."""
+        by_group, servers = dict[int, list[tuple[int, Array]]](), (len(self.client), self.num_partitions)
+        for table, ids in lookups:
+            group, index = self._group_and_index_by_table[table]
+            by_group.setdefault(group.group_id, []).append((index, ids.numpy()))
+        plan = self._plan_by_batch[id(batch)] = _BatchPlan(
+            # A key has one byte for its lookup's number. Further lookups make requests of their own.
+            {group: _ExpectedLookups(self.groups[group], by_group[group][:256], servers) for group in by_group}
+        )
+        if len(self._plan_by_batch) > _MAX_PLANNED_BATCHES:
+            del self._plan_by_batch[next(iter(self._plan_by_batch))]
+        if by_group and self._servers_with_rows_on_disk:
+            all_keys, plan.is_prefetched = [expected.keys for expected in plan.lookups_by_group.values()], True
+            self.client.send_without_waiting(
+                {
+                    server: embedding_messages.PrefetchRows([keys.queries[server] for keys in all_keys])
+                    for server in self._servers_with_rows_on_disk
+                }
+            )
 
     def select_prefetch_for_batch(self, batch: Any) -> None:
-        self._current_prefetch = self._prefetch_future_by_batch.pop(id(batch), None)
+        self._plan = self._plan_by_batch.pop(id(batch), _BatchPlan({}))
+
+    def look_up(self, table: int, ids: Tensor) -> Lookup:
+        plan, (group, index) = self._plan, self._group_and_index_by_table[table]
+        if (expected := plan.lookups_by_group.get(group.group_id)) is None:
+            return read_lookup(ids, lambda unique_ids: self.read(table, unique_ids))
+        self.refresh_recent_steps()
+        if plan.read_at_steps is not self.client.recent_steps:
+            self._fetch([lookups.keys for lookups in plan.lookups_by_group.values()], is_prefetched=plan.is_prefetched)
+            for lookups in plan.lookups_by_group.values():
+                lookups.split_rows()
+            plan.read_at_steps = self.client.recent_steps
+        return expected.find(index, ids) or read_lookup(
+            ids, lambda unique_ids: expected.read(index, unique_ids) or self.read(table, unique_ids)
+        )
 
     def read(self, table: int, ids: Tensor) -> tuple[Tensor, Tensor | None]:
+        group, index = self._group_and_index_by_table[table]
+        tables = np.full(len(ids), index, np.uint8)
+        keys = GroupKeys(group, tables, ids.contiguous().numpy(), len(self.client), self.num_partitions)
+        self._fetch([keys], is_prefetched=False)
+        return keys.rows, keys.is_rare
+
+    def _fetch(self, all_keys: Sequence[GroupKeys], *, is_prefetched: bool) -> None:
         self.refresh_recent_steps()
-        batch = self._wait_for_prefetch()
-        if batch is not None and table in batch.rows_by_table:
-            if batch.recent_steps != self.client.recent_steps:
-                _fetch_rows(self.client, batch.rows_by_table)
-                batch.recent_steps = self.client.recent_steps
-            if (result := batch.rows_by_table[table].copy_rows_if_fetched(ids)) is not None:
-                self.warnings[table] = batch.rows_by_table[table].warnings
-                return result
-        rows = FetchedRows(self.table_specs[table], ids, len(self.client))
-        _fetch_rows(self.client, {table: rows})
-        self.warnings[table] = rows.warnings
-        return rows.values, rows.unadmitted_id_mask
-
-    def _wait_for_prefetch(self) -> _PrefetchedBatchRows | None:
-        if self._current_prefetch is None or self._owner_pid != os.getpid():  # a forked process has no prefetch thread
-            return None
-        try:
-            return self._current_prefetch.result()
-        except PacelineError:  # the prefetch failed; the lookup repeats the request, and raises any error itself
-            self._current_prefetch = None
-            return None
-
-    def _run_prefetch(self, ids: Mapping[int, Tensor], recent_steps: Mapping[int, RecentSteps]) -> _PrefetchedBatchRows:
-        self._prefetch_client.recent_steps = recent_steps
-        tables = {
-            table: FetchedRows(self.table_specs[table], table_ids, len(self._prefetch_client))
-            for table, table_ids in ids.items()
+        commands = {
+            server: embedding_messages.ReadRows([keys.queries[server] for keys in all_keys], is_prefetched)
+            for server in range(len(self.client))
         }
-        _fetch_rows(self._prefetch_client, tables)
-        return _PrefetchedBatchRows(tables, recent_steps)
+        responses = self.client.send_request_per_server(commands, embedding_messages.ReadRowsResponse)
+        for server, response in responses.items():
+            if len(response.results) != len(all_keys):
+                raise HostError(
+                    f"embedding server {server} has sent rows of {len(response.results)} groups, not {len(all_keys)}"
+                )
+            if response.has_rows_on_disk:
+                self._servers_with_rows_on_disk.add(server)
+            for table, warning in response.warnings:
+                self.warnings.setdefault(table, set()).add(warning)
+        for number, keys in enumerate(all_keys):
+            keys.set_rows([piece for response in responses.values() for piece in response.results[number]])
 
 
 class RemoteRows:
     """The ``RowSource`` of an embedding whose rows are on the servers."""
 
-    def __init__(self, reader: RemoteRowReader, table: int) -> None:
-        self._reader, self._table_id, self.spec = reader, table, reader.table_specs[table]
+    def __init__(self, reader: RemoteRowReader, table: int, spec: TableSpec) -> None:
+        self._reader, self._table_id, self.spec = reader, table, spec
         self._warning_deduplicator = WarningDeduplicator()
 
     def __len__(self) -> int:
@@ -182,37 +211,18 @@ class RemoteRows:
             fix="load its state_dict() into a new module",
         )
 
+    def look_up(self, ids: Tensor) -> Lookup:
+        return self._reader.look_up(self._table_id, ids)
+
     def read(self, ids: Tensor) -> tuple[Tensor, Tensor | None]:
         return self._reader.read(self._table_id, ids)
 
     def take_new_warnings(self, name: str) -> list[str]:
         """Returns the servers' warnings about this table that have not been returned before."""
-        return self._warning_deduplicator.format_new_warnings(name, self._reader.warnings.get(self._table_id, []))
+        return self._warning_deduplicator.format_new_warnings(name, self._reader.warnings.get(self._table_id, ()))
 
     def iter_partitions(self) -> Iterator[tuple[bytes, Iterator[RecordArray]]]:
         self._reader.refresh_recent_steps()
         client = self._reader.client
         snapshots = [client.read_snapshot(server, self._table_id) for server in range(len(client))]
         return ((info.encoded_metadata, records) for info, records in snapshots)
-
-
-def _fetch_rows(client: EmbeddingClient, tables: Mapping[int, FetchedRows]) -> None:
-    """Reads these rows from the servers. Rows that were read before are transferred only if they have changed."""
-    commands = {
-        server: embedding_messages.ReadRows([rows.build_query(table, server) for table, rows in tables.items()])
-        for server in range(len(client))
-    }
-    for server, response in client.send_request_per_server(commands, embedding_messages.ReadRowsResponse).items():
-        if len(response.results) != len(tables):
-            raise HostError(
-                f"embedding server {server} has sent rows of {len(response.results)} tables, not of {len(tables)}"
-            )
-        for rows, result in zip(tables.values(), response.results, strict=True):
-            rows.apply_query_result(server, result)
-
-
-def _copy_to_positions(target: Tensor, positions: IdPositions, values: Tensor) -> None:
-    if isinstance(positions, slice):
-        target.copy_(values)
-    else:
-        target.index_copy_(0, positions, values)

@@ -3,8 +3,8 @@
     a worker --starts--> supervisor --forks--> embedding servers <--requests-- workers, launcher
                            ^--connection, for the whole run-- launcher
 
-The supervisor holds the servers' listening sockets, so a request waits while a server is replaced. It deletes the rows
-when it exits; only checkpoints outlive a run.
+The supervisor holds the memory of the rows, and the servers' listening sockets, so a request waits while a server is
+replaced. It deletes the rows when it exits; only checkpoints outlive a run.
 """
 
 from __future__ import annotations
@@ -31,6 +31,8 @@ import msgspec
 from paceline.core.process import lazy_dynamo
 from paceline.core.process.script_signals import PREEMPTION_SIGNALS
 from paceline.extensions.embeddings.servers import server_sockets
+from paceline.extensions.embeddings.servers.embedding_messages import ServerFiles
+from paceline.extensions.embeddings.servers.memory_files import MemoryFileHolder
 from paceline.network.shared_port import accept_connection
 from paceline.protocol.coordinator import describe_exit_status
 from paceline.system.prctl import die_with_parent, set_process_name
@@ -93,21 +95,24 @@ class ServerSupervisor:
         if self._launcher_socket is None:
             return
         try:
-            self._rows_directory = _create_locked_directory(Path(disk_temp_directory()))
+            self._rows_directory = _create_locked_directory(Path(disk_temp_directory()).absolute())
         except OSError as error:
             self._notify_user(f"cannot make a directory for rows in {disk_temp_directory()}: {error.strerror}")
             return
+        self._memory_files = MemoryFileHolder(self._rows_directory)
         wakeup_read_fd, wakeup_write_fd = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         signal.signal(signal.SIGCHLD, lambda *_: None)
         signal.set_wakeup_fd(wakeup_write_fd, warn_on_full_buffer=False)
         try:
             for server_id in self._server_listeners:
                 self._fork_server(server_id)
-            while self._launcher_socket.fileno() not in _wait_readable(
-                [self._launcher_socket.fileno(), wakeup_read_fd]
-            ):
-                os.read(wakeup_read_fd, 4096)
-                self._restart_dead_servers()
+            descriptors = self._launcher_socket.fileno(), wakeup_read_fd, self._memory_files.listener.fileno()
+            while self._launcher_socket.fileno() not in (ready := _wait_readable(descriptors)):
+                if wakeup_read_fd in ready:
+                    os.read(wakeup_read_fd, 4096)
+                    self._restart_dead_servers()
+                else:
+                    self._memory_files.answer_request()
         finally:
             for pid in self._servers_by_pid:
                 os.kill(pid, signal.SIGKILL)
@@ -135,12 +140,10 @@ class ServerSupervisor:
             die_with_parent(supervisor_pid)
             set_process_name(f"paceline:r{server_id}", [self._config.run_name])
             os.close(self._launcher_socket.detach())
-            run_server(
-                server_id,
-                self._rows_directory / str(server_id),
-                self._server_listeners[server_id],
-                self._config.auth_key,
-            )
+            self._memory_files.close()
+            (directory := self._rows_directory / str(server_id)).mkdir(exist_ok=True)
+            files = ServerFiles(os.fsencode(directory), self._memory_files.address)
+            run_server(server_id, files, self._server_listeners[server_id], self._config.auth_key)
         finally:
             os._exit(1)
 
@@ -164,12 +167,11 @@ class ServerSupervisor:
             server_sockets.send_message(self._launcher_socket, text.encode())
 
 
-def run_server(server_id: int, directory: Path, listeners: Sequence[socket.socket], key: bytes) -> NoReturn:
+def run_server(server_id: int, files: ServerFiles, listeners: Sequence[socket.socket], key: bytes) -> NoReturn:
     """Runs embedding server ``server_id`` in this process, with one thread per connection."""
     from paceline.extensions.embeddings.servers.embedding_server import EmbeddingServer
 
-    directory.mkdir(exist_ok=True)
-    server, handshake_slots = EmbeddingServer(server_id, directory), threading.Semaphore(_MAX_PENDING_HANDSHAKES)
+    server, handshake_slots = EmbeddingServer(server_id, files), threading.Semaphore(_MAX_PENDING_HANDSHAKES)
     by_descriptor: Mapping[int, socket.socket] = {sock.fileno(): sock for sock in listeners}
     while True:
         for ready in _wait_readable([*by_descriptor]):
@@ -184,7 +186,7 @@ def run_server(server_id: int, directory: Path, listeners: Sequence[socket.socke
 def _serve_connection(
     server: EmbeddingServer, sock: socket.socket, key: bytes, on_handshake_end: Callable[[], None]
 ) -> None:
-    open_snapshots: SnapshotsByTable = {}
+    open_snapshots: SnapshotsByTable = {}  # closed when they are dropped
     with suppress(OSError):
         try:
             sock = server_sockets.authenticate_peer(sock, key)
@@ -195,7 +197,6 @@ def _serve_connection(
                 server_sockets.send_message(
                     sock, server.handle_request(server_sockets.receive_message(sock), open_snapshots)
                 )
-    server.release_snapshots(open_snapshots)
 
 
 def _wait_readable(descriptors: Sequence[int], timeout_s: float | None = None) -> list[int]:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from paceline.errors import ConfigError
-from paceline.extensions.embeddings.servers.embedding_messages import Bytes
+from paceline.extensions.embeddings.row_gradient import RowGradient
+from paceline.extensions.embeddings.servers.embedding_messages import Bytes, BytesView, GradientPiece, Keys
+from paceline.extensions.embeddings.table_spec import Array
 
 
 def tensor_to_bytes(tensor: Tensor) -> Bytes:
@@ -24,3 +27,29 @@ def bytes_to_tensor(data: Bytes, dtype: torch.dtype, *shape: int) -> Tensor:
         return flat.view(shape) if shape else flat
     except (ValueError, RuntimeError):
         raise ConfigError(f"received {len(data)} bytes for rows; expected {dtype} of shape {list(shape)}") from None
+
+
+def encode_keys(tables: Array, ids: Array) -> Keys:
+    return Keys(tables.data, ids.view(np.uint8).data)
+
+
+def decode_keys(keys: Keys, num_tables: int) -> tuple[Array, Array]:
+    """Raises ConfigError if they are invalid."""
+    tables = np.frombuffer(keys.tables, np.uint8)
+    if len(keys.ids) != 8 * len(tables) or tables.max(initial=0) >= num_tables:
+        raise ConfigError(f"received {len(keys.ids)} bytes for {len(tables)} ids, or ids of an unknown table")
+    return tables, _aligned_copy(keys.ids).view(np.int64)
+
+
+def decode_gradient(piece: GradientPiece, num_tables: int, dtype: torch.dtype, width: int) -> RowGradient:
+    """Raises ConfigError if it is invalid."""
+    tables, ids = decode_keys(piece.keys, num_tables)
+    num_rows = min(len(piece.values) // (width * dtype.itemsize), len(ids))
+    if len(piece.counts) != 4 * len(ids):
+        raise ConfigError(f"received {len(piece.counts)} bytes for the counts of {len(ids)} ids")
+    values = bytes_to_tensor(_aligned_copy(piece.values).data, dtype, num_rows, width)
+    return RowGradient(tables, ids, np.frombuffer(piece.counts, np.uint32).astype(np.int64), values)
+
+
+def _aligned_copy(data: BytesView) -> Array:
+    return np.frombuffer(data, np.uint8).copy()

@@ -20,7 +20,7 @@ from paceline.core.checkpoint.embedding_manifest import EmbeddingManifest
 from paceline.core.data.batch_sharder import BatchSharder
 from paceline.core.memory.run_state import RunAbortedError
 from paceline.core.params import optimizers
-from paceline.core.params.flat_layout import DTYPES_BY_NAME, unique_parameter_names
+from paceline.core.params.flat_layout import unique_parameter_names
 from paceline.core.process.entrypoint import EMBEDDINGS_SAVED_FILE
 from paceline.core.steps import clipping
 from paceline.core.worker.embedding_runtime import PLACEMENT_KEY
@@ -30,12 +30,14 @@ from paceline.errors import ConfigError, HostError
 from paceline.extensions.embeddings.active_rows import ActiveRows, register_state_dict_hooks, trainable_active_rows
 from paceline.extensions.embeddings.id_prefetch import BatchIdPredictor
 from paceline.extensions.embeddings.local_rows import LocalRows
-from paceline.extensions.embeddings.row_store import RowGradient, check_optimizer_supported
+from paceline.extensions.embeddings.row_updates import check_optimizer_supported
 from paceline.extensions.embeddings.servers import embedding_messages, server_startup
 from paceline.extensions.embeddings.servers.embedding_client import EmbeddingClient
-from paceline.extensions.embeddings.servers.remote_rows import RemoteRowReader, RemoteRows, id_positions_by_server
-from paceline.extensions.embeddings.servers.tensor_encoding import tensor_to_bytes
+from paceline.extensions.embeddings.servers.remote_rows import RemoteRowReader, RemoteRows
+from paceline.extensions.embeddings.servers.shared_rows import SharedRows
+from paceline.extensions.embeddings.servers.table_groups import TableGroup, divide_into_groups, split_gradient
 from paceline.protocol.applied_steps import RecentSteps
+from paceline.system.map_via_proc import host_id
 
 T = TypeVar("T")
 
@@ -55,6 +57,7 @@ class _OptimizerTables(clipping.ServerSideParameters):
     index: int
     optimizer: optim.Optimizer
     tables: list[_ServerBackedTable] = field(default_factory=list)
+    groups: list[TableGroup] = field(default_factory=list)
     num_norm_requests_in_step: int = 0  # how many times the tables' gradients were sent for a norm in this step
     is_norm_requested: bool = False  # True from the script's request for a gradient norm until the gradients are sent
     # Each worker's averaging weight for the current gradient norm; None if no gradients were sent for it.
@@ -82,6 +85,7 @@ class WorkerEmbeddingTables(Extension):
         self._tables = list[_ServerBackedTable]()
         self._id_predictor, self._num_restarts = BatchIdPredictor(), 0
         self._row_reader: RemoteRowReader | None = None
+        self._shared_rows = dict[int, SharedRows]()  # of the servers on this host
         worker.runtime.script_state.snapshot_embeddings = self._take_checkpoint_snapshots
         server_startup.publish_host_id(self._runtime.embedding_calls, worker.rank)
 
@@ -118,19 +122,27 @@ class WorkerEmbeddingTables(Extension):
         self._num_restarts = self._runtime.embedding_calls.register_embedding_optimizer(index)
         names = unique_parameter_names(optimizers.parameter_set(optimizer), models)
         for table_id, active_rows in enumerate(trainable_active_rows(optimizer), len(self._tables)):
-            reader.table_specs.append(active_rows.row_source.spec)
             name = names.get(id(active_rows.weight), f"table {table_id}")
             if any(name == table.name for table in self._tables):
                 name = f"optimizer{index}.{name}"  # the prefix of this optimizer's dense parameters in a checkpoint
             optimizer_tables.tables.append(
-                _ServerBackedTable(table_id, name, active_rows, RemoteRows(reader, table_id))
+                _ServerBackedTable(
+                    table_id, name, active_rows, RemoteRows(reader, table_id, active_rows.row_source.spec)
+                )
             )
         self._tables_by_optimizer[index], self._tables = optimizer_tables, self._tables + optimizer_tables.tables
         self._refresh_recent_steps()
-        steps = reader.client.recent_steps[index].latest_step
-        for table in optimizer_tables.tables:
-            command = embedding_messages.OpenTable(table.table_id, table.name, table.remote_rows.spec, index, steps)
-            reader.client.broadcast_request(command, embedding_messages.TableStatus)
+        param_groups = _param_group_indices(optimizer)
+        optimizer_tables.groups = divide_into_groups(
+            {
+                table.table_id: (table.remote_rows.spec, param_groups[id(table.active_rows.weight)])
+                for table in optimizer_tables.tables
+            },
+            first_group_id=len(reader.groups),
+        )
+        for group in optimizer_tables.groups:
+            self._open_group(group, index)
+            reader.add_group(group)
         self._report_tables_to_launcher()
         for table in optimizer_tables.tables:
             self._upload_or_await_initial_rows(table, reader.client)
@@ -146,6 +158,34 @@ class WorkerEmbeddingTables(Extension):
             )
         if self._worker.job.pace.averages_gradients:
             clipping.patch_clipping(self)
+
+    def _open_group(self, group: TableGroup, optimizer_index: int) -> None:
+        """Creates the group on all servers, and opens its files on this host."""
+        assert self._row_reader is not None
+        addresses = embedding_messages.server_addresses(self._server_addresses_per_host)
+        hosts, tables = [address.host_id for address in addresses], [self._tables[table] for table in group.table_ids]
+        commands = {
+            server: embedding_messages.OpenGroup(
+                group.group_id,
+                group.table_ids,
+                [table.name for table in tables],
+                [table.remote_rows.spec for table in tables],
+                optimizer_index,
+                self._client.recent_steps[optimizer_index].latest_step,
+                len(hosts),
+                self._row_reader.num_partitions,
+                hosts.count(host),
+                self._worker.job.embedding_memory_bytes,
+            )
+            for server, host in enumerate(hosts)
+        }
+        for server, files in self._client.send_request_per_server(commands, embedding_messages.ServerFiles).items():
+            # Containers that share their network and processes may still have other files.
+            if hosts[server] == host_id() and os.path.isdir(files.path):
+                if server not in self._shared_rows:
+                    self._shared_rows[server] = SharedRows(server, files, self._worker.rank // hosts.count(host_id()))
+                    self._client.local_handlers[server] = self._shared_rows[server].handle
+                self._shared_rows[server].open_group(commands[server])
 
     def _record_rows_saved_by_script(self) -> None:
         """Records that the script saves the rows itself. Otherwise the run keeps its last checkpoint, and warns."""
@@ -173,11 +213,13 @@ class WorkerEmbeddingTables(Extension):
                 runtime.embedding_calls, runtime.job, runtime.directory.name, self._host_address
             )
             addresses = embedding_messages.server_addresses(self._server_addresses_per_host)
-            self._row_reader = RemoteRowReader(
-                EmbeddingClient(addresses, self._auth_key),
-                EmbeddingClient(addresses, self._auth_key),
-                self._refresh_recent_steps,
-            )
+            workers_per_server = 0 if runtime.job.servers_apart else runtime.job.workers // len(addresses)
+            num_partitions = min(max(workers_per_server, 1), embedding_messages.MAX_PARTITIONS)
+            num_partitions = runtime.embedding_calls.set_shared_value_if_absent("partitions", bytes([num_partitions]))[
+                0
+            ]
+            client = EmbeddingClient(addresses, self._auth_key)
+            self._row_reader = RemoteRowReader(client, num_partitions, self._refresh_recent_steps)
             self._report_tables_to_launcher()  # no server starts until the launcher has connected to its host
         return self._row_reader
 
@@ -242,19 +284,15 @@ class WorkerEmbeddingTables(Extension):
         servers.
         """
         if self._owner_pid == os.getpid():  # a process forked by the script takes no steps
-            self._merge_into_recent_steps(
-                {
-                    index: self._runtime.embedding_calls.take_unreported_steps(index)
-                    for index in self._tables_by_optimizer
-                }
-            )
+            for index in self._tables_by_optimizer:
+                self._add_recent_steps(index, self._runtime.embedding_calls.take_unreported_steps(index))
 
-    def _merge_into_recent_steps(self, new_steps: dict[int, RecentSteps]) -> None:
-        job, recent_steps = self._worker.job, self._client.recent_steps
-        max_steps = 1 if job.pace.is_synchronous else job.worker_limit
-        self._client.recent_steps = {
-            i: recent_steps.get(i, RecentSteps()).merge_newer(new, max_steps) for i, new in new_steps.items()
-        }
+    def _add_recent_steps(self, index: int, new: RecentSteps) -> None:
+        """Replaces the client's ``recent_steps`` if there is news, which makes the next lookup read its rows anew."""
+        client, job = self._client, self._worker.job
+        if (old := client.recent_steps.get(index)) is None or new.latest_step > old.latest_step:
+            merged = (old or RecentSteps()).merge_newer(new, 1 if job.pace.is_synchronous else job.worker_limit)
+            client.recent_steps = {**client.recent_steps, index: merged}
 
     def remote_parameters(self, index: int) -> list[nn.Parameter]:
         return self._tables_by_optimizer[index].parameters if index in self._tables_by_optimizer else []
@@ -266,47 +304,55 @@ class WorkerEmbeddingTables(Extension):
 
     def after_step(self, index: int, gradient_weights: dict[int, float]) -> None:
         if (optimizer_tables := self._tables_by_optimizer.get(index)) is not None:
+            self._refresh_recent_steps()
+            self._start_applying_steps()
             for table in optimizer_tables.tables:
                 table.active_rows.after_step()
-                if self._runtime.is_main:
+            if self._row_reader is not None and self._row_reader.warnings and self._runtime.is_main:
+                for table in optimizer_tables.tables:
                     for text in table.remote_rows.take_new_warnings(table.name.removesuffix(".weight")):
                         self._runtime.show_notice(text)
             self._worker.dist_optimizers[index].replica.nonfinite_embedding_names = []
-            self._refresh_recent_steps()
-            self._client.tell_servers_to_apply_steps()
+
+    def _start_applying_steps(self) -> None:
+        """Takes this worker's share of the step. The next request would apply it, too, but while others wait."""
+        if self._owner_pid != os.getpid():
+            return
+        if self._worker.job.servers_apart:
+            self._client.send_without_waiting(dict.fromkeys(range(len(self._client))))
+        elif self._shared_rows:
+            local = [*self._shared_rows.values()]
+            local[self._worker.rank % len(local)].step_first_partition(self._client.recent_steps)
 
     def _push_gradients(self, optimizer_tables: _OptimizerTables, slot: int, *, skip_gradient: bool = False) -> None:
         """Blocks until all servers have stored the gradients. Raises ConfigError, HostError."""
+        assert self._row_reader is not None
         _check_nothing_loaded_after_wrap(optimizer_tables)
         self._refresh_recent_steps()
-        gradients_by_server = [list[embedding_messages.TableGradient]() for _ in range(len(self._client))]
-        groups, not_finite = optimizers.get_hyperparameters(optimizer_tables.optimizer), []
-        group_indices = {
-            id(p): group_index
-            for group_index, group in enumerate(optimizer_tables.optimizer.param_groups)
-            for p in group["params"]
-        }
-        for table in optimizer_tables.tables:
-            if not skip_gradient and (gradient := table.active_rows.row_gradient()) is not None:
-                if not gradient.values.sum(dtype=torch.float64).isfinite():
-                    not_finite.append(table.name)
-                settings = optimizers.encode_hyperparameters([groups[group_indices[id(table.active_rows.weight)]]])
-                for server_gradients, encoded_arrays in zip(
-                    gradients_by_server,
-                    _split_gradient_by_server(table, gradient, len(gradients_by_server)),
-                    strict=True,
-                ):
-                    server_gradients.append(
-                        embedding_messages.TableGradient(
-                            table.table_id, *encoded_arrays, type(optimizer_tables.optimizer).__name__, settings
-                        )
-                    )
-        commands = [
-            embedding_messages.StoreGradients(
-                optimizer_tables.index, self._worker.rank, self._num_restarts, slot, server_gradients
-            )
-            for server_gradients in gradients_by_server
-        ]
+        optimizer, not_finite = optimizer_tables.optimizer, list[str]()
+        by_server = [dict[int, embedding_messages.GroupGradient]() for _ in range(len(self._client))]
+        param_groups = _param_group_indices(optimizer)
+        for group in () if skip_gradient else optimizer_tables.groups:
+            tables = [self._tables[table] for table in group.table_ids]
+            gradients = {
+                number: gradient
+                for number, table in enumerate(tables)
+                if (gradient := table.active_rows.row_gradient()) is not None
+            }
+            if not gradients:
+                continue
+            pieces, may_be_infinite = split_gradient(group, gradients, len(by_server), self._row_reader.num_partitions)
+            if may_be_infinite:
+                not_finite += [tables[number].name for number in gradients if not _is_finite(gradients[number].values)]
+            stepped = {number: param_groups[id(tables[number].active_rows.weight)] for number in gradients}
+            for server_gradients, server_pieces in zip(by_server, pieces, strict=True):
+                server_gradients[group.group_id] = embedding_messages.GroupGradient(stepped, server_pieces)
+        sender = optimizer_tables.index, self._worker.rank, self._num_restarts, slot
+        settings = (
+            type(optimizer).__name__,
+            optimizers.encode_hyperparameters(optimizers.get_hyperparameters(optimizer)),
+        )
+        commands = [embedding_messages.StoreGradients(*sender, *settings, gradients) for gradients in by_server]
         self._client.send_request_per_server(dict(enumerate(commands)), embedding_messages.Acknowledged)
         self._worker.dist_optimizers[optimizer_tables.index].replica.nonfinite_embedding_names = not_finite
         if not_finite:
@@ -330,7 +376,8 @@ class WorkerEmbeddingTables(Extension):
 
     def _take_checkpoint_snapshots(self, checkpoint: int, recent: dict[int, RecentSteps]) -> EmbeddingManifest:
         self._refresh_recent_steps()
-        self._merge_into_recent_steps({index: recent.get(index, RecentSteps()) for index in self._tables_by_optimizer})
+        for index in self._tables_by_optimizer.keys() & recent.keys():
+            self._add_recent_steps(index, recent[index])
         command = embedding_messages.TakeSnapshots(checkpoint, [table.table_id for table in self._tables])
         size_bytes = sum(
             response.size_bytes for response in self._client.broadcast_request(command, embedding_messages.SnapshotSize)
@@ -430,26 +477,9 @@ def _check_nothing_loaded_after_wrap(optimizer_tables: _OptimizerTables) -> None
         )
 
 
-def _split_gradient_by_server(
-    table: _ServerBackedTable, gradient: RowGradient, num_servers: int
-) -> list[tuple[Any, Any, Any, Any]]:
-    """Splits a gradient by server. Returns for each server the bytes of the ids, their gradient, all looked-up ids
-    (None if they are the same ids), and their occurrence counts.
-    """
-    values, id_positions_per_server = (
-        gradient.values.to(DTYPES_BY_NAME[table.remote_rows.spec.dtype]),
-        id_positions_by_server(gradient.ids, num_servers),
-    )
-    are_same = torch.equal(gradient.ids, gradient.lookup_ids)
-    lookup_positions_per_server = (
-        id_positions_per_server if are_same else id_positions_by_server(gradient.lookup_ids, num_servers)
-    )
-    return [
-        (
-            tensor_to_bytes(gradient.ids[id_positions]),
-            tensor_to_bytes(values if isinstance(id_positions, slice) else values.index_select(0, id_positions)),
-            None if are_same else tensor_to_bytes(gradient.lookup_ids[lookup_positions]),
-            tensor_to_bytes(gradient.lookup_counts[lookup_positions]),
-        )
-        for id_positions, lookup_positions in zip(id_positions_per_server, lookup_positions_per_server, strict=True)
-    ]
+def _param_group_indices(optimizer: optim.Optimizer) -> dict[int, int]:
+    return {id(p): index for index, group in enumerate(optimizer.param_groups) for p in group["params"]}
+
+
+def _is_finite(values: Tensor) -> bool:
+    return bool(values.sum(dtype=torch.float64).isfinite())

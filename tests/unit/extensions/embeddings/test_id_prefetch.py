@@ -40,11 +40,11 @@ def assert_guessed(learner: BatchIdPredictor, script: Script, batch: Any) -> Non
     expected: dict[int, set[int]] = {}
     for table, lookup_ids in script(batch):
         expected.setdefault(table, set()).update(lookup_ids.reshape(-1).tolist())
-    guessed = learner.predict_ids(batch)
-    assert all(guessed_ids.dtype == torch.int64 for guessed_ids in guessed.values())
-    assert {table: guessed_ids.tolist() for table, guessed_ids in guessed.items()} == {
-        k: sorted(v) for k, v in expected.items()
-    }
+    guessed: dict[int, set[int]] = {}
+    for table, guessed_ids in learner.predict_ids(batch):
+        assert guessed_ids.dtype == torch.int64
+        guessed.setdefault(table, set()).update(guessed_ids.reshape(-1).tolist())
+    assert guessed == expected
 
 
 def table_0_script(*parts: Callable[[Any], Tensor]) -> Script:
@@ -128,7 +128,7 @@ def test_long_evaluation_keeps_training_id_locations() -> None:
         table_0_script(lambda b: b["x"]),
     )
     train(learner, training, [ids(8, 3)])
-    assert learner.predict_ids({"x": ids(4)}) == {}
+    assert learner.predict_ids({"x": ids(4)}) == []
     train(learner, evaluation, *({"x": ids(4)} for _ in range(100)))
     assert_guessed(learner, training, [ids(8, 3)])
     assert_guessed(learner, evaluation, {"x": ids(4)})
@@ -158,7 +158,7 @@ def test_values_are_not_compared_after_few_batches() -> None:
 
     learner = BatchIdPredictor()
     assert [compares() for _ in range(20)] == [True] * 3 + [False] * 17
-    assert list(learner.predict_ids(ids(8))) == [1]
+    assert [table for table, _ in learner.predict_ids(ids(8))] == [1]
 
 
 @pytest.mark.parametrize("convert", [lambda x: x, lambda x: x.view(torch.int64), torch.clone])
@@ -166,7 +166,7 @@ def test_uint64_ids_keep_bits(convert: Callable[[Tensor], Tensor]) -> None:
     learner = BatchIdPredictor()
     train(learner, table_0_script(lambda x: convert(x[:, 1])), (-ids(8, 2)).view(torch.uint64))
     batch = torch.tensor([[0, 2**64 - 1], [0, 5], [0, 2**63]], dtype=torch.uint64)
-    assert learner.predict_ids(batch)[0].tolist() == [-(2**63), -1, 5]
+    assert learner.predict_ids(batch)[0][1].tolist() == [[-1], [5], [-(2**63)]]
 
 
 def test_views_are_detected_in_inference_mode() -> None:
@@ -179,12 +179,11 @@ def test_views_are_detected_in_inference_mode() -> None:
 def test_no_batch_is_kept_alive() -> None:
     learner, batch = BatchIdPredictor(), [ids(8, 3), ids(1)]
     train(learner, lambda b: [(0, b[0][:, 1]), (1, b[0][:, 2].clone()), (2, b[1])], batch)
-    guessed = learner.predict_ids(batch)
+    assert len(learner.predict_ids(batch)) == 3
     tensor, storages = weakref.ref(batch[0]), [StorageWeakRef(leaf.untyped_storage()) for leaf in batch]
     del batch
     assert tensor() is None
     assert all(storage.expired() for storage in storages)
-    assert len(guessed) == 3
     learner.learn_id_location(3, ids(8))
 
 

@@ -8,6 +8,7 @@ import signal
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -16,24 +17,25 @@ import torch
 from msgspec.structs import replace
 
 from paceline.errors import ConfigError, HostError
-from paceline.extensions.embeddings import lookup_kernels, row_table
-from paceline.extensions.embeddings.row_records import extract_admission_counters
-from paceline.extensions.embeddings.row_store import RowStore, decode_metadata
+from paceline.extensions.embeddings import record_log, row_table
+from paceline.extensions.embeddings.row_files import RowDirectory
+from paceline.extensions.embeddings.row_records import decode_metadata, extract_admission_counters
+from paceline.extensions.embeddings.row_store import RowStore
 from paceline.extensions.embeddings.table_spec import TableSpec
 from tests.support.embeddings.stores import (
     ADAGRAD,
     ID_POOL,
     SPARSE_ADAM,
     SPEC,
+    OneTable,
     live_row_bytes,
     random_gradient,
     random_ids,
     snapshot_records,
-    train,
 )
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
-Work = Callable[[RowStore], None]
+Work = Callable[[OneTable], None]
 
 
 @pytest.fixture(autouse=True)
@@ -50,10 +52,10 @@ def files(directory: Path) -> dict[str, bytes]:
 
 @contextmanager
 def at_each_line(call: Callable[[], None]) -> Iterator[None]:
-    """Calls ``call`` before each line of row_table.py, which makes all stores whose order matters."""
+    """Calls ``call`` before each line of row_table.py and record_log.py, which make all writes whose order matters."""
 
     def trace(frame: Any, event: str, argument: Any) -> Any:
-        if frame.f_code.co_filename != row_table.__file__:
+        if frame.f_code.co_filename not in (row_table.__file__, record_log.__file__):
             return None
         call()
         return trace
@@ -66,23 +68,25 @@ def at_each_line(call: Callable[[], None]) -> Iterator[None]:
         sys.settrace(before)
 
 
-def outcome(store: RowStore) -> Any:
+def outcome(store: OneTable) -> Any:
     head = store.snapshot().encoded_metadata
     state = (
-        store.num_steps,
-        store.last_applied_step,
+        store.steps,
         decode_metadata(head).optimizer_scalars,
         bytes(extract_admission_counters(head)),
     )
     return store.read(ID_POOL[:3000])[0].numpy().tobytes(), state, live_row_bytes(store)
 
 
-def survives_kills(directory: Path, spec: TableSpec, prepare: Work, work: Work) -> list[bool]:
+def survives_kills(
+    directory: Path, spec: TableSpec, prepare: Work, work: Work, memory_bytes: int = 2**40
+) -> list[bool]:
     """Kills ``work`` after each line that changes a file, and repeats it in a new store. Returns for each kill whether
     the result is that of no kill."""
     start, copy = directory / "start", directory / "copy"
-    prepare(RowStore(spec, start))
-    store, lines = RowStore(spec, shutil.copytree(start, copy)), itertools.count()
+    open_store = partial(OneTable, spec, memory_bytes=memory_bytes)
+    prepare(open_store(start))
+    store, lines = open_store(shutil.copytree(start, copy)), itertools.count()
     last, moments = [files(copy)], []
 
     def note() -> None:
@@ -99,20 +103,20 @@ def survives_kills(directory: Path, spec: TableSpec, prepare: Work, work: Work) 
         shutil.copytree(start, copy)
         if not (child := os.fork()):
             try:
-                store, left = RowStore(spec, copy), itertools.count(moment, -1)
+                store, left = open_store(copy), itertools.count(moment, -1)
                 with at_each_line(lambda left=left: None if next(left) else os.kill(os.getpid(), signal.SIGKILL)):
                     work(store)
             finally:
                 os._exit(1)
         assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == -signal.SIGKILL
-        work(store := RowStore(spec, copy))
+        work(store := open_store(copy))
         results.append(outcome(store) == expected)
-        assert len([*copy.glob("records.*"), *copy.glob("index.*")]) == 2
+        assert len([*copy.glob("records.*")]) == 1
     return results
 
 
 def steps(numbers: list[int], optimizer: Any = SPARSE_ADAM, size: int = 700) -> Work:
-    def work(store: RowStore) -> None:
+    def work(store: OneTable) -> None:
         for number in numbers:
             store.apply_step(number, random_gradient(random_ids(number, size, 3000), seed=number), optimizer)
 
@@ -138,8 +142,21 @@ def test_killed_step_is_applied_exactly_once(tmp_path: Path, spec: TableSpec, pr
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("memory_bytes", [1, 2**40], ids=["spilled", "after a snapshot"])
+def test_killed_step_that_moves_and_compacts_records_is_applied_once(tmp_path: Path, memory_bytes: int) -> None:
+    def prepare(store: OneTable) -> None:
+        steps([1], size=5000)(store)
+        store.snapshot()
+
+    results = survives_kills(tmp_path, SPEC, prepare, steps([2], size=5000), memory_bytes)
+    assert len(results) >= 20
+    assert all(results)
+    assert OneTable(SPEC, tmp_path / "copy").store.files.state.log_end > len(random_ids(1, 5000, 3000).unique()) * 2
+
+
+@pytest.mark.slow
 def test_killed_restore_can_be_repeated(tmp_path: Path) -> None:
-    steps([1, 2, 3, 4])(old := RowStore(SPEC, None))
+    steps([1, 2, 3, 4])(old := OneTable(SPEC))
     head, records = snapshot_records(old.snapshot())
     results = survives_kills(tmp_path, SPEC, steps([]), lambda store: store.restore(head, records))
     assert len(results) >= 7
@@ -149,11 +166,9 @@ def test_killed_restore_can_be_repeated(tmp_path: Path) -> None:
 def test_kills_detect_rows_written_before_commit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     commit = row_table.RowTableFiles.commit
 
-    def mutant(table: Any, state: Any, places: Any, counters: Any) -> None:
-        lookup_kernels.scatter_records(
-            table._record_file.records, places[places >= 0], table.staging_buffer(len(places))[places >= 0]
-        )
-        commit(table, state, places, counters)
+    def mutant(table: Any, tables: Any, addresses: Any, *args: Any, **changes: Any) -> None:
+        table.log.write(addresses[addresses >= 0], table.staging_buffer(len(addresses))[addresses >= 0])
+        commit(table, tables, addresses, *args, **changes)
 
     monkeypatch.setattr(row_table.RowTableFiles, "commit", mutant)
     assert not all(survives_kills(tmp_path, SPEC, steps([1]), steps([2])))
@@ -173,9 +188,9 @@ def limit_file_size(size_bytes: int) -> Iterator[None]:
 @pytest.mark.parametrize("reopens", [False, True])
 def test_step_on_full_disk_changes_nothing_and_works_later(tmp_path: Path, reopens: bool) -> None:
     spec = replace(SPEC, admission_threshold=2)
-    store, expected, failures = RowStore(spec, tmp_path), RowStore(spec, None), 0
+    store, expected, failures = OneTable(spec, tmp_path, 1), OneTable(spec), 0
     for number in range(1, 5):
-        work, before = steps([number], size=1500), outcome(store)
+        work, before = steps([number], size=5000), outcome(store)
         snapshot, step_boundary = store.snapshot(), snapshot_records(store.snapshot())[1]
         for size_bytes in (10_000, 50_000, 120_000):
             try:
@@ -186,27 +201,15 @@ def test_step_on_full_disk_changes_nothing_and_works_later(tmp_path: Path, reope
                 failures += 1
             assert outcome(store)[:2] == before[:2]  # the records may have got the optimizer's columns
         assert (snapshot.read_next_records(10**6) == step_boundary).all()
-        work(store := RowStore(spec, tmp_path) if reopens else store)
+        work(store := OneTable(spec, tmp_path, 1) if reopens else store)
         work(expected)
     assert failures > 5
     assert outcome(store) == outcome(expected)
 
 
-def test_rows_only_on_disk_are_read(tmp_path: Path) -> None:
-    store = RowStore(SPEC, tmp_path)
-    train([store], [1], size=20_000, pool=20_000)
-    expected = store.read(ID_POOL)[0]
-    store.drop_from_memory()
-    assert torch.equal(store.read(ID_POOL)[0], expected)
-
-
-def test_directory_with_mismatched_or_damaged_rows_is_rejected(tmp_path: Path) -> None:
-    steps([1])(RowStore(SPEC, tmp_path))
+def test_directory_with_mismatched_rows_is_rejected(tmp_path: Path) -> None:
+    steps([1])(OneTable(SPEC, tmp_path))
     with pytest.raises(ConfigError, match="5 values of float32"):
-        RowStore(replace(SPEC, embedding_dim=4), tmp_path)
-    for name in ("index.*", "records.*"):
-        next(tmp_path.glob(name)).unlink()
-        with pytest.raises(ConfigError, match="damaged"):
-            RowStore(SPEC, tmp_path)
+        OneTable(replace(SPEC, embedding_dim=4), tmp_path)
     with pytest.raises(HostError, match="cannot be opened"):
-        RowStore(SPEC, tmp_path / "commit" / "rows")
+        RowStore([SPEC], RowDirectory(tmp_path / "commit" / "rows"))

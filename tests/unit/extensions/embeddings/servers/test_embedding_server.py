@@ -2,37 +2,35 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import closing
 from pathlib import Path
 
 import pytest
 import torch
+from msgspec.structs import replace
 
 from paceline.extensions.embeddings.servers import embedding_messages
 from paceline.extensions.embeddings.servers.embedding_server import EmbeddingServer
-from paceline.extensions.embeddings.servers.tensor_encoding import bytes_to_tensor, tensor_to_bytes
+from paceline.extensions.embeddings.servers.shared_rows import SharedRows
+from paceline.extensions.embeddings.servers.tensor_encoding import bytes_to_tensor
 from paceline.protocol.applied_steps import AppliedStep, RecentSteps, steps_to_apply
-from tests.fuzz.embedding_conversations import IDS, SPEC, gradient
+from tests.fuzz.embedding_conversations import OPEN, QUERY, SPEC, gradient, new_server
 from tests.support.embeddings.requests import send_request
 
 FIRST, SECOND, THIRD = AppliedStep(1, {0: 1.0, 1: 3.0}), AppliedStep(2, {1: 5.0}), AppliedStep(3, {})
 
 
 def value(server: EmbeddingServer, *steps: AppliedStep) -> float:
-    (part,) = send_request(
-        server, embedding_messages.ReadRows([embedding_messages.RowQuery(0, tensor_to_bytes(IDS))]), *steps
-    ).results
-    return bytes_to_tensor(part.values, torch.float64).unique().item()
+    (pieces,) = send_request(server, embedding_messages.ReadRows([QUERY]), *steps).results
+    return torch.cat([bytes_to_tensor(piece.values, torch.float64) for piece in pieces]).unique().item()
 
 
 @pytest.fixture
-def server(tmp_path: Path) -> Iterator[EmbeddingServer]:
+def server(tmp_path: Path) -> EmbeddingServer:
     """Has the gradients 4 of worker 0, and 8 of worker 1."""
-    with closing(EmbeddingServer(0, tmp_path)) as new_server:
-        for order in (embedding_messages.OpenTable(0, "users", SPEC, 0, 0), gradient(0, 4.0), gradient(1, 8.0)):
-            assert not isinstance(send_request(new_server, order), embedding_messages.RequestFailed)
-        yield new_server
+    created = new_server(tmp_path)
+    for order in (OPEN, gradient(0, 4.0), gradient(1, 8.0)):
+        assert not isinstance(send_request(created, order), embedding_messages.RequestFailed)
+    return created
 
 
 def test_recent_steps_keep_latest_steps_and_first_seen_weights() -> None:
@@ -58,9 +56,22 @@ def test_new_gradient_replaces_previous_only_after_step(server: EmbeddingServer)
 
 def test_restarted_server_keeps_gradients_and_steps(server: EmbeddingServer, tmp_path: Path) -> None:
     send_request(server, gradient(1, 100.0), FIRST)
-    server.close()
-    with closing(EmbeddingServer(0, tmp_path)) as new:
-        assert value(new, FIRST, SECOND) == -107.0
+    assert value(new_server(tmp_path), FIRST, SECOND) == -107.0
+
+
+def test_worker_and_server_share_gradients_and_steps(server: EmbeddingServer) -> None:
+    (worker := SharedRows(0, send_request(server, OPEN), first_partition=1)).open_group(OPEN)
+    worker.step_first_partition({0: RecentSteps(1, (FIRST,))})
+    assert value(server, FIRST) == -7.0
+    worker.handle(gradient(1, 100.0), {0: RecentSteps(1, (FIRST,))})
+    assert value(server, SECOND) == -107.0
+    (pieces,) = worker.handle(embedding_messages.ReadRows([QUERY]), {0: RecentSteps(2, (SECOND,))}).results
+    assert {value for piece in pieces for value in bytes_to_tensor(piece.values, torch.float64).tolist()} == {-107.0}
+
+
+def test_group_that_differs_between_workers_is_refused(server: EmbeddingServer) -> None:
+    assert "different models: films" in str(send_request(server, replace(OPEN, names=["films"])))
+    assert "different models: users" in str(send_request(server, replace(OPEN, specs=[replace(SPEC, init_scale=1.0)])))
 
 
 def test_norm_uses_average_and_changes_nothing(server: EmbeddingServer) -> None:

@@ -2,29 +2,23 @@
 
 from __future__ import annotations
 
-from contextlib import closing
 from pathlib import Path
 
 import pytest
 import torch
+from msgspec.structs import replace
 
 import paceline
+from paceline.extensions.embeddings import row_store
+from paceline.extensions.embeddings.memory_budget import MemoryBudget
 from paceline.extensions.embeddings.servers import embedding_messages
-from paceline.extensions.embeddings.servers.embedding_server import EmbeddingServer
-from paceline.extensions.embeddings.servers.tensor_encoding import tensor_to_bytes
 from paceline.protocol.applied_steps import AppliedStep
-from paceline.system import host_limits
-from tests.fuzz.embedding_conversations import IDS, SPEC, gradient
+from tests.fuzz.embedding_conversations import OPEN, QUERY, gradient, new_server
 from tests.support.embeddings.requests import send_request
 
 
-def fake_free_memory(kilobytes: int, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (directory / "meminfo").write_text(f"MemAvailable: {kilobytes} kB\n")
-    monkeypatch.setattr(host_limits, "_PROC", directory)
-
-
-def test_memory_warning_is_issued_once_before_index_doubles(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    fake_free_memory(28_000, tmp_path, monkeypatch)
+def test_memory_warning_is_issued_once_before_index_doubles(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(row_store, "_budget_of_process", MemoryBudget(14_000_000))
     table, size = paceline.Embedding(1), 100_000
     optimizer = torch.optim.SGD(table.parameters(), lr=0.1)
 
@@ -40,14 +34,9 @@ def test_memory_warning_is_issued_once_before_index_doubles(tmp_path: Path, monk
     train(range(7, 14))
 
 
-def test_server_sends_memory_warning_with_rows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    fake_free_memory(1, tmp_path, monkeypatch)
-    with closing(EmbeddingServer(0, tmp_path)) as server:
-        send_request(server, embedding_messages.OpenTable(0, "users", SPEC, 0, 0))
-        send_request(server, gradient(0, 4.0))
-        (part,) = send_request(
-            server,
-            embedding_messages.ReadRows([embedding_messages.RowQuery(0, tensor_to_bytes(IDS))]),
-            AppliedStep(1, {0: 1.0}),
-        ).results
-    assert ["outgrowing" in warning.what for warning in part.warnings] == [True]
+def test_server_sends_memory_warning_with_rows(tmp_path: Path) -> None:
+    server = new_server(tmp_path)
+    send_request(server, replace(OPEN, memory_limit_bytes=1000))
+    send_request(server, gradient(0, 4.0))
+    response = send_request(server, embedding_messages.ReadRows([QUERY]), AppliedStep(1, {0: 1.0}))
+    assert {(table, "outgrowing" in warning.what) for table, warning in response.warnings} == {(0, True)}

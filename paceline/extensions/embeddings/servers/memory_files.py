@@ -1,0 +1,62 @@
+"""Creates and holds the memory files of a host's rows in the supervisor, so that they outlive workers and servers.
+
+The kernel frees them when all these processes have ended, however that happens.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import socket
+from contextlib import suppress
+from pathlib import Path
+
+from paceline.network.shared_port import check_peer_uid
+from paceline.system.host_limits import raise_open_file_limit_if_near
+from paceline.system.socket_frames import receive_frame, send_frame
+from paceline.system.system_calls import memfd_create
+
+_REQUEST_TIMEOUT_S = 5.0
+_MAX_PATH_BYTES = 4096
+
+
+class MemoryFileHolder:
+    """Answers the requests of ``RowDirectory`` for files below ``directory``, at the socket ``address``."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory, self._fd_by_path = directory, dict[Path, int]()
+        self.address, self.listener = b"\0paceline-rows-" + os.urandom(12).hex().encode(), socket.socket(socket.AF_UNIX)
+        self.listener.bind(self.address)
+        self.listener.listen(socket.SOMAXCONN)
+
+    def answer_request(self) -> None:
+        """Call it when ``listener`` is readable."""
+        with suppress(OSError), self.listener.accept()[0] as sock:
+            sock.settimeout(_REQUEST_TIMEOUT_S)
+            check_peer_uid(sock)
+            name, code = os.fsdecode(bytes(receive_frame(sock, _MAX_PATH_BYTES))), 0
+            try:
+                self._create(Path(name)) if name else self._close_deleted()
+            except OSError as error:
+                code = error.errno or errno.EIO
+            send_frame(sock, code.to_bytes(4, "little"))
+
+    def close(self) -> None:
+        """Closes this process's descriptors."""
+        self.listener.close()
+        while self._fd_by_path:
+            os.close(self._fd_by_path.popitem()[1])
+
+    def _create(self, path: Path) -> None:
+        if not path.is_relative_to(self._directory):
+            raise OSError(errno.EINVAL, os.strerror(errno.EINVAL))
+        if not path.is_symlink():
+            if path in self._fd_by_path:
+                os.close(self._fd_by_path.pop(path))
+            fd = self._fd_by_path[path] = memfd_create("paceline-rows")
+            raise_open_file_limit_if_near(fd)
+            path.symlink_to(f"/proc/{os.getpid()}/fd/{fd}")
+
+    def _close_deleted(self) -> None:
+        for path in [path for path in self._fd_by_path if not path.is_symlink()]:
+            os.close(self._fd_by_path.pop(path))

@@ -1,0 +1,65 @@
+"""Divides tables into groups that share a store, and a group's keys and gradient among servers and partitions."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import NamedTuple, TypeVar
+
+import numpy as np
+import torch
+from msgspec.structs import replace
+
+from paceline.core.params.flat_layout import DTYPES_BY_NAME
+from paceline.extensions.embeddings import lookup_kernels
+from paceline.extensions.embeddings.row_gradient import RowGradient, concatenate_keys
+from paceline.extensions.embeddings.servers.embedding_messages import MAX_GROUP_TABLES, GradientPiece
+from paceline.extensions.embeddings.servers.tensor_encoding import encode_keys, tensor_to_bytes
+from paceline.extensions.embeddings.table_spec import TableSpec
+
+T = TypeVar("T")
+
+
+class TableGroup(NamedTuple):
+    group_id: int
+    table_ids: list[int]
+    spec: TableSpec  # of all its tables, but for the seed
+
+
+def divide_into_groups(tables: Mapping[int, tuple[TableSpec, int]], first_group_id: int) -> list[TableGroup]:
+    """``tables``: the spec and the parameter group of each table of one optimizer."""
+    alike = dict[tuple[TableSpec, int], list[int]]()
+    for table, (spec, param_group) in tables.items():
+        alike.setdefault((replace(spec, seed=0), param_group), []).append(table)
+    groups = [
+        (members[start : start + MAX_GROUP_TABLES], spec)
+        for (spec, _), members in alike.items()
+        for start in range(0, len(members), MAX_GROUP_TABLES)
+    ]
+    return [TableGroup(group_id, *group) for group_id, group in enumerate(groups, first_group_id)]
+
+
+def split_gradient(
+    group: TableGroup, gradients: Mapping[int, RowGradient], num_servers: int, num_partitions: int
+) -> tuple[list[list[GradientPiece]], bool]:
+    """Returns the pieces for each server and partition, and False if all values are certainly finite. ``gradients``: by
+    the table's index in the group."""
+    parts = [gradient._replace(tables=gradient.tables + table) for table, gradient in gradients.items()]
+    tables, ids, counts = concatenate_keys(parts)
+    values = parts[0].values.contiguous() if len(parts) == 1 else torch.cat([part.values for part in parts])
+    values = values.to(DTYPES_BY_NAME[group.spec.dtype])
+    order, slices = lookup_kernels.route_ids(ids, num_servers, num_partitions)
+    pieces = []
+    for part in slices:
+        positions = order[part]  # ascending, so those with values come first
+        piece_values = lookup_kernels.gather_rows(
+            values, torch.from_numpy(positions[: positions.searchsorted(len(values))])
+        )
+        keys = encode_keys(tables.take(positions), ids.take(positions))
+        piece_counts = counts.take(positions).astype(np.uint32).view(np.uint8).data
+        pieces.append(GradientPiece(keys, piece_counts, tensor_to_bytes(piece_values)))
+    return by_server(pieces, num_partitions), not math.isfinite(values.sum())
+
+
+def by_server(of_partitions: list[T], num_partitions: int) -> list[list[T]]:
+    return [of_partitions[start : start + num_partitions] for start in range(0, len(of_partitions), num_partitions)]
