@@ -21,7 +21,6 @@ from paceline.core.variables.saved_variables import SavedVariables
 from paceline.events import Epoch, Metric, Notice, Process, RunInfo, Summary, Wrapped
 from paceline.extensions.embeddings.export_file import ExportedTableMetadata, ExportMetadata, LookupOptions
 from paceline.extensions.embeddings.row_records import OptimizerStateColumn, RecordLayout, TableMetadata
-from paceline.extensions.embeddings.row_table import CommittedTableState
 from paceline.extensions.embeddings.table_spec import TableSpec
 from paceline.protocol.data_changes import DataSummary
 from paceline.run_lock import _Owner
@@ -43,7 +42,6 @@ KEYS: dict[Any, str] = {
     _ManifestEntry: "size_bytes sha256",
     _HeaderEntry: "dtype shape data_offsets",
     TableSpec: "width dtype seed scale admit expire_steps expire_s distinct_ids",
-    CommittedTableState: "head applied dropped_at restored_at records_file index_file entries redo",
     OptimizerStateColumn: "name width start",
     RecordLayout: "width dtype state optimizer",
     TableMetadata: "spec layout rows steps time_s scalars",

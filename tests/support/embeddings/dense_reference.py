@@ -6,8 +6,8 @@ have applied the same gradients as the run, with the same weights, in the same o
     dense_reference.py EPOCHS [FAULT@STEP ...]
 
 Faults, each once: ``server`` kills an embedding server, ``keeper`` their parent, ``stop`` is Ctrl-C. Worker 1 kills
-itself ``between`` two servers' gradients, ``before`` its dense gradient, or ``after`` the step but before the servers
-know of it. ``both`` kills the servers and all workers then. ``grow@0`` adds a table that gets new rows in each step.
+itself ``between`` two servers' gradients, ``before`` its dense gradient, ``after`` the step but before any
+row has changed, or ``within`` the copy of the changed rows, where it holds a lock. ``both`` kills the servers and all workers then. ``grow@0`` adds a table that gets new rows in each step.
 """
 
 import json
@@ -23,7 +23,8 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import paceline
-from paceline.extensions.embeddings.servers import embedding_client, worker_tables
+from paceline.extensions.embeddings.record_log import RecordLog
+from paceline.extensions.embeddings.servers import gradient_buffers, worker_tables
 
 SAMPLES, IDS, WIDTH = 250, 40, 3
 run, faults = paceline.init(), [word.split("@") for word in sys.argv[2:]]
@@ -53,14 +54,19 @@ def die():
 
 
 def install_faults():
-    tables, client = worker_tables.WorkerEmbeddingTables, embedding_client.EmbeddingClient
-    send, follow, try_to_send = tables.send_gradients, tables.after_step, client._try_to_send
+    tables, buffers = worker_tables.WorkerEmbeddingTables, gradient_buffers.GradientBuffers
+    send, follow, put, write = tables.send_gradients, tables.after_step, buffers.put, RecordLog.write
 
-    def sending(self, server, request):
-        is_sent = try_to_send(self, server, request)
-        if b"StoreGradients" in request[:4096] and is_due("between"):
+    def stored(self, command):
+        put(self, command)
+        if is_due("between"):
             die()
-        return is_sent
+
+    def written(self, addresses, records):
+        if len(addresses) > 1 and is_due("within"):
+            write(self, addresses[:1], records[:1])
+            die()
+        write(self, addresses, records)
 
     def sent(self, index, *, skip_gradient):
         send(self, index, skip_gradient=skip_gradient)
@@ -82,7 +88,7 @@ def install_faults():
             die()
         follow(self, index, averaged)
 
-    tables.send_gradients, tables.after_step, client._try_to_send = sent, stepped, sending
+    tables.send_gradients, tables.after_step, buffers.put, RecordLog.write = sent, stepped, stored, written
 
 
 class DualTableModel(nn.Module):

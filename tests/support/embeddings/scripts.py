@@ -10,7 +10,7 @@ from tests.support.processes.runner import CommandResult
 DENSE_REFERENCE_SCRIPT, ORACLE_SCRIPT, RATINGS_SCRIPT, LARGE_TABLES_SCRIPT = (
     str(Path(__file__).with_name(f"{name}.py")) for name in ("dense_reference", "oracle", "ratings_script", "large")
 )
-FAULTS = ["server@3", "between@8", "server@12", "before@17", "after@25", "server@30", "both@38"]
+FAULTS = ["server@3", "between@8", "server@12", "before@17", "within@20", "after@25", "server@30", "both@38"]
 
 
 def checked_result(ended: CommandResult, epochs: int) -> dict:

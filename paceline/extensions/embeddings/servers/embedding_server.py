@@ -101,6 +101,9 @@ class EmbeddingServer:
             if not len(command.table_ids) == len(command.names) == len(command.specs):
                 raise ConfigError(f"embedding server {self._server_id} received an invalid group of tables")
             self._rows.open_group(command)
+            with self._rows.all_partitions(command.group_id, {}) as stores:
+                for store in stores:
+                    store.skip_step(command.num_optimizer_steps)
             self._save_registry(replace(self._registry, groups=[*self._registry.groups, command]))
         known = self._registry.groups[min(command.group_id, len(self._registry.groups) - 1)]
         described = [

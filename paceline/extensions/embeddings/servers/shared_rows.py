@@ -87,7 +87,6 @@ class SharedRows:
             directory = self._directory.subdirectory(f"group-{group.group_id}-{partition.number}")
             with partition.locked(fcntl.LOCK_EX):
                 store = RowStore(group.specs, directory, partition.budget, sketch_file)
-                store.skip_step(group.num_optimizer_steps)
                 partition.stores = partition.stores | {group.group_id: store}
                 self.groups = self.groups | {group.group_id: group}
 

@@ -10,9 +10,8 @@ from msgspec.structs import replace
 import paceline
 from paceline.errors import ConfigError
 from paceline.extensions.embeddings import admission_sketch
-from paceline.extensions.embeddings.row_store import RowStore
 from paceline.extensions.embeddings.table_spec import MAX_DISTINCT_IDS
-from tests.support.embeddings.stores import SPEC, live_row_bytes, restore_stores, train
+from tests.support.embeddings.stores import SPEC, OneTable, live_row_bytes, restore_stores, train
 
 SMALL = replace(SPEC, admission_threshold=3, distinct_ids=1000)
 
@@ -37,10 +36,10 @@ def test_sketch_warns_once_at_5_percent_early_admissions() -> None:
 
 @pytest.mark.parametrize(("before", "after"), [(1000, 400_000), (400_000, 1000)])
 def test_sketch_counts_survive_resize_and_resharding(before: int, after: int) -> None:
-    straight, old = RowStore(SMALL), RowStore(replace(SMALL, distinct_ids=before))
+    straight, old = OneTable(SMALL), OneTable(replace(SMALL, distinct_ids=before))
     train([straight], range(1, 7))
     train([old], range(1, 4))
-    new = restore_stores([old], [RowStore(replace(SMALL, distinct_ids=after)) for _ in range(2)])
+    new = restore_stores([old], [OneTable(replace(SMALL, distinct_ids=after)) for _ in range(2)])
     train(new, range(4, 7))
     assert live_row_bytes(*new) == live_row_bytes(straight)
 
@@ -48,7 +47,7 @@ def test_sketch_counts_survive_resize_and_resharding(before: int, after: int) ->
 def test_saved_counter_takes_one_bit_with_admit_2() -> None:
     sketch, ids = np.zeros(admission_sketch.num_counters(SMALL), np.uint8), np.arange(200_000)
     admission_sketch.apply_counter_updates(
-        sketch, admission_sketch.estimate_counts_and_updates(sketch, ids, ids % 9 + 1, 2)[1]
+        sketch, admission_sketch.estimate_counts_and_updates(sketch[None], 0 * ids, ids, ids % 9 + 1, 2)[1]
     )
     assert len(admission_sketch.encode_sketch(sketch)) < 1.1 * len(sketch) / 8
 

@@ -227,20 +227,6 @@ def test_weight_penalty_is_rejected() -> None:
         (table(IDS[3:]).sum() + table.weight.square().sum()).backward()
 
 
-def test_evicted_rows_are_reloaded() -> None:
-    both = []
-    for drops in (False, True):
-        torch.manual_seed(5)
-        table = paceline.Embedding(DIM, dtype=torch.float64)
-        optimizer = optim.Adagrad(table.parameters(), lr=0.1)
-        for _ in range(3):
-            train(table, optimizer, 2)
-            if drops:
-                table.window.row_source.store.drop_from_memory()
-        both.append(table.window.row_source.read(IDS)[0])
-    assert torch.equal(*both)
-
-
 @pytest.mark.long
 def test_table_may_exceed_process_memory_limit() -> None:
     code = """

@@ -14,9 +14,8 @@ import paceline
 from paceline.errors import ConfigError
 from paceline.extensions.embeddings.active_rows import register_state_dict_hooks
 from paceline.extensions.embeddings.local_rows import LocalRows
-from paceline.extensions.embeddings.row_store import RowStore
 from paceline.extensions.embeddings.table_spec import parse_expiry
-from tests.support.embeddings.stores import ID_POOL, random_ids, restore_stores, snapshot_records
+from tests.support.embeddings.stores import ID_POOL, OneTable, random_ids, restore_stores, snapshot_records
 
 
 def train(table: nn.Module, optimizer: optim.Optimizer, numbers: range) -> None:
@@ -64,9 +63,9 @@ def test_active_rows_count_each_occurrence_once() -> None:
     loss.backward()
     table(torch.tensor([7, 8])).sum().backward()
     for _ in range(2):
-        assert [tensor.tolist() for tensor in window.row_gradient()] == [[], [], [5, 7, 8], [3, 2, 1]]
+        assert [array.tolist() for array in window.row_gradient()[1:]] == [[5, 7, 8], [3, 2, 1], []]
     window.after_step()
-    assert window.row_gradient().lookup_counts.sum() == 0
+    assert window.row_gradient().counts.sum() == 0
 
 
 def test_gradient_zeroed_through_data_keeps_no_rows() -> None:
@@ -104,9 +103,10 @@ def test_state_dict_keeps_counts_last_use_and_admission(kind: Any, steps: int) -
 class ShardedRowSource:
     """A ``RowSource`` of three stores."""
 
-    def __init__(self, store: RowStore) -> None:
-        self.spec, self.read = store.spec, store.read
-        self.stores = restore_stores([store], [RowStore(store.spec, None) for _ in range(3)])
+    def __init__(self, rows: LocalRows) -> None:
+        self.spec, self.read = rows.spec, rows.read
+        (whole := OneTable(rows.spec)).store = rows.store
+        self.stores = restore_stores([whole], [OneTable(rows.spec) for _ in range(3)])
 
     def __len__(self) -> int:
         return sum(map(len, self.stores))
@@ -120,12 +120,12 @@ def test_custom_row_source_is_saved_but_not_stepped() -> None:
     table, again = paceline.Embedding(3, expire=3), paceline.Embedding(3, expire=3)
     optimizer, resumed_optimizer = optim.SparseAdam(table.parameters()), optim.SparseAdam(again.parameters())
     train(table, optimizer, range(5))
-    local, table.window.row_source = table.window.row_source, ShardedRowSource(table.window.row_source.store)
+    local, table.window.row_source = table.window.row_source, ShardedRowSource(table.window.row_source)
     register_state_dict_hooks(optimizer)
     again.load_state_dict(table.state_dict())
     resumed_optimizer.load_state_dict(optimizer.state_dict())
     train(table, optim.SGD(table.parameters()), range(1))
-    assert local.store.num_steps == 5
+    assert local.metadata.num_steps == 5
     table.load_state_dict(again.state_dict())
     assert isinstance(table.window.row_source, LocalRows)
     table.window.row_source = local

@@ -166,7 +166,7 @@ def test_killed_restore_can_be_repeated(tmp_path: Path) -> None:
 def test_kills_detect_rows_written_before_commit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     commit = row_table.RowTableFiles.commit
 
-    def mutant(table: Any, tables: Any, addresses: Any, *args: Any, **changes: Any) -> None:
+    def mutant(table: Any, tables: Any, addresses: Any, /, *args: Any, **changes: Any) -> None:
         table.log.write(addresses[addresses >= 0], table.staging_buffer(len(addresses))[addresses >= 0])
         commit(table, tables, addresses, *args, **changes)
 
