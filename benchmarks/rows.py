@@ -1,96 +1,159 @@
-"""How many rows a second does a click model look up and step, with 10^5 to 10^8 trained rows?
+"""How fast does DeepFM train with 10^5 to 10^8 rows in paceline.Embedding, nn.Embedding(sparse=True) and FBGEMM?
 
     python -m benchmarks.rows
-    python -m benchmarks.rows --rows 1e6 --tables 26 --ways torch,alone,sync
-    python -m benchmarks.rows --rows 5.5e6 --width 64 --ways sync,late --server-memory 300 --seconds 3
+    python -m benchmarks.rows --rows 1e6 --tables 26,1 --ways sparse,fbgemm,sync
+    python -m benchmarks.rows --rows 1e6 --hosts 2 --rate 1gbit
+    python -m benchmarks.rows --rows 1e7 --ways sync,saving --memory 160 --seconds 3
 
-A batch has 512 samples of 26 ids, by Zipf's law. A row has 16 floats and Adagrad's state, and counts once in each batch
-that has its id. Ways with servers have two workers. All processes have one thread, and two cores together.
+``deepfm.py`` has the job, and README.md explains the columns. Ways under paceline have two workers. Every process has
+one thread, and all share two cores.
 
 As in ``one_host.py``, a round gives each way a short slice, one after the other. Ways that do not fit into the memory
-together are measured in several groups. The files are in TMPDIR: 17 GB for 10^8 rows. Once the
-files of a group exceed a tenth of the memory, Linux keeps writing them to disk, which slows all its ways with files. So
-measure only one such way with 10^7 rows.
+together are measured in several groups. Files are in TMPDIR: 16 GB for a way with 10^8 rows. ``--hosts 2`` needs root,
+``ip`` and ``tc``: it puts each worker into a network namespace, with TLS and a limited link.
 """
 
 from __future__ import annotations
 
 import argparse
+import itertools
 import os
 import signal
 import sys
 import tempfile
 import time
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import astuple, dataclass, field
+from dataclasses import astuple, dataclass, field, replace
+from importlib.metadata import version
 from pathlib import Path
-from statistics import median, quantiles
+from statistics import quantiles
 from typing import Any
 from unittest.mock import patch
 
 import psutil
 
+from benchmarks.deepfm import FBGEMM_INSTALL, IDS, SAMPLES, ClickData, fbgemm_difference
 from benchmarks.one_host import QUIET, cores_apart, names, positive, ratios, worked_s
-from benchmarks.row_memory import ServerMemory, processes_in
-from benchmarks.row_trainings import IDS, SIZED, WAYS, ClickData
+from benchmarks.row_memory import processes_in
+from benchmarks.row_trainings import WAYS, record_layout
 from benchmarks.teams import Team, TeamError
 from paceline.core.memory.disk_tensors import disk_temp_directory
+from paceline.network.job_key import KEY_FILE_ENV_VAR, create_job_key_file
+from tests.support.hosts.namespaces import Host, some_hosts, unavailable_reason
 
-_VARIANTS = ("async", "late", "saving")  # of "sync"; a group of their own would take minutes to fill
+_RIVAL = "sparse"  # ratios are to this way, or to the first one if it is not measured
+_HOST_WAYS = (_RIVAL, "sync")  # the default with --hosts 2
+_VARIANTS = ("async", "saving")  # of "sync"; a group of their own would take minutes to fill
 _SPARSE_COPIES = 4  # of values and state, roughly: each worker makes its own before they share one
-_RECORD_BYTES = 48  # of a paceline.Embedding's row besides values and state: its header, and its part of the index
+_INDEX_BYTES = 16  # for each row of a paceline.Embedding, roughly
 _FILL_S = 900.0  # time limit for filling the tables
 _USABLE = 0.8  # share of the machine's memory
+_FBGEMM_TOLERANCE = 1e-3  # float32 sums in another order; a missing step of the rows gives more than 0.1
+_ports = itertools.count(29900)
 
 
 @dataclass
 class Measured:
-    """``steps_per_s``: of all workers, in each round. ``cpu_s``: of all processes, in all slices."""
+    """One way's figures. ``steps``: of all slices; a step is one batch for each worker. The totals are of all
+    processes: ``cpu_s`` and ``link_bytes`` during the slices, the disk's bytes also between them, where a checkpoint
+    may still be written."""
 
     group: int
-    steps_per_s: list[float] = field(default_factory=list)
+    samples_per_s: list[float] = field(default_factory=list)  # in each round
     steps: float = 0.0
     cpu_s: float = 0.0
+    link_bytes: int = 0
+    written_bytes: int = 0
+    read_bytes: int = 0
 
 
 class RowTeam(Team):
-    """Has a TMPDIR of its own, ``directory``."""
+    """Has a TMPDIR of its own, ``directory``. A way under paceline has one worker on each of ``hosts``, if there are
+    any. ``batches``: how many all workers have trained so far."""
 
-    def __init__(self, way: str, data: ClickData, directory: Path) -> None:
-        self._data, self._directory = data, directory
-        self._members: list[psutil.Process] = []
+    def __init__(self, name: str, data: ClickData, directory: Path, hosts: Sequence[Host], memory_mb: int) -> None:
+        self._data, self._directory, self._memory_mb = data, directory, memory_mb
+        self._hosts, self._port = hosts if WAYS[name].kind == "paceline" else (), next(_ports)
+        self.batches = 0
+        if self._hosts:
+            create_job_key_file(directory / "job.key")
         with patch.dict(os.environ, TMPDIR=str(directory)):
-            super().__init__(WAYS[way], "rows", directory)
+            os.environ.pop("RANK", None)
+            super().__init__(replace(WAYS[name], kind="elsewhere") if self._hosts else WAYS[name], "rows", directory)
 
     def _command(self, job: str, rank: int) -> list[str]:
-        words = self.way.name, *astuple(self._data), rank, self._path
-        return [sys.executable, "-m", "benchmarks.row_trainings", *map(str, words)]
+        words = self.way.name, *astuple(self._data), self._memory_mb, self._path
+        command = [sys.executable, "-m", "benchmarks.row_trainings", *map(str, words)]
+        if not self._hosts:
+            return command
+        variables = {
+            "RANK": rank,
+            "WORLD_SIZE": len(self._hosts),
+            "LOCAL_WORLD_SIZE": 1,
+            "MASTER_ADDR": self._hosts[0].address,
+            "MASTER_PORT": self._port,
+            KEY_FILE_ENV_VAR: self._directory / "job.key",
+        }
+        return [
+            *self._hosts[rank].exec_prefix,
+            "env",
+            *(f"{key}={value}" for key, value in variables.items()),
+            *command,
+        ]
 
     def ready(self) -> None:
         with patch("benchmarks.teams._START_S", _FILL_S):
             super().ready()
 
+    def _train(self, steps: int, seconds: float) -> list[Any]:
+        answers = super()._train(steps, seconds)
+        self.batches += sum(answer["steps"] + answer["warm_up_steps"] for answer in answers)
+        return answers
+
     def cpu_s(self) -> float:
-        self._members, total_s = self._members or processes_in(self._directory), 0.0
-        for member in self._members:
+        """Returns the CPU time of all processes so far, with that of their children that have ended."""
+        total_s = 0.0
+        for member in processes_in(self._directory):
             with suppress(psutil.NoSuchProcess):
-                total_s += sum(member.cpu_times()[:2])
+                total_s += sum(member.cpu_times()[:4])
         return total_s
+
+    def disk_bytes(self) -> Counter[str]:
+        """Returns the bytes "written" and "read" by all processes so far. Linux counts a page as written when it
+        becomes dirty."""
+        total = Counter[str]()
+        for member in processes_in(self._directory):
+            with suppress(psutil.NoSuchProcess):
+                counters = member.io_counters()
+                total.update(written=counters.write_bytes, read=counters.read_bytes)
+        return total
+
+    def link_bytes(self) -> int:
+        """Returns the bytes that have crossed the link so far, in both directions and for any way."""
+        return self._hosts[0].count_bytes() if self._hosts else 0
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     options, cores = _parse(argv), cores_apart()
+    if options.hosts > 1 and (why := unavailable_reason()):
+        print(f"error: {why}", file=sys.stderr)
+        return 2
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # clean up then, too
     os.sched_setaffinity(0, cores)
+    place = f"{options.hosts} hosts with TLS at {options.rate}" if options.hosts > 1 else "one host"
+    limit = f", --embedding-memory {options.memory}MB" if options.memory else ""
+    print(f"torch {version('torch')}, {len(cores)} cores, {place}{limit}; {options.rounds} x {options.seconds:g} s")
     try:
-        for rows in options.rows:
-            data, found = ClickData(rows, options.tables, options.width), dict[str, Measured]()
-            print(f"\n{rows:,} rows in {data.tables} tables; {data.rows_of_batch():,.0f} in a batch", flush=True)
-            groups, left_out = _groups(options.ways, data, is_limited=options.server_memory is not None)
-            for number, ways in enumerate(groups, 1):
-                found |= _measure(number, ways, data, options, cores)
-            print("\n".join([*_lines(found, data.rows_of_batch()), *left_out]), flush=True)
+        if "fbgemm" in options.ways and not _check_fbgemm(options.tables, options.width):
+            options.ways.remove("fbgemm")
+        with ExitStack() as stack:
+            hosts = stack.enter_context(some_hosts(options.hosts)) if options.hosts > 1 else ()
+            for host in hosts:
+                host.slow(options.rate)
+            for rows, tables in itertools.product(options.rows, options.tables):
+                _compare(ClickData(rows, tables, options.width), hosts, options, cores)
     except (TeamError, OSError) as error:
         print(f"error: {error}", file=sys.stderr)
         return 1
@@ -106,85 +169,145 @@ def _parse(argv: Sequence[str] | None) -> Any:
             raise argparse.ArgumentTypeError("a size must be 1000 or more")
         return found
 
+    def table_counts(text: str) -> list[int]:
+        return [int(word) for word in names(("1", "2", "13", str(IDS)))(text)]
+
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--rows", type=sizes, default="1e5,1e6,1e7,1e8", help="of all tables (default %(default)s)")
-    parser.add_argument("--ways", type=names(WAYS), default=list(WAYS), help=f"of {','.join(WAYS)}")
-    parser.add_argument("--tables", type=int, choices=(1, 2, 13, IDS), default=2, help="(default 2)")
+    parser.add_argument("--tables", type=table_counts, default=str(IDS), help="of 1,2,13,26 (default %(default)s)")
     parser.add_argument("--width", type=positive(int), default=16, help="floats of a row (default 16)")
-    parser.add_argument("--rounds", type=positive(int), default=7, help="slices of each way (default 7)")
-    parser.add_argument("--seconds", type=positive(float), default=0.5, help="of a slice (default 0.5)")
     parser.add_argument(
-        "--server-memory", type=positive(int), metavar="MB", help="limit embedding servers by a cgroup (v1)"
+        "--ways", type=names(WAYS), help=f"of {','.join(WAYS)} (default: all; on two hosts {','.join(_HOST_WAYS)})"
     )
-    return parser.parse_args(argv)
+    parser.add_argument("--hosts", type=int, choices=(1, 2), default=1, help="for the two workers (default 1)")
+    parser.add_argument("--rate", default="1gbit", help="of the link between hosts, as tc has it (default 1gbit)")
+    parser.add_argument("--rounds", type=positive(int), default=7, help="slices of each way (default 7)")
+    parser.add_argument("--seconds", type=positive(float), default=1.0, help="of a slice (default 1)")
+    parser.add_argument(
+        "--memory", type=positive(int), default=0, metavar="MB", help="--embedding-memory of sync, async and saving"
+    )
+    options = parser.parse_args(argv)
+    options.ways = options.ways or list(_HOST_WAYS if options.hosts > 1 else WAYS)
+    return options
 
 
-def _groups(ways: list[str], data: ClickData, *, is_limited: bool) -> tuple[list[list[str]], list[str]]:
+def _check_fbgemm(table_counts: list[int], width: int) -> bool:
+    """Prints FBGEMM's version, or why it is left out. True if it computes what ``nn.Embedding`` does."""
+    try:
+        difference = max(fbgemm_difference(tables, width) for tables in table_counts)
+    except (ImportError, OSError) as error:
+        print(f"fbgemm is left out, since it cannot be imported: {error}\n  fix: {FBGEMM_INSTALL}")
+        return False
+    import fbgemm_gpu
+
+    agrees = difference < _FBGEMM_TOLERANCE
+    outcome = f"after three steps its outputs differ from nn.Embedding's by {difference:.0e} of their size"
+    print(f"FBGEMM {fbgemm_gpu.__version__}{'' if agrees else ' is left out'}: {outcome}")
+    return agrees
+
+
+def _compare(data: ClickData, hosts: Sequence[Host], options: Any, cores: list[int]) -> None:
+    """Measures all ways at one size, and prints their table. Raises TeamError."""
+    tables = f"{data.tables} tables" if data.tables > 1 else "one table"
+    print(f"\n{data.rows:,} rows in {tables}; {data.distinct_rows():,.0f} distinct rows in a batch", flush=True)
+    groups, left_out = _groups(options.ways, data, options.memory, options.hosts)
+    found: dict[str, Measured] = {}
+    for number, ways in enumerate(groups, 1):
+        with tempfile.TemporaryDirectory(prefix="rows-", dir=disk_temp_directory()) as directory, ExitStack() as stack:
+            teams = []
+            for way in ways:
+                (folder := Path(directory, way)).mkdir()
+                teams.append(stack.enter_context(RowTeam(way, data, folder, hosts, options.memory)))
+            found |= _measure(number, teams, options, cores)
+    print("\n".join([*_lines(found, data), *left_out]), flush=True)
+
+
+def _groups(ways: list[str], data: ClickData, memory_mb: int, hosts: int) -> tuple[list[list[str]], list[str]]:
     """Returns groups of ways that fit into the memory together, and a line for each way that is left out."""
 
     def size_bytes(way: str) -> int:
-        if way in SIZED:
+        if not WAYS[way].rows:
             return data.rows * 8 * data.width * (_SPARSE_COPIES if way == "sparse" else 1)
-        return 0 if is_limited and _has_embedding_server(way) else data.rows * (8 * data.width + _RECORD_BYTES)
+        records_bytes = data.rows * record_layout(data.width).record_bytes
+        if memory_mb and WAYS[way].kind == "paceline":
+            records_bytes = min(records_bytes, hosts * memory_mb * 10**6)
+        return records_bytes + data.rows * _INDEX_BYTES
 
     room_bytes, groups, left_out = _USABLE * psutil.virtual_memory().total, list[list[str]](), []
     for way in ways:
-        if way in SIZED and size_bytes(way) > room_bytes:
-            left_out.append(
-                f"{way:8}{WAYS[way].description:39}does not fit: needs about {size_bytes(way) / 1e9:.0f} GB"
-            )
+        if not WAYS[way].rows and size_bytes(way) > room_bytes:
+            left_out.append(f"{_label(way)}does not fit: needs about {size_bytes(way) / 1e9:.0f} GB")
         elif groups and sum(map(size_bytes, [*groups[-1], way])) <= room_bytes:
             groups[-1].append(way)
         elif way in _VARIANTS and "sync" in ways[: ways.index(way)]:
-            left_out.append(f"{way:8}{WAYS[way].description:39}does not fit beside sync; alone: --ways {way}")
+            left_out.append(f"{_label(way)}does not fit beside sync; alone: --ways {way}")
         else:
             groups.append([way])
     return groups, left_out
 
 
-def _has_embedding_server(way: str) -> bool:
-    return WAYS[way].kind == "paceline" and way not in SIZED
-
-
-def _measure(group: int, ways: list[str], data: ClickData, options: Any, cores: list[int]) -> dict[str, Measured]:
-    """Raises TeamError, and OSError if a cgroup cannot be made."""
-    found, teams, limits = {way: Measured(group) for way in ways}, [], {}
-    with tempfile.TemporaryDirectory(prefix="rows-", dir=disk_temp_directory()) as directory, ExitStack() as stack:
-        for way in ways:
-            (folder := Path(directory, way)).mkdir()
-            if options.server_memory and _has_embedding_server(way):
-                limits[way] = stack.enter_context(ServerMemory(folder, options.server_memory * 10**6))
-            teams.append(stack.enter_context(RowTeam(way, data, folder)))
-        for team in teams:
-            team.ready()
-        for team in teams:
-            team.warm_up(options.seconds)
-        began_s, busy_s = time.monotonic(), worked_s(cores)
-        for number in range(options.rounds):
-            for team in teams[number % len(teams) :] + teams[: number % len(teams)]:
-                own, cpu_s, slice_s = found[team.way.name], team.cpu_s(), time.monotonic()
-                own.steps_per_s.append(team.slice(options.seconds))
-                own.steps += own.steps_per_s[-1] * (time.monotonic() - slice_s)
-                own.cpu_s += team.cpu_s() - cpu_s
-        others_s = worked_s(cores) - busy_s - sum(measured.cpu_s for measured in found.values())
-        if (others := others_s / (time.monotonic() - began_s) / len(cores)) > QUIET:
-            print(f"group {group}: other programs, or the kernel for the disk, took {others:.0%} of the cores")
-        for way, limit in limits.items():
-            print(f"{way}: the embedding server had at most {limit.peak_bytes / 1e6:,.0f} MB; {limit.kills} kills")
+def _measure(group: int, teams: list[RowTeam], options: Any, cores: list[int]) -> dict[str, Measured]:
+    """Raises TeamError."""
+    found = {team.way.name: Measured(group) for team in teams}
+    for team in teams:
+        team.ready()
+    for team in teams:
+        team.warm_up(options.seconds)
+    disk_before = [team.disk_bytes() for team in teams]
+    began_s, busy_s, own_s = time.monotonic(), worked_s(cores), time.process_time()
+    for number in range(options.rounds):
+        for team in teams[number % len(teams) :] + teams[: number % len(teams)]:
+            own, batches, cpu_s, link_bytes = found[team.way.name], team.batches, team.cpu_s(), team.link_bytes()
+            own.samples_per_s.append(team.slice(options.seconds) * SAMPLES)
+            own.link_bytes += team.link_bytes() - link_bytes
+            own.cpu_s += team.cpu_s() - cpu_s
+            own.steps += (team.batches - batches) / team.way.workers
+    own_s = time.process_time() - own_s + sum(measured.cpu_s for measured in found.values())
+    if (others := (worked_s(cores) - busy_s - own_s) / (time.monotonic() - began_s) / len(cores)) > QUIET:
+        print(f"group {group}: other programs, the kernel, or ways between their slices took {others:.0%} of the cores")
+    for team, before in zip(teams, disk_before, strict=True):
+        own, moved = found[team.way.name], team.disk_bytes() - before
+        own.written_bytes, own.read_bytes = moved["written"], moved["read"]
     return found
 
 
-def _lines(found: dict[str, Measured], rows_of_batch: float) -> list[str]:
-    lines = [f"{'':47}{'1000 rows/s':>12}{'quartiles':>16}{'x torch':>9}{'x sync':>8}{'CPU us/row':>12}{'group':>7}"]
+def _lines(found: dict[str, Measured], data: ClickData) -> list[str]:
+    if not found:
+        return []
+    base = _RIVAL if _RIVAL in found else next(iter(found))
+    has_link = any(own.link_bytes for own in found.values())
+    columns = ["CPU ms", "changed kB", "written kB", "read kB", *["link kB"] * has_link]
+    lines = [
+        f"{'':84}in a step (a batch for each worker):",
+        f"{'':39}{'1000 samples/s':>22}{f'x {base}':>19}" + "".join(f"{column:>12}" for column in columns),
+    ]
     for way, own in found.items():
-        rates = [rate * rows_of_batch / 1000 for rate in own.steps_per_s]
-        low, middle, high = quantiles(rates, n=4, method="inclusive") if len(rates) > 1 else rates * 3
-        line = f"{way:8}{WAYS[way].description:39}{middle:12,.0f}{f'{low:,.0f}..{high:,.0f}':>16}"
-        for base, width in (("torch", 9), ("sync", 8)):
-            times = f"{median(ratios(own.steps_per_s, found[base].steps_per_s)):.2f}" if base in found else "-"
-            line += times.rjust(width)
-        lines.append(f"{line}{1e6 * own.cpu_s / own.steps / rows_of_batch:12.2f}{own.group:7}")
+        speed = _median_and_quartiles([rate / 1000 for rate in own.samples_per_s], 1)
+        times = _median_and_quartiles(ratios(own.samples_per_s, found[base].samples_per_s), 2)
+        totals = [own.written_bytes, own.read_bytes, *[own.link_bytes] * has_link]
+        sizes = [_changed_bytes(way, data), *(total / own.steps for total in totals)]
+        lines.append(
+            f"{_label(way)}{speed:>22}{times:>19}{1000 * own.cpu_s / own.steps:12.1f}"
+            + "".join(f"{size / 1000:12,.0f}" for size in sizes)
+            + ("" if own.group == found[base].group else f"  (not interleaved with {base})")
+        )
     return lines
+
+
+def _label(way: str) -> str:
+    return f"{way:8}{WAYS[way].description:31}"
+
+
+def _median_and_quartiles(values: list[float], digits: int) -> str:
+    low, middle, high = quantiles(values, n=4, method="inclusive") if len(values) > 1 else values * 3
+    return f"{middle:.{digits}f} ({low:.{digits}f}..{high:.{digits}f})"
+
+
+def _changed_bytes(name: str, data: ClickData) -> float:
+    """Returns the size of the records that a step changes. At sync, a row in both workers' batches changes once."""
+    way = WAYS[name]
+    rows = data.distinct_rows(way.workers) if way.together else way.workers * data.distinct_rows()
+    return rows * (record_layout(data.width).record_bytes if way.rows else 8 * data.width)
 
 
 if __name__ == "__main__":

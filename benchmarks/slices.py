@@ -4,7 +4,7 @@ can use it, too.
 A process makes its model and its batches, connects to the benchmark's Unix socket, and then sleeps in a read until
 it is told to train a slice: JSON objects, one a line. The benchmark says ``{"at", "steps", "seconds"}`` (begin at
 that moment of CLOCK_MONOTONIC; so many steps, or for so long if steps is 0) and a worker answers
-``{"steps", "seconds"}``. When the benchmark closes the connection, the process ends.
+``{"steps", "seconds", "warm_up_steps"}``. When the benchmark closes the connection, the process ends.
 """
 
 from __future__ import annotations
@@ -37,23 +37,24 @@ def listen(
         with connection.makefile("rw", encoding="utf-8") as lines:
             print(json.dumps({"pid": os.getpid(), "parameter_bytes": size_bytes}), file=lines, flush=True)
             for line in lines:
-                steps, took_s = _train_slice(step, finish or (lambda: None), **json.loads(line))
-                print(json.dumps({"steps": steps * workers, "seconds": took_s}), file=lines, flush=True)
+                warm_up_steps, steps, took_s = _train_slice(step, finish or (lambda: None), **json.loads(line))
+                answer = {"steps": steps * workers, "seconds": took_s, "warm_up_steps": warm_up_steps * workers}
+                print(json.dumps(answer), file=lines, flush=True)
 
 
 def _train_slice(
     step: Callable[[], None], finish: Callable[[], None], *, at: float, steps: int, seconds: float
-) -> tuple[int, float]:
-    """(steps taken, seconds they took), after a tenth as many that nobody counts: in the caches there is at first what
-    another way has left."""
+) -> tuple[int, int, float]:
+    """Returns (warm-up steps, timed steps, seconds of the timed steps). The warm-up is a tenth as long, and is not
+    timed: in the caches there is at first what another way has left."""
     time.sleep(max(at - time.monotonic(), 0.0))
     begun = time.monotonic()
-    _take(step, -(-steps // 10), begun + seconds / 10)
+    warm_up_steps = _take(step, -(-steps // 10), begun + seconds / 10)
     finish()
     begun = time.monotonic()
     done = _take(step, steps, begun + seconds)
     finish()
-    return done, time.monotonic() - begun
+    return warm_up_steps, done, time.monotonic() - begun
 
 
 def _take(step: Callable[[], None], steps: int, until_s: float) -> int:

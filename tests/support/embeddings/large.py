@@ -10,7 +10,8 @@ import sys
 from pathlib import Path
 
 import paceline
-from benchmarks.row_trainings import ClickData, train_step, wrap_filled
+from benchmarks.deepfm import ClickData, train_step
+from benchmarks.row_trainings import wrap_filled
 
 run, (rows, batches, stop) = paceline.init(), map(int, sys.argv[1:])
 model, optimizer, loader = wrap_filled(run, ClickData(rows, 2, 64), batches)
