@@ -24,6 +24,7 @@ import tempfile
 import time
 from collections import Counter
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from dataclasses import astuple, dataclass, field, replace
 from importlib.metadata import version
@@ -214,12 +215,21 @@ def _compare(data: ClickData, hosts: Sequence[Host], options: Any, cores: list[i
     found: dict[str, Measured] = {}
     for number, ways in enumerate(groups, 1):
         with tempfile.TemporaryDirectory(prefix="rows-", dir=disk_temp_directory()) as directory, ExitStack() as stack:
-            teams = []
+            teams: list[RowTeam] = []
+            stack.callback(_close_together, teams)
             for way in ways:
                 (folder := Path(directory, way)).mkdir()
-                teams.append(stack.enter_context(RowTeam(way, data, folder, hosts, options.memory)))
+                teams.append(RowTeam(way, data, folder, hosts, options.memory))
             found |= _measure(number, teams, options, cores)
-    print("\n".join([*_lines(found, data), *left_out]), flush=True)
+            if number == len(groups):  # the processes take a while to end
+                print("\n".join(_lines(found, data)), flush=True)
+    for line in left_out:
+        print(line, flush=True)
+
+
+def _close_together(teams: list[RowTeam]) -> None:
+    with ThreadPoolExecutor(len(WAYS)) as threads:
+        list(threads.map(RowTeam.close, teams))
 
 
 def _groups(ways: list[str], data: ClickData, memory_mb: int, hosts: int) -> tuple[list[list[str]], list[str]]:
@@ -272,8 +282,6 @@ def _measure(group: int, teams: list[RowTeam], options: Any, cores: list[int]) -
 
 
 def _lines(found: dict[str, Measured], data: ClickData) -> list[str]:
-    if not found:
-        return []
     base = _RIVAL if _RIVAL in found else next(iter(found))
     has_link = any(own.link_bytes for own in found.values())
     columns = ["CPU ms", "changed kB", "written kB", "read kB", *["link kB"] * has_link]
