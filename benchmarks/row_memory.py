@@ -1,9 +1,8 @@
-"""Finds the processes of a run by its TMPDIR, and limits the memory of its embedding servers by a cgroup (v1)."""
+"""Finds the processes of a run by its TMPDIR, and limits the memory of all its processes by a cgroup (v1)."""
 
 from __future__ import annotations
 
 import os
-import threading
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -24,29 +23,24 @@ def processes_in(directory: Path) -> list[psutil.Process]:
     return found
 
 
-class ServerMemory:
-    """While entered, moves the embedding servers with this TMPDIR and their supervisor into a new child cgroup.
+class MemoryCgroup:
+    """A new child cgroup while entered. A command after ``exec_prefix`` runs in it, with all its descendants. The limit
+    covers shared memory and the pages of files, too. Raises OSError if the cgroup cannot be made."""
 
-    The limit covers pages of files, and all that the servers allocate. It does not cover the import of torch in the
-    supervisor. Raises OSError if the cgroup cannot be made."""
-
-    def __init__(self, directory: Path, limit_bytes: int) -> None:
+    def __init__(self, name: str, limit_bytes: int) -> None:
         lines = [line.split(":", 2) for line in Path("/proc/self/cgroup").read_text().splitlines()]
         own = next((path for _, kinds, path in lines if "memory" in kinds.split(",")), None)
         if own is None:
             raise OSError("the memory controller of cgroup version 1 is not mounted")
-        self._group = Path(f"/sys/fs/cgroup/memory{own}", f"paceline-rows-{os.getpid()}-{directory.name}")
+        self._group = Path(f"/sys/fs/cgroup/memory{own}", f"paceline-rows-{os.getpid()}-{name}")
         self._group.mkdir()
         (self._group / "memory.limit_in_bytes").write_text(str(limit_bytes))
-        self._directory, self._ended, self._thread = directory, threading.Event(), threading.Thread(target=self._move)
+        self.exec_prefix = "sh", "-c", 'echo $$ > "$0" && exec "$@"', str(self._group / "cgroup.procs")
 
     def __enter__(self) -> Self:
-        self._thread.start()
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._ended.set()
-        self._thread.join()
         until_s = time.monotonic() + _END_S
         while self._read("cgroup.procs") and time.monotonic() < until_s:  # the supervisor deletes the rows
             time.sleep(_LOOK_S)
@@ -63,13 +57,3 @@ class ServerMemory:
 
     def _read(self, name: str) -> str:
         return (self._group / name).read_text()
-
-    def _move(self) -> None:
-        while not self._ended.wait(_LOOK_S):
-            if not self._read("cgroup.procs"):  # servers that the keeper forks later inherit its cgroup
-                for process in processes_in(self._directory):
-                    with suppress(psutil.Error, ProcessLookupError):
-                        if process.name() == "paceline:keeper":
-                            (self._group / "cgroup.procs").write_text(str(process.pid))
-                            for server in process.children():
-                                (self._group / "cgroup.procs").write_text(str(server.pid))

@@ -33,7 +33,7 @@ class Embedding(TableModule):
 
     ``admit``: an id gets its own row once it has occurred this many times in training. Until then it uses the parameter
     ``rare``, which all such ids share. ``distinct_ids``: how many different ids training will see, with or without a
-    row; it sizes the occurrence counters for ``admit``, which take 7 to 13 bytes of a file per id. With more ids than
+    row; it sizes the occurrence counters for ``admit``, which take 7 to 13 bytes per id. With more ids than
     that, over 5 % of new ids may get a row early, and a warning says so.
 
     ``expire``: a number of steps, or a time such as "30 days". A row that training has not used for that long is reset

@@ -63,7 +63,7 @@ class LocalRows:
 
     def __reduce_ex__(self, protocol: Any) -> NoReturn:
         raise ConfigError(
-            "an Embedding cannot be copied or pickled: its rows are in a file",
+            "an Embedding cannot be copied or pickled: its rows are in mapped files",
             fix="load its state_dict() into a new module",
         )
 

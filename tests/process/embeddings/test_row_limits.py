@@ -3,59 +3,63 @@
 from __future__ import annotations
 
 import json
+import signal
 import subprocess
-from concurrent.futures import ThreadPoolExecutor, wait
-from contextlib import closing, suppress
+from contextlib import closing
 from pathlib import Path
 
-import psutil
 import pytest
 
-from benchmarks.row_memory import ServerMemory, processes_in
-from tests.support.embeddings.scripts import DENSE_REFERENCE_SCRIPT, LARGE_TABLES_SCRIPT, checked_result
+from benchmarks.row_memory import MemoryCgroup
+from tests.support.embeddings.scripts import DENSE_REFERENCE_SCRIPT, FAULTS, LARGE_TABLES_SCRIPT, checked_result
 from tests.support.processes.runner import CommandResult, Runner
 
 pytestmark = pytest.mark.long
-ROWS, LIMIT_BYTES = 2_400_000, 270 * 10**6  # 1.3 GB: ten times what a server has left beside torch
-
-
-def run_with_peak_memory(runner: Runner, *arguments: str) -> tuple[CommandResult, int]:
-    """Runs a command of paceline. Also returns the most anonymous bytes that one of its processes had."""
-    running, max_bytes = runner.start("-m", "paceline", *arguments, TMPDIR=str(runner.cwd)), 0
-    with ThreadPoolExecutor(1) as other:
-        ended = other.submit(running.end)
-        while wait([ended], 0.2).not_done:
-            for process in processes_in(runner.cwd):
-                with suppress(psutil.Error):
-                    memory = process.memory_info()
-                    max_bytes = max(max_bytes, memory.rss - memory.shared)
-    return ended.result(), max_bytes
+# The rows take 1.3 GB. The cgroup also has the processes, and keeps Linux from caching the rows that are on disk.
+ROWS, ROW_MEMORY, LIMIT_BYTES = 2_400_000, "130MB", 850 * 10**6
 
 
 @pytest.mark.timeout(900)
-def test_table_larger_than_server_memory_trains_and_resumes(tmp_path: Path) -> None:
+def test_table_of_ten_times_its_memory_is_saved_killed_and_resumed(tmp_path: Path) -> None:
     try:
-        limit = ServerMemory(tmp_path, LIMIT_BYTES)
+        limit = MemoryCgroup(tmp_path.name, LIMIT_BYTES)
     except OSError as error:
         pytest.skip(f"cannot make a cgroup: {error}")
     with limit, closing(Runner(tmp_path, 400.0)) as runner:
-        options = "--workers", "2", "--checkpoint-every", "5"
-        stopped, before_bytes = run_with_peak_memory(runner, "run", *options, LARGE_TABLES_SCRIPT, str(ROWS), "24", "8")
-        assert stopped.code == 130, stopped.out + stopped.err
-        resumed, after_bytes = run_with_peak_memory(runner, "resume", "--checkpoint-every", "never")
+
+        def paceline(*arguments: str) -> CommandResult:
+            return runner.start_in(limit.exec_prefix, "-m", "paceline", *arguments, TMPDIR=str(tmp_path)).end()
+
+        options = "--workers", "2", "--embedding-memory", ROW_MEMORY, "--checkpoint-every"
+        straight = paceline("run", "--run-dir", "straight", *options, "never", LARGE_TABLES_SCRIPT, str(ROWS), "0")
+        assert straight.code == 0, straight.out + straight.err
+        expected = json.loads((tmp_path / "result.json").read_text())
+        (tmp_path / "result.json").unlink()
+        killed = paceline("run", *options, "5", LARGE_TABLES_SCRIPT, str(ROWS), "8")
+        assert killed.code == -signal.SIGKILL, killed.out + killed.err
+        resumed = paceline("resume", "--checkpoint-every", "never")
         assert resumed.code == 0, resumed.out + resumed.err
         assert (limit.kills, limit.peak_bytes > 0.9 * LIMIT_BYTES) == (0, True)
-    assert json.loads((tmp_path / "result.json").read_text()) == [ROWS // 2] * 2
-    assert max(before_bytes, after_bytes) < 400 * 10**6  # a worker has about 200 MB with any table
+    assert json.loads((tmp_path / "result.json").read_text()) == expected
+    assert expected["rows"] == [ROWS // 2] * 2
+
+
+@pytest.mark.parametrize("pace", ["sync", "async"])
+def test_rows_on_disk_get_each_gradient_once_despite_kills(runner: Runner, pace: str) -> None:
+    options = "--workers", "3", "--pace", pace, "--restarts", "9", "--embedding-memory", "1MB", "--checkpoint-every", "7"
+    command = "-m", "paceline", "run", *options, DENSE_REFERENCE_SCRIPT, "8", "spill@0", *FAULTS
+    checked_result(runner.python(*command, TMPDIR=str(runner.cwd)), 8)
+    assert (runner.cwd / "spilled").exists()
 
 
 @pytest.mark.parametrize("pace", ["sync", "async"])
 def test_full_disk_ends_run_and_resume_works_with_space(runner: Runner, pace: str) -> None:
     (small := runner.cwd / "small").mkdir()
-    mounted = "unshare", "--mount", "sh", "-c", 'mount -t tmpfs -o size=10m tmpfs "$0" && exec "$@"', str(small)
+    mounted = "unshare", "--mount", "sh", "-c", 'mount -t tmpfs -o size=40m tmpfs "$0" && exec "$@"', str(small)
     if subprocess.run([*mounted, "true"], capture_output=True, check=False).returncode:
         pytest.skip("cannot mount a tmpfs")
     options = "--workers", "2", "--servers", "2", "--pace", pace, "--checkpoint-every", "25"
+    options += "--embedding-memory", "1MB"
     full = runner.start_in(
         mounted, "-m", "paceline", "run", *options, DENSE_REFERENCE_SCRIPT, "12", "grow@0", TMPDIR=str(small)
     ).end()

@@ -7,7 +7,9 @@ have applied the same gradients as the run, with the same weights, in the same o
 
 Faults, each once: ``server`` kills an embedding server, ``keeper`` their parent, ``stop`` is Ctrl-C. Worker 1 kills
 itself ``between`` two servers' gradients, ``before`` its dense gradient, ``after`` the step but before any
-row has changed, or ``within`` the copy of the changed rows, where it holds a lock. ``both`` kills the servers and all workers then. ``grow@0`` adds a table that gets new rows in each step.
+row has changed, or ``within`` the copy of the changed rows, where it holds a lock. ``both`` kills the
+servers and all workers after a step. ``grow@0`` adds a table that gets new rows in each step.
+``spill@0`` adds so many rows to the shared table that those that are compared go to the disk and back.
 """
 
 import json
@@ -24,6 +26,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import paceline
 from paceline.extensions.embeddings.record_log import RecordLog
+from paceline.extensions.embeddings.row_files import DiskFile
 from paceline.extensions.embeddings.servers import gradient_buffers, worker_tables
 
 SAMPLES, IDS, WIDTH = 250, 40, 3
@@ -68,6 +71,12 @@ def install_faults():
             die()
         write(self, addresses, records)
 
+    def spilled(self, offset, data):
+        Path("spilled").touch()
+        write_to_disk(self, offset, data)
+
+    write_to_disk, DiskFile.write = DiskFile.write, spilled
+
     def sent(self, index, *, skip_gradient):
         send(self, index, skip_gradient=skip_gradient)
         if is_due("server"):
@@ -104,6 +113,8 @@ class DualTableModel(nn.Module):
         rows = self.shared(ids).sum(1) + self.own(samples)
         if self.growing is not None:
             rows = rows + 0 * self.growing(samples + SAMPLES * run.step).sum()
+        if ["spill", "0"] in faults:
+            rows = rows + 0 * self.shared(torch.arange(6000) + 6000 * (run.step % 5)).sum()
         return rows + self.dense_shared[places].sum(1) + self.dense_own[samples]
 
 

@@ -94,6 +94,7 @@ def test_every_option_has_environment_variable() -> None:
         "apart": ",",  # none: they need pace sync
         "party": ",",
         "copy_to": "s3://bucket/runs",
+        "embedding_memory": "8GB",
         "track": "wandb",
         "watch_gradients": "10",
         "profile": "0",
@@ -155,6 +156,7 @@ def test_every_option_has_environment_variable() -> None:
         party=",",
         track="wandb",
         copy_to="s3://bucket/runs",
+        embedding_memory="8GB",
         watch_gradients=10,
         adapt=",",
     )
