@@ -118,7 +118,7 @@ def _train_alone(way: Way, data: ClickData, path: str) -> None:
         for rows in _row_sources(model):
             encoded_metadata = _encoded_metadata(rows.spec, data)
             for records in _records(data):
-                rows.store.restore(encoded_metadata, records)
+                rows.restore(encoded_metadata, records)
     _train_slices(model, optimizer, data.loader(_ID_FACTOR if way.rows else 1), path)
 
 
