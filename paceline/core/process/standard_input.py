@@ -6,16 +6,18 @@ for it.
 
 from __future__ import annotations
 
-import fcntl
 import io
 import os
 import select
 import sys
-import termios
 from collections.abc import Callable
 from contextlib import suppress
 
 from paceline.system.system_calls import memfd_create
+
+with suppress(ImportError):  # Windows has neither, and must get as far as the error that says it cannot start workers
+    import fcntl
+    import termios
 
 _EOF_FLAG = b"\x01"
 # Offsets of two lock bytes: one is locked while a worker reads new input, the other while worker 0 waits for input.

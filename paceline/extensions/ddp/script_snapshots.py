@@ -10,12 +10,14 @@ import argparse
 import dataclasses
 import itertools
 import re
+import weakref
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import PurePath
 from types import GeneratorType, SimpleNamespace
 from typing import Any
 
 import msgspec
+import torch
 from torch import nn
 
 from paceline.core.checkpoint.schedulers import find_schedulers
@@ -74,6 +76,8 @@ class ScriptSnapshotter:
         self._variables = VariableTracker(self._new_capture, self._scopes)
         self.unsaved_names: list[str] = []  # why the latest snapshot is not complete
         self._values_after_restore: DescribedVariables | None = None
+        # By ``id``. A later tensor, such as a batch, may get the ``id`` of one that was freed.
+        self._tensors_after_restore = weakref.WeakValueDictionary[int, Any]()
 
     def _new_capture(self) -> ValueCapture:
         trained = [parameter for each in self._dist_optimizers for parameter in each.parameters]
@@ -181,6 +185,9 @@ class ScriptSnapshotter:
             set_rng_state(generator, rng_state)
         self._loaders.epoch = saved.epoch
         self._values_after_restore = view.describe_live_variables()
+        self._tensors_after_restore = weakref.WeakValueDictionary(
+            {key: value for key, value in view.value_capture.values_by_id.items() if isinstance(value, torch.Tensor)}
+        )
 
     def names_changed_since_restore(self, num_steps: int, *, had_true_outputs: bool) -> list[str]:
         """Returns the variables that may be wrong because the last ``num_steps`` steps were replayed with newer
@@ -194,7 +201,8 @@ class ScriptSnapshotter:
                 return not (had_true_outputs or is_counter or isinstance(new, bool))
             is_tensor, shape = new.kind == value_nodes.TENSOR, new.details[3:]
             if had_true_outputs:
-                is_kept = len(path) > 2 or (isinstance(old, ValueNode) and old.object_id == new.object_id)
+                is_same = isinstance(old, ValueNode) and old.object_id == new.object_id
+                is_kept = len(path) > 2 or (is_same and new.object_id in self._tensors_after_restore)
                 return is_tensor and is_kept and shape in shapes and path[-1] not in ("running_mean", "running_var")
             is_token_batch = is_tensor and len(shape) > 1 and "int" in str(new.details[0])
             return not is_token_batch and new.kind not in _WEIGHT_INDEPENDENT_KINDS
