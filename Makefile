@@ -14,6 +14,7 @@ BIN := .venv/bin
 TRAINS := .venv/.trains
 READY := .venv/.ready
 LIBRARIES := .venv/.libraries
+S3_SERVER := .cache/seaweedfs
 
 APT_INSTALL = { apt-get update -qq || true; } >/dev/null; \
 	DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends
@@ -68,7 +69,7 @@ test: $(READY) ## run the tests
 ci: $(LIBRARIES) ## the tests that CI runs after test: SSH, torchrun, Ray, other libraries, and a rotating part of long
 	@$(PYTEST) -m ci $(ARGS)
 
-long: $(LIBRARIES) ## all tests that test leaves out, then groups and elsewhere: an hour
+long: $(LIBRARIES) ## all tests that test leaves out, then groups and elsewhere: three hours on two cores
 	@$(INSTALL) -qq -e '.[test-trackers]'
 	@$(PYTEST) -m long $(ARGS)
 	@$(if $(ARGS),,$(MAKE) --no-print-directory groups elsewhere)
@@ -132,7 +133,7 @@ docs: $(READY) ## make the manual a site with a search: site/
 soak: $(READY) ## kill KILLS processes of real jobs at every pace (200), and count every sample
 	@$(BIN)/python -m tests.soak.workers $(or $(KILLS),200) $(ARGS)
 
-machines: $(READY) ## lose and cut off virtual machines of a run for MINUTES (60), and count every sample (root, sshd)
+machines: $(READY) ## lose and cut off firewalled virtual machines for MINUTES (60), and count every sample (root, sshd, nft)
 	@$(BIN)/python -m tests.soak.machines $(or $(MINUTES),60) $(ARGS)
 
 fuzz: $(READY) ## N damaged inputs for every decoder of bytes from elsewhere (1000000)
@@ -175,4 +176,6 @@ $(READY): $(TRAINS)
 $(LIBRARIES): $(READY)
 	@echo "installing Ray, Flower, Transformers, Lightning and Accelerate into .venv: once, for some minutes"
 	@$(INSTALL) -qq -e '.[test-libraries]'
+	@[ -x $(S3_SERVER)/bin/weed ] || micromamba create -qy -p "$$PWD/$(S3_SERVER)" --override-channels -c conda-forge seaweedfs \
+	  >/dev/null || echo "SeaweedFS could not be installed with micromamba: the tests with an S3 server skip"
 	@touch $@

@@ -12,30 +12,34 @@ from typing import NoReturn
 
 import msgspec
 
-from paceline.cli.commands.run import train_and_report
+from paceline.cli.commands.run import train_and_report, with_store_copy
 from paceline.cli.parsing.options import OutputFlags
 from paceline.cli.terminal.formatting import count_with_plural_noun
 from paceline.config import Job
 from paceline.core.checkpoint.checkpoints import CheckpointStore
+from paceline.core.launcher.spare_forkserver import fork_spare_forkserver
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.process_config import decode_job
 from paceline.events import Record, Summary
 from paceline.run_lock import agent_directory
 from paceline.starters.coordinator_address import reserve_proxy_ports
+from paceline.starters.run_supervisor import NO_CHECKPOINT_TEXT, latest_checkpoint_or_reset
 from paceline.starters.ssh.agent_messages import AgentCoordinatorChannel, FailoverConfig
-from paceline.starters.ssh.ssh_coordinator import NO_CHECKPOINT_TEXT, SshCoordinator, latest_checkpoint_or_reset
+from paceline.starters.ssh.ssh_coordinator import SshCoordinator
 from paceline.starters.ssh.standby_worker import collect_standby_checkpoint
-from paceline.system.prctl import die_with_parent
+from paceline.system.prctl import die_with_parent, set_process_name
 
 
 def main(parent_pid: int, agent_fd: int, worker_fd: int) -> NoReturn:
     """Continues the run as its new coordinator, and exits with the run's exit code.
 
-    ``parent_pid``: the PID of the agent process that started this one. ``agent_fd``: the file descriptor of a socket to
-    that agent. ``worker_fd``: that of a socket to the surviving worker, which saves the last step as a checkpoint.
+    ``parent_pid``: the PID of the agent's forkserver. ``agent_fd``: the file descriptor of a socket to this machine's
+    agent. ``worker_fd``: that of a socket to the surviving worker, which saves the last step as a checkpoint.
     """
     die_with_parent(parent_pid)
     takeover = msgspec.json.decode(sys.stdin.buffer.read(), type=FailoverConfig)
+    fork_spare_forkserver((agent_fd, worker_fd))
+    set_process_name("paceline:coord", [takeover.agent_config.run_directory.name])
     config, to_agent = takeover.agent_config, AgentCoordinatorChannel(socket.socket(fileno=agent_fd))
     local_host, address = config.hosts[config.host_index], config.agent_addresses[config.host_index]
     surviving_ranks = [host for host in takeover.surviving_hosts for _ in range(config.host_by_rank.count(host))]
@@ -57,11 +61,12 @@ def main(parent_pid: int, agent_fd: int, worker_fd: int) -> NoReturn:
             count_with_plural_noun(len(surviving_ranks), "worker"),
         )
         coordination = SshCoordinator(
-            config, to_agent, ranks, len(surviving_ranks), reserve_proxy_ports(address[0], job)
+            config, to_agent, ranks, takeover.surviving_hosts, reserve_proxy_ports(address[0], job)
         )
         notice = f"{lost_host} is lost; {local_host.display_name} continues {resume_text} with {workers}"
         return coordination.run(resume, watch, f"{notice}: {why}" if why and job.pace.averages_gradients else notice)
 
     # No experiment tracker: this machine may not be logged in to it
     initial_job = replace(decode_job(config.encoded_job), workers=len(surviving_ranks), track=None)
-    sys.exit(train_and_report(initial_job, Script(Path(local_host.script), local_host.args), OutputFlags(), engine))
+    program = Script(Path(local_host.script), local_host.args)
+    sys.exit(train_and_report(initial_job, program, OutputFlags(), with_store_copy(engine)))

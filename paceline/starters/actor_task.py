@@ -24,10 +24,16 @@ class RemoteProcessTask(msgspec.Struct, frozen=True):
     num_workers: int
     num_stages: int
     num_micro_batches: int
-    tcp_store_port: int  # the port of torch's TCPStore, through which stages find each other
+    tcp_store_port: int  # the port of the key-value store, through which workers and stages find each other
     seed: int
     host_by_rank: tuple[str, ...] = ()  # by rank: the host of each worker, if several hosts average gradients
     local_rank: int = 0  # the worker's local rank, which selects its GPU
     is_standby: bool = False  # True if this worker saves the last step when the coordinator's machine is lost
     file_snapshot: FileSnapshot = FileSnapshot()  # the user's files as they were when the run started
     run_directory: str = ""  # the run's directory on the process's machine; empty if that has none of its own
+
+    @property
+    def process_index(self) -> int:
+        """A number that no other worker, stage or server of the run has. A worker without stages has its rank."""
+        num_worker_processes = len(self.endpoint.worker_ports) * self.num_stages
+        return num_worker_processes + self.rank if self.is_server else self.rank * self.num_stages + self.stage

@@ -7,6 +7,7 @@ import queue
 import random
 import threading
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -141,6 +142,7 @@ def _messages_to_server() -> list[list[tuple[int, Any, bytes]]]:
         ],
         [(UNKNOWN_PEER, server_protocol.PullParameters(0, 1, 0), b"")],
         [(WORKER + 1, server_protocol.ApplySyncStep(0, _FOLLOW), b"")],
+        [(COORDINATOR, server_protocol.StartEmbeddingServers(b"\x80", "run"), b"")],
         *([one] for one in filled[:1]),
         filled,
     ]
@@ -155,6 +157,7 @@ def _messages_to_proxy() -> list[list[tuple[int, Any, bytes]]]:
         server_protocol.AsyncStepApplied(1, 3, 3),
         server_protocol.ParamsOrStateFetched(0, 7),
         server_protocol.ServerSigtermReceived(),
+        server_protocol.EmbeddingServerAddresses(b"addresses"),
         server_protocol.ServerFailed(messages.ProcessFailed("ConfigError", "w", "y", "f")),
     ]
     pieces = [
@@ -270,6 +273,7 @@ class _Server:
     def __init__(self) -> None:
         self.is_spoilt = False
         server = self._server = RemoteServer.__new__(RemoteServer)
+        vars(server)["_listener"] = SimpleNamespace(host="")
         self._coordinator: Any = _Link(PeerIdentity(_SERVER, "proxy"))
         server._server_index, server._coordinator_link, server._event_queue = (
             _SERVER,
@@ -437,6 +441,7 @@ class _Context:
     """The run state and the channel of a proxy."""
 
     rank = _SERVER
+    is_aborting = True  # so that the proxy writes no file
 
     def __init__(self) -> None:
         self.run_state = self.channel = self

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import json
 import os
-import secrets
 import signal
 import subprocess
-import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, suppress
@@ -18,12 +16,12 @@ import pytest
 from tests.support.embeddings.scripts import DENSE_REFERENCE_SCRIPT, FAULTS, ORACLE_SCRIPT, checked_result
 from tests.support.hosts.namespaces import Host, some_hosts, unavailable_reason
 from tests.support.hosts.ray_nodes import offline_ray as offline_ray
+from tests.support.hosts.ray_nodes import start_ray_cluster as start_ray_cluster
 from tests.support.processes.runner import CommandResult, Runner, RunningCommand
 
 pytestmark = pytest.mark.timeout(600)
 long = pytest.mark.long
 HostFactory = Callable[[int], Sequence[Host]]
-RAY = "-m", "ray.scripts.scripts", "start", "--block", "--num-cpus", "1", "--disable-usage-stats"
 # Makes worker 0 of dense_reference.py wait after step 30 until the file ``gone`` appears.
 _WAITS = """
         optimizer.step()
@@ -83,6 +81,12 @@ def test_torchrun_matches_single_process(
 
 
 @long
+def test_torchrun_with_server_machines_matches_single_process(runner: Runner, make_hosts: HostFactory) -> None:
+    running = torchrun(runner, make_hosts(4), ORACLE_SCRIPT, "found.json", servers="2", server_hosts="own:2")
+    check_oracle(await_finish(running), 2)
+
+
+@long
 @pytest.mark.parametrize("pace", ["sync", "bounded:2"])
 def test_torchrun_loses_no_gradient_when_processes_are_killed(
     runner: Runner, make_hosts: HostFactory, pace: str
@@ -103,31 +107,6 @@ def test_torchrun_resumes_after_embedding_server_loss(runner: Runner, make_hosts
     checked_result(ended, 8)
     assert "the embedding servers on 10.77.0.2 are lost" in ended.out + ended.err
     assert "continues after step" in ended.out
-
-
-@pytest.fixture
-def start_ray_cluster(
-    runner: Runner, offline_ray: None, monkeypatch: pytest.MonkeyPatch
-) -> Iterator[Callable[[Sequence[Host]], tuple[str, ...]]]:
-    """Starts a node of Ray on each host, and returns the start of a command that trains there."""
-    # Without these, the head node of Ray 2.60 requires a token if ~/.ray has one, and the other nodes send none.
-    monkeypatch.setenv("RAY_AUTH_MODE", "token")
-    monkeypatch.setenv("RAY_AUTH_TOKEN", secrets.token_hex(32))
-    with tempfile.TemporaryDirectory(dir="/tmp") as short:  # the paths of Ray's sockets must be short
-
-        def start(hosts: Sequence[Host]) -> tuple[str, ...]:
-            head = f"{hosts[0].address}:6379"
-            for host in hosts:
-                first = "--head", "--include-dashboard", "false", "--temp-dir", short
-                own = "--node-ip-address", host.address, "--object-store-memory", "80000000"
-                role = first if host is hosts[0] else ("--address", head)
-                runner.start_in(host.exec_prefix, *RAY, *own, *role, PYTHONUNBUFFERED="1").wait_for_output(
-                    "Ray runtime started"
-                )
-            return "-m", "paceline", "run", "--engine", "ray", "--ray-address", head, "--workers", str(len(hosts))
-
-        yield start
-        runner.close()
 
 
 @long
@@ -151,6 +130,16 @@ def test_ray_matches_single_process(runner: Runner, make_hosts: HostFactory, sta
 
 
 @long
+def test_ray_with_server_nodes_matches_single_process(
+    runner: Runner, make_hosts: HostFactory, start_ray_cluster: Callable
+) -> None:
+    hosts = make_hosts(3)
+    command = *start_ray_cluster(hosts)[:-1], "1", "--servers", "2", "--server-hosts", "own:2"  # one worker
+    running = runner.start_in(hosts[0].exec_prefix, *command, ORACLE_SCRIPT, "found.json")
+    check_oracle(running.end(), 2)
+
+
+@long
 @pytest.mark.parametrize("pace", ["sync", "async"])
 def test_ray_survives_killed_processes_and_lost_node(
     runner: Runner, make_hosts: HostFactory, start_ray_cluster: Callable, pace: str
@@ -170,5 +159,5 @@ def test_ray_survives_killed_processes_and_lost_node(
     (runner.cwd / "gone").touch()
     ended = running.end()
     checked_result(ended, 8)
-    assert "the run continues from step" in ended.out + ended.err
+    assert "the run continues from the checkpoint of step" in ended.out + ended.err
     assert not [*runner.cwd.glob("paceline-rows-*")]

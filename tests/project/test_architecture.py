@@ -25,7 +25,7 @@ from tests.support.paths import ROOT
 
 PACKAGE = ROOT / "paceline"
 
-TOP_MODULES = {"errors", "events", "paces", "run_lock"}
+TOP_MODULES = {"errors", "events", "paces", "run_lock", "store_address"}
 TOP_MODULES |= {"config", "config_values", "config_conflicts", "config_ddp_scripts", "config_file"}
 LAYERS = ["protocol system", "core", "network", "hosts extensions", "starters report", "run", "cli"]  # lowest first
 LAYER_OF = {directory: index for index, layer in enumerate(LAYERS) for directory in layer.split()}
@@ -66,6 +66,8 @@ NAMED_IN_STRINGS = {
     "core/process/main_module.py": ("run.ddp_script",),
     # loaded when a worker reports embedding servers
     "core/launcher/embedding_server_monitor.py": ("extensions.embeddings.servers.embedding_hosts",),
+    # loaded when a worker has placed embedding servers on machines without workers
+    "hosts/servers/embedding_start.py": ("extensions.embeddings.servers.server_startup",),
     # never loaded: only compared with the module names of stack frames
     "extensions/first_step/fork_isolation.py": ("extensions.embeddings.servers.server_sockets",),
 }
@@ -232,7 +234,7 @@ def test_the_overview_names_each_directory() -> None:
         ("system/segment.py", "paceline.protocol.messages"),
         ("hosts/proxy/rows.py", "paceline.extensions.embeddings"),
         ("extensions/layouts/hosts/stage.py", "paceline.extensions.columns.party"),
-        ("starters/ssh/agent.py", "paceline.starters.ray.ray_actors"),
+        ("starters/ssh/agent.py", "paceline.starters.ray.ray_starter"),
         ("starters/remote_process.py", "paceline.starters.torchrun.pod"),
         # rule 3
         ("core/worker/worker.py", "paceline.protocol.hosts.rpc_methods"),

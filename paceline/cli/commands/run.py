@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import FrameType
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from paceline.cli.commands.dry_run import dry_run
 from paceline.cli.commands.run_monitor import follow_run_with_interrupts
@@ -42,8 +42,13 @@ from paceline.events import Metric, Notice, Record, Summary, Wrapped
 from paceline.report.plots import plot_gradient_norms, plot_loss
 from paceline.report.trackers import wrap_callback_with_trackers
 from paceline.run.local_launch import launch_locally
+from paceline.starters.copies.object_store import require_store_driver
+from paceline.starters.copies.store_uploader import copy_run_to_store
 from paceline.system.host_limits import usable_cores
 from paceline.system.signals import handle_signals
+
+if TYPE_CHECKING:
+    from paceline.starters.ssh.ssh import SshClusterRunner
 
 MULTI_HOST_OPTIONS = ("ray_address", "gpus", "interface", "port", "standby", "insecure", "codec", "return_timeout")
 
@@ -115,9 +120,20 @@ def run_script(arguments: Sequence[str], flags: Flags, engine: TrainingEngine = 
     _reject_flags_unused_by_engine(job, program, settings)
     if show.dry_run:
         return dry_run(job, program, settings, show)
+    require_store_driver(job.copy_to)
     if job.engine != "local":
         return train_via_ray_or_ssh(job, program, show)
-    return train_and_report(job, program, show, engine)
+    return train_and_report(job, program, show, with_store_copy(engine))
+
+
+def with_store_copy(engine: TrainingEngine) -> TrainingEngine:
+    """Returns an engine that also copies the run to the store of ``--copy-to``, if the job has one."""
+
+    def train(job: Job, program: Script, *, watch: Callable[[Record], None], argv: Sequence[str]) -> Summary:
+        with copy_run_to_store(job, program, watch) as watch_and_copy:
+            return engine(job, program, watch=watch_and_copy, argv=argv)
+
+    return train
 
 
 def require_local_engine(job: Job, command: str) -> None:
@@ -143,16 +159,9 @@ def train_via_ray_or_ssh(
     """Trains with workers that Ray or SSH starts, and returns the exit code. ``resume``: the checkpoint to continue
     from."""
     from paceline.starters.ray.ray import RayClusterRunner
-    from paceline.starters.ssh.ssh import SshClusterRunner
     from paceline.starters.ssh.ssh_coordinator import CoordinatorSteppedDownError
 
-    cluster: RayClusterRunner | SshClusterRunner = RayClusterRunner(job, resume)
-    if job.engine == "ssh":
-        words = literals_and_names_by_file(program)
-        named_paths = {word.rpartition("=")[2] for word in program.args if os.path.exists(word.rpartition("=")[2])}
-        named_paths |= {word for word in set().union(*words.values()) if os.path.exists(word)}
-        data = [*map(os.path.abspath, sorted(named_paths))]
-        cluster = SshClusterRunner(job, resume, take_file_snapshot(program), files=[*map(str, words)], data=data)
+    cluster = create_ssh_runner(job, program, resume) if job.engine == "ssh" else RayClusterRunner(job, resume)
 
     def open_cluster(console: Console) -> None:
         before_training(console)
@@ -160,7 +169,7 @@ def train_via_ray_or_ssh(
 
     def engine(job: Job, program: Script, *, watch: Callable[[Record], None], argv: Sequence[str]) -> Summary:
         try:
-            return cluster.run(job, program, watch=watch, argv=argv)
+            return with_store_copy(cluster.run)(job, program, watch=watch, argv=argv)
         except CoordinatorSteppedDownError as stepped_down:
             watch(Notice(0.0, "machine", stepped_down.what))
             return follow_run_with_interrupts(stepped_down.run_directory, watch)
@@ -169,6 +178,16 @@ def train_via_ray_or_ssh(
         return train_and_report(job, program, show, engine, before_training=open_cluster)
     finally:
         cluster.close()
+
+
+def create_ssh_runner(job: Job, program: Script, resume: LoadedCheckpoint | None = None) -> SshClusterRunner:
+    from paceline.starters.ssh.ssh import SshClusterRunner
+
+    words = literals_and_names_by_file(program)
+    named_paths = {word.rpartition("=")[2] for word in program.args if os.path.exists(word.rpartition("=")[2])}
+    named_paths |= {word for word in set().union(*words.values()) if os.path.exists(word)}
+    data = [*map(os.path.abspath, sorted(named_paths))]
+    return SshClusterRunner(job, resume, take_file_snapshot(program), files=[*map(str, words)], data=data)
 
 
 def _reject_flags_unused_by_engine(job: Job, program: Script, settings: RunOptions) -> None:

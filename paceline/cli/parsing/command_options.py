@@ -29,7 +29,9 @@ COMPARE_SWEEP_OPTIONS = {
 }
 COMPARE_SHARED_OPTIONS = {  # options that all compared runs have in common
     title: {
-        label: text for label, text in options.items() if parse_option_label(label)[0] not in ("--workers", "--pace")
+        label: text
+        for label, text in options.items()
+        if parse_option_label(label)[0] not in ("--workers", "--pace", "--copy-to")
     }
     for title, options in JOB_OPTIONS.items()
     if title != "Several machines"
@@ -42,13 +44,18 @@ SIMULATE_OPTIONS = {
     "--slow SHARE:Nx": "make this fraction of the workers N times slower: 2%:3x [default: none]",
     "--rate RATE": "speed of each machine's network, such as 100mbit [default: 10gbit]",
 }
-SCALE_OPTIONS = {"--workers, -n N": "new number of workers", "--servers K": "new number of parameter servers"}
+SCALE_OPTIONS = {
+    "--workers, -n N": "new number of workers",
+    "--servers K": "new number of parameter servers",
+    "--hosts LIST": "all machines to continue on, if the run was started with --hosts",
+}
 PEER_OPTION = {
     "--peer HOST[:PORT]": "also predict the speed with a second machine, which runs paceline doctor --listen"
 }
 DOCTOR_OPTIONS = {
     "--listen": "wait for another machine that runs --peer",
     "--peer HOST[:PORT]": "measure the network to a machine that runs --listen",
+    "--hosts LIST": "check over SSH that this machine and these can all connect to each other, at --port",
     "--port N": "port to check, or to listen on [default: 29777 with --listen]",
     "--interface WHICH": "network to check: interface name, address or subnet",
     "--insecure": "connect without encryption and authentication",

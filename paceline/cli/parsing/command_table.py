@@ -93,10 +93,12 @@ Examples:
 Options given here replace those of the run. The script starts again from its
 first line, and quickly repeats the finished epochs: one batch for each, without
 training. Then training continues from the checkpoint.
+RUN may also be the address of --copy-to.
 
 Examples:
   paceline resume
-  paceline resume 20260131-0900-train-sync --workers 4""",
+  paceline resume 20260131-0900-train-sync --workers 4
+  paceline resume s3://bucket/runs""",
     ),
     "runs": Command("", "List runs, show one in detail, or compare several.", "COMMAND"),
     "runs list": Command(
@@ -220,7 +222,7 @@ Examples:
     ),
     "scale": Command(
         "paceline.cli.commands.scale:scale_run",
-        "Add or remove workers or parameter servers during a run.",
+        "Add or remove workers, parameter servers or machines during a run.",
         "[OPTIONS] [RUN]",
         RUN_ARGUMENT,
         {"Options": SCALE_OPTIONS | RUN_DIR_OPTION},
@@ -229,10 +231,13 @@ A new worker starts the script from its first line, and quickly repeats the
 finished epochs: one batch for each, without training. Then the worker trains
 with the others. The workers with the highest numbers are removed first.
 
+With --hosts, the run saves a checkpoint, and all workers continue from it.
+
 Without options, the command prints the current number of workers.
 
 Examples:
   paceline scale --workers 4
+  paceline scale --hosts localhost,10.0.0.7,10.0.0.8
   paceline scale 20260131-0900-train-sync --workers 1 --servers 2""",
     ),
     "attach": Command(
@@ -301,7 +306,8 @@ a test without a key, use --insecure on both machines.
 Examples:
   paceline doctor
   paceline doctor --listen               on one machine
-  paceline doctor --peer node7           on the other one""",
+  paceline doctor --peer node7           on the other one
+  paceline doctor --hosts node7,node8 --port 29500""",
     ),
     "export": Command("", "Write a job for SLURM or Kubernetes, or a Flower app.", "COMMAND"),
     "export slurm": Command(

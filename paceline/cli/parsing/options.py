@@ -27,11 +27,13 @@ from paceline.config import (
     TRACKERS,
     Job,
     option_name,
+    translate_old_options,
 )
-from paceline.config_values import parse_duration_s
+from paceline.config_values import parse_duration_s, parse_layout
 from paceline.errors import UsageError, format_warning
 from paceline.paces import parse_pace
-from paceline.starters.ssh.ssh_hosts import parse_worker_hosts
+from paceline.starters.ssh.ssh_hosts import count_workers_on_hosts
+from paceline.store_address import parse_run_dir
 
 # Help texts: maps the title of each group in ``--help`` to its options and their descriptions. The key "" holds the
 # description of the group itself. docs/cli.md must have the same descriptions.
@@ -129,13 +131,16 @@ JOB_OPTIONS: OptionTable = {
         "--codec HOW": f"compress gradients between machines: {', '.join(CODECS)} [default: none]",
         "--interface WHICH": "network that workers connect to: interface name, address or subnet [default: "
         "the one that SSH or Ray uses]",
-        "--port N": "first port for workers to connect to; each worker needs one, --hosts one more [default: any free]",
+        "--port N": "the only port of each machine with --hosts; else the first of one port for each worker "
+        "[default: any free]",
         "--insecure": "connect without encryption and authentication [default: off]",
         "--server-hosts N": "number of machines for the parameter servers; own or own:N: 1 or N machines without "
         "workers [default: one per server with Ray, else 1]",
         "--reconnect-timeout S": "wait S seconds for a lost worker to reconnect [default: 60]",
     },
     "Output": {
+        "--copy-to ADDRESS": "keep a copy of the newest checkpoint in an object store: s3://bucket/runs "
+        "[default: none]",
         "--track NAMES": f"send the loss, the speed and what run.log gets to {', '.join(TRACKERS)}; separate several "
         "by commas [default: none]",
         "--watch-gradients N": "record each layer's gradient norm every N steps, and warn before it vanishes or "
@@ -246,7 +251,10 @@ def resolve_options(
             if defaults and option in defaults:
                 values[option] = defaults[option]
     if values.get("hosts") and values.get("engine", "local") in ("local", "ssh"):
-        workers = len(parse_worker_hosts(values["hosts"]))
+        fields = translate_old_options(values)
+        num_server_only_hosts = max(fields.get("server_hosts", 1), 1) if fields.get(DEPRECATED_OPTION) else 0
+        num_stages, _ = parse_layout(values.get("layout", "none"))
+        workers = count_workers_on_hosts(values["hosts"], num_stages, num_server_only_hosts)
         values |= {"engine": "ssh", "workers": workers, "max_workers": workers}
     if isinstance(values.get("server_hosts"), str):  # `--server-hosts own` also sets servers_apart
         sources[DEPRECATED_OPTION] = sources["server_hosts"]
@@ -278,7 +286,7 @@ def options_set_to_auto(flags: Flags, environment: Mapping[str, str]) -> list[st
 
 
 def runs_root_directory(flags: Flags) -> Path:
-    return Path(flags.get("run_dir") or os.environ.get("PACELINE_RUN_DIR") or "runs")
+    return parse_run_dir(flags.get("run_dir") or os.environ.get("PACELINE_RUN_DIR") or "runs")
 
 
 def int_option(flags: Flags, option: str, default: int | None = None) -> Any:
@@ -351,5 +359,5 @@ _PARSER_BY_OPTION: dict[str, _ValueParser] = {
     "pace": (parse_pace, "a pace", "sync"),
     "server_hosts": (_parse_server_hosts, "an integer, own or own:N", 2),
     "until_loss": (float, "a number", 0.1),
-    "run_dir": (Path, "a directory", "runs"),
+    "run_dir": (parse_run_dir, "a directory", "runs"),
 }

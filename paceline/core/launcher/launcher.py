@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import os
 import signal
-import subprocess
 import time
 from collections import deque
 
@@ -21,6 +20,7 @@ from paceline.core.advice.first_step_notice import should_check_first_step, skip
 from paceline.core.checkpoint.async_writer import AsyncCheckpointWriter
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.launcher.autotuner import Autotuner
+from paceline.core.launcher.awaited_hosts import AwaitedHostsReader
 from paceline.core.launcher.control_socket import ControlSocket
 from paceline.core.launcher.embedding_server_monitor import EmbeddingServerMonitor, unsaved_embeddings_warning
 from paceline.core.launcher.emergency_checkpoint import EmergencyCheckpoint
@@ -39,8 +39,10 @@ from paceline.core.process.process_config import ProcessConfig, decode_job
 from paceline.core.steps.metrics import compute_times_per_step
 from paceline.protocol import effects, messages
 from paceline.protocol.coordinator import NEVER_WRAPPED_WARNING, Coordinator, describe_exit_status, likely_exit_cause
+from paceline.protocol.stream_log import READ_BY_SHARD
 from paceline.protocol.sync_steps import EXITED
 from paceline.system import segment
+from paceline.system.child_process import ChildProcess
 from paceline.system.host_limits import usable_cores
 
 _POLL_INTERVAL_S = 0.2  # time between two checks for Ctrl-C, output and stuck processes, if no message arrives
@@ -61,7 +63,7 @@ class Launcher:
         self,
         config: ProcessConfig,
         reporter: RunReporter,
-        forkserver: subprocess.Popen[bytes],
+        forkserver: ChildProcess,
         channel: Channel,
         descriptors: tuple[int, ...],
         interrupts: InterruptCounter,
@@ -102,6 +104,7 @@ class Launcher:
         self._shared_segments = SharedSegments(run_state, lock)
         self._deadlock_check = DeadlockCheck(run_state, lock, is_ddp_script=job.is_ddp_script)
         self._long_wait_detector = LongWaitDetector(run_state)
+        self._awaited_hosts = AwaitedHostsReader(reporter.directory) if job.engine == "ssh" else None
         self._hang_detector = HangDetector(run_state, job.hang_timeout, reporter.warn)
         logs, num_processes = reporter.directory / "logs", job.workers + job.servers + job.parties_here
         self._processes = RunProcesses(channel, logs, msgspec.msgpack.encode(config), descriptors, num_processes)
@@ -247,6 +250,7 @@ class Launcher:
                 self._apply_scale_request(message)
             case messages.EpochStarted(epoch=epoch_index, num_batches=steps):
                 self._scale_handler.current_epoch = epoch_index + 1
+                self._scale_handler.has_sharded_stream = READ_BY_SHARD in self._run_state.stream_readings
                 self._reporter.write(events.Epoch(self._reporter.elapsed_s(), epoch_index + 1, steps))
             case messages.Interrupt(num_ctrl_c_presses=num_requests):
                 self._stop_workers_on_interrupt(num_requests)
@@ -304,6 +308,11 @@ class Launcher:
         """Answers a request of ``paceline scale`` or ``paceline stop``, or of the thread that starts remote workers."""
         if isinstance(request, messages.ProcessFailed | messages.UserNotice):
             self._handle_message("launcher", 0, request)
+            return messages.ScaleResponse()
+        if isinstance(request, messages.StopForRestart):
+            if self._coordinator.is_ending or self._reporter.run_info.status != "running":
+                return messages.ScaleResponse(error_class="UsageError", what="the run is starting or ending")
+            self._stop_workers_on_interrupt(1)
             return messages.ScaleResponse()
         if isinstance(request, messages.Interrupt):
             # Count only one stop request: a second would end the run without a checkpoint.
@@ -469,7 +478,10 @@ class Launcher:
         self._last_hang_check_time_s = now_s
         self._shared_segments.try_undo_unfinished_writes()  # undoes a dead worker's unfinished writes to shared memory
         alive = self._processes.live_pid_by_process
-        if (waiting := self._long_wait_detector.poll_long_wait(alive, self._watchdog_clock_s)) is not None:
+        waiting = self._long_wait_detector.poll_long_wait(alive, self._watchdog_clock_s)
+        if self._awaited_hosts is not None:
+            waiting = self._awaited_hosts.poll_long_wait() or waiting
+        if waiting is not None:
             self._reporter.write(waiting)
         if self._first_failure is not None or self._num_handled_interrupts:
             return

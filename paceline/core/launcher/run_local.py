@@ -25,6 +25,7 @@ from paceline.config import NEVER, Job
 from paceline.core.checkpoint.checkpoints import CheckpointStore, LoadedCheckpoint
 from paceline.core.checkpoint.saved_scalings import load_initial_feature_scalings
 from paceline.core.checkpoint.sync_mode_conversion import convert_step_counts
+from paceline.core.epochs import stream_logs
 from paceline.core.epochs.data_position import load_trained_batches
 from paceline.core.launcher import resume_progress
 from paceline.core.launcher.interrupts import InterruptCounter
@@ -34,6 +35,7 @@ from paceline.core.launcher.merge_traces import merge_traces
 from paceline.core.launcher.recorder import create_run_directory
 from paceline.core.launcher.reporter import RecordQueue, RunReporter
 from paceline.core.launcher.run_files import replace_or_overwrite, write_errors_as_host_error
+from paceline.core.launcher.spare_forkserver import take_spare_forkserver
 from paceline.core.memory.channel import Channel
 from paceline.core.memory.run_state import RunState
 from paceline.core.process.entrypoint import (
@@ -50,6 +52,7 @@ from paceline.core.variables import variable_files
 from paceline.protocol import messages
 from paceline.run_lock import lock_run_directory
 from paceline.system import allocator, segment
+from paceline.system.child_process import ChildProcess
 from paceline.system.host_limits import usable_cores
 from paceline.system.spawn import python_call_command
 from paceline.system.system_calls import memfd_create
@@ -105,6 +108,7 @@ def run_local(
             for address in directory.glob(f"{GROUP_FILE_PREFIX}*"):
                 address.unlink()
             resume_progress.rewind_variable_snapshots(directory, resume)
+            stream_logs.rewind_logs(directory, [] if resume is None else resume.json_documents["state"]["loaders"])
             (directory / "logs").mkdir(exist_ok=True)
             # If this run is killed, the old summary would make it look finished.
             (directory / "summary.json").unlink(missing_ok=True)
@@ -207,12 +211,14 @@ def python_hash_seed(job: Job, resume: LoadedCheckpoint | None) -> str:
     return str(job.seed % 2**32) if chosen in (None, "", "random") else str(chosen)
 
 
-def _start_forkserver(threads: int, hash_seed: str) -> tuple[subprocess.Popen[bytes], Channel]:
+def _start_forkserver(threads: int, hash_seed: str) -> tuple[ChildProcess, Channel]:
     """Starts the process that forks workers, in a new session so that the terminal's Ctrl-C does not reach it."""
-    launcher_socket, child_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
     env = {"OMP_NUM_THREADS": str(threads), "OPENBLAS_NUM_THREADS": "1", "PYTHONHASHSEED": hash_seed}
     env["OMP_PROC_BIND"] = "false"  # else libgomp ties the forkserver to one core, which all workers would share
     env |= allocator.malloc_environment(os.environ)
+    if (spare := take_spare_forkserver(os.environ | env)) is not None:
+        return spare[0], Channel(spare[1])
+    launcher_socket, child_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
     with child_socket:
         process = subprocess.Popen(
             python_call_command("paceline.core.launcher.forkserver", "main", child_socket.fileno(), os.getpid()),
@@ -224,7 +230,7 @@ def _start_forkserver(threads: int, hash_seed: str) -> tuple[subprocess.Popen[by
     return process, Channel(launcher_socket)
 
 
-def _wait_or_kill(forkserver: subprocess.Popen[bytes]) -> None:
+def _wait_or_kill(forkserver: ChildProcess) -> None:
     try:
         forkserver.wait(timeout=_FORKSERVER_EXIT_TIMEOUT_S)
     except subprocess.TimeoutExpired:
@@ -235,13 +241,12 @@ def _wait_or_kill(forkserver: subprocess.Popen[bytes]) -> None:
 def _failure_to_error(failure: messages.ProcessFailed, stopped_by: str, directory: Path) -> errors.PacelineError:
     error_class = errors.error_class_by_name(failure.error_class)
     fix = failure.fix.replace("tail logs/", f"tail {shlex.quote(str(directory))}/logs/")
-    if error_class is errors.Interrupted and stopped_by:
-        return error_class(f"stopped by {stopped_by}", why=failure.why, fix=fix)
     if error_class is errors.ScriptError:
         error = errors.ScriptError(failure.what, why=failure.why, fix=fix, traceback=failure.traceback)
         error.exit_code = failure.exit_code or error.exit_code
         return error
-    exception = error_class(failure.what, why=failure.why, fix=fix)
-    if isinstance(exception, errors.WorkersLost):
+    what = f"stopped by {stopped_by}" if error_class is errors.Interrupted and stopped_by else failure.what
+    exception = error_class(what, why=failure.why, fix=fix)
+    if isinstance(exception, errors.WorkersLost | errors.Interrupted):
         exception.stopped_by = stopped_by
     return exception

@@ -1,7 +1,7 @@
 """Connects the lowest ranks of all hosts with each other, so that gradients need not pass through the coordinator.
 
-Each worker listens at a port and publishes it in torch's store. Of two workers, the one with the higher rank connects.
-If a link ends, all gradients go to the coordinator from then on.
+Each worker listens at a port and publishes it in the run's key-value store. Of two workers, the one with the higher
+rank connects. If a link ends, all gradients go to the coordinator from then on.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from typing import Any, Protocol
 from paceline.errors import HostError
 from paceline.hosts.allreduce.mirror import arithmetic_fingerprint
 from paceline.hosts.allreduce.topology import Topology
+from paceline.hosts.links.lost_hosts import abort_when_host_is_lost
 from paceline.network.connect import connect
 from paceline.network.link import Link, LinkClosed, LinkEndedError, LinkEvent, PeerConnected, PeerMessage
 from paceline.network.listener import Listener
@@ -107,13 +108,12 @@ class PeerLinks:
             on_event=self._on_event,
             get_buffer=self._get_buffer,
         )
-        self._local_address = coordinator.local_address
-        self._listener = Listener(self._link_settings, self._local_address)
+        self._listener = Listener(self._link_settings, coordinator.local_address)
 
     def wait_for_links(self) -> bool:
         """Waits for links to all other hosts. Returns False if a link fails, or if a host's CPU or torch differs."""
         self._topology.publish_to_store(
-            f"peer/{self.rank}", f"{self._local_address} {self._listener.port} {arithmetic_fingerprint()}"
+            f"peer/{self.rank}", f"{self._listener.host} {self._listener.port} {arithmetic_fingerprint()}"
         )
         deadline_s = time.monotonic() + _CONNECT_TIMEOUT_S
         try:
@@ -128,6 +128,8 @@ class PeerLinks:
                 time.sleep(_POLL_INTERVAL_S)
         except (HostError, TimeoutError, ValueError):
             return False
+        for peer, link in list(self._links.items()):
+            abort_when_host_is_lost(link, self._topology.host_name(peer))
         return self.are_all_connected
 
     @property

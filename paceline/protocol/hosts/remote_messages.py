@@ -33,6 +33,8 @@ if TYPE_CHECKING:
 else:  # at run time, the decoder needs all message types
     AnyNotification, AnyCall = reduce(or_, NOTIFICATION_TYPES.values()), reduce(or_, CALL_TYPES.values())
 
+STOPPED_EXIT_CODE = 75  # the exit code of a worker that was told to stop, or has lost the coordinator
+
 
 class TensorFragment(RemoteMessage, frozen=True, tag=1):
     """A piece of tensor ``name``, which has ``total_bytes`` bytes. The payload belongs at byte ``offset_bytes``."""
@@ -176,6 +178,8 @@ class RemoteStatus(msgspec.Struct, frozen=True, array_like=True):
     param_group_scalars: list[dict[str, float]] = []
     recent_steps: dict[int, RecentSteps] = {}  # optimizer with embeddings -> its steps since the last answer
     num_param_edit_discards: int = 0  # rises when a restarted script's changes to its parameters must be overwritten
+    # Loader with leases -> how many batches all workers have started: in the previous epoch, and in the current one.
+    started_batch_counts: dict[int, tuple[NonNegativeInt, NonNegativeInt]] = {}
 
 
 class RpcResponse(RemoteMessage, frozen=True, tag=3):

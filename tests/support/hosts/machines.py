@@ -20,8 +20,11 @@ from tests.support.hosts.ssh_server import processes_on, ssh_server, trust
 from tests.support.processes.runner import Runner, RunningCommand, await_death
 
 WAIT_S = 150.0
+OPEN_PORT = 29500  # with firewalls, the only one besides SSH
+SAMPLES = 600  # as in the script
 # Adam without averages moves each parameter that has a gradient by 1, however many workers share the step. The script
-# ends after the epoch in which the file ``end`` appears: all workers learn that through a parameter.
+# ends after the epoch in which the file ``end`` appears: all workers learn that through a parameter. While the file
+# ``hurry`` exists, steps take no time, and only the last one of an epoch is recorded.
 COUNTING_SCRIPT = """
 import itertools, json, os, sys, time
 import torch, paceline
@@ -37,7 +40,8 @@ steps = open(f"{board}/steps-{open('machine').read()}", "a", buffering=1)
 sums = []
 for epoch in itertools.count(1):
     for numbers in loader:
-        time.sleep(0.05)  # stands for the computing of a larger model
+        hurries = os.path.exists(f"{board}/hurry")
+        time.sleep(0 if hurries else 0.05)  # stands for the computing of a larger model
         before = model["counts"].sum().item()
         loss = -model["counts"][numbers].sum() - os.path.exists(f"{board}/end") * model["end"].sum()
         optimizer.zero_grad()
@@ -46,7 +50,7 @@ for epoch in itertools.count(1):
         schedule.step()
         kept.steps += 1
         run.log(loss=loss.item())
-        if (now := model["counts"].sum().item()) > before:
+        if (now := model["counts"].sum().item()) > before and not (hurries and round(now) % SAMPLES):
             steps.write(f"{time.time()} {now:.0f}\\n")
     sums.append(run.sum(model["counts"].sum().item() * run.is_main))
     if model["end"].item():
@@ -66,6 +70,7 @@ class Machines:
     def __init__(self, hosts: Sequence[Host], directory: Path, runner: Runner, disks: Sequence[Path]) -> None:
         self.hosts, self.disks, self.shared_directory, self._runner = hosts, disks, directory / "board", runner
         self._path = f"{directory / 'bin'}:{os.environ['PATH']}"
+        self.port_options: tuple[str, ...] = ()  # what a run needs to pass the machines' firewalls
         self.reads_output = True  # False: the output of commands is dropped, so that it fills no pipe
 
     def paceline(self, machine: int, *arguments: str) -> RunningCommand:
@@ -86,11 +91,18 @@ class Machines:
         standby has a checkpoint if one is due ``every`` few seconds."""
         names = ",".join(["localhost", *(host.address for host in self.hosts[1:] for _ in range(each))])
         words = ("--hosts", names, "--checkpoint-every", every, *options, "train.py", f"at:{self.shared_directory}")
-        running = self.paceline(0, "run", *words)
+        running = self.paceline(0, "run", *self.port_options, *words)
         self.await_steps(*range(len(self.hosts)))
         if "none" not in options and every.endswith("s"):
             self.await_checkpoint_copy(1)
         return running
+
+    def hurry_through(self, epochs: int) -> None:
+        """Lets the run train as fast as it can, until it has finished so many epochs."""
+        (self.shared_directory / "hurry").touch()
+        while self.steps(0)[-1][1] < epochs * SAMPLES:
+            self.await_steps(0, count=1)
+        (self.shared_directory / "hurry").unlink()
 
     # --- faults ---
 
@@ -101,12 +113,17 @@ class Machines:
 
     def shut_down(self, machine: int) -> None:
         """Ends all processes of a machine as systemd does, and then cuts the power."""
+        ssh_servers = self._pids(machine, of_ssh_server=True)
+        for pid in ssh_servers:  # else the coordinator could start a new agent meanwhile
+            os.kill(pid, signal.SIGSTOP)
         for pid in self._pids(machine):
             for number in (signal.SIGTERM, signal.SIGHUP):
                 with suppress(ProcessLookupError):
                     os.kill(pid, number)
         self.wait(lambda: not self._pids(machine), "the end of the machine's processes")
         self.hosts[machine].unplug()
+        for pid in ssh_servers:
+            os.kill(pid, signal.SIGCONT)
 
     def kill(self, machine: int) -> None:
         """Kills all processes of a machine at once, but for its SSH server."""
@@ -119,12 +136,17 @@ class Machines:
                         os.kill(pid, number)
             await_death(opened)
 
-    def _pids(self, machine: int) -> list[int]:
+    def signal_agent(self, machine: int, number: int) -> None:
+        (pid,) = (pid for pid in self._pids(machine) if _process_name(pid) == "paceline:hand")
+        os.kill(pid, number)
+
+    def _pids(self, machine: int, *, of_ssh_server: bool = False) -> list[int]:
         output = subprocess.check_output(["ip", "netns", "pids", self.hosts[machine].namespace], text=True)
         pids_alive = []
         for pid in map(int, output.split()):
             with suppress(OSError):
-                pids_alive += [] if b"[listener]" in Path(f"/proc/{pid}/cmdline").read_bytes() else [pid]
+                if (b"[listener]" in Path(f"/proc/{pid}/cmdline").read_bytes()) == of_ssh_server:
+                    pids_alive.append(pid)
         return pids_alive
 
     # --- what the machines do ---
@@ -147,6 +169,13 @@ class Machines:
         """Returns the machine whose coordinator this machine's agent follows."""
         names = [path.read_text() for path in self.disks[machine].glob(f"runs/*/hands/{machine}/coordinator")]
         return next((number for number, host in enumerate(self.hosts) if host.address in names), None)
+
+    def silent_ticks(self, machine: int) -> float:
+        """Returns for how many of its ticks a machine's agent has missed another's heartbeats; 0 at first."""
+        for path in self.disks[machine].glob(f"runs/*/hands/{machine}/awaited.json"):
+            with suppress(OSError):
+                return float(json.loads(path.read_text())["seconds"])
+        return 0
 
     def await_steps(self, *machines: int, count: int = 10) -> None:
         before = {machine: len(self.steps(machine)) for machine in machines}
@@ -198,11 +227,24 @@ class Machines:
         return "\n".join(lines)
 
 
+def _process_name(pid: int) -> str:
+    with suppress(OSError):
+        return Path(f"/proc/{pid}/comm").read_text().strip()
+    return ""
+
+
 @contextmanager
 def start_machines(
-    count: int, directory: Path, *, timeout_s: float = 600.0, shares: bool = False, variables: str = ""
+    count: int,
+    directory: Path,
+    *,
+    timeout_s: float = 600.0,
+    shares: bool = False,
+    variables: str = "",
+    firewall: bool = False,
 ) -> Iterator[Machines]:
-    """``shares``: the machines have one disk, as with a file server. ``variables``: names of those that SSH passes."""
+    """``shares``: the machines have one disk, as with a file server. ``variables``: names of those that SSH passes.
+    ``firewall``: each machine lets only SSH and OPEN_PORT in, and ``Machines.run`` uses that port."""
     for name in ("work", "board", "bin"):
         (directory / name).mkdir()
     runner, settings = Runner(directory / "work", timeout_s), ["IdentitiesOnly yes", "IdentityAgent none"]
@@ -231,6 +273,10 @@ def start_machines(
         )
         (directory / "bin" / "ssh").chmod(0o755)
         machines = Machines(hosts, directory, runner, disks)
+        if firewall:
+            machines.port_options = ("--port", str(OPEN_PORT))
+            for host in hosts:
+                host.set_firewall(OPEN_PORT)
         for machine in range(count):
             opened.callback(machines.kill, machine)
         yield machines
