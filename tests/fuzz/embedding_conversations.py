@@ -47,7 +47,7 @@ def gradient(
         optimizers.get_hyperparameters(torch.optim.SGD([torch.zeros(1)], lr=1.0))
     )
     values = torch.full((len(IDS), SPEC.embedding_dim), value, dtype=torch.float64)
-    (pieces,), _ = split_gradient(GROUP, {0: RowGradient.of_one_table(IDS.numpy(), np.ones(3, np.int64), values)}, 1, 2)
+    (pieces,), _ = split_gradient(GROUP, RowGradient.of_one_table(IDS.numpy(), np.ones(3, np.int64), values), 1, 2)
     gradients = {0: embedding_messages.GroupGradient({0: 0}, pieces)}
     return embedding_messages.StoreGradients(0, worker, deaths, slot, "SGD", settings, gradients)
 

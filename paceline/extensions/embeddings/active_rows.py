@@ -22,7 +22,7 @@ from paceline.errors import ConfigError
 from paceline.extensions.embeddings import lookup_kernels
 from paceline.extensions.embeddings.local_rows import LocalRows
 from paceline.extensions.embeddings.lookups import Lookup, read_lookup
-from paceline.extensions.embeddings.row_gradient import RowGradient
+from paceline.extensions.embeddings.row_gradient import TableGradient, join_tables
 from paceline.extensions.embeddings.row_source import RowSource
 from paceline.extensions.embeddings.row_state_dicts import optimizer_state_dict
 from paceline.extensions.embeddings.row_updates import RowOptimizerSpec, check_optimizer_supported
@@ -32,6 +32,9 @@ _hooked_optimizers: weakref.WeakSet[optim.Optimizer] = weakref.WeakSet()
 # The rows' gradients, while they are hidden from ``optimizer.step()``.
 _hidden_gradients: weakref.WeakKeyDictionary[ActiveRows, Tensor] = weakref.WeakKeyDictionary()
 _step_hook_handles: list[Any] = []
+# torch's own attributes, without the properties by which a run watches the script: this code runs for every table.
+_GRAD: Any = torch._C.TensorBase.grad
+_DATA: Any = torch._C.TensorBase.data
 
 
 class ActiveRows:
@@ -73,7 +76,7 @@ class ActiveRows:
         """Adds the rows of one lookup and their gradient. Several lookups may have the same ids. ``lookup_ids``: these
         ids and those without a row, with their ``counts``."""
         with torch._C.DisableTorchFunctionSubclass():
-            weight, old_gradient = self.weight, self.weight.grad
+            weight, old_gradient = self.weight, _GRAD.__get__(self.weight)
             # Accumulates unless ``zero_grad`` was called. The version counter tells a gradient that was zeroed in place
             # from one that happens to be zero.
             if old_gradient is not None and (old_gradient._version == self._grad_version or old_gradient.any()):
@@ -89,20 +92,23 @@ class ActiveRows:
                 inverse, shape = inverse.to(values.device), (len(ids), values.shape[1])
                 gradient = values.new_zeros(shape).index_add_(0, inverse, torch.cat([old_gradient, gradient]))
                 values = values.new_empty(shape).index_copy_(0, inverse, torch.cat([weight.data, values]))
-            weight.grad, weight.data = None, values
-            weight.grad, self._grad_version = gradient, gradient._version
+            if old_gradient is not None:
+                _GRAD.__set__(weight, None)
+            _DATA.__set__(weight, values)
+            _GRAD.__set__(weight, gradient)
+        self._grad_version = gradient._version
         self.ids, self._lookup_ids, self._lookup_counts = ids, lookup_ids, counts
 
-    def row_gradient(self) -> RowGradient | None:
+    def row_gradient(self) -> TableGradient | None:
         """Returns the gradient on the CPU, with the ids' occurrence counts. May share memory with ``weight.grad``."""
         with torch._C.DisableTorchFunctionSubclass():
-            if (gradient := self.weight.grad) is None:
+            if (gradient := _GRAD.__get__(self.weight)) is None:
                 return None
         ids, counts = self.ids, self._counts_or_zeros()
         if self._lookup_ids is not ids:
             ids, inverse = _merge_ids(ids, self._lookup_ids)
             counts = torch.zeros_like(ids).index_copy_(0, inverse[len(self.ids) :], counts)
-        return RowGradient.of_one_table(ids.numpy(), counts.numpy(), gradient.detach().cpu())
+        return TableGradient(ids, counts, gradient if gradient.is_cpu else gradient.cpu())
 
     def after_step(self) -> None:
         """Resets the ids' occurrence counts after a step. The gradient stays until ``zero_grad``, as in torch."""
@@ -203,7 +209,7 @@ def _update_stored_rows_after_step(optimizer: optim.Optimizer, args: Any, kwargs
         )
         assert gradient is not None
         assert isinstance(active_rows.row_source, LocalRows)
-        active_rows.row_source.step(gradient, RowOptimizerSpec(type(optimizer), options))
+        active_rows.row_source.step(join_tables({0: gradient}), RowOptimizerSpec(type(optimizer), options))
         active_rows.after_step()
 
 

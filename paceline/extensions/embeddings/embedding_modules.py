@@ -80,9 +80,9 @@ class Embedding(TableModule):
             is_plain = weight.is_cpu and weight.dtype is lookup.rows.dtype and weight.itemsize >= 4
             is_trained = weight.requires_grad and torch.is_grad_enabled()
         if is_plain and is_trained and lookup.is_rare is None and self.padding_idx is None:
-            return GatherRows.of(lookup, self.window.accumulate_gradient)
+            return GatherRows.of(lookup, ids.shape, self.window.accumulate_gradient)
         indices, rows, padding_row = self._weight_matrix(lookup)
-        return F.embedding(indices, rows, padding_idx=padding_row)
+        return F.embedding(indices.view(ids.shape), rows, padding_idx=padding_row)
 
     @classmethod
     def from_pretrained(
@@ -153,7 +153,8 @@ class Embedding(TableModule):
 
     @_disable_dynamo
     def _fetch_rows(self, ids: Tensor) -> tuple[Tensor, Tensor, int | None]:
-        return self._weight_matrix(self._look_up(ids))
+        indices, rows, padding_row = self._weight_matrix(self._look_up(ids))
+        return indices.view(ids.shape), rows, padding_row
 
     def _look_up(self, ids: Tensor) -> Lookup:
         if not isinstance(ids, Tensor):

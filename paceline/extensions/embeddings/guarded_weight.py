@@ -9,6 +9,7 @@ from __future__ import annotations
 import inspect
 import re
 from collections.abc import Callable
+from functools import lru_cache
 from typing import Any
 
 import torch
@@ -37,13 +38,10 @@ class GuardedEmbeddingWeight(nn.Parameter):
     def __torch_function__(
         cls, func: Callable[..., Any], types: Any, args: Any = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
-        name = getattr(func, "__name__", "")
-        if name in ("__get__", "__set__", "__delete__"):
-            # ``data_access`` replaces ``RawTensor.data`` by a property, which has no name.
-            name = getattr(func.__self__, "__name__", "data")  # type: ignore[attr-defined]
-        is_first_arg = bool(args) and isinstance(args[0], cls)
+        name, is_harmless = _classify(func)
+        is_first_arg = not is_harmless and bool(args) and isinstance(args[0], cls)
         is_copy = is_first_arg and not is_active_rows_weight(args[0])
-        is_harmless = _ALLOWED_OPS_PATTERN.fullmatch(name) or (name in ("to", "type_as") and not is_first_arg)
+        is_harmless |= name in ("to", "type_as") and not is_first_arg
         if not is_harmless and not is_copy and _is_called_by_script():
             raise ConfigError(
                 f"the script uses the weight of a paceline.Embedding directly, in {name!r}",
@@ -52,6 +50,16 @@ class GuardedEmbeddingWeight(nn.Parameter):
             )
         with torch._C.DisableTorchFunctionSubclass():
             return func(*args, **(kwargs or {}))
+
+
+@lru_cache(maxsize=1024)
+def _classify(func: Callable[..., Any]) -> tuple[str, bool]:
+    """Returns the name of a function or attribute, and True if it neither reads nor writes values."""
+    name = getattr(func, "__name__", "")
+    if name in ("__get__", "__set__", "__delete__"):
+        # ``data_access`` replaces ``Tensor.data`` by a property, which has no name.
+        name = getattr(func.__self__, "__name__", "data")  # type: ignore[attr-defined]
+    return name, _ALLOWED_OPS_PATTERN.fullmatch(name) is not None
 
 
 def _is_called_by_script() -> bool:

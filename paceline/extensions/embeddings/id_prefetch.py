@@ -45,9 +45,11 @@ class BatchIdPredictor:
         self._current_structure_locations = _StructureIdLocations()
         self._batch_tensor_refs: dict[_BatchPath, weakref.ref[Tensor]] = {}  # the tensors of the script's current batch
         self._paths_by_storage: dict[int, list[_BatchPath]] = {}  # storage address -> the batch's integer tensors in it
+        self._is_learning = True
 
-    def on_batch(self, batch: Any) -> None:
-        """Called when the script gets a batch: tensors in any tuples, lists, mappings and objects."""
+    def on_batch(self, batch: Any, *, were_predictions_right: bool = False) -> None:
+        """Called when the script gets a batch: tensors in any tuples, lists, mappings and objects. After right
+        predictions, only as many batches are studied as keep the locations from expiring."""
         leaves = _batch_leaf_tensors(batch)
         key = _batch_structure_key(leaves)
         self._current_structure_locations = self._locations_by_structure[key] = self._locations_by_structure.pop(
@@ -55,7 +57,10 @@ class BatchIdPredictor:
         )
         if len(self._locations_by_structure) > _MAX_BATCH_STRUCTURES:
             del self._locations_by_structure[next(iter(self._locations_by_structure))]
-        self._current_structure_locations.count_batch_and_expire_locations()
+        (structure := self._current_structure_locations).count_batch_and_expire_locations()
+        self._is_learning = not (
+            were_predictions_right and structure.locations_by_table and structure.num_batches % _MAX_VALUE_SEARCHES
+        )
         self._batch_tensor_refs = {path: weakref.ref(leaf) for path, leaf in leaves.items()}
         self._paths_by_storage = {}
         for path, leaf in leaves.items():
@@ -64,8 +69,7 @@ class BatchIdPredictor:
 
     def learn_id_location(self, table: int, ids: Tensor) -> None:
         """Called when the script looks up ``ids``. Pass the script's own tensor: a converted one is harder to find."""
-        storage = _storage_address(ids)
-        if not storage or not ids.numel():
+        if not self._is_learning or not (storage := _storage_address(ids)) or not ids.numel():
             return
         batch_index, tables = (
             self._current_structure_locations.num_batches,

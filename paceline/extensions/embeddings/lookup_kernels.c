@@ -7,7 +7,9 @@
 #include <stdint.h>
 #include <string.h>
 
-#define AHEAD 16
+#include "../../target_clones.h"
+
+#define AHEAD 32
 #define LOW ((1ull << 40) - 1)
 #define GOLDEN 0x9e3779b97f4a7c15ull
 #define NUM_SHARDS 1024
@@ -114,7 +116,8 @@ static inline int has_other_id(const Log *log, int64_t address, int64_t id)
     return address >= 0 && (address >= log->capacity || *(const int64_t *)record_at(log, address) != id);
 }
 
-static inline void prefetch_record(const Log *log, int64_t address, int64_t size)
+/* Inlined by force: GCC 12 drops the call of a function that only prefetches. */
+INLINE void prefetch_record(const Log *log, int64_t address, int64_t size)
 {
     if ((uint64_t)address < (uint64_t)log->capacity) {
         const char *record = record_at(log, address);

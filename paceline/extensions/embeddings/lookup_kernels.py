@@ -9,6 +9,7 @@ entry has 24 bits of a key's hash and 40 bits with its record's address + 1.
 from __future__ import annotations
 
 import ctypes
+from collections.abc import Sequence
 from functools import cache
 from itertools import pairwise
 from pathlib import Path
@@ -184,12 +185,12 @@ def read_records(log: RecordArrays, addresses: Array, size_bytes: int) -> Array:
     return out
 
 
-def gather_rows(rows: Tensor, positions: Tensor) -> Tensor:
-    """Returns ``rows[positions]``, which is no view. ``rows``: [m, width]. ``positions``: any shape."""
+def gather_rows(rows: Tensor, positions: Tensor, shape: Sequence[int]) -> Tensor:
+    """Returns ``rows[positions.view(shape)]``, which is no view. ``rows``: [m, width]."""
     if native_library is None:
-        return rows[positions]
+        return rows[positions.view(tuple(shape))].clone()
     width = rows.shape[1]
-    out = torch.empty((*positions.shape, width), dtype=rows.dtype, device="cpu")
+    out = rows.new_empty((*shape, width))
     native_library.paceline_gather(
         rows.data_ptr(), width * rows.itemsize, positions.data_ptr(), positions.numel(), out.data_ptr()
     )

@@ -20,7 +20,7 @@ class Lookup(NamedTuple):
     """All tensors are contiguous and on the CPU, and nobody may change them."""
 
     ids: Tensor  # int64 [n], unique
-    indices: Tensor  # for each looked-up id, in their shape, its index in ``ids``
+    indices: Tensor  # a vector with each looked-up id's index in ``ids``
     counts: Tensor  # int64 [n]: the occurrences of each id
     rows: Tensor  # [n, width]
     is_rare: Tensor | None  # if ``admit`` > 1, bool [n]: True for ids that have no row yet
@@ -30,29 +30,29 @@ def read_lookup(ids: Tensor, read: Callable[[Tensor], tuple[Tensor, Tensor | Non
     """``ids``: int64 on the CPU, of any shape. ``read``: see ``RowSource.read``."""
     flat_ids = ids.numpy().ravel()
     firsts, inverse = lookup_kernels.unique_keys(np.zeros(len(flat_ids), np.uint8), flat_ids)
-    unique_ids, indices = torch.from_numpy(flat_ids[firsts]), torch.from_numpy(inverse.reshape(ids.shape))
+    unique_ids, indices = torch.from_numpy(flat_ids[firsts]), torch.from_numpy(inverse)
     return Lookup(unique_ids, indices, torch.from_numpy(np.bincount(inverse)), *read(unique_ids))
 
 
 class GatherRows(torch.autograd.Function):
-    """Computes ``F.embedding(lookup.indices, lookup.rows)`` for float32 and float64, with a faster backward pass."""
+    """Computes ``F.embedding`` for float32 and float64, with a faster backward pass."""
 
     @classmethod
-    def of(cls, lookup: Lookup, on_gradient: GradientCallback) -> Tensor:
-        result: Tensor = cls.apply(_REQUIRES_GRAD, lookup, on_gradient)  # type: ignore[no-untyped-call]
+    def of(cls, lookup: Lookup, shape: torch.Size, on_gradient: GradientCallback) -> Tensor:
+        """``shape``: of the looked-up ids."""
+        result: Tensor = cls.apply(_REQUIRES_GRAD, (lookup, shape, on_gradient))  # type: ignore[no-untyped-call]
         return result
 
     @staticmethod
-    def forward(context: Any, _: Tensor, lookup: Lookup, on_gradient: GradientCallback) -> Tensor:
-        context.lookup, context.uncounted, context.on_gradient = lookup, lookup.counts, on_gradient
-        return lookup_kernels.gather_rows(lookup.rows, lookup.indices)
+    def forward(context: Any, _: Tensor, arguments: tuple[Lookup, torch.Size, GradientCallback]) -> Tensor:
+        lookup, shape, context.on_gradient = arguments
+        context.lookup, context.uncounted = lookup, lookup.counts
+        return lookup_kernels.gather_rows(lookup.rows, lookup.indices, shape)
 
     @staticmethod
-    def backward(context: Any, output_gradient: Tensor) -> tuple[None, None, None]:
+    def backward(context: Any, output_gradient: Tensor) -> tuple[None, None]:
         ids, indices, _, rows, _ = context.lookup
         gradient, counts, context.uncounted = torch.zeros_like(rows), context.uncounted, None
-        if output_gradient.dim() != 2:
-            output_gradient, indices = output_gradient.reshape(-1, rows.shape[1]), indices.view(-1)
         optimizer_kernels.add_scaled_rows(gradient, indices, output_gradient)
         context.on_gradient(ids, rows, gradient, ids, counts)
-        return None, None, None
+        return None, None

@@ -52,12 +52,13 @@ STEP_ROWS(paceline_step_float64, double, sqrt)
 /* Adds `weight` times row i of `rows` to row `positions[i]` of `sums`. `stride`: of `rows`, in values. */
 #define ADD_ROWS(name, T)                                                                                              \
     CLONED("avx2")                                                                                                     \
-    void name(T *restrict sums, const int64_t *positions, const T *restrict rows, int64_t stride, int64_t count,       \
+    void name(T *restrict sums, const int64_t *positions, const char *restrict rows, int64_t stride, int64_t count,    \
               int64_t width, T weight)                                                                                 \
     {                                                                                                                  \
+        typedef T __attribute__((aligned(1))) Unaligned; /* the rows may lie in a message */                           \
         for (int64_t i = 0; i < count; i++)                                                                            \
             for (int64_t j = 0; j < width; j++)                                                                        \
-                sums[positions[i] * width + j] += rows[i * stride + j] * weight;                                       \
+                sums[positions[i] * width + j] += ((const Unaligned *)rows)[i * stride + j] * weight;                  \
     }
 
 ADD_ROWS(paceline_add_rows_float32, float)

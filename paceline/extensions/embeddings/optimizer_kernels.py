@@ -49,11 +49,14 @@ def apply_step(kernel: int, rows: Array, gradient: Array, hyperparameters: tuple
 def add_scaled_rows(sums: Tensor, positions: Tensor, rows: Tensor, weight: float = 1.0) -> None:
     """Adds ``weight * rows[i]`` to ``sums[positions[i]]``, in the order of i.
 
-    ``sums``: contiguous float32 or float64 [m, width]. ``positions``: contiguous int64 [n]. ``rows``: [n, width]."""
+    ``sums``: contiguous float32 or float64 [m, width]. ``positions``: contiguous int64 [n]. ``rows``: n of
+    them, [..., width]."""
+    count, width, strides = positions.numel(), sums.shape[1], rows.stride()
     if (native := lookup_kernels.native_library) is None:
         with np.errstate(all="ignore"):
-            np.add.at(sums.numpy(), positions.numpy(), (rows.detach() * weight).numpy())
+            np.add.at(sums.numpy(), positions.numpy(), rows.detach().numpy().reshape(count, width) * weight)
         return
-    rows = rows if rows.stride(1) == 1 else rows.contiguous()
+    if len(strides) < 2 or strides[-1] != 1 or rows.shape[0] != count:
+        rows, strides = rows.contiguous(), (width,)
     add = native.paceline_add_rows_float32 if sums.dtype is torch.float32 else native.paceline_add_rows_float64
-    add(sums.data_ptr(), positions.data_ptr(), rows.data_ptr(), rows.stride(0), *rows.shape, weight)
+    add(sums.data_ptr(), positions.data_ptr(), rows.data_ptr(), strides[0], count, width, weight)

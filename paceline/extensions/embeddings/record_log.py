@@ -130,6 +130,9 @@ class RecordLog:
             if not len(existing):
                 self._segments[segment, _FIRST_POSITION:] = first_position, 0, 0
                 self._segments[segment, _LOCATION] = _IN_MEMORY
+                if is_free[segment:].all() and not (self._segments[:, _LOCATION] == ON_DISK).any():
+                    segment_bytes = SEGMENT_RECORDS * self.record_bytes
+                    self._memory_file.use_huge_pages(segment * segment_bytes, (segment + 1) * segment_bytes)
             self._last_segment = first_position, segment
         return self._last_segment[1]
 

@@ -20,9 +20,10 @@ import numpy as np
 from paceline.core.memory.disk_tensors import disk_temp_directory
 from paceline.errors import HostError
 from paceline.extensions.embeddings.table_spec import Array
+from paceline.system import segment
 from paceline.system.host_limits import raise_open_file_limit_if_near
 from paceline.system.socket_frames import receive_frame, send_frame
-from paceline.system.system_calls import allocate_file_range, memfd_create
+from paceline.system.system_calls import allocate_file_range, libc, memfd_create
 
 CHUNK_BYTES = 4 << 20  # chunk size for copying a whole table, which bounds the memory used
 HAS_MEMORY_FILES = sys.platform == "linux"  # elsewhere, temporary files on disk take their place
@@ -94,8 +95,6 @@ class MappedFile:
     """Owns the descriptor ``fd``. ``data``: the file's bytes. Unless ``is_sparse``, disk space is reserved before use,
     so that a full disk raises HostError and not SIGBUS."""
 
-    _access = mmap.ACCESS_WRITE
-
     def __init__(self, fd: int, directory: Path, *, is_sparse: bool) -> None:
         self.fd, self._directory, self._is_sparse = fd, directory, is_sparse
         weakref.finalize(self, os.close, fd)
@@ -121,8 +120,15 @@ class MappedFile:
         """Frees the pages within the bytes ``[start, stop)``, whose content is no longer needed."""
         start, stop = -(-start // mmap.PAGESIZE) * mmap.PAGESIZE, stop // mmap.PAGESIZE * mmap.PAGESIZE
         if self._is_sparse and start < stop:
-            with suppress(OSError):  # in an isolated copy of the script, the mapping is private
-                self._mmap.madvise(mmap.MADV_REMOVE, start, stop - start)
+            libc().madvise(self.data.ctypes.data + start, stop - start, mmap.MADV_REMOVE)
+
+    def use_huge_pages(self, start: int, stop: int) -> None:
+        """Puts the bytes ``[start, stop)`` and their surroundings into huge pages, unless the file is small. With small
+        pages, translating the address of a random row takes longer than reading the row."""
+        if self._is_sparse and stop > 2 * segment.HUGE_PAGE_BYTES:
+            stop = min(-(-stop // segment.HUGE_PAGE_BYTES) * segment.HUGE_PAGE_BYTES, len(self.data))
+            self.data[start : stop : segment.HUGE_PAGE_BYTES // 2].copy()  # Linux skips ranges without any page
+            segment.use_huge_pages(self.data.data, [(start - start % segment.HUGE_PAGE_BYTES, stop)])
 
     def _extend(self, size_bytes: int) -> None:
         if self._is_sparse:
@@ -131,8 +137,10 @@ class MappedFile:
             allocate_file_range(self.fd, 0, size_bytes)
 
     def _map(self) -> None:
-        self._mmap = mmap.mmap(self.fd, 0, access=self._access)
-        self.data = np.frombuffer(self._mmap, np.uint8)
+        size_bytes = os.fstat(self.fd).st_size
+        is_large = self._is_sparse and size_bytes >= segment.HUGE_PAGE_BYTES
+        memory = segment.map_huge_page_aligned(self.fd, size_bytes) if is_large else mmap.mmap(self.fd, size_bytes)
+        self.data = np.frombuffer(memory, np.uint8)
 
     def _no_room_error(self, error: OSError) -> HostError:
         return HostError(
@@ -143,8 +151,6 @@ class MappedFile:
 
 class DiskFile(MappedFile):
     """Is written in large pieces, and read through a read-only mapping. So Linux writes no page back twice."""
-
-    _access = mmap.ACCESS_READ
 
     def write(self, offset: int, data: Array) -> None:
         """Raises HostError."""
@@ -167,8 +173,9 @@ class DiskFile(MappedFile):
             os.posix_fadvise(self.fd, start, stop - start, os.POSIX_FADV_WILLNEED)
 
     def _map(self) -> None:
-        super()._map()
-        self._mmap.madvise(mmap.MADV_RANDOM)  # no read-ahead: a lookup needs only the page of its row
+        memory = mmap.mmap(self.fd, 0, access=mmap.ACCESS_READ)
+        memory.madvise(mmap.MADV_RANDOM)  # no read-ahead: a lookup needs only the page of its row
+        self.data = np.frombuffer(memory, np.uint8)
 
 
 def rows_per_chunk(record_bytes: int) -> int:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -29,14 +29,37 @@ class RowGradient(NamedTuple):
         return cls(np.zeros(len(ids), np.uint8), ids, counts, values)
 
 
-def concatenate_keys(gradients: Sequence[RowGradient]) -> tuple[Array, Array, Array]:
+class TableGradient(NamedTuple):
+    """Like ``RowGradient`` for one table, in tensors on the CPU."""
+
+    ids: Tensor
+    counts: Tensor
+    values: Tensor
+
+
+def join_tables(gradients: Mapping[int, TableGradient]) -> RowGradient:
+    """``gradients``: by the table's number in its store."""
+    ids, counts, values = (
+        torch.cat(tensors) if len(tensors) > 1 else tensors[0].contiguous()
+        for tensors in zip(*gradients.values(), strict=True)
+    )
+    sizes = [gradient.ids.numel() for gradient in gradients.values()]
+    joined = RowGradient(np.array([*gradients], np.uint8).repeat(sizes), ids.numpy(), counts.numpy(), values.detach())
+    if len(values) == len(ids):
+        return joined
+    is_rare = [np.arange(len(gradient.ids)) >= len(gradient.values) for gradient in gradients.values()]
+    order = np.concatenate(is_rare).argsort(kind="stable")
+    return RowGradient(joined.tables[order], joined.ids[order], joined.counts[order], joined.values)
+
+
+def _concatenate_keys(gradients: Sequence[RowGradient]) -> tuple[Array, Array, Array]:
     """Returns the tables, ids and counts of all gradients: first of the keys with values, then of the others."""
     parts = [(gradient, slice(len(gradient.values))) for gradient in gradients]
     parts += [(gradient, slice(first.stop, None)) for gradient, first in parts if first.stop < len(gradient.ids)]
     return (
         np.concatenate([gradient.tables[part] for gradient, part in parts]),
         np.concatenate([gradient.ids[part] for gradient, part in parts]),
-        np.concatenate([gradient.counts[part] for gradient, part in parts]),
+        np.concatenate([gradient.counts[part] for gradient, part in parts], dtype=np.int64),
     )
 
 
@@ -44,7 +67,7 @@ def average_gradients(gradients: Sequence[RowGradient], weights: Sequence[float]
     """Returns the sum of one or more gradients, weighted by ``weights`` and added in order; their counts are summed. A
     row's result does not depend on which other keys are present, even in rounding.
     """
-    tables, ids, counts = concatenate_keys(gradients)
+    tables, ids, counts = _concatenate_keys(gradients)
     firsts, inverse = lookup_kernels.unique_keys(tables, ids)
     num_with_values = int(firsts.searchsorted(sum(len(gradient.values) for gradient in gradients)))
     dtype, start = gradients[0].values.dtype, 0

@@ -266,6 +266,7 @@ class RowTableFiles:
         self._index_file.reserve(8 * num_entries)
         try:
             self.write_state(replace(self.state, num_index_entries=num_entries), _INDEX_STALE)
+            self._index_file.use_huge_pages(0, self._index.nbytes)
             self._index[:], num_rows = 0, np.zeros(len(self.state.tables), np.int64)
             for addresses in self.log.iter_live_addresses(rows_per_chunk(self.log.record_bytes)):
                 tables, headers = self.log.tables_at(addresses), self.log.read(addresses, RECORD_HEADER_BYTES)

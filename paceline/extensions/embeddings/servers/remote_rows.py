@@ -86,8 +86,7 @@ class _ExpectedLookups:
         encoded = ids.numpy().tobytes()
         for number, expected in self._ids_by_table.get(table, ()):
             if encoded == expected:
-                indices = self._indices[number] if ids.dim() == 1 else self._indices[number].view(ids.shape)
-                unique_ids, counts = self._unique_ids[number], self._counts[number]
+                unique_ids, indices, counts = self._unique_ids[number], self._indices[number], self._counts[number]
                 return Lookup(unique_ids, indices, counts, self._rows[number], self._is_rare[number])
         return None
 
@@ -106,6 +105,7 @@ class _BatchPlan:
     def __init__(self, lookups_by_group: dict[int, _ExpectedLookups]) -> None:
         self.lookups_by_group, self.is_prefetched = lookups_by_group, False
         self.read_at_steps: object = None  # the optimizers' steps when the rows were read
+        self.tables_looked_up = set[int]()
 
 
 class RemoteRowReader:
@@ -119,6 +119,7 @@ class RemoteRowReader:
         self._servers_with_rows_on_disk = set[int]()
         self._plan_by_batch = dict[int, _BatchPlan]()  # by ``id(batch)``
         self._plan = _BatchPlan({})  # for the script's current batch
+        self.has_mispredicted = True  # True if a lookup with the current batch was not expected
 
     def add_group(self, group: TableGroup) -> None:
         self.groups.append(group)
@@ -146,13 +147,15 @@ class RemoteRowReader:
             )
 
     def select_prefetch_for_batch(self, batch: Any) -> None:
-        self._plan = self._plan_by_batch.pop(id(batch), _BatchPlan({}))
+        self._plan, self.has_mispredicted = self._plan_by_batch.pop(id(batch), _BatchPlan({})), False
 
     def look_up(self, table: int, ids: Tensor) -> Lookup:
         plan, (group, index) = self._plan, self._group_and_index_by_table[table]
         if (expected := plan.lookups_by_group.get(group.group_id)) is None:
             return read_lookup(ids, lambda unique_ids: self.read(table, unique_ids))
-        self.refresh_recent_steps()
+        if table in plan.tables_looked_up:  # perhaps in a later pass through the model, after steps of other workers
+            self.refresh_recent_steps()
+        plan.tables_looked_up.add(table)
         if plan.read_at_steps is not self.client.recent_steps:
             self._fetch([lookups.keys for lookups in plan.lookups_by_group.values()], is_prefetched=plan.is_prefetched)
             for lookups in plan.lookups_by_group.values():
@@ -163,7 +166,7 @@ class RemoteRowReader:
         )
 
     def read(self, table: int, ids: Tensor) -> tuple[Tensor, Tensor | None]:
-        group, index = self._group_and_index_by_table[table]
+        (group, index), self.has_mispredicted = self._group_and_index_by_table[table], True
         tables = np.full(len(ids), index, np.uint8)
         keys = GroupKeys(group, tables, ids.contiguous().numpy(), len(self.client), self.num_partitions)
         self._fetch([keys], is_prefetched=False)

@@ -147,7 +147,8 @@ class SharedRows:
 
     def _keys(self, query: embedding_messages.RowQuery, partition: _Partition) -> tuple[np.ndarray, np.ndarray]:
         self._check_partitioned(query.keys)
-        return decode_keys(query.keys[partition.number], len(self.groups[query.group_id].specs))
+        tables, ids = decode_keys(query.keys[partition.number], len(self.groups[query.group_id].specs))
+        return tables, ids if ids.flags.aligned else ids.copy()
 
     def _check_partitioned(self, pieces: Sequence[object]) -> None:
         if len(pieces) != len(self._partitions):

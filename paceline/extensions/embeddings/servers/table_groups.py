@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from paceline.core.params.flat_layout import DTYPES_BY_NAME
 from paceline.extensions.embeddings import lookup_kernels
-from paceline.extensions.embeddings.row_gradient import RowGradient, concatenate_keys
+from paceline.extensions.embeddings.row_gradient import RowGradient
 from paceline.extensions.embeddings.servers.embedding_messages import MAX_GROUP_TABLES, GradientPiece
 from paceline.extensions.embeddings.servers.tensor_encoding import encode_keys, tensor_to_bytes
 from paceline.extensions.embeddings.table_spec import TableSpec
@@ -40,21 +40,17 @@ def divide_into_groups(tables: Mapping[int, tuple[TableSpec, int]], first_group_
 
 
 def split_gradient(
-    group: TableGroup, gradients: Mapping[int, RowGradient], num_servers: int, num_partitions: int
+    group: TableGroup, gradient: RowGradient, num_servers: int, num_partitions: int
 ) -> tuple[list[list[GradientPiece]], bool]:
-    """Returns the pieces for each server and partition, and False if all values are certainly finite. ``gradients``: by
-    the table's index in the group."""
-    parts = [gradient._replace(tables=gradient.tables + table) for table, gradient in gradients.items()]
-    tables, ids, counts = concatenate_keys(parts)
-    values = parts[0].values.contiguous() if len(parts) == 1 else torch.cat([part.values for part in parts])
+    """Returns the pieces for each server and partition, and False if all values are certainly finite."""
+    tables, ids, counts, values = gradient
     values = values.to(DTYPES_BY_NAME[group.spec.dtype])
     order, slices = lookup_kernels.route_ids(ids, num_servers, num_partitions)
     pieces = []
     for part in slices:
         positions = order[part]  # ascending, so those with values come first
-        piece_values = lookup_kernels.gather_rows(
-            values, torch.from_numpy(positions[: positions.searchsorted(len(values))])
-        )
+        with_values = torch.from_numpy(positions[: positions.searchsorted(len(values))])
+        piece_values = lookup_kernels.gather_rows(values, with_values, with_values.shape)
         keys = encode_keys(tables.take(positions), ids.take(positions))
         piece_counts = counts.take(positions).astype(np.uint32).view(np.uint8).data
         pieces.append(GradientPiece(keys, piece_counts, tensor_to_bytes(piece_values)))

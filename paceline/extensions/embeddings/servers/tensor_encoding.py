@@ -8,7 +8,7 @@ from torch import Tensor
 
 from paceline.errors import ConfigError
 from paceline.extensions.embeddings.row_gradient import RowGradient
-from paceline.extensions.embeddings.servers.embedding_messages import Bytes, BytesView, GradientPiece, Keys
+from paceline.extensions.embeddings.servers.embedding_messages import Bytes, GradientPiece, Keys
 from paceline.extensions.embeddings.table_spec import Array
 
 
@@ -34,22 +34,18 @@ def encode_keys(tables: Array, ids: Array) -> Keys:
 
 
 def decode_keys(keys: Keys, num_tables: int) -> tuple[Array, Array]:
-    """Raises ConfigError if they are invalid."""
+    """Returns views, of which the ids may be unaligned. Raises ConfigError if they are invalid."""
     tables = np.frombuffer(keys.tables, np.uint8)
     if len(keys.ids) != 8 * len(tables) or tables.max(initial=0) >= num_tables:
         raise ConfigError(f"received {len(keys.ids)} bytes for {len(tables)} ids, or ids of an unknown table")
-    return tables, _aligned_copy(keys.ids).view(np.int64)
+    return tables, np.frombuffer(keys.ids, np.int64)
 
 
 def decode_gradient(piece: GradientPiece, num_tables: int, dtype: torch.dtype, width: int) -> RowGradient:
-    """Raises ConfigError if it is invalid."""
+    """Returns a gradient for ``average_gradients``, with unaligned arrays. Raises ConfigError if it is invalid."""
     tables, ids = decode_keys(piece.keys, num_tables)
     num_rows = min(len(piece.values) // (width * dtype.itemsize), len(ids))
     if len(piece.counts) != 4 * len(ids):
         raise ConfigError(f"received {len(piece.counts)} bytes for the counts of {len(ids)} ids")
-    values = bytes_to_tensor(_aligned_copy(piece.values).data, dtype, num_rows, width)
-    return RowGradient(tables, ids, np.frombuffer(piece.counts, np.uint32).astype(np.int64), values)
-
-
-def _aligned_copy(data: BytesView) -> Array:
-    return np.frombuffer(data, np.uint8).copy()
+    values = bytes_to_tensor(piece.values if dtype.itemsize >= 4 else bytearray(piece.values), dtype, num_rows, width)
+    return RowGradient(tables, ids, np.frombuffer(piece.counts, np.uint32), values)

@@ -30,6 +30,7 @@ from paceline.errors import ConfigError, HostError
 from paceline.extensions.embeddings.active_rows import ActiveRows, register_state_dict_hooks, trainable_active_rows
 from paceline.extensions.embeddings.id_prefetch import BatchIdPredictor
 from paceline.extensions.embeddings.local_rows import LocalRows
+from paceline.extensions.embeddings.row_gradient import join_tables
 from paceline.extensions.embeddings.row_updates import check_optimizer_supported
 from paceline.extensions.embeddings.servers import embedding_messages, server_startup
 from paceline.extensions.embeddings.servers.embedding_client import EmbeddingClient
@@ -152,7 +153,9 @@ class WorkerEmbeddingTables(Extension):
             )
             table.active_rows.save_callback = self._record_rows_saved_by_script
         if self._worker.rank == 0 and not self._num_restarts:
-            table_names = ", ".join(table.name.removesuffix(".weight") for table in optimizer_tables.tables)
+            table_names = ", ".join(table.name.removesuffix(".weight") for table in optimizer_tables.tables[:3])
+            if (num_more := len(optimizer_tables.tables) - 3) > 0:
+                table_names += f" and {num_more} more"
             self._runtime.show_notice(
                 f"{table_names}: on {len(reader.client)} embedding server{'s' * (len(reader.client) > 1)}", "rows"
             )
@@ -268,7 +271,7 @@ class WorkerEmbeddingTables(Extension):
 
     def on_batch(self, batch: T) -> T:
         if self._row_reader is not None:
-            self._id_predictor.on_batch(batch)
+            self._id_predictor.on_batch(batch, were_predictions_right=not self._row_reader.has_mispredicted)
             self._row_reader.select_prefetch_for_batch(batch)
         return batch
 
@@ -341,7 +344,8 @@ class WorkerEmbeddingTables(Extension):
             }
             if not gradients:
                 continue
-            pieces, may_be_infinite = split_gradient(group, gradients, len(by_server), self._row_reader.num_partitions)
+            servers = len(by_server), self._row_reader.num_partitions
+            pieces, may_be_infinite = split_gradient(group, join_tables(gradients), *servers)
             if may_be_infinite:
                 not_finite += [tables[number].name for number in gradients if not _is_finite(gradients[number].values)]
             stepped = {number: param_groups[id(tables[number].active_rows.weight)] for number in gradients}

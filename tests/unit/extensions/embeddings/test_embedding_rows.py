@@ -63,7 +63,7 @@ def test_active_rows_count_each_occurrence_once() -> None:
     loss.backward()
     table(torch.tensor([7, 8])).sum().backward()
     for _ in range(2):
-        assert [array.tolist() for array in window.row_gradient()[1:]] == [[5, 7, 8], [3, 2, 1], []]
+        assert [array.tolist() for array in window.row_gradient()] == [[5, 7, 8], [3, 2, 1], []]
     window.after_step()
     assert window.row_gradient().counts.sum() == 0
 
