@@ -37,7 +37,7 @@ def test_ids_of_next_batch_are_predicted(count: int) -> None:
     model(*first[:2])
     predicted = predictor.predict_ids(second)
     model(*second[:2])
-    assert [ids.tolist() for ids in predicted.values()] == [table.ids.unique().tolist() for table in tables]
+    assert [ids.tolist() for _, ids in predicted] == [table.ids.tolist() for table in tables]
 
 
 def test_batches_reach_nearly_all_rows() -> None:

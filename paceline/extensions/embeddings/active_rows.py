@@ -20,21 +20,20 @@ from paceline.core.params import sparse_kernels
 from paceline.core.params.flat_layout import ACTIVE_ROWS_ATTRIBUTE
 from paceline.errors import ConfigError
 from paceline.extensions.embeddings import lookup_kernels
+from paceline.extensions.embeddings.guarded_weight import DATA_ATTRIBUTE, GRAD_ATTRIBUTE
 from paceline.extensions.embeddings.local_rows import LocalRows
 from paceline.extensions.embeddings.lookups import Lookup, read_lookup
 from paceline.extensions.embeddings.row_gradient import TableGradient, join_tables
 from paceline.extensions.embeddings.row_source import RowSource
 from paceline.extensions.embeddings.row_state_dicts import optimizer_state_dict
 from paceline.extensions.embeddings.row_updates import RowOptimizerSpec, check_optimizer_supported
+from paceline.extensions.embeddings.table_spec import Array
 
 # Optimizers whose state_dict hooks are registered.
 _hooked_optimizers: weakref.WeakSet[optim.Optimizer] = weakref.WeakSet()
 # The rows' gradients, while they are hidden from ``optimizer.step()``.
 _hidden_gradients: weakref.WeakKeyDictionary[ActiveRows, Tensor] = weakref.WeakKeyDictionary()
 _step_hook_handles: list[Any] = []
-# torch's own attributes, without the properties by which a run watches the script: this code runs for every table.
-_GRAD: Any = torch._C.TensorBase.grad
-_DATA: Any = torch._C.TensorBase.data
 
 
 class ActiveRows:
@@ -49,8 +48,8 @@ class ActiveRows:
         self.weight, self.row_source = weight, row_source
         self.lookup_callback: Callable[[Tensor], None] | None = None
         self.save_callback: Callable[[], None] = lambda: None
-        self.ids = self._lookup_ids = torch.empty(0, dtype=torch.int64)
-        self._lookup_counts: Tensor | None = None  # occurrences of ``_lookup_ids`` that no step has counted yet
+        self.ids = self._lookup_ids = np.empty(0, np.int64)
+        self._lookup_counts: Array | None = None  # occurrences of ``_lookup_ids`` that no step has counted yet
         self._grad_version = -1  # torch's version counter of ``weight.grad`` after the last backward pass
         setattr(weight, ACTIVE_ROWS_ATTRIBUTE, weakref.ref(self))
         weight.register_hook(_reject_direct_gradient)
@@ -71,43 +70,40 @@ class ActiveRows:
         return read_lookup(ids, self.row_source.read) if look_up is None else look_up(ids)
 
     def accumulate_gradient(
-        self, ids: Tensor, values: Tensor, gradient: Tensor, lookup_ids: Tensor, counts: Tensor | None
+        self, ids: Array, values: Tensor, gradient: Tensor, lookup_ids: Array, counts: Array | None
     ) -> None:
         """Adds the rows of one lookup and their gradient. Several lookups may have the same ids. ``lookup_ids``: these
         ids and those without a row, with their ``counts``."""
         with torch._C.DisableTorchFunctionSubclass():
-            weight, old_gradient = self.weight, _GRAD.__get__(self.weight)
+            weight, old_gradient = self.weight, GRAD_ATTRIBUTE.__get__(self.weight)
             # Accumulates unless ``zero_grad`` was called. The version counter tells a gradient that was zeroed in place
             # from one that happens to be zero.
             if old_gradient is not None and (old_gradient._version == self._grad_version or old_gradient.any()):
                 has_same_ids = lookup_ids is ids and self._lookup_ids is self.ids
-                counts = torch.cat(
-                    [self._counts_or_zeros(), torch.zeros_like(lookup_ids) if counts is None else counts]
-                )
-                ids, inverse = _merge_ids(self.ids, ids)
-                lookup_ids, lookup_inverse = (
-                    (ids, inverse) if has_same_ids else _merge_ids(self._lookup_ids, lookup_ids)
-                )
-                counts = torch.zeros_like(lookup_ids).index_add_(0, lookup_inverse, counts)
-                inverse, shape = inverse.to(values.device), (len(ids), values.shape[1])
+                new_counts = np.zeros_like(lookup_ids) if counts is None else counts
+                all_counts, merged = np.concatenate([self._counts_or_zeros(), new_counts]), _merge_ids(self.ids, ids)
+                lookup_ids, lookup_inverse = merged if has_same_ids else _merge_ids(self._lookup_ids, lookup_ids)
+                np.add.at(counts := np.zeros_like(lookup_ids), lookup_inverse, all_counts)
+                ids, inverse = merged[0], torch.from_numpy(merged[1]).to(values.device)
+                shape = len(ids), values.shape[1]
                 gradient = values.new_zeros(shape).index_add_(0, inverse, torch.cat([old_gradient, gradient]))
                 values = values.new_empty(shape).index_copy_(0, inverse, torch.cat([weight.data, values]))
             if old_gradient is not None:
-                _GRAD.__set__(weight, None)
-            _DATA.__set__(weight, values)
-            _GRAD.__set__(weight, gradient)
+                GRAD_ATTRIBUTE.__set__(weight, None)
+            DATA_ATTRIBUTE.__set__(weight, values)
+            GRAD_ATTRIBUTE.__set__(weight, gradient)
         self._grad_version = gradient._version
         self.ids, self._lookup_ids, self._lookup_counts = ids, lookup_ids, counts
 
     def row_gradient(self) -> TableGradient | None:
         """Returns the gradient on the CPU, with the ids' occurrence counts. May share memory with ``weight.grad``."""
-        with torch._C.DisableTorchFunctionSubclass():
-            if (gradient := _GRAD.__get__(self.weight)) is None:
-                return None
+        if (gradient := self.weight.grad) is None:
+            return None
         ids, counts = self.ids, self._counts_or_zeros()
         if self._lookup_ids is not ids:
             ids, inverse = _merge_ids(ids, self._lookup_ids)
-            counts = torch.zeros_like(ids).index_copy_(0, inverse[len(self.ids) :], counts)
+            lookup_counts, counts = counts, np.zeros_like(ids)
+            counts[inverse[len(self.ids) :]] = lookup_counts
         return TableGradient(ids, counts, gradient if gradient.is_cpu else gradient.cpu())
 
     def after_step(self) -> None:
@@ -115,15 +111,15 @@ class ActiveRows:
         self._grad_version = -1  # forget the version counter: it would not show a ``grad.data.zero_()``
         self._lookup_ids, self._lookup_counts = self.ids, None
 
-    def _counts_or_zeros(self) -> Tensor:
-        return torch.zeros_like(self._lookup_ids) if self._lookup_counts is None else self._lookup_counts
+    def _counts_or_zeros(self) -> Array:
+        return np.zeros_like(self._lookup_ids) if self._lookup_counts is None else self._lookup_counts
 
 
-def _merge_ids(first: Tensor, second: Tensor) -> tuple[Tensor, Tensor]:
+def _merge_ids(first: Array, second: Array) -> tuple[Array, Array]:
     """Returns the distinct ids of both, those of ``first`` first, and the index of each given id among them."""
-    ids = torch.cat([first, second]).numpy()
+    ids = np.concatenate([first, second])
     firsts, inverse = lookup_kernels.unique_keys(np.zeros(len(ids), np.uint8), ids)
-    return torch.from_numpy(ids[firsts]), torch.from_numpy(inverse)
+    return ids[firsts], inverse
 
 
 @unserializable_hook  # type: ignore[untyped-decorator]

@@ -168,7 +168,8 @@ class Embedding(TableModule):
         """Returns each id's row index in a small matrix, the matrix, and the row index of ``padding_idx`` (None if that
         id does not occur).
         """
-        unique_ids, indices, counts, rows, is_rare = lookup
+        unique_ids, indices, counts = map(torch.from_numpy, lookup[:3])
+        rows, is_rare = lookup.rows, lookup.is_rare
         has_padding = False
         if self.padding_idx is not None and (has_padding := bool((is_padding := unique_ids == self.padding_idx).any())):
             indices, is_kept = _reindex_without_rows(indices, is_padding), ~is_padding
@@ -182,13 +183,15 @@ class Embedding(TableModule):
             indices = torch.cat([new_indices, torch.tensor([len(admitted) + 1])])[indices]
         rows = rows.detach().to(self.weight)
         if torch.is_grad_enabled() and self.weight.requires_grad:
-            uncounted = [counts]  # the first backward pass pops these id counts, so a second one adds none
+            lookup_ids = unique_ids.numpy()
+            admitted_ids = lookup_ids if admitted is unique_ids else admitted.numpy()
+            uncounted = [counts.numpy()]  # the first backward pass pops these id counts, so a second one adds none
 
             def on_gradient(rows: Tensor) -> None:
                 gradient, rows.grad = rows.grad, None
                 assert gradient is not None
                 counts = uncounted.pop() if uncounted else None
-                self.window.accumulate_gradient(admitted, rows.detach(), gradient, unique_ids, counts)
+                self.window.accumulate_gradient(admitted_ids, rows.detach(), gradient, lookup_ids, counts)
 
             rows.requires_grad_().register_post_accumulate_grad_hook(on_gradient)
         if has_padding:

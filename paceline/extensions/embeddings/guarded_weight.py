@@ -18,6 +18,9 @@ from torch import nn
 from paceline.core.params.flat_layout import is_active_rows_weight
 from paceline.errors import ConfigError
 
+# torch's own attributes, without the properties by which a run watches the script.
+GRAD_ATTRIBUTE: Any = torch._C.TensorBase.grad
+DATA_ATTRIBUTE: Any = torch._C.TensorBase.data
 # Functions and attributes that neither read nor write values.
 _ALLOWED_OPS_PATTERN = re.compile(
     r"_?grad\w*|re(quires|tains?)_grad_?|is_(?!nonzero)\w+|d?type|device|get_device|layout|names?|shape|size|n?dim"
@@ -33,6 +36,22 @@ _PASSTHROUGH_MODULES_PATTERN = re.compile(
 
 class GuardedEmbeddingWeight(nn.Parameter):
     """A parameter whose values only paceline and torch's modules and optimizers may use. Its gradient is unguarded."""
+
+    @property
+    def grad(self) -> torch.Tensor | None:
+        """Skips ``__torch_function__``, which would be most of the time of ``zero_grad`` with many tables."""
+        with torch._C.DisableTorchFunctionSubclass():
+            gradient: torch.Tensor | None = GRAD_ATTRIBUTE.__get__(self)
+        return gradient
+
+    @grad.setter
+    def grad(self, gradient: torch.Tensor | None) -> None:
+        with torch._C.DisableTorchFunctionSubclass():
+            GRAD_ATTRIBUTE.__set__(self, gradient)
+
+    @grad.deleter
+    def grad(self) -> None:
+        self.grad = None
 
     @classmethod
     def __torch_function__(

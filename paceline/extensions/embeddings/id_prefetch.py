@@ -15,8 +15,11 @@ from itertools import starmap
 from math import prod
 from typing import Any, TypeAlias
 
+import numpy as np
 import torch
 from torch import Tensor
+
+from paceline.extensions.embeddings.table_spec import Array
 
 _BatchPath: TypeAlias = tuple[Any, ...]  # keys and indices from a batch to one of its tensors
 _Slices: TypeAlias = tuple[tuple[int, int | None, int], ...]  # (start, stop, step) for each dimension
@@ -88,16 +91,18 @@ class BatchIdPredictor:
             if location.is_copy and location.expiry_batch - batch_index < _MAX_VALUE_SEARCHES:
                 self._renew_location_if_valid(location, ids)
 
-    def predict_ids(self, batch: Any) -> list[tuple[int, Tensor]]:
-        """Returns the table and the ids of each expected lookup: int64 on the CPU, possibly views of the batch. Leaves
+    def predict_ids(self, batch: Any) -> list[tuple[int, Array]]:
+        """Returns the table and the ids of each expected lookup: int64, possibly views of the batch. Leaves
         out lookups whose ids were not found."""
         leaves = _batch_leaf_tensors(batch)
         structure = self._locations_by_structure.get(_batch_structure_key(leaves))
-        return [
-            (table, _as_ids(_apply_slices(leaves[location.tensor_path], location.candidate_slices[0])))
-            for table, table_locations in (structure.locations_by_table.items() if structure else ())
-            for location in table_locations.locations
-        ]
+        arrays, predicted = dict[_BatchPath, Array](), []
+        for table, table_locations in structure.locations_by_table.items() if structure else ():
+            for location in table_locations.locations:
+                if (path := location.tensor_path) not in arrays:
+                    arrays[path] = _as_ids(leaves[path]).numpy()
+                predicted.append((table, np.asarray(arrays[path][tuple(starmap(slice, location.candidate_slices[0]))])))
+        return predicted
 
     def _locate_ids_by_value(self, table_locations: _TableIdLocations, ids: Tensor) -> None:
         """Searches the current batch for slices whose values equal ``ids``, and records them in ``table_locations``."""

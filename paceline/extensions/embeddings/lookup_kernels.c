@@ -31,7 +31,7 @@ static inline char *record_at(const Log *log, int64_t address)
 }
 
 /* The finalizer of splitmix64: neighbouring ids get unrelated hashes. */
-static inline uint64_t mix(uint64_t x)
+INLINE uint64_t mix(uint64_t x)
 {
     x = (x ^ (x >> 30)) * 0xbf58476d1ce4e5b9ull;
     x = (x ^ (x >> 27)) * 0x94d049bb133111ebull;
@@ -39,7 +39,7 @@ static inline uint64_t mix(uint64_t x)
 }
 
 /* One id has other upper bits in each table. So a record need not name its table. */
-static inline uint64_t hash_key(uint64_t table, int64_t id)
+INLINE uint64_t hash_key(uint64_t table, int64_t id)
 {
     uint64_t hash = mix(id);
     return ((hash ^ table << 40) & ~LOW) | ((hash + table * GOLDEN) & LOW);
@@ -72,6 +72,39 @@ int64_t paceline_unique(const uint8_t *tables, const int64_t *ids, int64_t count
         slots[at & mask] = first + 1, firsts[found] = i, inverse[i] = found;
         inverse[i] = inverse[first];
         found += !slot;
+    }
+    return found;
+}
+
+/* Arrays may lie anywhere in a message. */
+typedef int64_t __attribute__((aligned(1))) UnalignedId;
+typedef uint32_t __attribute__((aligned(1))) UnalignedCount;
+typedef float __attribute__((aligned(1))) UnalignedValue;
+
+/* Adds `weight` times one worker's gradient to the `found` distinct keys so far, and returns their new number.
+ * `slots`: mask + 1 entries, each 0 or 1 + a key's index. */
+CLONED("avx2")
+int64_t paceline_merge_float32(uint32_t *slots, int64_t mask, uint8_t *all_tables, int64_t *all_ids, int64_t *all_counts,
+                               float *sums, int64_t found, const uint8_t *tables, const UnalignedId *ids,
+                               const UnalignedCount *counts, const UnalignedValue *values, int64_t count, int64_t width,
+                               float weight)
+{
+    for (int64_t i = 0; i < count; i++, values += width) {
+        uint64_t at = hash_key(tables[i], ids[i]);
+        uint32_t slot;
+        while ((slot = slots[at & mask]) && (all_ids[slot - 1] != ids[i] || all_tables[slot - 1] != tables[i]))
+            at++;
+        float *restrict sum = sums + (slot ? slot - 1 : found) * width;
+        if (slot) {
+            all_counts[slot - 1] += counts[i];
+            for (int64_t j = 0; j < width; j++)
+                sum[j] += values[j] * weight;
+        } else {
+            all_tables[found] = tables[i], all_ids[found] = ids[i], all_counts[found] = counts[i];
+            slots[at & mask] = ++found;
+            for (int64_t j = 0; j < width; j++)
+                sum[j] = values[j] * weight;
+        }
     }
     return found;
 }
@@ -170,6 +203,17 @@ void paceline_read_records(const Log *log, const int64_t *addresses, int64_t cou
         if (i + AHEAD < count)
             prefetch_record(log, addresses[i + AHEAD], width);
         copy_row(out + i * width, record_at(log, addresses[i]), width);
+    }
+}
+
+/* Updates the header of each record: its count, and the step and time of its last use. */
+void paceline_record_use(char *records, int64_t size, const uint8_t *tables, const int64_t *counts,
+                         const int64_t *steps, int64_t count, const double *times)
+{
+    for (int64_t i = 0; i < count; i++, records += size) {
+        ((int64_t *)records)[1] += counts[i];
+        ((int64_t *)records)[2] = steps[tables[i]];
+        ((double *)records)[3] = times[tables[i]];
     }
 }
 

@@ -19,6 +19,12 @@ import torch
 from torch import Tensor
 
 from paceline.core.params.flat_layout import DTYPES_BY_NAME
+from paceline.extensions.embeddings.row_records import (
+    COUNT_FIELD,
+    LAST_STEP_FIELD,
+    last_use_times,
+    view_records_as_int64,
+)
 from paceline.extensions.embeddings.table_spec import NUM_SHARDS, Array, TableSpec, ids_to_shards, splitmix64
 
 ON_DISK = 2  # the first word of a segment's description if its records are in the file on disk
@@ -31,6 +37,8 @@ _SIGNATURES = {
     "find": "pipppipiip",
     "update_index": "pippipp",
     "read_records": "ppiip",
+    "merge_float32": "pippppippppiif",
+    "record_use": "pipppip",
     "gather": "pipip",
     "scatter": "pipip",
     "initial_values": "piip",
@@ -185,14 +193,28 @@ def read_records(log: RecordArrays, addresses: Array, size_bytes: int) -> Array:
     return out
 
 
-def gather_rows(rows: Tensor, positions: Tensor, shape: Sequence[int]) -> Tensor:
-    """Returns ``rows[positions.view(shape)]``, which is no view. ``rows``: [m, width]."""
+def record_use(records: Array, tables: Array, counts: Array, steps: Array, times_s: Array) -> None:
+    """Adds ``counts`` to the records' counts, and sets their last use to their table's entry of ``steps`` (int64) and
+    ``times_s`` (float64)."""
+    if native_library is not None:
+        arrays = tables.ctypes.data, counts.ctypes.data, steps.ctypes.data
+        native_library.paceline_record_use(
+            records.ctypes.data, records.shape[1], *arrays, len(records), times_s.ctypes.data
+        )
+        return
+    view_records_as_int64(records)[:, COUNT_FIELD] += counts
+    view_records_as_int64(records)[:, LAST_STEP_FIELD] = steps[tables]
+    last_use_times(records)[:] = times_s[tables]
+
+
+def gather_rows(rows: Tensor, positions: Array, shape: Sequence[int]) -> Tensor:
+    """Returns ``rows[positions.reshape(shape)]``, which is no view. ``rows``: [m, width]."""
     if native_library is None:
-        return rows[positions.view(tuple(shape))].clone()
+        return rows[torch.from_numpy(positions).view(tuple(shape))].clone()
     width = rows.shape[1]
     out = rows.new_empty((*shape, width))
     native_library.paceline_gather(
-        rows.data_ptr(), width * rows.itemsize, positions.data_ptr(), positions.numel(), out.data_ptr()
+        rows.data_ptr(), width * rows.itemsize, positions.ctypes.data, len(positions), out.data_ptr()
     )
     return out
 

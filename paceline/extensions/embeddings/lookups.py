@@ -10,18 +10,19 @@ import torch
 from torch import Tensor
 
 from paceline.extensions.embeddings import lookup_kernels, optimizer_kernels
+from paceline.extensions.embeddings.table_spec import Array
 
 # Arguments: ids, their rows, their gradient, the ids again, and their counts unless a backward pass has reported them.
-GradientCallback = Callable[[Tensor, Tensor, Tensor, Tensor, Tensor | None], None]
+GradientCallback = Callable[[Array, Tensor, Tensor, Array, Array | None], None]
 _REQUIRES_GRAD = torch.empty(0, device="cpu", requires_grad=True)  # an input that makes autograd call backward
 
 
 class Lookup(NamedTuple):
-    """All tensors are contiguous and on the CPU, and nobody may change them."""
+    """All parts are contiguous and on the CPU, and nobody may change them."""
 
-    ids: Tensor  # int64 [n], unique
-    indices: Tensor  # a vector with each looked-up id's index in ``ids``
-    counts: Tensor  # int64 [n]: the occurrences of each id
+    ids: Array  # int64 [n], unique
+    indices: Array  # a vector with each looked-up id's index in ``ids``
+    counts: Array  # int64 [n]: the occurrences of each id
     rows: Tensor  # [n, width]
     is_rare: Tensor | None  # if ``admit`` > 1, bool [n]: True for ids that have no row yet
 
@@ -30,8 +31,8 @@ def read_lookup(ids: Tensor, read: Callable[[Tensor], tuple[Tensor, Tensor | Non
     """``ids``: int64 on the CPU, of any shape. ``read``: see ``RowSource.read``."""
     flat_ids = ids.numpy().ravel()
     firsts, inverse = lookup_kernels.unique_keys(np.zeros(len(flat_ids), np.uint8), flat_ids)
-    unique_ids, indices = torch.from_numpy(flat_ids[firsts]), torch.from_numpy(inverse)
-    return Lookup(unique_ids, indices, torch.from_numpy(np.bincount(inverse)), *read(unique_ids))
+    unique_ids = flat_ids[firsts]
+    return Lookup(unique_ids, inverse, np.bincount(inverse), *read(torch.from_numpy(unique_ids)))
 
 
 class GatherRows(torch.autograd.Function):

@@ -46,17 +46,17 @@ def apply_step(kernel: int, rows: Array, gradient: Array, hyperparameters: tuple
             values -= lr * (gradient / (np.sqrt(sums) + eps))
 
 
-def add_scaled_rows(sums: Tensor, positions: Tensor, rows: Tensor, weight: float = 1.0) -> None:
+def add_scaled_rows(sums: Tensor, positions: Array, rows: Tensor, weight: float = 1.0) -> None:
     """Adds ``weight * rows[i]`` to ``sums[positions[i]]``, in the order of i.
 
     ``sums``: contiguous float32 or float64 [m, width]. ``positions``: contiguous int64 [n]. ``rows``: n of
     them, [..., width]."""
-    count, width, strides = positions.numel(), sums.shape[1], rows.stride()
+    count, width, strides = len(positions), sums.shape[1], rows.stride()
     if (native := lookup_kernels.native_library) is None:
         with np.errstate(all="ignore"):
-            np.add.at(sums.numpy(), positions.numpy(), rows.detach().numpy().reshape(count, width) * weight)
+            np.add.at(sums.numpy(), positions, rows.detach().numpy().reshape(count, width) * weight)
         return
     if len(strides) < 2 or strides[-1] != 1 or rows.shape[0] != count:
         rows, strides = rows.contiguous(), (width,)
     add = native.paceline_add_rows_float32 if sums.dtype is torch.float32 else native.paceline_add_rows_float64
-    add(sums.data_ptr(), positions.data_ptr(), rows.data_ptr(), strides[0], count, width, weight)
+    add(sums.data_ptr(), positions.ctypes.data, rows.data_ptr(), strides[0], count, width, weight)

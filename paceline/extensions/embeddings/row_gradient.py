@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from ctypes import CDLL
 from typing import NamedTuple
 
 import numpy as np
@@ -30,21 +31,19 @@ class RowGradient(NamedTuple):
 
 
 class TableGradient(NamedTuple):
-    """Like ``RowGradient`` for one table, in tensors on the CPU."""
+    """Like ``RowGradient`` for one table, on the CPU."""
 
-    ids: Tensor
-    counts: Tensor
+    ids: Array
+    counts: Array
     values: Tensor
 
 
 def join_tables(gradients: Mapping[int, TableGradient]) -> RowGradient:
     """``gradients``: by the table's number in its store."""
-    ids, counts, values = (
-        torch.cat(tensors) if len(tensors) > 1 else tensors[0].contiguous()
-        for tensors in zip(*gradients.values(), strict=True)
-    )
-    sizes = [gradient.ids.numel() for gradient in gradients.values()]
-    joined = RowGradient(np.array([*gradients], np.uint8).repeat(sizes), ids.numpy(), counts.numpy(), values.detach())
+    all_ids, all_counts, all_values = zip(*gradients.values(), strict=True)
+    values = torch.cat(all_values) if len(all_values) > 1 else all_values[0].contiguous()
+    tables, ids = np.array([*gradients], np.uint8).repeat([*map(len, all_ids)]), np.concatenate(all_ids)
+    joined = RowGradient(tables, ids, np.concatenate(all_counts), values.detach())
     if len(values) == len(ids):
         return joined
     is_rare = [np.arange(len(gradient.ids)) >= len(gradient.values) for gradient in gradients.values()]
@@ -67,6 +66,9 @@ def average_gradients(gradients: Sequence[RowGradient], weights: Sequence[float]
     """Returns the sum of one or more gradients, weighted by ``weights`` and added in order; their counts are summed. A
     row's result does not depend on which other keys are present, even in rounding.
     """
+    is_plain = all(each.values.dtype is torch.float32 and len(each.values) == len(each.ids) for each in gradients)
+    if is_plain and lookup_kernels.native_library is not None:
+        return _average_in_one_pass(lookup_kernels.native_library, gradients, weights)
     tables, ids, counts = _concatenate_keys(gradients)
     firsts, inverse = lookup_kernels.unique_keys(tables, ids)
     num_with_values = int(firsts.searchsorted(sum(len(gradient.values) for gradient in gradients)))
@@ -75,8 +77,20 @@ def average_gradients(gradients: Sequence[RowGradient], weights: Sequence[float]
     # Adding to -0.0 changes no bit.
     sums = torch.full((num_with_values, gradients[0].values.shape[1]), -0.0, dtype=sum_dtype, device="cpu")
     for gradient, weight in zip(gradients, weights, strict=True):
-        positions = torch.from_numpy(inverse[start : (start := start + len(gradient.values))])
+        positions = inverse[start : (start := start + len(gradient.values))]
         optimizer_kernels.add_scaled_rows(sums, positions, gradient.values.to(sum_dtype), weight)
     total_counts = np.zeros(len(firsts), np.int64)
     np.add.at(total_counts, inverse, counts)
     return RowGradient(tables.take(firsts), ids.take(firsts), total_counts, sums.to(dtype))
+
+
+def _average_in_one_pass(native: CDLL, gradients: Sequence[RowGradient], weights: Sequence[float]) -> RowGradient:
+    size, width, found = sum(len(gradient.ids) for gradient in gradients), gradients[0].values.shape[1], 0
+    slots, sums = np.zeros(2 << size.bit_length(), np.uint32), gradients[0].values.new_empty((size, width))
+    tables, ids, counts = np.empty(size, np.uint8), np.empty(size, np.int64), np.empty(size, np.int64)
+    merged = slots.ctypes.data, len(slots) - 1, tables.ctypes.data, ids.ctypes.data, counts.ctypes.data, sums.data_ptr()
+    for gradient, weight in zip(gradients, weights, strict=True):
+        own_counts, values = gradient.counts.astype(np.uint32, copy=False), gradient.values.contiguous()
+        own = gradient.tables.ctypes.data, gradient.ids.ctypes.data, own_counts.ctypes.data, values.data_ptr()
+        found = native.paceline_merge_float32(*merged, found, *own, len(gradient.ids), width, weight)
+    return RowGradient(tables[:found], ids[:found], counts[:found], sums[:found])

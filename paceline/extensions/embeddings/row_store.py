@@ -24,16 +24,13 @@ from paceline.extensions.embeddings.memory_budget import MemoryBudget
 from paceline.extensions.embeddings.row_files import MappedFile, RowDirectory
 from paceline.extensions.embeddings.row_gradient import RowGradient
 from paceline.extensions.embeddings.row_records import (
-    COUNT_FIELD,
     ID_FIELD,
-    LAST_STEP_FIELD,
     RECORD_HEADER_BYTES,
     RecordLayout,
     TableMetadata,
     decode_metadata,
     encode_metadata,
     extract_admission_counters,
-    last_use_times,
     metadata_fingerprint,
     unexpired_mask,
     unexpired_records,
@@ -154,9 +151,8 @@ class RowStore:
             records[: len(tables)] = records[has_row]
             records = records[: len(tables)]
         states = self._update_records(records[: len(values)], tables[: len(values)], values, optimizers)
-        view_records_as_int64(records)[:, COUNT_FIELD] += counts
-        view_records_as_int64(records)[:, LAST_STEP_FIELD] = np.array([table.num_steps for table in states])[tables]
-        last_use_times(records)[:] = np.array([table.last_step_time_s for table in states])[tables]
+        steps, times_s = [table.num_steps for table in states], [table.last_step_time_s for table in states]
+        lookup_kernels.record_use(records, tables, counts, np.array(steps, np.int64), np.array(times_s, np.float64))
         num_rows = len(self)
         files.commit(tables, addresses, counters, tables=states, last_applied_step=step)
         with suppress(HostError):  # the step is applied; the next one reports a full disk

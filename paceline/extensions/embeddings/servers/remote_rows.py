@@ -7,6 +7,7 @@ disk are requested a step earlier. An unexpected lookup makes a request of its o
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from itertools import pairwise
 from typing import Any, NoReturn
 
 import numpy as np
@@ -24,6 +25,8 @@ from paceline.extensions.embeddings.servers.table_groups import TableGroup, by_s
 from paceline.extensions.embeddings.servers.tensor_encoding import bytes_to_tensor, encode_keys
 from paceline.extensions.embeddings.table_spec import Array, TableSpec
 
+# A lookup's number, the bytes of its ids, and the arrays of its ``Lookup``.
+_ExpectedLookup = tuple[int, bytes, tuple[Array, Array, Array]]
 _MAX_PLANNED_BATCHES = 3  # maximum number of upcoming batches whose lookups are kept
 
 
@@ -68,13 +71,12 @@ class _ExpectedLookups:
         self._unique_sizes = np.diff(unique_starts).tolist()
         tables = np.array([table for table, _ in lookups], np.uint8).repeat(self._unique_sizes)
         self.keys = GroupKeys(group, tables, unique_ids, *servers)
-        self._counts = torch.from_numpy(np.bincount(inverse)).split_with_sizes(self._unique_sizes)
+        counts, self._lookups_by_table = np.bincount(inverse), dict[int, list[_ExpectedLookup]]()
         inverse -= unique_starts[:-1].repeat(sizes)
-        self._indices = torch.from_numpy(inverse).split_with_sizes(sizes)
-        self._unique_ids = torch.from_numpy(unique_ids).split_with_sizes(self._unique_sizes)
-        self._ids_by_table = dict[int, list[tuple[int, bytes]]]()
-        for number, ((table, _), start, size) in enumerate(zip(lookups, starts.tolist(), sizes, strict=False)):
-            self._ids_by_table.setdefault(table, []).append((number, ids[start : start + size].tobytes()))
+        bounds = zip(lookups, pairwise(starts.tolist()), pairwise(unique_starts.tolist()), strict=True)
+        for number, ((table, _), (start, stop), (first, last)) in enumerate(bounds):
+            arrays = unique_ids[first:last], inverse[start:stop], counts[first:last]
+            self._lookups_by_table.setdefault(table, []).append((number, ids[start:stop].tobytes(), arrays))
 
     def split_rows(self) -> None:
         """Call it after the rows of ``keys`` were read."""
@@ -84,16 +86,15 @@ class _ExpectedLookups:
     def find(self, table: int, ids: Tensor) -> Lookup | None:
         """Returns the lookup if it was expected with exactly these ids."""
         encoded = ids.numpy().tobytes()
-        for number, expected in self._ids_by_table.get(table, ()):
+        for number, expected, arrays in self._lookups_by_table.get(table, ()):
             if encoded == expected:
-                unique_ids, indices, counts = self._unique_ids[number], self._indices[number], self._counts[number]
-                return Lookup(unique_ids, indices, counts, self._rows[number], self._is_rare[number])
+                return Lookup(*arrays, self._rows[number], self._is_rare[number])
         return None
 
     def read(self, table: int, ids: Tensor) -> tuple[Tensor, Tensor | None] | None:
         """Like ``RowSource.read``, if one expected lookup has all these ids, as after a transposition."""
-        for number, _ in self._ids_by_table.get(table, ()):
-            both, num_known = torch.cat([self._unique_ids[number], ids]).numpy(), len(self._unique_ids[number])
+        for number, _, (unique_ids, _, _) in self._lookups_by_table.get(table, ()):
+            both, num_known = np.concatenate([unique_ids, ids.numpy()]), len(unique_ids)
             firsts, inverse = lookup_kernels.unique_keys(np.zeros(len(both), np.uint8), both)
             if len(firsts) == num_known:
                 positions, is_rare = torch.from_numpy(inverse[num_known:]), self._is_rare[number]
@@ -125,12 +126,12 @@ class RemoteRowReader:
         self.groups.append(group)
         self._group_and_index_by_table |= {table: (group, index) for index, table in enumerate(group.table_ids)}
 
-    def prefetch(self, batch: Any, lookups: Sequence[tuple[int, Tensor]]) -> None:
+    def prefetch(self, batch: Any, lookups: Sequence[tuple[int, Array]]) -> None:
         """Prepares these lookups, each a table's number and ids, which the script will probably make with ``batch``."""
         by_group, servers = dict[int, list[tuple[int, Array]]](), (len(self.client), self.num_partitions)
         for table, ids in lookups:
             group, index = self._group_and_index_by_table[table]
-            by_group.setdefault(group.group_id, []).append((index, ids.numpy()))
+            by_group.setdefault(group.group_id, []).append((index, ids))
         plan = self._plan_by_batch[id(batch)] = _BatchPlan(
             # A key has one byte for its lookup's number. Further lookups make requests of their own.
             {group: _ExpectedLookups(self.groups[group], by_group[group][:256], servers) for group in by_group}

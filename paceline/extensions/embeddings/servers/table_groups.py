@@ -7,7 +7,6 @@ from collections.abc import Mapping
 from typing import NamedTuple, TypeVar
 
 import numpy as np
-import torch
 from msgspec.structs import replace
 
 from paceline.core.params.flat_layout import DTYPES_BY_NAME
@@ -46,14 +45,15 @@ def split_gradient(
     tables, ids, counts, values = gradient
     values = values.to(DTYPES_BY_NAME[group.spec.dtype])
     order, slices = lookup_kernels.route_ids(ids, num_servers, num_partitions)
-    pieces = []
+    with_values = order if len(values) == len(ids) else order[order < len(values)]  # in a piece, these come first
+    value_bytes = tensor_to_bytes(lookup_kernels.gather_rows(values, with_values, with_values.shape))
+    tables, ids, counts = tables.take(order), ids.take(order), counts.astype(np.uint32).take(order)
+    pieces, start, row_bytes = [], 0, values.shape[1] * values.itemsize
     for part in slices:
-        positions = order[part]  # ascending, so those with values come first
-        with_values = torch.from_numpy(positions[: positions.searchsorted(len(values))])
-        piece_values = lookup_kernels.gather_rows(values, with_values, with_values.shape)
-        keys = encode_keys(tables.take(positions), ids.take(positions))
-        piece_counts = counts.take(positions).astype(np.uint32).view(np.uint8).data
-        pieces.append(GradientPiece(keys, piece_counts, tensor_to_bytes(piece_values)))
+        stop = start + row_bytes * int(order[part].searchsorted(len(values)))
+        keys, piece_counts = encode_keys(tables[part], ids[part]), counts[part].view(np.uint8).data
+        pieces.append(GradientPiece(keys, piece_counts, value_bytes[start:stop]))
+        start = stop
     return by_server(pieces, num_partitions), not math.isfinite(values.sum())
 
 

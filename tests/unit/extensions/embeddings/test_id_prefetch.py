@@ -42,7 +42,7 @@ def assert_guessed(learner: BatchIdPredictor, script: Script, batch: Any) -> Non
         expected.setdefault(table, set()).update(lookup_ids.reshape(-1).tolist())
     guessed: dict[int, set[int]] = {}
     for table, guessed_ids in learner.predict_ids(batch):
-        assert guessed_ids.dtype == torch.int64
+        assert guessed_ids.dtype == "int64"
         guessed.setdefault(table, set()).update(guessed_ids.reshape(-1).tolist())
     assert guessed == expected
 
