@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import re
+import signal
 
 import pytest
 
 from paceline.network.job_key import create_job_key_file
 from tests.support.hosts.namespaces import Host
 from tests.support.hosts.torchrun_command import torchrun
+from tests.support.hosts.two_ranks import start
 from tests.support.processes import hashes
 from tests.support.processes.runner import Runner
 
@@ -38,3 +40,58 @@ def test_two_hosts_match_single_worker_hash(
     written = (ended.directory / "hashes").read_text().split()
     assert written == [*right] * 2 or (last == "died" and written == [*right])
     assert not re.search("computes wrongly|the result depends", ended.out + ended.err)
+
+
+# Worker VICTIM dies in step 6, during backward: a part of its gradient is on the way to the other host.
+DIES = """
+import hashlib, os, signal
+
+import torch
+from torch import nn
+from torch.utils.data import DataLoader
+
+import paceline
+from paceline.hosts.allreduce.mirror import Mirror
+
+torch.manual_seed(0)
+loader = DataLoader(torch.randn(60, 8), batch_size=4)
+model = nn.Sequential(nn.Linear(8, 600), nn.BatchNorm1d(600), nn.Linear(600, 600), nn.Dropout(), nn.Linear(600, 8))
+optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+run = paceline.init(min_workers=1, restarts=0, batches_per_step=2, check_first_step="off")
+model, optimizer, loader = run.wrap(model, optimizer, loader)
+schedule = run.wrap(torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9))
+mirrored, apply_step = [], Mirror.apply_step
+Mirror.apply_step = lambda *arguments: mirrored.append(apply_step(*arguments))
+
+
+def die(parameter):
+    if (str(run.rank), run.step) == (os.environ.get("VICTIM"), 5):
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+model[0].weight.register_post_accumulate_grad_hook(die)
+for epoch in range(2):
+    for x in loader:
+        optimizer.zero_grad()
+        (model(x) - x).square().mean().backward()
+        nn.utils.clip_grad_norm_(model.parameters(), 0.7)
+        optimizer.step()
+        schedule.step()
+values = b"".join(one.numpy().tobytes() for one in model.state_dict().values())
+with open("result", "w") as file:
+    print(hashlib.sha256(values).hexdigest(), len(mirrored), file=file)
+"""
+
+
+@pytest.mark.parametrize("victim", [0, 1])
+def test_death_on_either_side_of_mirror_keeps_hash(runner: Runner, hosts: tuple[Host, Host], victim: int) -> None:
+    alone = runner.run(DIES, "--workers", "1", "--batches-per-step", "2")
+    assert alone.code == 0, alone.err
+    right, _ = (runner.cwd / "result").read_text().split()
+    runner.write("dies.py", DIES)
+    ranks = start(runner, hosts, "dies.py", VICTIM=str(victim))
+    assert ranks[victim].end().code == -signal.SIGKILL
+    survivor = ranks[1 - victim].end()
+    assert survivor.code == 0, survivor.err
+    # A mirror outlives the other worker, and applies all 16 steps.
+    assert (runner.cwd / "result").read_text().split() == [right, "0" if victim else "16"]

@@ -10,10 +10,13 @@ one's proxy sends gradients.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from typing import TypeAlias
 
 from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.core.exchange.shards import effective_averaging_weights
+from paceline.core.memory.worker_slot import GradientSlot
 from paceline.core.params.average import weights_times_clip_coefs
+from paceline.core.params.flat_layout import is_bitwise_equal
 from paceline.hosts.allreduce.gradient_buckets import make_buckets
 from paceline.hosts.allreduce.mirror import describe_contributors
 from paceline.hosts.allreduce.send_buffer import AveragingSender
@@ -21,6 +24,9 @@ from paceline.hosts.allreduce.sparse_allgather import view_encoded_sparse_gradie
 from paceline.network.link import Link
 from paceline.network.tensor_inbox import MAX_COALESCED_BYTES, CoalescingSender
 from paceline.protocol.hosts import mirror_messages
+
+# The gradients that a mirror averages, as in ``ApplyStep.contributors``. Empty if the mirror cannot apply the step.
+_Sources: TypeAlias = list[tuple[int, float, float, bytes]]
 
 
 class MirrorForwarder:
@@ -48,8 +54,8 @@ class MirrorForwarder:
         )
         self._source_ranks, self._mirror_ranks = tuple(source_ranks), frozenset(mirror_ranks)
         self._last_step_command: mirror_messages.ApplyStep | None = None
-        # The worker whose hyper-parameters were sent last, and their version.
-        self._sent_hyperparameters_version = (-1, -1)
+        # The worker whose hyper-parameters were sent last, their version, and the mirror's slot that has them.
+        self._sent_hyperparameters_version = (-1, -1, -1)
         self._sparse_sent_bytes = 0
         self._averaging_sender: AveragingSender | None = None
         if link is not None:
@@ -92,15 +98,30 @@ class MirrorForwarder:
     def forward_step(self, step: int, contributors: tuple[int, ...]) -> None:
         """Called when it is decided which gradients step ``step`` uses. Makes the mirror apply the step."""
         slots = self._memory.worker_slots
+        # if a script has changed parameters itself, for example with ``clamp_``, the remote copy lacks the changes
+        can_mirror = not any(slots[w].has_manual_param_edits(step) for w in contributors)
+        send_gradients = self._send_batch_gradient if self._memory.batch_slots else self._send_worker_gradients
+        sources = send_gradients(step, contributors, can_mirror)
+        self._last_step_command = None
+        if not sources:
+            return
+        first = contributors[0]
+        settings_version = (first, slots[first].hyperparameters_version, sources[0][0])
+        settings = b"" if settings_version == self._sent_hyperparameters_version else slots[first].hyperparameters
+        self._sent_hyperparameters_version = settings_version
+        # Reads each worker's count of loaded checkpoints at this step. ``memory.loads`` may include a later load.
+        num_loads = max(slots[worker].num_checkpoint_loads(step) for worker in contributors)
+        self._last_step_command = mirror_messages.ApplyStep(step, num_loads, sources, settings)
+        self._send_step_command(self._last_step_command)
+
+    def _send_worker_gradients(self, step: int, contributors: tuple[int, ...], can_mirror: bool) -> _Sources:
+        """Sends what the mirror still lacks of the other workers' average."""
+        slots = self._memory.worker_slots
         weights = [slots[worker].averaging_weight(step) for worker in contributors]
         coef_by_worker = {
             w: s for w, s in zip(contributors, effective_averaging_weights(weights), strict=True) if s is not None
         }
-        can_mirror = not self._mirror_ranks or all(
-            slots[w].aggregator_rank(step) is not None for w in self._mirror_ranks
-        )
-        # if a script has changed parameters itself, for example with ``clamp_``, the remote copy lacks the changes
-        can_mirror = can_mirror and not any(slots[w].has_manual_param_edits(step) for w in contributors)
+        can_mirror = can_mirror and all(slots[w].aggregator_rank(step) is not None for w in self._mirror_ranks)
         if self._averaging_sender is not None:
             source_ranks = [
                 w
@@ -112,18 +133,34 @@ class MirrorForwarder:
             self._averaging_sender.finish_average(
                 step, dict(zip(source_ranks, as_one, strict=True)) if can_mirror else {}
             )
-        self._last_step_command = None
-        if not can_mirror:
-            return
-        first = contributors[0]
-        settings_version = (first, slots[first].hyperparameters_version)
-        settings = b"" if settings_version == self._sent_hyperparameters_version else slots[first].hyperparameters
-        self._sent_hyperparameters_version = settings_version
-        sources = describe_contributors(slots, step, contributors)
-        # Reads each worker's count of loaded checkpoints at this step. ``memory.loads`` may include a later load.
-        num_loads = max(slots[worker].num_checkpoint_loads(step) for worker in contributors)
-        self._last_step_command = mirror_messages.ApplyStep(step, num_loads, sources, settings)
-        self._send_step_command(self._last_step_command)
+        return describe_contributors(slots, step, contributors) if can_mirror else []
+
+    def _send_batch_gradient(self, step: int, contributors: tuple[int, ...], can_mirror: bool) -> _Sources:
+        """With ``--batches-per-step 2``, sends what the mirror still lacks of the batches' gradients.
+
+        The mirror has the last gradient of its own worker, and room for one more in the other worker's slot. Which
+        worker has computed which batch does not matter: gradients are compared by value.
+        """
+        assert self._averaging_sender is not None
+        memory, (other_rank,) = self._memory, self._source_ranks
+        own_rank, batches = 1 - other_rank, memory.batch_slots[: memory.batch_claims.num_batches_in_last_step]
+        own = next((batch for batch in batches if _has_same_gradient(batch, memory.worker_slots[own_rank])), None)
+        missing = [batch for batch in batches if batch is not own]
+        can_mirror = can_mirror and len(missing) <= 1
+        if can_mirror and missing:
+            self._averaging_sender.finish_with_gradient(step, missing[0].gradient)
+        else:
+            self._averaging_sender.finish_average(step, {})
+        clip_coef = memory.worker_slots[contributors[0]].clip_coef(step)
+        return [
+            (
+                own_rank if batch is own else other_rank,
+                batch.averaging_weight(step),
+                clip_coef,
+                bytes(batch.gradient_mask),
+            )
+            for batch in (batches if can_mirror else ())
+        ]
 
     def _send_sparse_rows(self, coalescer: CoalescingSender) -> None:
         (worker,) = self._source_ranks
@@ -137,3 +174,7 @@ class MirrorForwarder:
                 self._sparse_sent_bytes += coalescer.send_range(
                     f"{name}/{field}/{param}", stable_tensor, 0, len(stable_tensor)
                 )
+
+
+def _has_same_gradient(first: GradientSlot, second: GradientSlot) -> bool:
+    return all(map(is_bitwise_equal, first.iter_transfer_views(), second.iter_transfer_views()))

@@ -26,7 +26,7 @@ def job_allows_allreduce(job: Job) -> bool:
 
 
 def _job_allows_mirrors(job: Job) -> bool:
-    """True if other hosts may step their own copies of the parameters; False if only the coordinator steps."""
+    """True if any number of other hosts may step their own copies of the parameters."""
     return job.pace.averages_gradients and not job.servers and not job.batches_per_step
 
 
@@ -78,8 +78,10 @@ class ParameterPlacementPolicy:
     def choose_placement(self, spec: OptimizerSpec | None = None, *, uses_allreduce: bool) -> str:
         """Returns where this worker's parameters are stored: a constant of ``protocol/hosts/mirror_messages.py``."""
         # A worker that joins later first computes on dummy batches. Its gradients must stay out of the average.
-        if not _job_allows_mirrors(self.job) or self.is_late_joiner:
+        if self.is_late_joiner:
             return PRIVATE_COPY
+        if not _job_allows_mirrors(self.job):
+            return WORKER_MIRROR if spec is not None and self._can_mirror_batches(spec) else PRIVATE_COPY
         if self.can_map_shared_memory:
             return COORDINATOR_MEMORY
         if not self.topology.is_multi_host or not self.has_same_cpu_and_torch:
@@ -99,4 +101,18 @@ class ParameterPlacementPolicy:
             HOST_MIRROR
             if is_two_host_run and not is_colocated and self.topology.store and not has_sparse
             else PRIVATE_COPY
+        )
+
+    def _can_mirror_batches(self, spec: OptimizerSpec) -> bool:
+        """True with ``--batches-per-step 2`` if the other of two workers is on the coordinator's host.
+
+        With more batches, the other worker's gradients would be more bytes than the parameters. With ``--audit``, this
+        host is not trusted to compute its own parameters.
+        """
+        job, hosts = self.job, self.topology.host_by_rank
+        return (
+            job.batches_per_step == job.workers == len(hosts) == 2
+            and hosts[self.rank] != hosts[1 - self.rank] == self.coordinator_host
+            and self.has_same_cpu_and_torch
+            and not (job.servers or job.audit or has_sparse_params(spec))
         )

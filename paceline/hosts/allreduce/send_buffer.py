@@ -131,6 +131,16 @@ class AveragingSender(PublishOnlyAllReduce):
             self._coalescer.flush()
         return True
 
+    def finish_with_gradient(self, step: int, gradient: Mapping[str, torch.Tensor]) -> None:
+        """Sends ``gradient`` in place of the average, except for the buckets that the receiver has already."""
+        with self._send_lock, suppress(LinkEndedError):
+            self._last_finished_step = step
+            for bucket_index, bucket in enumerate(self._buckets):
+                vector, span = bucket.vector_name, slice(bucket.start, bucket.stop)
+                if store_average_if_changed(self._sent_averages[vector][span], [gradient[vector][span]], [1.0]):
+                    self._send_slice(step, bucket_index, bucket.start, bucket.stop)
+            self._coalescer.flush()
+
     def _are_all_buckets_sent(self, step: int) -> bool:
         """True if all buckets of this step were sent during backward, and no gradient has changed since."""
         bucket_indices = range(len(self._buckets))

@@ -92,9 +92,9 @@ def wrap_remote_optimizer(
         )
     channel.worker_uses_shared_memory = channel.worker_uses_shared_memory or shares_memory
     proxy_optimizer = ProxyOptimizer(dist_optimizer, index, description, runtime.context, channel)
-    proxy_optimizer.standby_metadata_builder = (
-        StandbyMetadataBuilder(runtime, index) if description.is_on_standby_host else None
-    )
+    # With ``--batches-per-step``, the standby saves no last step: a takeover repeats steps with the same result.
+    if description.is_on_standby_host and not dist_optimizer.spec.batches_per_step:
+        proxy_optimizer.standby_metadata_builder = StandbyMetadataBuilder(runtime, index)
     return proxy_optimizer, (os.getpid(), collectives.open_memory_fd) if shares_memory else None
 
 

@@ -64,7 +64,9 @@ class RemoteOptimizer(RemoteGradientSender):
         """
         self.uses_coordinator_memory = placement == mirror_messages.COORDINATOR_MEMORY
         if placement == mirror_messages.WORKER_MIRROR:
-            self.use_mirror(Mirror(self.spec, self.index, self._rank, OptimizerMemory.create_private(self.spec)))
+            # With ``--batches-per-step``, a mirror keeps the batches' gradients in the workers' slots.
+            spec = msgspec.structs.replace(self.spec, batches_per_step=0)
+            self.use_mirror(Mirror(spec, self.index, self._rank, OptimizerMemory.create_private(spec)))
         elif placement == mirror_messages.PRIVATE_COPY:
             self.mirror = self.host_mirror = None
             private_spec = msgspec.structs.replace(
