@@ -37,7 +37,7 @@ import psutil
 
 from benchmarks.deepfm import FBGEMM_INSTALL, IDS, SAMPLES, ClickData, fbgemm_difference
 from benchmarks.one_host import QUIET, cores_apart, names, positive, ratios, worked_s
-from benchmarks.row_memory import processes_in
+from benchmarks.row_memory import MemoryCgroup, processes_in
 from benchmarks.row_trainings import WAYS, record_layout
 from benchmarks.teams import Team, TeamError
 from paceline.core.memory.disk_tensors import disk_temp_directory
@@ -49,6 +49,7 @@ _HOST_WAYS = (_RIVAL, "sync")  # the default with --hosts 2
 _VARIANTS = ("async", "saving")  # of "sync"; a group of their own would take minutes to fill
 _SPARSE_COPIES = 4  # of values and state, roughly: each worker makes its own before they share one
 _INDEX_BYTES = 16  # for each row of a paceline.Embedding, roughly
+_PROCESS_BYTES = 700 * 10**6  # of a run without its rows, roughly
 _FILL_S = 900.0  # time limit for filling the tables
 _USABLE = 0.8  # share of the machine's memory
 _FBGEMM_TOLERANCE = 1e-3  # float32 sums in another order; a missing step of the rows gives more than 0.1
@@ -76,6 +77,9 @@ class RowTeam(Team):
 
     def __init__(self, name: str, data: ClickData, directory: Path, hosts: Sequence[Host], memory_mb: int) -> None:
         self._data, self._directory, self._memory_mb = data, directory, memory_mb
+        self.cgroup = None  # keeps Linux from caching all the rows that are on disk
+        if memory_mb and WAYS[name].rows and WAYS[name].kind == "paceline" and not hosts:
+            self.cgroup = MemoryCgroup(name, _PROCESS_BYTES + 2 * memory_mb * 10**6)
         self._hosts, self._port = hosts if WAYS[name].kind == "paceline" else (), next(_ports)
         self.batches = 0
         if self._hosts:
@@ -88,7 +92,7 @@ class RowTeam(Team):
         words = self.way.name, *astuple(self._data), self._memory_mb, self._path
         command = [sys.executable, "-m", "benchmarks.row_trainings", *map(str, words)]
         if not self._hosts:
-            return command
+            return [*(self.cgroup.exec_prefix if self.cgroup else ()), *command]
         variables = {
             "RANK": rank,
             "WORLD_SIZE": len(self._hosts),
@@ -103,6 +107,10 @@ class RowTeam(Team):
             *(f"{key}={value}" for key, value in variables.items()),
             *command,
         ]
+
+    def close(self) -> None:
+        with self.cgroup or ExitStack():
+            super().close()
 
     def ready(self) -> None:
         with patch("benchmarks.teams._START_S", _FILL_S):
@@ -185,7 +193,11 @@ def _parse(argv: Sequence[str] | None) -> Any:
     parser.add_argument("--rounds", type=positive(int), default=7, help="slices of each way (default 7)")
     parser.add_argument("--seconds", type=positive(float), default=1.0, help="of a slice (default 1)")
     parser.add_argument(
-        "--memory", type=positive(int), default=0, metavar="MB", help="--embedding-memory of sync, async and saving"
+        "--memory",
+        type=positive(int),
+        default=0,
+        metavar="MB",
+        help="--embedding-memory of sync, async and saving; on one host, a cgroup (v1) leaves as much for the page cache",
     )
     options = parser.parse_args(argv)
     options.ways = options.ways or list(_HOST_WAYS if options.hosts > 1 else WAYS)

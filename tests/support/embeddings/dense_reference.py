@@ -107,12 +107,12 @@ class DualTableModel(nn.Module):
         self.own = paceline.Embedding(1, scale=0.0, dtype=torch.float64)  # a row for each sample
         self.dense_shared = nn.Parameter(torch.zeros(IDS, WIDTH, dtype=torch.float64))
         self.dense_own = nn.Parameter(torch.zeros(SAMPLES, 1, dtype=torch.float64))
-        self.growing = paceline.Embedding(1024) if ["grow", "0"] in faults else None
+        self.growing = paceline.Embedding(64) if ["grow", "0"] in faults else None
 
     def forward(self, ids, places, samples):
         rows = self.shared(ids).sum(1) + self.own(samples)
         if self.growing is not None:
-            rows = rows + 0 * self.growing(samples + SAMPLES * run.step).sum()
+            rows = rows + 0 * self.growing(torch.arange(1500) + 1500 * run.step).sum()
         if ["spill", "0"] in faults:
             rows = rows + 0 * self.shared(torch.arange(6000) + 6000 * (run.step % 5)).sum()
         return rows + self.dense_shared[places].sum(1) + self.dense_own[samples]
