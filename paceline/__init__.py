@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from paceline.paces import Sync as Sync
     from paceline.run.initialization import init as init
     from paceline.run.launch import launch as launch
+    from paceline.run.model_loading import load_model as load_model
     from paceline.run.session import Run as Run
     from paceline.run.store import Store as Store
     from paceline.run.trainer import Trainer as Trainer
@@ -59,6 +60,7 @@ _MODULES = {
     "ids": "paceline.extensions.embeddings.text_ids",
     "init": "paceline.run.initialization",
     "launch": "paceline.run.launch",
+    "load_model": "paceline.run.model_loading",
     "open_model": "paceline.extensions.embeddings.serving",
     "read_table": "paceline.extensions.columns.tables.table_files",
 }

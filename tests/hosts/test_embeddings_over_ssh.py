@@ -183,7 +183,7 @@ def test_partitioned_host_deletes_rows_and_run_restarts(make_hosts: MachineFacto
 def test_standby_resumes_with_rows_of_copied_checkpoint(make_hosts: MachineFactory) -> None:
     machines = make_hosts(3)
     machines.run()
-    assert [*machines.disks[1].glob("runs/*/checkpoints/step-*/rows-1-2.safetensors")]
+    assert [*machines.disks[1].glob("runs/*/checkpoints/step-*/rows-heads.safetensors")]
     machines.lose(0)
     machines.await_coordinator(1, 2)
     machines.wait(lambda: "continues from the checkpoint of step" in machines.events(1), "the takeover")

@@ -22,7 +22,7 @@ def show_embedding_tables(arguments: Sequence[str], flags: Flags) -> int:
     checkpoint = _load_latest_checkpoint(run)
     from paceline.extensions.embeddings.saved_tables import CheckpointEmbeddingTables  # imports torch, which takes time
 
-    tables = CheckpointEmbeddingTables(checkpoint)
+    tables = CheckpointEmbeddingTables(checkpoint, is_verified=True)
     if not tables.names:
         raise ConfigError(
             f"the checkpoint of run {run.name!r} has no paceline.Embedding",

@@ -8,16 +8,16 @@ from __future__ import annotations
 import mmap
 import os
 import threading
-from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 import msgspec
 
 from paceline.core.checkpoint.checkpoints import EMBEDDING_FILE_PREFIX, CheckpointCleanupError, CheckpointStore
 from paceline.core.checkpoint.embedding_manifest import EmbeddingManifest, EmbeddingServerHandle
-from paceline.core.checkpoint.safetensors import DTYPES, RawTensor, StreamedFileContent
+from paceline.core.checkpoint.safetensors import DTYPES, RawTensor
 from paceline.errors import PacelineError, format_warning
 from paceline.protocol import messages
 
@@ -144,9 +144,7 @@ class AsyncCheckpointWriter:
     def _write(self, pending: _PendingCheckpoint) -> None:
         is_optional = self.are_checkpoints_automatic
         try:
-            with self._embedding_files(pending) as embedding_files:
-                contents = pending.step, pending.tensors, pending.json_documents | self.launcher_json_documents
-                path = self._checkpoint_store.write(*contents, is_optional=is_optional, streamed=embedding_files)
+            path = self._write_with_embeddings(pending, is_optional=is_optional)
         except CheckpointCleanupError as error:
             if not (is_optional and self._has_cleanup_failed):
                 self._pending_notices.append(("alarm", format_warning(error.what, fix=error.fix)))
@@ -164,15 +162,23 @@ class AsyncCheckpointWriter:
             self._pending_notices.append(("checkpoint", self._first_save_notice))
             self._first_save_notice = ""
 
-    def _embedding_files(
-        self, pending: _PendingCheckpoint
-    ) -> AbstractContextManager[Mapping[str, StreamedFileContent]]:
-        if self.embedding_servers is None or EMBEDDING_FILE_PREFIX not in pending.json_documents:
-            return nullcontext({})
-        return self.embedding_servers.stream_checkpoint_files(
-            pending.checkpoint_id,
-            msgspec.json.decode(pending.json_documents[EMBEDDING_FILE_PREFIX], type=EmbeddingManifest),
-        )
+    def _write_with_embeddings(self, pending: _PendingCheckpoint, *, is_optional: bool) -> Path:
+        store, documents = self._checkpoint_store, pending.json_documents | self.launcher_json_documents
+        if self.embedding_servers is None or EMBEDDING_FILE_PREFIX not in documents:
+            return store.write(pending.step, pending.tensors, documents, is_optional=is_optional)
+        manifest = msgspec.json.decode(documents[EMBEDDING_FILE_PREFIX], type=EmbeddingManifest)
+        with self.embedding_servers.stream_checkpoint_files(
+            pending.checkpoint_id, manifest, store.reusable_files()
+        ) as rows:
+            documents[EMBEDDING_FILE_PREFIX] = rows.manifest
+            return store.write(
+                pending.step,
+                pending.tensors,
+                documents,
+                is_optional=is_optional,
+                streamed=rows.streamed,
+                reused=rows.reused,
+            )
 
 
 def _tensor_view(memory: memoryview, dtype: str, shape: list[int], offset: int) -> RawTensor:

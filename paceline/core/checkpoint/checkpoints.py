@@ -8,7 +8,8 @@ byte.
     RUN/checkpoints/.new-..., .old-...   checkpoints that are being written, being deleted, or left by a killed process
 
 A directory gets its name when all its files are on disk, and loses the name before any file is deleted. No file is
-overwritten. So a process may be killed, or the host lose power, at any moment. Needs no torch.
+overwritten. So a process may be killed, or the host lose power, at any moment, and checkpoints can share a file of
+embedding rows through hard links. Needs no torch.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ import re
 import shlex
 import shutil
 import stat
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from datetime import datetime
 from io import FileIO
@@ -39,13 +40,15 @@ from paceline.core.checkpoint.safetensors import (
     decode_json,
     encode_to_buffers,
     parse_tensors,
+    release_mapped_pages,
 )
 from paceline.errors import ConfigError, HostError
 
 EMBEDDING_FILE_PREFIX = "rows"  # prefix of the checkpoint files that hold embedding rows (embedding_manifest.py)
 # This file exists beside the checkpoints if they have results that the script has not saved.
 _KEEP_MARKER_FILE = "needed"
-_FORMAT_VERSION = 1
+# Only checkpoints with embedding rows have format 2, so that older versions still read all others.
+_FORMAT_VERSION, _FORMAT_VERSION_WITH_ROWS = 1, 2
 _MANIFEST_FILE = "manifest.json"
 _WRITING_PREFIX, _DELETING_PREFIX = ".new-", ".old-"
 _DIRECTORY_PATTERN = re.compile(r"step-([0-9]{8,})(?:-([0-9]+))?")
@@ -60,7 +63,7 @@ _IN_USE_ERRNOS = {errno.EBUSY, errno.ENOTEMPTY}
 
 @dataclass(frozen=True)
 class LoadedCheckpoint:
-    """A checkpoint that was loaded without errors.
+    """A checkpoint that was loaded without errors. ``map_embedding_files`` opens its embedding rows.
 
     The tensors are read-only views of memory-mapped files, and stay valid even if the checkpoint is deleted.
     ``warnings``: a sentence for each newer checkpoint that is damaged.
@@ -72,6 +75,26 @@ class LoadedCheckpoint:
     tensors: dict[str, dict[str, RawTensor]]
     json_documents: dict[str, Any]
     warnings: list[str]
+
+
+class MappedCheckpointFile:
+    """A safetensors file of a checkpoint, whose SHA-256 is not checked yet. ``tensors``: views of its mapping."""
+
+    def __init__(self, path: Path, data: memoryview, sha256: str) -> None:
+        self.tensors = parse_tensors(path.name, data)
+        self._path, self._data, self._sha256, self._is_verified = path, data, sha256, False
+
+    def verify(self) -> None:
+        """Reads the whole file, unless it has been verified before. Raises ConfigError if it is damaged."""
+        if self._is_verified:
+            return
+        digest = hashlib.sha256()
+        for start in range(0, len(self._data), _CHUNK_BYTES):
+            digest.update(self._data[start : start + _CHUNK_BYTES])
+            release_mapped_pages(self._data)
+        if digest.hexdigest() != self._sha256:
+            raise _unusable_error(self._path.parent, _changed_file_error(self._path.name), "use an earlier checkpoint")
+        self._is_verified = True
 
 
 class CheckpointCleanupError(HostError):
@@ -88,6 +111,8 @@ class CheckpointStore:
         self.incoming_directory = self.directory / f"{_WRITING_PREFIX}copy"
         self._max_checkpoints = keep
         self._last_written_path: Path | None = None  # the last checkpoint that this object has written
+        # Each file of that checkpoint: its entry in the manifest, and the time of its last modification.
+        self._last_written_files = dict[str, tuple[_ManifestEntry, int]]()
 
     def write(
         self,
@@ -97,12 +122,14 @@ class CheckpointStore:
         *,
         is_optional: bool = False,
         streamed: Mapping[str, StreamedFileContent] | None = None,
+        reused: Collection[str] = (),
     ) -> Path:
         """Writes a checkpoint and returns its directory. Blocks until it is on disk; the tensors must not change
         meanwhile.
 
         ``tensors`` and ``documents`` map file names, without suffix, to contents. A document is a value that msgspec
         can encode (NaN becomes null), or JSON as ``bytes``. ``streamed``: further files, by name with suffix.
+        ``reused``: those of ``reusable_files()`` that this checkpoint has too.
         ``is_optional``: raises HostError if the checkpoint would take more than half of the free space.
 
         Afterwards deletes all but the ``keep`` latest checkpoints, and those of this or a later step that were written
@@ -111,7 +138,7 @@ class CheckpointStore:
         """
         files = {**_encode_files(tensors, documents), **(streamed or {})}
         try:
-            new = self._last_written_path = self._write_atomically(step, files, is_optional=is_optional)
+            new = self._write_atomically(step, files, reused, is_optional=is_optional)
         except OSError as error:
             raise self._make_write_error(step, _total_size_bytes(files), error, is_optional=is_optional) from None
         try:
@@ -122,6 +149,17 @@ class CheckpointStore:
                 fix=f"check the permissions: ls -la {shlex.quote(str(self.directory))}",
             ) from None
         return new
+
+    def reusable_files(self) -> set[str]:
+        """Returns the names of the last written checkpoint's files that still have their size and modification time."""
+        names = set()
+        for name, (entry, modified_ns) in self._last_written_files.items():
+            assert self._last_written_path is not None
+            with contextlib.suppress(OSError):
+                status = (self._last_written_path / name).lstat()
+                if (status.st_size, status.st_mtime_ns) == (entry.size_bytes, modified_ns):
+                    names.add(name)
+        return names
 
     def delete_all_but_last(self) -> None:
         """Deletes all checkpoints but the last one, if this object has written one. Ignores errors."""
@@ -168,25 +206,24 @@ class CheckpointStore:
             raise HostError(f"cannot read the checkpoints in {self.directory}: {_error_text(error)}") from None
         return sorted(paths, key=_parse_step_and_attempt)
 
-    def load(self, path: Path | None = None, *, with_embeddings: bool = True) -> LoadedCheckpoint:
+    def load(
+        self, path: Path | None = None, *, with_embeddings: bool = True, verified: Collection[tuple[str, str]] = ()
+    ) -> LoadedCheckpoint:
         """Loads the checkpoint at ``path``, or the latest checkpoint that is not damaged, and verifies its hashes.
 
-        Skips the files with embedding rows unless ``with_embeddings``. Raises ConfigError if there is no checkpoint, or
-        if the one at ``path`` is damaged.
+        Verifies the files with embedding rows only if ``with_embeddings``, and not those whose name and SHA-256 are in
+        ``verified``. Raises ConfigError if there is no checkpoint, or if the one at ``path`` is damaged.
         """
         if path is not None:
             try:
-                return _read_checkpoint(path, [], with_embeddings)
+                return _read_checkpoint(path, [], with_embeddings, verified)
             except InvalidFileError as reason:
-                raise ConfigError(
-                    f"the checkpoint {path} cannot be used: {reason}",
-                    why="a checkpoint is loaded only if all its files are complete and unchanged",
-                    fix="name the run instead of the checkpoint: its newest intact checkpoint is used",
-                ) from None
+                fix = "name the run instead of the checkpoint: its newest intact checkpoint is used"
+                raise _unusable_error(path, reason, fix) from None
         warnings: list[str] = []
         for latest in reversed(self.list_checkpoint_paths()):
             try:
-                return _read_checkpoint(latest, warnings, with_embeddings)
+                return _read_checkpoint(latest, warnings, with_embeddings, verified)
             except InvalidFileError as reason:
                 warnings.append(f"{latest.name} cannot be used: {reason}")
         if not warnings:
@@ -204,7 +241,9 @@ class CheckpointStore:
         """Like ``load``, but returns no tensors. So it keeps no file mapped, whose disk space would stay in use."""
         return replace(self.load(), tensors={})
 
-    def _write_atomically(self, step: int, files: Mapping[str, StreamedFileContent], *, is_optional: bool) -> Path:
+    def _write_atomically(
+        self, step: int, files: Mapping[str, StreamedFileContent], reused: Collection[str], *, is_optional: bool
+    ) -> Path:
         """Writes a checkpoint and returns its directory. Keeps all older checkpoints. Raises OSError."""
         if not self.directory.exists():
             self.directory.mkdir()
@@ -221,15 +260,25 @@ class CheckpointStore:
         new, temporary = self.directory / name, self.directory / (_WRITING_PREFIX + name)
         try:
             temporary.mkdir()
-            written = {name: _write_file(temporary / name, file.chunks) for name, file in files.items()}
+            written = {name: self._reuse_file(temporary / name) for name in reused}
+            written |= {name: _write_file(temporary / name, file.chunks) for name, file in files.items()}
+            modified_ns = {name: (temporary / name).stat().st_mtime_ns for name in written}
+            version = _FORMAT_VERSION_WITH_ROWS if any(map(_has_embedding_rows, written)) else _FORMAT_VERSION
             time = datetime.now().astimezone().isoformat(timespec="seconds")
-            _write_file(temporary / _MANIFEST_FILE, [_encode_manifest(_Manifest(_FORMAT_VERSION, step, time, written))])
+            _write_file(temporary / _MANIFEST_FILE, [_encode_manifest(_Manifest(version, step, time, written))])
             fsync_path(temporary)
             os.rename(temporary, new)
         finally:
             shutil.rmtree(temporary, ignore_errors=True)  # exists only if writing has failed
         fsync_path(self.directory)
+        self._last_written_path = new
+        self._last_written_files = {name: (entry, modified_ns[name]) for name, entry in written.items()}
         return new
+
+    def _reuse_file(self, target: Path) -> _ManifestEntry:
+        assert self._last_written_path is not None
+        link_or_copy(self._last_written_path / target.name, target)
+        return self._last_written_files[target.name][0]
 
     def _delete_superseded(self, new: Path) -> None:
         """Deletes old checkpoints, and those that ``new`` replaces because the run was resumed. Raises OSError."""
@@ -365,6 +414,15 @@ def _write_file(path: Path, buffers: Iterable[memoryview]) -> _ManifestEntry:
     return _ManifestEntry(size_bytes, digest.hexdigest())
 
 
+def link_or_copy(source: Path, target: Path) -> None:
+    """Makes ``target`` a hard link to ``source``, or a copy on disk if the file system has no links. Raises OSError."""
+    try:
+        os.link(source, target)
+    except OSError:
+        shutil.copyfile(source, target)
+        fsync_path(target)
+
+
 def fsync_path(path: Path) -> None:
     """Calls ``fsync`` on a directory or a file. Raises OSError."""
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
@@ -377,8 +435,69 @@ def fsync_path(path: Path) -> None:
         os.close(descriptor)
 
 
-def _read_checkpoint(path: Path, warnings: list[str], with_embeddings: bool) -> LoadedCheckpoint:
-    """Reads the checkpoint in this directory and compares all files with their SHA-256. Raises InvalidFileError."""
+def map_embedding_files(path: Path) -> dict[str, MappedCheckpointFile]:
+    """Maps the files with embedding rows of the checkpoint at ``path``, by name without suffix. Reads no row.
+
+    The files stay readable if the checkpoint is deleted. Raises ConfigError.
+    """
+    files = {}
+    try:
+        with _open_checkpoint(path) as (directory, manifest):
+            for name, file in manifest.files.items():
+                if _has_embedding_rows(name):
+                    with _open_file(directory, name, file) as descriptor:
+                        data = _map(descriptor, file.size_bytes)
+                    files[name.rpartition(".")[0]] = MappedCheckpointFile(path / name, data, file.sha256)
+    except InvalidFileError as reason:
+        raise _unusable_error(path, reason, "use an earlier checkpoint") from None
+    return files
+
+
+def embedding_file_hashes(path: Path) -> dict[str, str]:
+    """Returns the SHA-256 that the manifest of the checkpoint at ``path`` has for each file with embedding rows.
+    Returns nothing if the manifest cannot be read."""
+    with contextlib.suppress(InvalidFileError), _open_checkpoint(path) as (_, manifest):
+        return {name: file.sha256 for name, file in manifest.files.items() if _has_embedding_rows(name)}
+    return {}
+
+
+def is_checkpoint_directory(path: Path) -> bool:
+    return os.path.lexists(path / _MANIFEST_FILE)
+
+
+def _has_embedding_rows(name: str) -> bool:
+    return name.startswith(f"{EMBEDDING_FILE_PREFIX}-")
+
+
+def _read_checkpoint(
+    path: Path, warnings: list[str], with_embeddings: bool, verified: Collection[tuple[str, str]]
+) -> LoadedCheckpoint:
+    """Reads the checkpoint in this directory and compares its files with their SHA-256. Raises InvalidFileError."""
+    tensors: dict[str, dict[str, RawTensor]] = {}
+    documents: dict[str, Any] = {}
+    with _open_checkpoint(path) as (directory, manifest):
+        for name, file in manifest.files.items():
+            stem, _, kind = name.rpartition(".")
+            if _has_embedding_rows(name):
+                if with_embeddings:
+                    with _open_file(directory, name, file) as descriptor:
+                        if (name, file.sha256) not in verified:
+                            _verify_file(descriptor, name, file)
+                continue
+            with _open_file(directory, name, file) as descriptor:
+                # Reads the whole file before mapping it: an unreadable disk block then raises an error, not SIGBUS.
+                _verify_file(descriptor, name, file)
+                data = _map(descriptor, file.size_bytes)
+            if kind == "json":
+                documents[stem] = decode_json(name, msgspec.json.Decoder(), data)
+            else:
+                tensors[stem] = parse_tensors(name, data)
+    return LoadedCheckpoint(path, manifest.step, manifest.time, tensors, documents, warnings)
+
+
+@contextlib.contextmanager
+def _open_checkpoint(path: Path) -> Iterator[tuple[int, _Manifest]]:
+    """Yields the descriptor of a checkpoint's directory, and its manifest. Raises InvalidFileError."""
     with _open_checked(path.name or str(path), path, stat.S_ISDIR) as (directory, _):
         with _open_checked(_MANIFEST_FILE, _MANIFEST_FILE, stat.S_ISREG, directory) as (descriptor, size_bytes):
             if size_bytes > _MAX_MANIFEST_BYTES:
@@ -387,20 +506,10 @@ def _read_checkpoint(path: Path, warnings: list[str], with_embeddings: bool) -> 
         match = _DIRECTORY_PATTERN.fullmatch(path.name)
         if match and int(match[1]) != manifest.step:
             raise InvalidFileError(f"{_MANIFEST_FILE} belongs to the checkpoint of step {manifest.step}")
-        tensors: dict[str, dict[str, RawTensor]] = {}
-        documents: dict[str, Any] = {}
-        for name, file in manifest.files.items():
-            stem, _, kind = name.rpartition(".")
+        for name in manifest.files:
             if not _is_valid_file_name(name):
                 raise InvalidFileError(f"{_MANIFEST_FILE} names a file {name!r}")
-            if name.startswith(f"{EMBEDDING_FILE_PREFIX}-") and not with_embeddings:
-                continue
-            data = _read_verified_file(directory, name, file)
-            if kind == "json":
-                documents[stem] = decode_json(name, msgspec.json.Decoder(), data)
-            else:
-                tensors[stem] = parse_tensors(name, data)
-    return LoadedCheckpoint(path, manifest.step, manifest.time, tensors, documents, warnings)
+        yield directory, manifest
 
 
 def _decode_manifest(text: bytes) -> _Manifest:
@@ -408,26 +517,41 @@ def _decode_manifest(text: bytes) -> _Manifest:
     if text != body + _encode_checksum_field(body):
         raise InvalidFileError(f"{_MANIFEST_FILE} is damaged or was changed")
     version = decode_json(_MANIFEST_FILE, msgspec.json.Decoder(dict[str, Any]), text).get("format")
-    if version != _FORMAT_VERSION:
+    if version not in (_FORMAT_VERSION, _FORMAT_VERSION_WITH_ROWS):
         raise InvalidFileError(
-            f"{_MANIFEST_FILE} has format {version}; this version of paceline reads format {_FORMAT_VERSION}"
+            f"{_MANIFEST_FILE} has format {version}; this version of paceline reads formats up to "
+            f"{_FORMAT_VERSION_WITH_ROWS}"
         )
     manifest: _Manifest = decode_json(_MANIFEST_FILE, msgspec.json.Decoder(_Manifest), text)
     return manifest
 
 
-def _read_verified_file(directory: int, name: str, file: _ManifestEntry) -> memoryview:
-    """Returns a file's content, memory-mapped. Raises InvalidFileError if its size or SHA-256 differs from the
-    manifest."""
+@contextlib.contextmanager
+def _open_file(directory: int, name: str, file: _ManifestEntry) -> Iterator[int]:
+    """Yields a file's descriptor. Raises InvalidFileError if its size differs from the manifest."""
     with _open_checked(name, name, stat.S_ISREG, directory) as (descriptor, size_bytes):
         if size_bytes != file.size_bytes:
             raise InvalidFileError(f"{name} has {size_bytes} bytes instead of {file.size_bytes}")
-        # Read the whole file before mapping it: an unreadable disk block then raises an error instead of SIGBUS.
-        with FileIO(descriptor, closefd=False) as source:
-            digest = hashlib.file_digest(source, "sha256").hexdigest()
-        if digest != file.sha256:
-            raise InvalidFileError(f"{name} is damaged or was changed: its SHA-256 differs")
-        return memoryview(mmap.mmap(descriptor, size_bytes, access=mmap.ACCESS_READ) if size_bytes else b"")
+        yield descriptor
+
+
+def _verify_file(descriptor: int, name: str, file: _ManifestEntry) -> None:
+    with FileIO(descriptor, closefd=False) as source:
+        if hashlib.file_digest(source, "sha256").hexdigest() != file.sha256:
+            raise _changed_file_error(name)
+
+
+def _map(descriptor: int, size_bytes: int) -> memoryview:
+    return memoryview(mmap.mmap(descriptor, size_bytes, access=mmap.ACCESS_READ) if size_bytes else b"")
+
+
+def _changed_file_error(name: str) -> InvalidFileError:
+    return InvalidFileError(f"{name} is damaged or was changed: its SHA-256 differs")
+
+
+def _unusable_error(path: Path, reason: InvalidFileError, fix: str) -> ConfigError:
+    why = "a checkpoint is loaded only if all its files are complete and unchanged"
+    return ConfigError(f"the checkpoint {path} cannot be used: {reason}", why=why, fix=fix)
 
 
 @contextlib.contextmanager

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import AbstractContextManager
-from typing import Annotated, Any, Protocol
+from typing import Annotated, Any, NamedTuple, Protocol
 
 import msgspec
 
@@ -16,12 +16,14 @@ from paceline.protocol.messages import NonNegativeInt
 
 class EmbeddingManifest(msgspec.Struct, frozen=True):
     """The content of a checkpoint's ``rows.json``, which describes the embedding tables held by servers. ``tables``:
-    the tables' parameter names. ``size_bytes``: the total size of their rows.
+    the tables' parameter names. ``size_bytes``: the total size of their rows. ``files``: the files with the rows,
+    oldest first and without suffix; none in a checkpoint of format 1.
     """
 
     tables: list[str] = []
     servers: Annotated[int, msgspec.Meta(ge=1)] = 1
     size_bytes: NonNegativeInt = 0
+    files: list[str] = []
 
     @staticmethod
     def from_documents(documents: Mapping[str, Any]) -> EmbeddingManifest:
@@ -32,6 +34,15 @@ class EmbeddingManifest(msgspec.Struct, frozen=True):
             raise ConfigError(f"the checkpoint's {EMBEDDING_FILE_PREFIX}.json cannot be read: {error}") from None
 
 
+class EmbeddingFiles(NamedTuple):
+    """A checkpoint's files of embedding rows. ``streamed``: the new ones, by name. ``reused``: the names of those that
+    the previous checkpoint has too."""
+
+    manifest: EmbeddingManifest
+    streamed: Mapping[str, StreamedFileContent]
+    reused: Collection[str]
+
+
 class EmbeddingServerHandle(Protocol):
     """The launcher's connection to the servers that hold embedding rows."""
 
@@ -40,10 +51,11 @@ class EmbeddingServerHandle(Protocol):
         block."""
 
     def stream_checkpoint_files(
-        self, checkpoint_id: int, manifest: EmbeddingManifest
-    ) -> AbstractContextManager[Mapping[str, StreamedFileContent]]:
-        """Provides the checkpoint's files of embedding rows, by name. Reading a file streams the rows from the servers,
-        with the values that they had when the checkpoint was taken. Raises HostError.
+        self, checkpoint_id: int, manifest: EmbeddingManifest, reusable: Collection[str]
+    ) -> AbstractContextManager[EmbeddingFiles]:
+        """Provides the checkpoint's files of embedding rows. Reading a file streams the rows from the servers,
+        with the values that they had when the checkpoint was taken. ``reusable``: the names of the files that can
+        be taken from the last checkpoint that was saved. Raises HostError.
         """
 
     def close(self) -> None:

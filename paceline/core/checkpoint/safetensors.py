@@ -6,6 +6,7 @@ The format: https://huggingface.co/docs/safetensors
 from __future__ import annotations
 
 import math
+import mmap
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
@@ -126,6 +127,15 @@ def read_metadata(path: Path) -> dict[str, str]:
         path.name, msgspec.json.Decoder(dict[str, str]), entries.get(_METADATA_KEY, b"{}")
     )
     return metadata
+
+
+def release_mapped_pages(data: Buffer) -> None:
+    """Takes all pages of the read-only mapping that ``data`` is a view of out of this process's resident memory.
+
+    The view stays valid. A reader calls this after each chunk of a file that may be larger than memory.
+    """
+    if isinstance(mapping := memoryview(data).obj, mmap.mmap) and hasattr(mmap, "MADV_DONTNEED"):
+        mapping.madvise(mmap.MADV_DONTNEED)
 
 
 def parse_tensors(file: str, data: memoryview) -> dict[str, RawTensor]:

@@ -22,7 +22,8 @@ from paceline.protocol import messages
 from paceline.protocol.stopping import LOSS_CHECK_INTERVAL, StopRules
 from paceline.protocol.update_log import LogEntry
 
-_LAST_CHECKPOINT_ID = 2**61  # after Ctrl-C in asynchronous modes, where workers stop at different steps
+# For a finished run, and after Ctrl-C in asynchronous modes: workers may stop at different steps.
+_LAST_CHECKPOINT_ID = 2**61
 # A script that keeps calling step() after training has ended is stopped once it exceeds both limits: calls, seconds.
 _MAX_STEPS_AFTER_END, _TIMEOUT_AFTER_END_S = 1000, 10.0
 _TRAINING, _DONE, _INTERRUPTED = 0, 1, 2  # a worker's status: still training, finished, or stopped by Ctrl-C
@@ -329,6 +330,14 @@ class TrainingTermination:
         self.end_training(messages.INTERRUPTED, _INTERRUPTED)
         self._is_interrupt_pending = True
         self.raise_if_interrupted()
+
+    def save_last_step(self, *, with_shared_state: bool) -> None:
+        """Saves this worker's part of the finished run's checkpoint. The last worker to end has the shared state."""
+        if self._progress.num_global_updates and not (self._run_state.is_interrupted or self.has_left_run):
+            self._checkpointer.schedule_checkpoint(
+                _LAST_CHECKPOINT_ID, self._progress.step_number, with_shared_state=with_shared_state
+            )
+            self._checkpointer.save_if_due()
 
     def raise_if_interrupted(self) -> None:
         """After Ctrl-C, calls the script's own signal handler and raises KeyboardInterrupt, once. Call it between two

@@ -341,7 +341,10 @@ class LocalRuntime(RuntimeSteps):
         self.flush_metrics()
         if self.profiler is not None:
             self.profiler.write_trace()
-        if self.leave_run() and self.save_final_weights is not None and not self._run_state.is_interrupted:
+        is_last = self.leave_run()
+        if self.job.keeps_checkpoints and self.checkpointer.embedding_step_by_optimizer:
+            self.termination.save_last_step(with_shared_state=is_last)
+        if is_last and self.save_final_weights is not None and not self._run_state.is_interrupted:
             for dist_optimizer in self.dist_optimizers:
                 with self.context.lock:
                     dist_optimizer.pusher.fetch_from_servers(parameters=True, state=False)

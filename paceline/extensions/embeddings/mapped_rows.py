@@ -39,10 +39,10 @@ _MAX_EMBEDDING_DIM = 1 << 24  # limit on a row's width; the file's size does not
 
 class MappedExport:
     """A memory-mapped export file. ``tables``: each embedding's rows, by module name. ``dense_tensors``: the other
-    tensors. Raises ConfigError, HostError.
+    tensors. ``is_read_in_order``: the rows will be streamed, not looked up. Raises ConfigError, HostError.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, *, is_read_in_order: bool = False) -> None:
         try:
             memory = _map_read_only(path)
             data = memoryview(memory)
@@ -54,7 +54,7 @@ class MappedExport:
         # Turns off the kernel's read-ahead for the tables, whose rows are read at random. The dense tensors at the
         # start of the file keep it.
         dense_bytes = sum(memoryview(tensor.data).nbytes for tensor in self.dense_tensors.values())
-        if hasattr(mmap, "MADV_RANDOM"):  # not available on Windows
+        if hasattr(mmap, "MADV_RANDOM") and not is_read_in_order:  # not available on Windows
             memory.madvise(mmap.MADV_RANDOM, dense_bytes // mmap.PAGESIZE * mmap.PAGESIZE)
 
 
@@ -96,12 +96,11 @@ class MappedRows:
             key: as_numpy_view(pop_tensor(key, column_dtype, num_rows))
             for key, column_dtype in HEADER_COLUMN_DTYPES.items()
         }
-        values = np.frombuffer(memoryview(pop_tensor("weight", dtype, num_rows, embedding_dim).data), np.uint8)
+        self._weight_bytes = memoryview(pop_tensor("weight", dtype, num_rows, embedding_dim).data)
+        values = np.frombuffer(self._weight_bytes, np.uint8)
         self._raw_weight_rows = values.reshape(num_rows, embedding_dim * DTYPE_SIZES[dtype])
         self._hash_index = as_numpy_view(pop_tensor("index", *index_dtype_and_size(num_rows)))
-        self.shared_rare_id_embedding = (
-            copy_to_torch(pop_tensor("rare", dtype, embedding_dim)) if self.spec.admission_threshold > 1 else None
-        )
+        self.rare_tensor = pop_tensor("rare", dtype, embedding_dim) if self.spec.admission_threshold > 1 else None
 
     def __len__(self) -> int:
         return len(self._raw_weight_rows)
@@ -145,6 +144,7 @@ class MappedRows:
             for word, column in enumerate(self._row_metadata_columns.values()):
                 records.view(column.dtype)[:, word] = column[start : start + chunk_rows]
             records[:, RECORD_HEADER_BYTES : RECORD_HEADER_BYTES + values.shape[1]] = values
+            safetensors.release_mapped_pages(self._weight_bytes)
             yield records
 
 

@@ -1,8 +1,4 @@
-"""Reads the tables in a run's checkpoint, for ``paceline embeddings``.
-
-Table number T of server S is the file ``rows-T-S.safetensors``, with the tensors "head" and ``records``. The document
-``rows`` has the names of the tables' parameters and the number of servers.
-"""
+"""Reads the tables and the dense weights in a run's checkpoint, for ``paceline embeddings`` and ``load_model``."""
 
 from __future__ import annotations
 
@@ -12,14 +8,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from paceline.core.checkpoint.checkpoints import LoadedCheckpoint
-from paceline.core.checkpoint.embedding_manifest import EmbeddingManifest
 from paceline.core.checkpoint.safetensors import RawTensor
+from paceline.extensions.embeddings.checkpoint_rows import CheckpointRows
 from paceline.extensions.embeddings.export_file import LookupOptions, write_export
-from paceline.extensions.embeddings.mapped_rows import as_numpy_view
-from paceline.extensions.embeddings.row_files import rows_per_chunk
 from paceline.extensions.embeddings.row_records import (
     COUNT_FIELD,
     LAST_STEP_FIELD,
+    TableMetadata,
     damaged_rows_error,
     decode_metadata,
     last_use_times,
@@ -29,7 +24,7 @@ from paceline.extensions.embeddings.row_records import (
 from paceline.extensions.embeddings.table_spec import Array
 
 # Name prefix of parameters of the second and later optimizers.
-_OPTIMIZER_PREFIX_PATTERN = re.compile(r"^optimizer[1-9][0-9]*\.")
+_OPTIMIZER_PREFIX_PATTERN = re.compile(r"^optimizer([1-9][0-9]{0,8})\.")
 
 
 @dataclass(frozen=True)
@@ -52,20 +47,22 @@ class TableStats:
 
 
 class CheckpointEmbeddingTables:
-    """The embedding tables in a checkpoint. ``names``: their module names. Raises ConfigError if it is damaged."""
+    """The embedding tables in a checkpoint. ``names``: their module names. Raises ConfigError if it is damaged.
 
-    def __init__(self, checkpoint: LoadedCheckpoint) -> None:
-        document = EmbeddingManifest.from_documents(checkpoint.json_documents)
-        self._tensors_by_file, self._num_servers = checkpoint.tensors, document.servers
-        self._weight_names = document.tables
-        self.names = [f".{name}".removesuffix(".weight")[1:] for name in self._weight_names]
+    ``is_verified``: the checkpoint was loaded ``with_embeddings``.
+    """
+
+    def __init__(self, checkpoint: LoadedCheckpoint, *, is_verified: bool) -> None:
+        self._rows = CheckpointRows(checkpoint, is_verified=is_verified)
+        self._model_tensors = checkpoint.tensors.get("model", {})
+        self.names = [f".{name}".removesuffix(".weight")[1:] for name in self._rows.weight_names]
 
     def compute_stats(self, name: str) -> TableStats:
         """Returns the table's statistics, for which it reads all rows."""
         num_rows = size_bytes = occurrences = 0
         steps: list[int] = []
         seconds: list[float] = []
-        for encoded_metadata, chunks in self._iter_partitions(name):
+        for encoded_metadata, chunks in self.iter_partitions(name):
             metadata = decode_metadata(encoded_metadata)
             for records in filter(len, (unexpired_records(metadata, chunk) for chunk in chunks)):
                 num_rows, size_bytes = num_rows + len(records), size_bytes + records.nbytes
@@ -80,46 +77,43 @@ class CheckpointEmbeddingTables:
 
     def export(self, path: Path, name: str | None) -> dict[str, int]:
         """Exports one table, or for None the whole model. Returns each table's number of rows. Raises HostError."""
-        dense = self._dense_tensors()
+        dense = self.dense_tensors()
         for table_name in self.names if name is None else [name]:
             rare = f"{table_name}.rare".removeprefix(".")
-            if (
-                decode_metadata(next(self._iter_partitions(table_name))[0]).spec.admission_threshold > 1
-                and rare not in dense
-            ):
+            if self.partition_metadata(table_name)[0].spec.admission_threshold > 1 and rare not in dense:
                 raise damaged_rows_error(f"model.safetensors has no tensor {rare!r}")
         if name is None:
             return write_export(
                 path,
-                {table_name: (self._iter_partitions(table_name), LookupOptions()) for table_name in self.names},
+                {table_name: (self.iter_partitions(table_name), LookupOptions()) for table_name in self.names},
                 dense,
             )
         rare_tensors = {"rare": dense[rare]} if rare in dense else {}
-        return {name: write_export(path, {"": (self._iter_partitions(name), LookupOptions())}, rare_tensors)[""]}
+        return {name: write_export(path, {"": (self.iter_partitions(name), LookupOptions())}, rare_tensors)[""]}
 
-    def _dense_tensors(self) -> dict[str, RawTensor]:
-        """Returns the other parameters and the buffers. A name keeps its optimizer's prefix only if another tensor has
-        the plain name, or if the name of its table has the prefix."""
-        saved, dense = self._tensors_by_file.get("model", {}), dict[str, RawTensor]()
-        for key, tensor in saved.items():
+    def dense_keys(self) -> dict[str, str]:
+        """Returns the key in the checkpoint of each other parameter and buffer, by its name in the model.
+
+        A name keeps its optimizer's prefix only if another tensor has the plain name, or if the name of its table has
+        the prefix."""
+        keys = dict[str, str]()
+        for key in self._model_tensors:
             unprefixed = _OPTIMIZER_PREFIX_PATTERN.sub("", key)
-            dense[
-                key
-                if unprefixed in saved or unprefixed in dense or key.rpartition(".")[0] in self.names
-                else unprefixed
-            ] = tensor
-        return {key: tensor for key, tensor in dense.items() if key not in self._weight_names}
+            is_taken = unprefixed in self._model_tensors or unprefixed in keys
+            keys[key if is_taken or key.rpartition(".")[0] in self.names else unprefixed] = key
+        return {name: key for name, key in keys.items() if name not in self._rows.weight_names}
 
-    def _iter_partitions(self, name: str) -> Iterator[tuple[bytes, Iterator[Array]]]:
-        for server in range(self._num_servers):
-            stem = f"rows-{self.names.index(name)}-{server}"
-            encoded_metadata, records = (self._tensors_by_file.get(stem, {}).get(key) for key in ("head", "records"))
-            if encoded_metadata is None or records is None or records.dtype != "uint8" or len(records.shape) != 2:
-                raise damaged_rows_error(f"{stem}.safetensors is missing, or has no head and records")
-            yield bytes(encoded_metadata.data), _iter_record_chunks(records)
+    def dense_tensors(self) -> dict[str, RawTensor]:
+        return {name: self._model_tensors[key] for name, key in self.dense_keys().items()}
+
+    def partition_metadata(self, name: str) -> list[TableMetadata]:
+        """Returns the metadata of each server's part of the table. Reads no row."""
+        return [decode_metadata(bytes(head)) for head in self._rows.heads(self.names.index(name))]
+
+    def iter_partitions(self, name: str) -> Iterator[tuple[bytes, Iterator[Array]]]:
+        return self._rows.iter_partitions(self.names.index(name))
 
 
-def _iter_record_chunks(records: RawTensor) -> Iterator[Array]:
-    array = as_numpy_view(records)
-    for start in range(0, len(array), chunk_rows := rows_per_chunk(max(array.shape[1], 1))):
-        yield array[start : start + chunk_rows]
+def optimizer_index(key: str) -> int:
+    """Returns the index of the wrapped optimizer that has trained the parameter with this key in a checkpoint."""
+    return int(match[1]) if (match := _OPTIMIZER_PREFIX_PATTERN.match(key)) else 0

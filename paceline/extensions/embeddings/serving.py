@@ -39,11 +39,11 @@ def export_model(model: nn.Module, path: str | os.PathLike[str]) -> None:
     """
     tables = {
         name: (table.window.row_source.iter_partitions(), _lookup_options(table))
-        for name, table in _embedding_modules_by_name(model).items()
+        for name, table in embedding_modules_by_name(model).items()
     }
-    dense = {name: _to_safetensors_entry(name, tensor) for name, tensor in _dense_tensors(model).items()}
+    dense = {name: _to_safetensors_entry(name, tensor) for name, tensor in dense_tensors(model).items()}
     write_export(Path(path), tables, dense)
-    for table in _embedding_modules_by_name(model).values():
+    for table in embedding_modules_by_name(model).values():
         table.window.save_callback()
 
 
@@ -53,9 +53,9 @@ def open_model(model: _Model, path: str | os.PathLike[str]) -> _Model:
     Its tables are frozen, and read their rows from the file. The file may be renamed or deleted then, but not
     overwritten in place. Raises ConfigError if the file does not fit, and then changes nothing.
     """
-    export, tables = MappedExport(Path(path)), _embedding_modules_by_name(model)
+    export, tables = MappedExport(Path(path)), embedding_modules_by_name(model)
     rare = {id(table.rare) for table in tables.values() if hasattr(table, "rare")}
-    dense = {name: tensor for name, tensor in _dense_tensors(model).items() if id(tensor) not in rare}
+    dense = {name: tensor for name, tensor in dense_tensors(model).items() if id(tensor) not in rare}
     expected = {name: f"a table of width {table.embedding_dim}" for name, table in tables.items()}
     actual = {name: f"a table of width {rows.spec.embedding_dim}" for name, rows in export.tables.items()}
     expected |= {name: str(list(tensor.shape)) for name, tensor in dense.items()}
@@ -66,7 +66,7 @@ def open_model(model: _Model, path: str | os.PathLike[str]) -> _Model:
         for name, tensor in export.dense_tensors.items()
         if name[:1] != "." and name not in unsaved
     }
-    _check_export_matches_model(path, expected, actual)
+    check_file_matches_model(path, expected, actual)
     with torch.no_grad():
         for name, tensor in dense.items():
             tensor.copy_(copy_to_torch(export.dense_tensors[name]))
@@ -107,20 +107,21 @@ def _attach_mapped_rows(table: TableModule, rows: MappedRows) -> None:
         if active_rows.weight.requires_grad and torch.is_grad_enabled() and active_rows.row_source is rows:
             raise ConfigError(
                 f"an Embedding that reads its rows from {rows.path} cannot be trained",
-                fix="table.requires_grad_(False); or load its state_dict() into a new module, and train that",
+                fix="table.requires_grad_(False); or, to train it further: paceline.load_model(model, path)",
             )
 
     active_rows.row_source, active_rows.lookup_callback = rows, refuse_training
-    if rows.shared_rare_id_embedding is not None:
-        table.rare = nn.Parameter(rows.shared_rare_id_embedding.to(table.weight))
+    if rows.rare_tensor is not None:
+        table.rare = nn.Parameter(copy_to_torch(rows.rare_tensor).to(table.weight))
     elif hasattr(table, "rare"):
         del table.rare
     table.requires_grad_(False).zero_grad()
 
 
-def _check_export_matches_model(
+def check_file_matches_model(
     path: str | os.PathLike[str], expected: Mapping[str, str], actual: Mapping[str, str]
 ) -> None:
+    """Raises ConfigError unless each name has the same description in the model and in the file."""
     if mismatched := [name for name in {**expected, **actual} if expected.get(name) != actual.get(name)]:
         differences = [
             f"{name or 'the module itself'} is {expected.get(name, 'missing')} in the model and "
@@ -134,15 +135,15 @@ def _check_export_matches_model(
         )
 
 
-def _embedding_modules_by_name(model: nn.Module) -> dict[str, TableModule]:
+def embedding_modules_by_name(model: nn.Module) -> dict[str, TableModule]:
     return {name: module for name, module in model.named_modules() if isinstance(module, TableModule)}
 
 
-def _dense_tensors(model: nn.Module) -> dict[str, Tensor]:
+def dense_tensors(model: nn.Module) -> dict[str, Tensor]:
     """Returns the parameters and persistent buffers, except the tables' ``weight``. Avoids ``state_dict()``, which
     would copy all rows.
     """
-    skipped = {id(table.weight) for table in _embedding_modules_by_name(model).values()}
+    skipped = {id(table.weight) for table in embedding_modules_by_name(model).values()}
     for name, module in model.named_modules():
         if type(module).get_extra_state is not nn.Module.get_extra_state:
             raise ConfigError(

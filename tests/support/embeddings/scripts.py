@@ -10,6 +10,7 @@ from tests.support.processes.runner import CommandResult
 DENSE_REFERENCE_SCRIPT, ORACLE_SCRIPT, RATINGS_SCRIPT, LARGE_TABLES_SCRIPT = (
     str(Path(__file__).with_name(f"{name}.py")) for name in ("dense_reference", "oracle", "ratings_script", "large")
 )
+DAYS_SCRIPT = str(Path(__file__).with_name("days.py"))
 FAULTS = ["server@3", "between@8", "server@12", "before@17", "after@25", "server@30", "both@38"]
 
 

@@ -1,32 +1,26 @@
 """The launcher's side of embedding servers: keeps them alive, notices a lost host, and moves rows between the servers
 and checkpoints. Needs no torch.
-
-A checkpoint has a file ``rows-T-S.safetensors`` for table T of server S, with the tensors "head" and "records" of a
-snapshot, and ``rows.json`` with the tables' names. Any number of servers can continue from it.
 """
 
 from __future__ import annotations
 
 import socket
 import threading
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
-from dataclasses import replace
-from functools import cached_property
-from itertools import chain
+from collections.abc import Callable, Collection, Iterator
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from queue import SimpleQueue
 
 import msgspec
-import numpy as np
 
-from paceline.core.checkpoint.checkpoints import EMBEDDING_FILE_PREFIX, CheckpointStore, LoadedCheckpoint
-from paceline.core.checkpoint.embedding_manifest import EmbeddingManifest, EmbeddingServerHandle
-from paceline.core.checkpoint.safetensors import RawTensor, StreamedFileContent, encode_header
+from paceline.core.checkpoint.checkpoints import CheckpointStore
+from paceline.core.checkpoint.embedding_manifest import EmbeddingFiles, EmbeddingManifest, EmbeddingServerHandle
 from paceline.errors import ConfigError, HostError, PacelineError, ServerLost
+from paceline.extensions.embeddings.checkpoint_rows import CheckpointRows
 from paceline.extensions.embeddings.servers import embedding_messages, server_sockets
-from paceline.extensions.embeddings.servers.embedding_client import MAX_CHUNK_BYTES, EmbeddingClient
+from paceline.extensions.embeddings.servers.embedding_client import EmbeddingClient
 from paceline.extensions.embeddings.servers.embedding_messages import EmbeddingClusterInfo, HostServerAddresses
+from paceline.extensions.embeddings.servers.row_file_chain import RowFileChain
 from paceline.network.shared_port import firewall_advice
 from paceline.protocol import messages
 
@@ -48,6 +42,9 @@ class EmbeddingHostMonitor(EmbeddingServerHandle):
         self._tables_to_restore = SimpleQueue[tuple[int, str, int] | None]()
         self._supervisor_sockets = dict[threading.Thread, socket.socket]()
         self._is_closed, self._servers_lost_event = False, threading.Event()
+        self._row_file_chain = RowFileChain()
+        self._saved_rows: CheckpointRows | None = None
+        self._num_saved_optimizers = 0
 
     def register_tables(self, payload: bytes) -> None:
         try:
@@ -71,26 +68,10 @@ class EmbeddingHostMonitor(EmbeddingServerHandle):
 
     @contextmanager
     def stream_checkpoint_files(
-        self, checkpoint_id: int, manifest: EmbeddingManifest
-    ) -> Iterator[dict[str, StreamedFileContent]]:
-        client, files = self._create_client(), {}
-        try:
-            for table in range(len(manifest.tables)):
-                for server in range(len(client)):
-                    info, records = client.read_snapshot(server, table, checkpoint_id)
-                    shapes = {"head": (len(info.encoded_metadata),), "records": (info.num_rows, info.record_bytes)}
-                    prefix = (
-                        encode_header({name: ("uint8", shape) for name, shape in shapes.items()})
-                        + info.encoded_metadata
-                    )
-                    chunks = chain([memoryview(prefix)], (chunk.data.cast("B") for chunk in records))
-                    size_bytes = len(prefix) + info.num_rows * info.record_bytes
-                    files[f"{EMBEDDING_FILE_PREFIX}-{table}-{server}.safetensors"] = StreamedFileContent(
-                        size_bytes, chunks
-                    )
-            yield files
-        finally:
-            client.close()
+        self, checkpoint_id: int, manifest: EmbeddingManifest, reusable: Collection[str]
+    ) -> Iterator[EmbeddingFiles]:
+        with closing(self._create_client()) as client:
+            yield self._row_file_chain.next_files(client, checkpoint_id, manifest, reusable)
 
     def close(self) -> None:
         self._is_closed = True
@@ -149,56 +130,29 @@ class EmbeddingHostMonitor(EmbeddingServerHandle):
         finally:
             client.close()
 
-    @cached_property
-    def _loaded_resume_checkpoint(self) -> LoadedCheckpoint | None:
-        """The checkpoint with the rows that are not restored yet. A mapped file would keep its disk space."""
-        if self._resume_checkpoint_path is None:
-            return None
-        loaded = CheckpointStore(self._resume_checkpoint_path.parent.parent).load(self._resume_checkpoint_path)
-        return replace(
-            loaded,
-            tensors={
-                stem: tensors for stem, tensors in loaded.tensors.items() if stem.startswith(EMBEDDING_FILE_PREFIX)
-            },
-        )
-
     def _restore_table(self, client: EmbeddingClient, table: int, name: str, optimizer: int) -> bool:
         """Sends a table's rows from the checkpoint to the servers. Returns False if there is no checkpoint, or if it
         was saved before the table's optimizer was wrapped.
         """
-        loaded = self._loaded_resume_checkpoint
-        if loaded is None or optimizer >= len(loaded.json_documents["state"]["exchanges"]):
+        if (path := self._resume_checkpoint_path) is None:
             return False
-        saved = EmbeddingManifest.from_documents(loaded.json_documents)
-        if saved.tables[table : table + 1] != [name]:
+        if self._saved_rows is None:
+            # The rows were verified when this checkpoint was chosen.
+            loaded = CheckpointStore(path.parent.parent).load(path, with_embeddings=False)
+            self._saved_rows = CheckpointRows(loaded, is_verified=True)
+            self._num_saved_optimizers = len(loaded.json_documents["state"]["exchanges"])
+        if optimizer >= self._num_saved_optimizers:
+            return False
+        if self._saved_rows.weight_names[table : table + 1] != [name]:
             raise ConfigError(
                 f"the checkpoint does not fit the model: it has no rows of {name}",
                 fix="resume with the unchanged script and model, or start a new run: paceline run",
             )
-        for server in range(saved.servers):
-            encoded_metadata, records = _parse_snapshot_file(
-                loaded.tensors.pop(f"{EMBEDDING_FILE_PREFIX}-{table}-{server}", {}), name
-            )
-            chunk_rows = max(MAX_CHUNK_BYTES // records.shape[1], 1)
-            client.restore_snapshot(
-                table,
-                encoded_metadata,
-                (records[start : start + chunk_rows] for start in range(0, len(records), chunk_rows)),
-            )
+        for encoded_metadata, chunks in self._saved_rows.iter_partitions(table):
+            client.restore_snapshot(table, encoded_metadata, chunks)
+        if table == len(self._saved_rows.weight_names) - 1:
+            self._saved_rows.close()  # a mapped file would keep its disk space
         return True
-
-
-def _parse_snapshot_file(file: Mapping[str, RawTensor], name: str) -> tuple[bytes, np.ndarray]:
-    encoded_metadata, records = file.get("head"), file.get("records")
-    if (
-        encoded_metadata is None
-        or records is None
-        or records.dtype != "uint8"
-        or len(records.shape) != 2
-        or records.shape[1] < 8
-    ):
-        raise ConfigError(f"the checkpoint lacks a part of the rows of {name}")
-    return bytes(encoded_metadata.data), np.frombuffer(memoryview(records.data), np.uint8).reshape(records.shape)
 
 
 def _servers_lost_error(host: HostServerAddresses, error: OSError, *, was_connected: bool) -> PacelineError:

@@ -1,0 +1,63 @@
+"""``paceline.load_model``: lets a new run begin from the checkpoint or the export of an earlier one."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import TypeVar
+
+from torch import nn, optim
+
+from paceline.errors import ConfigError, HostError
+from paceline.extensions.embeddings.warm_start import load_saved_model
+from paceline.store_address import check_store_address, is_address, parse_run_dir
+
+_Model = TypeVar("_Model", bound=nn.Module)
+_FETCHED_DIRECTORY = "fetched"  # in the directory with the runs, where no resume takes its runs for local ones
+
+
+def load_model(
+    model: _Model, path: str | os.PathLike[str], optimizer: optim.Optimizer | Sequence[optim.Optimizer] | None = None
+) -> _Model:
+    """Loads a run's newest checkpoint, one checkpoint, or an export into the model, to train it further. Returns it.
+
+    Every worker calls this before ``run.wrap``, which streams the rows to the embedding servers. Rows of a checkpoint
+    keep their optimizer state. ``optimizer``, or a list of them, gets the state of the dense parameters; its
+    hyperparameters stay. ``path`` may be a run's address in the store of ``--copy-to``; each machine then downloads it.
+
+    Raises ConfigError if ``path`` does not fit, and then changes nothing. Raises HostError if the store fails.
+    """
+    optimizers = [optimizer] if isinstance(optimizer, optim.Optimizer) else [*(optimizer or ())]
+    load_saved_model(model, _fetch_run(str(path)) if is_address(path) else Path(path), optimizers)
+    return model
+
+
+def _fetch_run(address: str) -> Path:
+    """Returns a local copy of a stored run. Of the workers on one machine, the first downloads it."""
+    import fcntl  # imported late, like the modules below: Windows does not have it
+
+    from paceline.starters.copies.object_store import StoreDirectory, require_store_driver
+    from paceline.starters.copies.store_download import fetch_run
+
+    check_store_address(address)
+    require_store_driver(address)
+    # The newest run under an address may be this run itself, when a worker is replaced.
+    if (store := StoreDirectory(address)).read_newest_commit()[0] is None:
+        newest = max(store.list_sizes(), default=None)
+        raise ConfigError(
+            f"{address} is not the address of one run",
+            why="--copy-to ADDRESS gives each run a directory there, and prints its address",
+            fix=f"paceline.load_model(model, {store.child(newest).address!r})" if newest else "check the address",
+        )
+    directory = parse_run_dir(os.environ.get("PACELINE_RUN_DIR") or "runs") / _FETCHED_DIRECTORY
+    try:
+        directory.mkdir(parents=True, exist_ok=True)
+        with (directory / "lock").open("a") as lock:
+            with suppress(OSError):  # a file system without locks
+                fcntl.flock(lock, fcntl.LOCK_EX)
+            return fetch_run(address, directory)[0]
+    except OSError as error:
+        fix = "choose another directory: export PACELINE_RUN_DIR=DIR"
+        raise HostError(f"{address} cannot be copied to {directory}: {error.strerror or error}", fix=fix) from None
