@@ -51,6 +51,7 @@ OTHER_MESSAGES = [
     run_transfer.RunStored(),
     run_transfer.TransferRefused(ProcessFailed.from_error(ConfigError("it is damaged"))),
     run_replication.ReplicationFailed("the disk is full"),
+    run_replication.RowFilesStored({"rows-000001.safetensors": "0" * 64}),
 ]
 
 

@@ -38,7 +38,7 @@ KEYS: dict[Any, str] = {
     DataSummary: "samples sampler columns",
     SavedVariables: "loop batches is_loop_over changes positions generators source kept log_sizes training_began_s "
     "kept_state epoch_start",
-    EmbeddingManifest: "tables servers size_bytes",
+    EmbeddingManifest: "tables servers size_bytes files",
     _Manifest: "format step time files",
     _ManifestEntry: "size_bytes sha256",
     _HeaderEntry: "dtype shape data_offsets",
@@ -56,7 +56,7 @@ KEYS: dict[Any, str] = {
     StoredBlock: "name size_bytes",
     SavedRunDescription: "run_id name start_time_ns final_step checkpoints",
     ReplicatedFileChunk: "name offset data is_checkpoint_file",
-    CheckpointCopyStarted: "size_bytes",
+    CheckpointCopyStarted: "size_bytes reused",
     VariableSnapshotChunk: "rank size_bytes offset data",
     RanksWithVariableSnapshots: "ranks",
     RunHostDescription: "name host cores script args directory",

@@ -68,7 +68,9 @@ def store_received_run(
         try:
             shutil.rmtree(staging, ignore_errors=True)  # removes files that a killed process has left
             staging.mkdir(parents=True)
-            receiver = ReplicaReceiver(staging, staging / "incoming", lambda samples: None, may_fill_disk=may_fill_disk)
+            receiver = ReplicaReceiver(
+                staging, staging / "incoming", lambda samples: None, may_fill_disk=may_fill_disk, earlier_copy=directory
+            )
             for message in messages:
                 receiver.handle_message(message)
             _commit_staged_run(run, staging, directory, location.script_path)

@@ -4,7 +4,7 @@ With ``--hosts``, a ``ReplicaSender`` sends every machine settings, metrics, eve
 ``paceline attach`` and ``paceline runs``. The standby also gets the newest checkpoint, which replaces its older one
 only when every byte is checked, and the scripts' variables (``variable_copies.py``). Under torchrun,
 ``run_transfer.py`` sends all of these in one pass. ``store_writer.py`` keeps the messages in an object store, so later
-versions must still read them.
+versions must still read them. Files of embedding rows that the receiver has from an earlier checkpoint are not sent.
 """
 
 from __future__ import annotations
@@ -14,14 +14,20 @@ import re
 import shutil
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Annotated, BinaryIO
 
 import msgspec
 
-from paceline.core.checkpoint.checkpoints import CheckpointStore, fsync_path, step_from_checkpoint_path
+from paceline.core.checkpoint.checkpoints import (
+    CheckpointStore,
+    embedding_file_hashes,
+    fsync_path,
+    link_or_copy,
+    step_from_checkpoint_path,
+)
 from paceline.core.epochs import epoch_hashes, reduce_history
 from paceline.core.launcher.run_files import replace_file_atomically
 from paceline.errors import ConfigError, PacelineError
@@ -61,10 +67,12 @@ class ReplicatedFileChunk(msgspec.Struct, frozen=True, tag=10):
     is_checkpoint_file: bool = False
 
 
-class CheckpointCopyStarted(msgspec.Struct, frozen=True, tag=11):
-    """Announces a checkpoint, whose files follow in chunks."""
+class CheckpointCopyStarted(msgspec.Struct, frozen=True, omit_defaults=True, tag=11):
+    """Announces a checkpoint, whose files follow in chunks. ``reused``: the SHA-256 of each file that does not follow,
+    because the receiver has it. ``size_bytes`` does not count these."""
 
     size_bytes: NonNegativeInt
+    reused: dict[str, str] = {}
 
 
 class CheckpointCopyFinished(msgspec.Struct, frozen=True, tag=12):
@@ -83,11 +91,18 @@ class ReplicationFailed(msgspec.Struct, frozen=True, tag=13):
     reason: Annotated[str, msgspec.Meta(max_length=2000)]
 
 
+class RowFilesStored(msgspec.Struct, frozen=True, tag=16):
+    """Tells the coordinator's machine the SHA-256 of each file of embedding rows that it need not send again."""
+
+    sha256_by_name: dict[str, str]
+
+
 ReplicationMessage = (
     ReplicatedFileChunk
     | CheckpointCopyStarted
     | CheckpointCopyFinished
     | ReplicationFailed
+    | RowFilesStored
     | VariableSnapshotChunk
     | RanksWithVariableSnapshots
 )
@@ -132,15 +147,17 @@ class RunFileSender:
             has_sent = True
         return has_sent
 
-    def send_checkpoint_files(self, checkpoint: Path) -> None:
+    def send_checkpoint_files(self, checkpoint: Path, stored: Mapping[str, str] | None = None) -> None:
         """Sends a checkpoint, and the files that a resume reads beside it. The receiver uses them once the caller has
-        sent ``CheckpointCopyFinished``. Raises OSError."""
+        sent ``CheckpointCopyFinished``. ``stored``: the SHA-256 of the receiver's files of rows. Raises OSError."""
+        reused = dict(embedding_file_hashes(checkpoint).items() & stored.items()) if stored else {}
         with ExitStack() as exit_stack:  # open files stay readable if the checkpoint is deleted
             sidecars = [path for name in _RESUME_SIDECAR_FILES if (path := self._directory / name).exists()]
             paths = [path for path in checkpoint.iterdir() if _CHECKPOINT_FILE_PATTERN.fullmatch(path.name)]
+            paths = [path for path in paths if path.name not in reused]
             files = {path.name: exit_stack.enter_context(path.open("rb")) for path in (*sidecars, *paths)}
             sizes = {name: os.fstat(file.fileno()).st_size for name, file in files.items()}
-            self._send(CheckpointCopyStarted(sum(sizes.values())))
+            self._send(CheckpointCopyStarted(sum(sizes.values()), reused))
             for name, file in files.items():
                 self._send_file_range(name, file, None, sizes[name], is_checkpoint_file=True)
 
@@ -196,6 +213,7 @@ class ReplicaSender(threading.Thread):
             TransferThrottle(_VARIABLES_TIME_FRACTION),
         )
         self._finish_event = threading.Event()
+        self.stored_row_files: Mapping[str, str] = {}  # from the other machine's last ``RowFilesStored``
         # True if another machine will continue the run: sends the last checkpoint, and no summary
         self.is_failing_over = False
 
@@ -241,7 +259,7 @@ class ReplicaSender(threading.Thread):
             self.link.send(CheckpointCopyFinished(None, self._get_samples_for_step(step)))
         else:
             start_s = time.monotonic()
-            self._file_sender.send_checkpoint_files(latest)
+            self._file_sender.send_checkpoint_files(latest, self.stored_row_files)
             self.link.send(CheckpointCopyFinished(step, self._get_samples_for_step(step)))
             self.link.flush()
             self._checkpoint_throttle.record_transfer(start_s, time.monotonic())
@@ -261,6 +279,11 @@ class ReplicaSenderGroup:
         for sender in self._senders:
             if sender.ident is None:
                 sender.start()
+
+    def record_stored_row_files(self, link: Link, message: RowFilesStored) -> None:
+        for sender in self._senders:
+            if sender.link is link:
+                sender.stored_row_files = message.sha256_by_name
 
     def set_failing_over(self, is_failing_over: bool) -> None:
         for sender in self._senders:
@@ -290,7 +313,7 @@ class ReplicaReceiver:
 
     ``staging_directory``: a directory on the same disk, for an arriving checkpoint. ``on_copy_complete(samples)`` is
     called when the run can be continued from this copy. A checkpoint may take half of the free space, or all with
-    ``may_fill_disk``.
+    ``may_fill_disk``. ``earlier_copy``: the run directory with the files that are not sent again, if not ``directory``.
     """
 
     def __init__(
@@ -300,8 +323,10 @@ class ReplicaReceiver:
         on_copy_complete: Callable[[int], None],
         *,
         may_fill_disk: bool = False,
+        earlier_copy: Path | None = None,
     ) -> None:
-        self._may_fill_disk = may_fill_disk
+        self._may_fill_disk, self._earlier_checkpoints = may_fill_disk, CheckpointStore(earlier_copy or directory)
+        self._reused_files = dict[str, str]()  # the SHA-256 of the files that the arriving checkpoint shares with these
         self._directory, self._staging_directory, self._on_checkpoint_copied = (
             directory,
             staging_directory,
@@ -318,7 +343,15 @@ class ReplicaReceiver:
             return
         try:
             self.handle_message(event.message)
+            if isinstance(event.message, CheckpointCopyFinished) and event.message.step is not None:
+                # After a failure all files must be sent again, since the stored ones may be its cause.
+                stored = {} if self._is_checkpoint_discarded else stored_row_files(self._directory)
+                with suppress(LinkEndedError, TimeoutError):
+                    event.link.send(RowFilesStored(stored), timeout_s=0)
         except (OSError, PacelineError) as error:
+            if isinstance(event.message, CheckpointCopyStarted | CheckpointCopyFinished):
+                with suppress(LinkEndedError, TimeoutError):
+                    event.link.send(RowFilesStored({}), timeout_s=0)
             if not self._has_reported_failure:
                 self._has_reported_failure = True
                 with suppress(LinkEndedError, TimeoutError):
@@ -338,9 +371,11 @@ class ReplicaReceiver:
                 self._variables_receiver.handle_message(message)
             case CheckpointCopyStarted(size_bytes=size_bytes):
                 self._remaining_checkpoint_bytes, self._is_checkpoint_discarded = size_bytes, True
+                self._reused_files = message.reused
                 shutil.rmtree(self._staging_directory, ignore_errors=True)
                 self._staging_directory.mkdir()
                 check_free_space(self._staging_directory, size_bytes, may_fill_disk=self._may_fill_disk)
+                self._link_reused_files()
                 self._is_checkpoint_discarded = False
             case CheckpointCopyFinished(step=None):
                 self._on_checkpoint_copied(message.samples)
@@ -348,10 +383,19 @@ class ReplicaReceiver:
                 self._commit_checkpoint(step)
                 self._on_checkpoint_copied(message.samples)
 
+    def _link_reused_files(self) -> None:
+        """Links files of the newest stored checkpoint into the arriving one. Raises ConfigError if one is missing."""
+        newest = self._earlier_checkpoints.list_checkpoint_paths()[-1:] if self._reused_files else []
+        stored = embedding_file_hashes(newest[0]) if newest else {}
+        for name, sha256 in self._reused_files.items():
+            if stored.get(name) != sha256:
+                raise ConfigError(f"the earlier copy of the run no longer has {name[:200]!r}")
+            link_or_copy(newest[0] / name, self._staging_directory / name)
+
     def _commit_checkpoint(self, step: int) -> None:
         """Makes the arrived checkpoint the only one. Raises ConfigError, and changes nothing, if it is damaged."""
         checkpoints, staging = CheckpointStore(self._directory, keep=1), self._staging_directory
-        if checkpoints.load(staging).step != step:
+        if checkpoints.load(staging, verified=self._reused_files.items()).step != step:
             raise ConfigError(f"the copy of the checkpoint of step {step} is of another step")
         for path in staging.iterdir():
             fsync_path(path)
@@ -381,7 +425,9 @@ class ReplicaReceiver:
 
     def _store_checkpoint_fragment(self, fragment: ReplicatedFileChunk) -> None:
         self._remaining_checkpoint_bytes -= len(fragment.data)
-        if not _CHECKPOINT_FILE_PATTERN.fullmatch(fragment.name) or self._remaining_checkpoint_bytes < 0:
+        # Writing to a reused file would change the earlier checkpoint too.
+        is_new_file = _CHECKPOINT_FILE_PATTERN.fullmatch(fragment.name) and fragment.name not in self._reused_files
+        if not is_new_file or self._remaining_checkpoint_bytes < 0:
             raise InvalidMessageError(f"the file {fragment.name[:200]!r} does not belong to the announced checkpoint")
         self._check_and_advance_offset(self._staging_directory / fragment.name, fragment)
         if not self._is_checkpoint_discarded:
@@ -395,6 +441,12 @@ class ReplicaReceiver:
                 f"a piece of {fragment.name} begins at byte {fragment.offset}, not after the last one"
             )
         self._next_offset_by_file[path] = fragment.offset + len(fragment.data)
+
+
+def stored_row_files(directory: Path) -> dict[str, str]:
+    """Returns the SHA-256 of each file of embedding rows in a run's newest checkpoint. Raises HostError."""
+    checkpoints = CheckpointStore(directory).list_checkpoint_paths()
+    return embedding_file_hashes(checkpoints[-1]) if checkpoints else {}
 
 
 def _write_fragment(path: Path, fragment: ReplicatedFileChunk) -> None:

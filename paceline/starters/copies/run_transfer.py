@@ -40,6 +40,7 @@ from paceline.starters.copies.run_replication import (
     CheckpointCopyStarted,
     ReplicationMessage,
     RunFileSender,
+    stored_row_files,
 )
 from paceline.starters.copies.saved_runs import (
     CheckpointName,
@@ -90,7 +91,7 @@ class SharedDirectoryResponse(msgspec.Struct, frozen=True, tag=24):
 
 
 class RunStored(msgspec.Struct, frozen=True, tag=26):
-    pass
+    row_files: dict[str, str] = {}  # the SHA-256 of each file of embedding rows that need not be sent again
 
 
 class TransferRefused(msgspec.Struct, frozen=True, tag=27):
@@ -119,6 +120,7 @@ class RunTransferLink:
 
     def __init__(self, link: Link) -> None:
         self.link = link
+        self.stored_row_files = dict[str, str]()  # from the peer's last ``RunStored``
         self._inbox = SimpleQueue[PeerMessage | LinkClosed]()
         self._free_inbox_slots = threading.Semaphore(_MAX_QUEUED_MESSAGES)
 
@@ -218,15 +220,16 @@ def send_run(link: RunTransferLink, directory: Path, checkpoint: str | None) -> 
         start_time_ns = (directory / "config.toml").stat().st_mtime_ns
     link.send(RunCopyStarted(read_run_id(directory), directory.name, start_time_ns, step))
     sender = RunFileSender(directory, send_unless_refused)
+    stored, link.stored_row_files = link.stored_row_files, {}  # after a failure, all files are sent again
     try:
         if checkpoint:  # first, since the run may soon delete it, and the other files must not be older
-            sender.send_checkpoint_files(CheckpointStore(directory).directory / checkpoint)
+            sender.send_checkpoint_files(CheckpointStore(directory).directory / checkpoint, stored)
         sender.send_variable_snapshots()
         sender.send_run_files(with_summary=True)
         link.send(CheckpointCopyFinished(step, samples=0))
     except OSError as error:  # the receiver answers with the same error
         link.send_error_to_peer(ConfigError(f"{error.filename or directory} cannot be read: {error.strerror}"))
-    link.receive(RunStored, timeout_s)
+    link.stored_row_files = link.receive(RunStored, timeout_s).row_files
 
 
 def receive_run(
@@ -259,5 +262,5 @@ def receive_run(
             for _ in messages:  # discards what is still on its way
                 pass
         raise
-    link.send(RunStored())
+    link.send(RunStored(stored_row_files(directory)))
     return directory

@@ -11,12 +11,18 @@ from pathlib import Path
 
 import msgspec
 
-from paceline.core.checkpoint.checkpoints import CheckpointStore, step_from_checkpoint_path
+from paceline.core.checkpoint.checkpoints import CheckpointStore, embedding_file_hashes, step_from_checkpoint_path
 from paceline.core.launcher.run_files import replace_file_atomically
 from paceline.core.process.entrypoint import Script
 from paceline.errors import HostError
 from paceline.starters.copies.object_store import StoreDirectory
-from paceline.starters.copies.run_replication import FRAGMENT_BYTES, ReplicationMessage, RunFileSender
+from paceline.starters.copies.run_replication import (
+    FRAGMENT_BYTES,
+    CheckpointCopyStarted,
+    ReplicatedFileChunk,
+    ReplicationMessage,
+    RunFileSender,
+)
 from paceline.starters.copies.saved_runs import (
     RUN_ID_FILE,
     STORE_ID_FILE,
@@ -44,6 +50,8 @@ class StoreWriter:
         self._resumed_step = max(map(step_from_checkpoint_path, checkpoints), default=None)
         self._target: StoreDirectory | None = None
         self._block_by_sha256 = dict[str, StoredBlock]()  # those that the present upload need not send
+        # The blocks of each file of embedding rows that this writer has uploaded, by the file's name and SHA-256.
+        self._blocks_by_row_file = dict[tuple[str, str], list[StoredBlock]]()
         self.last_progress_time_s = time.monotonic()
 
     def open(self) -> StoreDirectory:
@@ -81,8 +89,8 @@ class StoreWriter:
         try:
             if checkpoint:  # first, since the run may soon delete it, and the other files must not be older
                 path, checkpoints = CheckpointStore(self._directory).directory / checkpoint, [checkpoint]
-                checkpoint_blocks = self._upload(number, lambda sender: sender.send_checkpoint_files(path))
-            file_blocks = self._upload(number, _send_other_files)
+                checkpoint_blocks = self._upload_checkpoint(number, path)
+            file_blocks = [block for _, block in self._upload(number, _send_other_files)]
         except HostError:
             with suppress(HostError):  # failed uploads must not fill the store
                 self._delete([], unused_blocks(target.list_blocks(), committed, 0, self._writer_id))
@@ -100,16 +108,37 @@ class StoreWriter:
             self._delete([old for old in numbers if old < number], unused)
         return commit
 
-    def _upload(self, number: int, send_files: Callable[[RunFileSender], None]) -> list[StoredBlock]:
-        """Returns the blocks of the messages that ``send_files`` sends. Holds one block in memory at a time."""
-        blocks, messages = list[StoredBlock](), list[ReplicationMessage]()
+    def _upload_checkpoint(self, number: int, path: Path) -> list[StoredBlock]:
+        """Returns the blocks of a checkpoint. Does not read the files of rows whose blocks the last commit has."""
+        hashes = embedding_file_hashes(path)
+        stored = {
+            (name, sha256): blocks
+            for (name, sha256), blocks in self._blocks_by_row_file.items()
+            if hashes.get(name) == sha256 and all(self._block_by_sha256.get(block.sha256) == block for block in blocks)
+        }
+        stored_bytes = sum((path / name).stat().st_size for name, _ in stored)
+        new = self._upload(number, lambda sender: sender.send_checkpoint_files(path, dict(stored.keys())), stored_bytes)
+        self._blocks_by_row_file = {
+            file: [block for name, block in new if name == file[0]] for file in hashes.items()
+        } | stored
+        return [*(block for _, block in new), *(block for blocks in stored.values() for block in blocks)]
+
+    def _upload(
+        self, number: int, send_files: Callable[[RunFileSender], None], reused_bytes: int = 0
+    ) -> list[tuple[str, StoredBlock]]:
+        """Returns the blocks of the messages that ``send_files`` sends, each with the name of its file or "". Holds one
+        block in memory at a time. ``reused_bytes``: the size of the checkpoint's files that are not sent."""
+        blocks, messages = list[tuple[str, StoredBlock]](), list[ReplicationMessage]()
 
         def flush() -> None:
             if messages:
-                blocks.append(self._upload_block_if_new(number, msgspec.msgpack.encode(messages)))
+                name = messages[0].name if isinstance(messages[0], ReplicatedFileChunk) else ""
+                blocks.append((name, self._upload_block_if_new(number, msgspec.msgpack.encode(messages))))
                 messages.clear()
 
         def add(message: ReplicationMessage) -> None:
+            if isinstance(message, CheckpointCopyStarted):  # a download gets the reused files in chunks too
+                message = CheckpointCopyStarted(message.size_bytes + reused_bytes)
             # Each file begins a block, so that its blocks stay the same when other files change.
             if not getattr(message, "offset", 0) or len(messages) == BLOCK_BYTES // FRAGMENT_BYTES:
                 flush()

@@ -49,6 +49,7 @@ from paceline.starters.copies.run_replication import (
     ReplicaSender,
     ReplicaSenderGroup,
     ReplicationFailed,
+    RowFilesStored,
 )
 from paceline.starters.ssh.agent_forkserver import AgentForkserver, ForkedProcess
 from paceline.starters.ssh.agent_links import REPLICATION_LINK_ROLE, AgentHeartbeat, AgentLinks
@@ -302,6 +303,8 @@ class Agent:
                     self._coordinator_channel is not None and peer_host in self._election.member_hosts
                 ):
                     self._coordinator_channel.send(exited)
+                case RowFilesStored() as stored:
+                    self._replica_senders.record_stored_row_files(event.link, stored)
                 case ReplicationFailed(reason=why) if self._coordinator_channel is not None:
                     name = self._agent_config.hosts[peer_host].display_name
                     self._coordinator_channel.send(

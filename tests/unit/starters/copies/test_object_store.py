@@ -145,6 +145,20 @@ def test_store_keeps_unchanged_blocks_and_deletes_old_ones(address: str, run: Pa
     assert [*writer.open().list_commits()] == [2]
 
 
+def test_stored_row_files_are_neither_read_nor_sent_again(address: str, run: Path, tmp_path: Path) -> None:
+    writer, checkpoints = StoreWriter(address, run, PROGRAM), CheckpointStore(run, keep=1)
+    rows = {"0": RawTensor("uint8", (BLOCK_BYTES + 1,), random.randbytes(BLOCK_BYTES + 1))}
+    writer.write(checkpoints.write(1, {"rows-1": rows}, {}).name)
+    for step in (2, 3):
+        path = checkpoints.write(step, {f"rows-{step}": {}}, {}, reused=["rows-1.safetensors"])
+        expected, original = read_files(run), (path / "rows-1.safetensors").read_bytes()
+        (path / "rows-1.safetensors").write_bytes(bytes(len(original)))  # would damage the copy if it were read
+        commit = writer.write(path.name)
+        (path / "rows-1.safetensors").write_bytes(original)
+        assert sum(block.size_bytes for block in commit.blocks if block.name.startswith(f"{step:08}")) < 10_000
+        assert read_files(fetch_run(address, tmp_path / f"copy-{step}")[0]) == expected
+
+
 def test_commit_is_created_only_once(address: str, run: Path) -> None:
     writer = StoreWriter(address, run, PROGRAM)
     commit = writer.write(save(run, 5))

@@ -14,6 +14,7 @@ import pytest
 from paceline import config_file
 from paceline.cli.commands.resume import resume_checkpoint_from_env
 from paceline.core.checkpoint.checkpoints import CheckpointStore
+from paceline.core.checkpoint.safetensors import RawTensor
 from paceline.core.variables.variable_files import SnapshotHeader, read_snapshot, snapshot_path, write_snapshot
 from paceline.errors import ConfigError, HostError, UsageError
 from paceline.events import RunInfo, Summary
@@ -33,6 +34,7 @@ from paceline.starters.copies.run_replication import (
     ReplicationMessage,
     RunFileSender,
     TransferThrottle,
+    stored_row_files,
 )
 from paceline.starters.copies.run_transfer import (
     FetchRun,
@@ -94,6 +96,46 @@ def test_incomplete_copy_keeps_older_one(tmp_path: Path) -> None:
             receive(tmp_path, newer[:lacking] + newer[lacking + 1 :], saved)
     assert CheckpointStore(tmp_path / "copy").load().step == 1
     assert ((tmp_path / "copy" / "passes").read_text(), saved) == ("until 1", [10])
+
+
+def save_with_rows(checkpoints: CheckpointStore, step: int) -> Path:
+    """Writes a checkpoint with the files of rows of the one before, and a new one."""
+    reused = [name for name in checkpoints.reusable_files() if name.startswith("rows-")]
+    rows = {f"rows-{step}": {"0": RawTensor("uint8", (1000,), bytes([step]) * 1000)}}
+    return checkpoints.write(step, rows, {"state": {"step": step}}, reused=reused)
+
+
+def messages_for_second_checkpoint(directory: Path) -> tuple[Path, list[ReplicationMessage]]:
+    """Copies a first checkpoint. Returns a second one, and its messages for that receiver."""
+    checkpoints, messages = CheckpointStore(directory), list[ReplicationMessage]()
+    sender = RunFileSender(directory, messages.append)
+    sender.send_checkpoint_files(save_with_rows(checkpoints, 1))
+    receive(directory, [*messages, CheckpointCopyFinished(1, 0)], [])
+    messages.clear()
+    sender.send_checkpoint_files(second := save_with_rows(checkpoints, 2), stored_row_files(directory / "copy"))
+    return second, [*messages, CheckpointCopyFinished(2, 0)]
+
+
+def test_row_files_that_receiver_has_are_not_sent(tmp_path: Path) -> None:
+    second, messages = messages_for_second_checkpoint(tmp_path)
+    names = {message.name for message in messages if isinstance(message, ReplicatedFileChunk)}
+    assert names == {"rows-2.safetensors", "state.json", "manifest.json"}
+    receive(tmp_path, messages, [])
+    assert file_contents(CheckpointStore(tmp_path / "copy").load().path) == file_contents(second)
+
+
+def test_copy_is_refused_if_reused_file_is_gone(tmp_path: Path) -> None:
+    _, messages = messages_for_second_checkpoint(tmp_path)
+    CheckpointStore(tmp_path / "copy").clear()
+    with pytest.raises(ConfigError, match="no longer has 'rows-1"):
+        receive(tmp_path, messages, [])
+
+
+def test_chunk_cannot_change_reused_file(tmp_path: Path) -> None:
+    _, messages = messages_for_second_checkpoint(tmp_path)
+    with pytest.raises(InvalidMessageError):
+        receive(tmp_path, [messages[0], ReplicatedFileChunk("rows-1.safetensors", 0, b"x", True)], [])
+    assert CheckpointStore(tmp_path / "copy").load().step == 1
 
 
 def test_resent_file_replaces_old_lines(tmp_path: Path) -> None:
@@ -403,6 +445,23 @@ def test_only_second_node_gets_copies_during_training(places: list[LocalRunPaths
     assert saved_steps(places[1].runs_directory / NAME) == [10, 20]
     assert [listed.status for listed in list_runs(places[1].runs_directory)] == ["copy"]
     assert not places[2].runs_directory.exists()
+
+
+def test_node_gets_each_row_file_once_and_all_after_losing_them(places: list[LocalRunPaths]) -> None:
+    directory, copied = run(places[0]), CheckpointStore(places[1].runs_directory / NAME)
+    checkpoints = CheckpointStore(directory)
+    with job(places[1]) as nodes:
+        (link,) = nodes.connected_links()
+        for step in (1, 2):
+            run_transfer.send_run(link, directory, save_with_rows(checkpoints, step).name)
+        first, second = copied.list_checkpoint_paths()
+        assert (first / "rows-1.safetensors").samefile(second / "rows-1.safetensors")
+        copied.clear()
+        third = save_with_rows(checkpoints, 3)
+        with pytest.raises(ConfigError, match="no longer has"):
+            run_transfer.send_run(link, directory, third.name)
+        run_transfer.send_run(link, directory, third.name)
+    assert file_contents(copied.load().path) == file_contents(third)
 
 
 @pytest.mark.parametrize(("more", "kept"), [("", [3, 10]), ("keep = 3\n", [2, 3, 10])])
