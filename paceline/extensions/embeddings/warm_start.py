@@ -111,10 +111,10 @@ class _RestoredRows(LocalRows):
     _has_had_optimizer = False
 
     def restore_partition(self, encoded_metadata: bytes, chunks: Iterator[Array]) -> None:
-        self.store.restore(encoded_metadata, np.empty(0, np.uint8))
+        self.restore(encoded_metadata, np.empty(0, np.uint8))
         encoded_metadata = strip_admission_counters(encoded_metadata)
         for records in chunks:
-            self.store.restore(encoded_metadata, records)
+            self.restore(encoded_metadata, records)
 
     def adopt_optimizer_state(self, optimizer: optim.Optimizer, weight: Tensor) -> None:
         # Adagrad's constructor creates state for step 0, which would reset that of the rows.

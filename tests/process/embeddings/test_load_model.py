@@ -38,7 +38,7 @@ def first_day(runner: Runner, optimizer: str, *options: str) -> Path:
 
 
 @pytest.mark.slow
-def test_second_day_matches_one_run_with_other_workers_and_a_kill(runner: Runner) -> None:
+def test_second_day_matches_one_run_with_other_workers(runner: Runner) -> None:
     first = first_day(runner, "Adagrad", "--workers", "2", "--servers", "2", "--checkpoint-every", "5")
     checkpoint = CheckpointStore(first).load()
     assert checkpoint.step == days.STEPS_PER_DAY
@@ -47,9 +47,16 @@ def test_second_day_matches_one_run_with_other_workers_and_a_kill(runner: Runner
         paceline.load_model(model, path, optimizer)
         days.assert_equals_one_run(days.sorted_state(days.train(model, optimizer, "2")), "12", "Adagrad")
     options = "--workers", "3", "--servers", "3"
-    train(runner, "run", *options, DAYS_SCRIPT, "2", "Adagrad", f"from={first}", "kill=4")
-    assert (runner.cwd / "kill").exists()
+    train(runner, "run", *options, DAYS_SCRIPT, "2", "Adagrad", f"from={first}")
     days.assert_equals_one_run(runner.cwd, "12", "Adagrad")
+
+
+@long
+def test_replaced_worker_does_not_load_again(runner: Runner) -> None:
+    first = first_day(runner, "Adam", "--workers", "1", "--keep-checkpoints", "1")
+    output = train(runner, "run", "--workers", "1", DAYS_SCRIPT, "2", "Adam", f"from={first}", "kill=4")
+    assert "another takes its place" in output
+    days.assert_equals_one_run(runner.cwd, "12", "Adam")
 
 
 @long

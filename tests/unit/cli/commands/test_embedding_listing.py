@@ -16,9 +16,10 @@ from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.checkpoint.safetensors import RawTensor
 from paceline.extensions.embeddings.export_file import contiguous_bytes
 from paceline.extensions.embeddings.row_records import ID_FIELD, view_records_as_int64
-from paceline.extensions.embeddings.row_store import RowStore
+from paceline.extensions.embeddings.row_store import take_snapshots
 from paceline.extensions.embeddings.table_spec import ids_to_servers
 from tests.support.embeddings.click_model import IDS, ClickModel, train_click_model
+from tests.support.embeddings.stores import OneTable
 from tests.support.fake_engine import FakeEngine
 
 
@@ -41,10 +42,10 @@ def train_and_checkpoint(run: Path, servers: int = 2, without: str = "") -> Any:
             dtype = str(values.dtype).removeprefix("torch.")
             files["model"][key] = RawTensor(dtype, tuple(values.shape), contiguous_bytes(values))
     for number, table in enumerate((model.users, model.films)):
-        whole = table.window.row_source.store.snapshot()
+        (whole,) = take_snapshots([table.window.row_source.store], [0])
         records = whole.read_next_records(whole.num_rows)
         for server in range(servers):
-            store = RowStore(table.window.row_source.spec)
+            store = OneTable(table.window.row_source.spec)
             store.restore(
                 whole.encoded_metadata,
                 records[ids_to_servers(view_records_as_int64(records)[:, ID_FIELD].copy(), servers) == server],
