@@ -13,7 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.embeddings.scripts import DENSE_REFERENCE_SCRIPT, FAULTS, ORACLE_SCRIPT, checked_result
+from tests.support.embeddings import days
+from tests.support.embeddings.scripts import DAYS_SCRIPT, DENSE_REFERENCE_SCRIPT, FAULTS, ORACLE_SCRIPT, checked_result
 from tests.support.hosts.namespaces import Host, some_hosts, unavailable_reason
 from tests.support.hosts.ray_nodes import offline_ray as offline_ray
 from tests.support.hosts.ray_nodes import start_ray_cluster as start_ray_cluster
@@ -107,6 +108,15 @@ def test_torchrun_resumes_after_embedding_server_loss(runner: Runner, make_hosts
     checked_result(ended, 8)
     assert "the embedding servers on 10.77.0.2 are lost" in ended.out + ended.err
     assert "continues after step" in ended.out
+
+
+@long
+def test_torchrun_begins_from_last_step_of_earlier_run(runner: Runner, make_hosts: HostFactory) -> None:
+    hosts = make_hosts(2)
+    await_finish(torchrun(runner, hosts, DAYS_SCRIPT, "1", "Adam", checkpoint_every="5", run_dir="first"))
+    (first,) = (runner.cwd / "first").iterdir()
+    await_finish(torchrun(runner, hosts, DAYS_SCRIPT, "2", "Adam", f"from={first}"))
+    days.assert_equals_one_run(runner.cwd, "12", "Adam")
 
 
 @long

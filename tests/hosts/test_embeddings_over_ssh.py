@@ -7,7 +7,7 @@ import json
 import shutil
 import signal
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -177,6 +177,20 @@ def test_partitioned_host_deletes_rows_and_run_restarts(make_hosts: MachineFacto
         if "paceline:keeper" in process or "paceline:r" in process
     ]
     machines.kill(1)  # its agent would wait for ten minutes
+    finish(machines)
+
+
+def test_standby_links_row_files_that_it_has(make_hosts: MachineFactory) -> None:
+    machines, checkpoints_by_file = make_hosts(2), dict[tuple[str, int], set[str]]()
+    machines.run(every="1s")
+
+    def has_file_in_two_checkpoints() -> bool:
+        with suppress(FileNotFoundError):
+            for path in machines.disks[1].glob("runs/*/checkpoints/step-*/rows-0*"):
+                checkpoints_by_file.setdefault((path.name, path.stat().st_mtime_ns), set()).add(path.parent.name)
+        return any(len(checkpoints) > 1 for checkpoints in checkpoints_by_file.values())
+
+    machines.wait(has_file_in_two_checkpoints, "a file of rows that the standby has not received again")
     finish(machines)
 
 

@@ -334,6 +334,9 @@ class TrainingTermination:
     def save_last_step(self, *, with_shared_state: bool) -> None:
         """Saves this worker's part of the finished run's checkpoint. The last worker to end has the shared state."""
         if self._progress.num_global_updates and not (self._run_state.is_interrupted or self.has_left_run):
+            if with_shared_state and not self._progress.is_synchronous:
+                for dist_optimizer in self._dist_optimizers:
+                    dist_optimizer.refresh_parameters()  # counts the steps that other workers have taken since
             self._checkpointer.schedule_checkpoint(
                 _LAST_CHECKPOINT_ID, self._progress.step_number, with_shared_state=with_shared_state
             )

@@ -11,6 +11,7 @@ import torch
 from safetensors.torch import load_file
 
 import paceline
+from paceline.cli.main import run_command_line
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.errors import ConfigError
 from tests.support.embeddings import days
@@ -42,6 +43,10 @@ def test_second_day_matches_one_run_with_other_workers(runner: Runner) -> None:
     first = first_day(runner, "Adagrad", "--workers", "2", "--servers", "2", "--checkpoint-every", "5")
     checkpoint = CheckpointStore(first).load()
     assert checkpoint.step == days.STEPS_PER_DAY
+    assert len(checkpoint.json_documents["rows"]["files"]) > 1
+    assert run_command_line(["embeddings", str(first), "--output", str(runner.cwd / "export")]) == 0
+    ids, expected = days.batches("2")[0], days.train(*days.build("Adagrad", 1), "1")
+    torch.testing.assert_close(paceline.open_model(days.DailyModel(), runner.cwd / "export")(ids), expected(ids))
     for path in (first, checkpoint.path):  # in one process
         model, optimizer = days.build("Adagrad", 2)
         paceline.load_model(model, path, optimizer)
@@ -95,8 +100,10 @@ def test_run_begins_from_export(runner: Runner) -> None:
 @long
 @pytest.mark.parametrize("pace", ["sync", "async", "bounded:2", "quorum:2"])
 def test_finished_run_keeps_checkpoint_of_last_step(runner: Runner, pace: str) -> None:
-    first = first_day(runner, "Adam", "--workers", "3", "--pace", pace, "--keep-checkpoints", "1")
-    found = days.sorted_state(paceline.load_model(days.DailyModel(), first))
+    options = "--workers", "3", "--pace", pace, "--keep-checkpoints", "1"
+    ended = runner.paceline("run", *options, DAYS_SCRIPT, "1", "Adam", "batches=34")  # two workers miss the last step
+    assert CheckpointStore(ended.directory).load().step >= 34 // 3
+    found = days.sorted_state(paceline.load_model(days.DailyModel(), ended.directory))
     torch.testing.assert_close(found, load_file(runner.cwd / "result.safetensors"), rtol=0, atol=0)
 
 

@@ -1,9 +1,9 @@
 """A script that trains on the data of some days. Its result does not depend on the number of workers.
 
-    days.py DAYS OPTIMIZER [from=PATH] [kill=STEP] [stop=STEP]
+    days.py DAYS OPTIMIZER [from=PATH] [batches=N] [kill=STEP] [stop=STEP]
 
-``from``: begins with ``load_model``. ``kill``: worker 0 kills itself once. ``stop``: Ctrl-C once. Writes the model's
-state to ``result.safetensors``.
+``from``: begins with ``load_model``. ``batches``: uses only the first N. ``kill``: worker 0 kills itself once.
+``stop``: Ctrl-C once. Writes the model's state to ``result.safetensors``.
 """
 
 import json
@@ -78,7 +78,8 @@ def main():
     model, optimizer = build(sys.argv[2], int(sys.argv[1][0]))
     if "from" in options:
         paceline.load_model(model, options["from"], optimizer)
-    model, optimizer, loader = run.wrap(model, optimizer, batches(sys.argv[1], run.num_workers))
+    data = batches(sys.argv[1], run.num_workers)[: int(options.get("batches", 1000))]
+    model, optimizer, loader = run.wrap(model, optimizer, data)
     for ids in loader:
         step(model, optimizer, ids)
         for fault in ("kill", "stop"):
@@ -86,7 +87,7 @@ def main():
                 Path(fault).touch()
                 launcher = json.loads((run.directory / "run.json").read_text())["processes"][0]["pid"]
                 os.kill(*((os.getpid(), signal.SIGKILL) if fault == "kill" else (launcher, signal.SIGINT)))
-    if run.is_main:
+    if run.rank == run.num_workers - 1:  # so that a remote worker is likely to end last
         save_file(sorted_state(model), "result.safetensors")
 
 
