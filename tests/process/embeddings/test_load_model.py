@@ -65,7 +65,7 @@ def test_replaced_worker_does_not_load_again(runner: Runner) -> None:
 
 
 @long
-def test_resumed_second_day_continues_from_its_own_checkpoint(runner: Runner) -> None:
+def test_resumed_second_day_continues_from_newest_checkpoint(runner: Runner) -> None:
     first = first_day(runner, "Adam", "--workers", "1", "--keep-checkpoints", "1")
     train(runner, "run", "--workers", "2", DAYS_SCRIPT, "234", "Adam", f"from={first}", "stop=3", code=130)
     train(runner, "resume", "--servers", "2")

@@ -88,7 +88,7 @@ def released_model() -> nn.Module:
     return nn.ModuleDict({"top": nn.Linear(3, 1).double(), "table": paceline.Embedding(3, dtype=torch.float64)})
 
 
-def test_checkpoint_of_format_1_has_its_rows_and_optimizer_state() -> None:
+def test_checkpoint_of_format_1_has_rows_and_optimizer_state() -> None:
     model = released_model()
     optimizer = torch.optim.Adagrad(model.parameters())
     paceline.load_model(model, RELEASED_RUN, optimizer)
