@@ -202,7 +202,7 @@ def test_standby_resumes_with_rows_of_copied_checkpoint(make_hosts: MachineFacto
     machines.await_coordinator(1, 2)
     machines.wait(lambda: "continues from the checkpoint of step" in machines.events(1), "the takeover")
     machines.await_steps(1, 2)
-    assert hosts_with_rows(machines) == [0, 1, 2]
+    machines.wait(lambda: hosts_with_rows(machines) == [0, 1, 2], "the end of the lost coordinator's servers")
     machines.lose(2)  # the new coordinator, too, outlives embedding servers
     machines.wait(lambda: "are lost; the run continues from" in machines.events(1), "the return to a checkpoint")
     for lost in (0, 2):
