@@ -7,7 +7,7 @@ import json
 import shutil
 import signal
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -180,15 +180,29 @@ def test_partitioned_host_deletes_rows_and_run_restarts(make_hosts: MachineFacto
     finish(machines)
 
 
+def test_standby_links_row_files_that_it_has(make_hosts: MachineFactory) -> None:
+    machines, checkpoints_by_file = make_hosts(2), dict[tuple[str, int], set[str]]()
+    machines.run(every="1s")
+
+    def has_file_in_two_checkpoints() -> bool:
+        with suppress(FileNotFoundError):
+            for path in machines.disks[1].glob("runs/*/checkpoints/step-*/rows-0*"):
+                checkpoints_by_file.setdefault((path.name, path.stat().st_mtime_ns), set()).add(path.parent.name)
+        return any(len(checkpoints) > 1 for checkpoints in checkpoints_by_file.values())
+
+    machines.wait(has_file_in_two_checkpoints, "a file of rows that the standby has not received again")
+    finish(machines)
+
+
 def test_standby_resumes_with_rows_of_copied_checkpoint(make_hosts: MachineFactory) -> None:
     machines = make_hosts(3)
     machines.run()
-    assert [*machines.disks[1].glob("runs/*/checkpoints/step-*/rows-1-2.safetensors")]
+    assert [*machines.disks[1].glob("runs/*/checkpoints/step-*/rows-heads.safetensors")]
     machines.lose(0)
     machines.await_coordinator(1, 2)
     machines.wait(lambda: "continues from the checkpoint of step" in machines.events(1), "the takeover")
     machines.await_steps(1, 2)
-    assert hosts_with_rows(machines) == [0, 1, 2]
+    machines.wait(lambda: hosts_with_rows(machines) == [0, 1, 2], "the end of the lost coordinator's servers")
     machines.lose(2)  # the new coordinator, too, outlives embedding servers
     machines.wait(lambda: "are lost; the run continues from" in machines.events(1), "the return to a checkpoint")
     for lost in (0, 2):
