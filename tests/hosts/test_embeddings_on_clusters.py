@@ -10,9 +10,12 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from paceline.core.checkpoint.checkpoints import CheckpointStore, embedding_file_hashes
+from paceline.starters.copies.store_download import fetch_run
 from tests.support.embeddings import days
 from tests.support.embeddings.scripts import DAYS_SCRIPT, DENSE_REFERENCE_SCRIPT, FAULTS, ORACLE_SCRIPT, checked_result
 from tests.support.hosts.namespaces import Host, some_hosts, unavailable_reason
@@ -32,6 +35,26 @@ _WAITS = """
                 __import__("time").sleep(0.1)
 """
 WAITS = Path(DENSE_REFERENCE_SCRIPT).read_text().replace("\n        optimizer.step()\n", _WAITS)
+# Has 163 MB of rows. Worker 0 notes how much the server of the other host has written when the first copy is whole.
+UPLOADS = """
+import time
+from pathlib import Path
+
+import paceline
+from benchmarks.deepfm import ClickData, train_step
+from benchmarks.row_memory import processes_in
+from benchmarks.row_trainings import wrap_filled
+
+run = paceline.init()
+model, optimizer, loader = wrap_filled(run, ClickData(300_000, 2, 64), 14)
+for batch in loader:
+    train_step(model, optimizer, batch)
+    if run.step == 6 and run.rank == 0:
+        while not any(Path("store").glob("*/commits/*")):
+            time.sleep(0.1)
+        (server,) = (process for process in processes_in(Path.cwd()) if process.name() == "paceline:r1")
+        Path("written").write_text(str(server.io_counters().write_bytes))
+"""
 
 
 @pytest.fixture
@@ -117,6 +140,28 @@ def test_torchrun_begins_from_last_step_of_earlier_run(runner: Runner, make_host
     (first,) = (runner.cwd / "first").iterdir()
     await_finish(torchrun(runner, hosts, DAYS_SCRIPT, "2", "Adam", f"from={first}"))
     days.assert_equals_one_run(runner.cwd, "12", "Adam")
+
+
+@long
+@pytest.mark.parametrize("reaches_store", [True, False])
+def test_server_uploads_own_rows_and_copy_is_whole(
+    runner: Runner, make_hosts: HostFactory, reaches_store: bool
+) -> None:
+    hosts, store = make_hosts(2), runner.cwd / "store"
+    store.mkdir()
+    hidden = "sh", "-c", 'mount -t tmpfs none "$0" && exec "$@"', str(store)
+    second = SimpleNamespace(exec_prefix=(*hosts[1].exec_prefix, *(() if reaches_store else hidden)))
+    script = str(runner.write("train.py", UPLOADS))
+    ended = await_finish(torchrun(runner, [hosts[0], second], script, copy_to=f"file://{store}", checkpoint_every="4"))
+    output, written_bytes = ended.out + ended.err, int((runner.cwd / "written").read_text())
+    assert output.count("embedding server 1 cannot upload its rows") == (not reaches_store), output
+    assert (written_bytes > 48 * 2**20) == reaches_store  # of its 82 MB, whole blocks of 16 MiB
+    (run,) = (runner.cwd / "runs").iterdir()
+    fetched, _ = fetch_run(f"file://{store}", runner.cwd / "fetched")
+    rows = [CheckpointStore(directory).load().path for directory in (run, fetched)]  # loading verifies the files
+    assert embedding_file_hashes(rows[0]) == embedding_file_hashes(rows[1])
+    assert "rows-000001.safetensors" in embedding_file_hashes(rows[1])
+    assert sum(path.stat().st_size for path in store.glob("*/blocks/*")) < 180 * 10**6
 
 
 @long

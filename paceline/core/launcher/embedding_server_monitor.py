@@ -26,7 +26,8 @@ class EmbeddingServerMonitor:
     that the run continues from, or "".
     """
 
-    def __init__(self, checkpoint_writer: AsyncCheckpointWriter, resume_path: str) -> None:
+    def __init__(self, checkpoint_writer: AsyncCheckpointWriter, resume_path: str, job: Job) -> None:
+        self._has_object_store = job.copy_to is not None
         self._checkpoint_writer, self._resume_checkpoint_path = (
             checkpoint_writer,
             Path(resume_path) if resume_path else None,
@@ -38,7 +39,11 @@ class EmbeddingServerMonitor:
         if self._server_manager is None:
             self._server_manager = self._checkpoint_writer.embedding_servers = importlib.import_module(
                 _SERVER_MANAGER_MODULE
-            ).EmbeddingHostMonitor(self._resume_checkpoint_path, self._pending_warnings_and_failures.put)
+            ).EmbeddingHostMonitor(
+                self._resume_checkpoint_path,
+                self._pending_warnings_and_failures.put,
+                has_object_store=self._has_object_store,
+            )
         self._server_manager.register_tables(payload)
 
     def __iter__(self) -> Iterator[messages.UserNotice | messages.ProcessFailed]:

@@ -170,14 +170,16 @@ class RowStore:
     ) -> list[TableState]:
         """Applies the optimizers to ``records``, and returns the state of all tables after the step."""
         states, layout, now_s = [*self.files.state.tables], self.files.state.layout, time.time()
-        alike = dict[object, list[int]]()  # nearly always, all tables have the same settings and number of steps
+        tables_by_settings = dict[
+            object, list[int]
+        ]()  # nearly always, all tables have the same settings and number of steps
         for table, optimizer in optimizers.items():
-            alike.setdefault((id(optimizer), *states[table].optimizer_scalars.items()), []).append(table)
-        for members in alike.values():
+            tables_by_settings.setdefault((id(optimizer), *states[table].optimizer_scalars.items()), []).append(table)
+        for members in tables_by_settings.values():
             update = partial(
                 self._updater_for(optimizers[members[0]]).apply_step, layout, states[members[0]].optimizer_scalars
             )
-            if len(alike) == 1:
+            if len(tables_by_settings) == 1:
                 scalars = update(records, values)
             else:
                 mask = np.isin(tables, members)

@@ -20,7 +20,7 @@ ROWS, ROW_MEMORY, LIMIT_BYTES = 2_400_000, "130MB", 850 * 10**6
 
 
 @pytest.mark.timeout(900)
-def test_table_of_ten_times_its_memory_is_saved_killed_and_resumed(tmp_path: Path) -> None:
+def test_table_beyond_memory_is_saved_killed_and_resumed(tmp_path: Path) -> None:
     try:
         limit = MemoryCgroup(tmp_path.name, LIMIT_BYTES)
     except OSError as error:
@@ -46,7 +46,18 @@ def test_table_of_ten_times_its_memory_is_saved_killed_and_resumed(tmp_path: Pat
 
 @pytest.mark.parametrize("pace", ["sync", "async"])
 def test_rows_on_disk_get_each_gradient_once_despite_kills(runner: Runner, pace: str) -> None:
-    options = "--workers", "3", "--pace", pace, "--restarts", "9", "--embedding-memory", "1MB", "--checkpoint-every", "7"
+    options = (
+        "--workers",
+        "3",
+        "--pace",
+        pace,
+        "--restarts",
+        "9",
+        "--embedding-memory",
+        "1MB",
+        "--checkpoint-every",
+        "7",
+    )
     command = "-m", "paceline", "run", *options, DENSE_REFERENCE_SCRIPT, "8", "spill@0", *FAULTS
     checked_result(runner.python(*command, TMPDIR=str(runner.cwd)), 8)
     assert (runner.cwd / "spilled").exists()

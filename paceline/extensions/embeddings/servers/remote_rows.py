@@ -106,7 +106,7 @@ class _BatchPlan:
     def __init__(self, lookups_by_group: dict[int, _ExpectedLookups]) -> None:
         self.lookups_by_group, self.is_prefetched = lookups_by_group, False
         self.read_at_steps: object = None  # the optimizers' steps when the rows were read
-        self.tables_looked_up = set[int]()
+        self.used_tables = set[int]()
 
 
 class RemoteRowReader:
@@ -154,9 +154,9 @@ class RemoteRowReader:
         plan, (group, index) = self._plan, self._group_and_index_by_table[table]
         if (expected := plan.lookups_by_group.get(group.group_id)) is None:
             return read_lookup(ids, lambda unique_ids: self.read(table, unique_ids))
-        if table in plan.tables_looked_up:  # perhaps in a later pass through the model, after steps of other workers
+        if table in plan.used_tables:  # perhaps in a later pass through the model, after steps of other workers
             self.refresh_recent_steps()
-        plan.tables_looked_up.add(table)
+        plan.used_tables.add(table)
         if plan.read_at_steps is not self.client.recent_steps:
             self._fetch([lookups.keys for lookups in plan.lookups_by_group.values()], is_prefetched=plan.is_prefetched)
             for lookups in plan.lookups_by_group.values():

@@ -27,12 +27,12 @@ class TableGroup(NamedTuple):
 
 def divide_into_groups(tables: Mapping[int, tuple[TableSpec, int]], first_group_id: int) -> list[TableGroup]:
     """``tables``: the spec and the parameter group of each table of one optimizer."""
-    alike = dict[tuple[TableSpec, int], list[int]]()
+    tables_by_settings = dict[tuple[TableSpec, int], list[int]]()
     for table, (spec, param_group) in tables.items():
-        alike.setdefault((replace(spec, seed=0), param_group), []).append(table)
+        tables_by_settings.setdefault((replace(spec, seed=0), param_group), []).append(table)
     groups = [
         (members[start : start + MAX_GROUP_TABLES], spec)
-        for (spec, _), members in alike.items()
+        for (spec, _), members in tables_by_settings.items()
         for start in range(0, len(members), MAX_GROUP_TABLES)
     ]
     return [TableGroup(group_id, *group) for group_id, group in enumerate(groups, first_group_id)]

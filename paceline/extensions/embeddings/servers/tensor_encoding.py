@@ -8,7 +8,7 @@ from torch import Tensor
 
 from paceline.errors import ConfigError
 from paceline.extensions.embeddings.row_gradient import RowGradient
-from paceline.extensions.embeddings.servers.embedding_messages import Bytes, GradientPiece, Keys
+from paceline.extensions.embeddings.servers.embedding_messages import Bytes, EncodedKeys, GradientPiece
 from paceline.extensions.embeddings.table_spec import Array
 
 
@@ -29,11 +29,11 @@ def bytes_to_tensor(data: Bytes, dtype: torch.dtype, *shape: int) -> Tensor:
         raise ConfigError(f"received {len(data)} bytes for rows; expected {dtype} of shape {list(shape)}") from None
 
 
-def encode_keys(tables: Array, ids: Array) -> Keys:
-    return Keys(tables.data, ids.view(np.uint8).data)
+def encode_keys(tables: Array, ids: Array) -> EncodedKeys:
+    return EncodedKeys(tables.data, ids.view(np.uint8).data)
 
 
-def decode_keys(keys: Keys, num_tables: int) -> tuple[Array, Array]:
+def decode_keys(keys: EncodedKeys, num_tables: int) -> tuple[Array, Array]:
     """Returns views, of which the ids may be unaligned. Raises ConfigError if they are invalid."""
     tables = np.frombuffer(keys.tables, np.uint8)
     if len(keys.ids) != 8 * len(tables) or tables.max(initial=0) >= num_tables:

@@ -40,7 +40,7 @@ def test_spilled_store_equals_store_in_memory(spec, is_compiled, monkeypatch: py
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_zipf", [True, False], ids=["zipf", "uniform"])
-def test_table_of_ten_times_its_memory_writes_at_most_twice_the_changes(is_zipf: bool) -> None:
+def test_table_beyond_memory_writes_at_most_twice_the_changes(is_zipf: bool) -> None:
     num_rows, random = 400_000, np.random.default_rng(0)
     index_bytes, memory_bytes = 8 * 2**20 + num_rows, num_rows * RECORD_BYTES // 10
     store = OneTable(SPEC, memory_bytes=index_bytes + memory_bytes)
