@@ -197,7 +197,7 @@ def _parse(argv: Sequence[str] | None) -> Any:
         type=positive(int),
         default=0,
         metavar="MB",
-        help="--embedding-memory of sync, async and saving; on one host, a cgroup (v1) leaves as much for the page cache",
+        help="--embedding-memory of sync, async and saving; a cgroup (v1) leaves as much for the page cache",
     )
     options = parser.parse_args(argv)
     options.ways = options.ways or list(_HOST_WAYS if options.hosts > 1 else WAYS)

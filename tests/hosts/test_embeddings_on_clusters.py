@@ -35,14 +35,13 @@ _WAITS = """
                 __import__("time").sleep(0.1)
 """
 WAITS = Path(DENSE_REFERENCE_SCRIPT).read_text().replace("\n        optimizer.step()\n", _WAITS)
-# Has 163 MB of rows. Worker 0 notes how much the server of the other host has written when the first copy is whole.
+# Has 163 MB of rows. Worker 0 waits until the first copy is whole.
 UPLOADS = """
 import time
 from pathlib import Path
 
 import paceline
 from benchmarks.deepfm import ClickData, train_step
-from benchmarks.row_memory import processes_in
 from benchmarks.row_trainings import wrap_filled
 
 run = paceline.init()
@@ -52,8 +51,6 @@ for batch in loader:
     if run.step == 6 and run.rank == 0:
         while not any(Path("store").glob("*/commits/*")):
             time.sleep(0.1)
-        (server,) = (process for process in processes_in(Path.cwd()) if process.name() == "paceline:r1")
-        Path("written").write_text(str(server.io_counters().write_bytes))
 """
 
 
@@ -149,19 +146,20 @@ def test_server_uploads_own_rows_and_copy_is_whole(
 ) -> None:
     hosts, store = make_hosts(2), runner.cwd / "store"
     store.mkdir()
-    hidden = "sh", "-c", 'mount -t tmpfs none "$0" && exec "$@"', str(store)
-    second = SimpleNamespace(exec_prefix=(*hosts[1].exec_prefix, *(() if reaches_store else hidden)))
+    # The mode of a block tells which host has written it.
+    setup = ("umask 077" if reaches_store else 'mount -t tmpfs none "$0"') + ' && exec "$@"'
+    second = SimpleNamespace(exec_prefix=(*hosts[1].exec_prefix, "sh", "-c", setup, str(store)))
     script = str(runner.write("train.py", UPLOADS))
     ended = await_finish(torchrun(runner, [hosts[0], second], script, copy_to=f"file://{store}", checkpoint_every="4"))
-    output, written_bytes = ended.out + ended.err, int((runner.cwd / "written").read_text())
+    output, blocks = ended.out + ended.err, [path.stat() for path in store.glob("*/blocks/*")]
     assert output.count("embedding server 1 cannot upload its rows") == (not reaches_store), output
-    assert (written_bytes > 48 * 2**20) == reaches_store  # of its 82 MB, whole blocks of 16 MiB
+    assert (sum(not block.st_mode & 0o077 for block in blocks) >= 3) == reaches_store  # 82 MB have 3 or 4 whole ones
     (run,) = (runner.cwd / "runs").iterdir()
     fetched, _ = fetch_run(f"file://{store}", runner.cwd / "fetched")
     rows = [CheckpointStore(directory).load().path for directory in (run, fetched)]  # loading verifies the files
     assert embedding_file_hashes(rows[0]) == embedding_file_hashes(rows[1])
     assert "rows-000001.safetensors" in embedding_file_hashes(rows[1])
-    assert sum(path.stat().st_size for path in store.glob("*/blocks/*")) < 180 * 10**6
+    assert sum(block.st_size for block in blocks) < 10**6 + sum(path.stat().st_size for path in rows[0].iterdir())
 
 
 @long
