@@ -24,10 +24,9 @@ IN_MAKE_TEST = [
 ]
 # What is appended to each command.
 IN_MAKE_LONG = {
-    "python best.py": "",
+    "python train.py": "",
     "python fit.py": "",
     "python spread.py": "",
-    "paceline run best.py": "",
     "paceline demo linear": "--epochs 2",
     "paceline demo digits": "--steps 20",
     "paceline demo text": "--samples 64",
@@ -71,20 +70,34 @@ _NUMBER = re.compile(r"\d[\d.,:-]*( s\b)?")  # also a time, such as 7.1 s or 0:1
 TORCHRUN = {"PET_STANDALONE": "1", "PET_LOCAL_ADDR": "127.0.0.1", "GLOO_SOCKET_IFNAME": "lo"}
 
 
+def _shorten(script: str) -> str:
+    """Lets the quick start's script train for 6 of its 20 epochs."""
+    return script.replace("range(1, 21)", "range(1, 7)")
+
+
 @pytest.mark.no_fork_server
-def test_first_example_output_matches_readme(runner: Runner) -> None:
+def test_first_output_matches_tutorial(runner: Runner) -> None:
     """Only numbers differ, and the first epochs may already be better or worse."""
-    text = readme.ENGLISH.read_text(encoding="utf-8")
-    (session,) = readme.blocks(text, "console")
-    command, *shown = session.splitlines()
+    quick_start, tutorial = (
+        (readme.ROOT / "docs" / name).read_text(encoding="utf-8") for name in ("quickstart.md", "tutorial.md")
+    )
+    command, *shown = readme.blocks(tutorial, "console")[0].splitlines()
     assert command == "$ paceline run train.py"
-    runner.write("train.py", readme.files(text)["train.py"])
+    runner.write("train.py", _shorten(readme.files(quick_start)["train.py"]))
     ended = runner.start("-m", "paceline", "run", "train.py", CUDA_VISIBLE_DEVICES="").end()
     assert ended.code == 0, ended.err
-    printed = [_NUMBER.sub("N", line) for line in (ended.out + ended.err).splitlines()]
+    printed = ["...", *(_NUMBER.sub("N", line) for line in (ended.out + ended.err).splitlines())]
     assert [line for line in shown if _NUMBER.sub("N", line) not in printed] == []
     *_, accuracy = re.findall(r"epoch \d+: accuracy ([\d.]+)%", ended.out)
     assert float(accuracy) > 90
+
+
+@pytest.mark.slow
+def test_readme_ddp_script_runs_unchanged(runner: Runner) -> None:
+    runner.write("ddp.py", readme.files(readme.ENGLISH.read_text(encoding="utf-8"))["ddp.py"])
+    ended = runner.start("-m", "paceline", "run", "ddp.py").end()
+    assert ended.code == 0, ended.err
+    assert "warning" not in ended.err
 
 
 def test_every_example_by_method_or_task_is_run() -> None:
@@ -101,7 +114,7 @@ def test_every_example_by_method_or_task_is_run() -> None:
 def test_command_works(command: str, runner: Runner) -> None:
     for page in PAGES:
         for name, code in readme.files(page).items():
-            runner.write(name, code)
+            runner.write(name, _shorten(code))
     (runner.cwd / "examples").symlink_to(readme.ROOT / "examples")
     program, *arguments = shlex.split(f"{command} {SHORTENING_OPTIONS[command]}")
     variables = TORCHRUN if program == "torchrun" else {}

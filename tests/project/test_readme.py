@@ -21,14 +21,14 @@ from paceline.config import Job, parse_layout
 from tests.support import readme
 
 ROOT = readme.ROOT
-ENGLISH = readme.ENGLISH.read_text(encoding="utf-8")
 DOCUMENTS = [*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").rglob("*.md"))]
 
 LINK = re.compile(r"\]\(([^)#\s]+)(?:#([^)]*))?\)")
 PATH = re.compile(r"`([\w./-]+(?:\.py|/))`")
 VARIABLE = re.compile(r"(\w+)=(.*)", re.DOTALL)
+INSTALLED_EXAMPLE = re.compile(r"-m paceline\.examples\.(\w+)")  # only a wheel has the examples in the package
 # Programs whose options are not checked.
-OTHERS = {".", "pip", "git", "cd", "sbatch", "kubectl", "jupyter", "scp", "flwr"}
+OTHERS = {".", "pip", "git", "cd", "sbatch", "kubectl", "jupyter", "scp", "ssh", "flwr"}
 
 PAGES = [*readme.MANUAL, *readme.CHINESE_MANUAL]
 pages = pytest.mark.parametrize("page", PAGES, ids=lambda path: str(path.relative_to(ROOT)))
@@ -58,7 +58,7 @@ def test_documented_commands_parse(
 
 def _parse_command(command: str, environment: pytest.MonkeyPatch) -> None:
     """Fails for a command, an option or a value that does not exist. Starts nothing."""
-    words = shlex.split(command)
+    words = shlex.split(INSTALLED_EXAMPLE.sub(r"examples/\1.py", command))
     if words[0] == "export":
         del words[0]
     while words and (variable := VARIABLE.fullmatch(words[0])):
@@ -106,17 +106,13 @@ def test_documented_python_parses_and_uses_existing_api(page: Path) -> None:
                 assert hasattr(known[node.value.id], node.attr), f"{node.value.id}.{node.attr}"
 
 
-def test_example_without_marked_lines_is_plain_pytorch() -> None:
-    mark = "  # <--"
-    lines = readme.files(ENGLISH)["train.py"].splitlines()
-    assert [line.removesuffix(mark).strip() for line in lines if line.endswith(mark)] == [
-        "import paceline",
-        "run = paceline.init()",
-        "model, optimizer, loader, scheduler = run.wrap(model, optimizer, loader, scheduler)",
-        "run.log(loss=loss)",
-    ]
-    others = ast.parse("\n".join(line for line in lines if not line.endswith(mark)))
-    assert not {"paceline", "run"} & {node.id for node in ast.walk(others) if isinstance(node, ast.Name)}
+@pytest.mark.parametrize("page", [readme.ENGLISH, readme.CHINESE], ids=lambda path: path.name)
+def test_readme_diff_matches_quick_start(page: Path) -> None:
+    (diff,) = readme.blocks(page.read_text(encoding="utf-8"), "diff")
+    script = readme.files((ROOT / "docs" / "quickstart.md").read_text(encoding="utf-8"))["train.py"].splitlines()
+    places = [script.index(line[1:]) for line in diff.splitlines() if line.strip() != "..."]
+    assert places == sorted(places)
+    assert sum(line.startswith("+") for line in diff.splitlines()) == 4
 
 
 def test_both_languages_show_same_scripts() -> None:
