@@ -49,7 +49,8 @@ class RowDirectory:
     def open_in_memory(self, name: str) -> MappedFile:
         try:
             if self.path is None and HAS_MEMORY_FILES:
-                return MappedFile(memfd_create("embedding-rows"), self._disk_path, is_sparse=True)
+                # An isolated copy of the script finds the descriptor of each mapping by its name.
+                return MappedFile(memfd_create(f"embedding-{name}-{os.urandom(6).hex()}"), self._disk_path, is_sparse=True)
             self._ask_supervisor(name)
             return MappedFile(self._open(name), self._disk_path, is_sparse=bool(self._supervisor_socket))
         except OSError as error:
