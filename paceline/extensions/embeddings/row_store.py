@@ -64,6 +64,7 @@ class RowStore:
         self._spec, self._budget = specs[0], budget or _budget_of_process
         self.files = RowTableFiles(specs, directory or RowDirectory(), self._budget, sketch_file)
         self._updater: RowUpdater | None = None
+        self._checked_index_bytes = 0  # the size of the index when it was last compared with the memory
         # Tables and fingerprints of the snapshots whose id counts were already merged.
         self._merged_sketches = set[tuple[int, bytes]]()
 
@@ -153,11 +154,11 @@ class RowStore:
         states = self._update_records(records[: len(values)], tables[: len(values)], values, optimizers)
         steps, times_s = [table.num_steps for table in states], [table.last_step_time_s for table in states]
         lookup_kernels.record_use(records, tables, counts, np.array(steps, np.int64), np.array(times_s, np.float64))
-        num_rows = len(self)
         files.commit(tables, addresses, counters, tables=states, last_applied_step=step)
         with suppress(HostError):  # the step is applied; the next one reports a full disk
             files.compact(len(tables))
-        if len(self) > num_rows:
+        if self._checked_index_bytes != files.projected_index_bytes:
+            self._checked_index_bytes = files.projected_index_bytes
             self._warn_if_index_outgrows_memory()
 
     def skip_step(self, step: int) -> None:
