@@ -1,6 +1,6 @@
 """Prints ``--help`` as plain text in two columns.
 
-``--help`` explains the common options and lists the names of the others. ``--help-all`` explains every option.
+``--help`` explains the options that most users need. ``--help-all`` explains every option.
 """
 
 from __future__ import annotations
@@ -12,22 +12,23 @@ from collections.abc import Mapping
 from rich.text import Text
 
 from paceline.cli.parsing.command_table import COMMAND_GROUPS, COMMANDS, subcommand_names
-from paceline.cli.parsing.options import parse_option_label
+from paceline.cli.parsing.options import option_descriptions, parse_option_label
 from paceline.cli.terminal.output import create_screen
 from paceline.cli.terminal.terminal_text import wrap_text
 
 MAX_LINE_WIDTH = 100  # length of the longest line, even if the terminal is wider
 _LABEL_WIDTH = 22
-# Groups of options for which ``--help`` lists only the names, without explanations
-_RARE_OPTION_GROUPS = (
-    "Restarted scripts",
-    "Scripts for torchrun",
+# ``--help-all`` lists these groups of options after all others, in this order: the fewer users need one, the later.
+_LAST_GROUPS = (
+    "Several machines",
+    "Checkpoints and failures",
+    "Output",
     "Stopping",
     "Data",
     "Tuning",
     "Servers and scaling",
-    "Several machines",
-    "Output",
+    "Scripts for torchrun",
+    "Restarted scripts",
 )
 
 
@@ -49,20 +50,16 @@ def print_help(name: str, *, show_all: bool) -> None:
     for title, commands in (COMMAND_GROUPS if not name else {"Commands": subcommand_names(name)}).items():
         print_section(title, {subcommand: COMMANDS[f"{name} {subcommand}".strip()].summary for subcommand in commands})
     print_section("Arguments", command.arguments)
-    rare_groups = {}
-    for title, options in command.options.items():
-        flags = {label: parse_option_label(label)[0] for label in options}
-        if show_all or not (command.flags_in_short_help or title in _RARE_OPTION_GROUPS):
-            print_section(title, options)
-        elif command.flags_in_short_help:
-            print_section(
-                title, {label: options[label] for label, flag in flags.items() if flag in command.flags_in_short_help}
-            )
-        else:
-            rare_groups[title] = ", ".join(filter(None, flags.values()))
-    print_section("More options, explained by --help-all", rare_groups)
-    if command.epilogue:
-        paragraphs = re.sub(r"(?<=\S)\n(?=\S)", " ", command.epilogue)
+    is_shortened = bool(command.flags_in_short_help) and not show_all
+    if is_shortened:
+        rows = {parse_option_label(row[0])[0]: row for row in option_descriptions(command.options).items()}
+        print_section("Common options", dict(rows[flag] for flag in command.flags_in_short_help))
+    else:
+        for title in (*(title for title in command.options if title not in _LAST_GROUPS), *_LAST_GROUPS):
+            print_section(title, command.options.get(title, {}))
+    more = f"All options: paceline {name} --help-all" if is_shortened else command.notes_in_full_help
+    for text in filter(None, (command.epilogue, more)):
+        paragraphs = re.sub(r"(?<=\S)\n(?=\S)", " ", text)
         screen.print(wrap_text(Text(f"\n{paragraphs}"), width), soft_wrap=True)
 
 

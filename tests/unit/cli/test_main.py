@@ -68,7 +68,17 @@ def test_help_shows_common_options_and_help_all_shows_all(capsys: pytest.Capture
     assert {"--workers", "--pace", "--steps"} < common < everything
     # The older name.
     assert {option_to_flag(name) for name in (*OPTION_FIELDS, *OUTPUT_SWITCHES)} - everything == {"--servers-apart"}
-    assert len(common) == (4 if command == "demo" else 12)
+    assert len(common) == (4 if command == "demo" else 6)
+
+
+def test_run_help_is_short_and_names_full_help(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("COLUMNS", "80")
+    assert run_command_line(["run", "--help"]) == 0
+    lines = capsys.readouterr().out.splitlines()
+    assert len(lines) <= 32
+    assert lines[-1] == "All options: paceline run --help-all"
 
 
 def test_resume_help_shows_no_option_defaults(capsys: pytest.CaptureFixture[str]) -> None:
