@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
+from typing import Literal, TypeVar
 
 import msgspec
 
@@ -65,13 +65,15 @@ class Wrapped(msgspec.Struct, frozen=True, tag="wrapped"):
 class Epoch(msgspec.Struct, frozen=True, tag="epoch", omit_defaults=True):
     """Event: worker 0 begins an epoch. ``steps``: the number of batches, None if unknown.
 
-    ``samples_done``: the samples of this epoch that were trained before the run was resumed.
+    ``samples_done``: the samples of this epoch that were trained before the run was resumed. ``last_epoch``: the
+    epoch with which the script's ``for epoch in range(...)`` ends; None if it has no such loop.
     """
 
     time_s: float
     epoch: int
     steps: int | None
     samples_done: int = 0
+    last_epoch: int | None = None
 
 
 class Metric(msgspec.Struct, frozen=True, tag="metric"):
@@ -112,6 +114,27 @@ class LongWait(msgspec.Struct, frozen=True, tag="waiting"):
     whom: tuple[str, ...]
     seconds: float
     is_for_hosts: bool = False  # True if ``whom`` are silent machines of ``--hosts``; training may continue meanwhile
+
+
+WorkerState = Literal["starts", "computes", "waits", "catches up", "no answer", "lost", "done"]
+
+
+class WorkerStatus(msgspec.Struct, frozen=True):
+    """What a worker has done in the last seconds. ``host``: "" if unknown. The speeds are 0 while it takes no steps.
+    ``waiting``: the fraction of its time in which it waited for other processes; None if unknown."""
+
+    rank: int
+    host: str
+    state: WorkerState
+    samples_per_s: float = 0.0
+    steps_per_s: float = 0.0
+    waiting: float | None = None
+
+
+class WorkerStatuses(msgspec.Struct, frozen=True, tag="workers"):
+    """Event for the progress display, several times a second; not written to a file."""
+
+    workers: tuple[WorkerStatus, ...]
 
 
 class Notice(msgspec.Struct, frozen=True, tag="notice"):
@@ -157,7 +180,7 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True, tag="summary"):
     slow_worker: str = ""
 
 
-Record = Started | Wrapped | Epoch | Metric | Output | LongWait | Notice | Summary
+Record = Started | Wrapped | Epoch | Metric | Output | LongWait | WorkerStatuses | Notice | Summary
 
 
 def read_records(path: Path, record_type: type[T]) -> Iterator[T]:

@@ -53,12 +53,18 @@ class LoopNotifications(Protocol):
 
 class LoopCalls(LoopNotifications, Protocol):
     def begin_loop(
-        self, loader: NonNegativeInt, length: NonNegativeInt | None, is_training: bool, grad_version: int
+        self,
+        loader: NonNegativeInt,
+        length: NonNegativeInt | None,
+        is_training: bool,
+        grad_version: int,
+        num_remaining_epochs: NonNegativeInt | None = None,
     ) -> tuple[bool, NonNegativeInt, bool]:
         """Begins an epoch or evaluation. Returns (whether the worker must read batches, how many to skip first, whether
         it must reserve each batch before reading it).
 
         With ``--batches-per-step`` the worker skips whole steps, and reserves batches by ``WorkerRuntime.claim_batch``.
+        ``num_remaining_epochs``: how many epochs the script's loop has after this one; None if unknown.
         ``is_training``: the models are in training mode. ``grad_version``: a number that changes whenever backward adds
         to a gradient.
         """

@@ -76,11 +76,13 @@ class EpochValuesLogged(Message, frozen=True, tag=17):
 
 
 class EpochStarted(Message, frozen=True, tag=5):
-    """Worker 0 begins epoch ``epoch`` (from 0) of training, with ``num_batches`` batches (None: unknown)."""
+    """Worker 0 begins epoch ``epoch`` (from 0) of training, with ``num_batches`` batches (None: unknown).
+    ``num_remaining_epochs``: how many more its script's loop has (None: unknown)."""
 
     loader: int
     epoch: int
     num_batches: int | None
+    num_remaining_epochs: int | None = None
 
 
 INTERRUPTED = "interrupted"  # the ``TrainingEnded.reason`` after Ctrl-C

@@ -13,7 +13,7 @@ WIRE: list[tuple[Any, list[Any]]] = [
     (messages.StepMetrics(b"r"), [3, b"r"]),
     (messages.ValuesLogged(4, {"a": 0.5}), [4, 4, {"a": 0.5}]),
     (messages.EpochValuesLogged(4, None, 3, {"a": 0.5}), [17, 4, None, 3, {"a": 0.5}]),
-    (messages.EpochStarted(0, 1, None), [5, 0, 1, None]),
+    (messages.EpochStarted(0, 1, None), [5, 0, 1, None, None]),
     (messages.TrainingEnded("r"), [6, "r"]),
     (messages.ProcessFailed("K", "w", "y", "f", "t"), [7, "K", "w", "y", "f", "t", 0]),
     (messages.ScriptFinished(), [8]),

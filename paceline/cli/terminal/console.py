@@ -1,9 +1,11 @@
 """Prints what happens in a run: a header, the progress, the script's output, and a last line with the result.
 
-On a terminal, the progress line is redrawn in place, at most ten times a second. In a file or pipe, a new line is
-printed every ten seconds.
+On a terminal, the progress is redrawn in place, at most ten times a second: as a panel with the progress line and a
+table of the workers, or as the progress line alone if the panel has no room. In a file or pipe, a new line is printed
+every ten seconds.
 
-The progress line is hidden while the script's last line is unfinished, such as a tqdm bar or the prompt of ``input()``.
+Both are hidden while the script's last line is unfinished, such as the prompt of ``input()``. Only the panel stays
+below a tqdm bar.
 """
 
 from __future__ import annotations
@@ -14,6 +16,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TextIO
 
+import msgspec
 from rich.console import Console as Screen
 from rich.text import Text
 
@@ -21,17 +24,35 @@ import paceline
 from paceline.cli.terminal import formatting
 from paceline.cli.terminal.host_info import describe_cores_and_gpus
 from paceline.cli.terminal.output import create_screen as new_screen
+from paceline.cli.terminal.panel import Panel, is_background_job
 from paceline.cli.terminal.progress import ProgressLineData, RunProgress
+from paceline.cli.terminal.worker_table import format_bar, format_worker_table
 from paceline.config import Job
 from paceline.config_ddp_scripts import DDP_SCRIPT_LABELS
 from paceline.errors import format_names
-from paceline.events import Epoch, LongWait, Metric, Notice, Output, Record, Started, Summary, Wrapped
+from paceline.events import (
+    Epoch,
+    LongWait,
+    Metric,
+    Notice,
+    Output,
+    Record,
+    Started,
+    Summary,
+    WorkerStatus,
+    WorkerStatuses,
+    Wrapped,
+)
 
 REDRAW_INTERVAL_S = 0.1
 PLAIN_LINE_INTERVAL_S = 10.0
 HIDE_AFTER_TQDM_S = 1.0  # seconds to hide the progress line after a script's tqdm bar ends, in case another bar follows
 STALL_S = 2.0  # after so long without a step, the run is taken to wait for a machine that is silent
 BAR_WIDTH = 20
+MAX_PANEL_LINES = 20  # the panel also leaves at least half of the terminal's rows to the script
+MAX_STATUS_AGE_S = 3.0  # older statuses of workers are not shown: another machine may coordinate the run by now
+# Matches the escape sequences with which a script draws on several rows, as nested tqdm bars do.
+_CURSOR_MOVE_PATTERN = re.compile(r"\x1b(?:\[[\d;]*[ABEFHfsu]|[78M])")
 MAX_LOGGED_VALUES = 3  # number of values from ``run.log`` that are shown beside the loss
 ERASE_LINE = "\r\x1b[2K\x1b[0m"  # go to the start of the line, erase it, reset colours
 # Kinds of events that are not printed: they are routine, or the run's header or final error already reports them.
@@ -72,6 +93,13 @@ class Console:
         self._needs_redraw = False  # True if steps have finished since the progress line was last drawn
         self._current_long_wait: LongWait | None = None  # shown instead of speed and ETA while workers wait long
         self._last_step_time_s = 0.0
+        self._panel = Panel(screen)
+        self._workers: tuple[WorkerStatus, ...] = ()
+        self._workers_expiry_time_s = 0.0
+        self._silent_hosts: tuple[str, ...] = ()
+        self._next_panel_time_s = 0.0
+        self._panel_hidden_until_s = 0.0  # the script draws on several rows until then
+        self._is_script_bar_open = False  # True if the script redraws its unfinished line, as tqdm does
         # Messages of workers' exceptions, held back until it is known whether the run continues
         self._pending_exception_messages = list[str]()
         self.summary: Summary | None = None
@@ -79,6 +107,8 @@ class Console:
         self.has_lost_process = False  # True if a process died during the run
 
     def __call__(self, record: Record) -> None:
+        if isinstance(record, LongWait) and record.is_for_hosts:
+            self._silent_hosts = record.whom
         match record:
             case Metric():
                 self.progress.add_metric(record)
@@ -102,10 +132,17 @@ class Console:
                 # No further record may come to redraw the line.
                 self._next_redraw_time_s = self._next_redraw_time_s if record.whom else 0.0
                 self._draw_progress_if_due(self._clock())
-            case Epoch():
+            case WorkerStatuses() if self._is_live_redraw_enabled and self._last_step_time_s:
+                now = self._clock()
+                self._workers, self._workers_expiry_time_s = record.workers, now + MAX_STATUS_AGE_S
+                self._draw_panel(now)
+            case Epoch() if self._is_live_redraw_enabled:
                 self.progress.reset_epoch_progress(record)
+            case Epoch():  # programs read the plain lines, whose form depends only on the options
+                self.progress.reset_epoch_progress(msgspec.structs.replace(record, last_epoch=None))
             case Started():
                 self.progress, self._current_long_wait = RunProgress(self._job), None  # the run may have restarted
+                self._silent_hosts = ()
                 if record.directory != self.run_directory:
                     self.log(f"run {formatting.format_path_relative_to_cwd(Path(record.directory))}")
                 self.run_directory = record.directory
@@ -142,15 +179,20 @@ class Console:
                 if str(line).startswith(ALWAYS_SHOWN_PREFIXES):
                     new_screen(is_stderr=True).print(line, soft_wrap=True)
             return
+        had_panel = self._erase_panel()
         self._write_if_progress_drawn(ERASE_LINE)
         if self._shares_output_stream:
             self.end_partial_script_output_line()
         for line in lines:
             self._screen.print(line, soft_wrap=True)
         self._write_if_progress_drawn(self._drawn_progress_line)
+        if had_panel:
+            self._draw_panel(self._clock())
 
     def clear_progress_line(self) -> None:
-        """Erases the progress line, and stops drawing it."""
+        """Erases the progress line and the panel, and stops drawing them."""
+        self._erase_panel()
+        self._workers = ()
         self._write_if_progress_drawn(ERASE_LINE)
         self._drawn_progress_line, self._is_live_redraw_enabled = "", False
 
@@ -159,7 +201,9 @@ class Console:
             self._print_script_output("\n")
 
     def _draw_progress_if_due(self, now: float) -> None:
-        if now < self._next_redraw_time_s or self._is_quiet:
+        if now >= self._next_panel_time_s:
+            self._draw_panel(now)
+        if self._panel.is_drawn or now < self._next_redraw_time_s or self._is_quiet:
             return
         if self._unfinished_script_output_line and self._shares_output_stream:
             if not self._is_live_redraw_enabled or now < self._last_script_output_time_s + PLAIN_LINE_INTERVAL_S:
@@ -168,21 +212,56 @@ class Console:
         self._needs_redraw = False
         if self._is_live_redraw_enabled:
             self._next_redraw_time_s = now + REDRAW_INTERVAL_S
-            progress, width = self.progress.compute_progress_line_data(), self._screen.width - 1
-            line = (
-                format_waiting_progress(progress, self._current_long_wait, width)
-                if self._current_long_wait
-                else format_live_progress(progress, width)
-            )
             with self._screen.capture() as capture:
-                self._screen.print(line, end="")
+                self._screen.print(self._format_live_line(self._screen.width - 1), end="")
             self._drawn_progress_line = capture.get()
             self._write_if_progress_drawn(ERASE_LINE + self._drawn_progress_line)
         else:
             self._next_redraw_time_s = now + PLAIN_LINE_INTERVAL_S
             self._screen.print(format_plain_progress(self.progress.compute_progress_line_data()), soft_wrap=True)
 
+    def _format_live_line(self, width: int) -> Text:
+        progress = self.progress.compute_progress_line_data()
+        if self._current_long_wait:
+            return format_waiting_progress(progress, self._current_long_wait, width)
+        return format_live_progress(progress, width)
+
+    def _draw_panel(self, now: float) -> None:
+        """Draws the panel in place of the progress line. Erases it if it has no room, or would disturb the script."""
+        self._next_panel_time_s = now + REDRAW_INTERVAL_S
+        if not self._workers:
+            return
+        width, height = self._screen.size
+        is_prompting = self._has_script_text_at_cursor and not self._is_script_bar_open
+        is_current = self._panel_hidden_until_s <= now < self._workers_expiry_time_s
+        table = []
+        if is_current and not is_prompting and not is_background_job(self._screen.file):
+            workers = [
+                WorkerStatus(worker.rank, worker.host, "no answer")
+                if worker.host in self._silent_hosts and worker.state != "lost"
+                else worker
+                for worker in self._workers
+            ]
+            table = format_worker_table(workers, width=width - 1, height=min(height // 2, MAX_PANEL_LINES) - 1)
+        if not table:
+            self._erase_panel()
+            return
+        self._write_if_progress_drawn(ERASE_LINE)
+        self._drawn_progress_line, self._needs_redraw = "", False
+        self._panel.draw([self._format_live_line(width - 1), *table], keeps_cursor_row=self._has_script_text_at_cursor)
+
+    def _erase_panel(self) -> bool:
+        """Returns True if the panel was drawn."""
+        was_drawn = self._panel.is_drawn
+        self._panel.erase(keeps_cursor_row=self._has_script_text_at_cursor)
+        return was_drawn
+
+    @property
+    def _has_script_text_at_cursor(self) -> bool:
+        return self._shares_output_stream and bool(self._unfinished_script_output_line or self._is_script_bar_open)
+
     def _print_script_output(self, text: str) -> None:
+        had_panel = self._erase_panel()
         self._write_if_progress_drawn(ERASE_LINE)
         self._script_output_stream.write(text)
         self._script_output_stream.flush()
@@ -197,6 +276,12 @@ class Console:
                 max(self._next_redraw_time_s, self._last_script_output_time_s + HIDE_AFTER_TQDM_S),
             )
         self._write_if_progress_drawn(self._drawn_progress_line)
+        _, newline, last_line = text.rpartition("\n")
+        self._is_script_bar_open = "\r" in last_line or (self._is_script_bar_open and not newline)
+        if self._shares_output_stream and _CURSOR_MOVE_PATTERN.search(text):
+            self._panel_hidden_until_s = self._last_script_output_time_s + PLAIN_LINE_INTERVAL_S
+        if had_panel:
+            self._draw_panel(self._last_script_output_time_s)
 
     def _write_if_progress_drawn(self, text: str) -> None:
         if self._drawn_progress_line:
@@ -251,11 +336,7 @@ def format_live_progress(progress: ProgressLineData, width: int) -> Text:
     for items in (fullest, shorter):
         bar_width = min(BAR_WIDTH, free_width - 1 - len(items))
         if progress.fraction_done is not None and bar_width >= BAR_WIDTH // 2:
-            halves = round(progress.fraction_done * bar_width * 2)
-            full = "━" * (halves // 2) + "╸" * (halves % 2)
-            # The unfinished part of the bar is drawn thinner, so that the two parts differ even without colours
-            rest = "─" * (bar_width - len(full))
-            line.append(f" {full}", style="not bold cyan").append(rest, style="not bold bright_black")
+            line.append(" ").append(format_bar(progress.fraction_done, bar_width, "cyan"))
             break
     else:
         items = next((items for items in (fullest, shorter) if len(items) <= free_width), shortest)

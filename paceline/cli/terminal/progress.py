@@ -9,12 +9,14 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from statistics import median
 
 from paceline.config import Job
 from paceline.events import Epoch, Metric, is_after_epoch
 
 SPEED_WINDOW_S = 8.0  # the progress line shows the mean speed over this many seconds
 WARM_UP_STEPS = 5  # number of first steps that count as warm-up: they allocate memory and compile code
+_NUM_TIMED_EPOCHS = 3  # an epoch to come is taken to last as long as the median of this many recent ones
 LOSS_EMA_DECAY = 0.95  # decay of the loss's exponential moving average, which the progress line shows
 
 
@@ -51,6 +53,10 @@ class RunProgress:
         self.num_parameters = 0  # total number of parameters of the models that the script passed to ``run.wrap``
         self._epoch, self._epoch_steps_done = int(not job.is_ddp_script), 0
         self._steps_per_epoch: int | None = None
+        self._job_max_epochs = job.epochs
+        self._last_epoch_record: Epoch | None = None
+        self._recent_epoch_times_s = deque[float](maxlen=_NUM_TIMED_EPOCHS)  # each with its evaluation
+        self._num_epoch_records, self._has_last_epoch_moved = 0, False
         # Number of this epoch's samples that were trained on before the run resumed. Reset to 0 once they are counted
         # as finished steps.
         self._epoch_samples_before_resume = 0
@@ -72,6 +78,16 @@ class RunProgress:
     def reset_epoch_progress(self, record: Epoch) -> None:
         self._epoch, self._steps_per_epoch, self._epoch_steps_done = record.epoch, record.steps, 0
         self._epoch_samples_before_resume = record.samples_done
+        previous, self._last_epoch_record = self._last_epoch_record, record
+        self._num_epoch_records += 1
+        # The first epoch is not timed: it includes the warm-up, or is the rest of an epoch before a resume.
+        if previous is not None and self._num_epoch_records > 2 and record.epoch == previous.epoch + 1:
+            self._recent_epoch_times_s.append(record.time_s - previous.time_s)
+        # If the script's last epoch moves, its loop does not count epochs: it may train twice in each iteration.
+        if previous is not None and previous.last_epoch not in (None, previous.epoch, record.last_epoch):
+            self._has_last_epoch_moved = True
+        limits = (self._job_max_epochs, None if self._has_last_epoch_moved else record.last_epoch)
+        self._max_epochs = min((limit for limit in limits if limit is not None), default=None)
 
     def add_metric(self, metric: Metric) -> None:
         self._latest_logged_values |= metric.values
@@ -117,8 +133,8 @@ class RunProgress:
         eta_s, is_epoch_eta = None, False
         if total is not None and steps_per_s > 0:
             epoch_remaining = max(total - done, 0)
-            remaining = self._remaining_steps_per_limit(epoch_remaining)
-            eta_s, is_epoch_eta = min(remaining, default=epoch_remaining) / steps_per_s, not remaining
+            remaining_s = self._remaining_s_per_limit(epoch_remaining, steps_per_s)
+            eta_s, is_epoch_eta = min(remaining_s, default=epoch_remaining / steps_per_s), not remaining_s
         self._recent_time_samples_steps.append((self._last_step_end_time_s, self._total_samples, self._step))
         while (
             len(self._recent_time_samples_steps) > 2
@@ -153,15 +169,16 @@ class RunProgress:
         """The fraction of time, 0 to 1, in which workers wait for each other or exchange gradients or parameters."""
         return self._total_wait_and_exchange_s / self._total_step_time_s if self._total_step_time_s > 0 else 0.0
 
-    def _remaining_steps_per_limit(self, epoch_remaining: int) -> list[int]:
-        """Returns the number of steps left until each limit that is set: --epochs and --steps. ``epoch_remaining``: the
-        steps left in the current epoch."""
-        remaining = []
+    def _remaining_s_per_limit(self, epoch_remaining: int, steps_per_s: float) -> list[float]:
+        """Returns the seconds left until each limit that is known: the last epoch, and --steps. ``epoch_remaining``:
+        the steps left in the current epoch."""
+        remaining_s = []
         if self._max_epochs is not None and self._steps_per_epoch is not None:
-            remaining.append(epoch_remaining + max(self._max_epochs - self._epoch, 0) * self._steps_per_epoch)
+            epoch_s = median(self._recent_epoch_times_s or [self._steps_per_epoch / steps_per_s])
+            remaining_s.append(epoch_remaining / steps_per_s + max(self._max_epochs - self._epoch, 0) * epoch_s)
         if self._max_steps is not None:
-            remaining.append(max(self._max_steps - self._step, 0))
-        return remaining
+            remaining_s.append(max(self._max_steps - self._step, 0) / steps_per_s)
+        return remaining_s
 
     def _bar_label_and_counts(self) -> tuple[str, int, int | None]:
         """Returns a label, the finished steps and the total steps. Counts the steps of the epoch, or of the whole run

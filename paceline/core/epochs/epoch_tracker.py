@@ -33,6 +33,7 @@ class EpochTracker(BatchTracker):
         super().__init__(components, epoch_barrier, membership)
         job = components.context.job
         self._workers_have_equal_lengths = job.data != "own" and job.assign in ("round_robin", "lease")
+        self._num_remaining_epochs: int | None = None  # after the latest loop, as the script's own loop shows
         # Loaders with an unfinished epoch in which this worker has a shard.
         self._loaders_with_unfinished_shard: set[int] = set()
         # Loops that the script has just left with ``break``: (loader, version counter of the gradients).
@@ -129,9 +130,14 @@ class EpochTracker(BatchTracker):
         self._context.channel.send(messages.UserNotice(text))
 
     def begin_loop(
-        self, loader: int, length: int | None, is_training: bool, grad_version: int
+        self,
+        loader: int,
+        length: int | None,
+        is_training: bool,
+        grad_version: int,
+        num_remaining_epochs: int | None = None,
     ) -> tuple[bool, int, bool]:
-        self._stored_variables.is_loop_starting = True
+        self._stored_variables.is_loop_starting, self._num_remaining_epochs = True, num_remaining_epochs
         try:
             return self._begin_loop(loader, length, is_training, grad_version)
         finally:
@@ -253,7 +259,7 @@ class EpochTracker(BatchTracker):
         if is_trained and not is_unsynced:
             epoch = self._progress.epoch = self._progress.to_global_epoch(loader, loader_epoch + 1)
             if self._rank == 0 and should_report:
-                self._context.channel.send(messages.EpochStarted(loader, epoch - 1, length))
+                self._context.channel.send(messages.EpochStarted(loader, epoch - 1, length, self._num_remaining_epochs))
         has_shard = self._epoch_sharding.assign_shard(
             loader, loader_epoch, is_training=latest.in_training_mode and is_trained and not is_unsynced
         )

@@ -24,6 +24,7 @@ from paceline.core.epochs.script_variables import ScriptVariables
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.process.script_signals import call_deferred_handlers
 from paceline.core.steps.sample_weights import gradient_versions
+from paceline.core.variables.epoch_loop import count_remaining_epochs
 from paceline.core.variables.stack_frames import is_in_next_without_stop_handler
 from paceline.protocol.loop_calls import LoopCalls
 from paceline.protocol.sharding import ShardAssignment
@@ -153,8 +154,9 @@ class ScriptLoopTracker:
         is_peek = self.script_variables is not None and self.script_variables.is_peek_in_first_epoch(loader)
         if is_training:
             self.leased_schedules.before_loop(loader, length)
+        num_remaining_epochs = count_remaining_epochs() if is_training else None
         is_real, self._batches_to_skip_by_loader[loader], self._is_leased_by_loader[loader] = (
-            self._loop_calls.begin_loop(loader, length, is_training and not is_peek, version)
+            self._loop_calls.begin_loop(loader, length, is_training and not is_peek, version, num_remaining_epochs)
         )
         self.leased_schedules.after_loop_start(loader, is_leased=self._is_leased_by_loader[loader])
         # If this worker has just joined the run, it has cleared a dummy batch's gradients.

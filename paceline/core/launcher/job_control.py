@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from types import FrameType
 
 from paceline.system.signals import handle_signals
@@ -16,6 +16,7 @@ def forward_ctrl_z(group: int) -> AbstractContextManager[None]:
 
     def pause(signum: int, frame: FrameType | None) -> None:
         os.killpg(group, signal.SIGSTOP)
+        _erase_terminal_below_cursor()
         signal.signal(signal.SIGTSTP, signal.SIG_DFL)
         os.kill(os.getpid(), signal.SIGTSTP)  # returns when the shell continues this process
         signal.signal(signal.SIGTSTP, pause)
@@ -24,3 +25,10 @@ def forward_ctrl_z(group: int) -> AbstractContextManager[None]:
     return (
         handle_signals([signal.SIGTSTP], pause) if signal.getsignal(signal.SIGTSTP) is signal.SIG_DFL else nullcontext()
     )
+
+
+def _erase_terminal_below_cursor() -> None:
+    """Erases the table of workers, over which the shell would print its prompt."""
+    if os.environ.get("TERM", "dumb") != "dumb" and (fd := next(filter(os.isatty, (1, 2)), None)) is not None:
+        with suppress(OSError):
+            os.write(fd, b"\x1b[J")

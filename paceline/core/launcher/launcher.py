@@ -31,6 +31,7 @@ from paceline.core.launcher.run_processes import FORKSERVER_KEY, RunProcesses
 from paceline.core.launcher.scale_handler import ScaleRequestValidator
 from paceline.core.launcher.shared_segments import SharedSegments
 from paceline.core.launcher.watchdog import DeadlockCheck, HangDetector, LongWaitDetector, ProcessKey
+from paceline.core.launcher.worker_monitor import WorkerMonitor
 from paceline.core.memory.channel import Channel
 from paceline.core.memory.process_lock import InterProcessLock
 from paceline.core.memory.run_state import RunState
@@ -50,6 +51,7 @@ _POLL_INTERVAL_S = 0.2  # time between two checks for Ctrl-C, output and stuck p
 # the hang timeout.
 _MAX_POLL_GAP_S = 0.5
 _RETRY_INTERVAL_S = 0.001
+_WORKER_STATUS_INTERVAL_S = 0.25
 _ABORT_GRACE_S = 2.0  # how long processes may take to stop after a failure, before they are killed
 _STOP_SERVERS_MESSAGE = messages.StopProcess("all workers have finished")  # makes parameter servers exit
 _INTERRUPTED_FAILURE = messages.ProcessFailed("Interrupted", "the run was asked to stop")
@@ -104,6 +106,10 @@ class Launcher:
         self._shared_segments = SharedSegments(run_state, lock)
         self._deadlock_check = DeadlockCheck(run_state, lock, is_ddp_script=job.is_ddp_script)
         self._long_wait_detector = LongWaitDetector(run_state)
+        self._worker_monitor = WorkerMonitor(
+            run_state, host="localhost" if job.engine == "local" else "", is_resumed=bool(config.resume_checkpoint)
+        )
+        self._next_worker_status_time_s = 0.0
         self._awaited_hosts = AwaitedHostsReader(reporter.directory) if job.engine == "ssh" else None
         self._hang_detector = HangDetector(run_state, job.hang_timeout, reporter.warn)
         logs, num_processes = reporter.directory / "logs", job.workers + job.servers + job.parties_here
@@ -169,10 +175,18 @@ class Launcher:
             self._control_socket.serve_pending_requests(self._handle_control_request)
         self._autotuner.tune_if_due(self._handle_control_request)
         self._reporter.show_new_rank0_output()
+        self._show_worker_statuses_if_due()
         self._handle_hangs_and_deadlocks()
         self._handle_stop_requests()
         if self._processes.is_past_kill_deadline:
             self._kill_all_processes()
+
+    def _show_worker_statuses_if_due(self) -> None:
+        now_s = time.monotonic()
+        if now_s >= self._next_worker_status_time_s and self._reporter.run_info.status == "running":
+            self._next_worker_status_time_s = now_s + _WORKER_STATUS_INTERVAL_S
+            alive, totals = self._processes.live_pid_by_process, self._reporter.metrics_merger.time_breakdown_by_worker
+            self._reporter.show_worker_statuses(self._worker_monitor.poll_statuses(alive, totals, now_s))
 
     def _handle_process_messages(self, process_key: ProcessKey) -> None:
         for message, descriptors in self._processes.read_messages(process_key):
@@ -248,10 +262,11 @@ class Launcher:
                 self._reporter.metrics_merger.add_epoch_end_values(epoch, rank, loss, samples, values)
             case messages.ScaleRequest():
                 self._apply_scale_request(message)
-            case messages.EpochStarted(epoch=epoch_index, num_batches=steps):
+            case messages.EpochStarted(epoch=epoch_index, num_batches=steps, num_remaining_epochs=remaining):
                 self._scale_handler.current_epoch = epoch_index + 1
                 self._scale_handler.has_sharded_stream = READ_BY_SHARD in self._run_state.stream_readings
-                self._reporter.write(events.Epoch(self._reporter.elapsed_s(), epoch_index + 1, steps))
+                last_epoch = None if remaining is None else epoch_index + 1 + remaining
+                self._reporter.write(events.Epoch(self._reporter.elapsed_s(), epoch_index + 1, steps, 0, last_epoch))
             case messages.Interrupt(num_ctrl_c_presses=num_requests):
                 self._stop_workers_on_interrupt(num_requests)
             case _:

@@ -156,6 +156,11 @@ class RunReporter(RunRecorder):
         ):
             self.write(events.Output(text))
 
+    def show_worker_statuses(self, statuses: events.WorkerStatuses) -> None:
+        """Does nothing while many records wait to be printed, as on a terminal that Ctrl-S has stopped."""
+        if self._print_queue.qsize() < _MAX_QUEUED_RECORDS:
+            self.write(statuses)
+
     @property
     def trained_s(self) -> float:
         """Seconds since the first batch began; 0 if no step was finished."""

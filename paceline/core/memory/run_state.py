@@ -34,6 +34,7 @@ COLLECTIVES_LOADER_ID = MAX_LOADERS - 1
 # Values of ``RunState.wait_reasons``, which say what a process waits for. In order: other workers or servers, the
 # worker that it serves, its pipeline stages, another data owner's process (vertical federated learning).
 AWAITS_PEERS, AWAITS_SERVED_WORKER, AWAITS_STAGES, AWAITS_PARTY = 1, 2, 3, 4
+AWAITS_CONNECTION = 5  # a proxy waits for its worker to connect
 _CACHE_LINE_WORDS = 8  # words in a cache line; each member's counter has its own cache line
 _NUM_SPINS = 40
 _ABORT_POLL_INTERVAL_S = 0.5  # a sleeping process checks for an abort at least this often, even if no process wakes it

@@ -25,7 +25,7 @@ import msgspec
 from paceline.core.checkpoint.script_state import LocalOptimizerState, ScriptState
 from paceline.core.data.seeds import seed_all
 from paceline.core.launcher.forked_process import ForkArguments, report_script_error_exit, use_worker_sys_path
-from paceline.core.memory.run_state import AWAITS_SERVED_WORKER
+from paceline.core.memory.run_state import AWAITS_CONNECTION
 from paceline.core.params.packing import TensorsByKey, unpack
 from paceline.core.process import process_context as contexts
 from paceline.core.process.process_context import ProcessContext
@@ -154,7 +154,7 @@ def _wait_for_worker(context: ProcessContext, inbox: TensorInbox, endpoints: Pro
     rank, timeout_s = context.rank, context.job.return_timeout
     is_restart = context.run_state.num_deaths[rank] > 0
     start_s, name, has_notified = time.monotonic(), endpoints.worker_display_name(rank), False
-    with context.run_state.report_waiting(AWAITS_SERVED_WORKER):
+    with context.run_state.report_waiting(AWAITS_CONNECTION):
         while True:
             event = poll_link_event(inbox, context.run_state)
             if isinstance(event, PeerConnected):

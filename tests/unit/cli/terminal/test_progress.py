@@ -111,3 +111,31 @@ def test_values_logged_after_epoch_are_shown_but_not_counted() -> None:
     assert after.loss is not None
     assert before.loss is not None
     assert after.loss < before.loss
+
+
+@pytest.mark.parametrize(
+    ("epochs", "label", "eta_s"), [(None, "epoch 1/3", 55), (2, "epoch 1/2", 35), (9, "epoch 1/3", 55)]
+)
+def test_run_ends_at_earlier_of_script_loop_and_option(epochs: int | None, label: str, eta_s: float) -> None:
+    progress = RunProgress(Job("train", epochs=epochs))
+    progress.reset_epoch_progress(Epoch(0.0, 1, 200, last_epoch=3))
+    feed_steps(progress, 1, 50)
+    standing = progress.compute_progress_line_data()
+    assert (standing.label, standing.eta_s, standing.is_epoch_eta) == (label, pytest.approx(eta_s), False)
+
+
+def test_script_loop_that_trains_twice_per_iteration_gives_no_run_eta() -> None:
+    progress = RunProgress(Job("train"))
+    for epoch, last_epoch in ((1, 5), (2, 6), (3, 6)):
+        progress.reset_epoch_progress(Epoch(0.0, epoch, 200, last_epoch=last_epoch))
+    feed_steps(progress, 1, 50)
+    standing = progress.compute_progress_line_data()
+    assert (standing.label, standing.is_epoch_eta) == ("epoch 3", True)
+
+
+def test_eta_includes_time_between_epochs() -> None:
+    progress = RunProgress(Job("train", epochs=5))
+    for epoch, time_s in ((1, 0.0), (2, 90.0), (3, 120.0)):  # an epoch trains for 20 s, and evaluates for 10 s
+        progress.reset_epoch_progress(Epoch(time_s, epoch, 200))
+    feed_steps(progress, 1, 50)
+    assert progress.compute_progress_line_data().eta_s == pytest.approx(15 + 2 * 30)

@@ -1,0 +1,61 @@
+"""Keeps some lines on a terminal below its cursor, and redraws them in place.
+
+The cursor stays where the next output goes. So to erase the panel takes no count of its rows, which would be wrong
+after the terminal has rewrapped them in a narrower window, or has echoed a key.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from typing import TextIO
+
+from rich.console import Console as Screen
+from rich.text import Text
+
+_NEXT_ROW = "\x1bD"  # scrolls in the last row, as a newline does, but stays in the column
+_SAVE_CURSOR, _RESTORE_CURSOR = "\x1b7", "\x1b8"  # with the colours
+_WRAP_OFF, _WRAP_ON = "\x1b[?7l", "\x1b[?7h"
+_RESET_COLOURS, _ERASE_RIGHT, _ERASE_ROW, _ERASE_BELOW = "\x1b[0m", "\x1b[K", "\x1b[2K", "\x1b[J"
+
+
+class Panel:
+    def __init__(self, screen: Screen) -> None:
+        self._screen = screen
+        self.is_drawn = False
+
+    def draw(self, lines: Sequence[Text], *, keeps_cursor_row: bool) -> None:
+        """Replaces the panel's lines, which must be fewer than the terminal's rows. ``keeps_cursor_row``: True if the
+        cursor's row has text of the script."""
+        if not keeps_cursor_row:
+            self._write(_ERASE_RIGHT)  # the Enter key moves the cursor onto the panel's first line
+        rows = "".join(f"{_NEXT_ROW}\r{_ERASE_ROW}{self._render(line)}" for line in lines)
+        make_room = f"{_NEXT_ROW * len(lines)}\x1b[{len(lines)}A"  # a saved position would not follow a scroll
+        self._write(
+            f"{make_room}{_SAVE_CURSOR}{_RESET_COLOURS}{_WRAP_OFF}{rows}{_ERASE_BELOW}{_WRAP_ON}{_RESTORE_CURSOR}"
+        )
+        self.is_drawn = True
+
+    def erase(self, *, keeps_cursor_row: bool) -> None:
+        """Without ``keeps_cursor_row``, also erases what the terminal has echoed in the cursor's row, such as ^C."""
+        if self.is_drawn:
+            erase = f"\r{_ERASE_BELOW}"
+            self._write(f"{_SAVE_CURSOR}{_NEXT_ROW}{erase}{_RESTORE_CURSOR}" if keeps_cursor_row else erase)
+            self.is_drawn = False
+
+    def _render(self, line: Text) -> str:
+        with self._screen.capture() as capture:
+            self._screen.print(line, end="", soft_wrap=True)
+        return capture.get()
+
+    def _write(self, text: str) -> None:
+        self._screen.file.write(text)
+        self._screen.file.flush()
+
+
+def is_background_job(terminal: TextIO) -> bool:
+    """True if another program, such as the shell after ``bg``, owns the terminal."""
+    try:
+        return os.tcgetpgrp(terminal.fileno()) != os.getpgrp()
+    except OSError:  # it is not this process's controlling terminal
+        return False

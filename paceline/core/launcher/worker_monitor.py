@@ -1,0 +1,112 @@
+"""Finds each worker's state, speed and share of waiting, for the progress display.
+
+Reads only what workers publish anyway, their step metrics and the shared run state, so it adds nothing to a step.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Collection, Mapping
+from dataclasses import replace
+
+from paceline.core.launcher.watchdog import ProcessKey
+from paceline.core.memory.run_state import AWAITS_CONNECTION, AWAITS_PEERS, RunState
+from paceline.core.steps.metrics import TimeBreakdown
+from paceline.events import WorkerState, WorkerStatus, WorkerStatuses
+from paceline.protocol.sync_steps import EXITED, RESTARTING
+
+WINDOW_S = 4.0  # speeds and shares of waiting are means over this many seconds, and over at least one step
+_REPORT_DELAY_S = 1.0  # how late a step's metrics may arrive before the worker counts as taking no steps
+_MOSTLY_WAITING = 0.5  # a worker with short steps "waits" if it waits for more than this fraction of its time
+
+
+class WorkerMonitor:
+    """``host``: the machine of all workers; "" if they may be on other machines. ``is_resumed``: True if the workers
+    begin by replaying the epochs before a checkpoint."""
+
+    def __init__(self, run_state: RunState, *, host: str, is_resumed: bool) -> None:
+        self._run_state, self._host = run_state, host
+        self._first_state: WorkerState = "catches up" if is_resumed else "starts"
+        self._recent_steps_by_rank = defaultdict[int, _RecentSteps](_RecentSteps)
+
+    def poll_statuses(
+        self, alive: Collection[ProcessKey], totals_by_rank: Mapping[int, TimeBreakdown], now_s: float
+    ) -> WorkerStatuses:
+        """Returns the status of each worker but those that were scaled away. Call this several times a second.
+        ``totals_by_rank``: the sums of the metrics that each worker has reported."""
+        statuses = []
+        for rank in range(self._run_state.rank_limit):
+            is_alive, recent_steps = ("worker", rank) in alive, self._recent_steps_by_rank[rank]
+            recent_steps.update(totals_by_rank.get(rank, TimeBreakdown()), now_s)
+            if self._run_state.leaving[rank] and not is_alive:
+                continue
+            if (state := self._state_outside_training(rank, is_alive=is_alive)) is not None:
+                recent_steps.forget(now_s)
+                statuses.append(WorkerStatus(rank, self._host, state))
+            else:
+                statuses.append(self._training_status(rank, recent_steps, now_s))
+        return WorkerStatuses(tuple(statuses))
+
+    def _state_outside_training(self, rank: int, *, is_alive: bool) -> WorkerState | None:
+        """Returns None if the worker takes part in training."""
+        run_state = self._run_state
+        is_rejoining = (
+            run_state.joining[rank]
+            or run_state.worker_state[rank] == RESTARTING
+            or run_state.num_deaths[rank] > run_state.reconciled_deaths[rank]
+        )
+        if run_state.permanently_lost[rank]:
+            return "lost"
+        if run_state.worker_state[rank] == EXITED and not is_rejoining:
+            return "done"
+        if not is_alive:
+            return "lost"
+        if run_state.wait_reasons[rank] == AWAITS_CONNECTION:
+            return "lost" if run_state.num_deaths[rank] and not run_state.joining[rank] else "starts"
+        return "catches up" if is_rejoining else None
+
+    def _training_status(self, rank: int, recent_steps: _RecentSteps, now_s: float) -> WorkerStatus:
+        is_waiting, recent = self._run_state.wait_reasons[rank] == AWAITS_PEERS, recent_steps.sums
+        state: WorkerState = "waits" if is_waiting else "computes"
+        seconds = recent.busy_s + recent.waiting_s
+        if not recent.steps or seconds <= 0:
+            is_starting = not (is_waiting or recent_steps.has_stepped or self._run_state.num_deaths[rank])
+            return WorkerStatus(rank, self._host, self._first_state if is_starting else state)
+        step_s = seconds / recent.steps
+        overdue_s = now_s - recent_steps.last_report_s - 2 * step_s - _REPORT_DELAY_S
+        if overdue_s > 0:  # the worker evaluates, hangs, or waits for one that does
+            waiting = (recent.waiting_s + overdue_s * is_waiting) / (seconds + overdue_s)
+            return WorkerStatus(rank, self._host, state, waiting=waiting)
+        waiting = recent.waiting_s / seconds
+        if step_s < _REPORT_DELAY_S:  # the state of the moment would flicker
+            state = "waits" if waiting > _MOSTLY_WAITING else "computes"
+        return WorkerStatus(rank, self._host, state, recent.samples / seconds, recent.steps / seconds, waiting)
+
+
+class _RecentSteps:
+    """The metrics that one worker has reported in the ``WINDOW_S`` before its last report."""
+
+    def __init__(self) -> None:
+        self._times_and_totals = deque([(0.0, TimeBreakdown())])
+
+    def update(self, totals: TimeBreakdown, now_s: float) -> None:
+        history = self._times_and_totals
+        if totals.steps != history[-1][1].steps:
+            history.append((now_s, replace(totals)))
+            while len(history) > 2 and history[1][0] <= now_s - WINDOW_S:
+                history.popleft()
+
+    def forget(self, now_s: float) -> None:
+        self._times_and_totals = deque([(now_s, self._times_and_totals[-1][1])])
+
+    @property
+    def sums(self) -> TimeBreakdown:
+        return self._times_and_totals[-1][1] - self._times_and_totals[0][1]
+
+    @property
+    def last_report_s(self) -> float:
+        return self._times_and_totals[-1][0]
+
+    @property
+    def has_stepped(self) -> bool:
+        return self._times_and_totals[-1][1].steps > 0

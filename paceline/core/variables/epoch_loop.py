@@ -1,0 +1,35 @@
+"""Reads from the script's stack how many epochs it has left, so that the progress display can show the run's ETA."""
+
+from __future__ import annotations
+
+import inspect
+
+from paceline.core.variables.iterator_positions import nested_iterators
+from paceline.core.variables.loop_positions import is_fetching_in_for_loop
+from paceline.core.variables.stack_frames import loop_iterators, user_scopes_on_stack
+
+_RANGE_ITERATOR: type = type(iter(range(0)))
+_MAX_EPOCHS = 100_000  # a longer range stands for "until the script breaks"
+
+
+def count_remaining_epochs() -> int | None:
+    """Returns how many epochs follow the one that begins now. Call this while the script fetches its first batch.
+
+    Returns None unless the script's ``for`` loop over the batches is inside exactly one other ``for`` loop, over a
+    ``range``. Either may be wrapped, as by ``enumerate`` or tqdm, and they may be in different functions.
+    """
+    scopes = user_scopes_on_stack()
+    frames = [scope.frame for scope in scopes.values() if scope.frame is not None]
+    # A generator may fetch batches for a loop that counts steps, not epochs.
+    if not is_fetching_in_for_loop(scopes) or any(frame.f_code.co_flags & inspect.CO_GENERATOR for frame in frames):
+        return None
+    iterators = [iterator for frame in frames for iterator in loop_iterators(frame)]
+    if len(iterators) != 2:
+        return None
+    *wrappers, innermost = nested_iterators(iterators[0])
+    # Others, such as ``islice`` and ``filter``, may leave out items of the range.
+    keeps_all_items = all(type(wrapper) is enumerate or inspect.isgenerator(wrapper) for wrapper in wrappers)
+    if type(innermost) is not _RANGE_ITERATOR or not keeps_all_items:
+        return None
+    remaining = innermost.__length_hint__()
+    return remaining if remaining < _MAX_EPOCHS else None
