@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import re
-from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from paceline.core.process.entrypoint import MODULE_FLAG, Script
-from paceline.core.process.script_source import files_run_by_import, find_script_file, parse_source
+from paceline.core.process.script_source import files_run_by_import, find_script_file, walk_modules
 
 _ARG_PARSER_PATTERN = re.compile(
     rb"\bargv\b|argparse|Parser\b|parse_args|"
@@ -28,26 +28,13 @@ def possible_option_names(program: Script) -> set[str]:
 
 def literals_and_names_by_file(program: Script) -> dict[Path, set[str]]:
     """Maps the script's file, and each module that it imports from its own directory, to the string constants,
-    parameter names and annotated names in that file."""
+    parameter names and annotated names in that file. In a large project, the farthest modules have no words."""
     main = find_script_file(program)
     if main is None:
         return {}
     directory = Path.cwd() if str(program.path) == MODULE_FLAG else main.parent
-    file_words: dict[Path, set[str]] = {}
-    files = [main]
-    while files:
-        file = files.pop()
-        if file in file_words:
-            continue
-        file_words[file] = set()
-        with suppress(OSError):
-            source = parse_source(file, file.read_bytes())
-            file_words[file] = source.string_literals | source.declared_names
-            files += [
-                *source.relative_import_files,
-                *(module_file for name in source.imports for module_file in files_run_by_import(directory, name)),
-            ]
-    return file_words
+    sources = walk_modules([main], partial(files_run_by_import, directory))
+    return {file: {*source.string_literals, *source.declared_names} for file, source in sources.items()}
 
 
 def script_reads_arguments(program: Script) -> bool:

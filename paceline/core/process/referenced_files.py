@@ -6,14 +6,14 @@ from __future__ import annotations
 import os
 import re
 import sys
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import islice, product
 from pathlib import Path
 
 from paceline.core.process.entrypoint import MODULE_FLAG, Script
-from paceline.core.process.script_source import files_run_by_import, parse_source
+from paceline.core.process.script_source import files_run_by_import, is_paceline_module, parse_source
 from paceline.core.process.user_traceback import is_user_file
 from paceline.system.filesystem_sandbox import is_system_path
 
@@ -57,7 +57,7 @@ class _FileSearch:
             *(Path(entry).absolute() for entry in sys.path if entry and _is_user_path(Path(entry))),
         }
         self._imported_module_names = set[str]()
-        self._tried_root_import_pairs = set[tuple[Path, str]]()  # pairs of a root and an import
+        self._tried_names_by_root = defaultdict[Path, set[str]](set)  # the imports that were looked for in each root
         self._candidate_file_names = set[str]()  # all strings that may be names of files or modules
         self._pending_paths = deque[Path]()  # existing files and directories that these strings name
         self._has_dynamic_imports = False  # True if a module calls ``importlib.import_module``
@@ -71,12 +71,20 @@ class _FileSearch:
                 if (content := self._add_file(file)) is not None:
                     pending += sorted(self._scan_module(file, content))
             names = self._imported_module_names | set(filter(self._may_be_module_name, self._candidate_file_names))
-            pairs = sorted(set(product(self._import_roots, names)) - self._tried_root_import_pairs)
-            if not pairs:
+            # Workers have imported paceline before the script runs, so a clone beside the script is not used.
+            names -= set(filter(is_paceline_module, names))
+            pairs = [
+                (root, name)
+                for root in sorted(self._import_roots)
+                for name in sorted(names - self._tried_names_by_root[root])
+            ]
+            if not pairs or len(self.file_contents) >= MAX_FILES:
                 return
-            self._tried_root_import_pairs.update(pairs)
             for root, name in pairs:
-                pending += filter(_is_user_path, files_run_by_import(root, name))
+                self._tried_names_by_root[root].add(name)
+                pending += filter(
+                    _is_user_path, (file for file in files_run_by_import(root, name) if file not in self.file_contents)
+                )
                 # As in import_module(f"models.{name}").
                 if self._has_dynamic_imports and name not in self._imported_module_names:
                     pending += filter(_is_user_path, sorted(root.joinpath(*name.split(".")).glob("*.py")))
@@ -130,7 +138,7 @@ class _FileSearch:
 
     def _scan_module(self, file: Path, content: bytes) -> set[Path]:
         """Records what a Python file mentions. Returns the files of its relative imports."""
-        source = parse_source(file, content)
+        source = parse_source(content)
         directories = {
             self._script_directory,
             *(file.resolve().parents[:_MAX_PARENT_DIRECTORIES] if b"__file__" in content else ()),
@@ -141,7 +149,7 @@ class _FileSearch:
             self._import_roots.update(filter(os.path.isdir, (Path.cwd(), *directories, *paths)))
         self._imported_module_names |= source.imports
         self._has_dynamic_imports |= _DYNAMIC_IMPORT_PATTERN.search(content) is not None
-        return source.relative_import_files
+        return source.relative_import_files(file)
 
     def _add_candidate_names(self, strings: Iterable[str], directories: set[Path]) -> list[Path]:
         """Records strings. Returns the files and directories that they name, in ``directories`` or the current

@@ -4,38 +4,101 @@ from __future__ import annotations
 
 import ast
 import os
+import re
 import sys
 import warnings
-from collections.abc import Collection, Iterator, Sequence
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
+from functools import lru_cache
 from itertools import accumulate
 from pathlib import Path
 
 from paceline.core.process.entrypoint import MODULE_FLAG, Script
+
+# A search parses this many bytes in full, the script's nearest modules first. Of the other modules it parses only the
+# import statements: a large package, beside the script or installed with ``pip install -e``, would take many seconds.
+MAX_FULLY_PARSED_BYTES = 1_000_000
+_IMPORT_STATEMENT_PATTERN = re.compile(
+    rb"^[ \t]*((?:from[ \t]+[\w.]+[ \t]+)?import\b[ \t]*(?:\([^)]*\)|(?:.*\\\r?\n)*.*))", re.MULTILINE
+)
+_MAX_CACHED_SOURCES = 4096
+_WALKED_NODE_TYPES = frozenset(
+    kind for kind in vars(ast).values() if isinstance(kind, type) and issubclass(kind, ast.AST)
+) - {ast.Name, ast.Load, ast.Store}
 
 
 @dataclass(frozen=True)
 class ParsedSource:
     """What a Python file mentions, also inside functions. ``declared_names``: its parameters and annotated names."""
 
-    string_literals: set[str] = field(default_factory=set)
-    declared_names: set[str] = field(default_factory=set)
-    imports: set[str] = field(default_factory=set)  # dotted names; ``from a import b`` gives "a.b"
-    relative_import_files: set[Path] = field(default_factory=set)  # the files that ``from . import b`` runs
-    attributes: set[str] = field(default_factory=set)  # of imports; ``from a import b as c; c.d`` gives "a.b.d"
+    string_literals: frozenset[str] = frozenset()
+    declared_names: frozenset[str] = frozenset()
+    imports: frozenset[str] = frozenset()  # dotted names; ``from a import b`` gives "a.b"
+    relative_imports: frozenset[tuple[int, str]] = frozenset()  # ``from ..a import b`` gives (2, "a.b")
+    attributes: frozenset[str] = frozenset()  # of imports; ``from a import b as c; c.d`` gives "a.b.d"
+
+    def relative_import_files(self, file: Path) -> set[Path]:
+        """Returns the files that the relative imports run, if this is the source of ``file``."""
+        parents = [*file.parents]
+        return {
+            imported
+            for level, name in self.relative_imports
+            if level <= len(parents)
+            for imported in files_run_by_import(parents[level - 1], name)
+        }
 
 
-def parse_source(file: Path, content: bytes) -> ParsedSource:
-    """Returns what the Python file mentions; nothing if it has a syntax error."""
-    source = ParsedSource()
+def walk_modules(files: Iterable[Path], find_files: Callable[[str], Iterable[Path]]) -> dict[Path, ParsedSource]:
+    """Parses these files and all that they import, within ``MAX_FULLY_PARSED_BYTES``. ``find_files``: returns the files
+    to read for an absolute import; it is not asked for paceline, whose clone may be the script's directory."""
+    sources, pending, seen_names, parsed_bytes = dict[Path, ParsedSource](), deque(files), set[str](), 0
+    while pending:
+        if (file := pending.popleft()) in sources:
+            continue
+        sources[file] = ParsedSource()
+        with suppress(OSError):
+            content = file.read_bytes()
+            is_in_budget = parsed_bytes < MAX_FULLY_PARSED_BYTES
+            source = sources[file] = parse_source(content) if is_in_budget else _parse_imports(content)
+            parsed_bytes += len(content)
+            pending += sorted(source.relative_import_files(file))
+            for name in sorted(source.imports - seen_names):
+                pending += () if is_paceline_module(name) else find_files(name)
+            seen_names |= source.imports
+    return sources
+
+
+def is_paceline_module(name: str) -> bool:
+    return name.partition(".")[0] == "paceline" and not name.startswith("paceline.examples.")
+
+
+@lru_cache(_MAX_CACHED_SOURCES)  # several searches read the same files before a run starts
+def parse_source(content: bytes) -> ParsedSource:
+    """Returns what a Python file mentions; nothing if it has a syntax error."""
+    return _collect_mentions(_parse_statements(content))
+
+
+@lru_cache(_MAX_CACHED_SOURCES)
+def _parse_imports(content: bytes) -> ParsedSource:
+    """Returns the imports that begin a line, which may also be a line of a string."""
+    texts = dict.fromkeys(_IMPORT_STATEMENT_PATTERN.findall(content))
+    return _collect_mentions(statement for text in texts for statement in _parse_statements(text))
+
+
+def _parse_statements(content: bytes) -> list[ast.stmt]:
     try:
         with warnings.catch_warnings(action="ignore"):  # Python warns again when it runs the file
-            tree = ast.parse(content)
+            return ast.parse(content).body
     except (SyntaxError, ValueError, RecursionError):
-        return source
+        return []
+
+
+def _collect_mentions(statements: Iterable[ast.stmt]) -> ParsedSource:
+    strings, declared_names, imports, relative_imports = set[str](), set[str](), set[str](), set[tuple[int, str]]()
     imports_by_variable, attributes = dict[str, str](), set[tuple[str, str]]()
-    for node in ast.walk(tree):
+    for node in _walk_without_names(statements):
         match node:
             case ast.Attribute(value=value, attr=path):
                 while isinstance(value, ast.Attribute):
@@ -43,26 +106,35 @@ def parse_source(file: Path, content: bytes) -> ParsedSource:
                 if isinstance(value, ast.Name):
                     attributes.add((value.id, path))
             case ast.Constant(value=str(text)):
-                source.string_literals.add(text)
+                strings.add(text)
             case ast.arg(arg=name) | ast.AnnAssign(target=ast.Name(id=name)):
-                source.declared_names.add(name)
+                declared_names.add(name)
             case ast.Import(names=names):
-                source.imports.update(alias.name for alias in names)
+                imports.update(alias.name for alias in names)
                 for alias in names:
                     package = alias.name.partition(".")[0]
                     imports_by_variable[alias.asname or package] = alias.name if alias.asname else package
             case ast.ImportFrom(module=module, names=names, level=0):
-                source.imports.update(f"{module}.{alias.name}" for alias in names)
+                imports.update(f"{module}.{alias.name}" for alias in names)
                 imports_by_variable |= {alias.asname or alias.name: f"{module}.{alias.name}" for alias in names}
-            case ast.ImportFrom(module=module, names=names, level=level) if level <= len(file.parents):
-                for alias in names:
-                    source.relative_import_files.update(
-                        files_run_by_import(file.parents[level - 1], f"{module or ''}.{alias.name}")
-                    )
-    source.attributes.update(
-        f"{imports_by_variable[variable]}.{path}" for variable, path in attributes if variable in imports_by_variable
+            case ast.ImportFrom(module=module, names=names, level=level):
+                relative_imports.update((level, f"{module or ''}.{alias.name}") for alias in names)
+    used = (f"{imports_by_variable[name]}.{path}" for name, path in attributes if name in imports_by_variable)
+    return ParsedSource(
+        frozenset(strings), frozenset(declared_names), frozenset(imports), frozenset(relative_imports), frozenset(used)
     )
-    return source
+
+
+def _walk_without_names(statements: Iterable[ast.stmt]) -> list[ast.AST]:
+    """Like ``ast.walk``, but faster: leaves out variables and their load and store markers, which are most nodes."""
+    nodes: list[ast.AST] = [*statements]
+    for node in nodes:  # the list grows meanwhile
+        for value in vars(node).values():
+            if type(value) is list:
+                nodes += [child for child in value if type(child) in _WALKED_NODE_TYPES]
+            elif type(value) in _WALKED_NODE_TYPES:
+                nodes.append(value)
+    return nodes
 
 
 def find_imported_names(program: Script, libraries: Collection[str]) -> set[str]:
@@ -85,19 +157,8 @@ def find_imported_names(program: Script, libraries: Collection[str]) -> set[str]
         is_main_package = package == module.partition(".")[0]
         return [file for file in files if is_main_package or not {"site-packages", "dist-packages"} & {*file.parts}]
 
-    names, attributes = {module} - {""}, set[str]()
-    pending, visited = [main, *(find_own_files(module) if module else ())], set[Path]()
-    while pending:
-        if (file := pending.pop()) in visited:
-            continue
-        visited.add(file)
-        with suppress(OSError):
-            source = parse_source(file, file.read_bytes())
-            pending += source.relative_import_files
-            pending += (own_file for name in source.imports - names for own_file in find_own_files(name))
-            names |= source.imports
-            attributes |= source.attributes
-    return names | attributes
+    sources = walk_modules([main, *(find_own_files(module) if module else ())], find_own_files).values()
+    return ({module} - {""}).union(*(source.imports | source.attributes for source in sources))
 
 
 def _find_files_on_python_path(name: str) -> list[Path]:
@@ -116,10 +177,11 @@ def _find_files_on_python_path(name: str) -> list[Path]:
 
 def files_run_by_import(directory: Path, name: str) -> Iterator[Path]:
     """Yields the files in ``directory`` that ``import NAME`` runs."""
+    path = str(directory)  # a large project has tens of thousands of imports, for which ``Path`` is too slow
     for part in filter(None, name.split(".")):
-        yield from filter(os.path.isfile, (directory / f"{part}.py", directory / part / "__init__.py"))
-        directory /= part
-        if not os.path.isdir(directory):
+        path = f"{path}/{part}"
+        yield from map(Path, filter(os.path.isfile, (f"{path}.py", f"{path}/__init__.py")))
+        if not os.path.isdir(path):
             return
 
 

@@ -4,9 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from paceline.cli.parsing.script_inspection import possible_option_names
+from paceline.cli.parsing.script_inspection import literals_and_names_by_file, possible_option_names
 from paceline.core.process.entrypoint import Script
-from paceline.core.process.script_source import find_script_file
+from paceline.core.process.file_snapshot import take_file_snapshot
+from paceline.core.process.script_source import MAX_FULLY_PARSED_BYTES, find_imported_names, find_script_file
 
 
 @pytest.fixture(autouse=True)
@@ -66,3 +67,24 @@ def test_module_is_located_without_import(workdir: Path, script: str, file: str 
     path, *args = script.split()
     found = find_script_file(Script(Path(path), tuple(args)))
     assert found == (None if file is None else workdir / file)
+
+
+def test_clone_of_paceline_beside_script_is_not_read(workdir: Path) -> None:
+    Path("paceline").mkdir()
+    Path("paceline/__init__.py").write_text("")
+    Path("train.py").write_text("import paceline")
+    script = Script(Path("train.py"), ())
+    assert [*literals_and_names_by_file(script)] == [workdir / "train.py"]
+    assert [*take_file_snapshot(script).contents] == [str(workdir / "train.py")]
+
+
+def test_only_imports_are_read_from_far_modules_of_large_project() -> None:
+    Path("train.py").write_text("import large")
+    Path("large.py").write_text("import far; '--near'\n#" + "x" * MAX_FULLY_PARSED_BYTES)
+    Path("far.py").write_text(
+        "'--far'\ndef f():\n    from tools import (\n  flags,\n)\nimport a, \\\n torch.distributed"
+    )
+    script = Script(Path("train.py"), ())
+    assert [file.name for file in literals_and_names_by_file(script)] == ["train.py", "large.py", "far.py", "flags.py"]
+    assert possible_option_names(script) == {"near"}
+    assert "torch.distributed" in find_imported_names(script, ["torch"])
