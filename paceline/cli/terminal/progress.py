@@ -110,6 +110,8 @@ class RunProgress:
                 self._epoch_samples_before_resume / metric.samples * (metric.step - self._step)
             )
             self._epoch_samples_before_resume = 0
+        if 0 < self._num_step_records < WARM_UP_STEPS:  # earlier warm-up steps would make the first ETAs far too long
+            self._recent_time_samples_steps = deque([(self._last_step_end_time_s, self._total_samples, self._step)])
         self._last_step_end_time_s, self._step = metric.time_s, metric.step
         self._total_samples += metric.samples
         self._bytes_sent += metric.bytes_sent

@@ -133,6 +133,13 @@ def test_script_loop_that_trains_twice_per_iteration_gives_no_run_eta() -> None:
     assert (standing.label, standing.is_epoch_eta) == ("epoch 3", True)
 
 
+def test_slow_second_step_does_not_lengthen_eta() -> None:
+    progress = RunProgress(Job("train", steps=110))
+    for step in range(1, 11):
+        progress.add_metric(metric(step, time_s=step / 10 + 6 * (step > 1)))
+    assert progress.compute_progress_line_data().eta_s == pytest.approx(10)
+
+
 def test_eta_includes_time_between_epochs() -> None:
     progress = RunProgress(Job("train", epochs=5))
     for epoch, time_s in ((1, 0.0), (2, 90.0), (3, 120.0)):  # an epoch trains for 20 s, and evaluates for 10 s
