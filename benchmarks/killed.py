@@ -1,11 +1,12 @@
 """Draws docs/killed.svg, an animation for the README: ``python -m benchmarks.killed``.
 
 Trains with ``paceline run --workers 3`` in a pseudo-terminal, and kills worker 1 with SIGKILL in the second epoch. The
-animation plays the terminal's screen at its real speed, from the first step on.
+animation plays the terminal's screen from the first step on. Draw it on an idle machine: it shows the run's speed.
 """
 
 from __future__ import annotations
 
+import argparse
 import json
 import os
 import signal
@@ -25,9 +26,10 @@ import pyte
 from benchmarks.pseudo_terminal import PseudoTerminal
 
 COMMAND = "paceline run --workers 3 train.py"
-EPOCHS, SAMPLES = 4, 19_200
+EPOCHS = 3
 COLUMNS, ROWS = 80, 24
 FRAME_S, HELD_S = 0.3, 4.0  # time between two frames, and for how long the last one stays
+MAX_PLAYED_S = 12.0  # a longer run is played faster
 CELL_WIDTH, CELL_HEIGHT, MARGIN = 9, 21, 18  # pixels
 TITLE = "Three workers train. One is killed, a new process takes its place and catches up, and the others train on."
 
@@ -38,9 +40,9 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 import paceline
 
-x = torch.randn({SAMPLES}, 20)
+x = torch.randn({{samples}}, 20)
 y = x[:, :5].argmax(1)
-model = nn.Sequential(nn.Linear(20, 1024), nn.ReLU(), nn.Linear(1024, 1024), nn.ReLU(), nn.Linear(1024, 5))
+model = nn.Sequential(nn.Linear(20, 768), nn.ReLU(), nn.Linear(768, 768), nn.ReLU(), nn.Linear(768, 5))
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.0001)
 loader = DataLoader(TensorDataset(x, y), batch_size=32, shuffle=True)
 run = paceline.init()
@@ -80,9 +82,9 @@ class Frame:
     rows: tuple[str, ...]
 
 
-def record(folder: Path) -> list[Frame]:
+def record(folder: Path, samples: int) -> list[Frame]:
     """Runs the training, and returns its screens from the first table of workers on."""
-    (folder / "train.py").write_text(SCRIPT)
+    (folder / "train.py").write_text(SCRIPT.format(samples=samples))
     shell = ["sh", "-c", f'echo "$ {COMMAND}"; exec "$0" -m {COMMAND}', sys.executable]
     frames, is_killed, is_running = list[Frame](), False, True
     with closing(PseudoTerminal(shell, folder, columns=COLUMNS, rows=ROWS)) as terminal:
@@ -91,16 +93,16 @@ def record(folder: Path) -> list[Frame]:
             is_due = now_s >= frames[-1].time_s + FRAME_S if frames else "samples/s  waiting" in text
             if is_due or not is_running or ("catches up" in text and "catches up" not in frames[-1].text):
                 frames.append(Frame(now_s, text, tuple(_draw_row(terminal.screen, row) for row in range(ROWS))))
-            if not is_killed and f"epoch 2/{EPOCHS} ━━━" in text:
+            if not is_killed and f"epoch 2/{EPOCHS} ━" in text:
                 processes = json.loads(next(folder.glob("runs/*/run.json")).read_text())["processes"]
                 pid = next(each["pid"] for each in processes if (each["role"], each["rank"]) == ("worker", 1))
                 os.kill(pid, signal.SIGKILL)
                 is_killed = True
         if terminal.process.returncode or not is_killed:
             sys.exit(f"the run failed, or ended before the kill:\n{terminal.text}")
-    samples = json.loads(next(folder.glob("runs/*/summary.json")).read_text())["samples"]
-    if samples != EPOCHS * SAMPLES:
-        sys.exit(f"the run counted {samples:,} samples instead of {EPOCHS * SAMPLES:,}")
+    counted = json.loads(next(folder.glob("runs/*/summary.json")).read_text())["samples"]
+    if counted != EPOCHS * samples:
+        sys.exit(f"the run counted {counted:,} samples instead of {EPOCHS * samples:,}")
     return frames
 
 
@@ -124,14 +126,16 @@ def _draw_row(screen: pyte.Screen, row: int) -> str:
 def draw(frames: Sequence[Frame]) -> Iterator[str]:
     """Yields the lines of the SVG. A viewer that plays no animations shows the moment when a worker catches up."""
     still = next((frame for frame in reversed(frames) if "catches up" in frame.text), frames[len(frames) // 2])
-    total_s = frames[-1].time_s - frames[0].time_s + HELD_S
+    run_s = frames[-1].time_s - frames[0].time_s
+    speed = max(run_s / MAX_PLAYED_S, 1.0)
+    total_s = run_s / speed + HELD_S
     rows_by_frames = defaultdict[tuple[bool, ...], list[str]](list)  # rows that appear together share an animation
     for row in filter(None, dict.fromkeys(row for frame in frames for row in frame.rows)):
         rows_by_frames[tuple(row in frame.rows for frame in frames)].append(row)
     styles, groups = [STYLE], []
     for index, (is_shown, rows) in enumerate(rows_by_frames.items()):
         keys = "".join(
-            f"{100 * (frame.time_s - frames[0].time_s) / total_s:.2f}%{{opacity:{is_shown[number]:d}}}"
+            f"{100 * (frame.time_s - frames[0].time_s) / speed / total_s:.2f}%{{opacity:{is_shown[number]:d}}}"
             for number, frame in enumerate(frames)
             if not number or is_shown[number] != is_shown[number - 1]
         )
@@ -146,12 +150,18 @@ def draw(frames: Sequence[Frame]) -> Iterator[str]:
     yield f"<style>{''.join(styles)}</style>"
     yield f'<rect width="{width}" height="{height}" rx="8" fill="var(--back)"/>'
     yield from groups
+    if speed > 1:
+        position = f'x="{width - MARGIN}" y="{MARGIN + 15}" text-anchor="end"'
+        yield f'<text {position} class="brightblack">playback {speed:.1f}\N{MULTIPLICATION SIGN}</text>'
     yield "</svg>"
 
 
 if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description="Draws docs/killed.svg.")
+    parser.add_argument("--samples", type=int, default=19_200, help="in an epoch; fewer for a slow machine")
+    options = parser.parse_args()
     with tempfile.TemporaryDirectory() as directory:
-        recorded = record(Path(directory))
+        recorded = record(Path(directory), options.samples)
     path = Path(__file__).parents[1] / "docs" / "killed.svg"
     path.write_text("\n".join(draw(recorded)) + "\n")
     print(recorded[-1].text, f"{path}: {path.stat().st_size / 1000:.0f} kB", sep="\n")
