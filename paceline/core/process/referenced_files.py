@@ -72,7 +72,7 @@ class _FileSearch:
                     pending += sorted(self._scan_module(file, content))
             names = self._imported_module_names | set(filter(self._may_be_module_name, self._candidate_file_names))
             # Workers have imported paceline before the script runs, so a clone beside the script is not used.
-            names -= set(filter(is_paceline_module, names))
+            names = {name for name in names if not is_paceline_module(name)}
             pairs = [
                 (root, name)
                 for root in sorted(self._import_roots)

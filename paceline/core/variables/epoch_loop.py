@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import inspect
+from typing import Any
 
 from paceline.core.variables.iterator_positions import nested_iterators
 from paceline.core.variables.loop_positions import is_fetching_in_for_loop
 from paceline.core.variables.stack_frames import loop_iterators, user_scopes_on_stack
 
-_RANGE_ITERATOR: type = type(iter(range(0)))
+_RANGE_ITERATOR: Any = type(iter(range(0)))
 _MAX_EPOCHS = 100_000  # a longer range stands for "until the script breaks"
 
 
@@ -31,5 +32,5 @@ def count_remaining_epochs() -> int | None:
     keeps_all_items = all(type(wrapper) is enumerate or inspect.isgenerator(wrapper) for wrapper in wrappers)
     if type(innermost) is not _RANGE_ITERATOR or not keeps_all_items:
         return None
-    remaining = innermost.__length_hint__()
+    remaining: int = _RANGE_ITERATOR.__length_hint__(innermost)  # ``length_hint`` overflows for a huge range
     return remaining if remaining < _MAX_EPOCHS else None
