@@ -66,12 +66,14 @@ class Epoch(msgspec.Struct, frozen=True, tag="epoch", omit_defaults=True):
     """Event: worker 0 begins an epoch. ``steps``: the number of batches, None if unknown.
 
     ``samples_done``: the samples of this epoch that were trained before the run was resumed.
+    ``workers``: the number of workers; 0 if it was not recorded.
     """
 
     time_s: float
     epoch: int
     steps: int | None
     samples_done: int = 0
+    workers: int = 0
 
 
 class Metric(msgspec.Struct, frozen=True, tag="metric"):

@@ -71,6 +71,10 @@ FLOWER_OPTIONS = {
     "--rounds N": "number of rounds; each averages the clients' weights [default: 3]",
     "--output DIR": "directory to create for the Flower app [default: SCRIPT-flower]",
 }
+DASHBOARD_OPTIONS = {
+    "--output FILE": "write the page to one HTML file that needs no network, instead of serving it",
+    "--port N": "port on 127.0.0.1; 0: any free one [default: 29780 if it is free]",
+}
 EMBEDDING_EXPORT_OPTION = {"--output FILE": "export to this safetensors file: TABLE, or else the whole model"}
 EXTRA_ARGUMENTS = {"ARGS": "arguments for the script"}
 SCRIPT_ARGUMENTS = {"SCRIPT": "a Python script that calls paceline.init(), or one for torchrun", **EXTRA_ARGUMENTS}

@@ -9,6 +9,7 @@ from paceline.cli.parsing.command_options import (
     COMPARE_SHARED_OPTIONS,
     COMPARE_SWEEP_OPTIONS,
     CONFIG_OPTION,
+    DASHBOARD_OPTIONS,
     DOCTOR_OPTIONS,
     EMBEDDING_EXPORT_OPTION,
     EXTRA_ARGUMENTS,
@@ -136,6 +137,21 @@ Examples:
   paceline runs compare train-sync train-async
   paceline runs compare runs/20260131-0900-train-sync /data/runs/old --json""",
         required_args=("RUN",),
+    ),
+    "dashboard": Command(
+        "paceline.cli.commands.dashboard:show_dashboard",
+        "Show charts of running or finished runs in a browser.",
+        "[OPTIONS] [RUN...]",
+        {**RUN_ARGUMENT, "ARGS": "more runs, to show side by side"},
+        {"Options": DASHBOARD_OPTIONS | RUN_DIR_OPTION},
+        """\
+Needs plotly: pip install 'paceline[dashboard]'. Only this machine can open the
+page; from another one, forward the port: ssh -L 29780:127.0.0.1:29780 HOST
+
+Examples:
+  paceline dashboard
+  paceline dashboard train-sync train-async
+  paceline dashboard --output run.html""",
     ),
     "plan": Command(
         "paceline.cli.planning.plan:run_plan",
@@ -417,7 +433,7 @@ Examples:
 
 # The sections of ``paceline --help``, each with its commands. The most used commands come first.
 COMMAND_GROUPS = {
-    "Commands": ("run", "resume", "runs", "plan", "demo"),
+    "Commands": ("run", "resume", "runs", "dashboard", "plan", "demo"),
     "Tune a training": ("lr-find", "compare", "scale", "simulate"),
     "Several machines": ("attach", "stop", "key", "export"),
     "Several data owners": ("join",),

@@ -145,6 +145,7 @@ def test_records_reach_files_and_watcher(make_recorder: MakeRecorder) -> None:
     ]
     for record in records:
         made.write(record)
+    records[2] = events.Epoch(0.2, 1, 10, workers=made.run_info.workers)
     summary = made.close("done", "2 steps done", 0, 0.0)
     assert seen == [*records, summary]
     assert read_jsonl(made.directory / "metrics.jsonl", events.Metric) == [records[3], records[5]]

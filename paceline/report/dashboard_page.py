@@ -1,0 +1,113 @@
+"""Builds the dashboard: one HTML page that contains plotly.js, ``dashboard.js`` and the runs' data."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import re
+from collections.abc import Sequence
+from importlib.resources import files
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from paceline.errors import HostError
+from paceline.events import Epoch
+from paceline.report.dashboard_curves import LineFollower, MetricCurves, MetricLine
+from paceline.report.dashboard_timeline import LoggedEvent, build_timeline
+from paceline.report.run_directories import read_run_directory
+
+MAX_NOTICES_PER_KIND = 300  # the latest are shown
+
+
+class DashboardPage:
+    """The page for the runs in ``directories``. Not thread-safe. Raises HostError if plotly is not installed."""
+
+    def __init__(self, directories: Sequence[Path]) -> None:
+        try:
+            # The file that plotly.offline.get_plotlyjs returns, without the time to import that module
+            self._plotly_js = (files("plotly") / "package_data" / "plotly.min.js").read_text("utf-8")
+        except (ImportError, OSError):
+            what = "the dashboard needs plotly, which is not installed"
+            raise HostError(what, fix="pip install 'paceline[dashboard]'") from None
+        self._runs = [RunFollower(directory) for directory in directories]
+
+    def render_json(self, *, allow_preview: bool = False) -> bytes:
+        """Returns the current data of all runs. NaN and infinity become null."""
+        return msgspec.json.encode([run.read(allow_preview=allow_preview) for run in self._runs])
+
+    def render_html(self, *, is_live: bool) -> bytes:
+        """Returns the page. If ``is_live``, the page keeps asking its server for new data."""
+        scripts = {"plotly": self._plotly_js, "script": (files(__package__) / "dashboard.js").read_text("utf-8")}
+        hashes = (base64.b64encode(hashlib.sha256(script.encode()).digest()).decode() for script in scripts.values())
+        parts = scripts | {
+            "hashes": " ".join(f"'sha256-{digest}'" for digest in hashes),  # the browser runs no other script
+            "connect": "'self'" if is_live else "'none'",
+            "live": "true" if is_live else "false",
+            "runs": self.render_json(allow_preview=is_live).decode().replace("<", r"\u003c"),  # cannot end its element
+        }
+        template = (files(__package__) / "dashboard.html").read_text("utf-8")
+        return re.sub(r"\{\{(\w+)\}\}", lambda match: parts[match[1]], template).encode()
+
+
+class RunFollower:
+    """Reads one run's directory again and again, and each time only the new lines. Writes nothing."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory.resolve()
+        self._metric_lines = LineFollower[MetricLine](self._directory / "metrics.jsonl", MetricLine)
+        self._event_lines = LineFollower[LoggedEvent](self._directory / "events.jsonl", LoggedEvent)
+        self._curves, self._events = MetricCurves(), list[LoggedEvent]()
+
+    def read(self, *, allow_preview: bool = False) -> dict[str, Any]:
+        """Returns what the page shows of the run. With ``allow_preview``, only samples a large unread metrics.jsonl."""
+        run = read_run_directory(self._directory)  # first, so that a run that is "done" has all its lines
+        status = run.status
+        curves = self._read_curves(allow_preview=allow_preview)
+        spans, notices = build_timeline(self._read_events(), run.info, curves.last_time_s)
+        by_kind: dict[str, list[int]] = {}
+        for index, notice in enumerate(notices):
+            by_kind.setdefault(notice.kind, []).append(index)
+        shown = sorted(index for indices in by_kind.values() for index in indices[-MAX_NOTICES_PER_KIND:])
+        return {
+            "name": _replace_invalid_bytes(run.name),
+            "status": status,
+            "info": run.info and {name: getattr(run.info, name) for name in ("pace", "workers", "started")},
+            "summary": run.summary,
+            "steps": curves.last_step or run.num_steps,
+            "is_preview": curves is not self._curves,
+            "measured": {name: curve.to_json() for name, curve in curves.measured.items() if curve.num_values},
+            "logged": [(name, curve.to_json()) for name, curve in curves.logged.items()],
+            "spans": spans,
+            "notices": [notices[index] for index in shown],
+            "num_notices": len(notices),
+        }
+
+    def _read_curves(self, *, allow_preview: bool) -> MetricCurves:
+        if self._metric_lines.rewind_if_rewritten():
+            self._curves = MetricCurves()
+        if allow_preview and not self._curves.last_step:
+            preview = MetricCurves()
+            for lines in self._metric_lines.read_sample():
+                preview.add(lines, follows_gap=True)
+            if preview.last_step:
+                return preview
+        for lines in self._metric_lines.read_new():
+            self._curves.add(lines)
+        return self._curves
+
+    def _read_events(self) -> list[LoggedEvent]:
+        if self._event_lines.rewind_if_rewritten():
+            self._events.clear()
+        for events in self._event_lines.read_new():
+            for event in events:
+                # Of consecutive epochs, the timeline needs only the first and the last.
+                if isinstance(event, Epoch) and [type(earlier) for earlier in self._events[-2:]] == [Epoch, Epoch]:
+                    self._events.pop()
+                self._events.append(event)
+        return self._events
+
+
+def _replace_invalid_bytes(file_name: str) -> str:
+    return file_name.encode(errors="replace").decode()

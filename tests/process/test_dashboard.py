@@ -1,0 +1,194 @@
+"""``paceline dashboard`` as a process, and its page in headless Chromium."""
+
+from __future__ import annotations
+
+import math
+import os
+import re
+import shutil
+import signal
+import socket
+from collections.abc import Iterator
+from contextlib import closing
+from http.client import HTTPConnection
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pytest
+
+from paceline.events import Epoch, Notice
+from tests.support.paths import ROOT
+from tests.support.processes.runner import Runner, RunningCommand
+from tests.support.reports import append_records, step_metric, write_run_info
+from tests.support.timeouts import scaled_timeout
+
+pytestmark = [pytest.mark.slow, pytest.mark.ci]
+needs_plotly = pytest.mark.skipif(not find_spec("plotly"), reason="plotly is not installed (make ci installs it)")
+
+SCRIPT = """
+import os, signal, torch, paceline
+from pathlib import Path
+from torch.utils.data import DataLoader
+
+run = paceline.init()
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+model, optimizer, loader = run.wrap(model, optimizer, DataLoader(torch.rand(40, 1), 2))
+for epoch in range(3):
+    for x in loader:
+        if run.rank == 1 and epoch == 1 and not Path("killed").exists():
+            Path("killed").touch()
+            os.kill(os.getpid(), signal.SIGKILL)
+        loss = model(x).square().mean()
+        optimizer.zero_grad()
+        loss.backward()
+        optimizer.step()
+        run.log(loss=loss)
+    run.log(accuracy=epoch / 4)
+"""
+
+
+@pytest.fixture
+def browser() -> Iterator[Any]:
+    """Headless Chromium. Fails the test if the page has logged an error, such as a blocked script or request."""
+    chromium, driver = shutil.which("chromium"), shutil.which("chromedriver")
+    if not (chromium and driver):
+        pytest.skip("Chromium is not installed (apt-get install chromium chromium-driver)")
+    webdriver = pytest.importorskip("selenium.webdriver", reason="Selenium is not installed (make ci installs it)")
+    options = webdriver.ChromeOptions()
+    options.binary_location = chromium
+    for flag in ("headless", "disable-gpu", "disable-quic", "disable-component-update", "disable-dev-shm-usage"):
+        options.add_argument(f"--{flag}")
+    for flag in ("disable-background-networking", "window-size=1400,1600", *["no-sandbox"] * (os.geteuid() == 0)):
+        options.add_argument(f"--{flag}")
+    with webdriver.Chrome(options, webdriver.ChromeService(driver)) as chrome:
+        chrome.set_script_timeout(scaled_timeout(30))
+        yield chrome
+        assert [entry for entry in chrome.get_log("browser") if entry["level"] == "SEVERE"] == []
+
+
+def wait_for(browser: Any, expression: str) -> Any:
+    """Returns the JavaScript expression's value once it is truthy. ``chart(title)`` has that chart's drawn traces."""
+    return browser.execute_async_script(f"""
+        const chart = (title) => [...document.querySelectorAll("h3")]
+            .find((heading) => heading.firstChild.data === title)?.nextSibling.data;
+        const check = () => {{
+            const value = {expression};
+            value ? arguments[0](value) : requestAnimationFrame(check);
+        }};
+        check();""")
+
+
+def serve(runner: Runner, *arguments: str) -> tuple[RunningCommand, int]:
+    command = runner.start("-m", "paceline", "dashboard", *arguments)
+    command.wait_for_output("Ctrl-C")
+    return command, int(re.findall(r"http://127\.0\.0\.1:(\d+)/", command.out)[0])
+
+
+def http_status(port: int, path: str = "/", host: str = "localhost", method: str = "GET") -> int:
+    with closing(HTTPConnection("127.0.0.1", port)) as connection:
+        connection.request(method, path, headers={"Host": host})
+        return connection.getresponse().status
+
+
+@pytest.fixture
+def run(tmp_path: Path) -> Path:
+    directory = write_run_info(tmp_path / "runs" / "first")
+    append_records(directory / "metrics.jsonl", map(step_metric, (1, 2)))
+    return directory
+
+
+@needs_plotly
+def test_saved_page_shows_real_run_with_death_beside_released_run(runner: Runner, browser: Any) -> None:
+    trained = runner.run(SCRIPT, "--workers", "2", "--checkpoint-every", "10")
+    assert trained.code == 0, trained.err
+    released = ROOT / "tests" / "process" / "released" / "0.2" / "lost_worker"
+    assert runner.paceline("dashboard", "train", str(released), "--output", "run.html").code == 0
+    browser.get((runner.cwd / "run.html").as_uri())
+    assert wait_for(browser, "chart('loss')?.[0].y") == [line["loss"] for line in trained.metrics if line["loss"]]
+    assert wait_for(browser, "chart('accuracy')?.[0].y") == [0, 0.25, 0.5]
+    lanes = dict(wait_for(browser, "chart('timeline')?.map((trace) => [trace.name, trace.y])"))
+    assert (lanes["death"], lanes["down"], set(lanes["checkpoint"])) == (["worker 1"], ["worker 1"], {"run"})
+    assert "worker 2 (pid 23524) was killed" in wait_for(browser, "document.body.innerText")
+    assert browser.execute_script("return performance.getEntriesByType('resource')") == []
+
+
+@needs_plotly
+def test_page_follows_new_steps_and_shows_nan_as_gap(runner: Runner, browser: Any, run: Path) -> None:
+    browser.get(f"http://localhost:{serve(runner, '--port', '0')[1]}/")
+    assert wait_for(browser, "chart('loss')?.[0].y") == [1, 0.5]
+    append_records(run / "metrics.jsonl", [step_metric(4, score=math.nan), step_metric(5, score=2.0)])
+    assert wait_for(browser, "chart('score')?.[0].y") == [None, 2]
+    assert wait_for(browser, "chart('loss')[0].y.length > 2 && chart('loss')[0].y") == [1, 0.5, 0.25, 0.2]
+    assert "1 NaN or infinite" in wait_for(browser, "document.body.innerText")
+
+
+@needs_plotly
+def test_markup_in_names_and_messages_stays_text(runner: Runner, browser: Any, run: Path) -> None:
+    name, text = "<script>alert(1)<b>&amp;%{x}", "</script><!--<script>alert(1)</script><a href='x'>{{plotly}}</a>"
+    directory = write_run_info(run.with_name(name))
+    append_records(directory / "metrics.jsonl", [step_metric(1, **{text: 1.0, "__proto__": 2.0})])
+    append_records(directory / "events.jsonl", [Epoch(0.5, 1, 1), Notice(1.0, "alarm", f"warning: {text}\nfix: x")])
+    browser.get(f"http://127.0.0.1:{serve(runner, '--port', '0', name, 'first')[1]}/")
+    wait_for(browser, "chart('loss') && chart('__proto__') && chart('timeline')")
+    shown = wait_for(browser, "[...document.querySelectorAll('h2, h3, pre')].map((node) => node.textContent)")
+    assert {name, text, f"warning: {text}\nfix: x"} <= set(shown)
+    browser.execute_script("Plotly.Fx.hover(document.querySelector('.chart'), [{curveNumber: 0, pointNumber: 0}])")
+    assert wait_for(browser, "document.querySelector('.hovertext .name')?.textContent") == name
+    assert browser.execute_script("return document.querySelectorAll('script, a, b').length") == 3
+
+
+@needs_plotly
+def test_server_is_local_and_read_only_and_ends_at_ctrl_c(runner: Runner, run: Path) -> None:
+    files = {path: path.read_bytes() for path in run.iterdir()}
+    command, port = serve(runner, "--port", "0")
+    listening = [link.laddr for link in psutil.Process(command.pid).net_connections() if link.status == "LISTEN"]
+    assert listening == [("127.0.0.1", port)]
+    assert {http_status(port, host=host) for host in ("localhost:8000", f"127.0.0.1:{port}")} == {200}
+    for host in ("", "example.com", f"localhost.example.com:{port}", "127.0.0.1.example.com"):
+        assert (http_status(port, host=host), http_status(port, "/runs.json", host)) == (403, 403)
+    assert (http_status(port, "/run.json"), http_status(port, method="POST")) == (404, 501)
+    with socket.create_connection(("127.0.0.1", port)):  # browsers keep idle connections open
+        assert http_status(port, "/runs.json") == 200
+        command.signal(signal.SIGINT)
+        ended = command.end()
+    assert (ended.code, ended.err) == (0, "")
+    assert {path: path.read_bytes() for path in run.iterdir()} == files
+
+
+@needs_plotly
+@pytest.mark.usefixtures("run")
+def test_port_in_use_is_error_only_if_user_chose_it(runner: Runner) -> None:
+    (_, first), (_, second) = serve(runner), serve(runner)
+    assert first != second
+    refused = runner.paceline("dashboard", "--port", str(first))
+    assert refused.code == 4
+    assert f"cannot listen on port {first}: Address already in use" in refused.error
+    assert "paceline dashboard --port 0" in refused.error
+
+
+@pytest.mark.usefixtures("run")
+@pytest.mark.parametrize(
+    ("arguments", "code", "message"),
+    [
+        (["."], 2, ". is not a run's directory"),
+        (["runs"], 2, "paceline dashboard --run-dir runs"),
+        (["frist"], 2, "paceline dashboard first"),
+        (["--port", "70000"], 2, "from 0 to 65535"),
+        (["--port", "1", "--output", "run.html"], 2, "paceline dashboard --output run.html"),
+        pytest.param(["--output", "missing/run.html"], 4, "cannot write missing/run.html", marks=needs_plotly),
+    ],
+)
+def test_mistake_is_explained(runner: Runner, arguments: list[str], code: int, message: str) -> None:
+    result = runner.paceline("dashboard", *arguments)
+    assert (result.code, message in result.error) == (code, True), result.err
+
+
+@pytest.mark.usefixtures("run")
+def test_missing_plotly_is_reported_with_install_command(runner: Runner) -> None:
+    code = "import sys; sys.modules['plotly'] = None; from paceline.cli.main import main; main(['dashboard'])"
+    result = runner.python("-c", code)
+    assert result.code == 4
+    assert "pip install 'paceline[dashboard]'" in result.error
