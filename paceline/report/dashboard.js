@@ -31,12 +31,17 @@ function formatNumber(value) {
   return value.toLocaleString("en", Math.abs(value) < 1000 ? { maximumSignificantDigits: 3 } : { maximumFractionDigits: 0 });
 }
 
-function formatUnits(value, units) {
-  const [unit, size] = Object.entries(units).findLast(([, size], index) => !index || value >= size);
-  return Number.isFinite(value) ? `${formatNumber(value / size)} ${unit}` : "–";
+function formatTime(seconds) {
+  if (!Number.isFinite(seconds)) return "–";
+  if (seconds < 60) return `${seconds.toFixed(1)} s`;
+  const minutes = new Date((seconds % 3600) * 1000).toISOString().slice(14, 19);
+  return seconds < 3600 ? minutes.replace(/^0/, "") : `${Math.floor(seconds / 3600)}:${minutes}`;
 }
-const formatTime = (seconds) => formatUnits(seconds, { s: 1, min: 60, h: 3600 });
-const formatBytes = (bytes) => formatUnits(bytes, { B: 1, kB: 1e3, MB: 1e6, GB: 1e9, TB: 1e12 });
+
+function formatBytes(bytes) {
+  const power = Math.min(4, Math.floor(Math.log10(Math.max(bytes, 1)) / 3));
+  return Number.isFinite(bytes) ? `${formatNumber(bytes / 1000 ** power)} ${["B", "kB", "MB", "GB", "TB"][power]}` : "–";
+}
 
 // --- cards and charts ---
 
@@ -87,7 +92,7 @@ function drawIfVisible(node) {
 }
 
 function plot(node, traces, { height = 220, xaxis, yaxis, ...layout }) {
-  const axis = { gridcolor: css("grid"), zeroline: false, exponentformat: "SI" };
+  const axis = { gridcolor: css("grid"), zeroline: false, exponentformat: "SI", ticklabelstandoff: 4 };
   node.className = "chart";
   node.style.height = `${height}px`;
   node.figure = { traces, layout: {
