@@ -23,13 +23,14 @@ def show_dashboard(arguments: Sequence[str], flags: Flags) -> int:
         raise UsageError("--port has no effect with --output, which starts no server", options={"port": None})
     if port is not None and not 0 <= port <= 65535:
         raise UsageError(f"--port is {port}; it must be from 0 to 65535", options={"port": DEFAULT_PORT})
-    directories = [_find_directory(runs_root_directory(flags), query) for query in arguments or [None]]
-    page = DashboardPage(list(dict.fromkeys(directories)))
+    queries = list[str | None](arguments) or [None]
+    directories = list(dict.fromkeys(_find_directory(runs_root_directory(flags), query) for query in queries))
+    page = DashboardPage(directories)
     if "output" in flags:
         _write_page(page, Path(flags["output"]).expanduser())
         return 0
     with _listen(page, port) as server, suppress(KeyboardInterrupt):
-        print(f"Dashboard of {', '.join(path.name for path in dict.fromkeys(directories))}: {server.url}")
+        print(f"Dashboard of {', '.join(path.name for path in directories)}: {server.url}")
         print("Ctrl-C closes it, and leaves the runs alone.", flush=True)
         server.serve_forever()
     return 0
