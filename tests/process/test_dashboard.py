@@ -101,7 +101,7 @@ def run(tmp_path: Path) -> Path:
 
 
 @needs_plotly
-def test_saved_page_shows_real_run_with_death_beside_released_run(runner: Runner, browser: Any) -> None:
+def test_saved_page_shows_real_run_with_death_and_released_run(runner: Runner, browser: Any) -> None:
     trained = runner.run(SCRIPT, "--workers", "2", "--checkpoint-every", "10")
     assert trained.code == 0, trained.err
     released = ROOT / "tests" / "process" / "released" / "0.2" / "lost_worker"
