@@ -1,6 +1,6 @@
 """Trains a PyTorch model on several CPU processes or machines.
 
-README.md shows the three lines that a script needs. Each name is imported when it is first used, so that
+README.md shows the lines that a script needs. Each name is imported when it is first used, so that
 ``import paceline`` and ``paceline --help`` do not wait for torch.
 """
 

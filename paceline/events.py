@@ -67,6 +67,7 @@ class Epoch(msgspec.Struct, frozen=True, tag="epoch", omit_defaults=True):
 
     ``samples_done``: the samples of this epoch that were trained before the run was resumed. ``last_epoch``: the
     epoch with which the script's ``for epoch in range(...)`` ends; None if it has no such loop.
+    ``workers``: the number of workers; 0 if it was not recorded.
     """
 
     time_s: float
@@ -74,6 +75,7 @@ class Epoch(msgspec.Struct, frozen=True, tag="epoch", omit_defaults=True):
     steps: int | None
     samples_done: int = 0
     last_epoch: int | None = None
+    workers: int = 0
 
 
 class Metric(msgspec.Struct, frozen=True, tag="metric"):
