@@ -1,4 +1,4 @@
-"""Trains a PyTorch model on several CPU processes or machines.
+"""Fault-tolerant distributed training for PyTorch, on one machine or several.
 
 README.md shows the lines that a script needs. Each name is imported when it is first used, so that
 ``import paceline`` and ``paceline --help`` do not wait for torch.

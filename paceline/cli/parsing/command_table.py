@@ -52,7 +52,7 @@ class Command:
 COMMANDS = {
     "": Command(
         "",
-        "Train a PyTorch model on several CPU processes or machines.",
+        "Fault-tolerant distributed training for PyTorch, on one machine or several.",
         "COMMAND",
         options={"Options": {"--help, -h": "show this help", "--version": "show the version"}},
         epilogue="""\
