@@ -50,7 +50,9 @@ class RowDirectory:
         try:
             if self.path is None and HAS_MEMORY_FILES:
                 # An isolated copy of the script finds the descriptor of each mapping by its name.
-                return MappedFile(memfd_create(f"embedding-{name}-{os.urandom(6).hex()}"), self._disk_path, is_sparse=True)
+                return MappedFile(
+                    memfd_create(f"embedding-{name}-{os.urandom(6).hex()}"), self._disk_path, is_sparse=True
+                )
             self._ask_supervisor(name)
             return MappedFile(self._open(name), self._disk_path, is_sparse=bool(self._supervisor_socket))
         except OSError as error:

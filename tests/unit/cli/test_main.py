@@ -54,7 +54,7 @@ def test_help_lists_commands(capsys: pytest.CaptureFixture[str]) -> None:
 def test_help_lists_common_commands_first(capsys: pytest.CaptureFixture[str]) -> None:
     assert run_command_line(["--help"]) == 0
     listed = re.findall(r"^  ([a-z][\w-]+) {2,}\S", capsys.readouterr().out, re.MULTILINE)
-    assert listed[:5] == ["run", "resume", "runs", "plan", "demo"]
+    assert listed[:6] == ["run", "resume", "runs", "dashboard", "plan", "demo"]
     assert sorted(listed) == sorted(subcommand_names(""))
 
 
@@ -110,7 +110,7 @@ def test_version_is_printed(capsys: pytest.CaptureFixture[str]) -> None:
     [
         ("rum", ["unknown command 'rum'", "fix:   paceline run\n"]),
         ("runs lsit", ["unknown command 'lsit'", "fix:   paceline runs list\n"]),
-        ("xyzzy", ["the commands are run, resume, runs, plan, ", "fix:   paceline --help\n"]),
+        ("xyzzy", ["the commands are run, resume, runs, dashboard, plan, ", "fix:   paceline --help\n"]),
         ("--versoin", ["unknown option '--versoin'", "fix:   paceline --version\n"]),
         ("train.py --lr 1", ["'train.py' is a script, not a command", "fix:   paceline run train.py --lr 1\n"]),
         ("launch --workers 2 train.py", ["unknown command 'launch'", "fix:   paceline run --workers 2 train.py\n"]),

@@ -69,7 +69,7 @@ def test_module_is_located_without_import(workdir: Path, script: str, file: str 
     assert found == (None if file is None else workdir / file)
 
 
-def test_clone_of_paceline_beside_script_is_not_read(workdir: Path) -> None:
+def test_clone_of_paceline_in_script_directory_is_not_read(workdir: Path) -> None:
     Path("paceline").mkdir()
     Path("paceline/__init__.py").write_text("")
     Path("train.py").write_text("import paceline")

@@ -142,7 +142,7 @@ def test_pipe_gets_same_lines_with_and_without_statuses_and_last_epoch() -> None
 
 
 @pytest.mark.parametrize("count", [0, 1, 3, 200])
-def test_table_never_exceeds_its_room(count: int) -> None:
+def test_table_never_exceeds_window(count: int) -> None:
     workers = [WorkerStatus(rank, "机器" * 20, "computes", 1e6, 1.0, 1.0) for rank in range(count)]
     for width, height in itertools.product((0, 30, 45, 70, 79, 200), (-1, 0, 2, 4, 11)):
         lines = format_worker_table(workers, width=width, height=height)

@@ -41,7 +41,7 @@ class TwoWorkers:
 
 
 @pytest.mark.parametrize(("is_resumed", "state"), [(False, "starts"), (True, "catches up")])
-def test_worker_does_not_compute_before_its_first_step(is_resumed: bool, state: str) -> None:
+def test_worker_does_not_compute_before_first_step(is_resumed: bool, state: str) -> None:
     assert TwoWorkers(is_resumed=is_resumed).states() == [state, state]
 
 
@@ -69,7 +69,7 @@ def test_stalled_workers_have_no_speed_and_waiting_grows() -> None:
     assert (hanging.state, hanging.samples_per_s, hanging.waiting) == ("computes", 0, 0)
 
 
-def test_dead_worker_is_lost_until_its_replacement_connects_and_catches_up() -> None:
+def test_dead_worker_is_lost_until_replacement_connects_and_catches_up() -> None:
     run = TwoWorkers()
     run.train(10, 0.1, 0.1)
     run.run_state.mark_dead(1, permanent=False)
