@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
-from typing import TextIO
+from typing import IO
 
 from rich.console import Console as Screen
 from rich.text import Text
@@ -53,7 +53,7 @@ class Panel:
         self._screen.file.flush()
 
 
-def is_background_job(terminal: TextIO) -> bool:
+def is_background_job(terminal: IO[str]) -> bool:
     """True if another program, such as the shell after ``bg``, owns the terminal."""
     try:
         return os.tcgetpgrp(terminal.fileno()) != os.getpgrp()
