@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import shlex
+import signal
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -13,6 +14,7 @@ from paceline.errors import HostError, UsageError
 from paceline.report.dashboard_page import DashboardPage
 from paceline.report.dashboard_server import DashboardServer
 from paceline.report.run_directories import find_run
+from paceline.system.signals import handle_signals
 
 DEFAULT_PORT = 29780
 
@@ -29,7 +31,9 @@ def show_dashboard(arguments: Sequence[str], flags: Flags) -> int:
     if "output" in flags:
         _write_page(page, Path(flags["output"]).expanduser())
         return 0
-    with _listen(page, port) as server, suppress(KeyboardInterrupt):
+    # A shell makes its background jobs ignore SIGINT.
+    interruptible = handle_signals([signal.SIGINT], signal.default_int_handler)
+    with _listen(page, port) as server, suppress(KeyboardInterrupt), interruptible:
         print(f"Dashboard of {', '.join(path.name for path in directories)}: {server.url}")
         print("Ctrl-C closes it, and leaves the runs alone.", flush=True)
         server.serve_forever()
