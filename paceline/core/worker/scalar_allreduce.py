@@ -146,6 +146,9 @@ class ScalarReducer:
     def _reduce_if_all_arrived(self, call: ReduceCall) -> bool:
         """Adds up the numbers once all workers have made this call. Raises ConfigError if one makes another call."""
         participants = self._find_participants(call)
+        if isinstance(participants, ReduceMismatch):
+            with self._lock:  # another worker may be publishing the result, which some have read already
+                participants = self._find_participants(call)
         if isinstance(participants, tuple):
             with self._lock:
                 if self._memory.is_waiting_for_result(self._rank):
