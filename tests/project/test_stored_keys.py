@@ -21,7 +21,6 @@ from paceline.core.variables.saved_variables import SavedVariables
 from paceline.events import Epoch, Metric, Notice, Process, RunInfo, Summary, Wrapped
 from paceline.extensions.embeddings.export_file import ExportedTableMetadata, ExportMetadata, LookupOptions
 from paceline.extensions.embeddings.row_records import OptimizerStateColumn, RecordLayout, TableMetadata
-from paceline.extensions.embeddings.row_table import CommittedTableState
 from paceline.extensions.embeddings.table_spec import TableSpec
 from paceline.protocol.data_changes import DataSummary
 from paceline.run_lock import _Owner
@@ -38,12 +37,11 @@ KEYS: dict[Any, str] = {
     DataSummary: "samples sampler columns",
     SavedVariables: "loop batches is_loop_over changes positions generators source kept log_sizes training_began_s "
     "kept_state epoch_start",
-    EmbeddingManifest: "tables servers size_bytes",
+    EmbeddingManifest: "tables servers size_bytes files",
     _Manifest: "format step time files",
     _ManifestEntry: "size_bytes sha256",
     _HeaderEntry: "dtype shape data_offsets",
     TableSpec: "width dtype seed scale admit expire_steps expire_s distinct_ids",
-    CommittedTableState: "head applied dropped_at restored_at records_file index_file entries redo",
     OptimizerStateColumn: "name width start",
     RecordLayout: "width dtype state optimizer",
     TableMetadata: "spec layout rows steps time_s scalars",
@@ -56,7 +54,7 @@ KEYS: dict[Any, str] = {
     StoredBlock: "name size_bytes",
     SavedRunDescription: "run_id name start_time_ns final_step checkpoints",
     ReplicatedFileChunk: "name offset data is_checkpoint_file",
-    CheckpointCopyStarted: "size_bytes",
+    CheckpointCopyStarted: "size_bytes reused",
     VariableSnapshotChunk: "rank size_bytes offset data",
     RanksWithVariableSnapshots: "ranks",
     RunHostDescription: "name host cores script args directory",
@@ -66,7 +64,7 @@ KEYS: dict[Any, str] = {
     Summary: "run status pace workers servers steps samples seconds samples_per_s loss waiting bytes_sent epochs "
     "reason exit_code staleness dropped values cpu_s cpu_s_per_1000 energy_j energy_j_per_1000 energy_from slow_worker",
     Wrapped: "time_s parameters size_bytes optimizer groups reason",
-    Epoch: "time_s epoch steps samples_done",
+    Epoch: "time_s epoch steps samples_done last_epoch workers",
     Metric: "step epoch time_s loss samples computing_s waiting_s exchanging_s bytes_sent staleness dropped values "
     "gradients",
     Notice: "time_s kind text role rank ends_run",

@@ -11,13 +11,15 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache
+from itertools import starmap
 from math import prod
 from typing import Any, TypeAlias
 
+import numpy as np
 import torch
 from torch import Tensor
 
-from paceline.extensions.embeddings.unique_ids import sorted_unique
+from paceline.extensions.embeddings.table_spec import Array
 
 _BatchPath: TypeAlias = tuple[Any, ...]  # keys and indices from a batch to one of its tensors
 _Slices: TypeAlias = tuple[tuple[int, int | None, int], ...]  # (start, stop, step) for each dimension
@@ -46,9 +48,11 @@ class BatchIdPredictor:
         self._current_structure_locations = _StructureIdLocations()
         self._batch_tensor_refs: dict[_BatchPath, weakref.ref[Tensor]] = {}  # the tensors of the script's current batch
         self._paths_by_storage: dict[int, list[_BatchPath]] = {}  # storage address -> the batch's integer tensors in it
+        self._is_learning = True
 
-    def on_batch(self, batch: Any) -> None:
-        """Called when the script gets a batch: tensors in any tuples, lists, mappings and objects."""
+    def on_batch(self, batch: Any, *, were_predictions_right: bool = False) -> None:
+        """Called when the script gets a batch: tensors in any tuples, lists, mappings and objects. After right
+        predictions, only as many batches are studied as keep the locations from expiring."""
         leaves = _batch_leaf_tensors(batch)
         key = _batch_structure_key(leaves)
         self._current_structure_locations = self._locations_by_structure[key] = self._locations_by_structure.pop(
@@ -56,7 +60,10 @@ class BatchIdPredictor:
         )
         if len(self._locations_by_structure) > _MAX_BATCH_STRUCTURES:
             del self._locations_by_structure[next(iter(self._locations_by_structure))]
-        self._current_structure_locations.count_batch_and_expire_locations()
+        (structure := self._current_structure_locations).count_batch_and_expire_locations()
+        self._is_learning = not (
+            were_predictions_right and structure.locations_by_table and structure.num_batches % _MAX_VALUE_SEARCHES
+        )
         self._batch_tensor_refs = {path: weakref.ref(leaf) for path, leaf in leaves.items()}
         self._paths_by_storage = {}
         for path, leaf in leaves.items():
@@ -65,8 +72,7 @@ class BatchIdPredictor:
 
     def learn_id_location(self, table: int, ids: Tensor) -> None:
         """Called when the script looks up ``ids``. Pass the script's own tensor: a converted one is harder to find."""
-        storage = _storage_address(ids)
-        if not storage or not ids.numel():
+        if not self._is_learning or not (storage := _storage_address(ids)) or not ids.numel():
             return
         batch_index, tables = (
             self._current_structure_locations.num_batches,
@@ -85,19 +91,17 @@ class BatchIdPredictor:
             if location.is_copy and location.expiry_batch - batch_index < _MAX_VALUE_SEARCHES:
                 self._renew_location_if_valid(location, ids)
 
-    def predict_ids(self, batch: Any) -> dict[int, Tensor]:
-        """Returns table -> sorted unique ids, int64[n] on the CPU. Leaves out tables whose ids were not found."""
+    def predict_ids(self, batch: Any) -> list[tuple[int, Array]]:
+        """Returns the table and the ids of each expected lookup: int64, possibly views of the batch. Leaves
+        out lookups whose ids were not found."""
         leaves = _batch_leaf_tensors(batch)
         structure = self._locations_by_structure.get(_batch_structure_key(leaves))
-        predicted = {}
+        arrays, predicted = dict[_BatchPath, Array](), []
         for table, table_locations in structure.locations_by_table.items() if structure else ():
-            if id_tensors := [
-                _flatten_ids(_apply_slices(leaves[location.tensor_path], location.candidate_slices[0]))
-                for location in table_locations.locations
-            ]:
-                predicted[table] = torch.from_numpy(
-                    sorted_unique((id_tensors[0] if len(id_tensors) == 1 else torch.cat(id_tensors)).numpy())
-                )
+            for location in table_locations.locations:
+                if (path := location.tensor_path) not in arrays:
+                    arrays[path] = _as_ids(leaves[path]).numpy()
+                predicted.append((table, np.asarray(arrays[path][tuple(starmap(slice, location.candidate_slices[0]))])))
         return predicted
 
     def _locate_ids_by_value(self, table_locations: _TableIdLocations, ids: Tensor) -> None:
@@ -314,10 +318,15 @@ def _find_slices_by_value(leaf: Tensor, flat_ids: Tensor) -> list[tuple[_Slices,
 
 
 def _apply_slices(leaf: Tensor, slices: _Slices) -> Tensor:
-    return leaf[tuple(slice(*bounds) for bounds in slices)]
+    return leaf[tuple(starmap(slice, slices))]
+
+
+def _as_ids(values: Tensor) -> Tensor:
+    """Returns int64 on the CPU. Like ``Embedding``, keeps the bits of uint64."""
+    if values.dtype is torch.int64 and values.is_cpu:
+        return values
+    return values.cpu().view(torch.int64) if values.dtype == torch.uint64 else values.to("cpu", torch.int64)
 
 
 def _flatten_ids(values: Tensor) -> Tensor:
-    """Returns int64[n] on the CPU. Like ``Embedding``, keeps the bits of uint64."""
-    ids = values.cpu().view(torch.int64) if values.dtype == torch.uint64 else values.to("cpu", torch.int64)
-    return ids.reshape(-1)
+    return _as_ids(values).reshape(-1)

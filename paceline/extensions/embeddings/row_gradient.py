@@ -1,56 +1,96 @@
-"""The gradient of some rows of a table, and the mean of several workers' gradients."""
+"""The gradient of some rows of a store's tables, and the mean of several workers' gradients."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from ctypes import CDLL
 from typing import NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from paceline.extensions.embeddings import optimizer_kernels
-from paceline.extensions.embeddings.unique_ids import unique_with_inverse
+from paceline.extensions.embeddings import lookup_kernels, optimizer_kernels
+from paceline.extensions.embeddings.table_spec import Array
 
 
 class RowGradient(NamedTuple):
-    """The gradient of some rows of a table, and how often each id was looked up.
+    """The distinct keys that training has looked up, with their ``counts`` of occurrences (int64 [m]).
 
-    ``ids``: int64 [n], unique. ``values``: their gradient, [n, width]. ``lookup_ids``: int64 [m], unique: all ids
-    looked up in training, including those still too rare to have a row. ``lookup_counts``: int64 [m], the occurrences
-    of each.
+    ``values``: [n, width], the gradient of the first n keys. The others are still too rare to have a row.
     """
 
-    ids: Tensor
+    tables: Array
+    ids: Array
+    counts: Array
     values: Tensor
-    lookup_ids: Tensor
-    lookup_counts: Tensor
+
+    @classmethod
+    def of_one_table(cls, ids: Array, counts: Array, values: Tensor) -> RowGradient:
+        return cls(np.zeros(len(ids), np.uint8), ids, counts, values)
+
+
+class TableGradient(NamedTuple):
+    """Like ``RowGradient`` for one table, on the CPU."""
+
+    ids: Array
+    counts: Array
+    values: Tensor
+
+
+def join_tables(gradients: Mapping[int, TableGradient]) -> RowGradient:
+    """``gradients``: by the table's number in its store."""
+    all_ids, all_counts, all_values = zip(*gradients.values(), strict=True)
+    values = torch.cat(all_values) if len(all_values) > 1 else all_values[0].contiguous()
+    tables, ids = np.array([*gradients], np.uint8).repeat([*map(len, all_ids)]), np.concatenate(all_ids)
+    joined = RowGradient(tables, ids, np.concatenate(all_counts), values.detach())
+    if len(values) == len(ids):
+        return joined
+    is_rare = [np.arange(len(gradient.ids)) >= len(gradient.values) for gradient in gradients.values()]
+    order = np.concatenate(is_rare).argsort(kind="stable")
+    return RowGradient(joined.tables[order], joined.ids[order], joined.counts[order], joined.values)
+
+
+def _concatenate_keys(gradients: Sequence[RowGradient]) -> tuple[Array, Array, Array]:
+    """Returns the tables, ids and counts of all gradients: first of the keys with values, then of the others."""
+    parts = [(gradient, slice(len(gradient.values))) for gradient in gradients]
+    parts += [(gradient, slice(first.stop, None)) for gradient, first in parts if first.stop < len(gradient.ids)]
+    return (
+        np.concatenate([gradient.tables[part] for gradient, part in parts]),
+        np.concatenate([gradient.ids[part] for gradient, part in parts]),
+        np.concatenate([gradient.counts[part] for gradient, part in parts], dtype=np.int64),
+    )
 
 
 def average_gradients(gradients: Sequence[RowGradient], weights: Sequence[float]) -> RowGradient:
     """Returns the sum of one or more gradients, weighted by ``weights`` and added in order; their counts are summed. A
-    row's result does not depend on which other ids are present, even in rounding.
+    row's result does not depend on which other keys are present, even in rounding.
     """
-    if len(gradients) == 1:
-        return gradients[0] if weights[0] == 1 else gradients[0]._replace(values=gradients[0].values * weights[0])
-    ids, inverse = unique_with_inverse(
-        np.concatenate([gradient.ids.numpy() for gradient in gradients]), has_sorted_runs=True
-    )
+    is_plain = all(each.values.dtype is torch.float32 and len(each.values) == len(each.ids) for each in gradients)
+    if is_plain and lookup_kernels.native_library is not None:
+        return _average_in_one_pass(lookup_kernels.native_library, gradients, weights)
+    tables, ids, counts = _concatenate_keys(gradients)
+    firsts, inverse = lookup_kernels.unique_keys(tables, ids)
+    num_with_values = int(firsts.searchsorted(sum(len(gradient.values) for gradient in gradients)))
     dtype, start = gradients[0].values.dtype, 0
-    sum_dtype = torch.promote_types(dtype, torch.float32)
+    sum_dtype = torch.float64 if dtype is torch.float64 else torch.float32
     # Adding to -0.0 changes no bit.
-    values = torch.full((len(ids), gradients[0].values.shape[1]), -0.0, dtype=sum_dtype)
+    sums = torch.full((num_with_values, gradients[0].values.shape[1]), -0.0, dtype=sum_dtype, device="cpu")
     for gradient, weight in zip(gradients, weights, strict=True):
-        gradient_values = gradient.values.detach().to(sum_dtype).contiguous().numpy()
-        optimizer_kernels.add_scaled_rows(
-            values.numpy(), inverse[start : start + len(gradient_values)], gradient_values, weight
-        )
-        start += len(gradient_values)
-    lookup_ids = ids
-    if not all(gradient.lookup_ids is gradient.ids for gradient in gradients):
-        lookup_ids, inverse = unique_with_inverse(
-            np.concatenate([gradient.lookup_ids.numpy() for gradient in gradients]), has_sorted_runs=True
-        )
-    counts = np.zeros_like(lookup_ids)
-    np.add.at(counts, inverse, np.concatenate([gradient.lookup_counts.numpy() for gradient in gradients]))
-    return RowGradient(torch.from_numpy(ids), values.to(dtype), torch.from_numpy(lookup_ids), torch.from_numpy(counts))
+        positions = inverse[start : (start := start + len(gradient.values))]
+        optimizer_kernels.add_scaled_rows(sums, positions, gradient.values.to(sum_dtype), weight)
+    total_counts = np.zeros(len(firsts), np.int64)
+    np.add.at(total_counts, inverse, counts)
+    return RowGradient(tables.take(firsts), ids.take(firsts), total_counts, sums.to(dtype))
+
+
+def _average_in_one_pass(native: CDLL, gradients: Sequence[RowGradient], weights: Sequence[float]) -> RowGradient:
+    size, width, found = sum(len(gradient.ids) for gradient in gradients), gradients[0].values.shape[1], 0
+    slots, sums = np.zeros(2 << size.bit_length(), np.uint32), gradients[0].values.new_empty((size, width))
+    tables, ids, counts = np.empty(size, np.uint8), np.empty(size, np.int64), np.empty(size, np.int64)
+    merged = slots.ctypes.data, len(slots) - 1, tables.ctypes.data, ids.ctypes.data, counts.ctypes.data, sums.data_ptr()
+    for gradient, weight in zip(gradients, weights, strict=True):
+        own_counts, values = gradient.counts.astype(np.uint32, copy=False), gradient.values.contiguous()
+        own = gradient.tables.ctypes.data, gradient.ids.ctypes.data, own_counts.ctypes.data, values.data_ptr()
+        found = native.paceline_merge_float32(*merged, found, *own, len(gradient.ids), width, weight)
+    return RowGradient(tables[:found], ids[:found], counts[:found], sums[:found])

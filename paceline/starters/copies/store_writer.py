@@ -5,18 +5,25 @@ from __future__ import annotations
 import hashlib
 import secrets
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import msgspec
 
-from paceline.core.checkpoint.checkpoints import CheckpointStore, step_from_checkpoint_path
+from paceline.core.checkpoint.checkpoints import CheckpointStore, embedding_file_hashes, step_from_checkpoint_path
 from paceline.core.launcher.run_files import replace_file_atomically
 from paceline.core.process.entrypoint import Script
-from paceline.errors import HostError
+from paceline.errors import HostError, format_warning
 from paceline.starters.copies.object_store import StoreDirectory
-from paceline.starters.copies.run_replication import FRAGMENT_BYTES, ReplicationMessage, RunFileSender
+from paceline.starters.copies.run_replication import (
+    FRAGMENT_BYTES,
+    CheckpointCopyStarted,
+    ReplicatedFileChunk,
+    ReplicationMessage,
+    RunFileSender,
+)
 from paceline.starters.copies.saved_runs import (
     RUN_ID_FILE,
     STORE_ID_FILE,
@@ -37,13 +44,18 @@ class StoreWriter:
     Not thread-safe. All methods block, and raise HostError or OSError.
     """
 
-    def __init__(self, address: str, directory: Path, program: Script) -> None:
+    def __init__(
+        self, address: str, directory: Path, program: Script, warn: Callable[[str], None] = lambda text: None
+    ) -> None:
+        self._warn = warn
         self._root, self._directory, self._program = StoreDirectory(address), directory, program
         self._writer_id = secrets.token_hex(8)
         checkpoints = CheckpointStore(directory).list_checkpoint_paths()
         self._resumed_step = max(map(step_from_checkpoint_path, checkpoints), default=None)
         self._target: StoreDirectory | None = None
         self._block_by_sha256 = dict[str, StoredBlock]()  # those that the present upload need not send
+        # The blocks of each file of embedding rows that this writer has uploaded, by the file's name and SHA-256.
+        self._blocks_by_row_file = dict[tuple[str, str], list[StoredBlock]]()
         self.last_progress_time_s = time.monotonic()
 
     def open(self) -> StoreDirectory:
@@ -81,8 +93,8 @@ class StoreWriter:
         try:
             if checkpoint:  # first, since the run may soon delete it, and the other files must not be older
                 path, checkpoints = CheckpointStore(self._directory).directory / checkpoint, [checkpoint]
-                checkpoint_blocks = self._upload(number, lambda sender: sender.send_checkpoint_files(path))
-            file_blocks = self._upload(number, _send_other_files)
+                checkpoint_blocks = self._upload_checkpoint(number, path)
+            file_blocks = [block for _, block in self._upload(number, _send_other_files)]
         except HostError:
             with suppress(HostError):  # failed uploads must not fill the store
                 self._delete([], unused_blocks(target.list_blocks(), committed, 0, self._writer_id))
@@ -100,16 +112,55 @@ class StoreWriter:
             self._delete([old for old in numbers if old < number], unused)
         return commit
 
-    def _upload(self, number: int, send_files: Callable[[RunFileSender], None]) -> list[StoredBlock]:
-        """Returns the blocks of the messages that ``send_files`` sends. Holds one block in memory at a time."""
-        blocks, messages = list[StoredBlock](), list[ReplicationMessage]()
+    def _upload_checkpoint(self, number: int, path: Path) -> list[StoredBlock]:
+        """Returns the blocks of a checkpoint. Does not read the files of rows whose blocks the last commit has."""
+        hashes = embedding_file_hashes(path)
+        stored = {
+            (name, sha256): blocks
+            for (name, sha256), blocks in self._blocks_by_row_file.items()
+            if hashes.get(name) == sha256 and all(self._block_by_sha256.get(block.sha256) == block for block in blocks)
+        }
+        if new_row_files := hashes.keys() - {name for name, _ in stored}:
+            self._let_servers_upload(number, new_row_files)
+        stored_bytes = sum((path / name).stat().st_size for name, _ in stored)
+        new = self._upload(number, lambda sender: sender.send_checkpoint_files(path, dict(stored.keys())), stored_bytes)
+        self._blocks_by_row_file = {
+            file: [block for name, block in new if name == file[0]] for file in hashes.items()
+        } | stored
+        return [*(block for _, block in new), *(block for blocks in stored.values() for block in blocks)]
+
+    def _let_servers_upload(self, number: int, row_files: Collection[str]) -> None:
+        from paceline.starters.copies.row_uploads import request_uploads  # imports numpy
+
+        def warn(server: int, why: str) -> None:
+            what = f"embedding server {server} cannot upload its rows, so this machine sends them to the store"
+            self._warn(format_warning(what, why=why, fix="give every machine access to the store, for faster copies"))
+
+        upload_marker, uploaded = partial(self._upload_block_if_new, number, secrets.token_bytes(16)), []
+        for block in request_uploads(self._directory, row_files, self.open(), upload_marker, warn):
+            uploaded.append(block)
+            self.last_progress_time_s = time.monotonic()
+        sizes = self.open().list_sizes("blocks") if uploaded else {}
+        self._block_by_sha256 |= {
+            block.sha256: block for block in uploaded if sizes.get(block.name) == block.size_bytes
+        }
+
+    def _upload(
+        self, number: int, send_files: Callable[[RunFileSender], None], reused_bytes: int = 0
+    ) -> list[tuple[str, StoredBlock]]:
+        """Returns the blocks of the messages that ``send_files`` sends, each with the name of its file or "". Holds one
+        block in memory at a time. ``reused_bytes``: the size of the checkpoint's files that are not sent."""
+        blocks, messages = list[tuple[str, StoredBlock]](), list[ReplicationMessage]()
 
         def flush() -> None:
             if messages:
-                blocks.append(self._upload_block_if_new(number, msgspec.msgpack.encode(messages)))
+                name = messages[0].name if isinstance(messages[0], ReplicatedFileChunk) else ""
+                blocks.append((name, self._upload_block_if_new(number, msgspec.msgpack.encode(messages))))
                 messages.clear()
 
         def add(message: ReplicationMessage) -> None:
+            if isinstance(message, CheckpointCopyStarted):  # a download gets the reused files in chunks too
+                message = CheckpointCopyStarted(message.size_bytes + reused_bytes)
             # Each file begins a block, so that its blocks stay the same when other files change.
             if not getattr(message, "offset", 0) or len(messages) == BLOCK_BYTES // FRAGMENT_BYTES:
                 flush()

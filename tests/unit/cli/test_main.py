@@ -54,7 +54,7 @@ def test_help_lists_commands(capsys: pytest.CaptureFixture[str]) -> None:
 def test_help_lists_common_commands_first(capsys: pytest.CaptureFixture[str]) -> None:
     assert run_command_line(["--help"]) == 0
     listed = re.findall(r"^  ([a-z][\w-]+) {2,}\S", capsys.readouterr().out, re.MULTILINE)
-    assert listed[:5] == ["run", "resume", "runs", "plan", "demo"]
+    assert listed[:6] == ["run", "resume", "runs", "dashboard", "plan", "demo"]
     assert sorted(listed) == sorted(subcommand_names(""))
 
 
@@ -68,7 +68,17 @@ def test_help_shows_common_options_and_help_all_shows_all(capsys: pytest.Capture
     assert {"--workers", "--pace", "--steps"} < common < everything
     # The older name.
     assert {option_to_flag(name) for name in (*OPTION_FIELDS, *OUTPUT_SWITCHES)} - everything == {"--servers-apart"}
-    assert len(common) == (4 if command == "demo" else 12)
+    assert len(common) == (4 if command == "demo" else 6)
+
+
+def test_run_help_is_short_and_names_full_help(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("COLUMNS", "80")
+    assert run_command_line(["run", "--help"]) == 0
+    lines = capsys.readouterr().out.splitlines()
+    assert len(lines) <= 32
+    assert lines[-1] == "All options: paceline run --help-all"
 
 
 def test_resume_help_shows_no_option_defaults(capsys: pytest.CaptureFixture[str]) -> None:
@@ -100,7 +110,7 @@ def test_version_is_printed(capsys: pytest.CaptureFixture[str]) -> None:
     [
         ("rum", ["unknown command 'rum'", "fix:   paceline run\n"]),
         ("runs lsit", ["unknown command 'lsit'", "fix:   paceline runs list\n"]),
-        ("xyzzy", ["the commands are run, resume, runs, plan, ", "fix:   paceline --help\n"]),
+        ("xyzzy", ["the commands are run, resume, runs, dashboard, plan, ", "fix:   paceline --help\n"]),
         ("--versoin", ["unknown option '--versoin'", "fix:   paceline --version\n"]),
         ("train.py --lr 1", ["'train.py' is a script, not a command", "fix:   paceline run train.py --lr 1\n"]),
         ("launch --workers 2 train.py", ["unknown command 'launch'", "fix:   paceline run --workers 2 train.py\n"]),

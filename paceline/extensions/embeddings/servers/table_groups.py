@@ -1,0 +1,61 @@
+"""Divides tables into groups that share a store, and a group's keys and gradient among servers and partitions."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import NamedTuple, TypeVar
+
+import numpy as np
+from msgspec.structs import replace
+
+from paceline.core.params.flat_layout import DTYPES_BY_NAME
+from paceline.extensions.embeddings import lookup_kernels
+from paceline.extensions.embeddings.row_gradient import RowGradient
+from paceline.extensions.embeddings.servers.embedding_messages import MAX_GROUP_TABLES, GradientPiece
+from paceline.extensions.embeddings.servers.tensor_encoding import encode_keys, tensor_to_bytes
+from paceline.extensions.embeddings.table_spec import TableSpec
+
+T = TypeVar("T")
+
+
+class TableGroup(NamedTuple):
+    group_id: int
+    table_ids: list[int]
+    spec: TableSpec  # of all its tables, but for the seed
+
+
+def divide_into_groups(tables: Mapping[int, tuple[TableSpec, int]], first_group_id: int) -> list[TableGroup]:
+    """``tables``: the spec and the parameter group of each table of one optimizer."""
+    tables_by_settings = dict[tuple[TableSpec, int], list[int]]()
+    for table, (spec, param_group) in tables.items():
+        tables_by_settings.setdefault((replace(spec, seed=0), param_group), []).append(table)
+    groups = [
+        (members[start : start + MAX_GROUP_TABLES], spec)
+        for (spec, _), members in tables_by_settings.items()
+        for start in range(0, len(members), MAX_GROUP_TABLES)
+    ]
+    return [TableGroup(group_id, *group) for group_id, group in enumerate(groups, first_group_id)]
+
+
+def split_gradient(
+    group: TableGroup, gradient: RowGradient, num_servers: int, num_partitions: int
+) -> tuple[list[list[GradientPiece]], bool]:
+    """Returns the pieces for each server and partition, and False if all values are certainly finite."""
+    tables, ids, counts, values = gradient
+    values = values.to(DTYPES_BY_NAME[group.spec.dtype])
+    order, slices = lookup_kernels.route_ids(ids, num_servers, num_partitions)
+    with_values = order if len(values) == len(ids) else order[order < len(values)]  # in a piece, these come first
+    value_bytes = tensor_to_bytes(lookup_kernels.gather_rows(values, with_values, with_values.shape))
+    tables, ids, counts = tables.take(order), ids.take(order), counts.astype(np.uint32).take(order)
+    pieces, start, row_bytes = [], 0, values.shape[1] * values.itemsize
+    for part in slices:
+        stop = start + row_bytes * int(order[part].searchsorted(len(values)))
+        keys, piece_counts = encode_keys(tables[part], ids[part]), counts[part].view(np.uint8).data
+        pieces.append(GradientPiece(keys, piece_counts, value_bytes[start:stop]))
+        start = stop
+    return by_server(pieces, num_partitions), not math.isfinite(values.sum())
+
+
+def by_server(of_partitions: list[T], num_partitions: int) -> list[list[T]]:
+    return [of_partitions[start : start + num_partitions] for start in range(0, len(of_partitions), num_partitions)]
