@@ -50,7 +50,7 @@ def ulimit_headroom_bytes() -> int:
 
 
 def raise_open_file_limit_if_near(fd: int) -> None:
-    """Doubles the soft limit on open files, within the hard one, if the new descriptor ``fd`` is above half of it."""
+    """Doubles the soft ``RLIMIT_NOFILE``, up to the hard limit, once the new descriptor ``fd`` exceeds half of it."""
     with suppress(ImportError, ValueError, OSError):  # Windows has no such limit, and macOS a hidden one
         import resource
 

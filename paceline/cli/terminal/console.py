@@ -251,7 +251,7 @@ class Console:
         self._panel.draw([self._format_live_line(width - 1), *table], keeps_cursor_row=self._has_script_text_at_cursor)
 
     def _erase_panel(self) -> bool:
-        """Returns True if the panel was drawn."""
+        """Returns True if the progress display was on the screen."""
         was_drawn = self._panel.is_drawn
         self._panel.erase(keeps_cursor_row=self._has_script_text_at_cursor)
         return was_drawn

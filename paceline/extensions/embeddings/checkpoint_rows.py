@@ -59,7 +59,7 @@ class CheckpointRows:
                 self._files[stem].verify()
             shapes = {segment.shape[1:] for segment in segments}
             if len(shapes) > 1 or len(shape := shapes.pop()) != 1 or shape[0] < _ID_BYTES:
-                raise self._incomplete_error(table, "its tensors are not records of one size")
+                raise self._missing_rows_error(table, "its tensors are not records of one size")
             yield bytes(head.data), _iter_newest_records(segments)
 
     def close(self) -> None:
@@ -75,15 +75,15 @@ class CheckpointRows:
             if stem in self._files and whole in self._files[stem].tensors:
                 return [*locations, (stem, whole)]
             locations.append((stem, records_tensor_name(table, server, is_whole=False)))
-        raise self._incomplete_error(table, f"no file has the tensor {whole!r}")
+        raise self._missing_rows_error(table, f"no file has the tensor {whole!r}")
 
     def _tensor(self, table: int, stem: str, name: str) -> RawTensor:
         tensor = self._files[stem].tensors.get(name) if stem in self._files else None
         if tensor is None or tensor.dtype != "uint8":
-            raise self._incomplete_error(table, f"{stem}.safetensors is missing, or has no uint8 tensor {name!r}")
+            raise self._missing_rows_error(table, f"{stem}.safetensors is missing, or has no uint8 tensor {name!r}")
         return tensor
 
-    def _incomplete_error(self, table: int, why: str) -> ConfigError:
+    def _missing_rows_error(self, table: int, why: str) -> ConfigError:
         what = f"the checkpoint lacks a part of the rows of {self.weight_names[table]}"
         return ConfigError(what, why=why, fix="use an earlier checkpoint")
 

@@ -80,7 +80,7 @@ class Embedding(TableModule):
             is_plain = weight.is_cpu and weight.dtype is lookup.rows.dtype and weight.itemsize >= 4
             is_trained = weight.requires_grad and torch.is_grad_enabled()
         if is_plain and is_trained and lookup.is_rare is None and self.padding_idx is None:
-            return GatherRows.of(lookup, ids.shape, self.window.accumulate_gradient)
+            return GatherRows.from_lookup(lookup, ids.shape, self.window.accumulate_gradient)
         indices, rows, padding_row = self._weight_matrix(lookup)
         return F.embedding(indices.view(ids.shape), rows, padding_idx=padding_row)
 

@@ -39,7 +39,7 @@ class GatherRows(torch.autograd.Function):
     """Computes ``F.embedding`` for float32 and float64, with a faster backward pass."""
 
     @classmethod
-    def of(cls, lookup: Lookup, shape: torch.Size, on_gradient: GradientCallback) -> Tensor:
+    def from_lookup(cls, lookup: Lookup, shape: torch.Size, on_gradient: GradientCallback) -> Tensor:
         """``shape``: of the looked-up ids."""
         result: Tensor = cls.apply(_REQUIRES_GRAD, (lookup, shape, on_gradient))  # type: ignore[no-untyped-call]
         return result

@@ -115,7 +115,7 @@ class RecordLog:
         return self.num_segments if needed <= self.num_segments else max(needed, 2 * self.num_segments)
 
     def allocate(self, end: int, count: int) -> Array:
-        """Returns the addresses of the positions ``[end, end + count)``. Can be repeated."""
+        """Allocates slots for ``count`` records at the log's ``end``, and returns their addresses. Idempotent."""
         first = end - end % SEGMENT_RECORDS
         segments = np.array([self._segment_at(position) for position in range(first, end + count, SEGMENT_RECORDS)])
         offsets = np.arange(end - first, end - first + count)

@@ -54,13 +54,13 @@ class RowDirectory:
                     memfd_create(f"embedding-{name}-{os.urandom(6).hex()}"), self._disk_path, is_sparse=True
                 )
             self._ask_supervisor(name)
-            return MappedFile(self._open(name), self._disk_path, is_sparse=bool(self._supervisor_socket))
+            return MappedFile(self._open_descriptor(name), self._disk_path, is_sparse=bool(self._supervisor_socket))
         except OSError as error:
             raise self._open_error(error) from None
 
     def open_on_disk(self, name: str) -> DiskFile:
         try:
-            return DiskFile(self._open(name), self._disk_path, is_sparse=True)
+            return DiskFile(self._open_descriptor(name), self._disk_path, is_sparse=True)
         except OSError as error:
             raise self._open_error(error) from None
 
@@ -81,7 +81,7 @@ class RowDirectory:
                 if code := int.from_bytes(receive_frame(sock, 4), "little"):
                     raise OSError(code, os.strerror(code))
 
-    def _open(self, name: str) -> int:
+    def _open_descriptor(self, name: str) -> int:
         if self.path is not None:
             return os.open(self.path / name, os.O_RDWR | os.O_CREAT | getattr(os, "O_BINARY", 0), 0o600)
         with tempfile.TemporaryFile(dir=self._disk_path) as file:
@@ -95,8 +95,10 @@ class RowDirectory:
 
 
 class MappedFile:
-    """Owns the descriptor ``fd``. ``data``: the file's bytes. Unless ``is_sparse``, disk space is reserved before use,
-    so that a full disk raises HostError and not SIGBUS."""
+    """A growable memory-mapped file, which closes ``fd`` when it is deleted. ``data``: the mapped bytes.
+
+    Unless ``is_sparse``, disk space is preallocated, so that a full disk raises HostError instead of SIGBUS.
+    """
 
     def __init__(self, fd: int, directory: Path, *, is_sparse: bool) -> None:
         self.fd, self._directory, self._is_sparse = fd, directory, is_sparse
@@ -120,7 +122,7 @@ class MappedFile:
         return self.data[:size_bytes]
 
     def release(self, start: int, stop: int) -> None:
-        """Frees the pages within the bytes ``[start, stop)``, whose content is no longer needed."""
+        """Punches a hole: frees the memory of the whole pages in the byte range ``[start, stop)``."""
         start, stop = -(-start // mmap.PAGESIZE) * mmap.PAGESIZE, stop // mmap.PAGESIZE * mmap.PAGESIZE
         if self._is_sparse and start < stop:
             libc().madvise(self.data.ctypes.data + start, stop - start, mmap.MADV_REMOVE)

@@ -47,7 +47,7 @@ _budget_of_process = MemoryBudget()
 
 
 class RowStore:
-    """Not thread-safe. Tables are numbered as in ``specs``; lookup_kernels.py describes keys.
+    """Stores rows by *key*: the index of a table in ``specs``, and an id. Not thread-safe.
 
     If a process was killed during a step, opening its ``directory`` completes or discards that step. By default the
     files have no names. Methods that write raise HostError if the disk is full, and can be retried.
@@ -101,8 +101,10 @@ class RowStore:
         return values, is_missing
 
     def gather_records(self, tables: Array, ids: Array, out: Array) -> tuple[Array, Array]:
-        """Copies the keys' records to ``out``, or their initial ones. Returns the addresses, -1 for keys without a
-        record, and a mask of the keys without an unexpired record."""
+        """Gathers the keys' records into ``out``, and initializes those that are missing or expired.
+
+        Returns each record's address (-1 if it is missing), and a mask of the initialized records.
+        """
         addresses = self.files.find(tables, ids, 0, out)
         is_new = addresses < 0
         if self._spec.has_expiry:

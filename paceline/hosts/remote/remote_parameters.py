@@ -64,7 +64,7 @@ class RemoteOptimizer(RemoteGradientSender):
         """
         self.uses_coordinator_memory = placement == mirror_messages.COORDINATOR_MEMORY
         if placement == mirror_messages.WORKER_MIRROR:
-            # With ``--batches-per-step``, a mirror keeps the batches' gradients in the workers' slots.
+            # Allocates no buffer for each batch: with a mirror, each worker's gradient slot holds its one batch.
             spec = msgspec.structs.replace(self.spec, batches_per_step=0)
             self.use_mirror(Mirror(spec, self.index, self._rank, OptimizerMemory.create_private(spec)))
         elif placement == mirror_messages.PRIVATE_COPY:

@@ -131,7 +131,7 @@ class GradientPiece(msgspec.Struct, frozen=True, array_like=True):
 
 
 class GroupGradient(msgspec.Struct, frozen=True, array_like=True):
-    # For each table with a gradient, the index of its parameter group. These tables take the step on every server.
+    # Table -> index in ``optimizer.param_groups``. Every server steps these tables, even if it has none of the ids.
     param_group_by_table: dict[NonNegativeInt, NonNegativeInt]
     pieces: list[GradientPiece]  # for each partition
 

@@ -26,7 +26,7 @@ class GradientBuffers:
 
     def put(self, command: StoreGradients) -> None:
         """Raises HostError."""
-        file, header = self._open((command.optimizer_index, command.rank, command.slot))
+        file, header = self._map_buffer((command.optimizer_index, command.rank, command.slot))
         if command.num_restarts < header[_RESTARTS_WORD]:  # a late message from a process that was since replaced
             raise HostError(f"another process has taken the place of worker {command.rank}")
         self._encoder.encode_into(command, self._encoded)
@@ -35,7 +35,7 @@ class GradientBuffers:
 
     def get(self, key: BufferKey) -> StoreGradients:
         """Returns a message whose arrays are views of the buffer. Raises ConfigError if there is none."""
-        file, header = self._open(key)
+        file, header = self._map_buffer(key)
         try:
             return _DECODER.decode(file.reserve(_HEADER_BYTES + int(header[_SIZE_WORD]))[_HEADER_BYTES:].data)
         except msgspec.DecodeError:
@@ -44,9 +44,9 @@ class GradientBuffers:
             ) from None
 
     def version(self, key: BufferKey) -> int:
-        return int(self._open(key)[1][_VERSION_WORD])
+        return int(self._map_buffer(key)[1][_VERSION_WORD])
 
-    def _open(self, key: BufferKey) -> tuple[MappedFile, Array]:
+    def _map_buffer(self, key: BufferKey) -> tuple[MappedFile, Array]:
         if key not in self._files:
             self._files[key] = self._directory.open_in_memory("gradient-{}-{}-{}".format(*key))
         return self._files[key], self._files[key].reserve(_HEADER_BYTES).view(np.int64)

@@ -25,7 +25,7 @@ from paceline.extensions.embeddings.servers.table_groups import TableGroup, by_s
 from paceline.extensions.embeddings.servers.tensor_encoding import bytes_to_tensor, encode_keys
 from paceline.extensions.embeddings.table_spec import Array, TableSpec
 
-# A lookup's number, the bytes of its ids, and the arrays of its ``Lookup``.
+# The lookup's index in the batch, its predicted ids as bytes, and (unique ids, inverse indices, counts).
 _ExpectedLookup = tuple[int, bytes, tuple[Array, Array, Array]]
 _MAX_PLANNED_BATCHES = 3  # maximum number of upcoming batches whose lookups are kept
 

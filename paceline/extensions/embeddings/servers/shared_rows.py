@@ -206,7 +206,7 @@ class SharedRows:
             table_optimizers |= {table: specs[index] for table, index in gradient.param_group_by_table.items()}
         if stored:
             partition.stores[group.group_id].apply_step(
-                step.step, self._average(group, partition, stored), table_optimizers
+                step.step, self._average_worker_gradients(group, partition, stored), table_optimizers
             )
         else:
             partition.stores[group.group_id].skip_step(step.step)
@@ -223,7 +223,7 @@ class SharedRows:
             if group.group_id in message.gradients
         ]
 
-    def _average(
+    def _average_worker_gradients(
         self,
         group: OpenGroup,
         partition: _Partition,
@@ -246,7 +246,7 @@ class SharedRows:
             stored = self._stored_gradients(group, command.slot, command.worker_weights)
             is_chosen = np.isin(group.table_ids, command.table_ids)
             for partition in sorted(self._partitions, key=lambda partition: partition.number) if stored else ():
-                tables, _, _, values = self._average(group, partition, stored)
+                tables, _, _, values = self._average_worker_gradients(group, partition, stored)
                 values = values if is_chosen.all() else values[torch.from_numpy(is_chosen[tables[: len(values)]])]
                 norms += [_vector_norm(values, command.norm_type)] if values.numel() else []
         norm = _vector_norm(torch.tensor(norms, dtype=torch.float64), command.norm_type) if norms else None
