@@ -1,15 +1,19 @@
-"""How much of two cores does training with two workers get, next to two processes that share nothing?
+"""How much faster than one process is training with two workers, on the same two cores?
 
     python benchmarks/one_host.py
-    python benchmarks/one_host.py --jobs mlp,gpt --rows ddp,sync --rounds 3 --picture share.png --json
+    python benchmarks/one_host.py --jobs mlp,gpt --rows ddp,sync --rounds 3 --picture speedup.png --json
 
 For every job, every way of training has its processes started once. They sleep while another way is measured. A round
 gives each way a slice of a second or two, one after the other, so that what disturbs the machine for a while falls
 on all alike, and every figure is a ratio of two slices of one round. Reported are the ratios' median, lower
-quartile and range over the rounds. The ceiling is two processes that share nothing, which is all that two cores can
-do with that script; it steps AdamW as torch does unless told, and a way that steps cheaper can pass it.
+quartile and range over the rounds.
 
-Every process has one thread; all of them together have two cores. Rates count both workers' samples.
+The baseline is one process with two threads, tuned as paceline's workers are: its optimizer is fused where torch can
+fuse it, and it keeps its freed memory. The limit is two such processes with a thread each that only compute gradients.
+Every way with two workers does that work, and also exchanges and applies the gradients. Two processes that step their
+optimizers are no limit: workers that share one update do half of that work each.
+
+Every other process has one thread; all of them together have two cores. Rates count both workers' samples.
 """
 
 from __future__ import annotations
@@ -35,9 +39,8 @@ from benchmarks.rivals import WAYS
 from benchmarks.teams import Team, TeamError
 
 _CORES = 2
-_CEILING, _RIVALS = "ceiling", ("ddp", "ddp_fused")
+_BASELINE, _LIMIT, _RIVALS = "threads", "limit", ("ddp", "ddp_best")
 _MEASURED = (
-    "ceiling",
     "ddp",
     "ddp_fused",
     "ddp_best",
@@ -83,7 +86,7 @@ class Spread:
 
 @dataclass(frozen=True)
 class Row:
-    """One way on one job. ``ratios`` are to the ceiling's slice, and each rival's, of the same round.
+    """One way on one job. ``ratios`` are to the slices of the baseline, the limit and each rival in the same round.
 
     Memory is proportional set size without pages of files, of the workers and of all the way's processes.
     """
@@ -124,7 +127,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     results: dict[str, Table] = {}
     try:
         for job in options.jobs:
-            rows = [row for row in options.rows if JOBS[job].can_fuse or not WAYS[row].fused]
+            # Without a fused optimizer, a way that is tuned in no other respect would repeat another row.
+            rows = [row for row in options.rows if JOBS[job].can_fuse or WAYS[row].keeps or not WAYS[row].fused]
             table = results[job] = _measure(job, rows, options.rounds, options.seconds, cores)
             print(f"\n{job}: {JOBS[job].description}; {table.parameters_mb:.1f} MB of parameters")
             print("\n".join(_lines(table.rows)), flush=True)
@@ -149,11 +153,11 @@ def _parse(argv: Sequence[str] | None) -> Any:
     parser.add_argument("--rows", type=names(WAYS), default=list(_MEASURED), help=f"ways, of {','.join(WAYS)}")
     parser.add_argument("--rounds", type=positive(int), default=7, help="slices of each way (default 7)")
     parser.add_argument("--seconds", type=positive(float), default=1.5, help="of a slice (default 1.5)")
-    parser.add_argument("--picture", type=Path, metavar="FILE", help="draw the shares of the ceiling")
+    parser.add_argument("--picture", type=Path, metavar="FILE", help="draw the speedups over one process")
     parser.add_argument("--json", action="store_true", help="everything as one JSON object in the last line")
     options = parser.parse_args(argv)
-    # The ceiling is measured whether asked for or not: nothing means much without it.
-    options.rows = [way for way in WAYS if way in options.rows or way == _CEILING]
+    # The baseline and the limit are measured whether asked for or not.
+    options.rows = [way for way in WAYS if way in options.rows or way in (_BASELINE, _LIMIT)]
     for way in [way for way in options.rows if WAYS[way].missing()]:
         print(f"{way} is left out: pip install {WAYS[way].missing()}", file=sys.stderr)
         options.rows.remove(way)
@@ -207,7 +211,7 @@ def _measure(job: str, ways: list[str], rounds: int, seconds: float, cores: list
         ended = (time.monotonic(), worked_s(cores), sum(team.cpu_s() for team in teams))
         took_s, busy_s, benchmark_s = (after - before for before, after in zip(begun, ended, strict=True))
         _progress("")
-        bases = [way for way in (_CEILING, *_RIVALS) if way in rates]
+        bases = [way for way in (_BASELINE, _LIMIT, *_RIVALS) if way in rates]
         rows = {}
         for team in teams:
             own = rates[team.way.name]
@@ -224,14 +228,16 @@ def spread(values: list[float]) -> Spread:
 
 def _lines(rows: dict[str, Row]) -> list[str]:
     lines = [
-        f"{'':47}{'samples/s':>11}{'% of ceiling':>15}{'':14}{'x ddp':>14}{'x ddp_fused':>14}{'memory, MB':>14}",
-        f"{'':47}{'median':>11}{'median':>9}{'lower':>6}{'range':>14}"
+        f"{'':47}{'samples/s':>11}{'x one process':>15}{'':14}{'% of':>7}"
+        f"{'x ddp':>14}{'x ddp_best':>14}{'memory, MB':>14}",
+        f"{'':47}{'median':>11}{'median':>9}{'lower':>6}{'range':>14}{'limit':>7}"
         f"{'median':>8}{'lower':>6}{'median':>8}{'lower':>6}{'workers':>8}{'all':>6}",
     ]
     for way, row in rows.items():
-        share = row.ratios[_CEILING]
+        speedup = row.ratios[_BASELINE]
         line = f"{way:14}{WAYS[way].description:33}{median(row.samples_per_s):11,.0f}"
-        line += f"{share.median:9.1%}{share.lower_quartile:6.0%}{f'{share.min:.0%}..{share.max:.0%}':>14}"
+        line += f"{speedup.median:9.2f}{speedup.lower_quartile:6.2f}{f'{speedup.min:.2f}..{speedup.max:.2f}':>14}"
+        line += f"{row.ratios[_LIMIT].median:7.0%}"
         for rival in _RIVALS:
             ratio = row.ratios.get(rival)
             line += f"{ratio.median:8.2f}{ratio.lower_quartile:6.2f}" if ratio else f"{'-':>8}{'-':>6}"
@@ -262,15 +268,17 @@ def ratios(rates: list[float], bases: list[float]) -> list[float]:
 
 
 def _draw(results: dict[str, Table], path: Path) -> None:
-    """A panel for each job: each way's median share of the ceiling, and a line from its lowest to its highest."""
+    """A panel for each job: each way's median speedup over one process, and a line from its lowest to its highest."""
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
     from matplotlib.layout_engine import ConstrainedLayoutEngine
 
-    ways = [way for way in WAYS if way != _CEILING and any(way in table.rows for table in results.values())]
+    ways = [
+        way for way in WAYS if way not in (_BASELINE, _LIMIT) and any(way in table.rows for table in results.values())
+    ]
     columns = min(len(results), _COLUMNS)
     lines = -(-len(results) // columns)
-    size = (2.2 + 3.4 * columns, 0.4 + (0.6 + 0.26 * len(ways)) * lines)
+    size = (max(2.2 + 3.4 * columns, 7.5), 0.7 + (0.6 + 0.26 * len(ways)) * lines)
     figure = Figure(figsize=size, dpi=144, layout=ConstrainedLayoutEngine(wspace=0.05, hspace=0.03))
     FigureCanvasAgg(figure)
     panels = figure.subplots(lines, columns, sharey=True, squeeze=False).flatten()
@@ -281,22 +289,32 @@ def _draw(results: dict[str, Table], path: Path) -> None:
         for place, way in enumerate(ways):
             if way not in rows:
                 continue
-            share, color = rows[way].ratios[_CEILING], _PACELINE_BLUE if WAYS[way].kind == "paceline" else _GREY
-            axes.plot([100 * share.min, 100 * share.max], [place, place], color=color, linewidth=1.5)
-            axes.plot(100 * share.median, place, "o", color=color, markersize=6)
+            speedup, color = rows[way].ratios[_BASELINE], _PACELINE_BLUE if WAYS[way].kind == "paceline" else _GREY
+            axes.plot([speedup.min, speedup.max], [place, place], color=color, linewidth=1.5)
+            axes.plot(speedup.median, place, "o", color=color, markersize=6)
             # The medians stand in a column of their own, where no line crosses them.
             at = axes.get_yaxis_transform()
-            axes.text(1.13, place, f"{share.median:.0%}", transform=at, ha="right", va="center", fontsize=8, color=_INK)
-        axes.axvline(100, color=_INK, linewidth=0.8, linestyle=":")
+            axes.text(
+                1.13, place, f"{speedup.median:.2f}", transform=at, ha="right", va="center", fontsize=8, color=_INK
+            )
+        right = 1.08 * max(row.ratios[_BASELINE].max for row in rows.values())
+        limit = rows[_LIMIT].ratios[_BASELINE].median
+        axes.axvline(1, color=_INK, linewidth=0.8, linestyle=":")
+        axes.axvline(limit, color=_GREY, linewidth=0.8)
+        axes.axvspan(limit, right, color=_GREY, alpha=0.15, linewidth=0)
         axes.set_title(_JOBS_IN_PICTURE.get(job, job), loc="left", fontsize=10, color=_INK)
-        axes.set_xlim(0, 1.05 * max(100.0, *(100 * rows[way].ratios[_CEILING].max for way in rows)))
+        axes.set_xlim(0, right)
         axes.set_yticks(range(len(ways)), labels=[_WAYS_IN_PICTURE.get(way, WAYS[way].description) for way in ways])
         axes.set_ylim(len(ways) - 0.5, -0.6)
         axes.spines[["top", "right"]].set_visible(False)
         axes.spines[["left", "bottom"]].set_color(_GREY)
         axes.tick_params(colors=_GREY, labelcolor=_INK, labelsize=9)
-    title = "Speed of two workers on two cores, in % of two processes that share nothing (dotted)"
-    figure.suptitle(f"{title}\ndot: median; line: slowest to fastest round; blue: paceline", fontsize=11, color=_INK)
+    title = (
+        "Speedup of two workers over one tuned process with two threads (dotted), on two cores\n"
+        "shaded: beyond the limit, two processes that only compute gradients\n"
+        "dot: median; line: slowest to fastest round; blue: paceline"
+    )
+    figure.suptitle(title, fontsize=11, color=_INK)
     figure.savefig(path)
 
 

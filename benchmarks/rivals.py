@@ -50,6 +50,7 @@ class Way:
     small_pages: bool = False  # shared memory as the kernel gives it, so as to measure what huge pages bring
     loader: bool = False  # True if the batches come from a wrapped DataLoader
     per_step: bool = False  # True: --batches-per-step, with one batch for each worker; needs ``loader``
+    updates: bool = True  # False: computes gradients, and never steps the optimizer
     rows: bool = False  # True if a recommender's table is a ``paceline.EmbeddingBag``
 
     @property
@@ -86,6 +87,7 @@ WAYS = {
         Way("ddp_fp16", "DDP, torch's fp16 hook", "ddp", hook="fp16"),
         Way("ddp_power", "DDP, torch's PowerSGD hook, rank 1", "ddp", hook="power"),
         Way("ceiling_best", "two apart, fused, memory kept", "apart", fused=True, keeps=True),
+        Way("limit", "two apart, no optimizer step", "apart", keeps=True, updates=False),
         Way("ddp_best", "DDP, fused, memory kept", "ddp", fused=True, keeps=True),
         Way("1f1b", "torch's pipelining, 1F1B", "pipelining", fused=True, keeps=True, layout="Schedule1F1B"),
         Way("gpipe", "torch's pipelining, GPipe", "pipelining", fused=True, keeps=True, layout="ScheduleGPipe"),
@@ -126,7 +128,7 @@ def main(way: Way, job: Job, rank: int, path: str) -> None:
     match way.kind:
         case "apart":
             model, optimizer = _make(way, job)
-            _answer(job, model, optimizer, rank, path)
+            _answer(job, model, optimizer if way.updates else _WithoutUpdates(optimizer), rank, path)
         case "ddp":
             _train_ddp(way, job, rank, path)
         case "pipelining":
@@ -148,7 +150,20 @@ def _make(way: Way, job: Job) -> tuple[nn.Module, optim.Optimizer]:
     model = job.model()
     if way.rows:
         on_embedding_servers(model)
-    return model, job.optimizer(model, way.fused)
+    return model, job.optimizer(model, way.fused and job.can_fuse)
+
+
+class _WithoutUpdates:
+    """An optimizer that only clears the gradients."""
+
+    def __init__(self, optimizer: optim.Optimizer) -> None:
+        self._optimizer = optimizer
+
+    def zero_grad(self) -> None:
+        self._optimizer.zero_grad()
+
+    def step(self) -> None:
+        pass
 
 
 def _join(way: Way, rank: int, path: str) -> None:
