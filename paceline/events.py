@@ -25,8 +25,19 @@ class Process(msgspec.Struct, frozen=True):
     host: str
 
 
+class WorkerTimes(msgspec.Struct, frozen=True):
+    """How a worker has spent its steps since the run was last started or resumed. ``host``: "" if unknown."""
+
+    rank: int
+    host: str
+    samples: int
+    computing_s: float
+    waiting_s: float
+    exchanging_s: float
+
+
 class RunInfo(msgspec.Struct, kw_only=True):
-    """The content of run.json, which the launcher rewrites when processes start and when the run ends."""
+    """The content of run.json, which the launcher rewrites while the run trains, and when it ends."""
 
     run: str
     status: str
@@ -42,6 +53,7 @@ class RunInfo(msgspec.Struct, kw_only=True):
     processes: list[Process] = []
     started: str = ""
     exit_code: int | None = None
+    worker_times: list[WorkerTimes] = []
 
 
 class Started(msgspec.Struct, frozen=True, tag="started"):
@@ -76,6 +88,13 @@ class Epoch(msgspec.Struct, frozen=True, tag="epoch", omit_defaults=True):
     samples_done: int = 0
     last_epoch: int | None = None
     workers: int = 0
+
+
+class AutomaticCheckpoint(msgspec.Struct, frozen=True, tag="checkpoint"):
+    """Event: a checkpoint that the user has not asked for was saved. The run's first one gets a ``Notice`` instead."""
+
+    time_s: float
+    step: int
 
 
 class Metric(msgspec.Struct, frozen=True, tag="metric"):
@@ -182,7 +201,8 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True, tag="summary"):
     slow_worker: str = ""
 
 
-Record = Started | Wrapped | Epoch | Metric | Output | LongWait | WorkerStatuses | Notice | Summary
+LoggedEvent = Wrapped | Epoch | AutomaticCheckpoint | Notice  # the lines of events.jsonl
+Record = LoggedEvent | Started | Metric | Output | LongWait | WorkerStatuses | Summary
 
 
 def read_records(path: Path, record_type: type[T]) -> Iterator[T]:

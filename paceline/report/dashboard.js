@@ -205,11 +205,27 @@ function drawTimeShares(section, run) {
   plot(card(section, "time", "where the time goes", "mean of the workers"), traces, layout);
 }
 
+function drawWorkerTimes(section, run) {
+  const workers = run.worker_times, activities = Object.entries(ACTIVITIES);
+  const lanes = workers.map(({ rank, host }) => escapeText(`worker ${rank}${host && ` on ${host}`}`));
+  const traces = activities.map(([name, color]) => ({
+    type: "bar", orientation: "h", name, marker: { color, line: { width: 0 } }, width: 0.6, y: lanes, hoverinfo: "text",
+    x: workers.map((worker) => worker[`${name}_s`]),
+    hovertext: workers.map((worker) => `${name} for ${formatTime(worker[`${name}_s`])}; ${formatNumber(worker.samples)} samples`),
+  }));
+  plot(card(section, "workers", "time of each worker", "since the last start"), traces, {
+    height: 66 + Math.min(24 * lanes.length, 700), showlegend: true, barmode: "stack", barnorm: "percent",
+    xaxis: { range: [0, 100], ticksuffix: " %" },
+    yaxis: { type: "category", range: [lanes.length - 0.5, -0.5], showgrid: false, automargin: true, fixedrange: true },
+  });
+}
+
 function drawDetails(run, index) {
   const section = child(byId("details"), index, () => element("section", {}));
   if (runs.length > 1) child(section, "name", () => element("h2", {}, run.name)).style.color = runColor(index);
   if (run.spans.length) drawTimeline(section, run);
   if (run.measured.computing_s) drawTimeShares(section, run);
+  if (run.worker_times.length) drawWorkerTimes(section, run);
   const warnings = new Set([run.status === "failed" && run.summary?.reason && `error: ${run.summary.reason}`,
     ...run.notices.filter((notice) => notice.kind === "warning").map((notice) => notice.text), run.summary?.slow_worker].filter(Boolean));
   if (warnings.size) setContent(card(section, "warnings", "warnings", ""), ...[...warnings].map((text) => element("pre", {}, text)));

@@ -13,9 +13,9 @@ from typing import Any
 import msgspec
 
 from paceline.errors import HostError
-from paceline.events import Epoch
+from paceline.events import Epoch, LoggedEvent
 from paceline.report.dashboard_curves import LineFollower, MetricCurves, MetricLine
-from paceline.report.dashboard_timeline import LoggedEvent, build_timeline
+from paceline.report.dashboard_timeline import build_timeline
 from paceline.report.run_directories import read_run_directory
 
 MAX_NOTICES_PER_KIND = 300  # the latest are shown
@@ -30,7 +30,7 @@ class DashboardPage:
             self._plotly_js = (files("plotly") / "package_data" / "plotly.min.js").read_text("utf-8")
         except (ImportError, OSError):
             what = "the dashboard needs plotly, which is not installed"
-            raise HostError(what, fix="pip install 'paceline[dashboard]'") from None
+            raise HostError(what, fix="pip install plotly") from None
         self._runs = [RunFollower(directory) for directory in directories]
 
     def render_json(self, *, allow_preview: bool = False) -> bytes:
@@ -75,6 +75,7 @@ class RunFollower:
             "status": status,
             "info": run.info and {name: getattr(run.info, name) for name in ("pace", "workers", "started")},
             "summary": run.summary,
+            "worker_times": run.info.worker_times if run.info else [],
             "steps": curves.last_step or run.num_steps,
             "is_preview": curves is not self._curves,
             "measured": {name: curve.to_json() for name, curve in curves.measured.items() if curve.num_values},

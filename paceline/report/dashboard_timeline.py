@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
-from typing import TypeAlias
+from collections.abc import Iterable, Iterator, Sequence
 
 import msgspec
 
-from paceline.events import Epoch, Notice, RunInfo, Wrapped
-
-LoggedEvent: TypeAlias = Notice | Epoch | Wrapped
+from paceline.events import AutomaticCheckpoint, Epoch, LoggedEvent, Notice, RunInfo, Wrapped
 
 _STATE_AFTER = {"died": "down", "back": "training", "join": "training", "leave": ""}
 _TAKEOVER = re.compile(r" is lost; .+ continues ")
@@ -34,7 +31,7 @@ def build_timeline(
     A restart sets the run's clock back to its checkpoint. The notices after that checkpoint are moved to the restart.
     Notices of restarts, takeovers and warnings get the kinds "restart", "takeover" and "warning".
     """
-    launches = list(_split_at_restarts(events))
+    launches = list(_split_at_restarts(map(_checkpoint_as_notice, events)))
     starts_s = [launch[0].time_s if launch and _is_resume(launch[0]) else 0.0 for launch in launches]
     spans, notices = list[TimelineSpan](), list[Notice]()
     for index, (launch, start_s) in enumerate(zip(launches, starts_s, strict=True)):
@@ -48,7 +45,13 @@ def build_timeline(
     return [span for span in spans if span.state and span.start_s < span.stop_s], notices
 
 
-def _split_at_restarts(events: Sequence[LoggedEvent]) -> Iterator[list[LoggedEvent]]:
+def _checkpoint_as_notice(event: LoggedEvent) -> LoggedEvent:
+    if isinstance(event, AutomaticCheckpoint):
+        return Notice(event.time_s, "checkpoint", f"checkpoint of step {event.step} saved")
+    return event
+
+
+def _split_at_restarts(events: Iterable[LoggedEvent]) -> Iterator[list[LoggedEvent]]:
     launch = list[LoggedEvent]()
     for event in events:
         # A restart without a checkpoint has no notice of its own, but its clock begins at 0.

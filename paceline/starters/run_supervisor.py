@@ -16,8 +16,6 @@ from collections.abc import Callable, Sequence
 from contextlib import closing
 from pathlib import Path
 
-import msgspec
-
 from paceline.config import Job
 from paceline.core.checkpoint.checkpoints import CheckpointStore, LoadedCheckpoint
 from paceline.core.epochs import epoch_hashes, reduce_history
@@ -26,7 +24,7 @@ from paceline.core.launcher.scale_handler import format_count_with_noun
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.file_snapshot import FileSnapshot
 from paceline.errors import Interrupted, PacelineError, WorkersLost
-from paceline.events import Record, Started, Summary, WorkerStatus, WorkerStatuses
+from paceline.events import Record, Started, Summary
 from paceline.protocol.hosts.restart_policy import RestartPolicy
 from paceline.starters.launcher_client import LauncherClient
 from paceline.starters.process_monitor import ProcessMonitor
@@ -102,8 +100,6 @@ class Supervisor:
             if isinstance(record, Summary):
                 self._last_summary = record
                 return
-            if isinstance(record, WorkerStatuses) and placement.endpoints.worker_host_names:
-                record = add_host_names(record, placement.endpoints.worker_host_names)
             watch(record)
             if isinstance(record, Started):
                 self._run_directory = self._launcher.run_directory = Path(record.directory)
@@ -124,20 +120,10 @@ class Supervisor:
                     report_fd=writable,
                     directory=self._run_directory,
                     files=self._files,
+                    worker_hosts=placement.endpoints.worker_host_names,
                 )
         finally:
             self._launcher.disconnect()
-
-
-def add_host_names(statuses: WorkerStatuses, host_by_rank: Sequence[str]) -> WorkerStatuses:
-    """Names each worker's machine. A worker that the launcher does not know has lost its machine before a restart."""
-    by_rank = {worker.rank: worker for worker in statuses.workers}
-    return WorkerStatuses(
-        tuple(
-            msgspec.structs.replace(by_rank[rank], host=host) if rank in by_rank else WorkerStatus(rank, host, "lost")
-            for rank, host in enumerate(host_by_rank)
-        )
-    )
 
 
 def describe_restart(resume: LoadedCheckpoint | None, num_workers: int) -> str:

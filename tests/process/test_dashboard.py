@@ -111,6 +111,7 @@ def test_saved_page_shows_real_run_with_death_and_released_run(runner: Runner, b
     assert wait_for(browser, "chart('accuracy')?.[0].y") == [0, 0.25, 0.5]
     lanes = dict(wait_for(browser, "chart('timeline')?.map((trace) => [trace.name, trace.y])"))
     assert (lanes["death"], lanes["down"], set(lanes["checkpoint"])) == (["worker 1"], ["worker 1"], {"run"})
+    assert wait_for(browser, "chart('time of each worker')?.[0].y") == [f"worker {n} on localhost" for n in (0, 1)]
     assert "worker 2 (pid 23524) was killed" in wait_for(browser, "document.body.innerText")
     assert browser.execute_script("return performance.getEntriesByType('resource')") == []
 
@@ -191,4 +192,4 @@ def test_missing_plotly_is_reported_with_install_command(runner: Runner) -> None
     code = "import sys; sys.modules['plotly'] = None; from paceline.cli.main import main; main(['dashboard'])"
     result = runner.python("-c", code)
     assert result.code == 4
-    assert "pip install 'paceline[dashboard]'" in result.error
+    assert "pip install plotly" in result.error

@@ -10,7 +10,13 @@ from pathlib import Path
 import pytest
 
 from tests.support.processes.runner import CommandResult, Runner
-from tests.support.processes.shard_streams import NUM_SAMPLES, assert_each_sample_once, reads_per_epoch, write_job
+from tests.support.processes.shard_streams import (
+    NUM_SAMPLES,
+    assert_each_sample_once,
+    discarded_reads_per_epoch,
+    reads_per_epoch,
+    write_job,
+)
 
 long, slow = pytest.mark.long, pytest.mark.slow
 
@@ -72,7 +78,14 @@ def test_local_steps_train_on_each_sample_once(runner: Runner) -> None:
 def test_resume_continues_in_the_open_shards(runner: Runner, first: str, second: str, changes: dict[str, str]) -> None:
     assert paceline(runner, f"run {first}", STOP="0:25").code != 0
     assert_each_sample_once(paceline(runner, f"resume {second}", KILL="1:20", **changes))
-    assert reads_per_epoch(runner.cwd) < 1.15  # the open shards of three workers and a replacement
+    assert discarded_reads_per_epoch(runner.cwd) < 0.15  # the open shards of three workers and a replacement
+
+
+@slow
+def test_resume_without_saved_variables_replays_nothing(runner: Runner) -> None:
+    assert paceline(runner, "run --workers 2 --save-variables 0", STOP="0:50").code != 0
+    assert_each_sample_once(paceline(runner, "resume"))
+    assert reads_per_epoch(runner.cwd) < 1.1  # a replay would make it 1.2
 
 
 @long
@@ -90,7 +103,7 @@ def test_scale_loses_no_sample(runner: Runner, pace: str, before: int, after: in
     assert runner.paceline("scale", "--workers", str(after)).code == 0
     (runner.cwd / "pipe").write_text("")
     assert_each_sample_once(running.end())
-    assert reads_per_epoch(runner.cwd) < 1.05
+    assert discarded_reads_per_epoch(runner.cwd) < 0.05
 
 
 @slow
@@ -146,4 +159,4 @@ def test_library_stream_survives_kill_and_resume(runner: Runner, library: str, w
     variables = {"KIND": library, "PROCESSES": processes, "HF_HUB_OFFLINE": "1", "HF_HOME": str(runner.cwd / "home")}
     paceline(runner, "run --workers 2", KILL="1:10", STOP="0:40", **variables)
     assert_each_sample_once(paceline(runner, "resume --workers 3", **variables))
-    assert reads_per_epoch(runner.cwd) < 1.15
+    assert discarded_reads_per_epoch(runner.cwd) < 0.15

@@ -146,7 +146,7 @@ Examples:
         {**RUN_ARGUMENT, "ARGS": "more runs, to show side by side"},
         {"Options": DASHBOARD_OPTIONS | RUN_DIR_OPTION},
         """\
-Needs plotly: pip install 'paceline[dashboard]'. Only this machine can open the
+Needs plotly: pip install plotly. Only this machine can open the
 page; from another one, forward the port: ssh -L 29780:127.0.0.1:29780 HOST
 
 Examples:

@@ -8,8 +8,10 @@ from __future__ import annotations
 import mmap
 import os
 import threading
+from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -44,15 +46,19 @@ class AsyncCheckpointWriter:
     """Writes checkpoints in a background thread.
 
     ``notify_user``: reports to the user whether a checkpoint was saved; called only from ``poll`` and ``close``.
-    ``first_save_notice``: the message for the first automatic checkpoint, or "" if the user has asked for checkpoints.
-    Later automatic checkpoints are not reported, and of several failures in a row only the first is.
+    ``on_automatic_save``: called instead for an automatic checkpoint, with its step; None if the user has asked for
+    checkpoints. Of several automatic checkpoints that fail in a row, only the first is reported.
     """
 
     def __init__(
-        self, checkpoints: CheckpointStore, workers: int, notify_user: NotifyUser, first_save_notice: str = ""
+        self,
+        checkpoints: CheckpointStore,
+        workers: int,
+        notify_user: NotifyUser,
+        on_automatic_save: Callable[[int], None] | None = None,
     ) -> None:
         self._checkpoint_store, self._notify_user = checkpoints, notify_user
-        self._first_save_notice, self.are_checkpoints_automatic = first_save_notice, bool(first_save_notice)
+        self._on_automatic_save, self.are_checkpoints_automatic = on_automatic_save, on_automatic_save is not None
         self._has_last_save_failed = False  # True if the last automatic checkpoint could not be saved
         self._has_cleanup_failed = False  # True if old checkpoints could not be deleted after the last one
         self._active_ranks = set(range(workers))
@@ -63,7 +69,7 @@ class AsyncCheckpointWriter:
         # Connection to the embedding servers, if the run has any.
         self.embedding_servers: EmbeddingServerHandle | None = None
         self.launcher_json_documents: dict[str, Any] = {}  # the launcher's own files, which every checkpoint gets
-        self._pending_notices: list[tuple[str, str]] = []
+        self._pending_reports = deque[Callable[[], None]]()  # from the writing thread, for ``poll`` to call
 
     def add_worker_part(self, rank: int, part: messages.CheckpointPart, fd: int) -> None:
         """Adds a worker's part to its checkpoint. ``fd``: the shared memory with the part's tensors; closed here."""
@@ -106,9 +112,8 @@ class AsyncCheckpointWriter:
         if self._thread is not None and not self._thread.is_alive():
             self._thread.join()
             self._thread = None
-        notices, self._pending_notices = self._pending_notices, []
-        for kind, text in notices:
-            self._notify_user(kind, text)
+        while self._pending_reports:
+            self._pending_reports.popleft()()
         if self._thread is None and self._queued_checkpoint is not None:
             self._thread = threading.Thread(target=self._write, args=(self._queued_checkpoint,))
             self._queued_checkpoint = None
@@ -147,20 +152,22 @@ class AsyncCheckpointWriter:
             path = self._write_with_embeddings(pending, is_optional=is_optional)
         except CheckpointCleanupError as error:
             if not (is_optional and self._has_cleanup_failed):
-                self._pending_notices.append(("alarm", format_warning(error.what, fix=error.fix)))
+                self._queue_notice("alarm", format_warning(error.what, fix=error.fix))
             self._has_last_save_failed, self._has_cleanup_failed = False, True
             return
         except PacelineError as error:
             if not (is_optional and self._has_last_save_failed):
-                self._pending_notices.append(("alarm", format_warning(error.what, why=error.why, fix=error.fix)))
+                self._queue_notice("alarm", format_warning(error.what, why=error.why, fix=error.fix))
             self._has_last_save_failed = is_optional
             return
         self._has_last_save_failed = self._has_cleanup_failed = False
-        if not is_optional:
-            self._pending_notices.append(("checkpoint", f"checkpoint of step {pending.step} saved in {path}"))
-        elif self._first_save_notice:
-            self._pending_notices.append(("checkpoint", self._first_save_notice))
-            self._first_save_notice = ""
+        if is_optional and self._on_automatic_save is not None:
+            self._pending_reports.append(partial(self._on_automatic_save, pending.step))
+        else:
+            self._queue_notice("checkpoint", f"checkpoint of step {pending.step} saved in {path}")
+
+    def _queue_notice(self, kind: str, text: str) -> None:
+        self._pending_reports.append(partial(self._notify_user, kind, text))
 
     def _write_with_embeddings(self, pending: _PendingCheckpoint, *, is_optional: bool) -> Path:
         store, documents = self._checkpoint_store, pending.json_documents | self.launcher_json_documents

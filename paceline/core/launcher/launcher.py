@@ -26,7 +26,6 @@ from paceline.core.launcher.embedding_server_monitor import EmbeddingServerMonit
 from paceline.core.launcher.emergency_checkpoint import EmergencyCheckpoint
 from paceline.core.launcher.interrupts import InterruptCounter
 from paceline.core.launcher.reporter import ProcessFailure, RunReporter
-from paceline.core.launcher.resume_progress import first_checkpoint_notice
 from paceline.core.launcher.run_processes import FORKSERVER_KEY, RunProcesses
 from paceline.core.launcher.scale_handler import ScaleRequestValidator
 from paceline.core.launcher.shared_segments import SharedSegments
@@ -83,7 +82,7 @@ class Launcher:
             CheckpointStore(reporter.directory, job.keep),
             job.workers,
             reporter.show_notice,
-            first_checkpoint_notice(job),
+            reporter.report_automatic_checkpoint if job.saves_by_itself else None,
         )
         self._checkpoint_writer.launcher_json_documents[SNAPSHOT_DOCUMENT] = config.file_snapshot.without_contents()
         self._cross_worker_checks, self._embedding_monitor = (
@@ -106,9 +105,7 @@ class Launcher:
         self._shared_segments = SharedSegments(run_state, lock)
         self._deadlock_check = DeadlockCheck(run_state, lock, is_ddp_script=job.is_ddp_script)
         self._long_wait_detector = LongWaitDetector(run_state)
-        self._worker_monitor = WorkerMonitor(
-            run_state, host="localhost" if job.engine == "local" else "", is_resumed=bool(config.resume_checkpoint)
-        )
+        self._worker_monitor = WorkerMonitor(run_state, is_resumed=bool(config.resume_checkpoint))
         self._next_worker_status_time_s = 0.0
         self._awaited_hosts = AwaitedHostsReader(reporter.directory) if job.engine == "ssh" else None
         self._hang_detector = HangDetector(run_state, job.hang_timeout, reporter.warn)

@@ -133,7 +133,7 @@ class RunRecorder:
         if isinstance(record, events.Epoch):
             samples_done = self._resumed_samples_by_epoch.pop(record.epoch, 0)
             record = msgspec.structs.replace(record, samples_done=samples_done, workers=self.run_info.workers)
-        if isinstance(record, events.Notice | events.Wrapped | events.Epoch):
+        if isinstance(record, events.LoggedEvent):
             self._events_writer.write(self._json_encoder.encode(record) + b"\n")
         self._display_callback(record)
 

@@ -16,6 +16,8 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import IO, Any, TypeAlias
 
+import msgspec
+
 from paceline import config_file, errors, events
 from paceline.config import Job
 from paceline.config_conflicts import balance_conflict
@@ -33,6 +35,7 @@ from paceline.protocol.gradient_trend import find_unstable_layer
 ProcessFailure: TypeAlias = tuple[str, int, messages.ProcessFailed]
 RecordQueue: TypeAlias = "SimpleQueue[events.Record | None]"  # records to print; None marks the end of the run
 _NORM_HISTORY_LENGTH = 200  # number of recent gradient norm measurements that a new one is compared with
+_WORKER_TIMES_INTERVAL_S = 10.0  # how often run.json gets the workers' times
 _MAX_QUEUED_RECORDS = 1000  # worker 0's output is held back while the print queue has more records than this
 
 
@@ -63,6 +66,9 @@ class RunReporter(RunRecorder):
         # Recent gradient norms, by layer.
         self._recent_gradient_norms: deque[Mapping[str, float | None]] = deque(maxlen=_NORM_HISTORY_LENGTH)
         self._has_warned_of_full_disk = False
+        self._has_checkpoint = documents is not None
+        self.worker_hosts: Sequence[str] = ()  # by rank; empty if the workers are local, or their machines unknown
+        self._next_worker_times_s = time.monotonic() + _WORKER_TIMES_INTERVAL_S
         self._shown_warnings = set[str]()
         self._warned_gradient_problems = set[str]()
         self._utf8_decoder = getincrementaldecoder("utf-8")("replace")
@@ -116,6 +122,15 @@ class RunReporter(RunRecorder):
         self.write(events.Wrapped(self.elapsed_s(), int(parameters), size_bytes, optimizer, backend, reason))
         return backend
 
+    def report_automatic_checkpoint(self, step: int) -> None:
+        """Tells the user of a run's first checkpoint. Later ones are only recorded."""
+        if self._has_checkpoint:
+            self.write(events.AutomaticCheckpoint(self.elapsed_s(), step))
+            return
+        self._has_checkpoint = True
+        command = "PACELINE_RESUME=last torchrun ..." if self._job.engine == "torchrun" else "paceline resume"
+        self.show_notice("checkpoint", f"first checkpoint saved; whatever ends this run, `{command}` continues it")
+
     def write_and_show_ready_metrics(self) -> None:
         """Prints the metrics of the steps that all workers have reported."""
         for metric in self.metrics_merger.pop_ready_metrics():
@@ -156,10 +171,37 @@ class RunReporter(RunRecorder):
         ):
             self.write(events.Output(text))
 
-    def show_worker_statuses(self, statuses: events.WorkerStatuses) -> None:
-        """Does nothing while many records wait to be printed, as on a terminal that Ctrl-S has stopped."""
+    def show_worker_statuses(self, statuses: Iterable[events.WorkerStatus]) -> None:
+        """Also saves the workers' times now and then. Shows nothing while many records wait to be printed, as on a
+        terminal that Ctrl-S has stopped."""
+        if time.monotonic() >= self._next_worker_times_s:
+            self._next_worker_times_s = time.monotonic() + _WORKER_TIMES_INTERVAL_S
+            self._update_worker_times()
+            self.write_run_info()
         if self._print_queue.qsize() < _MAX_QUEUED_RECORDS:
-            self.write(statuses)
+            # A worker that the launcher does not know has lost its machine before a restart.
+            by_rank = {rank: events.WorkerStatus(rank, "", "lost") for rank in range(len(self.worker_hosts))}
+            by_rank |= {status.rank: status for status in statuses}
+            named = (msgspec.structs.replace(status, host=self._worker_host(rank)) for rank, status in by_rank.items())
+            self.write(events.WorkerStatuses(tuple(named)))
+
+    def _update_worker_times(self) -> None:
+        self.run_info.worker_times = [
+            events.WorkerTimes(
+                rank,
+                self._worker_host(rank),
+                int(total.samples),
+                computing_s=round(total.busy_s - total.exchanging_s, 3),
+                waiting_s=round(total.waiting_s, 3),
+                exchanging_s=round(total.exchanging_s, 3),
+            )
+            for rank, total in sorted(self.metrics_merger.time_breakdown_by_worker.items())
+        ]
+
+    def _worker_host(self, rank: int) -> str:
+        if self._job.engine == "local":
+            return "localhost"
+        return self.worker_hosts[rank] if rank < len(self.worker_hosts) else ""
 
     @property
     def trained_s(self) -> float:
@@ -192,6 +234,7 @@ class RunReporter(RunRecorder):
             steps = "1 step" if dropped == 1 else f"{dropped} steps"
             text = f"worker {worker} was too late for {steps}; its samples were trained on again"
             self.show_notice("late", text, "worker", worker)
+        self._update_worker_times()
         job = self._job
         if not (job.balance or job.batches_per_step or job.is_ddp_script) and balance_conflict(job) is None:
             option = "PACELINE_BALANCE=1" if self._job.engine == "torchrun" else "--balance"

@@ -26,12 +26,6 @@ def last_recorded_step(state: dict[str, Any], job: Job) -> int:
     return int(state["step"])
 
 
-def first_checkpoint_notice(job: Job) -> str:
-    """Returns the message that announces the first automatic checkpoint; "" if checkpoints are not automatic."""
-    command = "PACELINE_RESUME=last torchrun ..." if job.engine == "torchrun" else "paceline resume"
-    return f"first checkpoint saved; whatever ends this run, `{command}` continues it" if job.saves_by_itself else ""
-
-
 def restarted_epoch_warning(state: dict[str, Any], job: Job) -> str:
     """Returns a warning if workers that have data of their own cannot continue the checkpoint's epoch; else ""."""
     begun = [loader_state for loader_state in state["loaders"] if any(loader_state["done"])]

@@ -12,7 +12,7 @@ from dataclasses import replace
 from paceline.core.launcher.watchdog import ProcessKey
 from paceline.core.memory.run_state import AWAITS_CONNECTION, AWAITS_PEERS, RunState
 from paceline.core.steps.metrics import TimeBreakdown
-from paceline.events import WorkerState, WorkerStatus, WorkerStatuses
+from paceline.events import WorkerState, WorkerStatus
 from paceline.protocol.sync_steps import EXITED, RESTARTING
 
 WINDOW_S = 4.0  # speeds and shares of waiting are means over this many seconds, and over at least one step
@@ -21,19 +21,18 @@ _MOSTLY_WAITING = 0.5  # a worker with short steps "waits" if it waits for more 
 
 
 class WorkerMonitor:
-    """``host``: the machine of all workers; "" if they may be on other machines. ``is_resumed``: True if the workers
-    begin by replaying the epochs before a checkpoint."""
+    """``is_resumed``: True if the workers begin by replaying the epochs before a checkpoint."""
 
-    def __init__(self, run_state: RunState, *, host: str, is_resumed: bool) -> None:
-        self._run_state, self._host = run_state, host
+    def __init__(self, run_state: RunState, *, is_resumed: bool) -> None:
+        self._run_state = run_state
         self._first_state: WorkerState = "catches up" if is_resumed else "starts"
         self._recent_steps_by_rank = defaultdict[int, _RecentSteps](_RecentSteps)
 
     def poll_statuses(
         self, alive: Collection[ProcessKey], totals_by_rank: Mapping[int, TimeBreakdown], now_s: float
-    ) -> WorkerStatuses:
-        """Returns the status of each worker but those that were scaled away. Call this several times a second.
-        ``totals_by_rank``: the sums of the metrics that each worker has reported."""
+    ) -> list[WorkerStatus]:
+        """Returns each worker's status, without its machine; none if it was scaled away. Call this several times a
+        second. ``totals_by_rank``: the sums of the metrics that each worker has reported."""
         statuses = []
         for rank in range(self._run_state.rank_limit):
             is_alive, recent_steps = ("worker", rank) in alive, self._recent_steps_by_rank[rank]
@@ -42,10 +41,10 @@ class WorkerMonitor:
                 continue
             if (state := self._state_outside_training(rank, is_alive=is_alive)) is not None:
                 recent_steps.forget(now_s)
-                statuses.append(WorkerStatus(rank, self._host, state))
+                statuses.append(WorkerStatus(rank, "", state))
             else:
                 statuses.append(self._training_status(rank, recent_steps, now_s))
-        return WorkerStatuses(tuple(statuses))
+        return statuses
 
     def _state_outside_training(self, rank: int, *, is_alive: bool) -> WorkerState | None:
         """Returns None if the worker takes part in training."""
@@ -71,16 +70,16 @@ class WorkerMonitor:
         seconds = recent.busy_s + recent.waiting_s
         if not recent.steps or seconds <= 0:
             is_starting = not (is_waiting or recent_steps.has_stepped or self._run_state.num_deaths[rank])
-            return WorkerStatus(rank, self._host, self._first_state if is_starting else state)
+            return WorkerStatus(rank, "", self._first_state if is_starting else state)
         step_s = seconds / recent.steps
         overdue_s = now_s - recent_steps.last_report_s - 2 * step_s - _REPORT_DELAY_S
         if overdue_s > 0:  # the worker evaluates, hangs, or waits for one that does
             waiting = (recent.waiting_s + overdue_s * is_waiting) / (seconds + overdue_s)
-            return WorkerStatus(rank, self._host, state, waiting=waiting)
+            return WorkerStatus(rank, "", state, waiting=waiting)
         waiting = recent.waiting_s / seconds
         if step_s < _REPORT_DELAY_S:  # the state of the moment would flicker
             state = "waits" if waiting > _MOSTLY_WAITING else "computes"
-        return WorkerStatus(rank, self._host, state, recent.samples / seconds, recent.steps / seconds, waiting)
+        return WorkerStatus(rank, "", state, recent.samples / seconds, recent.steps / seconds, waiting)
 
 
 class _RecentSteps:

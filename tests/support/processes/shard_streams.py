@@ -74,6 +74,8 @@ optimizer, loader = run.wrap(optimizer, loader)
 for epoch in range({EPOCHS}):
     for batch_number, batch in enumerate(loader, 1):
         mark(counts, batch["number"])
+        with open("yielded", "ab") as file:
+            file.write(b"." * len(batch["number"]))
         if is_due("KILL"):
             os.kill(os.getpid(), signal.SIGKILL)
         if is_due("STOP"):
@@ -103,3 +105,9 @@ def assert_each_sample_once(ended: CommandResult) -> None:
 
 def reads_per_epoch(directory: Path) -> float:
     return (directory / "reads").stat().st_size / NUM_SAMPLES / EPOCHS
+
+
+def discarded_reads_per_epoch(directory: Path) -> float:
+    """Counts the reads that never reached the script. Unlike all reads, these leave out the batches that a restarted
+    script replays, whose number depends on when its variables were last saved."""
+    return reads_per_epoch(directory) - (directory / "yielded").stat().st_size / NUM_SAMPLES / EPOCHS

@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from paceline.events import Epoch, Metric, Notice, RunInfo
+from paceline.events import AutomaticCheckpoint, Epoch, LoggedEvent, Metric, Notice, RunInfo
 from paceline.report.dashboard_curves import MAX_POINTS, PREVIEW_MIN_BYTES, BinnedCurve
 from paceline.report.dashboard_page import MAX_NOTICES_PER_KIND, RunFollower
 from tests.support.paths import ROOT
@@ -28,7 +28,7 @@ def read(follower: RunFollower, *, allow_preview: bool = False) -> dict[str, Any
     return dict(json.loads(msgspec.json.encode(follower.read(allow_preview=allow_preview))))
 
 
-def read_events(directory: Path, events: Iterable[Notice | Epoch], workers: int = 2) -> dict[str, Any]:
+def read_events(directory: Path, events: Iterable[LoggedEvent], workers: int = 2) -> dict[str, Any]:
     write_run_info(directory, workers=workers)
     append_records(directory / "events.jsonl", events)
     return read(RunFollower(directory))
@@ -133,7 +133,7 @@ def test_takeover_ends_lanes_of_lost_machine_at_checkpoint(tmp_path: Path) -> No
 
 
 def test_many_checkpoints_do_not_hide_early_warning(tmp_path: Path) -> None:
-    checkpoints = (Notice(time_s, "checkpoint", "") for time_s in range(1, 1000))
+    checkpoints = (AutomaticCheckpoint(time_s, 10 * time_s) for time_s in range(1, 1000))
     data = read_events(tmp_path, [Notice(0.0, "alarm", "warning: early"), *checkpoints])
     assert [notice["kind"] for notice in data["notices"]] == ["warning", *["checkpoint"] * MAX_NOTICES_PER_KIND]
 

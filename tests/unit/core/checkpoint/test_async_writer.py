@@ -21,11 +21,15 @@ from paceline.core.memory.channel import Channel
 class WriterHarness:
     """A saver, with methods that send it what workers would send."""
 
-    def __init__(self, directory: Path, workers: int = 2, first: str = "") -> None:
+    def __init__(self, directory: Path, workers: int = 2, *, is_automatic: bool = False) -> None:
+        self.automatic_steps: list[int] = []
         self.notices: list[tuple[str, str]] = []
         self.store = CheckpointStore(directory)
         self.saver = AsyncCheckpointWriter(
-            self.store, workers, lambda kind, text: self.notices.append((kind, text)), first
+            self.store,
+            workers,
+            lambda kind, text: self.notices.append((kind, text)),
+            self.automatic_steps.append if is_automatic else None,
         )
 
     def send_part(
@@ -125,11 +129,11 @@ def test_failed_write_sends_notice(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     assert msgspec.json.encode(text)
 
 
-def test_only_first_auto_checkpoint_is_reported(tmp_path: Path) -> None:
-    job = WriterHarness(tmp_path, first="it can be resumed")
+def test_auto_checkpoints_are_reported_by_step(tmp_path: Path) -> None:
+    job = WriterHarness(tmp_path, is_automatic=True)
     for number in (1, 2, 3):
         job.send_all_parts(number)
-    assert job.notices == [("checkpoint", "it can be resumed")]
+    assert (job.automatic_steps, job.notices) == ([1, 2, 3], [])
     assert [path.name for path in job.store.list_checkpoint_paths()] == ["step-00000002", "step-00000003"]
 
 
@@ -140,7 +144,7 @@ def test_auto_checkpoints_leave_half_of_disk_and_warn_once(tmp_path: Path, monke
     files = [file for file in measured.store.list_checkpoint_paths()[0].iterdir() if file.name != "manifest.json"]
     size_bytes = sum(file.stat().st_size for file in files)
     monkeypatch.setattr(CheckpointStore, "_free_bytes", lambda self: 1.5 * size_bytes)
-    job = WriterHarness(tmp_path, first="it can be resumed")
+    job = WriterHarness(tmp_path, is_automatic=True)
     job.send_all_parts(1)
     job.send_all_parts(2)
     ((kind, text),) = job.notices
@@ -152,7 +156,7 @@ def test_auto_checkpoints_leave_half_of_disk_and_warn_once(tmp_path: Path, monke
 
 
 def test_stopped_run_keeps_one_checkpoint(tmp_path: Path) -> None:
-    job = WriterHarness(tmp_path, first="it can be resumed")
+    job = WriterHarness(tmp_path, is_automatic=True)
     job.saver.close(keep_only_last=True)
     for number in (1, 2):
         job.send_all_parts(number)
@@ -161,7 +165,7 @@ def test_stopped_run_keeps_one_checkpoint(tmp_path: Path) -> None:
 
 
 def test_auto_checkpoint_keeps_last_one_before_nan_loss(tmp_path: Path) -> None:
-    job = WriterHarness(tmp_path, first="it can be resumed")
+    job = WriterHarness(tmp_path, is_automatic=True)
     job.send_all_parts(1)
     job.shared(0, 2, step=2)
     for rank in (0, 1):
@@ -176,7 +180,7 @@ def test_failed_deletion_does_not_hide_failed_write(tmp_path: Path, monkeypatch:
         if not ignore_errors:
             raise PermissionError
 
-    job = WriterHarness(tmp_path, first="it can be resumed")
+    job = WriterHarness(tmp_path, is_automatic=True)
     with monkeypatch.context() as patch:
         patch.setattr("shutil.rmtree", refuse)
         for number in (1, 2, 3, 4):

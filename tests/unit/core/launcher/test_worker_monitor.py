@@ -18,10 +18,10 @@ class TwoWorkers:
         self.run_state = RunState(segment.attach(fd))
         os.close(fd)
         self.alive = {("worker", 0), ("worker", 1)}
-        self._monitor = WorkerMonitor(self.run_state, host="here", is_resumed=is_resumed)
+        self._monitor = WorkerMonitor(self.run_state, is_resumed=is_resumed)
         self._totals, self._now_s = {0: TimeBreakdown(), 1: TimeBreakdown()}, 100.0
 
-    def train(self, steps: int, *computing_s: float) -> tuple[WorkerStatus, ...]:
+    def train(self, steps: int, *computing_s: float) -> list[WorkerStatus]:
         """Takes synchronous steps of 10 samples for each worker."""
         step_s = max(computing_s)
         for _ in range(steps):
@@ -32,9 +32,9 @@ class TwoWorkers:
             statuses = self.poll(after_s=step_s)
         return statuses
 
-    def poll(self, after_s: float = 0.25) -> tuple[WorkerStatus, ...]:
+    def poll(self, after_s: float = 0.25) -> list[WorkerStatus]:
         self._now_s += after_s
-        return self._monitor.poll_statuses(self.alive, self._totals, self._now_s).workers
+        return self._monitor.poll_statuses(self.alive, self._totals, self._now_s)
 
     def states(self) -> list[str]:
         return [worker.state for worker in self.poll()]
