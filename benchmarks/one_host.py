@@ -55,14 +55,14 @@ _MEASURED = (
 QUIET = 0.05  # with more than this share of the cores used by others, the figures come with a warning
 _COLUMNS = 3  # of panels in a picture
 _JOBS_IN_PICTURE = {
-    "mlp": "MLP, 0.7 M parameters",
-    "mlp10m": "MLP, 10 M parameters",
-    "cnn": "CNN",
-    "recommender": "recommender, dense gradients",
-    "sparse": "recommender, sparse gradients",
+    "mlp": "MLP 2.7 MB",
+    "mlp10m": "MLP 40 MB",
+    "cnn": "CNN 0.4 MB",
+    "recommender": "recommender 64 MB, dense",
+    "sparse": "recommender 64 MB, sparse",
     "clicks": "the same, few items are popular",
     "adagrad": "recommender, sparse, Adagrad",
-    "gpt": "GPT, 3 M parameters",
+    "gpt": "GPT 13 MB",
 }
 _WAYS_IN_PICTURE = {
     "ddp": "DDP",

@@ -254,7 +254,7 @@ def _drive_ray(way: Way, job: Job, path: str) -> None:
 
     from benchmarks import servers
 
-    step, finish = servers.ray_step(job.name, way.workers)
+    step, finish = servers.ray_step(job.name, way.workers, Path(path).parent)
     size_bytes = sum(p.numel() * p.element_size() for p in job.model().parameters())
     listen(step, size_bytes, path, finish=finish, workers=way.workers)
     ray.shutdown()

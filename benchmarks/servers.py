@@ -5,8 +5,10 @@ Both are synchronous: the server waits for both workers' gradients, steps their 
 
 from __future__ import annotations
 
+import os
 import threading
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -14,6 +16,7 @@ import torch.distributed.rpc as rpc
 from torch import Tensor, nn, optim
 
 from benchmarks.jobs import JOBS
+from tests.support.hosts import ray_commands
 
 _SERVER = "server"
 
@@ -128,10 +131,11 @@ class _RayWorker:
         return [parameter.grad.numpy() for parameter in self._model.parameters() if parameter.grad is not None]
 
 
-def ray_step(job: str, workers: int) -> tuple[Callable[[], None], Callable[[], None]]:
+def ray_step(job: str, workers: int, directory: Path) -> tuple[Callable[[], None], Callable[[], None]]:
     """(take one step of all workers, wait until the last one is done); the driver's part."""
     import ray
 
+    os.environ.update(ray_commands.offline_variables(directory))
     ray.init(num_cpus=workers + 1, include_dashboard=False, log_to_driver=False, configure_logging=False)
     server = ray.remote(_RayServer).remote(job)
     team = [ray.remote(_RayWorker).remote(job, rank) for rank in range(workers)]

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import math
-import os
 import re
-import shutil
 import signal
 import socket
 from collections.abc import Iterator
@@ -19,10 +17,10 @@ import psutil
 import pytest
 
 from paceline.events import Epoch, Notice
+from tests.support.browser import start_browser, wait_for, why_no_browser
 from tests.support.paths import ROOT
 from tests.support.processes.runner import Runner, RunningCommand
 from tests.support.reports import append_records, step_metric, write_run_info
-from tests.support.timeouts import scaled_timeout
 
 pytestmark = [pytest.mark.slow, pytest.mark.ci]
 needs_plotly = pytest.mark.skipif(not find_spec("plotly"), reason="plotly is not installed (make ci installs it)")
@@ -53,32 +51,11 @@ for epoch in range(3):
 @pytest.fixture
 def browser() -> Iterator[Any]:
     """Headless Chromium. Fails the test if the page has logged an error, such as a blocked script or request."""
-    chromium, driver = shutil.which("chromium"), shutil.which("chromedriver")
-    if not (chromium and driver):
-        pytest.skip("Chromium is not installed (apt-get install chromium chromium-driver)")
-    webdriver = pytest.importorskip("selenium.webdriver", reason="Selenium is not installed (make ci installs it)")
-    options = webdriver.ChromeOptions()
-    options.binary_location = chromium
-    for flag in ("headless", "disable-gpu", "disable-quic", "disable-component-update", "disable-dev-shm-usage"):
-        options.add_argument(f"--{flag}")
-    for flag in ("disable-background-networking", "window-size=1400,1600", *["no-sandbox"] * (os.geteuid() == 0)):
-        options.add_argument(f"--{flag}")
-    with webdriver.Chrome(options, webdriver.ChromeService(driver)) as chrome:
-        chrome.set_script_timeout(scaled_timeout(30))
+    if reason := why_no_browser():
+        pytest.skip(reason)
+    with start_browser() as chrome:
         yield chrome
         assert [entry for entry in chrome.get_log("browser") if entry["level"] == "SEVERE"] == []
-
-
-def wait_for(browser: Any, expression: str) -> Any:
-    """Returns the JavaScript expression's value once it is truthy. ``chart(title)`` has that chart's drawn traces."""
-    return browser.execute_async_script(f"""
-        const chart = (title) => [...document.querySelectorAll("h3")]
-            .find((heading) => heading.firstChild.data === title)?.nextSibling.data;
-        const check = () => {{
-            const value = {expression};
-            value ? arguments[0](value) : requestAnimationFrame(check);
-        }};
-        check();""")
 
 
 def serve(runner: Runner, *arguments: str) -> tuple[RunningCommand, int]:
