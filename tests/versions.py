@@ -1,7 +1,8 @@
 """Runs tests/unit, tests/jobs and a demo with the oldest and the newest supported versions of Python and PyTorch.
 
 ``python -m tests.versions [NAME...]``. Each name is a conda environment of its own below .cache/versions, of 1 to 2 GB:
-conda-forge has CPU builds of PyTorch, old and new, for every Python.
+conda-forge has CPU builds of PyTorch, old and new, for every Python. It gets new releases months late, so the newest
+PyTorch is the one that pip chooses for a user: a CUDA build of 6 GB.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ class Environment:
     def python(self, package: Path = ROOT) -> Path:
         """Installs ``package`` (this folder or a wheel) in a new environment, and returns the environment's Python.
 
-        Python and PyTorch are below it, in the conda environment, which is made only once.
+        ``packages`` are below it, in the conda environment, which is made only once.
         """
         directory = ROOT / ".cache" / "versions" / self.name
         made_of, fresh = directory / "made-of", directory / "fresh"
@@ -77,8 +78,7 @@ ENVIRONMENTS = (
         (f"python={_OLDEST_PYTHON}", f"pytorch={_LOWEST['torch']}=cpu*", f"numpy={_LOWEST['numpy']}"),
         {name: version for name, version in _LOWEST.items() if name != "torch"},
     ),
-    # Two, since the newest PyTorch comes for the newest Python some months later.
-    Environment("newest-pytorch", ("pytorch=*=cpu*",)),
+    Environment("newest-pytorch", ("python=3.13",)),
     Environment("newest-python", ("python=3.14", "pytorch=*=cpu*")),
 )
 
