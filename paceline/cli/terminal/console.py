@@ -53,6 +53,7 @@ MAX_PANEL_LINES = 20  # the panel also leaves at least half of the terminal's ro
 MAX_STATUS_AGE_S = 3.0  # older statuses of workers are not shown: another machine may coordinate the run by now
 # Matches the escape sequences with which a script draws on several rows, as nested tqdm bars do.
 _CURSOR_MOVE_PATTERN = re.compile(r"\x1b(?:\[[\d;]*[ABEFHfsu]|[78M])")
+_CLOSED_BAR_PATTERN = re.compile(r"\n\r +(?:\x1b\[A)+")  # tqdm 4.70 overwrites a nested bar with spaces at its end
 MAX_LOGGED_VALUES = 3  # number of values from ``run.log`` that are shown beside the loss
 ERASE_LINE = "\r\x1b[2K\x1b[0m"  # go to the start of the line, erase it, reset colours
 # Kinds of events that are not printed: they are routine, or the run's header or final error already reports them.
@@ -278,7 +279,10 @@ class Console:
         self._write_if_progress_drawn(self._drawn_progress_line)
         _, newline, last_line = text.rpartition("\n")
         self._is_script_bar_open = "\r" in last_line or (self._is_script_bar_open and not newline)
-        if self._shares_output_stream and _CURSOR_MOVE_PATTERN.search(text):
+        *moves, text_after_moves = _CURSOR_MOVE_PATTERN.split(_CLOSED_BAR_PATTERN.sub("\n", text))
+        if "\n" in text_after_moves:  # the script has left or erased the rows below its cursor
+            self._panel_hidden_until_s = 0.0
+        elif moves and self._shares_output_stream:
             self._panel_hidden_until_s = self._last_script_output_time_s + PLAIN_LINE_INTERVAL_S
         if had_panel:
             self._draw_panel(self._last_script_output_time_s)

@@ -169,7 +169,13 @@ def _adapt_trainer(hooks: LibraryHooks, module: Any) -> None:
         def on_epoch_end(self, *_: Any, **__: Any) -> None:
             hooks.average_local_steps()
 
+    def count_from_bar(progress: Any, _: Any) -> None:
+        """A restarted script skips to a snapshot, which has the callback's count of steps but not its bar's."""
+        if progress.training_bar is not None:
+            progress.current_step = progress.training_bar.n
+
     module.DEFAULT_CALLBACKS.append(AverageLocalStepsCallback)
+    _call_before(module.ProgressCallback, "on_step_end", count_from_bar)
 
 
 # --- Lightning ---

@@ -5,10 +5,9 @@ from pathlib import Path
 import pytest
 
 from paceline.cli.main import run_command_line
-from paceline.cli.parsing.script import add_error_hints, misplaced_option_warnings
+from paceline.cli.parsing.script import add_error_hints, find_bundled_example, misplaced_option_warnings
 from paceline.core.process.entrypoint import Script
 from paceline.errors import ScriptError, UsageError
-from tests.support.paths import ROOT
 
 
 @pytest.fixture(autouse=True)
@@ -30,7 +29,7 @@ def _scripts(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
         ("--xyzzy 1 plain.py", "paceline run --help\n"),
         ("--gpus 4 plain.py", "paceline run --workers 4 plain.py\n"),
         ("--gpus 1 --workers 3 plain.py", "paceline run --workers 3 plain.py\n"),
-        ("examples/finetune.py --text a", f"paceline run {ROOT}/examples/finetune.py --text a\n"),
+        ("examples/finetune.py --text a", f"paceline run {find_bundled_example('finetune.py')} --text a\n"),
     ],
 )
 def test_foreign_option_error_suggests_working_fix(line: str, fix: str, capsys: pytest.CaptureFixture[str]) -> None:

@@ -87,6 +87,10 @@ def test_panel_is_hidden_while_script_draws_on_several_rows() -> None:
     terminal = Terminal()
     terminal.show(Output("\router\n\rinner\x1b[A"), WORKERS)
     assert terminal.lines() == ["outer", "inner"]
+    terminal.show(Output("\n\rinner\x1b[A\n\r     \x1b[A\router"), WORKERS)  # the inner bar ends
+    assert terminal.lines() == ["outer", *PANEL[1:]]
+    terminal.show(Output("\n\rsave\x1b[A"), Output("\rsaved\n\router"), WORKERS)  # an inner bar that stays
+    assert terminal.lines() == ["saved", "outer", *PANEL[1:]]
 
 
 def test_prompt_stays_last_line_until_it_is_answered() -> None:
