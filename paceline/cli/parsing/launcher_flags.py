@@ -1,4 +1,4 @@
-"""Lets ``paceline run`` take the flags of ``torchrun`` (torch 2.13) and ``accelerate launch`` (accelerate 1.16).
+"""Lets ``paceline run`` take the flags of ``torchrun`` (torch 2.16) and ``accelerate launch`` (accelerate 1.16).
 
 Each flag is ignored, becomes an environment variable of the script, or is refused. The flags that are other names for
 options of paceline, such as ``--nproc-per-node``, are in ``command_line.OPTION_ALIASES``.
@@ -45,6 +45,7 @@ _SCRIPT_VARIABLES = {
 _FLAGS = {
     # Accepted. paceline has its own rendezvous.
     **_flags(_TORCHRUN, "--standalone --master-addr= --master-port= --local-addr= --rdzv-endpoint= --rdzv-id="),
+    **_flags(_TORCHRUN, "--exit-barrier-timeout="),
     **_flags(_BOTH, "--rdzv-backend= --rdzv-conf= --monitor-interval= --role="),
     **_flags(_ACCELERATE, "--main-process-ip= --main-process-port= --same-network --multi-gpu --cpu"),
     **_flags(_ACCELERATE, "--gradient-accumulation-steps= --dynamo-backend= --dynamo-mode="),
@@ -62,7 +63,7 @@ _FLAGS = {
         _TORCHRUN,
         "--start-method= --event-log-handler= --run-path --redirects= -r= --local-ranks-filter= --logs-specs= "
         "--duplicate-stdout-filters= --duplicate-stderr-filters= --numa-binding= --signals-to-handle= "
-        "--shutdown-timeout= --virtual-local-rank",
+        "--shutdown-timeout= --virtual-local-rank --log-line-prefix-template= --print-completion=",
         (),
     ),
     **_flags(

@@ -176,7 +176,7 @@ class Table:
         if values is None:
             texts, codes = _drop_missing_text_values(*cells)
             values = np.array(texts, object if max(map(len, texts), default=0) > _MAX_FIXED_WIDTH_CHARS else str)
-        missing = {"i": 0, "f": np.nan, "M": np.datetime64("NaT")}.get(values.dtype.kind, "")
+        missing = {"i": 0, "f": np.nan, "M": "NaT"}.get(values.dtype.kind, "")
         return np.append(values, np.array([missing], values.dtype))[codes]
 
     def _parse_numbers_or_dates(self, name: str, texts: list[str], codes: NDArray[np.int64]) -> NDArray[Any] | None:
