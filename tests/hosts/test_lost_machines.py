@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from paceline.protocol.hosts.leader_election import UNRESPONSIVE_TIMEOUT_TICKS
+from paceline.report.dashboard_page import RunFollower
 from tests.support.hosts.machines import Machines, start_machines
 from tests.support.hosts.namespaces import unavailable_reason
 from tests.support.hosts.ssh_server import SERVER
@@ -62,6 +63,9 @@ def test_first_host_is_lost_and_rejoins(three_hosts: Machines) -> None:
     three_hosts.finish()
     assert [(one.code, "done in" in one.out) for one in (watching.end(), again.end())] == [(0, True)] * 2
     assert [status(three_hosts, machine) for machine in range(3)] == ["done"] * 3
+    dashboard = RunFollower(next(three_hosts.disks[1].glob("runs/*"))).read()
+    assert "takeover" in {notice.kind for notice in dashboard["notices"]}
+    assert {times.host for times in dashboard["worker_times"]} == {host.address for host in three_hosts.hosts}
     assert not [path for disk in three_hosts.disks for path in disk.glob("runs/*/hands/*/order.json")]  # it has the key
 
 

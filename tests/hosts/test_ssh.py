@@ -77,6 +77,7 @@ def test_host_with_different_user_needs_only_python(
         first = start(runner, hosts, path, "train.py", "two.json", "data", second=friend).end()
         assert first.code == 0, first.err
         assert "copied " in first.out
+        assert f"continues the run in {home}/cache/paceline/" in first.out
         again = start(runner, hosts, path, "train.py", "two.json", "data", second=friend).end()
         assert again.code == 0, again.err
         assert "copied " not in again.out

@@ -34,9 +34,9 @@ class ForLoop:
 @cache
 def analyze_liveness(code: CodeType, offset: int) -> Liveness:
     """Analyzes ``code`` from the instruction at ``offset`` on. A variable that an inner function uses is never dead."""
-    if not _INTROSPECTION_BUILTINS.isdisjoint(code.co_names):
-        return Liveness()
     graph = _control_flow_graph(code)
+    if any(map(_loads_introspection_builtin, graph.instructions)):
+        return Liveness()
     reads, writes = zip(*map(_reads_and_writes, graph.instructions), strict=True)
     names = frozenset[str]().union(*writes) - {*code.co_cellvars, *code.co_freevars} - _globals_used_by_functions(code)
     live, written = [frozenset[str]()] * len(reads), [frozenset[str]()] * len(reads)
@@ -203,6 +203,11 @@ class _ControlFlowGraph:
 
 
 _control_flow_graph = cache(_ControlFlowGraph)
+
+
+def _loads_introspection_builtin(instruction: dis.Instruction) -> bool:
+    """False for a method of the same name, as in ``model.eval()``."""
+    return instruction.opname in ("LOAD_NAME", "LOAD_GLOBAL") and instruction.argval in _INTROSPECTION_BUILTINS
 
 
 def _reads_and_writes(instruction: dis.Instruction) -> tuple[frozenset[str], frozenset[str]]:

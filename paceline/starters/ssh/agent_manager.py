@@ -148,7 +148,9 @@ class AgentManager:
         if view.standby_host not in (None, self._announced_standby_host):
             assert view.standby_host is not None
             self._announced_standby_host = view.standby_host
-            launcher.notify_user(f"if {local_name} is lost, {self.host_name(view.standby_host)} continues the run")
+            standby = self._config.hosts[view.standby_host]
+            where = "" if standby.run_directory == str(self._config.run_directory) else f" in {standby.run_directory}"
+            launcher.notify_user(f"if {local_name} is lost, {standby.display_name} continues the run{where}")
         if view.is_stop_requested and not previous.is_stop_requested:
             launcher.enqueue(messages.Interrupt(1))
         self.failover_host_name = (
