@@ -25,7 +25,7 @@ class Process(msgspec.Struct, frozen=True):
     host: str
 
 
-class WorkerTimes(msgspec.Struct, frozen=True):
+class WorkerTotals(msgspec.Struct, frozen=True):
     """How a worker has spent its steps since the run was last started or resumed. ``host``: "" if unknown."""
 
     rank: int
@@ -53,7 +53,7 @@ class RunInfo(msgspec.Struct, kw_only=True):
     processes: list[Process] = []
     started: str = ""
     exit_code: int | None = None
-    worker_times: list[WorkerTimes] = []
+    worker_times: list[WorkerTotals] = []
 
 
 class Started(msgspec.Struct, frozen=True, tag="started"):

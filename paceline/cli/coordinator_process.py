@@ -26,7 +26,7 @@ from paceline.cli.terminal.output import print_error
 from paceline.cli.terminal.safe_stdio import ignore_stdio_write_errors
 from paceline.config import Job, translate_old_options
 from paceline.config_values import MAX_SERVERS, parse_layout
-from paceline.core.checkpoint.checkpoints import LoadedCheckpoint
+from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
 from paceline.core.process.entrypoint import Script
 from paceline.errors import HostError, PacelineError, UsageError
 from paceline.events import Record, Started, Summary

@@ -17,7 +17,8 @@ from contextlib import closing
 from pathlib import Path
 
 from paceline.config import Job
-from paceline.core.checkpoint.checkpoints import CheckpointStore, LoadedCheckpoint
+from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
+from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.epochs import epoch_hashes, reduce_history
 from paceline.core.launcher.run_local import run_local
 from paceline.core.launcher.scale_handler import format_count_with_noun

@@ -23,7 +23,7 @@ import msgspec
 import numpy as np
 import torch
 
-from paceline.core.checkpoint import checkpoints, safetensors
+from paceline.core.checkpoint import checkpoint_format, safetensors
 from paceline.core.memory import batch_serialization
 from paceline.network import handshake, wire
 from paceline.network.key_value_store import KeyValueRequest, KeyValueResponse
@@ -126,7 +126,10 @@ def targets() -> dict[str, Target]:
             twist=worker_messages.mutate_conversation,
         ),
         "manifest": Target(
-            _manifest_samples(), checkpoints._decode_manifest, (safetensors.InvalidFileError,), _fix_manifest_checksum
+            _manifest_samples(),
+            checkpoint_format.decode_manifest,
+            (safetensors.InvalidFileError,),
+            _fix_manifest_checksum,
         ),
     }
 
@@ -311,7 +314,7 @@ def _feed_safetensors(data: bytes) -> None:
 
 
 def _safetensors_samples() -> list[bytes]:
-    tensor = checkpoints.RawTensor
+    tensor = safetensors.RawTensor
     groups: list[dict[str, Any]] = [
         {
             "weight": tensor("float32", (2, 3), memoryview(bytes(24))),
@@ -324,13 +327,13 @@ def _safetensors_samples() -> list[bytes]:
 
 def _manifest_samples() -> list[bytes]:
     files = {
-        "state.safetensors": checkpoints._ManifestEntry(12, "0" * 64),
-        "run.json": checkpoints._ManifestEntry(3, "1" * 64),
+        "state.safetensors": checkpoint_format.ManifestEntry(12, "0" * 64),
+        "run.json": checkpoint_format.ManifestEntry(3, "1" * 64),
     }
     return [
         bytes(
-            checkpoints._encode_manifest(
-                checkpoints._Manifest(checkpoints._FORMAT_VERSION, 812, "2026-11-21T09:00:00", files)
+            checkpoint_format.encode_manifest(
+                checkpoint_format.Manifest(checkpoint_format.FORMAT_VERSION, 812, "2026-11-21T09:00:00", files)
             )
         )
     ]
@@ -338,4 +341,4 @@ def _manifest_samples() -> list[bytes]:
 
 def _fix_manifest_checksum(data: bytearray) -> None:
     body, _, _ = bytes(data).rpartition(b",")
-    data[:] = body + checkpoints._encode_checksum_field(body)
+    data[:] = body + checkpoint_format._encode_checksum_field(body)

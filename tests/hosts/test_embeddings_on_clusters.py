@@ -14,7 +14,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from paceline.core.checkpoint.checkpoints import CheckpointStore, embedding_file_hashes
+from paceline.core.checkpoint.checkpoint_reader import embedding_file_hashes
+from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.starters.copies.store_download import fetch_run
 from tests.support.embeddings import days
 from tests.support.embeddings.scripts import DAYS_SCRIPT, DENSE_REFERENCE_SCRIPT, FAULTS, ORACLE_SCRIPT, checked_result

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from paceline.cli.planning.auto_config import CachedAutoConfig
-from paceline.core.checkpoint.checkpoints import _Manifest, _ManifestEntry
+from paceline.core.checkpoint.checkpoint_format import Manifest, ManifestEntry
 from paceline.core.checkpoint.embedding_manifest import EmbeddingManifest
 from paceline.core.checkpoint.hyper_parameters import InitialHyperparameters
 from paceline.core.checkpoint.safetensors import _HeaderEntry
@@ -38,8 +38,8 @@ KEYS: dict[Any, str] = {
     SavedVariables: "loop batches is_loop_over changes positions generators source kept log_sizes training_began_s "
     "kept_state epoch_start",
     EmbeddingManifest: "tables servers size_bytes files",
-    _Manifest: "format step time files",
-    _ManifestEntry: "size_bytes sha256",
+    Manifest: "format step time files",
+    ManifestEntry: "size_bytes sha256",
     _HeaderEntry: "dtype shape data_offsets",
     TableSpec: "width dtype seed scale admit expire_steps expire_s distinct_ids",
     OptimizerStateColumn: "name width start",
@@ -59,7 +59,7 @@ KEYS: dict[Any, str] = {
     RanksWithVariableSnapshots: "ranks",
     RunHostDescription: "name host cores script args directory",
     CachedAutoConfig: "asked options why measured",
-    RunInfo: "run status argv seed pace workers servers engine git versions machines processes started exit_code",
+    RunInfo: "run status argv seed pace workers servers engine git versions machines processes started exit_code worker_times",
     Process: "role rank pid host",
     Summary: "run status pace workers servers steps samples seconds samples_per_s loss waiting bytes_sent epochs "
     "reason exit_code staleness dropped values cpu_s cpu_s_per_1000 energy_j energy_j_per_1000 energy_from slow_worker",

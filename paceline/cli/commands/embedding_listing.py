@@ -10,7 +10,8 @@ from paceline.cli.parsing.command_line import closest_match
 from paceline.cli.parsing.options import Flags, runs_root_directory
 from paceline.cli.terminal import formatting
 from paceline.cli.terminal.output import create_screen, print_json, print_table
-from paceline.core.checkpoint.checkpoints import CheckpointStore, LoadedCheckpoint
+from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
+from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.errors import ConfigError, UsageError
 from paceline.report.run_directories import RunDirectoryContents, find_run
 

@@ -20,8 +20,9 @@ from paceline.cli.terminal.console import Console
 from paceline.cli.terminal.formatting import count_with_plural_noun
 from paceline.config import Job
 from paceline.config_ddp_scripts import FIXED_WORLD_SIZE_REASON
+from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
 from paceline.core.checkpoint.checkpoint_schedule import FIRST_SAVE_DELAY_S
-from paceline.core.checkpoint.checkpoints import CheckpointStore, LoadedCheckpoint
+from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.process.entrypoint import MODULE_FLAG, Script
 from paceline.core.process.file_snapshot import SNAPSHOT_DOCUMENT, FileSnapshot, diff_file_snapshots, take_file_snapshot
 from paceline.errors import ConfigError, PacelineError, UsageError, format_names, format_warning

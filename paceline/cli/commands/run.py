@@ -33,7 +33,7 @@ from paceline.cli.terminal.output import build_json_result, create_screen, print
 from paceline.cli.terminal.progress import RunProgress
 from paceline.cli.terminal.slowdown_diagnosis import explain_waiting
 from paceline.config import Job
-from paceline.core.checkpoint.checkpoints import LoadedCheckpoint
+from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
 from paceline.core.launcher.merge_traces import TRACE_FILE_NAME
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.file_snapshot import take_file_snapshot

@@ -17,7 +17,8 @@ from typing import Any
 
 import msgspec
 
-from paceline.core.checkpoint.checkpoints import EMBEDDING_FILE_PREFIX, CheckpointCleanupError, CheckpointStore
+from paceline.core.checkpoint.checkpoint_format import EMBEDDING_FILE_PREFIX
+from paceline.core.checkpoint.checkpoints import CheckpointCleanupError, CheckpointStore
 from paceline.core.checkpoint.embedding_manifest import EmbeddingManifest, EmbeddingServerHandle
 from paceline.core.checkpoint.safetensors import DTYPES, RawTensor
 from paceline.errors import PacelineError, format_warning

@@ -8,7 +8,7 @@ from typing import Annotated, Any, NamedTuple, Protocol
 
 import msgspec
 
-from paceline.core.checkpoint.checkpoints import EMBEDDING_FILE_PREFIX
+from paceline.core.checkpoint.checkpoint_format import EMBEDDING_FILE_PREFIX
 from paceline.core.checkpoint.safetensors import StreamedFileContent
 from paceline.errors import ConfigError
 from paceline.protocol.messages import NonNegativeInt

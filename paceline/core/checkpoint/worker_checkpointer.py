@@ -14,8 +14,8 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from paceline.core.checkpoint import checkpoint_tensors
+from paceline.core.checkpoint.checkpoint_format import EMBEDDING_FILE_PREFIX
 from paceline.core.checkpoint.checkpoint_schedule import CheckpointTimer
-from paceline.core.checkpoint.checkpoints import EMBEDDING_FILE_PREFIX
 from paceline.core.checkpoint.script_state import VARIABLES_KEY, ScriptState
 from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.core.exchange.recent_steps import read_recent_steps

@@ -187,7 +187,7 @@ class RunReporter(RunRecorder):
 
     def _update_worker_times(self) -> None:
         self.run_info.worker_times = [
-            events.WorkerTimes(
+            events.WorkerTotals(
                 rank,
                 self._worker_host(rank),
                 int(total.samples),

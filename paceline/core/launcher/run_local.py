@@ -22,7 +22,8 @@ from typing import TypeAlias
 
 from paceline import config_file, errors, events
 from paceline.config import NEVER, Job
-from paceline.core.checkpoint.checkpoints import CheckpointStore, LoadedCheckpoint
+from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
+from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.checkpoint.saved_scalings import load_initial_feature_scalings
 from paceline.core.checkpoint.sync_mode_conversion import convert_step_counts
 from paceline.core.epochs import stream_logs

@@ -15,7 +15,8 @@ from collections.abc import Iterator, Sequence
 
 import numpy as np
 
-from paceline.core.checkpoint.checkpoints import EMBEDDING_FILE_PREFIX, LoadedCheckpoint, map_embedding_files
+from paceline.core.checkpoint.checkpoint_format import EMBEDDING_FILE_PREFIX
+from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint, map_embedding_files
 from paceline.core.checkpoint.embedding_manifest import EmbeddingManifest
 from paceline.core.checkpoint.safetensors import RawTensor, release_mapped_pages
 from paceline.errors import ConfigError

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from paceline.core.checkpoint.checkpoints import LoadedCheckpoint
+from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
 from paceline.core.checkpoint.safetensors import RawTensor
 from paceline.extensions.embeddings.checkpoint_rows import CheckpointRows
 from paceline.extensions.embeddings.export_file import LookupOptions, write_export

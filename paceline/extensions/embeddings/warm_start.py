@@ -15,7 +15,9 @@ import numpy as np
 import torch
 from torch import Tensor, nn, optim
 
-from paceline.core.checkpoint.checkpoints import CheckpointStore, LoadedCheckpoint, is_checkpoint_directory
+from paceline.core.checkpoint.checkpoint_format import is_checkpoint_directory
+from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
+from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.checkpoint.hyper_parameters import InitialHyperparameters
 from paceline.core.checkpoint.safetensors import RawTensor
 from paceline.errors import ConfigError

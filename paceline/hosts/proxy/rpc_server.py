@@ -12,7 +12,7 @@ from typing import Any, NoReturn
 import torch
 
 from paceline.core.advice.unwrapped_check import UnwrappedCheck
-from paceline.core.checkpoint.checkpoints import EMBEDDING_FILE_PREFIX
+from paceline.core.checkpoint.checkpoint_format import EMBEDDING_FILE_PREFIX
 from paceline.core.checkpoint.embedding_manifest import EmbeddingManifest
 from paceline.core.checkpoint.script_state import VARIABLES_KEY
 from paceline.core.memory.reduce_buffer import MAX_REDUCE_BYTES, ReduceValues

@@ -12,7 +12,9 @@ from pathlib import Path
 
 import msgspec
 
-from paceline.core.checkpoint.checkpoints import CheckpointStore, embedding_file_hashes, step_from_checkpoint_path
+from paceline.core.checkpoint.checkpoint_format import step_from_checkpoint_path
+from paceline.core.checkpoint.checkpoint_reader import embedding_file_hashes
+from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.launcher.run_files import replace_file_atomically
 from paceline.core.process.entrypoint import Script
 from paceline.errors import HostError, format_warning

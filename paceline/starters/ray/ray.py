@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from paceline.config import Job
-from paceline.core.checkpoint.checkpoints import LoadedCheckpoint
+from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.file_snapshot import take_file_snapshot
 from paceline.errors import ConfigError, HostError

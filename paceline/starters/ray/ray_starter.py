@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 
 from paceline.config import Job
-from paceline.core.checkpoint.checkpoints import LoadedCheckpoint
+from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
 from paceline.core.launcher.run_local import python_hash_seed
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.file_snapshot import FileSnapshot

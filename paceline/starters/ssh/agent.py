@@ -29,7 +29,8 @@ from typing import NoReturn
 import msgspec
 from msgspec.structs import replace
 
-from paceline.core.checkpoint.checkpoints import CheckpointStore, step_from_checkpoint_path
+from paceline.core.checkpoint.checkpoint_format import step_from_checkpoint_path
+from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.launcher.awaited_hosts import write_awaited_hosts
 from paceline.core.launcher.control_socket import ControlSocket
 from paceline.core.launcher.run_files import replace_file_atomically

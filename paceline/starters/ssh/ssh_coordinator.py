@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from paceline.config import Job
-from paceline.core.checkpoint.checkpoints import LoadedCheckpoint
+from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.process_config import decode_job
 from paceline.errors import HostError, Interrupted, NotBack, PacelineError, UsageError

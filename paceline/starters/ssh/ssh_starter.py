@@ -17,7 +17,7 @@ from pathlib import Path
 import msgspec
 
 from paceline.config import Job
-from paceline.core.checkpoint.checkpoints import LoadedCheckpoint
+from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.process_config import decode_job
 from paceline.errors import Interrupted, PacelineError, ServerLost, WorkersLost

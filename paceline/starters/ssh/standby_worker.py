@@ -13,7 +13,8 @@ import socket
 from contextlib import suppress
 from pathlib import Path
 
-from paceline.core.checkpoint.checkpoints import CheckpointStore, step_from_checkpoint_path
+from paceline.core.checkpoint.checkpoint_format import step_from_checkpoint_path
+from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.epochs import reduce_history
 from paceline.errors import PacelineError
 from paceline.starters.actor_task import RemoteProcessTask

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 
-from paceline.core.checkpoint.checkpoints import LoadedCheckpoint
+from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
 from paceline.hosts.links.proxy_endpoints import STATE_WAITING
 from paceline.starters.launcher_client import LauncherClient
 from paceline.starters.starter import Placement, ProcessEnded, ProcessId

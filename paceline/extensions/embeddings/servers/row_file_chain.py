@@ -11,7 +11,7 @@ from itertools import chain, count
 
 from msgspec.structs import replace
 
-from paceline.core.checkpoint.checkpoints import EMBEDDING_FILE_PREFIX
+from paceline.core.checkpoint.checkpoint_format import EMBEDDING_FILE_PREFIX
 from paceline.core.checkpoint.embedding_manifest import EmbeddingFiles, EmbeddingManifest
 from paceline.core.checkpoint.safetensors import RawTensor, StreamedFileContent, encode_header, encode_to_buffers
 from paceline.extensions.embeddings.checkpoint_rows import HEADS_FILE, head_tensor_name, records_tensor_name
