@@ -59,7 +59,8 @@ KEYS: dict[Any, str] = {
     RanksWithVariableSnapshots: "ranks",
     RunHostDescription: "name host cores script args directory",
     CachedAutoConfig: "asked options why measured",
-    RunInfo: "run status argv seed pace workers servers engine git versions machines processes started exit_code worker_times",
+    RunInfo: "run status argv seed pace workers servers engine git versions machines processes started exit_code "
+    "worker_times",
     Process: "role rank pid host",
     Summary: "run status pace workers servers steps samples seconds samples_per_s loss waiting bytes_sent epochs "
     "reason exit_code staleness dropped values cpu_s cpu_s_per_1000 energy_j energy_j_per_1000 energy_from slow_worker",
