@@ -282,6 +282,8 @@ def clone_optimizer(source: Mapping[str, Any], optimizer_class: type, groups: li
         _optimizer_state_dict_post_hooks=OrderedDict(),
         _optimizer_load_state_dict_pre_hooks=OrderedDict(),
         _optimizer_load_state_dict_post_hooks=OrderedDict(),
+        # As torch's constructor does. Else Adafactor's step raises KeyError on a machine with an accelerator.
+        _warned_capturable_if_run_uncaptured=True,
     )
     optimizer.__setstate__({})  # adds attributes that the class expects
     return optimizer

@@ -402,6 +402,7 @@ def test_clone_steps_identically_and_shares_nothing(name: str, as_server: bool) 
     source = {} if as_server else vars(original)
     clone = optimizers.clone_optimizer(source, type(original), [{**wired[0], "params": others}])
     assert type(clone) is type(original)
+    assert vars(clone).keys() >= vars(torch.optim.Optimizer(others, {})).keys()
     assert not clone.state
     before = copy.deepcopy(original.state_dict()), [p.detach().clone() for p in original.param_groups[0]["params"]]
     gradients = [[torch.randn_like(p) for p in others] for _ in range(3)]
