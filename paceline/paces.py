@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import difflib
 import math
+import re
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, ClassVar, TypeGuard
@@ -210,6 +211,8 @@ def parse_pace(text: str) -> Pace:
     if mode == "quorum":
         why = "quorum:K takes each step with the first K gradients"
         raise UsageError(f"pace {text!r} needs one number", why=why, options={"pace": _EXAMPLES[mode]})
+    if joined := re.fullmatch(r"([a-z]+)[-_= ]?(\d+)", mode):  # as in the names of runs: local64
+        mode, arguments = joined[1], [joined[2], *arguments]
     close_matches = difflib.get_close_matches(mode, _EXAMPLES, n=1)
     raise UsageError(
         f"unknown pace {text!r}",

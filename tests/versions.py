@@ -107,7 +107,8 @@ def main(names: Sequence[str]) -> int:
 
 
 def check(environment: Environment, package: Path = ROOT, source: Path = ROOT) -> int:
-    """Installs ``package`` (this folder or a wheel), trains a demo with it, and runs the tests of ``source``.
+    """Installs ``package`` (this folder or a wheel), trains demos with it (one with ``--hosts``),
+    and runs the tests of ``source``.
 
     In a ``source`` other than this folder, ``paceline`` becomes a link to the installed package, so that this is what
     the tests import. Returns 0 if demo and tests pass.
@@ -118,6 +119,8 @@ def check(environment: Environment, package: Path = ROOT, source: Path = ROOT) -
     subprocess.run([python, "-c", versions], check=True)
     with tempfile.TemporaryDirectory() as outside:  # so that the installed package is used, not this folder
         demo = subprocess.run([python, "-m", "paceline", "demo"], cwd=outside).returncode
+        with_agent = ["run", "--hosts", "localhost:2", "-m", "paceline.examples.linear", "--epochs", "1"]
+        demo = demo or subprocess.run([python, "-m", "paceline", *with_agent], cwd=outside).returncode
         if source != ROOT:
             where = "import paceline; print(paceline.__path__[0])"
             installed = subprocess.run([python, "-c", where], cwd=outside, check=True, capture_output=True, text=True)

@@ -1,7 +1,4 @@
-"""Unchanged scripts for torchrun train on two hosts with ``--hosts``.
-
-The hosts share the working directory, which the Trainer needs to load its best checkpoint on every rank.
-"""
+"""Unchanged scripts for torchrun train on two hosts with ``--hosts``. The hosts share the working directory."""
 
 from __future__ import annotations
 
@@ -13,7 +10,7 @@ import pytest
 from tests.support.ddp import snippets
 from tests.support.ddp.commands import Oracle, assert_finished, assert_matches_torchrun, assert_refused, copy_script
 from tests.support.ddp.commands import oracle as oracle
-from tests.support.ddp.outcomes import assert_equal_parameters_on_all_ranks, read_outcome
+from tests.support.ddp.outcomes import assert_close, assert_equal_parameters_on_all_ranks, read_outcome
 from tests.support.hosts.namespaces import Host
 from tests.support.hosts.ssh_server import SERVER, ssh_server, trust
 from tests.support.processes.runner import CommandResult, Runner
@@ -29,12 +26,14 @@ RunOnHosts = Callable[..., CommandResult]
 
 @pytest.fixture
 def run_on_hosts(
-    hosts: tuple[Host, Host], runner: Runner, tmp_path_factory: pytest.TempPathFactory
+    hosts: tuple[Host, Host], runner: Runner, tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest
 ) -> Iterator[RunOnHosts]:
-    """Yields a function that runs ``paceline run ARGUMENTS`` with one worker on each host."""
+    """Yields a function that runs ``paceline run ARGUMENTS`` with one worker on each host. The fixture's parameter
+    names a subdirectory that the hosts do not share."""
+    private = runner.cwd / getattr(request, "param", tmp_path_factory.mktemp("unused"))
     keys = tmp_path_factory.mktemp("keys")
     command = ("-m", "paceline", "run", "--hosts", f"localhost,{hosts[1].address}", "--standby", "none")
-    with ssh_server(hosts[1], keys, private_directory=tmp_path_factory.mktemp("unused")) as path:
+    with ssh_server(hosts[1], keys, private_directory=private) as path:
         trust(hosts[1], keys)
         yield lambda *arguments: runner.start_in(hosts[0].exec_prefix, *command, *arguments, PATH=path).end()
 
@@ -53,6 +52,16 @@ def test_two_hosts_match_torchrun(
 ) -> None:
     copy_script_with_faults(runner, script, faults)
     assert_matches_torchrun(run_on_hosts(script), oracle(script), faults)
+
+
+@pytest.mark.parametrize("run_on_hosts", ["out"], indirect=True)
+@pytest.mark.parametrize("faults", ["", "0:end:0", "1:end:0"])
+def test_trainer_ends_with_best_model_on_host_without_checkpoints(
+    faults: str, runner: Runner, run_on_hosts: RunOnHosts, oracle: Oracle
+) -> None:
+    copy_script_with_faults(runner, "trainer.py", faults)
+    assert_finished(run_on_hosts("trainer.py"), faults)
+    assert_close(read_outcome(runner.cwd).ranks, oracle("trainer.py").ranks)
 
 
 @pytest.mark.parametrize("option", ["--codec bf16", "--pace local:4"])

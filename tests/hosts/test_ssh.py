@@ -7,6 +7,7 @@ import shutil
 import signal
 import time
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -77,7 +78,6 @@ def test_host_with_different_user_needs_only_python(
         first = start(runner, hosts, path, "train.py", "two.json", "data", second=friend).end()
         assert first.code == 0, first.err
         assert "copied " in first.out
-        assert f"continues the run in {home}/cache/paceline/" in first.out
         again = start(runner, hosts, path, "train.py", "two.json", "data", second=friend).end()
         assert again.code == 0, again.err
         assert "copied " not in again.out
@@ -125,4 +125,16 @@ def test_no_process_remains_on_either_host(runner: Runner, hosts: tuple[Host, Ho
         assert f"worker 1 on {hosts[1].address} did not reconnect within 20 s" in ended.err
         assert f"connect to host {hosts[1].address} port 22" in ended.err or "does not answer" in ended.err
         assert "--min-workers 1 trains on without it" in ended.err
+    await_no_processes(hosts)
+
+
+def test_run_names_directory_of_standby_with_copied_script(
+    runner: Runner, hosts: tuple[Host, Host], ssh_path: str
+) -> None:
+    runner.write("forever.py", ENDLESS_TRAIN_SCRIPT)
+    running = start(runner, hosts, ssh_path, "forever.py")
+    running.wait_for_output("it trains")
+    running.wait_for_output(f"{hosts[1].address} continues the run in ")
+    running.signal(signal.SIGINT)
+    assert Path(running.end().out.partition("continues the run in ")[2].split()[0], "run.json").is_file()
     await_no_processes(hosts)

@@ -59,3 +59,11 @@ def test_run_files_follow_umask(runner: Runner) -> None:
     paths = [ended.directory, *ended.directory.rglob("*")]
     assert any(path.name == "manifest.json" for path in paths)
     assert [path for path in paths if path.stat().st_mode & 0o666 != 0o664] == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("saved", "is_warned"), [("weight", False), ("weight, loss", True)])
+def test_torch_save_on_all_workers_warns_only_if_contents_differ(runner: Runner, saved: str, is_warned: bool) -> None:
+    ended = runner.run(f"{TRAINS}torch.save([{saved}], 'best.pt')", "--workers", "2")
+    assert ended.code == 0, ended.err
+    assert ("workers 0 and 1 have saved different contents to best.pt" in ended.err) == is_warned, ended.err

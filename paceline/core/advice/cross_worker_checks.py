@@ -12,6 +12,7 @@ from paceline.core.steps.metrics import ROW_STRUCT
 from paceline.errors import format_warning
 from paceline.protocol import messages
 
+_MAX_SAVED_PATHS = 1000
 _DEAD_WORKER_RANK = -1  # used in place of a rank for files created by a worker that has since died
 
 
@@ -32,6 +33,7 @@ class CrossWorkerChecks:
         self._plateau_lrs_by_step_and_rank: dict[tuple[int, int], dict[int, float]] = {}
         self._first_writer_by_path: dict[str, int] = {}  # path -> the first worker that wrote this file
         self._creator_by_path: dict[str, int] = {}  # path -> the worker that created this file or directory
+        self._last_checksums_by_rank: dict[int, dict[str, int]] = {}  # rank -> path -> its last ``torch.save``
         self._warned_message_types: set[type] = set()
 
     def warning_for_message(self, rank: int, message: messages.AnyMessage) -> str:
@@ -53,6 +55,11 @@ class CrossWorkerChecks:
                 text = self._epoch_mismatch_warning(rank, message)
             case messages.ScriptFinished():
                 self._final_epoch_by_rank[rank] = self._epoch_by_rank.get(rank, 0)
+                text = self._saved_file_mismatch_warning(rank)
+            case messages.TorchFileSaved(path=path, checksum=checksum):
+                checksums = self._last_checksums_by_rank.setdefault(rank, {})
+                if path in checksums or len(checksums) < _MAX_SAVED_PATHS:
+                    checksums[path] = checksum
                 return ""
             case _:
                 return ""
@@ -186,8 +193,24 @@ class CrossWorkerChecks:
             "other workers read the file",
         )
 
+    def _saved_file_mismatch_warning(self, rank: int) -> str:
+        """Compares only finished workers. Many scripts save the same weights on each worker, which does no harm."""
+        for other_rank in sorted(self._final_epoch_by_rank):
+            other_checksums = self._last_checksums_by_rank.get(other_rank, {})
+            for path, checksum in self._last_checksums_by_rank.get(rank, {}).items():
+                if other_checksums.get(path, checksum) != checksum:
+                    return format_warning(
+                        f"{_format_rank_pair(rank, other_rank)} have saved different contents to "
+                        f"{os.path.relpath(path)}",
+                        why="the file has what was saved last, which may not be what worker 0 has printed",
+                        fix="choose the best model by a value of run.sum or run.mean, and save within "
+                        "`if run.is_main:`",
+                    )
+        return ""
+
     def remember_dead_worker_files(self, rank: int) -> None:
         """Remembers which files a dead worker created: its replacement runs the script again, and may fail on them."""
+        self._last_checksums_by_rank.pop(rank, None)  # it may miss saves that the others make
         self._creator_by_path = {
             path: _DEAD_WORKER_RANK if creator == rank else creator for path, creator in self._creator_by_path.items()
         }

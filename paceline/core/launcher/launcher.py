@@ -222,6 +222,7 @@ class Launcher:
                 messages.WorkerBlocked()
                 | messages.DataFingerprint()
                 | messages.FileWriteStarted()
+                | messages.TorchFileSaved()
                 | messages.WeightsLoaded()
             ):
                 pass

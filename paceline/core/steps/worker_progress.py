@@ -233,6 +233,12 @@ class WorkerProgress:
         self._is_after_grad_check = True
         self.restart_compute_timer()
 
+    def exclude_startup_time(self) -> None:
+        """Leaves the time so far out of the metrics. It still counts as a step's for the limits on hangs."""
+        self.record_compute_time()
+        self.step_metrics.computing_s = self.step_metrics.waiting_s = self.step_metrics.exchanging_s = 0.0
+        self.restart_compute_timer()
+
     def restart_compute_timer(self) -> None:
         """Starts to measure computing time anew."""
         self._timer_start_s, self._waited_at_timer_start_s = time.monotonic(), self._run_state.total_wait_s

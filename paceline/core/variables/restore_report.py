@@ -47,9 +47,9 @@ class RestoreReport:
             fixes.append(
                 f"before the loop, run.keep({holder}) if it has a state_dict, else kept = run.keep({name}=...)"
             )
-        return format_warning(
-            f"{subject} may differ from an uninterrupted run in {format_names(names)}", why=why, fix="; or ".join(fixes)
-        )
+        quoted = format_names([name if " " in name else f"`{name}`" for name in names])
+        what = f"{subject} may differ from an uninterrupted run in {quoted}"
+        return format_warning(what, why=why, fix="; or ".join(fixes))
 
 
 def changed_variable_names(changes: Iterable[VariableChange]) -> list[str]:

@@ -12,6 +12,8 @@ import shutil
 import sys
 import tempfile
 import threading
+import zipfile
+from collections.abc import Callable
 from contextlib import suppress
 from functools import wraps
 from pathlib import Path
@@ -28,15 +30,19 @@ _MAX_REPORTED_PATHS = 100
 
 
 def install_file_write_guards(context: ProcessContext) -> None:
-    if context.job.worker_limit > 1:
+    if context.job.worker_limit == 1:
+        return
+    if context.job.is_ddp_script:  # such a script has always run on several ranks
         make_torch_save_atomic()
-        if not context.job.is_ddp_script:  # such a script has always run on several ranks
-            sys.addaudithook(FileWriteTracker(context).on_audit_event)
+        return
+    tracker = FileWriteTracker(context)
+    make_torch_save_atomic(tracker.report_torch_save)
+    sys.addaudithook(tracker.on_audit_event)
 
 
 class FileWriteTracker:
     """Reports to the launcher what a script writes in the current directory and the run's directory. Ignores hidden
-    files, which libraries write, and files of ``torch.save``, which are replaced atomically."""
+    files, which libraries write. Of files of ``torch.save``, which are replaced atomically, it reports a checksum."""
 
     def __init__(self, context: ProcessContext) -> None:
         self._context, self._pid, self._reported_paths = context, os.getpid(), set[str]()
@@ -50,11 +56,22 @@ class FileWriteTracker:
         elif event == "os.mkdir":
             self._report_write(args[0], is_directory=True)
 
+    def report_torch_save(self, path: str, temp_path: str) -> None:
+        """``temp_path``: the file that is about to replace ``path``."""
+        if self._may_send:
+            with suppress(zipfile.BadZipFile, OSError, ChannelClosedError), zipfile.ZipFile(temp_path) as archive:
+                checksum = hash(tuple(member.CRC for member in archive.infolist()))  # reads no tensor
+                self._context.channel.send(messages.TorchFileSaved(path, checksum))
+
+    @property
+    def _may_send(self) -> bool:
+        """True in the main thread of the worker's own process, which alone may send messages to the launcher."""
+        return os.getpid() == self._pid and threading.current_thread() is threading.main_thread()
+
     def _report_write(self, file: object, *, is_directory: bool = False) -> None:
         if not isinstance(file, str | os.PathLike) or len(self._reported_paths) >= _MAX_REPORTED_PATHS:
             return
-        # Only the main thread of the worker's own process may send messages to the launcher.
-        if os.getpid() != self._pid or threading.current_thread() is not threading.main_thread():
+        if not self._may_send:
             return
         path = os.path.abspath(file)
         directory = next((f for f in (os.getcwd(), str(self._context.directory)) if path.startswith(f + os.sep)), None)
@@ -72,7 +89,7 @@ class FileWriteTracker:
             )
 
 
-def make_torch_save_atomic() -> None:
+def make_torch_save_atomic(on_save: Callable[[str, str], None] = lambda path, temp_path: None) -> None:
     """Makes ``torch.save`` replace files atomically in this process. A worker that is killed while saving leaves a
     hidden directory beside the file."""
     save = torch.save  # noqa: TID251  # the script's own
@@ -90,6 +107,7 @@ def make_torch_save_atomic() -> None:
             save(obj, temp_path, *args, **kwargs)
             if os.path.exists(path):
                 shutil.copymode(path, temp_path)
+            on_save(path, temp_path)
             os.replace(temp_path, path)
         finally:
             shutil.rmtree(directory, ignore_errors=True)

@@ -139,7 +139,10 @@ class LockstepRuntime:
             self.stop_without_rank(error)
 
     def report_batches(self, samples: int, epoch: int) -> None:
-        self._runtime.progress.samples_without_loader, self._runtime.progress.epoch = samples, epoch
+        progress = self._runtime.progress
+        progress.samples_without_loader, progress.epoch = samples, epoch
+        if not progress.num_worker_steps:
+            progress.exclude_startup_time()
 
 
 def _write_part(fd: int, data: bytes) -> None:

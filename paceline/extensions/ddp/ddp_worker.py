@@ -187,6 +187,10 @@ class DdpWorker(Worker):
         if not self.log.is_replaying:
             super().record_clip_coef(dist_optimizer, clip_coef)
 
+    def log_evaluation(self, values: dict[str, float]) -> None:
+        if values and self.rank == 0 and self.log.num_steps and not self.log.has_steps_to_replay:
+            self.runtime.log(None, values)
+
     # --- steps ---
 
     def step_optimizer(self, index: int, *, skip_gradient: bool = False) -> bool:
@@ -207,9 +211,10 @@ class DdpWorker(Worker):
                 return False
             self._record_step(index, skip_gradient=skip_gradient)
             self._lockstep.report_batches(samples, self._loaders.epoch)
+            result = super().step_optimizer(index, skip_gradient=skip_gradient)
             if loss is not None and index == max(self._sync_step_by_index, key=self._sync_step_by_index.__getitem__):
                 self.runtime.log(float(loss), {})
-            return super().step_optimizer(index, skip_gradient=skip_gradient)
+            return result
         finally:
             self._evaluations.resume()
             self._last_step_s = time.monotonic()

@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial, wraps
 from importlib import import_module
 from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec
 from importlib.util import find_spec
+from numbers import Real
 from types import ModuleType
 from typing import Any, Protocol
 
@@ -58,6 +59,8 @@ class LibraryHooks(Protocol):
     def average_local_steps(self) -> None: ...
 
     def is_from_uncounted_steps(self, path: str) -> bool: ...
+
+    def log_evaluation(self, values: dict[str, float]) -> None: ...
 
 
 def is_library_machinery(value: ValueNode) -> bool:
@@ -161,7 +164,7 @@ def _adapt_training_arguments(module: Any) -> None:
 
 
 def _adapt_trainer(hooks: LibraryHooks, module: Any) -> None:
-    class AverageLocalStepsCallback(module.TrainerCallback):  # type: ignore[misc]
+    class PacelineCallback(module.TrainerCallback):  # type: ignore[misc]
         def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
             if control.should_evaluate or control.should_save or control.should_training_stop:
                 hooks.average_local_steps()
@@ -169,13 +172,33 @@ def _adapt_trainer(hooks: LibraryHooks, module: Any) -> None:
         def on_epoch_end(self, *_: Any, **__: Any) -> None:
             hooks.average_local_steps()
 
+        def on_evaluate(self, *_: Any, metrics: Mapping[str, Any] | None = None, **__: Any) -> None:
+            hooks.log_evaluation(_select_scores(metrics or {}))
+
+        def on_train_end(self, args: Any, *_: Any, model: torch.nn.Module, **__: Any) -> None:
+            # Only rank 0's machine has the best checkpoint's weights, even with ``save_on_each_node``.
+            if args.load_best_model_at_end and int(os.environ["GROUP_WORLD_SIZE"]) > 1:
+                for tensor in (*(each for each in model.parameters() if each.requires_grad), *model.buffers()):
+                    torch.distributed.broadcast(tensor.detach(), 0)
+
     def count_from_bar(progress: Any, _: Any) -> None:
         """A restarted script skips to a snapshot, which has the callback's count of steps but not its bar's."""
         if progress.training_bar is not None:
             progress.current_step = progress.training_bar.n
 
-    module.DEFAULT_CALLBACKS.append(AverageLocalStepsCallback)
+    module.DEFAULT_CALLBACKS.append(PacelineCallback)
     _call_before(module.ProgressCallback, "on_step_end", count_from_bar)
+
+
+def _select_scores(metrics: Mapping[str, Any]) -> dict[str, float]:
+    """Returns the numbers among a library's metrics, without its timings."""
+    return {
+        name: float(value)
+        for name, value in metrics.items()
+        if (isinstance(value, Real) or (isinstance(value, torch.Tensor) and value.numel() == 1))
+        and name != "epoch"
+        and not name.endswith(("_runtime", "_per_second", "_time"))
+    }
 
 
 # --- Lightning ---
@@ -192,6 +215,12 @@ def _adapt_lightning(hooks: LibraryHooks, package: Any) -> None:
     _call_before(strategy, "on_train_start", on_train_start)
     for name in ("on_validation_start", "on_train_end"):
         _call_before(strategy, name, lambda *_: hooks.average_local_steps())
+
+    def on_validation_end(self: Any, _: Any) -> None:
+        if not (trainer := self.lightning_module.trainer).sanity_checking:
+            hooks.log_evaluation(_select_scores(trainer.callback_metrics))
+
+    _call_before(strategy, "on_validation_end", on_validation_end)
     _remember_log_versions(hooks, package)
     original_log = package.LightningModule.log
 

@@ -171,7 +171,7 @@ def _serve_until_forked(requests: socket.socket) -> tuple[str, list[int]]:
             status = socket.socket(fileno=descriptors.pop(0))
             if not (pid := os.fork()):
                 signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-                os.close(signal.set_wakeup_fd(-1))
+                signal.set_wakeup_fd(-1)  # since Python 3.12, asyncio may have done this in the fork
                 os.close(wakeup_fd)
                 for sock in (status, *status_by_pid.values()):
                     sock.close()

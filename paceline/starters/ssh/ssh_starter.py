@@ -213,7 +213,8 @@ class SshStarter:
 
     def on_start_failure(self, ended: ProcessEnded) -> PacelineError | None:
         process, host = ended.process, self._host_of(ended.process)
-        error = never_connected_error(str(process), self._agents.host_name(host), ended.last_output)
+        output = ended.last_output or f"none; exit code {ended.exit_code}"
+        error = never_connected_error(str(process), self._agents.host_name(host), output)
         if self._agents.has_ssh_access or host == self._config.host_index or process.role == "server":
             return error
         assert self._launcher is not None  # after a takeover, the run continues without this worker

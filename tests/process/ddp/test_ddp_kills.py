@@ -60,7 +60,10 @@ def test_ddp_loop_matches_torchrun(faults: str, runner: Runner, oracle: Oracle) 
 @pytest.mark.parametrize("script", LIBRARY_SCRIPTS)
 def test_library_script_with_kill_matches_torchrun(script: str, runner: Runner, oracle: Oracle) -> None:
     faults = "0:backward:29"
-    assert_matches_torchrun(start_paceline(runner, script, faults=faults).end(), oracle(script), faults)
+    ended = start_paceline(runner, script, faults=faults).end()
+    assert_matches_torchrun(ended, oracle(script), faults)
+    if script.startswith(("trainer", "lightning_module")):
+        assert any(name.startswith(("eval_", "validation_")) for name in ended.summary["values"])
 
 
 @pytest.mark.long

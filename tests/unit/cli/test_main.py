@@ -130,6 +130,7 @@ def test_version_is_printed(capsys: pytest.CaptureFixture[str]) -> None:
         ("run -n 1 --seed 2 --workers 3 a.py", ["more than once", "fix:   paceline run --workers 3 --seed 2 a.py\n"]),
         ("run --party a=1.key --party a=2.key train.py", ["party a has two keys", "fix:   --party a=2.key"]),
         ("scale --workers two", ["--workers is 'two'; it must be an integer", "fix:   paceline scale --workers 2"]),
+        ("run --pace local64 train.py", ["fix:   paceline run --pace local:64 train.py\n"]),
         ("lanch train.py", ["fix:   paceline run train.py\n"]),
         ("runs text", ["unknown command 'text'", "fix:   paceline runs show text\n"]),
         ("run --config my.toml train.py", ["config file 'my.toml' cannot be read: No such file", "why:   every run"]),
