@@ -134,7 +134,7 @@ def test_run_names_directory_of_standby_with_copied_script(
     runner.write("forever.py", ENDLESS_TRAIN_SCRIPT)
     running = start(runner, hosts, ssh_path, "forever.py")
     running.wait_for_output("it trains")
-    running.wait_for_output(f"{hosts[1].address} continues the run in ")
+    running.wait_for_output(f"{hosts[1].address} continues the run")
     running.signal(signal.SIGINT)
     assert Path(running.end().out.partition("continues the run in ")[2].split()[0], "run.json").is_file()
     await_no_processes(hosts)

@@ -57,7 +57,7 @@ KEYS: dict[Any, str] = {
     CheckpointCopyStarted: "size_bytes reused",
     VariableSnapshotChunk: "rank size_bytes offset data",
     RanksWithVariableSnapshots: "ranks",
-    RunHostDescription: "name host cores script args directory",
+    RunHostDescription: "name host cores script args directory run_directory_in_copy",
     CachedAutoConfig: "asked options why measured",
     RunInfo: "run status argv seed pace workers servers engine git versions machines processes started exit_code "
     "worker_times",

@@ -149,7 +149,7 @@ class AgentManager:
             assert view.standby_host is not None
             self._announced_standby_host = view.standby_host
             standby = self._config.hosts[view.standby_host]
-            where = "" if standby.run_directory == str(self._config.run_directory) else f" in {standby.run_directory}"
+            where = standby.run_directory_in_copy and f" in {standby.run_directory_in_copy}"
             launcher.notify_user(f"if {local_name} is lost, {standby.display_name} continues the run{where}")
         if view.is_stop_requested and not previous.is_stop_requested:
             launcher.enqueue(messages.Interrupt(1))
