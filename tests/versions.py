@@ -1,7 +1,8 @@
 """Runs tests/unit, tests/jobs and a demo with the oldest and the newest supported versions of Python and PyTorch.
 
 ``python -m tests.versions [NAME...]``. Each name is a conda environment of its own below .cache/versions, of 1 to 2 GB:
-conda-forge has CPU builds of PyTorch, old and new, for every Python.
+conda-forge has CPU builds of PyTorch, old and new, for every Python. It gets new releases months late, so the newest
+PyTorch is the one that pip chooses for a user: a CUDA build of 6 GB.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ class Environment:
     def python(self, package: Path = ROOT) -> Path:
         """Installs ``package`` (this folder or a wheel) in a new environment, and returns the environment's Python.
 
-        Python and PyTorch are below it, in the conda environment, which is made only once.
+        ``packages`` are below it, in the conda environment, which is made only once.
         """
         directory = ROOT / ".cache" / "versions" / self.name
         made_of, fresh = directory / "made-of", directory / "fresh"
@@ -77,8 +78,7 @@ ENVIRONMENTS = (
         (f"python={_OLDEST_PYTHON}", f"pytorch={_LOWEST['torch']}=cpu*", f"numpy={_LOWEST['numpy']}"),
         {name: version for name, version in _LOWEST.items() if name != "torch"},
     ),
-    # Two, since the newest PyTorch comes for the newest Python some months later.
-    Environment("newest-pytorch", ("pytorch=*=cpu*",)),
+    Environment("newest-pytorch", ("python=3.13",)),
     Environment("newest-python", ("python=3.14", "pytorch=*=cpu*")),
 )
 
@@ -107,7 +107,8 @@ def main(names: Sequence[str]) -> int:
 
 
 def check(environment: Environment, package: Path = ROOT, source: Path = ROOT) -> int:
-    """Installs ``package`` (this folder or a wheel), trains a demo with it, and runs the tests of ``source``.
+    """Installs ``package`` (this folder or a wheel), trains demos with it (one with ``--hosts``),
+    and runs the tests of ``source``.
 
     In a ``source`` other than this folder, ``paceline`` becomes a link to the installed package, so that this is what
     the tests import. Returns 0 if demo and tests pass.
@@ -118,6 +119,8 @@ def check(environment: Environment, package: Path = ROOT, source: Path = ROOT) -
     subprocess.run([python, "-c", versions], check=True)
     with tempfile.TemporaryDirectory() as outside:  # so that the installed package is used, not this folder
         demo = subprocess.run([python, "-m", "paceline", "demo"], cwd=outside).returncode
+        with_agent = ["run", "--hosts", "localhost:2", "-m", "paceline.examples.linear", "--epochs", "1"]
+        demo = demo or subprocess.run([python, "-m", "paceline", *with_agent], cwd=outside).returncode
         if source != ROOT:
             where = "import paceline; print(paceline.__path__[0])"
             installed = subprocess.run([python, "-c", where], cwd=outside, check=True, capture_output=True, text=True)

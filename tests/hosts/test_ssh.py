@@ -7,6 +7,7 @@ import shutil
 import signal
 import time
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -124,4 +125,16 @@ def test_no_process_remains_on_either_host(runner: Runner, hosts: tuple[Host, Ho
         assert f"worker 1 on {hosts[1].address} did not reconnect within 20 s" in ended.err
         assert f"connect to host {hosts[1].address} port 22" in ended.err or "does not answer" in ended.err
         assert "--min-workers 1 trains on without it" in ended.err
+    await_no_processes(hosts)
+
+
+def test_run_names_directory_of_standby_with_copied_script(
+    runner: Runner, hosts: tuple[Host, Host], ssh_path: str
+) -> None:
+    runner.write("forever.py", ENDLESS_TRAIN_SCRIPT)
+    running = start(runner, hosts, ssh_path, "forever.py")
+    running.wait_for_output("it trains")
+    running.wait_for_output(f"{hosts[1].address} continues the run")
+    running.signal(signal.SIGINT)
+    assert Path(running.end().out.partition("continues the run in ")[2].split()[0], "run.json").is_file()
     await_no_processes(hosts)

@@ -8,7 +8,7 @@ from typing import Any
 
 from paceline.config import Job
 from paceline.core.checkpoint import safetensors
-from paceline.core.checkpoint.checkpoints import LoadedCheckpoint
+from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
 from paceline.core.epochs.data_position import has_same_sharding, make_epoch_id, saved_batch_counts
 from paceline.core.epochs.stream_logs import has_epoch_begun
 from paceline.core.memory.run_state import RunState
@@ -24,12 +24,6 @@ def last_recorded_step(state: dict[str, Any], job: Job) -> int:
             return int(state["leading"][1])  # the number of steps, summed over the script's models
         return int(state["exchanges"][0]["number"]) if state["exchanges"] else 0
     return int(state["step"])
-
-
-def first_checkpoint_notice(job: Job) -> str:
-    """Returns the message that announces the first automatic checkpoint; "" if checkpoints are not automatic."""
-    command = "PACELINE_RESUME=last torchrun ..." if job.engine == "torchrun" else "paceline resume"
-    return f"first checkpoint saved; whatever ends this run, `{command}` continues it" if job.saves_by_itself else ""
 
 
 def restarted_epoch_warning(state: dict[str, Any], job: Job) -> str:

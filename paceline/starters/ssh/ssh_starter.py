@@ -17,7 +17,7 @@ from pathlib import Path
 import msgspec
 
 from paceline.config import Job
-from paceline.core.checkpoint.checkpoints import LoadedCheckpoint
+from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.process_config import decode_job
 from paceline.errors import Interrupted, PacelineError, ServerLost, WorkersLost
@@ -213,7 +213,8 @@ class SshStarter:
 
     def on_start_failure(self, ended: ProcessEnded) -> PacelineError | None:
         process, host = ended.process, self._host_of(ended.process)
-        error = never_connected_error(str(process), self._agents.host_name(host), ended.last_output)
+        output = ended.last_output or f"none; exit code {ended.exit_code}"
+        error = never_connected_error(str(process), self._agents.host_name(host), output)
         if self._agents.has_ssh_access or host == self._config.host_index or process.role == "server":
             return error
         assert self._launcher is not None  # after a takeover, the run continues without this worker
