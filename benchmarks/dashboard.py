@@ -116,8 +116,8 @@ def _measure_cost(directory: Path, rounds: int) -> dict[str, list[float]]:
                 rates.append(alone or _steps_per_s(run, None))
                 ratios.append(followed / rates[-1])
     return {
-        "steps a second of the job": rates,
-        "its speed while it is followed, relative": ratios,
+        "job's steps per second": rates,
+        "speed with the dashboard / without": ratios,
         "% of a core that the server takes": cpu_percents,
     }
 

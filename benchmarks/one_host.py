@@ -127,7 +127,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     results: dict[str, Table] = {}
     try:
         for job in options.jobs:
-            # Without a fused optimizer, a way that is tuned in no other respect would repeat another row.
+            # If the job has no fused optimizer, skips the rows that differ from another only by fusing.
             rows = [row for row in options.rows if JOBS[job].can_fuse or WAYS[row].keeps or not WAYS[row].fused]
             table = results[job] = _measure(job, rows, options.rounds, options.seconds, cores)
             print(f"\n{job}: {JOBS[job].description}; {table.parameters_mb:.1f} MB of parameters")
@@ -156,7 +156,7 @@ def _parse(argv: Sequence[str] | None) -> Any:
     parser.add_argument("--picture", type=Path, metavar="FILE", help="draw the speedups over one process")
     parser.add_argument("--json", action="store_true", help="everything as one JSON object in the last line")
     options = parser.parse_args(argv)
-    # The baseline and the limit are measured whether asked for or not.
+    # The single-process baseline and the upper limit are always measured: the table has ratios to both.
     options.rows = [way for way in WAYS if way in options.rows or way in (_BASELINE, _LIMIT)]
     for way in [way for way in options.rows if WAYS[way].missing()]:
         print(f"{way} is left out: pip install {WAYS[way].missing()}", file=sys.stderr)

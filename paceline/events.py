@@ -26,7 +26,7 @@ class Process(msgspec.Struct, frozen=True):
 
 
 class WorkerTotals(msgspec.Struct, frozen=True):
-    """How a worker has spent its steps since the run was last started or resumed. ``host``: "" if unknown."""
+    """A worker's total samples and seconds since the run was last started or resumed. ``host``: "" if unknown."""
 
     rank: int
     host: str

@@ -28,8 +28,10 @@ RunOnHosts = Callable[..., CommandResult]
 def run_on_hosts(
     hosts: tuple[Host, Host], runner: Runner, tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest
 ) -> Iterator[RunOnHosts]:
-    """Yields a function that runs ``paceline run ARGUMENTS`` with one worker on each host. The fixture's parameter
-    names a subdirectory that the hosts do not share."""
+    """Yields a function that runs ``paceline run ARGUMENTS`` with one worker on each host.
+
+    ``request.param``, if given: a subdirectory of the working directory that the hosts do not share.
+    """
     private = runner.cwd / getattr(request, "param", tmp_path_factory.mktemp("unused"))
     keys = tmp_path_factory.mktemp("keys")
     command = ("-m", "paceline", "run", "--hosts", f"localhost,{hosts[1].address}", "--standby", "none")

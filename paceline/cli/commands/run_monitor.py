@@ -17,14 +17,14 @@ from paceline.core.launcher.awaited_hosts import AwaitedHostsReader
 from paceline.core.launcher.control_socket import send_control_request
 from paceline.core.launcher.interrupts import InterruptCounter
 from paceline.errors import HostError, Interrupted, PacelineError, UsageError
-from paceline.events import Epoch, Metric, Notice, Output, Record, Summary, Wrapped
+from paceline.events import Epoch, LoggedEvent, Metric, Output, Record, Summary
 from paceline.protocol import messages
 from paceline.report.run_directories import is_running, read_run_directory
 from paceline.run_lock import agent_directories
 from paceline.system.signals import handle_signals
 
 _POLL_INTERVAL_S = 0.2
-_EVENT_DECODER = msgspec.json.Decoder[Notice | Epoch | Wrapped](Notice | Epoch | Wrapped)
+_EVENT_DECODER = msgspec.json.Decoder[LoggedEvent](LoggedEvent)
 _METRIC_DECODER = msgspec.json.Decoder(Metric)
 
 
@@ -37,7 +37,7 @@ def follow_run(directory: Path, watch: Callable[[Record], None]) -> Summary:
     decoder, seen_lines, is_first = getincrementaldecoder("utf-8")("replace"), set[bytes](), True
     while True:
         is_last = not is_running(directory)
-        records = list[Notice | Epoch | Wrapped | Metric]()
+        records = list[LoggedEvent | Metric]()
         # Reads the whole file each time: a new coordinator may have rewritten lines after a failover
         for line in _FileTailer(directory / "events.jsonl").read_new_lines():
             with suppress(msgspec.DecodeError, UnicodeDecodeError):

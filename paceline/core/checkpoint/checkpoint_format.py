@@ -1,4 +1,4 @@
-"""Defines the names and the manifest of a checkpoint.
+"""Defines a checkpoint's layout on disk: the names of its directory and files, and manifest.json.
 
 RUN/checkpoints/step-00000812/   one checkpoint; if the run reaches step 812 again, step-00000812-2
     model.safetensors            tensors; the caller chooses the file's name

@@ -87,7 +87,7 @@ def map_embedding_files(path: Path) -> dict[str, MappedCheckpointFile]:
             for name, file in manifest.files.items():
                 if has_embedding_rows(name):
                     with _open_file(directory, name, file) as descriptor:
-                        data = _map(descriptor, file.size_bytes)
+                        data = _mmap_read_only(descriptor, file.size_bytes)
                     files[name.rpartition(".")[0]] = MappedCheckpointFile(path / name, data, file.sha256)
     except InvalidFileError as reason:
         raise unusable_checkpoint_error(path, reason, "use an earlier checkpoint") from None
@@ -120,7 +120,7 @@ def read_checkpoint(
             with _open_file(directory, name, file) as descriptor:
                 # Reads the whole file before mapping it: an unreadable disk block then raises an error, not SIGBUS.
                 _verify_file(descriptor, name, file)
-                data = _map(descriptor, file.size_bytes)
+                data = _mmap_read_only(descriptor, file.size_bytes)
             if kind == "json":
                 documents[stem] = decode_json(name, msgspec.json.Decoder(), data)
             else:
@@ -131,8 +131,11 @@ def read_checkpoint(
 @contextlib.contextmanager
 def _open_checkpoint(path: Path) -> Iterator[tuple[int, Manifest]]:
     """Yields the descriptor of a checkpoint's directory, and its manifest. Raises InvalidFileError."""
-    with _open_checked(path.name or str(path), path, stat.S_ISDIR) as (directory, _):
-        with _open_checked(MANIFEST_FILE, MANIFEST_FILE, stat.S_ISREG, directory) as (descriptor, size_bytes):
+    with _open_without_following_links(path.name or str(path), path, stat.S_ISDIR) as (directory, _):
+        with _open_without_following_links(MANIFEST_FILE, MANIFEST_FILE, stat.S_ISREG, directory) as (
+            descriptor,
+            size_bytes,
+        ):
             if size_bytes > _MAX_MANIFEST_BYTES:
                 raise InvalidFileError(f"{MANIFEST_FILE} has {size_bytes} bytes")
             manifest = decode_manifest(FileIO(descriptor, closefd=False).read())
@@ -148,7 +151,7 @@ def _open_checkpoint(path: Path) -> Iterator[tuple[int, Manifest]]:
 @contextlib.contextmanager
 def _open_file(directory: int, name: str, file: ManifestEntry) -> Iterator[int]:
     """Yields a file's descriptor. Raises InvalidFileError if its size differs from the manifest."""
-    with _open_checked(name, name, stat.S_ISREG, directory) as (descriptor, size_bytes):
+    with _open_without_following_links(name, name, stat.S_ISREG, directory) as (descriptor, size_bytes):
         if size_bytes != file.size_bytes:
             raise InvalidFileError(f"{name} has {size_bytes} bytes instead of {file.size_bytes}")
         yield descriptor
@@ -160,7 +163,7 @@ def _verify_file(descriptor: int, name: str, file: ManifestEntry) -> None:
             raise _changed_file_error(name)
 
 
-def _map(descriptor: int, size_bytes: int) -> memoryview:
+def _mmap_read_only(descriptor: int, size_bytes: int) -> memoryview:
     return memoryview(mmap.mmap(descriptor, size_bytes, access=mmap.ACCESS_READ) if size_bytes else b"")
 
 
@@ -174,7 +177,7 @@ def unusable_checkpoint_error(path: Path, reason: InvalidFileError, fix: str) ->
 
 
 @contextlib.contextmanager
-def _open_checked(
+def _open_without_following_links(
     name: str, path: str | Path, has_expected_type: Any, directory: int | None = None
 ) -> Iterator[tuple[int, int]]:
     """Opens a file or directory, and yields its descriptor and size. Raises InvalidFileError for a symbolic link, or if

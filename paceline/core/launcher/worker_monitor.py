@@ -31,8 +31,10 @@ class WorkerMonitor:
     def poll_statuses(
         self, alive: Collection[ProcessKey], totals_by_rank: Mapping[int, TimeBreakdown], now_s: float
     ) -> list[WorkerStatus]:
-        """Returns each worker's status, without its machine; none if it was scaled away. Call this several times a
-        second. ``totals_by_rank``: the sums of the metrics that each worker has reported."""
+        """Returns each worker's status, with an empty ``host``. Skips workers that ``paceline scale`` has removed.
+
+        Call this several times a second. ``totals_by_rank``: the sums of the metrics that each worker has reported.
+        """
         statuses = []
         for rank in range(self._run_state.rank_limit):
             is_alive, recent_steps = ("worker", rank) in alive, self._recent_steps_by_rank[rank]

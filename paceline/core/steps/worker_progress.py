@@ -234,7 +234,7 @@ class WorkerProgress:
         self.restart_compute_timer()
 
     def exclude_startup_time(self) -> None:
-        """Leaves the time so far out of the metrics. It still counts as a step's for the limits on hangs."""
+        """Leaves the script's startup out of the step metrics. The hang timeout still counts it as a long step."""
         self.record_compute_time()
         self.step_metrics.computing_s = self.step_metrics.waiting_s = self.step_metrics.exchanging_s = 0.0
         self.restart_compute_timer()

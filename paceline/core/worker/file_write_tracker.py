@@ -42,7 +42,7 @@ def install_file_write_guards(context: ProcessContext) -> None:
 
 class FileWriteTracker:
     """Reports to the launcher what a script writes in the current directory and the run's directory. Ignores hidden
-    files, which libraries write. Of files of ``torch.save``, which are replaced atomically, it reports a checksum."""
+    files, which libraries write. For files written by ``torch.save``, it reports a checksum instead."""
 
     def __init__(self, context: ProcessContext) -> None:
         self._context, self._pid, self._reported_paths = context, os.getpid(), set[str]()

@@ -164,7 +164,7 @@ def _adapt_training_arguments(module: Any) -> None:
 
 
 def _adapt_trainer(hooks: LibraryHooks, module: Any) -> None:
-    class PacelineCallback(module.TrainerCallback):  # type: ignore[misc]
+    class SyncAndLogCallback(module.TrainerCallback):  # type: ignore[misc]
         def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
             if control.should_evaluate or control.should_save or control.should_training_stop:
                 hooks.average_local_steps()
@@ -173,7 +173,7 @@ def _adapt_trainer(hooks: LibraryHooks, module: Any) -> None:
             hooks.average_local_steps()
 
         def on_evaluate(self, *_: Any, metrics: Mapping[str, Any] | None = None, **__: Any) -> None:
-            hooks.log_evaluation(_select_scores(metrics or {}))
+            hooks.log_evaluation(_scalar_metrics_without_timings(metrics or {}))
 
         def on_train_end(self, args: Any, *_: Any, model: torch.nn.Module, **__: Any) -> None:
             # Only rank 0's machine has the best checkpoint's weights, even with ``save_on_each_node``.
@@ -181,17 +181,16 @@ def _adapt_trainer(hooks: LibraryHooks, module: Any) -> None:
                 for tensor in (*(each for each in model.parameters() if each.requires_grad), *model.buffers()):
                     torch.distributed.broadcast(tensor.detach(), 0)
 
-    def count_from_bar(progress: Any, _: Any) -> None:
-        """A restarted script skips to a snapshot, which has the callback's count of steps but not its bar's."""
+    def align_step_count_with_bar(progress: Any, _: Any) -> None:
+        """A restart restores the callback's step count but not its tqdm bar, which would stay behind."""
         if progress.training_bar is not None:
             progress.current_step = progress.training_bar.n
 
-    module.DEFAULT_CALLBACKS.append(PacelineCallback)
-    _call_before(module.ProgressCallback, "on_step_end", count_from_bar)
+    module.DEFAULT_CALLBACKS.append(SyncAndLogCallback)
+    _call_before(module.ProgressCallback, "on_step_end", align_step_count_with_bar)
 
 
-def _select_scores(metrics: Mapping[str, Any]) -> dict[str, float]:
-    """Returns the numbers among a library's metrics, without its timings."""
+def _scalar_metrics_without_timings(metrics: Mapping[str, Any]) -> dict[str, float]:
     return {
         name: float(value)
         for name, value in metrics.items()
@@ -218,7 +217,7 @@ def _adapt_lightning(hooks: LibraryHooks, package: Any) -> None:
 
     def on_validation_end(self: Any, _: Any) -> None:
         if not (trainer := self.lightning_module.trainer).sanity_checking:
-            hooks.log_evaluation(_select_scores(trainer.callback_metrics))
+            hooks.log_evaluation(_scalar_metrics_without_timings(trainer.callback_metrics))
 
     _call_before(strategy, "on_validation_end", on_validation_end)
     _remember_log_versions(hooks, package)

@@ -108,6 +108,6 @@ def reads_per_epoch(directory: Path) -> float:
 
 
 def discarded_reads_per_epoch(directory: Path) -> float:
-    """Counts the reads that never reached the script. Unlike all reads, these leave out the batches that a restarted
-    script replays, whose number depends on when its variables were last saved."""
+    """Returns the reads per sample and epoch that the loader never yielded. Replayed batches do not count, since
+    their number depends on when the script's variables were last saved."""
     return reads_per_epoch(directory) - (directory / "yielded").stat().st_size / NUM_SAMPLES / EPOCHS
