@@ -99,6 +99,10 @@ class TorchrunCoordinatorHandle(msgspec.Struct, frozen=True, kw_only=True):
         return [rank for rank, host in enumerate(self.host_by_rank) if host not in server_only][:: self.num_stages]
 
     @property
+    def remote_server_host_ranks(self) -> list[int]:
+        return [rank for rank, host in enumerate(self.host_by_rank) if host in self.server_only_hosts[1:]]
+
+    @property
     def server_index_by_rank(self) -> dict[int, int]:
         """Maps ranks to server numbers, for servers on other hosts than the coordinator's. If a host has more ranks
         than servers, its first ranks are the servers."""
@@ -329,8 +333,10 @@ def _should_connect_to_coordinator(
         if not incarnation:
             raise coordinator.failure.as_error()
         return False
-    if incarnation and rank in coordinator.server_index_by_rank:
-        return False  # the run is ending: this rank was a server, and its part of the parameters is lost
+    if incarnation and rank in coordinator.remote_server_host_ranks:
+        # torchrun restarts all ranks of a host together, so the host's servers are lost, and the run is ending. The
+        # next run also needs the ranks that have nothing to do.
+        return False
     return is_new or coordinator.is_alive
 
 

@@ -6,6 +6,7 @@ import socket
 from typing import Any
 
 import pytest
+from torch.distributed import HashStore
 
 from paceline.cli.coordinator_process import build_job_from_options
 from paceline.config import Job
@@ -165,6 +166,28 @@ def test_servers_are_assigned_to_hosts_round_robin() -> None:
         TorchrunCoordinatorHandle(host_by_rank=hosts, num_server_only_hosts=1, server_ports=[0, 0]).server_index_by_rank
         == {}
     )
+
+
+@pytest.mark.parametrize(("rank", "waits"), [(1, True), (2, True), (3, False)], ids=["server", "idle", "worker"])
+def test_restarted_ranks_of_server_host_wait_for_next_run(rank: int, waits: bool) -> None:
+    """They may start before the coordinator has noticed that their server is lost."""
+    store, report = HashStore(), rendezvous.RankHostAndKeyReport("b")
+    with socket.create_server(("127.0.0.1", 0)) as proxy:
+        running = TorchrunCoordinatorHandle(
+            listen_address="127.0.0.1",
+            worker_ports=[proxy.getsockname()[1]],
+            server_ports=[0, 501],
+            num_server_only_hosts=2,
+            host_id="a",
+            host_by_rank=["a", "b", "b", "c"],
+        )
+        torchrun_coordinator.publish_coordinator(store, running)
+        assert torchrun_coordinator.wait_for_coordinator(store, rank, report, 0.0) == (running, 0)
+        if waits:
+            with pytest.raises(HostError, match="rank 0 did not start the run"):
+                torchrun_coordinator.wait_for_coordinator(store, rank, report, 0.0)
+        else:
+            assert torchrun_coordinator.wait_for_coordinator(store, rank, report, 0.0) == (running, 1)
 
 
 def test_remote_server_ports_follow_worker_ports() -> None:
