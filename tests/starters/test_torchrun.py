@@ -76,6 +76,22 @@ def test_two_workers_match_single_process_on_whole_batch(runner: Runner) -> None
     assert ended.summary["bytes_sent"] == 0  # on one host nothing travels
 
 
+@pytest.mark.slow
+def test_output_of_other_processes_does_not_split_printed_line(runner: Runner) -> None:
+    printing = """
+class Interrupted:
+    def __str__(self):
+        os.write(1, b"a line of another process\\n")
+        return "0.5"
+
+print("loss:", Interrupted())
+"""
+    runner.write("train.py", f"import os\n{TRAIN_SCRIPT}{printing}")
+    ended = torchrun(runner, "train.py", "two.json").end()
+    assert ended.code == 0, ended.err
+    assert ended.out.splitlines().count("loss: 0.5") == 2
+
+
 @pytest.mark.long
 def test_single_process_supports_options_and_checkpoints(runner: Runner) -> None:
     runner.write("train.py", TRAIN_SCRIPT)

@@ -16,6 +16,7 @@ If the coordinator's host is lost, another host has a copy of the run (``torchru
 
 from __future__ import annotations
 
+import io
 import os
 import shlex
 import sys
@@ -72,6 +73,7 @@ def join_torchrun_job(options: Mapping[str, Any]) -> RankRole:
     server or has nothing to do, raises SystemExit at the end of the run.
     """
     rank = TorchrunEnvironment.from_environment(os.environ)
+    _buffer_output_by_line()
     torchrun_coordinator.local_file_snapshot()  # before the wait for other ranks, in which the files may be edited
     try:
         insecure = is_insecure_env_set(os.environ) or bool(options.get("insecure"))
@@ -101,6 +103,14 @@ def join_torchrun_job(options: Mapping[str, Any]) -> RankRole:
         except HostError:
             if has_started or coordinator.is_alive:
                 raise  # re-raises unless an earlier coordinator has just ended; then the loop waits for the next one
+
+
+def _buffer_output_by_line() -> None:
+    """torchrun starts Python with ``-u``, where ``print`` writes each argument on its own. A line of the coordinator or
+    of another rank could then land between two arguments."""
+    for stream in (sys.stdout, sys.stderr):
+        if isinstance(stream, io.TextIOWrapper) and stream.write_through:
+            stream.reconfigure(line_buffering=True, write_through=False)
 
 
 def _connect_in_assigned_role(
