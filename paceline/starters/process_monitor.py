@@ -6,7 +6,6 @@ A process that has connected is watched by its proxy. Pipeline stages have no pr
 from __future__ import annotations
 
 import os
-import select
 import threading
 import time
 from collections import Counter
@@ -15,6 +14,7 @@ from paceline.errors import HostError, PacelineError, ScriptError, WorkersLost
 from paceline.hosts.links.proxy_endpoints import STATE_CONNECTED, STATE_WAITING
 from paceline.starters.launcher_client import LauncherClient
 from paceline.starters.starter import ProcessEnded, ProcessId, Starter
+from paceline.system.system_calls import wait_readable
 
 _POLL_INTERVAL_S = 0.1
 _RETRY_DELAY_S = 2.0
@@ -55,9 +55,7 @@ class ProcessMonitor(threading.Thread):
                 self._launcher.flush()
 
     def _read_reports(self) -> list[list[str]]:
-        poll = select.poll()
-        poll.register(self._report_fd, select.POLLIN)
-        if not poll.poll(_POLL_INTERVAL_S * 1000):
+        if not wait_readable([self._report_fd], _POLL_INTERVAL_S):
             return []
         if not (data := os.read(self._report_fd, 1 << 16)):
             self._is_closed.wait(_POLL_INTERVAL_S)

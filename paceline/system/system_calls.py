@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import ctypes
 import os
+import select
 import signal
+from collections.abc import Iterable
 from functools import cache
 
 _MFD_CLOEXEC, _MFD_ALLOW_SEALING = 1, 2
@@ -89,3 +91,12 @@ def pidfd_kill(pidfd: int) -> None:
         signal.pidfd_send_signal(pidfd, signal.SIGKILL)
     else:
         check_libc_result(libc().syscall(_PIDFD_SEND_SIGNAL, pidfd, int(signal.SIGKILL), None, 0))
+
+
+def wait_readable(descriptors: Iterable[int], timeout_s: float | None = None) -> list[int]:
+    """Returns those that are readable or closed; none after the timeout. ``select.select`` fails for descriptors above
+    1023."""
+    poll = select.poll()
+    for descriptor in descriptors:
+        poll.register(descriptor, select.POLLIN)
+    return [descriptor for descriptor, _ in poll.poll(None if timeout_s is None else 1000 * timeout_s)]

@@ -5,11 +5,11 @@ from __future__ import annotations
 import json
 import os
 import re
-import select
 import signal
 
 import pytest
 
+from paceline.system.system_calls import wait_readable
 from tests.support.paths import ROOT
 from tests.support.processes import kills
 from tests.support.processes.endless_script import ENDLESS
@@ -37,7 +37,7 @@ def assert_interrupted(ended: CommandResult, by: str = "Ctrl-C") -> None:
 def press_until_ended(running: RunningCommand) -> CommandResult:
     """Holds Ctrl-C down, as a keyboard repeats it."""
     process = os.pidfd_open(running.pid)
-    while not select.select([process], [], [], 0.1)[0]:
+    while not wait_readable([process], 0.1):
         running.signal(signal.SIGINT)
     os.close(process)
     return running.end()

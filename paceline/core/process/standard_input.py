@@ -8,12 +8,11 @@ from __future__ import annotations
 
 import io
 import os
-import select
 import sys
 from collections.abc import Callable
 from contextlib import suppress
 
-from paceline.system.system_calls import memfd_create
+from paceline.system.system_calls import memfd_create, wait_readable
 
 with suppress(ImportError):  # Windows has neither, and must get as far as the error that says it cannot start workers
     import fcntl
@@ -117,7 +116,7 @@ class _SharedStdinReader(io.RawIOBase):
         if os.pread(self._input_history_fd, 1, 0) == _EOF_FLAG:
             return b""
         num_polls = 0
-        while not select.select([self._stdin_fd], [], [], _POLL_INTERVAL_S)[0]:
+        while not wait_readable([self._stdin_fd], _POLL_INTERVAL_S):
             num_polls += 1
             if self._is_interrupted():
                 raise KeyboardInterrupt

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import queue
-import select
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
@@ -34,7 +33,7 @@ from paceline.network.tls import TlsCredentials
 from paceline.protocol import messages
 from paceline.protocol.hosts import remote_messages
 from paceline.protocol.hosts.link_session import PeerIdentity
-from paceline.system.system_calls import pidfd_kill, pidfd_open
+from paceline.system.system_calls import pidfd_kill, pidfd_open, wait_readable
 
 _POLL_INTERVAL_S = 0.1  # how often a waiting proxy checks whether the run is being stopped
 _STOP_REASON_TIMEOUT_S = 1.0
@@ -65,10 +64,8 @@ def report_state_to_starter(descriptor: int, rank_label: str, state: str) -> Non
 
 def read_stop_reason(channel: Channel, reason: str) -> str:
     """Returns the launcher's reason for the run's end, or ``reason`` if the launcher sends none in time."""
-    poll = select.poll()
     with suppress(ChannelClosedError, OSError, ValueError):
-        poll.register(channel, select.POLLIN)
-        if poll.poll(_STOP_REASON_TIMEOUT_S * 1000):
+        if wait_readable([channel.fileno()], _STOP_REASON_TIMEOUT_S):
             for message, _ in channel.receive_available():
                 reason = message.reason if isinstance(message, messages.StopProcess) else reason
     return reason
@@ -212,7 +209,7 @@ class WorkerConnection:
         if self.worker_pidfd >= 0 and self.worker_uses_shared_memory:
             with suppress(ProcessLookupError):
                 pidfd_kill(self.worker_pidfd)
-            select.select([self.worker_pidfd], [], [], _KILL_TIMEOUT_S)
+            wait_readable([self.worker_pidfd], _KILL_TIMEOUT_S)
         return WorkersLost(
             f"{self._display_name} is lost: {reason}",
             why="the worker's process has ended, its machine is down, or the network is interrupted",

@@ -42,6 +42,7 @@ from paceline.protocol import messages
 from paceline.protocol.hosts import remote_messages
 from paceline.protocol.hosts.rpc_methods import RemoteProcessInfo, RpcCall, RpcMethods, make_rpc_stub
 from paceline.system.map_via_proc import host_id
+from paceline.system.system_calls import wait_readable
 
 _F_SETSIG = 10  # the command F_SETSIG, which CPython's fcntl module lacks
 _UCRED_STRUCT = struct.Struct("3i")  # layout of the kernel's struct ucred: pid, uid, gid
@@ -82,10 +83,7 @@ def send_run_descriptors(
 def wait_for_adopted_worker_exit(sock: socket.socket, proxy_channel: WorkerConnection) -> None:
     """Waits for the worker's end. Raises WorkersLost if its process has died, and SystemExit if its script has raised
     an exception."""
-    poll = select.poll()
-    for descriptor in (sock.fileno(), proxy_channel.worker_pidfd):
-        poll.register(descriptor, select.POLLIN)
-    while not poll.poll(_POLL_INTERVAL_S * 1000):
+    while not wait_readable([sock.fileno(), proxy_channel.worker_pidfd], _POLL_INTERVAL_S):
         proxy_channel.raise_if_replaced()
     sock.setblocking(False)
     try:

@@ -13,7 +13,6 @@ from __future__ import annotations
 import gc
 import importlib
 import os
-import select
 import signal
 import socket
 import subprocess
@@ -28,6 +27,7 @@ import msgspec
 from paceline.core.launcher.forkserver import open_child_exit_pipe, preload_modules
 from paceline.system.prctl import die_with_parent, set_process_name
 from paceline.system.spawn import python_call_command
+from paceline.system.system_calls import wait_readable
 
 _FORKED = b"forked"
 _MAX_MESSAGE_BYTES, _MAX_DESCRIPTORS = 4096, 16
@@ -153,10 +153,7 @@ def _serve_until_forked(requests: socket.socket) -> tuple[str, list[int]]:
     killed_pids = set[int]()
     while True:
         pid_by_fd = {status.fileno(): pid for pid, status in status_by_pid.items() if pid not in killed_pids}
-        poll = select.poll()
-        for fd in (wakeup_fd, requests.fileno(), *pid_by_fd):
-            poll.register(fd, select.POLLIN)
-        ready = {fd for fd, _ in poll.poll()}
+        ready = set(wait_readable([wakeup_fd, requests.fileno(), *pid_by_fd]))
         for fd in ready & pid_by_fd.keys():
             os.kill(pid_by_fd[fd], signal.SIGKILL)
             killed_pids.add(pid_by_fd[fd])

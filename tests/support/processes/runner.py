@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import select
 import signal
 import subprocess
 import sys
@@ -21,7 +20,7 @@ from io import RawIOBase
 from pathlib import Path
 from typing import Any
 
-from paceline.system.system_calls import pidfd_open
+from paceline.system.system_calls import pidfd_open, wait_readable
 from tests.support.timeouts import scaled_timeout
 
 TIMEOUT_S = 60.0
@@ -158,10 +157,7 @@ class RunningCommand:
         """Take in what has come; False when both streams are at their end."""
         if not self._open:
             return False
-        poll = select.poll()  # select() knows no descriptor above 1023
-        for stream in self._open:
-            poll.register(stream, select.POLLIN)
-        while not (ready := {fd for fd, _ in poll.poll(self._remaining_s() * 1000)}):
+        while not (ready := wait_readable([stream.fileno() for stream in self._open], self._remaining_s())):
             if not self._remaining_s():  # the machine may have become busier meanwhile
                 raise TimeoutError(f"nothing came for the rest of {scaled_timeout(self._timeout_s):.0f} s")
         for stream in [stream for stream in self._open if stream.fileno() in ready]:
@@ -263,8 +259,7 @@ def await_death(opened: dict[int, int], timeout_s: float = TIMEOUT_S) -> None:
     deadline_s = time.monotonic() + timeout_s
     try:
         for pid, descriptor in opened.items():
-            ended, _, _ = select.select([descriptor], [], [], max(deadline_s - time.monotonic(), 0.0))
-            if not ended:
+            if not wait_readable([descriptor], max(deadline_s - time.monotonic(), 0.0)):
                 raise TimeoutError(f"process {pid} is left: {_command(pid)}")
     finally:
         for descriptor in opened.values():

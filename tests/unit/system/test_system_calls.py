@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
-import select
+import resource
 import signal
 from pathlib import Path
 
@@ -42,9 +43,9 @@ def test_pidfd_kills_process_and_signals_exit() -> None:
     pidfd = system_calls.pidfd_open(pid)
     try:
         assert not os.get_inheritable(pidfd)
-        assert select.select([pidfd], [], [], 0)[0] == []
+        assert system_calls.wait_readable([pidfd], 0) == []
         system_calls.pidfd_kill(pidfd)
-        assert select.select([pidfd], [], [])[0] == [pidfd]
+        assert system_calls.wait_readable([pidfd]) == [pidfd]
         assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == -signal.SIGKILL
         with pytest.raises(ProcessLookupError):
             system_calls.pidfd_kill(pidfd)
@@ -52,3 +53,16 @@ def test_pidfd_kills_process_and_signals_exit() -> None:
             system_calls.pidfd_open(pid)
     finally:
         os.close(pidfd)
+
+
+@pytest.mark.skipif(resource.getrlimit(resource.RLIMIT_NOFILE)[0] <= 1024, reason="ulimit -n allows no such descriptor")
+def test_wait_readable_accepts_descriptors_above_1023() -> None:
+    readable, writable = os.pipe()
+    high = fcntl.fcntl(readable, fcntl.F_DUPFD_CLOEXEC, 1024)
+    try:
+        assert system_calls.wait_readable([high], 0) == []
+        os.write(writable, b"!")
+        assert system_calls.wait_readable([high]) == [high]
+    finally:
+        for descriptor in (readable, writable, high):
+            os.close(descriptor)

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import fcntl
 import os
-import select
 import shutil
 import signal
 import socket
@@ -36,6 +35,7 @@ from paceline.extensions.embeddings.servers.memory_files import MemoryFileHolder
 from paceline.network.shared_port import accept_connection
 from paceline.protocol.coordinator import describe_exit_status
 from paceline.system.prctl import die_with_parent, set_process_name
+from paceline.system.system_calls import wait_readable
 
 if TYPE_CHECKING:
     from paceline.extensions.embeddings.servers.embedding_server import EmbeddingServer, SnapshotsByTable
@@ -107,7 +107,7 @@ class ServerSupervisor:
             for server_id in self._server_listeners:
                 self._fork_server(server_id)
             descriptors = self._launcher_socket.fileno(), wakeup_read_fd, self._memory_files.listener.fileno()
-            while self._launcher_socket.fileno() not in (ready := _wait_readable(descriptors)):
+            while self._launcher_socket.fileno() not in (ready := wait_readable(descriptors)):
                 if wakeup_read_fd in ready:
                     os.read(wakeup_read_fd, 4096)
                     self._restart_dead_servers()
@@ -125,7 +125,7 @@ class ServerSupervisor:
             {sock.fileno(): sock for sock in self._supervisor_listeners},
         )
         while (remaining_s := deadline_s - time.monotonic()) > 0:
-            for ready in _wait_readable([*listeners], remaining_s):
+            for ready in wait_readable([*listeners], remaining_s):
                 with suppress(OSError):
                     return server_sockets.authenticate_peer(accept_connection(listeners[ready]), self._config.auth_key)
         return None
@@ -174,7 +174,7 @@ def run_server(server_id: int, files: ServerFiles, listeners: Sequence[socket.so
     server, handshake_slots = EmbeddingServer(server_id, files), threading.Semaphore(_MAX_PENDING_HANDSHAKES)
     by_descriptor: Mapping[int, socket.socket] = {sock.fileno(): sock for sock in listeners}
     while True:
-        for ready in _wait_readable([*by_descriptor]):
+        for ready in wait_readable([*by_descriptor]):
             with suppress(OSError):
                 sock = accept_connection(by_descriptor[ready])
                 handshake_slots.acquire()
@@ -197,13 +197,6 @@ def _serve_connection(
                 server_sockets.send_message(
                     sock, server.handle_request(server_sockets.receive_message(sock), open_snapshots)
                 )
-
-
-def _wait_readable(descriptors: Sequence[int], timeout_s: float | None = None) -> list[int]:
-    poll = select.poll()  # select.select() fails for file descriptors above 1023
-    for descriptor in descriptors:
-        poll.register(descriptor, select.POLLIN)
-    return [descriptor for descriptor, _ in poll.poll(None if timeout_s is None else 1000 * timeout_s)]
 
 
 def delete_abandoned_row_directories(parent: Path) -> None:
