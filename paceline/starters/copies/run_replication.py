@@ -112,6 +112,7 @@ class RunFileSender:
         self._directory, self._send = directory, send
         # by file name: the content last sent; for append-only files, the number of bytes sent
         self._last_sent_contents_by_file, self._sent_bytes_by_file = dict[str, bytes](), dict[str, int]()
+        self._inode_by_file = dict[str, int]()
         self._variables_sender = VariableSnapshotSender(directory)
 
     def send_run_files(self, *, with_summary: bool) -> None:
@@ -127,9 +128,11 @@ class RunFileSender:
         names = (path.relative_to(self._directory).as_posix() for path in paths)
         for name in filter(_APPEND_ONLY_FILE_PATTERN.fullmatch, names):
             with suppress(OSError), (self._directory / name).open("rb") as file:
-                size_bytes = os.fstat(file.fileno()).st_size
-                self._send_file_range(name, file, self._sent_bytes_by_file.get(name), size_bytes)
-                self._sent_bytes_by_file[name] = size_bytes
+                status, sent_bytes = os.fstat(file.fileno()), self._sent_bytes_by_file.get(name, 0)
+                # A restart from a checkpoint replaces metrics.jsonl, without the later steps.
+                is_same_file = self._inode_by_file.get(name) == status.st_ino and status.st_size >= sent_bytes
+                self._send_file_range(name, file, sent_bytes if is_same_file else None, status.st_size)
+                self._inode_by_file[name], self._sent_bytes_by_file[name] = status.st_ino, status.st_size
         for name, data in rewritten.items():
             if self._last_sent_contents_by_file.get(name) != data and len(data) <= FRAGMENT_BYTES:
                 self._last_sent_contents_by_file[name] = data

@@ -15,6 +15,7 @@ from paceline import config_file
 from paceline.cli.commands.resume import resume_checkpoint_from_env
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.checkpoint.safetensors import RawTensor
+from paceline.core.launcher.run_files import replace_file_atomically
 from paceline.core.variables.variable_files import SnapshotHeader, read_snapshot, snapshot_path, write_snapshot
 from paceline.errors import ConfigError, HostError, UsageError
 from paceline.events import RunInfo, Summary
@@ -96,6 +97,20 @@ def test_incomplete_copy_keeps_older_one(tmp_path: Path) -> None:
             receive(tmp_path, newer[:lacking] + newer[lacking + 1 :], saved)
     assert CheckpointStore(tmp_path / "copy").load().step == 1
     assert ((tmp_path / "copy" / "passes").read_text(), saved) == ("until 1", [10])
+
+
+@pytest.mark.parametrize("rewound", [b"", b"1\n", b"1\ntwo\nthree\n"])
+def test_copy_follows_metrics_that_restart_has_replaced(tmp_path: Path, rewound: bytes) -> None:
+    messages, path = list[ReplicationMessage](), tmp_path / "metrics.jsonl"
+    sender = RunFileSender(tmp_path, messages.append)
+    for content in (b"1\n2\n3\n", rewound):
+        replace_file_atomically(path, [content])
+        sender.send_run_files(with_summary=False)
+    with path.open("ab") as file:
+        file.write(b"next\n")
+    sender.send_run_files(with_summary=False)
+    receive(tmp_path, messages, [])
+    assert (tmp_path / "copy" / "metrics.jsonl").read_bytes() == rewound + b"next\n"
 
 
 def save_with_rows(checkpoints: CheckpointStore, step: int) -> Path:
