@@ -5,6 +5,7 @@ Files have one record per line, as JSON. docs/cli.md explains the keys.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -205,11 +206,15 @@ LoggedEvent = Wrapped | Epoch | AutomaticCheckpoint | Notice  # the lines of eve
 Record = LoggedEvent | Started | Metric | Output | LongWait | WorkerStatuses | Summary
 
 
-def read_records(path: Path, record_type: type[T]) -> Iterator[T]:
+def read_records(path: Path, record_type: type[T], *, max_bytes: float = math.inf) -> Iterator[T]:
     """Yields the records of this kind in a file; none if the file is missing. Skips damaged lines, and an incomplete
     one, which the launcher may still be writing."""
     decode = msgspec.json.Decoder(record_type).decode
     with suppress(FileNotFoundError), path.open("rb") as lines:
         for line in lines:
-            with suppress(msgspec.DecodeError, UnicodeDecodeError):
+            if (max_bytes := max_bytes - len(line)) < 0:
+                return
+            try:
                 yield decode(line)
+            except (msgspec.DecodeError, UnicodeDecodeError):
+                continue

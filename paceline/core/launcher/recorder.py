@@ -9,10 +9,9 @@ import contextlib
 import math
 import platform
 import subprocess
-from array import array
-from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from datetime import datetime
+from itertools import islice
 from pathlib import Path
 
 import msgspec
@@ -20,6 +19,8 @@ import msgspec
 from paceline import events
 from paceline.config import Job
 from paceline.core.launcher.energy import EnergyAndCpuMeter
+from paceline.core.launcher.metric_totals import MetricTotals
+from paceline.core.launcher.resumed_metrics import rewind_metrics
 from paceline.core.launcher.run_files import (
     RetryingLineWriter,
     replace_file_atomically,
@@ -30,6 +31,7 @@ from paceline.errors import HostError
 from paceline.system.host_limits import usable_cores
 
 _MAX_BUFFERED_METRICS = 256
+_EARLIER_METRICS_PER_FLUSH = 2000  # about 10 ms
 _MAX_NAME_BYTES = 200  # limit on the script's name within the run directory's name (file names have at most 255 bytes)
 
 
@@ -54,27 +56,19 @@ class RunRecorder:
         self._json_encoder = msgspec.json.Encoder()
         metrics_path, events_path = self.directory / "metrics.jsonl", self.directory / "events.jsonl"
         self._buffered_metrics: list[tuple[bytes, events.Metric]] = []
-        self._loss_history = array("d")  # the loss of each step; 10 million steps take 80 MB
-        self._compute_wait_exchange_totals_s = [0.0, 0.0, 0.0]
-        self._num_samples = self._num_steps = self._num_epochs = self._bytes_sent = 0
-        self._last_metric_time_s = self._staleness_sum = 0.0
-        self._latest_logged_values: dict[str, float | None] = {}
-        self._num_step_records = self._num_dropped_gradients = 0
         self.straggler_advice = ""
         self.summary: events.Summary | None = None  # set by ``close``
-        self._first_resumed_metric_s: float | None = None  # ``time_s`` of the first metric from before the resume
-        self._resumed_samples_by_epoch = Counter[int]()  # epoch -> number of samples trained on before the resume
-        replace_file_atomically(
-            metrics_path, () if resume_step is None else self._resume_metrics(metrics_path, resume_step)
-        )
+        if resume_step is None:
+            replace_file_atomically(metrics_path, ())
+        resumed = rewind_metrics(metrics_path, resume_step or 0)
+        self.elapsed_before_resume_s, self._resumed_samples_by_epoch = resumed.last_time_s, resumed.samples_by_epoch
+        first_metric = next(events.read_records(metrics_path, events.Metric), None)
+        self._trained_before_resume_s = 0.0 if first_metric is None else resumed.last_time_s - first_metric.time_s
+        self._totals_before_resume, self._totals = MetricTotals(), MetricTotals()
+        self._earlier_metrics = events.read_records(metrics_path, events.Metric, max_bytes=metrics_path.stat().st_size)
         truncate_partial_line(events_path)
         self._metrics_writer, self._events_writer = RetryingLineWriter(metrics_path), RetryingLineWriter(events_path)
-        self._samples_before_resume, self._usage_meter = (
-            self._num_samples,
-            EnergyAndCpuMeter() if job.engine == "local" else None,
-        )
-        self.elapsed_before_resume_s = self._last_metric_time_s
-        self._trained_before_resume_s = self.elapsed_before_resume_s - (self._first_resumed_metric_s or 0.0)
+        self._usage_meter = EnergyAndCpuMeter() if job.engine == "local" else None
         self.run_info = events.RunInfo(
             run=self.directory.name,
             status="starting",
@@ -90,27 +84,10 @@ class RunRecorder:
         )
         self.write_run_info()
 
-    def _resume_metrics(self, path: Path, step: int) -> Iterator[bytes]:
-        """Adds the metrics up to ``step`` to the totals, and yields their lines. Reads the file only once: a failover
-        waits for it."""
-        decode = msgspec.json.Decoder(events.Metric).decode
-        with contextlib.suppress(FileNotFoundError), path.open("rb") as lines:
-            for line in lines:
-                try:
-                    metric = decode(line)
-                except (msgspec.DecodeError, UnicodeDecodeError):
-                    continue
-                if metric.step <= step:
-                    self._add_metric_to_totals(metric)
-                    self._resumed_samples_by_epoch[metric.epoch] += metric.samples
-                    if self._first_resumed_metric_s is None:
-                        self._first_resumed_metric_s = metric.time_s
-                    yield line if line.endswith(b"\n") else line + b"\n"
-
     @property
     def is_latest_loss_nonfinite(self) -> bool:
         """True if the latest loss is NaN or infinite."""
-        return bool(self._loss_history) and not math.isfinite(self._loss_history[-1])
+        return bool(self._totals.losses) and not math.isfinite(self._totals.losses[-1])
 
     def write_run_info(self) -> None:
         with contextlib.suppress(OSError):
@@ -125,7 +102,7 @@ class RunRecorder:
         """Writes a record to its file and shows it. Metrics wait for ``flush``, which writes many at once."""
         if isinstance(record, events.Metric):
             self._buffered_metrics.append((self._json_encoder.encode(record) + b"\n", record))
-            self._add_metric_to_totals(record)
+            self._totals.add(record)
             if len(self._buffered_metrics) >= _MAX_BUFFERED_METRICS:
                 self.flush()
             return
@@ -145,43 +122,41 @@ class RunRecorder:
             self._metrics_writer.write(b"".join(line for line, _ in unwritten))
             for _, metric in unwritten:
                 self._display_callback(metric)
+            self._add_earlier_metrics(_EARLIER_METRICS_PER_FLUSH)
+
+    def _add_earlier_metrics(self, max_count: int | None = None) -> None:
+        for metric in islice(self._earlier_metrics, max_count):
+            self._totals_before_resume.add(metric)
 
     def close(self, status: str, reason: str, exit_code: int, first_batch_s: float) -> events.Summary:
         """Writes summary.json, and the run's status to run.json. ``first_batch_s``: seconds until the first batch
         began."""
+        self._add_earlier_metrics()
+        totals = self._totals_before_resume + self._totals
         seconds = (
-            max(self._last_metric_time_s - first_batch_s, 0.0) + self._trained_before_resume_s
-            if self._num_steps
-            else 0.0
+            max(totals.last_time_s - first_batch_s, 0.0) + self._trained_before_resume_s if totals.last_step else 0.0
         )
-        total_s, last_losses = (
-            sum(self._compute_wait_exchange_totals_s),
-            self._loss_history[-max(1, len(self._loss_history) // 20) :],
-        )
+        total_s, last_losses = totals.busy_s + totals.waiting_s, totals.losses[-max(1, len(totals.losses) // 20) :]
         summary = events.Summary(
             run=str(self.directory),
             status=status,
             pace=str(self._job.pace),
             workers=self.run_info.workers,
             servers=self.run_info.servers,
-            steps=self._num_steps,
-            samples=self._num_samples,
+            steps=totals.last_step,
+            samples=totals.num_samples,
             seconds=round(seconds, 6),
-            samples_per_s=round(self._num_samples / seconds, 3) if seconds else 0.0,
+            samples_per_s=round(totals.num_samples / seconds, 3) if seconds else 0.0,
             loss=sum(last_losses) / len(last_losses) if last_losses else None,
-            waiting=round(self._compute_wait_exchange_totals_s[1] / total_s, 4) if total_s else 0.0,
-            bytes_sent=self._bytes_sent,
-            epochs=self._num_epochs,
+            waiting=round(totals.waiting_s / total_s, 4) if total_s else 0.0,
+            bytes_sent=totals.bytes_sent,
+            epochs=totals.last_epoch,
             reason=reason,
             exit_code=exit_code,
-            staleness=round(self._staleness_sum / self._num_step_records, 3) if self._num_step_records else 0.0,
-            dropped=self._num_dropped_gradients,
-            values=self._latest_logged_values,
-            **(
-                self._usage_meter.summary_fields(self._num_samples - self._samples_before_resume)
-                if self._usage_meter is not None
-                else {}
-            ),
+            staleness=round(totals.staleness / totals.num_step_records, 3) if totals.num_step_records else 0.0,
+            dropped=totals.num_dropped_gradients,
+            values=totals.latest_values,
+            **(self._usage_meter.summary_fields(self._totals.num_samples) if self._usage_meter is not None else {}),
             slow_worker=self.straggler_advice,
         )
         self.flush()
@@ -194,21 +169,6 @@ class RunRecorder:
         self._display_callback(summary)
         self._events_writer.close()
         return summary
-
-    def _add_metric_to_totals(self, metric: events.Metric) -> None:
-        self._num_steps = metric.step
-        self._num_step_records += not events.is_after_epoch(metric)
-        self._latest_logged_values |= metric.values
-        self._staleness_sum += metric.staleness
-        self._num_dropped_gradients += metric.dropped
-        self._num_samples += metric.samples
-        self._num_epochs = max(self._num_epochs, metric.epoch)
-        self._bytes_sent += metric.bytes_sent
-        self._last_metric_time_s = max(self._last_metric_time_s, metric.time_s)
-        if metric.loss is not None:
-            self._loss_history.append(metric.loss)
-        for index, value in enumerate((metric.computing_s, metric.waiting_s, metric.exchanging_s)):
-            self._compute_wait_exchange_totals_s[index] += value
 
 
 def create_run_directory(job: Job) -> Path:

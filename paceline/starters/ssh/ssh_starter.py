@@ -21,7 +21,7 @@ from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.process_config import decode_job
 from paceline.errors import Interrupted, PacelineError, ServerLost, WorkersLost
-from paceline.events import Metric, Record, Started, read_records
+from paceline.events import Record
 from paceline.hosts.links.proxy_endpoints import ProxyEndpoints
 from paceline.protocol import messages
 from paceline.protocol.hosts.restart_policy import choose_server_hosts, order_ranks_by_availability
@@ -35,6 +35,7 @@ from paceline.starters.ssh.agent_messages import (
     StartWorker,
     TrainingProgress,
 )
+from paceline.starters.ssh.progress_counter import ProgressCounter
 from paceline.starters.ssh.scale_hosts import ScaleHostsListener
 from paceline.starters.ssh.ssh_hosts import never_connected_error, threads_per_worker
 from paceline.starters.starter import Placement, ProcessEnded, ProcessId
@@ -64,7 +65,6 @@ class SshStarter:
         self._requested_job, self._reserved_port_sockets = decode_job(config.encoded_job), reserved_port_sockets
         self._launcher: LauncherClient | None = None  # None until training has started for the first time
         self._attempts, self._exit_stack = count(1), ExitStack()
-        self._progress: TrainingProgress | None = None
         self._last_sent_progress: TrainingProgress | None = None
 
     @property
@@ -86,7 +86,7 @@ class SshStarter:
         # Rank that the launcher must remove -> seconds until it may join again.
         self._rejoin_delay_by_rank_to_remove = dict[int, float]()
         self._has_reported_lost_parameters = False
-        self._initial_progress, self._progress = _progress_at_checkpoint(config.run_directory, resume), None
+        self._progress_counter = ProgressCounter(config.run_directory, 0 if resume is None else resume.step)
         hosts = [config.hosts[host] for host in self._host_by_rank[:: job.stages]]
         ports, server_ports = worker_and_server_ports(
             job, self._reserved_port_sockets[: job.worker_limit + len(job.servers_elsewhere)]
@@ -146,11 +146,8 @@ class SshStarter:
         return self._host_by_rank[process.rank * self._job.stages + process.stage]
 
     def record_progress(self, record: Record) -> None:
-        """Counts steps and samples, by which agents compare coordinators. May be called during other methods."""
-        if isinstance(record, Started):
-            self._progress = self._initial_progress
-        elif isinstance(record, Metric) and self._progress is not None:
-            self._progress = TrainingProgress(record.step, self._progress.samples + max(record.samples, 1))
+        """May be called during other methods."""
+        self._progress_counter.add_record(record)
 
     # --- processes ---
 
@@ -184,7 +181,7 @@ class SshStarter:
         self._fail_if_parameters_lost(launcher)
         self._update_worker_membership(launcher)
         self._scale_listener.serve_pending_requests(launcher)
-        if (progress := self._progress) is not None and progress != self._last_sent_progress:
+        if (progress := self._progress_counter.poll()) is not None and progress != self._last_sent_progress:
             self._last_sent_progress = progress
             self._agents.send(progress)
 
@@ -260,12 +257,3 @@ class SshStarter:
                 and launcher.try_request(change(is_reconnected=True))
             ):
                 del self._rejoin_time_s_by_rank[rank]
-
-
-def _progress_at_checkpoint(directory: Path, resume: LoadedCheckpoint | None) -> TrainingProgress:
-    if resume is None:
-        return TrainingProgress(0, 0)
-    metrics = read_records(directory / "metrics.jsonl", Metric)
-    return TrainingProgress(
-        resume.step, sum(max(metric.samples, 1) for metric in metrics if metric.step <= resume.step)
-    )

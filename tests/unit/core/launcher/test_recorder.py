@@ -292,6 +292,55 @@ def test_resumed_epoch_reports_trained_samples(make_recorder: MakeRecorder) -> N
     assert [one.samples_done for one in shown if isinstance(one, events.Epoch)] == [3 * 8, 0]
 
 
+@pytest.mark.parametrize(("resume_step", "steps_per_epoch"), [(12_000, 50), (9_000, 7_000), (3, 50), (11_999, 20_000)])
+def test_long_resumed_run_matches_undisturbed_run(
+    make_recorder: MakeRecorder, resume_step: int, steps_per_epoch: int
+) -> None:
+    """The file has several megabytes, of which the resume parses only the end."""
+    metrics = [
+        metric(step, epoch=1 + step // steps_per_epoch, bytes_sent=step, staleness=step % 3, dropped=step % 2)
+        for step in range(1, 12_101)
+    ]
+    metrics[0] = metric(1, values={"only_at_first": 1.0})
+    undisturbed, killed, shown = make_recorder(), make_recorder(), list[events.Record]()
+    for record in metrics[:12_000]:
+        killed.write(record)
+    killed.flush()
+    resumed = RunRecorder(Job(name="text"), killed.directory, shown.append, [], resume_step=resume_step)
+    epoch = metrics[resume_step - 1].epoch
+    resumed.write(events.Epoch(0.0, epoch, None))
+    assert shown[0].samples_done == sum(record.samples for record in metrics[:resume_step] if record.epoch == epoch)
+    results = []
+    for recorder, start in ((undisturbed, 0), (resumed, resume_step)):
+        for record in metrics[start:]:
+            recorder.write(record)
+        summary = msgspec.structs.asdict(recorder.close("done", "", 0, 0.5 * max(start, 1)))
+        totals = {key: value for key, value in summary.items() if not key.startswith(("run", "cpu", "energy"))}
+        results.append((totals, read_jsonl(recorder.directory / "metrics.jsonl", events.Metric)))
+    assert results[0] == results[1]
+
+
+def test_resume_reads_only_end_of_metrics(tmp_path: Path) -> None:
+    def count_read_bytes() -> int:
+        return int(Path("/proc/thread-self/io").read_text().split()[1])
+
+    lines = msgspec.json.Encoder().encode_lines([metric(step, epoch=1 + step // 100) for step in range(1, 50_001)])
+    (tmp_path / "metrics.jsonl").write_bytes(lines)
+    before_bytes = count_read_bytes()
+    resumed = RunRecorder(Job(name="text"), tmp_path, lambda record: None, [], resume_step=50_000)
+    read_bytes = count_read_bytes() - before_bytes
+    assert resumed.close("done", "", 0, 0.0).samples == 8 * 50_000
+    assert read_bytes < len(lines) / 4
+
+
+@pytest.mark.parametrize("end", [b"", b"\n\xff\n", b"\n" + bytes(3 << 20)], ids=["no newline", "bad line", "zeros"])
+def test_resume_mends_end_of_metrics(tmp_path: Path, end: bytes) -> None:
+    line = msgspec.json.encode(metric(1))
+    (tmp_path / "metrics.jsonl").write_bytes(line + end)
+    RunRecorder(Job(name="text"), tmp_path, lambda record: None, [], resume_step=1).close("done", "", 0, 0.0)
+    assert (tmp_path / "metrics.jsonl").read_bytes() == line + b"\n"
+
+
 def test_longest_script_name_is_accepted(tmp_path: Path) -> None:
     directory = create_run_directory(Job(name="ü" * 126, run_dir=tmp_path))
     assert "-üüü" in directory.name

@@ -1,0 +1,37 @@
+"""Counts a run's steps and samples, by which agents compare two coordinators after a network partition."""
+
+from __future__ import annotations
+
+from itertools import islice, takewhile
+from pathlib import Path
+
+from paceline.events import Metric, Record, Started, read_records
+from paceline.starters.ssh.agent_messages import TrainingProgress
+
+_METRICS_PER_POLL = 10_000  # about 20 ms
+
+
+class ProgressCounter:
+    """Reads the metrics up to ``resume_step`` a part at a time, so that a failover does not wait for them."""
+
+    def __init__(self, run_directory: Path, resume_step: int) -> None:
+        metrics = read_records(run_directory / "metrics.jsonl", Metric)
+        self._earlier_metrics = takewhile(lambda metric: metric.step <= resume_step, metrics)
+        self._resume_step, self._samples_before_resume = resume_step, 0
+        self._progress_since_resume: TrainingProgress | None = None
+
+    def add_record(self, record: Record) -> None:
+        if isinstance(record, Started):
+            self._progress_since_resume = TrainingProgress(self._resume_step, 0)
+        elif isinstance(record, Metric) and (progress := self._progress_since_resume) is not None:
+            self._progress_since_resume = TrainingProgress(record.step, progress.samples + max(record.samples, 1))
+
+    def poll(self) -> TrainingProgress | None:
+        """Returns None until the run has started, and all earlier metrics are read."""
+        if (progress := self._progress_since_resume) is None:
+            return None
+        samples = [max(metric.samples, 1) for metric in islice(self._earlier_metrics, _METRICS_PER_POLL)]
+        self._samples_before_resume += sum(samples)
+        if len(samples) == _METRICS_PER_POLL:
+            return None
+        return TrainingProgress(progress.step, self._samples_before_resume + progress.samples)
