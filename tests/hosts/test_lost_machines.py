@@ -13,7 +13,7 @@ import pytest
 
 from paceline.protocol.hosts.leader_election import UNRESPONSIVE_TIMEOUT_TICKS
 from paceline.report.dashboard_page import RunFollower
-from tests.support.hosts.machines import Machines, start_machines
+from tests.support.hosts.machines import COUNTING_SCRIPT, SAMPLES, Machines, start_machines
 from tests.support.hosts.namespaces import unavailable_reason
 from tests.support.hosts.ssh_server import SERVER
 
@@ -31,7 +31,7 @@ def namespaces() -> None:
 
 
 @pytest.fixture
-def store_with_two_steps(tmp_path: Path) -> Iterator[Machines]:
+def two_hosts(tmp_path: Path) -> Iterator[Machines]:
     with start_machines(2, tmp_path) as machines:
         yield machines
 
@@ -124,30 +124,30 @@ def test_failover_uses_checkpoint_after_worker_loss(three_hosts: Machines) -> No
 
 
 @pytest.mark.parametrize("pace", ["sync", "bounded:4"])
-def test_coordinator_host_shutdown_triggers_failover(store_with_two_steps: Machines, pace: str) -> None:
-    running = store_with_two_steps.run("--pace", pace, every="1h")
+def test_coordinator_host_shutdown_triggers_failover(two_hosts: Machines, pace: str) -> None:
+    running = two_hosts.run("--pace", pace, every="1h")
     running.wait_for_output("10.77.0.2 continues the run")
-    store_with_two_steps.await_steps(0, 1, count=40)
-    store_with_two_steps.shut_down(0)
+    two_hosts.await_steps(0, 1, count=40)
+    two_hosts.shut_down(0)
     assert "10.77.0.2 continues the run" in running.end().err
-    store_with_two_steps.await_coordinator(1)
-    assert store_with_two_steps.max_rollback(1) <= 0
-    store_with_two_steps.hosts[0].plug()
-    store_with_two_steps.paceline(0, "attach")
-    store_with_two_steps.await_coordinator(1, 0)
-    store_with_two_steps.finish()
+    two_hosts.await_coordinator(1)
+    assert two_hosts.max_rollback(1) <= 0
+    two_hosts.hosts[0].plug()
+    two_hosts.paceline(0, "attach")
+    two_hosts.await_coordinator(1, 0)
+    two_hosts.finish()
 
 
-def test_other_host_shutdown_does_not_stop_run(store_with_two_steps: Machines) -> None:
-    running = store_with_two_steps.run()
-    store_with_two_steps.shut_down(1)
-    store_with_two_steps.await_steps(0, count=100)
-    store_with_two_steps.finish()
+def test_other_host_shutdown_does_not_stop_run(two_hosts: Machines) -> None:
+    running = two_hosts.run()
+    two_hosts.shut_down(1)
+    two_hosts.await_steps(0, count=100)
+    two_hosts.finish()
     assert running.end().code == 0
 
 
-def test_busy_host_is_not_lost(store_with_two_steps: Machines) -> None:
-    machines = store_with_two_steps
+def test_busy_host_is_not_lost(two_hosts: Machines) -> None:
+    machines = two_hosts
     running = machines.run()
     for busy, other in ((0, 1), (1, 0)):
         machines.signal_agent(busy, signal.SIGSTOP)
@@ -158,8 +158,8 @@ def test_busy_host_is_not_lost(store_with_two_steps: Machines) -> None:
     assert (machines.coordinator(1), "reconnected" in machines.events(0), running.end().code) == (0, False, 0)
 
 
-def test_host_behind_saturated_link_is_not_lost(store_with_two_steps: Machines) -> None:
-    machines = store_with_two_steps
+def test_host_behind_saturated_link_is_not_lost(two_hosts: Machines) -> None:
+    machines = two_hosts
     running = machines.run()
     machines.hosts[1].slow("20mbit", queue_s=3)
     machines.hosts[0].flood(machines.hosts[1], size_bytes=60_000_000)
@@ -168,8 +168,8 @@ def test_host_behind_saturated_link_is_not_lost(store_with_two_steps: Machines) 
     assert (machines.coordinator(1), "reconnected" in machines.events(0), running.end().code) == (0, False, 0)
 
 
-def test_failover_skips_finished_epochs(store_with_two_steps: Machines) -> None:
-    machines = store_with_two_steps
+def test_failover_skips_finished_epochs(two_hosts: Machines) -> None:
+    machines = two_hosts
     machines.run(every="1h")
     machines.hurry_through(14)
     machines.await_steps(0, 1, count=40)
@@ -179,6 +179,26 @@ def test_failover_skips_finished_epochs(store_with_two_steps: Machines) -> None:
     assert "worker 0 skips the finished epochs 3 to" in machines.events(1), machines.report()
     assert len(set(result["steps"])) == 1
     assert result["sums"] == [600 * epoch for epoch in range(1, result["epochs"] + 1)]
+
+
+def test_returning_host_gets_no_parameters_while_it_replays_epochs(two_hosts: Machines) -> None:
+    """The script notes in each epoch how many samples its copy of the model has counted."""
+    note = 'print(round(model["counts"].sum().item()), file=notes, flush=True)'
+    script = COUNTING_SCRIPT.replace("    sums.append(", f"    {note}\n    sums.append(")
+    opening = 'notes = os.fdopen(os.open("notes", os.O_WRONLY | os.O_CREAT | os.O_APPEND), "a")'  # also in a replay
+    for disk in two_hosts.disks:
+        (disk / "train.py").write_text(script.replace("sums = []", f"sums = []\n{opening}"))
+    running = two_hosts.run()
+    two_hosts.hurry_through(12)
+    two_hosts.shut_down(1)
+    running.wait_for_output("worker 1 on 10.77.0.2 is lost")
+    (two_hosts.disks[1] / "notes").unlink()
+    two_hosts.hosts[1].plug()
+    two_hosts.await_steps(0, 1)
+    result = two_hosts.finish()
+    counted = [int(line) for line in (two_hosts.disks[1] / "notes").read_text().splitlines()]
+    assert counted[:10] == [counted[0]] * 10
+    assert counted[-1] == SAMPLES * result["epochs"]
 
 
 def test_single_cut_link_keeps_coordinator(three_hosts: Machines) -> None:
@@ -232,21 +252,21 @@ def test_mutually_unreachable_hosts_are_reported(three_hosts: Machines) -> None:
     three_hosts.finish()
 
 
-def test_run_without_checkpoint_restarts_from_scratch(store_with_two_steps: Machines) -> None:
+def test_run_without_checkpoint_restarts_from_scratch(two_hosts: Machines) -> None:
     words = (
         "--hosts",
         "localhost,10.77.0.2",
         "--pace",
         "bounded:4",
         "train.py",
-        f"at:{store_with_two_steps.shared_directory}",
+        f"at:{two_hosts.shared_directory}",
     )
-    store_with_two_steps.paceline(0, "run", *words).wait_for_output("if 10.77.0.1 is lost, 10.77.0.2 continues the run")
-    store_with_two_steps.await_steps(0, 1)
-    store_with_two_steps.lose(0)
-    store_with_two_steps.await_coordinator(1)
-    store_with_two_steps.finish()
-    assert "from the start" in store_with_two_steps.events(1)
+    two_hosts.paceline(0, "run", *words).wait_for_output("if 10.77.0.1 is lost, 10.77.0.2 continues the run")
+    two_hosts.await_steps(0, 1)
+    two_hosts.lose(0)
+    two_hosts.await_coordinator(1)
+    two_hosts.finish()
+    assert "from the start" in two_hosts.events(1)
 
 
 def test_hosts_can_share_runs_directory(tmp_path: Path) -> None:
@@ -257,48 +277,48 @@ def test_hosts_can_share_runs_directory(tmp_path: Path) -> None:
         two.finish()
 
 
-def test_killed_command_ends_run_on_all_hosts(store_with_two_steps: Machines) -> None:
-    store_with_two_steps.run().signal(signal.SIGKILL)
-    store_with_two_steps.await_all_exited()
-    assert store_with_two_steps.coordinator(1) == 0
-    assert [status(store_with_two_steps, machine) for machine in range(2)] == ["lost"] * 2
+def test_killed_command_ends_run_on_all_hosts(two_hosts: Machines) -> None:
+    two_hosts.run().signal(signal.SIGKILL)
+    two_hosts.await_all_exited()
+    assert two_hosts.coordinator(1) == 0
+    assert [status(two_hosts, machine) for machine in range(2)] == ["lost"] * 2
 
 
-def test_first_host_loss_ends_run_without_standby(store_with_two_steps: Machines) -> None:
-    store_with_two_steps.run("--standby", "none")
-    store_with_two_steps.lose(0)
-    store_with_two_steps.await_all_exited()
-    assert store_with_two_steps.coordinator(1) == 0
-    assert not list(store_with_two_steps.disks[1].glob("runs/*/checkpoints/*"))
+def test_first_host_loss_ends_run_without_standby(two_hosts: Machines) -> None:
+    two_hosts.run("--standby", "none")
+    two_hosts.lose(0)
+    two_hosts.await_all_exited()
+    assert two_hosts.coordinator(1) == 0
+    assert not list(two_hosts.disks[1].glob("runs/*/checkpoints/*"))
 
 
-def test_stop_works_from_other_host(store_with_two_steps: Machines) -> None:
-    running = store_with_two_steps.run()
-    stopped = store_with_two_steps.paceline(1, "stop").end()
+def test_stop_works_from_other_host(two_hosts: Machines) -> None:
+    running = two_hosts.run()
+    stopped = two_hosts.paceline(1, "stop").end()
     assert (stopped.code, running.end().code) == (0, 130)
     assert "Continue on 10.77.0.1 with: paceline resume" in stopped.out
-    store_with_two_steps.await_all_exited()
-    resumed = store_with_two_steps.paceline(0, "resume")
-    store_with_two_steps.await_steps(0, 1)
-    store_with_two_steps.finish()
+    two_hosts.await_all_exited()
+    resumed = two_hosts.paceline(0, "resume")
+    two_hosts.await_steps(0, 1)
+    two_hosts.finish()
     assert resumed.end().code == 0
 
 
-def test_failover_workers_use_original_source_files(store_with_two_steps: Machines) -> None:
-    script = store_with_two_steps.disks[0] / "train.py"
-    for disk in store_with_two_steps.disks:
+def test_failover_workers_use_original_source_files(two_hosts: Machines) -> None:
+    script = two_hosts.disks[0] / "train.py"
+    for disk in two_hosts.disks:
         (disk / "train.py").write_text(script.read_text().replace("lr=1.0", "lr=json.load(open('rate.json'))"))
         (disk / "rate.json").write_text("5.0")
-    (store_with_two_steps.disks[0] / "rate.json").write_text("1.0" + " " * 900_000)  # more than a pipe holds
-    store_with_two_steps.run()
-    (store_with_two_steps.disks[1] / "train.py").write_text("raise SystemExit('edited')")
-    store_with_two_steps.lose(0)
-    store_with_two_steps.await_coordinator(1)
-    store_with_two_steps.finish()
+    (two_hosts.disks[0] / "rate.json").write_text("1.0" + " " * 900_000)  # more than a pipe holds
+    two_hosts.run()
+    (two_hosts.disks[1] / "train.py").write_text("raise SystemExit('edited')")
+    two_hosts.lose(0)
+    two_hosts.await_coordinator(1)
+    two_hosts.finish()
 
 
-def test_new_coordinator_copies_to_store_and_run_outlives_all_disks(store_with_two_steps: Machines) -> None:
-    machines = store_with_two_steps
+def test_new_coordinator_copies_to_store_and_run_outlives_all_disks(two_hosts: Machines) -> None:
+    machines = two_hosts
     store = machines.shared_directory / "store"
     machines.run("--copy-to", f"file://{store}")
     machines.lose(0)

@@ -302,7 +302,7 @@ class ProxyOptimizer(ProxyGradientReceiver):
 
     # --- sending parameters to the worker ---
 
-    def should_send_parameters(self, call: RpcCall, *, has_waited: bool) -> bool:
+    def should_send_parameters(self, call: RpcCall, *, has_waited: bool, has_epochs_to_replay: bool) -> bool:
         """True if the answer to this call must include new parameters.
 
         ``has_waited``: the worker has waited for the other workers at the end of its epoch.
@@ -319,6 +319,8 @@ class ProxyOptimizer(ProxyGradientReceiver):
             return is_for_this
         if call.is_call_to(RpcMethods.wrap_optimizer):
             return self._worker_param_step < 0
+        if has_epochs_to_replay:
+            return False  # or each replayed epoch would transfer the model; the worker gets it when it joins
         if call.is_call_to(RpcMethods.flush) and not getattr(call, "settings", None):
             return False  # this call only delivers queued reports, and the script may be between forward and backward
         if not self._is_sync_pace and (

@@ -372,7 +372,11 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
         for index, dist_optimizer in self._proxy_optimizer_by_index.items():
             if dist_optimizer.dist_optimizer.has_unsent_local_steps or not (
                 has_just_joined
-                or dist_optimizer.should_send_parameters(call, has_waited=epoch_tracker.has_waited_for_peers)
+                or dist_optimizer.should_send_parameters(
+                    call,
+                    has_waited=epoch_tracker.has_waited_for_peers,
+                    has_epochs_to_replay=runtime.fast_forward.has_epochs_to_replay,
+                )
             ):
                 continue
             dist_optimizer.leave_mirror_if_stale()
