@@ -20,6 +20,7 @@ from tests.support.hosts.machines import Machines, start_machines
 from tests.support.timeouts import scaled_timeout
 
 _ALL = (0, 1, 2)
+_REPLAY_TIMEOUT_PER_EPOCH_S = 0.3  # a returning machine repeats each finished epoch with one batch
 
 
 def wait_for_common_leader(machines: Machines) -> int:
@@ -70,6 +71,7 @@ def main(minutes: str, pace: str = "sync", seed: str = "0", epochs: str = "0") -
     chance, pauses_by_kind = random.Random(seed), defaultdict[str, list[float]](list)
     with tempfile.TemporaryDirectory() as directory, start_machines(3, Path(directory), firewall=True) as machines:
         machines.reads_output = False
+        machines.wait_timeout_s += _REPLAY_TIMEOUT_PER_EPOCH_S * int(epochs)
         machines.run("--pace", pace)
         machines.hurry_through(int(epochs))
         began_s = time.monotonic()

@@ -71,6 +71,7 @@ class Machines:
         self.hosts, self.disks, self.shared_directory, self._runner = hosts, disks, directory / "board", runner
         self._path = f"{directory / 'bin'}:{os.environ['PATH']}"
         self.port_options: tuple[str, ...] = ()  # what a run needs to pass the machines' firewalls
+        self.wait_timeout_s = WAIT_S
         self.reads_output = True  # False: the output of commands is dropped, so that it fills no pipe
 
     def paceline(self, machine: int, *arguments: str) -> RunningCommand:
@@ -208,7 +209,7 @@ class Machines:
         return results[0]
 
     def wait(self, condition: Callable[[], bool], what: str) -> None:
-        until_s = time.monotonic() + WAIT_S
+        until_s = time.monotonic() + self.wait_timeout_s
         while not condition():
             assert time.monotonic() < until_s, f"waited in vain for {what}\n{self.report()}"
             time.sleep(0.1)
