@@ -50,7 +50,7 @@ def _select_checks(
         return []  # if worker 0 was lost before it had compared, the launcher has said so
     if not isinstance(runtime, LocalRuntime) or job.stages > 1 or job.parties:
         if worker.rank == 0:
-            why = "worker 0 is not on the coordinator's machine"
+            why = "worker 0 trains over the network"
             why = "the run has --layout" if job.stages > 1 else "the run has --local-parties" if job.parties else why
             worker.before_first_step_callback = partial(report_skipped_check, worker, why, notify_user)
         return []
