@@ -10,13 +10,9 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
-from paceline.core.checkpoint.checkpoint_reader import embedding_file_hashes
-from paceline.core.checkpoint.checkpoints import CheckpointStore
-from paceline.starters.copies.store_download import fetch_run
 from tests.support.embeddings import days
 from tests.support.embeddings.scripts import DAYS_SCRIPT, DENSE_REFERENCE_SCRIPT, FAULTS, ORACLE_SCRIPT, checked_result
 from tests.support.hosts.namespaces import Host, some_hosts, unavailable_reason
@@ -36,23 +32,6 @@ _WAITS = """
                 __import__("time").sleep(0.1)
 """
 WAITS = Path(DENSE_REFERENCE_SCRIPT).read_text().replace("\n        optimizer.step()\n", _WAITS)
-# Has 163 MB of rows. Worker 0 waits until the first copy is whole.
-UPLOADS = """
-import time
-from pathlib import Path
-
-import paceline
-from benchmarks.deepfm import ClickData, train_step
-from benchmarks.row_trainings import wrap_filled
-
-run = paceline.init()
-model, optimizer, loader = wrap_filled(run, ClickData(300_000, 2, 64), 14)
-for batch in loader:
-    train_step(model, optimizer, batch)
-    if run.step == 6 and run.rank == 0:
-        while not any(Path("store").glob("*/commits/*")):
-            time.sleep(0.1)
-"""
 
 
 @pytest.fixture
@@ -138,29 +117,6 @@ def test_torchrun_begins_from_last_step_of_earlier_run(runner: Runner, make_host
     (first,) = (runner.cwd / "first").iterdir()
     await_finish(torchrun(runner, hosts, DAYS_SCRIPT, "2", "Adam", f"from={first}"))
     days.assert_equals_one_run(runner.cwd, "12", "Adam")
-
-
-@long
-@pytest.mark.parametrize("reaches_store", [True, False])
-def test_server_uploads_own_rows_and_copy_is_whole(
-    runner: Runner, make_hosts: HostFactory, reaches_store: bool
-) -> None:
-    hosts, store = make_hosts(2), runner.cwd / "store"
-    store.mkdir()
-    # The mode of a block tells which host has written it.
-    setup = ("umask 077" if reaches_store else 'mount -t tmpfs none "$0"') + ' && exec "$@"'
-    second = SimpleNamespace(exec_prefix=(*hosts[1].exec_prefix, "sh", "-c", setup, str(store)))
-    script = str(runner.write("train.py", UPLOADS))
-    ended = await_finish(torchrun(runner, [hosts[0], second], script, copy_to=f"file://{store}", checkpoint_every="4"))
-    output, blocks = ended.out + ended.err, [path.stat() for path in store.glob("*/blocks/*")]
-    assert output.count("embedding server 1 cannot upload its rows") == (not reaches_store), output
-    assert (sum(not block.st_mode & 0o077 for block in blocks) >= 3) == reaches_store  # 82 MB have 3 or 4 whole ones
-    (run,) = (runner.cwd / "runs").iterdir()
-    fetched, _ = fetch_run(f"file://{store}", runner.cwd / "fetched")
-    rows = [CheckpointStore(directory).load().path for directory in (run, fetched)]  # loading verifies the files
-    assert embedding_file_hashes(rows[0]) == embedding_file_hashes(rows[1])
-    assert "rows-000001.safetensors" in embedding_file_hashes(rows[1])
-    assert sum(block.st_size for block in blocks) < 10**6 + sum(path.stat().st_size for path in rows[0].iterdir())
 
 
 @long

@@ -68,8 +68,6 @@ NAMED_IN_STRINGS = {
     "core/launcher/embedding_server_monitor.py": ("extensions.embeddings.servers.embedding_hosts",),
     # loaded when a worker has placed embedding servers on machines without workers
     "hosts/servers/embedding_start.py": ("extensions.embeddings.servers.server_startup",),
-    # loaded when an embedding server uploads its rows to an object store
-    "extensions/embeddings/servers/kept_checkpoint.py": ("starters.copies.row_uploads",),
     # never loaded: only compared with the module names of stack frames
     "extensions/first_step/fork_isolation.py": ("extensions.embeddings.servers.server_sockets",),
 }

@@ -26,8 +26,7 @@ class EmbeddingServerMonitor:
     that the run continues from, or "".
     """
 
-    def __init__(self, checkpoint_writer: AsyncCheckpointWriter, resume_path: str, job: Job) -> None:
-        self._has_object_store = job.copy_to is not None
+    def __init__(self, checkpoint_writer: AsyncCheckpointWriter, resume_path: str) -> None:
         self._checkpoint_writer, self._resume_checkpoint_path = (
             checkpoint_writer,
             Path(resume_path) if resume_path else None,
@@ -39,11 +38,7 @@ class EmbeddingServerMonitor:
         if self._server_manager is None:
             self._server_manager = self._checkpoint_writer.embedding_servers = importlib.import_module(
                 _SERVER_MANAGER_MODULE
-            ).EmbeddingHostMonitor(
-                self._resume_checkpoint_path,
-                self._pending_warnings_and_failures.put,
-                has_object_store=self._has_object_store,
-            )
+            ).EmbeddingHostMonitor(self._resume_checkpoint_path, self._pending_warnings_and_failures.put)
         self._server_manager.register_tables(payload)
 
     def __iter__(self) -> Iterator[messages.UserNotice | messages.ProcessFailed]:

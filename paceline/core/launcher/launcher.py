@@ -87,7 +87,7 @@ class Launcher:
         self._checkpoint_writer.launcher_json_documents[SNAPSHOT_DOCUMENT] = config.file_snapshot.without_contents()
         self._cross_worker_checks, self._embedding_monitor = (
             CrossWorkerChecks(compares_epochs=not job.is_ddp_script),
-            EmbeddingServerMonitor(self._checkpoint_writer, config.resume_checkpoint, job),
+            EmbeddingServerMonitor(self._checkpoint_writer, config.resume_checkpoint),
         )
         # True until worker 0 has said whether the first step is that of one process
         self._awaits_first_step_check = should_check_first_step(job, job.workers) and not config.resume_checkpoint

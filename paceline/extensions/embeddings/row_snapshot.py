@@ -51,19 +51,13 @@ class RowSnapshot:
 
     def restart_since(self, positions: Sequence[int]) -> None:
         """Reads only the records that were written after an earlier snapshot with these ``positions``."""
-        self._since, starts = positions, [*zip(self._logs, positions, strict=True)]
+        starts = [*zip(self._logs, positions, strict=True)]
         self._unread, self._next = _iter_addresses(starts, self._table), None
         self.num_rows = (
             sum(len(addresses) for _, addresses in _iter_addresses(starts, self._table))
             if any(positions)
             else self.num_table_rows
         )
-
-    def unread_copy(self) -> RowSnapshot:
-        """Returns a snapshot that reads the same records from their beginning."""
-        snapshot = RowSnapshot(self.encoded_metadata, self._logs, self._table)
-        snapshot.restart_since(self._since)
-        return snapshot
 
     def read_next_records(self, max_rows: int) -> Array:
         """Returns a copy of the next records: uint8 [at most max_rows, record_bytes]. It is empty at the end."""

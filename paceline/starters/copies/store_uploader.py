@@ -64,7 +64,7 @@ class StoreUploader:
         self._has_summary |= isinstance(record, Summary)
         if isinstance(record, Started) and self._thread.ident is None:
             self._directory = Path(record.directory)
-            self._writer = StoreWriter(self._address, self._directory, self._program, self._notify)
+            self._writer = StoreWriter(self._address, self._directory, self._program)
             self._thread.start()
         elif self._is_uploading and self._idle_s > STALL_TIMEOUT_S:
             self._warn_once(f"the store has not answered for {STALL_TIMEOUT_S:g} s")

@@ -5,9 +5,8 @@ from __future__ import annotations
 import hashlib
 import secrets
 import time
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -17,7 +16,7 @@ from paceline.core.checkpoint.checkpoint_reader import embedding_file_hashes
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.launcher.run_files import replace_file_atomically
 from paceline.core.process.entrypoint import Script
-from paceline.errors import HostError, format_warning
+from paceline.errors import HostError
 from paceline.starters.copies.object_store import StoreDirectory
 from paceline.starters.copies.run_replication import (
     FRAGMENT_BYTES,
@@ -46,10 +45,7 @@ class StoreWriter:
     Not thread-safe. All methods block, and raise HostError or OSError.
     """
 
-    def __init__(
-        self, address: str, directory: Path, program: Script, warn: Callable[[str], None] = lambda text: None
-    ) -> None:
-        self._warn = warn
+    def __init__(self, address: str, directory: Path, program: Script) -> None:
         self._root, self._directory, self._program = StoreDirectory(address), directory, program
         self._writer_id = secrets.token_hex(8)
         checkpoints = CheckpointStore(directory).list_checkpoint_paths()
@@ -122,30 +118,12 @@ class StoreWriter:
             for (name, sha256), blocks in self._blocks_by_row_file.items()
             if hashes.get(name) == sha256 and all(self._block_by_sha256.get(block.sha256) == block for block in blocks)
         }
-        if new_row_files := hashes.keys() - {name for name, _ in stored}:
-            self._let_servers_upload(number, new_row_files)
         stored_bytes = sum((path / name).stat().st_size for name, _ in stored)
         new = self._upload(number, lambda sender: sender.send_checkpoint_files(path, dict(stored.keys())), stored_bytes)
         self._blocks_by_row_file = {
             file: [block for name, block in new if name == file[0]] for file in hashes.items()
         } | stored
         return [*(block for _, block in new), *(block for blocks in stored.values() for block in blocks)]
-
-    def _let_servers_upload(self, number: int, row_files: Collection[str]) -> None:
-        from paceline.starters.copies.row_uploads import request_uploads  # imports numpy
-
-        def warn(server: int, why: str) -> None:
-            what = f"embedding server {server} cannot upload its rows, so this machine sends them to the store"
-            self._warn(format_warning(what, why=why, fix="give every machine access to the store, for faster copies"))
-
-        upload_marker, uploaded = partial(self._upload_block_if_new, number, secrets.token_bytes(16)), []
-        for block in request_uploads(self._directory, row_files, self.open(), upload_marker, warn):
-            uploaded.append(block)
-            self.last_progress_time_s = time.monotonic()
-        sizes = self.open().list_sizes("blocks") if uploaded else {}
-        self._block_by_sha256 |= {
-            block.sha256: block for block in uploaded if sizes.get(block.name) == block.size_bytes
-        }
 
     def _upload(
         self, number: int, send_files: Callable[[RunFileSender], None], reused_bytes: int = 0

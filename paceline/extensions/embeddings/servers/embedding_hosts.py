@@ -23,7 +23,6 @@ from paceline.extensions.embeddings.servers.embedding_messages import EmbeddingC
 from paceline.extensions.embeddings.servers.row_file_chain import RowFileChain
 from paceline.network.shared_port import firewall_advice
 from paceline.protocol import messages
-from paceline.system.map_via_proc import host_id
 
 _SERVER_START_TIMEOUT_S = 180.0  # time limit for embedding servers to start; a slow host needs a minute to import torch
 _SHUTDOWN_TIMEOUT_S = 10.0  # time limit for a host to stop its embedding servers and delete their files
@@ -35,11 +34,7 @@ class EmbeddingHostMonitor(EmbeddingServerHandle):
     """
 
     def __init__(
-        self,
-        resume: Path | None,
-        report: Callable[[messages.UserNotice | messages.ProcessFailed], None],
-        *,
-        has_object_store: bool,
+        self, resume: Path | None, report: Callable[[messages.UserNotice | messages.ProcessFailed], None]
     ) -> None:
         self._resume_checkpoint_path, self._report_to_launcher = resume, report
         self._cluster_info: EmbeddingClusterInfo | None = None
@@ -47,7 +42,7 @@ class EmbeddingHostMonitor(EmbeddingServerHandle):
         self._tables_to_restore = SimpleQueue[tuple[int, str, int] | None]()
         self._supervisor_sockets = dict[threading.Thread, socket.socket]()
         self._is_closed, self._servers_lost_event = False, threading.Event()
-        self._row_file_chain, self._has_object_store = RowFileChain(), has_object_store
+        self._row_file_chain = RowFileChain()
         self._saved_rows: CheckpointRows | None = None
         self._num_saved_optimizers = 0
 
@@ -65,12 +60,6 @@ class EmbeddingHostMonitor(EmbeddingServerHandle):
         if previous is None or len(cluster_info.tables) > len(previous.tables):
             self._cluster_info = cluster_info
         if previous is None:
-            addresses = embedding_messages.server_addresses(cluster_info.host_addresses)
-            self._row_file_chain.uploading_servers = [
-                server
-                for server, address in enumerate(addresses)
-                if self._has_object_store and address.host_id != host_id()
-            ]
             for host in cluster_info.host_addresses:
                 threading.Thread(target=self._watch_supervisor, args=(host, cluster_info.auth_key), daemon=True).start()
             threading.Thread(target=self._run_restore_loop, daemon=True).start()

@@ -204,30 +204,6 @@ class SnapshotChunk(EmbeddingMessage, frozen=True):
     records: Bytes
 
 
-class KeepSnapshots(EmbeddingMessage, frozen=True):
-    """Keeps this connection's snapshots for ``UploadRows``. In the order of their tables, their records are the bytes
-    of a checkpoint's file from ``offset`` on."""
-
-    file_name: str
-    offset: NonNegativeInt
-
-
-class UploadRows(EmbeddingMessage, frozen=True):
-    """Uploads the next block of the kept snapshots to an object store, if they belong to one of these files. The marker
-    is a block that the coordinator has put there for this upload. Response: UploadedBlock."""
-
-    file_names: list[str]
-    address: str
-    marker_name: str
-    marker_bytes: NonNegativeInt
-
-
-class UploadedBlock(EmbeddingMessage, frozen=True):
-    name: str = ""  # empty after the last block
-    size_bytes: NonNegativeInt = 0
-    failure: str = ""
-
-
 class Acknowledged(EmbeddingMessage, frozen=True):
     """Answers a request that has no other answer."""
 
@@ -239,15 +215,7 @@ class RequestFailed(EmbeddingMessage, frozen=True):
 # The requests that a worker handles itself if the server is on its host.
 RowCommand: TypeAlias = ReadRows | PrefetchRows | StoreGradients | GetRowGradientNorm
 EmbeddingCommand: TypeAlias = (
-    RowCommand
-    | OpenGroup
-    | TableStatus
-    | RestoreRecords
-    | TakeSnapshots
-    | OpenSnapshot
-    | ReadSnapshotChunk
-    | KeepSnapshots
-    | UploadRows
+    RowCommand | OpenGroup | TableStatus | RestoreRecords | TakeSnapshots | OpenSnapshot | ReadSnapshotChunk
 )
 EmbeddingResponse: TypeAlias = (
     TableStatus
@@ -257,7 +225,6 @@ EmbeddingResponse: TypeAlias = (
     | SnapshotSize
     | SnapshotInfo
     | SnapshotChunk
-    | UploadedBlock
     | Acknowledged
     | RequestFailed
 )

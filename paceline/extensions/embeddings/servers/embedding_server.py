@@ -24,7 +24,6 @@ from paceline.extensions.embeddings.row_snapshot import RowSnapshot
 from paceline.extensions.embeddings.row_store import take_snapshots
 from paceline.extensions.embeddings.servers import embedding_messages
 from paceline.extensions.embeddings.servers.embedding_messages import OpenGroup, RowCommand, ServerFiles
-from paceline.extensions.embeddings.servers.kept_checkpoint import KeptCheckpoint
 from paceline.extensions.embeddings.servers.shared_rows import SharedRows, StepsByOptimizer
 from paceline.protocol.messages import ProcessFailed
 
@@ -49,7 +48,6 @@ class EmbeddingServer:
             self._registry = msgspec.msgpack.decode(self._registry_path.read_bytes(), type=_Registry)
         self._rows = SharedRows(server_id, files)
         self._snapshots_by_checkpoint = dict[int, dict[int, RowSnapshot]]()
-        self._kept_checkpoint = KeptCheckpoint()
         for group in self._registry.groups:
             self._rows.open_group(group)
             with self._rows.all_partitions(group.group_id, {}) as stores:
@@ -84,12 +82,8 @@ class EmbeddingServer:
             return self._read_snapshot_chunk(command.table_id, open_snapshots)
         if isinstance(command, embedding_messages.OpenSnapshot):
             return self._open_snapshot(command, steps, open_snapshots)
-        if isinstance(command, embedding_messages.UploadRows):
-            return self._kept_checkpoint.upload_next_block(command)
         with self._lock:
             match command:
-                case embedding_messages.KeepSnapshots():
-                    self._kept_checkpoint.keep(command, [open_snapshots[table][0] for table in sorted(open_snapshots)])
                 case OpenGroup():
                     return self._open_group(command)
                 case embedding_messages.TableStatus():

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import chain, count
+from itertools import chain, count, product
 
 from msgspec.structs import replace
 
@@ -16,7 +16,7 @@ from paceline.core.checkpoint.embedding_manifest import EmbeddingFiles, Embeddin
 from paceline.core.checkpoint.safetensors import RawTensor, StreamedFileContent, encode_header, encode_to_buffers
 from paceline.extensions.embeddings.checkpoint_rows import HEADS_FILE, head_tensor_name, records_tensor_name
 from paceline.extensions.embeddings.servers.embedding_client import EmbeddingClient, RecordArray
-from paceline.extensions.embeddings.servers.embedding_messages import Acknowledged, KeepSnapshots, SnapshotInfo
+from paceline.extensions.embeddings.servers.embedding_messages import SnapshotInfo
 
 MAX_ROW_FILES = 16
 _MAX_SIZE_RATIO = 2  # limit on the size of a checkpoint's files of rows, divided by that of the tables
@@ -38,13 +38,9 @@ class _RowFile:
 
 
 class RowFileChain:
-    """The files of rows in the checkpoints of one launcher. Its first checkpoint has all rows.
-
-    ``uploading_servers``: those that keep their part of each new file, to upload it to an object store.
-    """
+    """The files of rows in the checkpoints of one launcher. Its first checkpoint has all rows."""
 
     def __init__(self) -> None:
-        self.uploading_servers: Collection[int] = ()
         # The files of the last checkpoint that is known to be saved, and of the one after it, which may have failed.
         self._saved, self._attempted = list[_RowFile](), list[_RowFile]()
         self._file_numbers = count(1)
@@ -53,7 +49,7 @@ class RowFileChain:
         self, client: EmbeddingClient, checkpoint_id: int, manifest: EmbeddingManifest, reusable: Collection[str]
     ) -> EmbeddingFiles:
         """Implements ``EmbeddingServerHandle.stream_checkpoint_files``. The files stream through ``client``."""
-        partitions = [(table, server) for server in range(len(client)) for table in range(len(manifest.tables))]
+        partitions = [*product(range(len(manifest.tables)), range(len(client)))]
         if self._attempted and self._attempted[-1].name in reusable:
             self._saved = self._attempted
         saved = self._saved if all(file.name in reusable for file in self._saved) else []
@@ -73,11 +69,6 @@ class RowFileChain:
         positions = {partition: info.position for partition, (info, _) in snapshots.items()}
         new = _RowFile(f"{EMBEDDING_FILE_PREFIX}-{next(self._file_numbers):06}", content.size_bytes, positions)
         self._attempted = [*kept, new]
-        offset = content.size_bytes - sum(info.num_rows * info.record_bytes for info in infos)
-        for (table, server), info in zip(partitions, infos, strict=True):
-            if not table and server in self.uploading_servers:
-                client.send_request_per_server({server: KeepSnapshots(new.name, offset)}, Acknowledged)
-            offset += info.num_rows * info.record_bytes
         return EmbeddingFiles(
             replace(manifest, files=[file.stem for file in self._attempted]),
             {new.name: content, f"{HEADS_FILE}.safetensors": _encode_heads(snapshots)},

@@ -71,16 +71,6 @@ def find_or_start_servers(
     ]
 
 
-def read_published_servers(directory: Path) -> tuple[bytes, list[HostServerAddresses]] | None:
-    """Like ``find_or_start_servers``, from the coordinator's files in ``directory``. None if the run has no servers."""
-    try:
-        placement = msgspec.msgpack.decode((directory / PLACEMENT_KEY).read_bytes(), type=ServerPlacement)
-        payloads = [(directory / server_addresses_key(index)).read_bytes() for index in range(len(placement.hosts))]
-        return placement.auth_key, [msgspec.msgpack.decode(payload, type=HostServerAddresses) for payload in payloads]
-    except (OSError, msgspec.DecodeError):
-        return None
-
-
 def start_on_server_host(
     host_index: int, placement: bytes, run_name: str, address: str, publish: Callable[[bytes], None]
 ) -> None:
