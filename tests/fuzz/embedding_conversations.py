@@ -15,7 +15,6 @@ import torch
 
 from paceline.core.params import optimizers
 from paceline.errors import PacelineError
-from paceline.extensions.embeddings.row_gradient import RowGradient
 from paceline.extensions.embeddings.servers import embedding_client, embedding_messages
 from paceline.extensions.embeddings.servers.embedding_server import EmbeddingServer
 from paceline.extensions.embeddings.servers.remote_rows import GroupKeys, RemoteRowReader
@@ -24,6 +23,7 @@ from paceline.extensions.embeddings.table_spec import TableSpec
 from paceline.protocol.applied_steps import AppliedStep, RecentSteps
 from paceline.protocol.frame import FrameError
 from tests.fuzz import worker_messages
+from tests.support.embeddings.stores import gradient_of_one_table
 
 REFUSES = (FrameError, PacelineError)
 SPEC, IDS = TableSpec(2, "float64", 7, 0.0, expire_steps=50), torch.tensor([-5, 3, 2**40])
@@ -47,7 +47,7 @@ def gradient(
         optimizers.get_hyperparameters(torch.optim.SGD([torch.zeros(1)], lr=1.0))
     )
     values = torch.full((len(IDS), SPEC.embedding_dim), value, dtype=torch.float64)
-    (pieces,), _ = split_gradient(GROUP, RowGradient.of_one_table(IDS.numpy(), np.ones(3, np.int64), values), 1, 2)
+    (pieces,), _ = split_gradient(GROUP, gradient_of_one_table(IDS.numpy(), np.ones(3, np.int64), values), 1, 2)
     gradients = {0: embedding_messages.GroupGradient({0: 0}, pieces)}
     return embedding_messages.StoreGradients(0, worker, deaths, slot, "SGD", settings, gradients)
 

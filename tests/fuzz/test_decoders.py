@@ -40,7 +40,12 @@ def test_samples_cover_all_host_messages() -> None:
         get_args(remote_messages.AnyRemoteMessage)
     )
     assert {type(message) for _, message, _ in server_messages.ALL_MESSAGES} == set(
-        get_args(server_protocol.AnyServerMessage)
+        get_args(
+            server_protocol.CoordinatorToServer
+            | server_protocol.ServerToCoordinator
+            | server_protocol.WorkerToServer
+            | server_protocol.ServerToWorker
+        )
     )
 
 

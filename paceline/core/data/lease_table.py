@@ -39,10 +39,6 @@ class LeaseTable:
         self._words, self._max_workers = words, max_workers
 
     @property
-    def num_committed_batches(self) -> int:
-        return self._words[_NUM_COMMITTED]
-
-    @property
     def started_batch_counts(self) -> tuple[int, int]:
         """How many batches all workers have started: in the previous epoch, and in the current one. Needs no lock."""
         return self._words[_NUM_STARTED_IN_PREVIOUS_EPOCH], self._words[_NUM_STARTED]

@@ -25,10 +25,6 @@ class RowGradient(NamedTuple):
     counts: Array
     values: Tensor
 
-    @classmethod
-    def of_one_table(cls, ids: Array, counts: Array, values: Tensor) -> RowGradient:
-        return cls(np.zeros(len(ids), np.uint8), ids, counts, values)
-
 
 class TableGradient(NamedTuple):
     """Like ``RowGradient`` for one table, on the CPU."""

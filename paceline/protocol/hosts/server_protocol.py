@@ -183,7 +183,6 @@ ServerToCoordinator: TypeAlias = (
 )
 WorkerToServer: TypeAlias = TensorFragment | PullParameters
 ServerToWorker: TypeAlias = TensorFragment | ParametersUpdated
-AnyServerMessage: TypeAlias = CoordinatorToServer | ServerToCoordinator | WorkerToServer | ServerToWorker
 
 
 # --- commands of the coordinator that a server can decode, but may be unable to carry out ---

@@ -65,7 +65,7 @@ def random_gradient(ids: Tensor, spec: TableSpec = SPEC, seed: int = 0) -> RowGr
     """Returns a random gradient of these ids, which may occur several times."""
     used, counts = ids.unique(return_counts=True)
     values = torch.from_numpy(np.random.default_rng(seed).standard_normal((len(used), spec.embedding_dim)))
-    return RowGradient.of_one_table(used.numpy(), counts.numpy(), values.to(DTYPES_BY_NAME[spec.dtype]))
+    return gradient_of_one_table(used.numpy(), counts.numpy(), values.to(DTYPES_BY_NAME[spec.dtype]))
 
 
 def random_ids(number: int, size: int = 200, pool: int = 500) -> Tensor:
@@ -85,7 +85,7 @@ def train(
             )
             order, values = np.concatenate([owned[~is_rare], owned[is_rare]]), gradient.values[owned[~is_rare]]
             store.apply_step(
-                step, RowGradient.of_one_table(gradient.ids[order], gradient.counts[order], values), optimizer
+                step, gradient_of_one_table(gradient.ids[order], gradient.counts[order], values), optimizer
             )
 
 
@@ -109,3 +109,7 @@ def restore_stores(old: Sequence[OneTable], new: Sequence[OneTable]) -> Sequence
             for piece in np.array_split(records[owner == server], 2):
                 store.restore(head, piece)
     return new
+
+
+def gradient_of_one_table(ids: np.ndarray, counts: np.ndarray, values: torch.Tensor) -> RowGradient:
+    return RowGradient(np.zeros(len(ids), np.uint8), ids, counts, values)

@@ -30,7 +30,6 @@ T = TypeVar("T")
 RecordArray = np.ndarray[Any, np.dtype[np.uint8]]  # [rows, bytes of a record]; a record begins with its id
 RowCommandHandler = Callable[[RowCommand, Mapping[int, RecentSteps]], EmbeddingResponse]
 
-MAX_CHUNK_BYTES = 4 << 20  # maximum size of the records in one message
 _SERVER_START_TIMEOUT_S = 180.0  # time limit for a server to start; a slow host needs a minute to import torch
 _RETRY_TIMEOUT_S = 60.0  # minimum time to retry a request; the launcher notices a lost host sooner, and ends the run
 _MIN_RETRIES = 6

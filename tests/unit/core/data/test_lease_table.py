@@ -9,11 +9,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from paceline.core.data.lease_table import RING_SIZE, LeaseTable, words_needed
+from paceline.core.data.lease_table import _NUM_COMMITTED, RING_SIZE, LeaseTable, words_needed
 
 
 def make_lease_table(workers: int) -> LeaseTable:
     return LeaseTable([0] * words_needed(workers), workers)
+
+
+def num_committed_batches(lease_table: LeaseTable) -> int:
+    return lease_table._words[_NUM_COMMITTED]
 
 
 class SimulatedWorker:
@@ -63,7 +67,7 @@ def test_each_batch_counts_once_per_epoch(workers: int, total: int, ahead: int, 
         for one in those:
             one.push()
         assert Counter(lease for one in those for lease in one.counted) == Counter(range(total))
-        assert lease_table.num_committed_batches == total
+        assert num_committed_batches(lease_table) == total
 
 
 @given(st.integers(1, 6), st.integers(6, 30), st.integers(0, 2**32))
@@ -198,7 +202,7 @@ def test_endless_epoch_does_not_fill_table() -> None:
         assert lease_table.acquire(0, None, ordinal) == ordinal
         assert lease_table.start_lease(0)
     lease_table.commit(0)
-    assert lease_table.num_committed_batches == 3 * RING_SIZE
+    assert num_committed_batches(lease_table) == 3 * RING_SIZE
 
 
 def test_prefetch_beyond_capacity_asserts() -> None:
@@ -219,9 +223,9 @@ def test_dead_workers_uncommitted_leases_are_released() -> None:
     place = lease_table.num_batches_started(0)
     assert lease_table.start_lease(0)
     lease_table.commit(0, place)  # its last push came after two of the three
-    assert lease_table.num_committed_batches == 2
+    assert num_committed_batches(lease_table) == 2
     lease_table.commit(0, place)
-    assert lease_table.num_committed_batches == 2
+    assert num_committed_batches(lease_table) == 2
     lease_table.release(0, include_started=True)
     assert lease_table.num_released_batches == 2
     lease_table.start_epoch(0, 0, [0, 1])
@@ -244,7 +248,7 @@ def test_remaining_batches_can_be_resharded(workers: int, total: int, ahead: int
     assert other.is_unused
     other.restore_progress(epoch, first, before, committed)
     assert not other.is_unused
-    assert other.num_committed_batches == len(counted)
+    assert num_committed_batches(other) == len(counted)
     assert other.epoch_progress() == (epoch, first, before, committed)
     found = []
     for rank in range(workers + 1):
@@ -261,7 +265,7 @@ def test_full_ring_commits_one_lease_per_acquire() -> None:
         lease_table.acquire(0, None, ordinal)
     assert [lease_table.start_lease(0) for _ in range(3)] == [True] * 3
     lease_table.acquire(0, None, RING_SIZE)
-    assert lease_table.num_committed_batches == 1
+    assert num_committed_batches(lease_table) == 1
 
 
 def test_full_ring_does_not_commit_stolen_lease() -> None:
@@ -273,7 +277,7 @@ def test_full_ring_does_not_commit_stolen_lease() -> None:
     assert [lease_table.start_lease(0) for _ in range(RING_SIZE)] == [True] * (RING_SIZE - 1) + [False]
     for ordinal in range(RING_SIZE, 2 * RING_SIZE):
         lease_table.acquire(0, None, ordinal)
-    assert lease_table.num_committed_batches == RING_SIZE - 1
+    assert num_committed_batches(lease_table) == RING_SIZE - 1
 
 
 def test_all_leases_in_rings_can_be_released() -> None:
@@ -306,4 +310,4 @@ def test_new_epoch_starts_empty() -> None:
     assert lease_table.acquire(0, 3) == 0
     assert lease_table.start_lease(0)
     lease_table.commit(0)
-    assert lease_table.num_committed_batches == 1
+    assert num_committed_batches(lease_table) == 1

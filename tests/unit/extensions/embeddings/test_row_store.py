@@ -15,7 +15,7 @@ from torch import optim
 from paceline.errors import ConfigError
 from paceline.extensions.embeddings import admission_sketch, lookup_kernels
 from paceline.extensions.embeddings.row_adagrad import RowAdagrad
-from paceline.extensions.embeddings.row_gradient import RowGradient, average_gradients
+from paceline.extensions.embeddings.row_gradient import average_gradients
 from paceline.extensions.embeddings.row_records import decode_metadata, decode_records, encode_metadata
 from paceline.extensions.embeddings.row_store import RowStore, take_snapshots
 from paceline.extensions.embeddings.row_updates import SUPPORTED_OPTIMIZERS, RowOptimizerSpec
@@ -26,6 +26,7 @@ from tests.support.embeddings.stores import (
     SPARSE_ADAM,
     SPEC,
     OneTable,
+    gradient_of_one_table,
     live_row_bytes,
     random_gradient,
     random_ids,
@@ -257,7 +258,7 @@ def test_id_is_admitted_at_kth_occurrence() -> None:
 def test_gradient_may_have_unadmitted_ids() -> None:
     store, ids = OneTable(replace(SPEC, admission_threshold=2)), torch.tensor([9, 3, 5, 7])
     before = store.read(ids)[0]
-    gradient = RowGradient.of_one_table(np.array([5, 3, 9, 7]), np.array([1, 2, 1000, 1]), torch.ones(2, 5))
+    gradient = gradient_of_one_table(np.array([5, 3, 9, 7]), np.array([1, 2, 1000, 1]), torch.ones(2, 5))
     store.apply_step(1, gradient, RowOptimizerSpec(optim.SGD, {"lr": 1.0}))
     before[1] -= 1
     assert torch.equal(store.read(ids)[0], before)
