@@ -249,6 +249,7 @@ def _lines(rows: dict[str, Row]) -> list[str]:
     return (
         lines
         + comparison_lines(rows, "sync", ("threads", "ddp_best"))
+        + comparison_lines(rows, "sync_unmapped", ("sync",))
         + comparison_lines(rows, "sync_batches", ("sync", "sync_loader"))
     )
 

@@ -47,6 +47,7 @@ class Way:
     hook: str = ""  # of torch's that compress what DDP sends
     bare: bool = False  # without the undo area, so as to measure what it costs
     groups: str = ""  # backend of torch's process groups that average gradients, in place of shared memory
+    unmapped: bool = False  # parameters are copied back after each step, so as to measure what mapping them brings
     small_pages: bool = False  # shared memory as the kernel gives it, so as to measure what huge pages bring
     loader: bool = False  # True if the batches come from a wrapped DataLoader
     per_step: bool = False  # True: --batches-per-step, with one batch for each worker; needs ``loader``
@@ -105,6 +106,7 @@ WAYS = {
         Way("async_server", "paceline async, 1 server", "paceline", servers=1, pace="async"),
         Way("local", "paceline local:16", "paceline", pace="local:16"),
         Way("sync_bare", "paceline sync, no undo area", "paceline", bare=True),
+        Way("sync_unmapped", "paceline sync, unmapped params", "paceline", unmapped=True),
         Way("sync_small", "paceline sync, small pages", "paceline", small_pages=True),
         Way("least", "sockets and nothing else", "least"),
         Way("elsewhere", "paceline sync, started by others", "elsewhere"),
@@ -282,10 +284,12 @@ def _launch_paceline(way: Way, job: Job, path: str) -> None:
 def _train_paceline(rank: int, way: str, job: str, path: str) -> None:
     """What each of paceline's workers runs."""
     import paceline
-    from paceline.system import segment
+    from paceline.system import copy_on_write, segment
 
     if find_way(way).bare:
         _save_nothing()
+    if find_way(way).unmapped:
+        copy_on_write.is_supported = lambda: False  # type: ignore[assignment]
     if find_way(way).small_pages:
         segment.use_huge_pages = lambda memory, ranges: None
     run = paceline.init()
