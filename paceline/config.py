@@ -220,10 +220,8 @@ class Job:
         if self.assign is None:
             attributes["assign"] = "lease" if self.pace.applies_on_arrival and self.data != "own" else "round_robin"
         if self.audit or self.batches_per_step:
-            attributes["batches_per_step"], attributes["threads"] = (
-                self.batches_per_step or self.workers,
-                self.threads or 1,
-            )
+            attributes["batches_per_step"] = self.batches_per_step or self.workers
+            attributes["threads"] = self.threads or 1
         ray_places_servers = self.engine == "ray" and self.servers > 1 and not self.servers_apart and self.stages == 1
         if not self.server_hosts and not (ray_places_servers and server_sharding_conflict(self) is None):
             attributes["server_hosts"] = 1
@@ -444,7 +442,9 @@ class Job:
             return self.servers
         return self.max_servers if self.max_servers is not None else min(2 * self.servers, MAX_SERVERS)
 
-    places, server_places = worker_limit, server_limit  # their names in version 0.2
+    # their names in version 0.2
+    places = worker_limit
+    server_places = server_limit
 
     def servers_on(self, host: int) -> range:
         """Returns the indices of the parameter servers on a host. Host 0 is the machine that coordinates the run."""

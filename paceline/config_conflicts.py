@@ -51,7 +51,8 @@ def _check_data(job: JobView) -> None:
 
 
 def _check_servers(job: JobView) -> None:
-    hosts, text = job.server_hosts, job.server_hosts_text
+    hosts = job.server_hosts
+    text = job.server_hosts_text
     if job.engine == "local" and (job.servers_apart or hosts > 1):
         options: dict[str, object] = {"engine": "ray", "servers": max(job.servers, hosts, 1)}
         options["server_hosts"] = text if job.servers_apart else hosts
@@ -78,7 +79,8 @@ def _check_servers(job: JobView) -> None:
 
 def server_sharding_conflict(job: JobView) -> UsageError | None:
     """Returns an error that says why the parameter servers cannot be on several machines; None if they can."""
-    hosts, pace = f"{job.server_hosts or 'several'} hosts", job.pace
+    hosts = f"{job.server_hosts or 'several'} hosts"
+    pace = job.pace
     if job.max_servers is not None and job.max_servers > job.servers:
         return UsageError(
             f"max-servers is {job.max_servers}, and servers are on {hosts}",

@@ -30,7 +30,8 @@ def check_ddp_script_settings(settings: Mapping[str, Any], flag_names: Mapping[s
 
     ``settings``: the fields of a ``Job``. ``flag_names``: the names for users of the fields that have another.
     """
-    pace, workers = settings["pace"], settings["workers"]
+    pace = settings["pace"]
+    workers = settings["workers"]
     rules: dict[str, tuple[tuple[object, ...], str]] = {  # field -> its values that work, and why others do not
         "pace": ((Sync(), pace) if pace.averages_parameters else (Sync(),), _ALL_RANKS_STEP),
         "staleness_damping": ((False,), _ALL_RANKS_STEP),

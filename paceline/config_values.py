@@ -65,7 +65,8 @@ def parse_adapt(text: str) -> dict[str, int]:
 
 def parse_duration_s(text: str) -> float:
     """Converts "30s", "5m" or "2h" to seconds. Returns 0 for anything else."""
-    digits, unit = text[:-1], text[-1:]
+    digits = text[:-1]
+    unit = text[-1:]
     is_integer = digits.isascii() and digits.isdigit()
     return float(int(digits) * _SECONDS_PER_UNIT.get(unit, 0)) if is_integer and len(digits) < 10 else 0.0
 

@@ -40,8 +40,11 @@ class PacelineError(Exception):
         meant: tuple[str, str] | None = None,
     ) -> None:
         super().__init__(what)
-        self.what, self.why, self.fix = what, why, fix
-        self.options, self.meant = {} if fix else dict(options or {}), None if fix else meant
+        self.what = what
+        self.why = why
+        self.fix = fix
+        self.options = {} if fix else dict(options or {})
+        self.meant = None if fix else meant
         if self.meant is not None:
             self.fix = f"did you mean {self.meant[1]!r}?"
         elif self.options:

@@ -212,7 +212,8 @@ def parse_pace(text: str) -> Pace:
         why = "quorum:K takes each step with the first K gradients"
         raise UsageError(f"pace {text!r} needs one number", why=why, options={"pace": _EXAMPLES[mode]})
     if joined := re.fullmatch(r"([a-z]+)[-_= ]?(\d+)", mode):  # as in the names of runs: local64
-        mode, arguments = joined[1], [joined[2], *arguments]
+        mode = joined[1]
+        arguments = [joined[2], *arguments]
     close_matches = difflib.get_close_matches(mode, _EXAMPLES, n=1)
     raise UsageError(
         f"unknown pace {text!r}",

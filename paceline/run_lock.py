@@ -95,7 +95,8 @@ def agent_directories(directory: Path) -> list[Path]:
 
 def still_running_error(directory: Path) -> UsageError:
     """Returns the error for a process that wants to train in a locked directory."""
-    owner, fix = _read_owner(directory), "wait until it has ended"
+    owner = _read_owner(directory)
+    fix = "wait until it has ended"
     if owner is not None:
         fix = f"kill -INT {owner.pid}" + f"   (on {owner.host})" * (owner.host != os.uname().nodename)
     why = "stop the run first: this saves a checkpoint"

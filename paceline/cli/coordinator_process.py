@@ -181,7 +181,8 @@ def _find_resume_checkpoint(
 ) -> LoadedCheckpoint | None:
     """Returns the checkpoint that PACELINE_RESUME selects, or None for a new run. With PACELINE_RESUME=last, the other
     nodes and the store of ``--copy-to`` are asked for their newest checkpoint too."""
-    location, args = LocalRunPaths(job.run_dir, script.path), None if job.allow_changes else script.args
+    location = LocalRunPaths(job.run_dir, script.path)
+    args = None if job.allow_changes else script.args
     requested = os.environ.get(RESUME_ENV_VAR, "")
     if requested == RESUME_LAST:
         on_progress = partial(_notify_rank_0, config, FETCHING_REPORT)

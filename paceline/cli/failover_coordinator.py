@@ -40,8 +40,10 @@ def main(parent_pid: int, agent_fd: int, worker_fd: int) -> NoReturn:
     takeover = msgspec.json.decode(sys.stdin.buffer.read(), type=FailoverConfig)
     fork_spare_forkserver((agent_fd, worker_fd))
     set_process_name("paceline:coord", [takeover.agent_config.run_directory.name])
-    config, to_agent = takeover.agent_config, AgentCoordinatorChannel(socket.socket(fileno=agent_fd))
-    local_host, address = config.hosts[config.host_index], config.agent_addresses[config.host_index]
+    config = takeover.agent_config
+    to_agent = AgentCoordinatorChannel(socket.socket(fileno=agent_fd))
+    local_host = config.hosts[config.host_index]
+    address = config.agent_addresses[config.host_index]
     surviving_ranks = [host for host in takeover.surviving_hosts for _ in range(config.host_by_rank.count(host))]
     ranks = [*surviving_ranks, *(host for host in config.host_by_rank if host not in takeover.surviving_hosts)]
 
@@ -51,15 +53,14 @@ def main(parent_pid: int, agent_fd: int, worker_fd: int) -> NoReturn:
         why = collect_standby_checkpoint(
             socket.socket(fileno=worker_fd), agent_directory(config.run_directory, config.host_index), checkpoints
         )
-        resume, resume_text = latest_checkpoint_or_reset(config.run_directory), NO_CHECKPOINT_TEXT
+        resume = latest_checkpoint_or_reset(config.run_directory)
+        resume_text = NO_CHECKPOINT_TEXT
         if resume is not None:
             resume_text = (
                 f"after step {resume.step:,}" if why is None else f"from the checkpoint of step {resume.step:,}"
             )
-        lost_host, workers = (
-            config.hosts[takeover.lost_host].display_name,
-            count_with_plural_noun(len(surviving_ranks), "worker"),
-        )
+        lost_host = config.hosts[takeover.lost_host].display_name
+        workers = count_with_plural_noun(len(surviving_ranks), "worker")
         coordination = SshCoordinator(
             config, to_agent, ranks, takeover.surviving_hosts, reserve_proxy_ports(address[0], job)
         )

@@ -85,7 +85,8 @@ def create_job_key_file(path: str | Path) -> JobKey:
 
 def job_key_from_env(environment: Mapping[str, str]) -> JobKey | None:
     """Returns the key that the environment names, or None. Raises ConfigError, whose text never contains the key."""
-    path, text = environment.get(KEY_FILE_ENV_VAR, ""), environment.get(KEY_ENV_VAR, "")
+    path = environment.get(KEY_FILE_ENV_VAR, "")
+    text = environment.get(KEY_ENV_VAR, "")
     if path and text:
         raise ConfigError(f"{KEY_FILE_ENV_VAR} and {KEY_ENV_VAR} are both set", fix=f"unset {KEY_ENV_VAR}")
     if path:

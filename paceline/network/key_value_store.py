@@ -26,7 +26,8 @@ from paceline.protocol.hosts.link_session import LinkLimits, PeerIdentity
 
 # The links are idle for nearly all of a run.
 _LINK_LIMITS = LinkLimits(heartbeat_interval_s=5.0, silence_timeout_s=30.0, reconnect_timeout_s=60.0)
-_CONNECT_TIMEOUT_S, _CLOSE_TIMEOUT_S = 30.0, 0.1
+_CONNECT_TIMEOUT_S = 30.0
+_CLOSE_TIMEOUT_S = 0.1
 _POLL_INTERVAL_S = 0.05
 
 
@@ -65,7 +66,9 @@ class KeyValueClient:
     """Connects to the store at ``address``. Any thread may call its methods. All raise HostError without the store."""
 
     def __init__(self, address: tuple[str, int], job_name: str, key: JobKey | None) -> None:
-        self._address, self._job_name, self._job_key = address, job_name, key
+        self._address = address
+        self._job_name = job_name
+        self._job_key = key
         self._lock = threading.Lock()
         self._connect()
 
@@ -96,7 +99,8 @@ class KeyValueClient:
         self._link.close(_CLOSE_TIMEOUT_S)
 
     def _connect(self) -> None:
-        self._events, self._num_unanswered = queue.SimpleQueue[LinkEvent](), 0
+        self._events = queue.SimpleQueue[LinkEvent]()
+        self._num_unanswered = 0
         role = f"client_{secrets.token_hex(8)}"  # a listener keeps only one link for each role and rank
         settings = _link_settings(role, self._job_name, self._job_key, KeyValueResponse, self._events.put)
         self._link = connect(settings, self._address, _CONNECT_TIMEOUT_S)

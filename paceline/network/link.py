@@ -168,7 +168,10 @@ class Link:
         session_id: bytes,
         dial: Callable[[Link, int], DuplexConnection] | None,
     ) -> None:
-        self.settings, self.peer, self.session_id, self._dial_peer = settings, peer, session_id, dial
+        self.settings = settings
+        self.peer = peer
+        self.session_id = session_id
+        self._dial_peer = dial
         limits = settings.limits
         lock = threading.RLock()
         # Notified when ``send``, ``flush`` or ``close`` may continue.
@@ -191,7 +194,9 @@ class Link:
         self.end_reason: str | None = None  # why the session has ended; None until then
         self._should_request_ack = False  # the next frame must request an acknowledgement
         self._should_send_ack = False  # this process must send the peer an acknowledgement
-        self._is_closing = self._is_sending_bye = self._has_sent_bye = False
+        self._is_closing = False
+        self._is_sending_bye = False
+        self._has_sent_bye = False
         self._frame_being_written: _OutgoingFrame | None = None
         self.closed_by_peer = False  # True once the peer has closed the link; all its messages have arrived by then
         # Set when the first connection is made, or when the link ends without one.
@@ -218,7 +223,8 @@ class Link:
         is faster if it has nothing else to do. Raises LinkEndedError, TimeoutError, FrameError.
         """
         view = None if payload is None else memoryview(payload).cast("B")
-        body, payload_bytes = _encoder.encode(message), len(view or b"")
+        body = _encoder.encode(message)
+        payload_bytes = len(view or b"")
         size = len(body) + payload_bytes
         wire.check_frame_size_limits(len(body), payload_bytes)
         with self._state_changed_condition:
@@ -329,7 +335,8 @@ class Link:
                     closed += up, down
                 else:
                     closed += [] if self._pending_connection is None else [self._pending_connection]
-                    self._pending_connection, replaced = new_connection, self._connection
+                    self._pending_connection = new_connection
+                    replaced = self._connection
                     self._state_changed_condition.notify_all()
         for old in closed:
             old.close()
@@ -365,7 +372,8 @@ class Link:
         with self._state_changed_condition:
             self.end_reason = self.end_reason or reason
             resources = [self._connection, self._pending_connection, *self._pop_unpaired_sockets()]
-            self._connection = self._pending_connection = None
+            self._connection = None
+            self._pending_connection = None
             self._notify_all()
         for resource in resources:
             if resource is not None:
@@ -476,7 +484,8 @@ class Link:
     def _await_or_dial_connection(self) -> DuplexConnection | None:
         """Waits for or makes a connection; None if the session is over. Raises SessionLostError, ProtocolVersionError,
         PeerRefusedError."""
-        start_s, attempts = self.settings.clock(), 0
+        start_s = self.settings.clock()
+        attempts = 0
         # no limit for the first connection: connect.py has its own timeout
         is_first = self._dial_peer is not None and not self.first_connect_done_event.is_set()
         timeout_s = math.inf if is_first else self.settings.limits.reconnect_timeout_s
@@ -521,7 +530,8 @@ class Link:
         """Closes a broken connection, so that the link reconnects. Any thread may call it."""
         with self._state_changed_condition:
             if self._connection is connection:
-                self._connection, self._disconnect_reason = None, reason
+                self._connection = None
+                self._disconnect_reason = reason
         connection.shutdown()
 
     # --- writing: one thread at a time ---
@@ -546,10 +556,12 @@ class Link:
 
     def _take_next_frame(self, connection: DuplexConnection) -> _OutgoingFrame | None:
         """Returns the next frame to write: a message, a heartbeat or the closing frame BYE. None if none is due."""
-        now_s, seq = self.settings.clock(), 0
+        now_s = self.settings.clock()
+        seq = 0
         content: _EncodedMessage = b"", None
         if (unwritten := self._send_window.take_next_to_write()) is not None:
-            kind, (seq, content) = wire.MESSAGE, unwritten
+            kind = wire.MESSAGE
+            seq, content = unwritten
         elif self._is_closing and self._send_window.acked_seq == self._send_window.last_seq:
             kind = wire.BYE
             self._is_sending_bye = True
@@ -590,8 +602,11 @@ class Link:
                     self._writer_wakeup_condition.notify()
 
     def _write_frame(self, frame: _OutgoingFrame) -> None:
-        (body, payload), flags, checksum = frame.content, frame.flags, 0
+        body, payload = frame.content
+        flags = frame.flags
+        checksum = 0
         if payload is not None and self._should_checksum_payloads:
-            flags, checksum = flags | wire.FLAG_HAS_CHECKSUM, wire.compute_checksum(payload)
+            flags = flags | wire.FLAG_HAS_CHECKSUM
+            checksum = wire.compute_checksum(payload)
         header = wire.encode_frame(frame.kind, flags, frame.seq, frame.acked_seq, body, len(payload or b""), checksum)
         frame.connection.send_socket.write(header, payload)

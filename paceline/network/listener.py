@@ -92,8 +92,11 @@ class Listener:
             self._sock = open_listening_socket(host, port, reuse_port=reuse_port)
             port = self._sock.getsockname()[1]
         else:
-            host, (self._sock, port) = shared.address, shared.listen(port)
-        self.host, self.port = host, port  # the address for ``connect``
+            host = shared.address
+            self._sock, port = shared.listen(port)
+        # the address for ``connect``
+        self.host = host
+        self.port = port
         self._selector = selectors.DefaultSelector()
         self._selector.register(self._sock, selectors.EVENT_READ)
         self._wakeup_reader, self._wakeup_writer = socket.socketpair()
@@ -197,7 +200,8 @@ class Listener:
             secure = self._settings.credentials.server_context.wrap_socket(
                 sock, server_side=True, do_handshake_on_connect=False
             )
-            sock = pending.sock = secure
+            sock = secure
+            pending.sock = secure
             while True:
                 try:
                     secure.do_handshake()
@@ -226,7 +230,8 @@ class Listener:
         if link is None or link.session_id != hello.session_id:
             if link is not None:
                 link.abort(f"{hello.peer} has replaced {link.peer}")
-            link = self._links[peer_key] = Link(self._settings, hello.peer, hello.session_id, dial=None)
+            link = Link(self._settings, hello.peer, hello.session_id, dial=None)
+            self._links[peer_key] = link
         pending.sock.settimeout(HANDSHAKE_TIMEOUT_S)
         try:
             pending.sock.sendall(handshake.encode(Welcome(self._settings.identity, link.received_seq)))

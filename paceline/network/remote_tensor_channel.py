@@ -175,7 +175,8 @@ class ChannelConnector:
 
         def on_event(event: LinkEvent) -> None:
             if isinstance(event, PeerConnected):
-                channel = channels[event.link] = accept(event.link.peer)
+                channel = accept(event.link.peer)
+                channels[event.link] = channel
                 channel.attach_link(event.link)
             if event.link in channels:  # skip the links of peers that ``accept`` has refused
                 channels[event.link].on_event(event)

@@ -23,7 +23,9 @@ from paceline.errors import HostError
 
 MAGIC = b"PCLP"
 REQUEST = struct.Struct("<4s16sI")
-ACCEPTED, NO_LISTENER, OTHER_RUN = b"+", b"-", b"?"
+ACCEPTED = b"+"
+NO_LISTENER = b"-"
+OTHER_RUN = b"?"
 # A listener's number is a port that ``reserve_port`` has reserved, one that its owner counts from FIRST_FIXED_NUMBER,
 # or a random one.
 FIRST_FIXED_NUMBER = 2**16
@@ -31,7 +33,8 @@ _RANDOM_NUMBERS = range(2**17, 2**31)
 _ENV_VAR = "_PACELINE_SHARED_PORT"
 _SOCKET_NAME_PREFIX = b"\0paceline-port-"
 _HANDOFF_TIMEOUT_S = 1.0  # the acceptor sends the socket right after it has connected
-_PREDECESSOR_TIMEOUT_S, _RETRY_INTERVAL_S = 5.0, 0.05
+_PREDECESSOR_TIMEOUT_S = 5.0
+_RETRY_INTERVAL_S = 0.05
 _PEER_CREDENTIALS = struct.Struct("3i")
 
 

@@ -15,7 +15,9 @@ from contextlib import suppress
 from paceline.network.wire import BufferedStream
 from paceline.protocol.frame import FrameError
 
-UP, DOWN = 0, 1  # a link's two TCP connections: the process that connects writes on UP, and reads on DOWN
+# a link's two TCP connections: the process that connects writes on UP, and reads on DOWN
+UP = 0
+DOWN = 1
 # By default ``Link.send`` hands messages larger than this to the writing thread instead of writing them itself.
 MAX_DIRECT_WRITE_BYTES = 160 * 1024
 # At most this many bytes of a payload are sent in the same TLS record as the frame's header.
@@ -87,7 +89,8 @@ class ReceiveSocket:
 
     def __init__(self, sock: socket.socket, on_bytes: Callable[[], None], on_timeout: Callable[[], None]) -> None:
         self.sock = sock
-        self._on_bytes_received, self._on_timeout = on_bytes, on_timeout
+        self._on_bytes_received = on_bytes
+        self._on_timeout = on_timeout
         self._low_watermark_bytes = 1
         self.stream = BufferedStream(self._receive_into)
 
@@ -125,7 +128,9 @@ class DuplexConnection:
     received."""
 
     def __init__(self, send_socket: SendSocket, recv_socket: ReceiveSocket, peer_received_seq: int) -> None:
-        self.send_socket, self.recv_socket, self.peer_received_seq = send_socket, recv_socket, peer_received_seq
+        self.send_socket = send_socket
+        self.recv_socket = recv_socket
+        self.peer_received_seq = peer_received_seq
 
     def shutdown(self) -> None:
         """Shuts down both TCP connections, which wakes the threads that use them. Any thread may call it."""

@@ -79,12 +79,15 @@ class TensorChannel:
     """One end of the connection between two neighbouring pipeline stages. Both ends close when either process ends."""
 
     def __init__(self, sock: socket.socket, send_buffer: _SharedTensorBuffer, recv_buffer: _SharedTensorBuffer) -> None:
-        self._socket, self._send_buffer, self._recv_buffer = sock, send_buffer, recv_buffer
+        self._socket = sock
+        self._send_buffer = send_buffer
+        self._recv_buffer = recv_buffer
 
     @staticmethod
     def create_pair() -> tuple[TensorChannel, TensorChannel]:
         first_socket, second_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        send_buffer, recv_buffer = _SharedTensorBuffer(), _SharedTensorBuffer()
+        send_buffer = _SharedTensorBuffer()
+        recv_buffer = _SharedTensorBuffer()
         return TensorChannel(first_socket, send_buffer, recv_buffer), TensorChannel(
             second_socket, recv_buffer, send_buffer
         )

@@ -56,7 +56,8 @@ def weighted_mean_gradients(
     """Returns the weighted mean of the workers' gradients, by parameter. A missing gradient counts as zero."""
     if len(gradients) == 1:
         return next(iter(gradients.values()))
-    total, workers = sum(weights.values()), sorted(gradients)
+    total = sum(weights.values())
+    workers = sorted(gradients)
 
     def mean_of(param_gradients: Sequence[Tensor | None]) -> Tensor | None:
         terms = [

@@ -98,7 +98,8 @@ class CoalescingSender(Coalescer[InlineTensor]):
 
     def __init__(self, link: Link, *, write_directly: bool = False) -> None:
         super().__init__(lambda inline_tensors: link.send(CoalescedTensors(inline_tensors)))
-        self._link, self._should_write_directly = link, write_directly
+        self._link = link
+        self._should_write_directly = write_directly
 
     def send_range(self, name: str, tensor: torch.Tensor, start: int, stop: int) -> int:
         """Sends values ``[start, stop)`` of a flattened tensor. Returns their size in bytes. Do not change the tensor
@@ -127,7 +128,8 @@ def send_range(
 ) -> int:
     """Sends values ``[start, stop)`` of a flattened tensor. Returns their size in bytes. Raises LinkEndedError."""
     data = as_bytes(tensor)
-    start, stop = start * tensor.element_size(), stop * tensor.element_size()
+    start = start * tensor.element_size()
+    stop = stop * tensor.element_size()
     for offset in range(start, stop, FRAGMENT_BYTES):
         link.send(
             TensorFragment(name, offset, len(data)),
@@ -158,7 +160,8 @@ class TensorInbox:
         """Receives tensors named ``name`` directly into ``tensor``. Do not use ``tensor`` while the peer may be
         sending. The link's thread calls ``on_fragment`` before it overwrites a part of the tensor."""
         if tensor.numel():
-            self._exact_size_buffer_by_name[name], self._fragment_callbacks[name] = as_bytes(tensor), on_fragment
+            self._exact_size_buffer_by_name[name] = as_bytes(tensor)
+            self._fragment_callbacks[name] = on_fragment
 
     def register_buffer(self, name: str, tensor: torch.Tensor) -> None:
         """Makes received tensors named ``name`` arrive directly in ``tensor``. Smaller tensors fill its beginning."""
@@ -219,7 +222,8 @@ class TensorInbox:
         if not 0 < size_bytes <= self._max_unread_bytes - other_tensors_bytes:
             return None
         try:
-            storage = self._unread_tensors[name] = bytearray(size_bytes)
+            storage = bytearray(size_bytes)
+            self._unread_tensors[name] = storage
         except MemoryError:
             return None
         self._unread_bytes = other_tensors_bytes + size_bytes

@@ -22,7 +22,8 @@ if TYPE_CHECKING:
     from cryptography.x509 import Certificate, CertificateBuilder, Name
 
 SERVER_NAME = "paceline"  # the host name in every certificate of a job, and the one that clients ask for
-_VALID_FROM, _VALID_UNTIL = datetime(2020, 1, 1, tzinfo=UTC), datetime(2100, 1, 1, tzinfo=UTC)
+_VALID_FROM = datetime(2020, 1, 1, tzinfo=UTC)
+_VALID_UNTIL = datetime(2100, 1, 1, tzinfo=UTC)
 
 
 @dataclass(frozen=True)
@@ -57,7 +58,8 @@ class TlsCredentials:
 
 def _make_ssl_context(protocol: int, trusted: bytes, pem: bytes) -> ssl.SSLContext:
     context = ssl.SSLContext(protocol)
-    context.minimum_version = context.maximum_version = ssl.TLSVersion.TLSv1_3
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.maximum_version = context.minimum_version
     context.verify_mode = ssl.CERT_REQUIRED
     context.verify_flags |= ssl.VERIFY_X509_STRICT
     context.check_hostname = protocol == ssl.PROTOCOL_TLS_CLIENT

@@ -31,8 +31,13 @@ _CHECKSUM_COLUMNS = 509
 _MIN_CHECKSUM_ROWS = 4  # payloads shorter than this many rows of 64-bit words get a plain CRC-32 as their checksum
 _BUFFER_BYTES = 4096  # size of the read buffer for headers and messages; a larger one would copy more of each payload
 
-MESSAGE, HEARTBEAT, BYE = 1, 2, 3  # frame types; a HEARTBEAT carries an acknowledgement
-FLAG_ACK_REQUESTED, FLAG_HAS_CHECKSUM = 1, 2  # a frame's flags
+# frame types; a HEARTBEAT carries an acknowledgement
+MESSAGE = 1
+HEARTBEAT = 2
+BYE = 3
+# a frame's flags
+FLAG_ACK_REQUESTED = 1
+FLAG_HAS_CHECKSUM = 2
 
 
 class FrameHeader(NamedTuple):
@@ -129,7 +134,8 @@ class BufferedStream:
     def __init__(self, receive_into: Callable[[memoryview], int]) -> None:
         self._receive_into = receive_into
         self._buffer = memoryview(bytearray(_BUFFER_BYTES))
-        self._read_offset = self._write_offset = 0
+        self._read_offset = 0
+        self._write_offset = 0
 
     def read(self, num_bytes: int) -> memoryview:
         """Returns the next ``num_bytes`` bytes, valid until the next call. Raises EOFError."""
@@ -140,7 +146,8 @@ class BufferedStream:
         if self._write_offset - self._read_offset < num_bytes:
             unread = bytes(self._buffer[self._read_offset : self._write_offset])
             self._buffer[: len(unread)] = unread
-            self._read_offset, self._write_offset = 0, len(unread)
+            self._read_offset = 0
+            self._write_offset = len(unread)
             while self._write_offset < num_bytes:
                 self._write_offset += self._receive_or_raise(self._buffer[self._write_offset :])
         self._read_offset += num_bytes

@@ -20,7 +20,10 @@ from dataclasses import dataclass
 
 from paceline.protocol.sync_steps import NORM_IDS_PER_STEP, IntColumn, Waiting
 
-READY, DONE, FAILED = 1, 2, 3  # a worker's stages in an all-reduce; READY: it is about to form the process group
+# a worker's stages in an all-reduce; READY: it is about to form the process group
+READY = 1
+DONE = 2
+FAILED = 3
 # upper limit of ``AllReduceAttempt.num_earlier_failures``; leaves room for step numbers up to 2^36 when an attempt is
 # encoded in 64 bits
 _MAX_FAILURES = 1 << 16
@@ -62,7 +65,8 @@ def check_can_form_group(
 def has_succeeded(attempt: AllReduceAttempt, stages: IntColumn, is_lost: Callable[[int], bool]) -> bool | Waiting:
     """Returns whether all workers of the all-reduce have the average, or Waiting if that is not known yet.
     ``is_lost(worker)``: True if the worker's process has died."""
-    done, next_attempt = attempt.encode_stage(DONE), AllReduceAttempt(attempt.allreduce_id + 1, 0, ()).encode_stage(0)
+    done = attempt.encode_stage(DONE)
+    next_attempt = AllReduceAttempt(attempt.allreduce_id + 1, 0, ()).encode_stage(0)
     waiting: Waiting | None = None
     for worker in attempt.members:
         # check for death before reading the worker's status: a dead worker's status cannot change

@@ -16,7 +16,10 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-WORKERS, SERVERS, STALENESS_BOUND, LOCAL_STEPS = "workers", "servers", "bound", "local_steps"
+WORKERS = "workers"
+SERVERS = "servers"
+STALENESS_BOUND = "bound"
+LOCAL_STEPS = "local_steps"
 MIN_SPEEDUP = 1.1  # the speed-up that a change must bring to be kept; `paceline plan` uses the same factor
 COOLDOWN_WINDOWS = 3
 _IDLE_CORE_TOLERANCE = 0.2  # a core counts as idle if at most this fraction of it is used
@@ -111,7 +114,8 @@ class AutotunePolicy:
     def _start_trial_or_freeze(self, change: SettingChange, speed: float) -> SettingChange:
         direction = 1 if change.new_value > change.old_value else -1
         self._expected_value_by_setting[change.setting] = change.new_value
-        self._cooldown_windows_left, self._previous_window = COOLDOWN_WINDOWS, None
+        self._cooldown_windows_left = COOLDOWN_WINDOWS
+        self._previous_window = None
         if self._first_direction_by_setting.setdefault(change.setting, direction) == direction:
             self._change_on_trial = (change, speed)
         else:
@@ -127,7 +131,8 @@ def _suggest_workers(value: int, window: MeasuredWindow) -> tuple[int, str]:
     more = value + min(int(window.idle_cores + _IDLE_CORE_TOLERANCE), value)
     if more >= MIN_SPEEDUP * value:
         return more, f"{window.idle_cores:.1f} cores are idle"
-    fewer, waiting = max(round(min(window.available_cores, value)), value // 2, 1), window.time_fraction("waiting_s")
+    fewer = max(round(min(window.available_cores, value)), value // 2, 1)
+    waiting = window.time_fraction("waiting_s")
     if fewer < value and fewer >= MIN_SPEEDUP * value * (1 - waiting):
         why = f"and wait for each other {_format_percent(waiting)} of their time"
         return fewer, f"{value} workers share {window.available_cores:.1f} cores, {why}"

@@ -75,7 +75,8 @@ class BatchClaims:
     """
 
     def __init__(self, words: SharedInts, workers: int) -> None:
-        self._shared_words, self._batch_records_offset = words, _HEADER_WORDS + _RECORD_WORDS * workers
+        self._shared_words = words
+        self._batch_records_offset = _HEADER_WORDS + _RECORD_WORDS * workers
 
     def next_batch(self, step: OpenStep, worker: int, members: Sequence[int]) -> int | Waiting | None:
         """Returns the batch that ``worker`` should claim, Waiting if it has none now, or None if no batch is left."""
@@ -183,12 +184,11 @@ class BatchClaims:
     def mark_stored(self, step: OpenStep, batch: int, vote: AuditVote, settings_hash: int) -> None:
         """Records that the batch's gradient is in shared memory. ``vote``: the worker that computed it, and its hash.
         ``settings_hash``: a hash of the hyper-parameters."""
-        words, start = self._shared_words, self._batch_records_offset + _RECORD_WORDS * batch
-        words[start + _STORING_WORKER], words[start + _DIGEST], words[start + _SETTINGS_HASH] = (
-            vote.worker,
-            vote.gradient_hash,
-            settings_hash,
-        )
+        words = self._shared_words
+        start = self._batch_records_offset + _RECORD_WORDS * batch
+        words[start + _STORING_WORKER] = vote.worker
+        words[start + _DIGEST] = vote.gradient_hash
+        words[start + _SETTINGS_HASH] = settings_hash
         words[start + _STORED_STEP] = step.step_id
 
     def have_same_hyperparameters(self, step: OpenStep) -> bool:
@@ -215,7 +215,8 @@ class BatchClaims:
     def add_audit_vote(self, step: OpenStep, vote: AuditVote) -> list[int]:
         """Records a worker's gradient hash for the audited batch. Returns the workers whose gradients this proves
         wrong. Call it after ``mark_stored``."""
-        words, earlier_votes = self._shared_words, self.audit_votes(step)
+        words = self._shared_words
+        earlier_votes = self.audit_votes(step)
         if len(earlier_votes) == MAX_VOTES or audit.agreed_digest(earlier_votes) is not None or self.is_complete(step):
             return []
         faulty = audit.faulty_workers([*earlier_votes, vote])

@@ -66,10 +66,12 @@ class Coordinator:
     def __init__(self, workers: int, servers: int, *, restarts: int = 0, min_workers: int | None = None) -> None:
         self.desired_num_workers = workers
         self._server_scaler = ServerScaler(servers, restarts)
-        self._max_restarts, self._min_workers = restarts, min_workers
+        self._max_restarts = restarts
+        self._min_workers = min_workers
         self.party_names: Sequence[str] = ()  # data owners (vertical federated learning) whose processes run here
         self.stop_reason = ""  # why training has ended; empty while training continues
-        self._has_failed = self._is_interrupt_requested = False
+        self._has_failed = False
+        self._is_interrupt_requested = False
         self._workers = {rank: _WorkerStatus() for rank in range(workers)}
         # Data owner -> how many times in a row its process has died.
         self._consecutive_deaths_by_party: dict[int, int] = {}
@@ -153,7 +155,8 @@ class Coordinator:
             case messages.StepMetrics():
                 worker.num_step_reports += 1
                 if worker.has_made_progress:
-                    was_replaced, worker.consecutive_deaths = worker.consecutive_deaths > 0, 0
+                    was_replaced = worker.consecutive_deaths > 0
+                    worker.consecutive_deaths = 0
                     self._server_scaler.consecutive_deaths_by_server.clear()
                     self._consecutive_deaths_by_party.clear()
                     return [ShowMessage("back", f"worker {rank} trains again", "worker", rank)] if was_replaced else []
@@ -173,7 +176,8 @@ class Coordinator:
                     *self._fail_if_collective_deadlocked(),
                 ]
             case messages.TrainingEnded(reason=reason):
-                is_first, by_user = not self.stop_reason, reason == messages.INTERRUPTED
+                is_first = not self.stop_reason
+                by_user = reason == messages.INTERRUPTED
                 if is_first or by_user:
                     self.stop_reason = reason
                 if is_first and not by_user:  # after Ctrl-C, the user has already seen a message
@@ -205,7 +209,8 @@ class Coordinator:
             ):
                 return self._fail_if_collective_deadlocked()
         del self._pending_collectives[collective_id]
-        first = self._allocated_collectives[collective_id] = requests[min(requests)]
+        first = requests[min(requests)]
+        self._allocated_collectives[collective_id] = first
         for other, request in sorted(requests.items()):
             if request.kind != first.kind:
                 return self._fail_run("worker", other, _collective_kind_failure(other, request, first))
@@ -225,7 +230,8 @@ class Coordinator:
         if not self._pending_collectives or not self._finished_workers:
             return []
         _, requests = min(self._pending_collectives.items())
-        waiting, missing = min(requests), min(self._finished_workers)
+        waiting = min(requests)
+        missing = min(self._finished_workers)
         what = (
             f"worker {missing} has finished, but worker {waiting} waits for it in "
             f"{_format_collective_call(requests[waiting])}"
@@ -275,12 +281,14 @@ class Coordinator:
             # a worker on another host was lost; its host may come back
             is_remote = worker.failure is not None and worker.failure.error_class == "WorkersLost"
             outcome = "its place is kept" if is_remote else "another takes its place"
-            failure, worker.failure = worker.failure or death, None
+            failure = worker.failure or death
+            worker.failure = None
             is_reported = failure.what.partition(" raised ")[2] in self._seen_exception_texts
             return self._replace_or_drop_worker(
                 rank, worker, f"worker {rank} has ended" if is_reported else failure.what, failure, outcome
             )
-        worker.is_joining, worker.process_exited = False, True
+        worker.is_joining = False
+        worker.process_exited = True
         if self._has_failed:
             return []
         if exit_event.status not in (0, -9):  # SIGKILL (-9) is not an error here: the script had already ended
@@ -355,9 +363,8 @@ class Coordinator:
         if exit_event.status == 0 or self._has_failed or self._have_all_workers_exited:
             return []
         death = _death_failure(f"party {self.party_names[exit_event.rank]}", exit_event)
-        deaths = self._consecutive_deaths_by_party[exit_event.rank] = (
-            self._consecutive_deaths_by_party.get(exit_event.rank, 0) + 1
-        )
+        deaths = self._consecutive_deaths_by_party.get(exit_event.rank, 0) + 1
+        self._consecutive_deaths_by_party[exit_event.rank] = deaths
         if deaths > self._max_restarts:
             return self._fail_by_death("party", exit_event.rank, death)
         return replacement_effects("party", exit_event.rank, death.what)

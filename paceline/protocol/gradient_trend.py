@@ -14,11 +14,14 @@ from typing import NamedTuple
 TREND_WINDOW = 5
 # A gradient explodes if its norm is GROWTH_RATIO times the model's typical norm, and is predicted to reach
 # EXPLODED_RATIO times.
-GROWTH_RATIO, EXPLODED_RATIO = 10.0, 1000.0
+GROWTH_RATIO = 10.0
+EXPLODED_RATIO = 1000.0
 # A gradient vanishes if its norm, divided by the largest layer's, is below SMALL_RATIO and predicted to fall below
 # VANISHED_RATIO.
-SMALL_RATIO, VANISHED_RATIO = 1e-4, 1e-6
-_MIN_NORM, _MAX_NORM = 1e-30, 1e30
+SMALL_RATIO = 1e-4
+VANISHED_RATIO = 1e-6
+_MIN_NORM = 1e-30
+_MAX_NORM = 1e30
 
 
 class UnstableLayer(NamedTuple):
@@ -40,7 +43,8 @@ def find_unstable_layer(history: Sequence[Mapping[str, float | None]]) -> Unstab
     if len(history) < TREND_WINDOW:
         return None
     largest = [max(map(_clamp_norm, layer_norms.values()), default=_MIN_NORM) for layer_norms in history]
-    typical, recent = median(largest), list(history)[-TREND_WINDOW:]
+    typical = median(largest)
+    recent = list(history)[-TREND_WINDOW:]
     candidates = []
     for layer in history[-1]:
         if not all(layer in layer_norms for layer_norms in recent):
@@ -64,7 +68,8 @@ def _clamp_norm(norm: float | None) -> float:
 def _fit_exponential_trend(values: Sequence[float]) -> tuple[float, float]:
     """Fits an exponential curve to ``values``. Returns the fitted last value, and the prediction for ``len(values)``
     measurements later."""
-    logs, middle = [math.log(value) for value in values], (len(values) - 1) / 2
+    logs = [math.log(value) for value in values]
+    middle = (len(values) - 1) / 2
     slope = sum((index - middle) * log for index, log in enumerate(logs)) / sum(
         (index - middle) ** 2 for index in range(len(logs))
     )

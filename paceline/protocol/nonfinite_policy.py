@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from enum import Enum
 
-MAX_CONSECUTIVE, HISTORY_LENGTH = 3, 16
+MAX_CONSECUTIVE = 3
+HISTORY_LENGTH = 16
 
 
 class NonfiniteAction(Enum):

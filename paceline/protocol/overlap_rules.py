@@ -17,7 +17,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-_FINAL_FLAG, _STARTED_FLAG = 1, 2
+_FINAL_FLAG = 1
+_STARTED_FLAG = 2
 
 
 @dataclass(frozen=True, slots=True)

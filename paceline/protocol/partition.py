@@ -47,9 +47,11 @@ def partition(
     shards: list[list[ParamSlice]] = [[] for _ in range(num_shards)]
     num_units = sum(padded_size(size) for size in sizes) // ALIGN
     ends = [num_units * (shard_index + 1) // num_shards * ALIGN for shard_index in range(num_shards)]
-    shard_index, offset = 0, 0
+    shard_index = 0
+    offset = 0
     for param, size in enumerate(sizes):
-        start, stop = 0, padded_size(size)
+        start = 0
+        stop = padded_size(size)
         alignment = alignments[param] if alignments else ALIGN
         while start < stop:
             while offset + start >= ends[shard_index]:

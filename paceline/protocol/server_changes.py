@@ -11,7 +11,9 @@ class ServerScaler:
     update the parameters. A dead server is replaced, up to ``restarts`` times in a row."""
 
     def __init__(self, count: int, restarts: int) -> None:
-        self.desired_count = self._num_active = self._announced_rank_limit = count
+        self.desired_count = count
+        self._num_active = count
+        self._announced_rank_limit = count
         self._group_version = 0  # how many times the set of active servers has changed
         # Server -> how many times it has died since the workers last finished a step.
         self.consecutive_deaths_by_server: dict[int, int] = {}
@@ -86,7 +88,8 @@ class ServerScaler:
         if (num_active, rank_limit) == (self._num_active, self._announced_rank_limit):
             return []
         self._group_version += num_active != self._num_active
-        self._num_active, self._announced_rank_limit = num_active, rank_limit
+        self._num_active = num_active
+        self._announced_rank_limit = rank_limit
         return [SetServerGroup(encode_server_group(self._group_version, num_active), rank_limit)]
 
 

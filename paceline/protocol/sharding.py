@@ -125,10 +125,8 @@ def check_resharded_batches(worker: int, run_state: sync_steps.RunStateView) -> 
 def needs_reshard(loader: int, epoch: int, run_state: sync_steps.RunStateView) -> bool | sync_steps.Waiting:
     """True if the remaining batches of epoch ``epoch`` must be divided again, since a worker was lost. False if the
     epoch is over. Call it while holding the run's lock."""
-    finished_epochs, has_lost_worker = (
-        run_state.finished_epochs(loader),
-        run_state.needs_reshard[sync_steps.epoch_slot(loader, epoch - 1)] != 0,
-    )
+    finished_epochs = run_state.finished_epochs(loader)
+    has_lost_worker = run_state.needs_reshard[sync_steps.epoch_slot(loader, epoch - 1)] != 0
     for worker in range(run_state.rank_limit):
         if run_state.worker_state[worker] == sync_steps.EXITED or is_at_end_of_shard(worker, loader, epoch, run_state):
             continue

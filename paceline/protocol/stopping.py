@@ -40,7 +40,8 @@ class StopRules:
             return f"loss {loss:.6g} reached {self.target_loss:g}"
         if self.patience is not None:
             if loss < self.best_loss:
-                self.best_loss, self.num_checks_without_improvement = loss, 0
+                self.best_loss = loss
+                self.num_checks_without_improvement = 0
             else:
                 self.num_checks_without_improvement += 1
                 if self.num_checks_without_improvement >= self.patience:

@@ -13,7 +13,8 @@ import msgspec
 from paceline.protocol.messages import NonNegativeInt
 
 # How a loader's stream is read, as the run's state has it. 0: no worker has wrapped the loader yet.
-READ_WHOLE, READ_BY_SHARD = 1, 2
+READ_WHOLE = 1
+READ_BY_SHARD = 2
 MAX_READERS = 1024
 
 

@@ -46,7 +46,10 @@ from typing import Protocol, TypeAlias
 
 IntColumn: TypeAlias = "Sequence[int] | memoryview[int]"
 
-ALIVE, EXITED, RESTARTING = 0, 1, 2  # the worker runs, has ended, or has died and will be replaced
+# the worker runs, has ended, or has died and will be replaced
+ALIVE = 0
+EXITED = 1
+RESTARTING = 2
 NEVER_STEP = 2**63 - 1  # stored as a dead worker's next step: a step number that is never reached
 # The i-th gradient norm (from 1) that is computed in step r has number r * NORM_IDS_PER_STEP + i.
 NORM_IDS_PER_STEP = 1 << 10
@@ -56,11 +59,14 @@ UNSYNCED = 2  # a value of ``RunState.loader_evaluated``: each worker reads this
 # value is the loader's index + 1, plus flags. GOT_NO_BATCH: the worker got no batch. AWAITS_LEASES: other workers may
 # still give back unused batches. AWAITS_RESHARD: a lost worker's batches may still be redistributed.
 NOT_WAITING = 0
-GOT_NO_BATCH, AWAITS_LEASES, AWAITS_RESHARD = 1 << 32, 1 << 33, 1 << 34
+GOT_NO_BATCH = 1 << 32
+AWAITS_LEASES = 1 << 33
+AWAITS_RESHARD = 1 << 34
 # Two more values of ``RunState.wait_state``. AWAITS_FINAL_AVERAGE: the worker has no batch left, and waits to average
 # the last local steps (``--pace local``). AWAITS_QUORUM + i: waits until enough workers have a gradient for optimizer i
 # (``--pace quorum``).
-AWAITS_FINAL_AVERAGE, AWAITS_QUORUM = 1 << 62, 1 << 63
+AWAITS_FINAL_AVERAGE = 1 << 62
+AWAITS_QUORUM = 1 << 63
 
 
 class RunStateView(Protocol):
@@ -138,7 +144,8 @@ def find_contributors(
     """
     current_step = sync_id if step is None else step
     while True:
-        num_exclusions, snapshot = run_state.num_exclusions[0], list(pushed_steps)
+        num_exclusions = run_state.num_exclusions[0]
+        snapshot = list(pushed_steps)
         contributors = tuple(worker for worker in range(run_state.rank_limit) if snapshot[worker] >= sync_id)
         for worker in range(run_state.rank_limit):
             is_missing = snapshot[worker] < sync_id and (

@@ -27,13 +27,20 @@ from paceline.protocol.server_group import encode_server_group, server_group_siz
 # 64-bit integers in shared memory, or a list in a test.
 SharedInts: TypeAlias = "MutableSequence[int] | memoryview[int]"
 
-STEP, COPY, LOAD, SAVE = 1, 2, 3, 4
+STEP = 1
+COPY = 2
+LOAD = 3
+SAVE = 4
 RING_SIZE = 2 * MAX_WORKERS
 _MASK_WORDS = MAX_WORKERS // 64  # a set of workers is a bit mask of this many 64-bit words
 _HEADER_WORDS = 16
 _ENTRY_WORDS = 8
 _LAST_ENTRY_WORDS = 4  # a ``WorkerLastLogEntry`` is stored in this many 64-bit words
-_LAST_APPENDED, _VERSION, _LAST_LOAD, _LAST_PUBLISHED, _READY_MASK = 0, 1, 2, 3, 4
+_LAST_APPENDED = 0
+_VERSION = 1
+_LAST_LOAD = 2
+_LAST_PUBLISHED = 3
+_READY_MASK = 4
 _SERVER_GROUP = 8
 
 
@@ -76,7 +83,8 @@ class UpdateLog:
     (core/memory/journal.py)."""
 
     def __init__(self, words: SharedInts, workers: int, journaled: SharedInts | None = None) -> None:
-        self.words, self._max_workers = words, workers
+        self.words = words
+        self._max_workers = workers
         self._journaled_words = words if journaled is None else journaled
         self._worker_last_entries_offset = _HEADER_WORDS + RING_SIZE * _ENTRY_WORDS
 
@@ -111,21 +119,22 @@ class UpdateLog:
     def append(
         self, kind: int, author_rank: int, members: Sequence[int], staleness: int = 0, server_group: int = 0
     ) -> LogEntry:
-        words, journaled = self.words, self._journaled_words
+        words = self.words
+        journaled = self._journaled_words
         seq = words[_LAST_APPENDED] + 1
         version = words[_VERSION] + (kind == STEP)
         start = _entry_offset(seq)
-        words[start], words[start + 1], words[start + 2], words[start + 3] = (
-            kind | server_group << 8,
-            author_rank,
-            version,
-            staleness,
-        )
+        words[start] = kind | server_group << 8
+        words[start + 1] = author_rank
+        words[start + 2] = version
+        words[start + 3] = staleness
         for index, mask in enumerate(ranks_to_masks(members, _MASK_WORDS), start + 4):
             words[index] = mask
         for member in members:
             offset = self._worker_last_entries_offset + member * _LAST_ENTRY_WORDS
-            journaled[offset + 1], journaled[offset + 2], journaled[offset + 3] = version, author_rank, len(members)
+            journaled[offset + 1] = version
+            journaled[offset + 2] = author_rank
+            journaled[offset + 3] = len(members)
             journaled[offset] = seq
         journaled[_VERSION] = version
         if server_group_size(server_group) != server_group_size(words[_SERVER_GROUP]):
@@ -141,8 +150,12 @@ class UpdateLog:
 
     def read_entry(self, seq: int) -> LogEntry:
         """Returns log entry ``seq``. Only the last RING_SIZE entries are stored."""
-        words, start = self.words, _entry_offset(seq)
-        kind, author_rank, version, staleness = words[start], words[start + 1], words[start + 2], words[start + 3]
+        words = self.words
+        start = _entry_offset(seq)
+        kind = words[start]
+        author_rank = words[start + 1]
+        version = words[start + 2]
+        staleness = words[start + 3]
         return LogEntry(seq, kind & 0xFF, author_rank, version, staleness, self._read_worker_set(start + 4), kind >> 8)
 
     def last_entry_of_worker(self, worker: int) -> WorkerLastLogEntry:

@@ -164,10 +164,8 @@ def _is_clearly_faster(faster: Sequence[float], slower: Sequence[float]) -> bool
 def list_caveats(comparison: RunComparison) -> list[str]:
     """Returns caveats to print below the comparison table, such as that all seeds gave the same losses."""
     runs = [curve.run for curves in comparison.curves_by_config.values() for curve in curves]
-    infos, batches_per_step = (
-        [run.info for run in runs if run.info],
-        {run.read_setting("batches_per_step") for run in runs},
-    )
+    infos = [run.info for run in runs if run.info]
+    batches_per_step = {run.read_setting("batches_per_step") for run in runs}
     caveats = []
     if batches_per_step != {None}:
         if len(batches_per_step) == 1 and len({info.workers for info in infos}) > 1:
@@ -196,7 +194,8 @@ def _group_runs_by_config(runs: Sequence[RunDirectoryContents]) -> dict[str, lis
         key for run_settings in settings for key in run_settings if key not in (*_PER_RUN_SETTINGS, "pace", "assign")
     )
     differing = [key for key in keys if any(run_settings.get(key) != settings[0].get(key) for run_settings in settings)]
-    groups, seeds = dict[str, list[int]](), set[tuple[str, object]]()
+    groups = dict[str, list[int]]()
+    seeds = set[tuple[str, object]]()
     for index, run_settings in enumerate(settings):
         name = ", ".join(
             [str(run_settings.get("pace")), *(_format_setting(key, run_settings.get(key)) for key in differing)]

@@ -31,15 +31,18 @@ class LineFollower(Generic[T]):
     """Reads the records that were appended to a JSON Lines file. Skips damaged lines; a missing file is empty."""
 
     def __init__(self, path: Path, record_type: Any) -> None:
-        self._path, self._decoder = path, msgspec.json.Decoder(record_type)
-        self._offset, self._last_bytes = 0, b""
+        self._path = path
+        self._decoder = msgspec.json.Decoder(record_type)
+        self._offset = 0
+        self._last_bytes = b""
 
     def rewind_if_rewritten(self) -> bool:
         """Starts over and returns True if the lines read last are gone, as after a resume from an earlier step."""
         with suppress(OSError), self._path.open("rb") as file:
             file.seek(self._offset - len(self._last_bytes))
             if file.read(len(self._last_bytes)) != self._last_bytes:
-                self._offset, self._last_bytes = 0, b""
+                self._offset = 0
+                self._last_bytes = b""
                 return True
         return False
 
@@ -48,7 +51,8 @@ class LineFollower(Generic[T]):
         with suppress(OSError), self._path.open("rb") as file:
             file.seek(self._offset)
             while (block := file.read(_BLOCK_BYTES) + file.readline()) and (size := block.rfind(b"\n") + 1):
-                self._offset, self._last_bytes = self._offset + size, block[max(0, size - _OVERLAP_BYTES) : size]
+                self._offset += size
+                self._last_bytes = block[max(0, size - _OVERLAP_BYTES) : size]
                 yield self._decode(block[:size])
                 if size < len(block):
                     return
@@ -94,7 +98,8 @@ class MetricCurves:
     def __init__(self) -> None:
         self.logged = defaultdict[str, BinnedCurve](BinnedCurve)
         self.measured = defaultdict[str, BinnedCurve](BinnedCurve)
-        self.last_step = self.last_time_s = 0.0
+        self.last_step = 0.0
+        self.last_time_s = 0.0
 
     def add(self, lines: list[MetricLine], *, follows_gap: bool = False) -> None:
         """Adds consecutive lines. ``follows_gap``: lines before these were left out."""
@@ -102,15 +107,19 @@ class MetricCurves:
             return
         names = [name for name in MetricLine.__struct_fields__ if name not in ("values", "gradients")]
         columns = {name: np.array(list(map(attrgetter(name), lines)), dtype=float) for name in names}
-        step, time_s, loss = columns.pop("step"), columns.pop("time_s"), columns.pop("loss")
+        step = columns.pop("step")
+        time_s = columns.pop("time_s")
+        loss = columns.pop("loss")
         busy_s = columns["computing_s"] + columns["waiting_s"] + columns["exchanging_s"]
         # Time between steps includes validation and restarts. Late reports of a step may have an earlier time.
         clock_s = np.maximum.accumulate(np.append(self.last_time_s, time_s))
         columns["duration_s"] = np.diff(clock_s)
         if follows_gap or not self.last_step:
             columns["duration_s"][0] = busy_s[0]
-        self.last_step, self.last_time_s = float(step[-1]), float(clock_s[-1])
-        is_step, has_loss = (busy_s > 0) | (columns["samples"] > 0), np.isfinite(loss)
+        self.last_step = float(step[-1])
+        self.last_time_s = float(clock_s[-1])
+        is_step = (busy_s > 0) | (columns["samples"] > 0)
+        has_loss = np.isfinite(loss)
         for name, column in columns.items():
             self.measured[name].add(step[is_step], time_s[is_step], column[is_step])
         for name, selected in (("loss", has_loss & is_step), ("loss after each epoch", has_loss & ~is_step)):

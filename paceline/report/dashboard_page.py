@@ -58,7 +58,8 @@ class RunFollower:
         self._directory = directory.resolve()
         self._metric_lines = LineFollower[MetricLine](self._directory / "metrics.jsonl", MetricLine)
         self._event_lines = LineFollower[LoggedEvent](self._directory / "events.jsonl", LoggedEvent)
-        self._curves, self._events = MetricCurves(), list[LoggedEvent]()
+        self._curves = MetricCurves()
+        self._events = list[LoggedEvent]()
 
     def read(self, *, allow_preview: bool = False) -> dict[str, Any]:
         """Returns what the page shows of the run. With ``allow_preview``, only samples a large unread metrics.jsonl."""

@@ -19,11 +19,13 @@ _LOOPBACK_HOST = re.compile(r"(localhost|127\.0\.0\.1|\[::1\])(:\d+)?", re.IGNOR
 class DashboardServer(ThreadingTCPServer):
     """Listens on 127.0.0.1; port 0 picks a free one. Raises OSError. Reads the runs only when a browser asks."""
 
-    allow_reuse_address = daemon_threads = True
+    allow_reuse_address = True
+    daemon_threads = True
 
     def __init__(self, page: DashboardPage, port: int) -> None:
         super().__init__(("127.0.0.1", port), _DashboardRequestHandler)
-        self.page, self.page_lock = page, threading.Lock()
+        self.page = page
+        self.page_lock = threading.Lock()
         self.url = f"http://127.0.0.1:{self.server_address[1]}/"
 
 

@@ -33,7 +33,8 @@ def build_timeline(
     """
     launches = list(_split_at_restarts(map(_checkpoint_as_notice, events)))
     starts_s = [launch[0].time_s if launch and _is_resume(launch[0]) else 0.0 for launch in launches]
-    spans, notices = list[TimelineSpan](), list[Notice]()
+    spans = list[TimelineSpan]()
+    notices = list[Notice]()
     for index, (launch, start_s) in enumerate(zip(launches, starts_s, strict=True)):
         stop_s = min(starts_s[index + 1 :], default=max([last_step_s, *(event.time_s for event in launch)]))
         spans += _launch_spans(launch, info, start_s, stop_s)

@@ -54,7 +54,8 @@ def read_metric_series(path: Path, max_bins: int = MAX_BINS) -> BinnedMetricSeri
     starts = steps[:: max(1, math.ceil(len(steps) / max_bins))]
     if not len(starts):
         return BinnedMetricSeries(*[step] * len(BinnedMetricSeries._fields))
-    has_loss, ends = np.isfinite(loss), np.append(starts[1:], len(step)) - 1
+    has_loss = np.isfinite(loss)
+    ends = np.append(starts[1:], len(step)) - 1
     return BinnedMetricSeries(
         step[ends],
         np.add.reduceat(has_loss.astype(float), starts),
@@ -82,7 +83,9 @@ def smooth_series(values: FloatColumn) -> FloatColumn:
     """Returns an exponential moving average over 2 % of the series. Averages in both directions, to avoid lag."""
     decay = 1.0 - 1.0 / max(1.0, 0.02 * len(values))
     for _ in range(2):
-        mean, weight, means = 0.0, 0.0, []
+        mean = 0.0
+        weight = 0.0
+        means = []
         for value in values:
             mean = decay * mean + (1.0 - decay) * value
             weight = decay * weight + (1.0 - decay)
@@ -97,7 +100,8 @@ def final_loss(series: BinnedMetricSeries) -> float:
     Returns NaN if the loss became NaN or infinite. metrics.jsonl omits such losses, so they are inferred: the run ends
     with more steps without a loss than it ever had in a row before.
     """
-    step, loss_count = series.step, series.loss_count
+    step = series.step
+    loss_count = series.loss_count
     is_final_bin = (loss_count > 0) & (step > step[-1] - (step[-1] - step[0] + 1) // 20)
     if not is_final_bin.any():
         steps_with_loss = step[loss_count > 0]

@@ -23,7 +23,9 @@ if TYPE_CHECKING:
 
     from paceline.report.comparison import RunComparison
 
-TEXT_COLOR, GREY, LINE_COLOR = "#22272e", "#7a828c", "#1f5fa8"
+TEXT_COLOR = "#22272e"
+GREY = "#7a828c"
+LINE_COLOR = "#1f5fa8"
 EVENT_MARKERS = {"died": ("#d1603d", "v", "a process died"), "resume": ("#3d8b5a", ">", "the run was resumed")}
 ACTIVITY_COLORS = {"computing": "#9dc3a5", "exchanging": "#f0c36d", "waiting": "#d98880"}
 # Line colours of a comparison plot, one for each configuration
@@ -129,7 +131,8 @@ def plot_comparison(comparison: RunComparison, path: Path) -> Path | None:
                     alpha=0.85,
                     label="" if curve_index else _escape_mathtext(name),
                 )
-        bar_start, percentages = 0.0, 100 * np.mean([curve.time_fractions for curve in curves], axis=0)
+        bar_start = 0.0
+        percentages = 100 * np.mean([curve.time_fractions for curve in curves], axis=0)
         for (label, fill), percentage in zip(ACTIVITY_COLORS.items(), percentages, strict=True):
             fraction_axes.barh(
                 _escape_mathtext(name), percentage, left=bar_start, color=fill, label="" if index else label
@@ -220,7 +223,9 @@ def _draw_loss(axes: Axes, series: BinnedMetricSeries) -> None:
 def describe_final_loss(series: BinnedMetricSeries) -> str:
     """Returns the final loss as text, and says how it was computed: as the mean of the last 5 % of the steps, or from
     the last step that logged a loss."""
-    last_step, last_loss_step, loss = series.step[-1], series.step[series.loss_count > 0][-1], final_loss(series)
+    last_step = series.step[-1]
+    last_loss_step = series.step[series.loss_count > 0][-1]
+    loss = final_loss(series)
     if np.isnan(loss):
         return f"no finite loss after step {last_loss_step:,.0f} of {last_step:,.0f}"
     if last_loss_step > last_step - 0.05 * (last_step - series.step[0]):

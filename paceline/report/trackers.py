@@ -91,7 +91,9 @@ def _check_tracker_available(name: str) -> None:
 
 class _BackgroundTracker:
     def __init__(self, name: str, job: Job, argv: Sequence[str]) -> None:
-        self.name, self._job, self._run_directory = name, job, Path()
+        self.name = name
+        self._job = job
+        self._run_directory = Path()
         values = {key: job.setting(key) for key in JOB_KEYS} | {"command": shlex.join(argv)}
         self._job_settings_to_log = {
             key: value if isinstance(value, int | float) else str(value) for key, value in values.items()
@@ -120,7 +122,8 @@ class _BackgroundTracker:
         minute."""
         points: MetricQueue = deque(maxlen=_MAX_BUFFERED_STEPS)
         session: TrackerSession | None = None
-        summary, retry_time_s = None, 0.0
+        summary = None
+        retry_time_s = 0.0
         while summary is None:
             summary = self._wait_for_metrics(points)
             if not points or (summary is None and time.monotonic() < retry_time_s):
@@ -194,7 +197,9 @@ def _open_tensorboard(run: TrackerRunInfo) -> TrackerSession:
 
 
 def _open_wandb(run: TrackerRunInfo) -> TrackerSession:
-    wandb, project, id_path = import_module("wandb"), os.environ.get("WANDB_PROJECT"), run.directory / "wandb.id"
+    wandb = import_module("wandb")
+    project = os.environ.get("WANDB_PROJECT")
+    id_path = run.directory / "wandb.id"
     settings = wandb.setup().settings
     # `wandb sync` overwrites a run that has the same ID. So in offline mode, each resume starts a new W&B run.
     is_offline = settings.mode in ("offline", "dryrun")
@@ -217,7 +222,8 @@ def _open_wandb(run: TrackerRunInfo) -> TrackerSession:
 
 
 def _open_mlflow(run: TrackerRunInfo) -> TrackerSession:
-    mlflow, id_path = import_module("mlflow"), run.directory / "mlflow.id"
+    mlflow = import_module("mlflow")
+    id_path = run.directory / "mlflow.id"
     active_run = mlflow.active_run()  # not None on a retry, if the earlier call failed after `start_run`
     if active_run is None:
         active_run = mlflow.start_run(id_path.read_text() if id_path.exists() else None, run_name=run.directory.name)
@@ -228,7 +234,9 @@ def _open_mlflow(run: TrackerRunInfo) -> TrackerSession:
 
     def log(points: MetricQueue) -> None:
         while points:
-            metrics, steps, timestamp_ms = list[Any](), 0, int(1000 * time.time())
+            metrics = list[Any]()
+            steps = 0
+            timestamp_ms = int(1000 * time.time())
             for step, values in points:
                 if metrics and len(metrics) + len(values) > _MLFLOW_MAX_BATCH_METRICS:
                     break

@@ -34,11 +34,13 @@ _REPLAY_NOTICE = "the script repeats its last steps; what it prints there is lef
 def torchrun_environment(local_rank: int, host_by_rank: Sequence[str]) -> Iterator[None]:
     """Run the script within this block. ``host_by_rank``: empty if unknown; each rank then counts as a host."""
     runtime = _connect_to_run()
-    job, rank = runtime.job, runtime.rank
+    job = runtime.job
+    rank = runtime.rank
     os.environ.update(_environment_variables(job, rank, local_rank, host_by_rank))
     seed_all(job.seed + rank)  # as under torchrun, ranks differ unless the script sets a seed
     files = script_files.current_tracker or script_files.ScriptFileTracker(runtime.directory)
-    worker = contexts.current_worker = DdpWorker(runtime, files, WrappedOptimizer)
+    worker = DdpWorker(runtime, files, WrappedOptimizer)
+    contexts.current_worker = worker
     make_group = partial(RecordedProcessGroup, rank, job.workers, worker.log, worker.average_local_steps)
     install_process_group(make_group, worker.log, insecure=job.insecure)
     patch_distributed_data_parallel(worker)

@@ -30,7 +30,9 @@ class ObjectCollectives:
     """``all_reduce`` is None if the script runs alone. Values are serialized even then, to get the same types."""
 
     def __init__(self, rank: int, all_reduce: AllReduceFn | None, warn: Callable[[str], None]) -> None:
-        self._rank, self._all_reduce, self._warn = rank, all_reduce, warn
+        self._rank = rank
+        self._all_reduce = all_reduce
+        self._warn = warn
 
     def gather(self, values: Sequence[Any]) -> Any:
         by_worker = self._all_gather_values("run.gather", values, max_senders=MAX_WORKERS)

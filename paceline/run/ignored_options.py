@@ -28,7 +28,8 @@ _SINGLE_PROCESS_OPTIONS = (
 def warn_if_launcher_ignores_options(options: Mapping[str, Any], context: ProcessContext) -> None:
     """Warns that options passed to ``paceline.init`` are ignored, if they differ from the running job's settings. Does
     not warn about settings that the user has changed on the command line."""
-    job, default = context.job, Job(name="")
+    job = context.job
+    default = Job(name="")
     ignored = {
         name: value
         for name, value in options.items()
@@ -52,10 +53,8 @@ def warn_options_ignored_standalone(options: Mapping[str, Any], environment: Map
     }
     requested = {name: options.get(name, variables.get(name)) for name in _SINGLE_PROCESS_OPTIONS}
     if ignored := {name: value for name, value in requested.items() if value is not None}:
-        what, why = (
-            f"the script trains without {' and '.join(map(option_name, ignored))}",
-            "started with plain python, it has no options",
-        )
+        what = f"the script trains without {' and '.join(map(option_name, ignored))}"
+        why = "started with plain python, it has no options"
         text = format_warning(what, why=why, fix=f"paceline run --workers 1 {_format_flags(ignored)}")
         sys.stderr.write(f"paceline: {text}\n")
 

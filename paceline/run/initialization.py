@@ -120,20 +120,24 @@ def create_run_for_role(
 
 def _set_up_restart_support(worker: Worker) -> None:
     """Saves the variables of this process's script, and protects the run's files if the script was restarted."""
-    runtime, loops = worker.runtime, worker.script_loops
+    runtime = worker.runtime
+    loops = worker.script_loops
     files = script_files.current_tracker or script_files.ScriptFileTracker(runtime.directory)
     if runtime.job.save_variables:
         loops.script_variables = ScriptVariables(
             runtime, files.logs, loops.discard_gradients, lambda: loops.after_fast_forward_callback()
         )
-    loops.before_loop_callback = runtime.script_state.before_checkpoint_callback = files.logs.flush
+    loops.before_loop_callback = files.logs.flush
+    runtime.script_state.before_checkpoint_callback = loops.before_loop_callback
     if runtime.variable_calls.restart_reason or files.write_protection is not None:
         saved = None if loops.script_variables is None else loops.script_variables.snapshot_to_restore
         _protect_files_during_replay(files.start_write_protection(saved), worker)
 
 
 def _protect_files_during_replay(writes: WriteProtection, worker: Worker) -> None:
-    runtime, loops, variables = worker.runtime, worker.script_loops, worker.script_loops.script_variables
+    runtime = worker.runtime
+    loops = worker.script_loops
+    variables = worker.script_loops.script_variables
 
     def is_replaying() -> bool:
         if variables is not None and variables.snapshot_to_restore is not None:
@@ -143,7 +147,8 @@ def _protect_files_during_replay(writes: WriteProtection, worker: Worker) -> Non
 
     def follow_and_warn() -> None:
         if not writes.update_and_check_active():
-            loops.after_fast_forward_callback, report = writes.update_and_check_active, RestoreReport()
+            loops.after_fast_forward_callback = writes.update_and_check_active
+            report = RestoreReport()
             writes.report_new_files(report)
             if text := report.pop_warning(f"the script of worker {runtime.rank}"):
                 runtime.show_notice(text)
@@ -195,7 +200,8 @@ class FederatedPartyRun(Run):
 
     def wrap(self, *objects: Any, share_parameters: bool = True, count: Callable[[Any], int] | None = None) -> Any:
         """Always raises UsageError: the script should have called ``run.columns`` for this process's table first."""
-        name, seen_tables = self._runtime.name, self._runtime.seen_table_names
+        name = self._runtime.name
+        seen_tables = self._runtime.seen_table_names
         expected_call = f"run.columns({name!r}, ...)" if name else "run.columns"
         if seen_tables:
             raise UsageError(

@@ -74,7 +74,8 @@ def launch(
             why="the first parameter is the worker's rank, as in torch.multiprocessing.spawn",
             fix=f"def {job.name}(rank, ...):",
         ) from None
-    show, directories = wrap_callback_with_trackers(job, watch or print_worker_output, sys.argv), set[str]()
+    show = wrap_callback_with_trackers(job, watch or print_worker_output, sys.argv)
+    directories = set[str]()
 
     def on_record(record: Record) -> None:
         if isinstance(record, Started):

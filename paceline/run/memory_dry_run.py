@@ -64,9 +64,8 @@ def _estimate_memory(config: ProcessConfig) -> MemoryDryRunResult:
     # Warm-up: triggers the imports that the measurement needs, so that their memory can be subtracted.
     with MemoryEstimator(1).fake_parameters_mode():
         nn.Linear(1, 1)(torch.ones(1, 1))
-    run = initialization.current_run = MemoryEstimateRun(
-        job, estimator, Path(config.directory) / "run", _anonymous_rss_bytes() - before_bytes
-    )
+    run = MemoryEstimateRun(job, estimator, Path(config.directory) / "run", _anonymous_rss_bytes() - before_bytes)
+    initialization.current_run = run
     process_context.is_memory_dry_run = True
     seed_all(job.seed)
     try:
@@ -89,7 +88,8 @@ def _estimate_memory(config: ProcessConfig) -> MemoryDryRunResult:
                 incomplete_reason=f"the script raised {what}", traceback=format_user_traceback(error), exit_code=1
             )
         estimator.measure_activations()
-        estimates, line = run.memory_estimates(), format_user_error_location(error)
+        estimates = run.memory_estimates()
+        line = format_user_error_location(error)
         why = "" if isinstance(error, DataDependentOutputException) else f" ({what})"
         until = f"this counts what is needed up to {line}, which" if estimates else line
         return MemoryDryRunResult(estimates, f"{until} reads a value of the model, and a plan has none{why}")
@@ -105,9 +105,12 @@ class MemoryEstimateRun(Run):
     def __init__(self, job: Job, estimator: MemoryEstimator, directory: Path, overhead_bytes: int) -> None:
         super().__init__(None)
         self.models: list[nn.Module] = []
-        self._job, self._estimator, self._output_directory = job, estimator, directory
+        self._job = job
+        self._estimator = estimator
+        self._output_directory = directory
         self._optimizers: list[optim.Optimizer] = []
-        self._estimator_overhead_bytes, self._baseline_rss_bytes = overhead_bytes, 0
+        self._estimator_overhead_bytes = overhead_bytes
+        self._baseline_rss_bytes = 0
 
     @property
     def num_workers(self) -> int:
@@ -134,7 +137,8 @@ class MemoryEstimateRun(Run):
 
     def memory_estimates(self) -> tuple[MemoryEstimate, ...]:
         """Returns the memory of each process, and of shared memory; () if the script trains no model."""
-        sparse_param_ids, job = sparse_parameter_ids(self.models), self._job
+        sparse_param_ids = sparse_parameter_ids(self.models)
+        job = self._job
         parameters = {id(p): p for model in self.models for p in model.parameters()}
         parameters |= {
             id(p): p for optimizer in self._optimizers for group in optimizer.param_groups for p in group["params"]
@@ -143,7 +147,8 @@ class MemoryEstimateRun(Run):
         estimates = self._estimator.memory_estimates([p for p in parameters.values() if id(p) not in sparse_param_ids])
         if not estimates:
             return ()
-        shared, local_state_bytes = MemoryEstimate("shared"), 0
+        shared = MemoryEstimate("shared")
+        local_state_bytes = 0
         for optimizer in self._optimizers:
             names = unique_parameter_names(parameters.values(), self.models)
             spec, _ = build_optimizer_spec(optimizer, names, sparse_param_ids, job, job.pace)

@@ -26,7 +26,9 @@ class StdoutSilencer:
         self, is_silenced: Callable[[], bool], notify_user: Callable[[str], None], notice: str = REPLAY_NOTICE
     ) -> None:
         self._original_stdout = sys.stdout
-        self._is_silenced, self._notify_user, self._notice = is_silenced, notify_user, notice
+        self._is_silenced = is_silenced
+        self._notify_user = notify_user
+        self._notice = notice
         self._has_notified_user = False
         sys.stdout = cast("TextIO", self)
 

@@ -372,7 +372,8 @@ class Run:
             self._synced_buffers.append(buffers)
         observe_model(model, self.worker)
         self._unwrapped_check.record_initial_param_hashes(model)
-        worker, job = self.worker, self.worker.job
+        worker = self.worker
+        job = self.worker.job
         has_consecutive_batches = job.assign == "block" or job.data == "own" or job.split_batches
         if worker.runtime.num_workers > 1 and not has_consecutive_batches:
             warn_on_carried_rnn_state(model, lambda: worker.script_loops.num_batches_yielded, self._notify_user)

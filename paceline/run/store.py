@@ -94,7 +94,8 @@ class Store:
             self._dist_optimizer.wait_until_applied()
 
     def _validate_pushed_value(self, name: str, value: torch.Tensor) -> None:
-        parameter, what = self._get_parameter(name), f"push of {name}"
+        parameter = self._get_parameter(name)
+        what = f"push of {name}"
         if not isinstance(value, torch.Tensor):
             raise ConfigError(f"{what} is a {type(value).__name__}; it must be a tensor")
         if value.is_complex() and not parameter.is_complex():

@@ -41,7 +41,8 @@ def all_reduce_mean(arguments: Sequence[Any], weight: Any, all_reduce: AllReduce
     values = [
         replace(value, array=value.array.astype(np.float64)) for value in _flatten_arguments("run.mean", arguments)
     ]
-    weight, local_values = _validate_mean_weight(weight), _pack_ints_and_floats(values)
+    weight = _validate_mean_weight(weight)
+    local_values = _pack_ints_and_floats(values)
     # Avoids 0 * NaN: a value with weight 0 may be NaN, such as the mean loss of no batches.
     weighted = local_values.floats * weight if weight else np.zeros_like(local_values.floats)
     sent = ReduceValues(local_values.integers, np.append(weighted, weight))
@@ -76,13 +77,16 @@ def _flatten_argument(call_name: str, argument: Any) -> _FlattenedValue:
             argument.is_complex() or argument.is_quantized
         ):
             wide = torch.float64 if argument.is_floating_point() else torch.int64
-            array, restore = argument.detach().cpu().to(wide).numpy(), partial(_to_tensor_like, argument)
+            array = argument.detach().cpu().to(wide).numpy()
+            restore = partial(_to_tensor_like, argument)
             type_name = str(argument.dtype).removeprefix("torch.")
         case np.generic() | np.ndarray() if argument.dtype.kind in "biuf":
-            array, restore = np.asarray(argument), partial(_to_array_like, argument)
+            array = np.asarray(argument)
+            restore = partial(_to_array_like, argument)
             type_name = str(argument.dtype)
         case int() | float() if isinstance(argument, float) or -(2**63) <= argument < 2**63:
-            array, restore = np.array(argument), lambda flat: flat[0].item()
+            array = np.array(argument)
+            restore = np.ndarray.item
             type_name = "float" if isinstance(argument, float) else "int"
         case _:
             type_name = f"{argument.dtype} tensor" if isinstance(argument, torch.Tensor) else type(argument).__name__
@@ -123,7 +127,8 @@ def _unflatten_results(values: Sequence[_FlattenedValue], total: ReduceValues) -
     remaining: dict[Any, FlatArray] = {np.dtype(np.int64): total.integers, np.dtype(np.float64): total.floats}
     restored = []
     for value in values:
-        kind, size = value.array.dtype, len(value.array)
+        kind = value.array.dtype
+        size = len(value.array)
         restored.append(value.unflatten(remaining[kind][:size]))
         remaining[kind] = remaining[kind][size:]
     return restored[0] if len(restored) == 1 else tuple(restored)

@@ -74,8 +74,11 @@ class Trainer:
         self._loader = _make_data_loader(data, batch_size)
         self._loss_fn = loss or _default_loss
         self._optimizer = optimizer or optim.AdamW(model.parameters())
-        self._num_workers, self._pace, self._num_epochs = workers, pace, epochs
-        self._on_event, self._job_options = watch, {"name": type(model).__name__.lower(), **options}
+        self._num_workers = workers
+        self._pace = pace
+        self._num_epochs = epochs
+        self._on_event = watch
+        self._job_options = {"name": type(model).__name__.lower(), **options}
 
     def train(self) -> Trained:
         """Trains in worker processes, blocks until they end, and updates ``model``. Raises PacelineError."""

@@ -37,7 +37,8 @@ def load_initial_weights(path: Path, model: nn.Module, model_index: int) -> None
     for name in [name for name, value in model_tensors.items() if _is_private_to_party(value)]:
         tensor: Any = model_tensors.pop(name)
         tensor.home.load_file(file_tensors.pop(name, None))
-    missing, unexpected = model_tensors.keys() - file_tensors.keys(), file_tensors.keys() - model_tensors.keys()
+    missing = model_tensors.keys() - file_tensors.keys()
+    unexpected = file_tensors.keys() - model_tensors.keys()
     if missing or unexpected:
         what = f"{path} does not have {min(missing)}" if missing else f"the model does not have {min(unexpected)}"
         num_more = len(missing or unexpected) - 1
@@ -57,7 +58,8 @@ def load_initial_weights(path: Path, model: nn.Module, model_index: int) -> None
 
 class FinalWeightsFile:
     def __init__(self, path: Path, models: Sequence[nn.Module]) -> None:
-        self._path, self._models = path, models
+        self._path = path
+        self._models = models
         self._buffer_snapshot: dict[int, Tensor] = {}
 
     def snapshot_buffers(self) -> None:

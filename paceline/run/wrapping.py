@@ -54,9 +54,14 @@ class WrappedOptimizer:
         after_step: Callable[[optim.Optimizer], None] = lambda _: None,
     ) -> None:
         """Blocks until every worker has wrapped its optimizer. Calls ``after_step`` after each applied gradient."""
-        outer, (optimizer, *sibling_optimizers) = optimizer, inner_optimizers(optimizer)
-        self._optimizer, self._worker, self._models, self._after_step_callback = optimizer, worker, models, after_step
-        self._original_step, self._optimizer_index = optimizer.step, len(worker.dist_optimizers)
+        outer = optimizer
+        (optimizer, *sibling_optimizers) = inner_optimizers(optimizer)
+        self._optimizer = optimizer
+        self._worker = worker
+        self._models = models
+        self._after_step_callback = after_step
+        self._original_step = optimizer.step
+        self._optimizer_index = len(worker.dist_optimizers)
         self.dist_optimizer = self._register_with_worker()
         self._gradient_norm_meter = GradientNormMeter(worker.job.watch_gradients)
         self._lr_range_test = LrRangeTest()
@@ -81,9 +86,12 @@ class WrappedOptimizer:
         """Shares the optimizer's parameters with the other workers. All workers must make this call at the same line of
         the script. ``replaces``: the optimizer's index among the wrapped optimizers, if its parameters were shared
         before."""
-        optimizer, worker, models = self._optimizer, self._worker, self._models
+        optimizer = self._optimizer
+        worker = self._worker
+        models = self._models
         all_parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
-        names, sparse_param_ids = unique_parameter_names(all_parameters, models), sparse_parameter_ids(models)
+        names = unique_parameter_names(all_parameters, models)
+        sparse_param_ids = sparse_parameter_ids(models)
         dist_optimizer = worker.register_optimizer(optimizer, names, sparse_param_ids, replaces=replaces)
         trained = {id(parameter) for parameter in dist_optimizer.parameters}
         self._frozen_parameters = [parameter for parameter in all_parameters if id(parameter) not in trained]

@@ -31,7 +31,8 @@ def reserve_proxy_ports(host: str, job: Job) -> list[socket.socket]:
     """Reserves a port for each worker that the run may have, then one for each remote server, until the sockets are
     closed. The ports count up from the job's port; if that is 0, any free ports are used. With ``--hosts`` the job's
     port is the shared one, and the reserved ports only number the listeners behind it. Raises HostError."""
-    count, first = job.worker_limit + len(job.servers_elsewhere), 0 if job.hosts else job.port
+    count = job.worker_limit + len(job.servers_elsewhere)
+    first = 0 if job.hosts else job.port
     return [reserve_port(host, first + candidate if first else 0) for candidate in range(count)]
 
 

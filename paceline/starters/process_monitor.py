@@ -26,9 +26,13 @@ class ProcessMonitor(threading.Thread):
 
     def __init__(self, starter: Starter, launcher: LauncherClient, report_fd: int, num_stages: int) -> None:
         super().__init__(name="paceline-supervisor", daemon=True)
-        self._starter, self._launcher, self._num_stages = starter, launcher, num_stages
-        self._report_fd, self._partial_report = report_fd, b""
-        self._awaited, self._ever_connected = set[ProcessId](), set[ProcessId]()
+        self._starter = starter
+        self._launcher = launcher
+        self._num_stages = num_stages
+        self._report_fd = report_fd
+        self._partial_report = b""
+        self._awaited = set[ProcessId]()
+        self._ever_connected = set[ProcessId]()
         self._num_failed_starts = Counter[ProcessId]()
         self._retry_time_s_by_process = dict[ProcessId, float]()
         self._is_closed = threading.Event()
@@ -74,7 +78,8 @@ class ProcessMonitor(threading.Thread):
             (self._starter.start if state == STATE_WAITING else self._starter.stop)(process._replace(stage=stage))
 
     def _on_process_ended(self, ended: ProcessEnded) -> PacelineError | None:
-        process, why = ended.process, f"exit code {ended.exit_code}; its last output: {ended.last_output}"
+        process = ended.process
+        why = f"exit code {ended.exit_code}; its last output: {ended.last_output}"
         if process.stage and ended.exit_code < 0:
             return WorkersLost(f"{process} was lost", why=why)
         if process.stage and ended.exit_code > 0:

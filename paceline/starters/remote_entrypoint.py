@@ -126,7 +126,8 @@ def _init_threads_seed_device(task: RemoteProcessTask, seed: int) -> None:
 
 
 def _pipeline_stage_config(task: RemoteProcessTask, key: JobKey | None) -> StageConfig:
-    local_address, store = local_address_for_peer(task.endpoint.host), _connect_tcp_store(task)
+    local_address = local_address_for_peer(task.endpoint.host)
+    store = _connect_tcp_store(task)
     return StageConfig(
         task.rank,
         task.num_workers,

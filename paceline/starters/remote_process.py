@@ -119,9 +119,13 @@ class WorkerExitHandler:
     ) -> None:
         """``sigterm_delay_s``: seconds from a SIGTERM until the coordinator is asked to stop the run; None: SIGTERM
         ends only this process. ``may_be_restarted``: a SIGTERM may mean that the launcher restarts the process."""
-        self._worker, self._coordinator, self._may_be_restarted = worker, coordinator, may_be_restarted
+        self._worker = worker
+        self._coordinator = coordinator
+        self._may_be_restarted = may_be_restarted
         self._sigterm_delay_s = sigterm_delay_s
-        self._interrupt_counter, self._has_received_sigterm, self._worker_pid = InterruptCounter(), False, os.getpid()
+        self._interrupt_counter = InterruptCounter()
+        self._has_received_sigterm = False
+        self._worker_pid = os.getpid()
         self._exit_code = 0
 
     def install(self) -> None:

@@ -48,8 +48,13 @@ class Supervisor:
         files: FileSnapshot,
         directory: Path | None = None,
     ) -> None:
-        self._starter, self._job, self._program, self._argv, self._files = starter, job, program, argv, files
-        self._run_directory, self._launcher = directory, LauncherClient()
+        self._starter = starter
+        self._job = job
+        self._program = program
+        self._argv = argv
+        self._files = files
+        self._run_directory = directory
+        self._launcher = LauncherClient()
         self._last_summary: Summary | None = None
 
     def run(self, resume: LoadedCheckpoint | None, watch: Callable[[Record], None], notice: str = "") -> Summary:
@@ -87,7 +92,8 @@ class Supervisor:
                     next_policy = policy.after_restart(None if resume is None else resume.step)
                     if next_policy is None:
                         raise
-                    policy, placement = next_policy, self._starter.place(resume)
+                    placement = self._starter.place(resume)
+                    policy = next_policy
                 except PacelineError as error:  # no checkpoint is intact, or too few machines are left
                     raise (error if isinstance(error, Interrupted) else lost) from None
                 for warning in () if resume is None else resume.warnings:
@@ -103,7 +109,8 @@ class Supervisor:
                 return
             watch(record)
             if isinstance(record, Started):
-                self._run_directory = self._launcher.run_directory = Path(record.directory)
+                self._run_directory = Path(record.directory)
+                self._launcher.run_directory = self._run_directory
 
         readable, writable = os.pipe()
         monitor = ProcessMonitor(self._starter, self._launcher, readable, placement.job.stages)

@@ -17,14 +17,19 @@ class TaskFactory:
     are unknown. ``job_key_hex``, ``hash_seed``: see ``RemoteProcessTask``."""
 
     def __init__(self, placement: Placement, host_id_by_rank: Sequence[str], job_key_hex: str, hash_seed: str) -> None:
-        self._job, self._endpoints = placement.job, placement.endpoints
+        self._job = placement.job
+        self._endpoints = placement.endpoints
         self._host_id_by_rank = tuple(host_id_by_rank) if placement.job.stages == 1 else ()
-        self._job_key_hex, self._hash_seed = job_key_hex, hash_seed
+        self._job_key_hex = job_key_hex
+        self._hash_seed = hash_seed
         # Workers of several hosts, and pipeline stages, find each other there.
         self._store: KeyValueServer | None = None
 
     def make_task(self, process: ProcessId, script: Script, threads: int) -> RemoteProcessTask:
-        job, endpoints, rank, is_server = self._job, self._endpoints, process.rank, process.role == "server"
+        job = self._job
+        endpoints = self._endpoints
+        rank = process.rank
+        is_server = process.role == "server"
         is_initial_worker = not is_server and rank < job.workers
         hosts = self._host_id_by_rank[: job.workers] if is_initial_worker else self._host_id_by_rank
         # Two workers without a codec exchange their gradients through their proxies.

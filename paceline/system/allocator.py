@@ -14,12 +14,15 @@ from collections.abc import Mapping, MutableMapping
 _TUNABLES_VARIABLE = "GLIBC_TUNABLES"
 # Blocks up to 32 MB (glibc's limit) come from a heap, which keeps up to 256 MB of freed memory. Larger blocks are
 # mapped again each time, in huge pages.
-_MMAP_THRESHOLD_BYTES, _TRIM_THRESHOLD_BYTES = 2**25, 2**28
+_MMAP_THRESHOLD_BYTES = 2**25
+_TRIM_THRESHOLD_BYTES = 2**28
 _TUNABLES = (
     f"glibc.malloc.mmap_threshold={_MMAP_THRESHOLD_BYTES}:glibc.malloc.trim_threshold={_TRIM_THRESHOLD_BYTES}"
     ":glibc.malloc.hugetlb=1"
 )
-_TRIM_THRESHOLD, _MMAP_THRESHOLD = -1, -3  # options of the C function mallopt
+# options of the C function mallopt
+_TRIM_THRESHOLD = -1
+_MMAP_THRESHOLD = -3
 
 
 def malloc_environment(environment: Mapping[str, str]) -> dict[str, str]:

@@ -20,7 +20,9 @@ from paceline.system.system_calls import check_libc_result, libc
 ByteRange: TypeAlias = tuple[int, int]  # a range of bytes [start, stop)
 _PAGE_BYTES = mmap.PAGESIZE
 # The three highest bits of a pagemap entry mean: present, swapped, file-backed (Linux's admin-guide/mm/pagemap).
-_PRESENT, _SWAPPED, _FLAGS_SHIFT = 0b100, 0b010, 61
+_PRESENT = 0b100
+_SWAPPED = 0b010
+_FLAGS_SHIFT = 61
 
 
 class CopyOnWriteMapping:
@@ -46,7 +48,8 @@ class CopyOnWriteMapping:
 
         usage = resource.getrusage(resource.RUSAGE_SELF)
         if (faults := usage.ru_minflt + usage.ru_majflt) != self._page_faults_at_last_scan:
-            self._page_faults_at_last_scan, self._dirty_ranges = faults, self._scan_dirty_ranges()
+            self._dirty_ranges = self._scan_dirty_ranges()
+            self._page_faults_at_last_scan = faults
         return self._dirty_ranges
 
     def _scan_dirty_ranges(self) -> list[ByteRange]:

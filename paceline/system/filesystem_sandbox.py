@@ -24,10 +24,20 @@ from paceline.system.system_calls import check_libc_result, libc
 
 # Directories with devices, sockets and shared memory; never overlaid or copied.
 _SYSTEM_DIRECTORIES = ("/dev", "/proc", "/run", "/sys")
-_CLONE_NEWNS, _CLONE_NEWUSER = 0x20000, 0x10000000
-_MS_REMOUNT, _MS_BIND, _MS_REC, _MS_PRIVATE, _MS_RELATIME = 0x20, 0x1000, 0x4000, 0x40000, 0x200000
-MAX_COPIED_FILES, MAX_COPIED_BYTES = 2000, 200_000_000  # most files and bytes to copy; the rest become symbolic links
-_LANDLOCK_CREATE, _LANDLOCK_ADD, _LANDLOCK_RESTRICT = 444, 445, 446  # system call numbers, equal on all processors
+_CLONE_NEWNS = 0x20000
+_CLONE_NEWUSER = 0x10000000
+_MS_REMOUNT = 0x20
+_MS_BIND = 0x1000
+_MS_REC = 0x4000
+_MS_PRIVATE = 0x40000
+_MS_RELATIME = 0x200000
+# most files and bytes to copy; the rest become symbolic links
+MAX_COPIED_FILES = 2000
+MAX_COPIED_BYTES = 200_000_000
+# system call numbers, equal on all processors
+_LANDLOCK_CREATE = 444
+_LANDLOCK_ADD = 445
+_LANDLOCK_RESTRICT = 446
 _LANDLOCK_CONNECT_TCP = 2
 _PR_SET_NO_NEW_PRIVS = 38
 
@@ -63,7 +73,9 @@ def mount_overlays(directory: Path, user_directories: set[str]) -> None:
 def _unshare_mount_namespace() -> str:
     """Gives this process a mount namespace of its own. Returns the mount option that overlays need without root."""
     option = ""
-    user, group, current = os.geteuid(), os.getegid(), os.stat(".")
+    user = os.geteuid()
+    group = os.getegid()
+    current = os.stat(".")
     if libc().unshare(_CLONE_NEWNS) != 0:
         check_libc_result(libc().unshare(_CLONE_NEWNS | _CLONE_NEWUSER))
         option = ",userxattr"
@@ -102,8 +114,10 @@ def _mount_overlays_recursively(path: str, mounts: set[str], overlay: Callable[[
 def _mount_overlay(path: str, lower: int, *, changes_directory: str, option: str) -> None:
     """Mounts an overlay over ``path``, whose descriptor is ``lower``. Changes go to a new directory in
     ``changes_directory``."""
-    status, layer_directory = os.stat(lower), tempfile.mkdtemp(dir=changes_directory)
-    upper, work = f"{layer_directory}/upper", f"{layer_directory}/work"
+    status = os.stat(lower)
+    layer_directory = tempfile.mkdtemp(dir=changes_directory)
+    upper = f"{layer_directory}/upper"
+    work = f"{layer_directory}/work"
     os.mkdir(upper)
     os.mkdir(work)
     with suppress(PermissionError):
@@ -149,7 +163,9 @@ def copy_directory_into_sandbox(source: Path, root: Path) -> Path:
                 if entry.name != next_component:
                     (destination / entry.name).symlink_to(entry.path)
     target = root / source.relative_to("/")
-    files, size, queue = 0, 0, [(source, target)]
+    files = 0
+    size = 0
+    queue = [(source, target)]
     while queue:  # breadth first: if there are too many files, the deepest are not copied
         directory, destination = queue.pop(0)
         entries = list(os.scandir(directory)) if directory.exists() else []

@@ -16,7 +16,9 @@ from paceline.errors import HostError
 from paceline.system.system_calls import libc
 
 _SYSCALL_NUMBERS = {"x86_64": 202, "aarch64": 98, "arm64": 98, "riscv64": 98, "ppc64le": 221}
-_WAIT, _WAKE = 0, 1  # futex operations; their PRIVATE variants would work only within one process
+# futex operations; their PRIVATE variants would work only within one process
+_WAIT = 0
+_WAKE = 1
 _ALL_WAITERS = 2**31 - 1
 
 

@@ -10,7 +10,8 @@ from pathlib import Path
 
 from paceline.system.system_calls import libc
 
-_PR_SET_PDEATHSIG, _PR_SET_NAME = 1, 15
+_PR_SET_PDEATHSIG = 1
+_PR_SET_NAME = 15
 _ARG_START_FIELD = 45  # index of ``arg_start`` among the fields after the name in /proc/self/stat; ``arg_end`` follows
 
 
@@ -29,7 +30,8 @@ def set_process_name(name: str, program: Sequence[str] = ()) -> None:
     with contextlib.suppress(OSError, ValueError, IndexError):
         cmdline = Path("/proc/self/cmdline").read_bytes()
         fields = Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()
-        start, end = int(fields[_ARG_START_FIELD]), int(fields[_ARG_START_FIELD + 1])
+        start = int(fields[_ARG_START_FIELD])
+        end = int(fields[_ARG_START_FIELD + 1])
         with open("/proc/self/mem", "r+b", buffering=0) as memory:  # a wrong address gives an error, not a crash
             if cmdline and os.pread(memory.fileno(), end - start, start) == cmdline:
                 words = b"\0".join(os.fsencode(word) for word in (name, *program))

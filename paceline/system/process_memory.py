@@ -33,7 +33,8 @@ def descendants_peak_bytes() -> int:
     total = 0
     for process in descendant_pids(os.getpid()):
         # Pss_* splits shared pages among processes.
-        stats, shared = read_memory_stats(process), read_memory_stats(process, "smaps_rollup")
+        stats = read_memory_stats(process)
+        shared = read_memory_stats(process, "smaps_rollup")
         if stats and shared:
             total += shared["Pss_Anon"] + shared["Pss_Shmem"] + max(stats["VmHWM"] - stats["VmRSS"], 0)
     return total

@@ -9,7 +9,9 @@ from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
 
-_MIN_ACTIVE_CORES, _MIN_ACTIVE_BYTES_PER_S = 0.02, 1e5  # CPU cores and bytes/s; a process that uses less is idle
+# CPU cores and bytes/s; a process that uses less is idle
+_MIN_ACTIVE_CORES = 0.02
+_MIN_ACTIVE_BYTES_PER_S = 1e5
 
 
 @dataclass(frozen=True)
@@ -55,7 +57,8 @@ def descendant_pids(pid: int) -> list[int]:
 
 def measure_activity(proc: Path, pid: int) -> ProcessActivity:
     """Measures the process and its descendants. ``proc``: /proc, or a copy for tests."""
-    ticks = io_bytes = 0
+    ticks = 0
+    io_bytes = 0
     names = []
     for directory in _walk_process_tree(proc, pid):
         if stat := _read_proc_stat(directory):

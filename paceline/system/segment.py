@@ -26,7 +26,8 @@ MappedMemory: TypeAlias = "mmap.mmap | memoryview"
 PAGE_BYTES = 4096
 HUGE_PAGE_BYTES = 2 << 20  # the size on x86-64, and on ARM with normal pages of 4 KiB
 _MADV_COLLAPSE = 25  # Linux 6.1; not in CPython 3.11's mmap
-_MAP_FIXED, _MAP_NORESERVE = 0x10, 0x4000
+_MAP_FIXED = 0x10
+_MAP_NORESERVE = 0x4000
 _MAP_FAILED = ctypes.c_void_p(-1).value
 
 
@@ -64,7 +65,8 @@ def reserve_worker_memory(fd: int, name: str, per_worker_regions: PerWorkerRegio
 
 def reserved_ranges(size_bytes: int, per_worker_regions: PerWorkerRegions, num_workers: int) -> list[tuple[int, int]]:
     """Returns the ranges ``[start, stop)`` of a segment that are reserved for the first ``num_workers`` workers."""
-    ranges, previous_end = [], 0
+    ranges = []
+    previous_end = 0
     for start, area_bytes, count in sorted(per_worker_regions):
         ranges.append((previous_end, start + min(num_workers, count) * area_bytes))
         previous_end = start + max(count, 1) * area_bytes
@@ -72,7 +74,8 @@ def reserved_ranges(size_bytes: int, per_worker_regions: PerWorkerRegions, num_w
 
 
 def _reserve_ranges(fd: int, name: str, ranges: Sequence[tuple[int, int]], total_bytes: int = 0) -> None:
-    size_bytes, free = sum(stop - start for start, stop in ranges), available_memory_bytes()
+    size_bytes = sum(stop - start for start, stop in ranges)
+    free = available_memory_bytes()
     if size_bytes > free:
         raise HostError(
             f"{name} needs {_format_mb(size_bytes)} of shared memory; this machine has {_format_mb(free)} left",
@@ -123,7 +126,8 @@ def map_huge_page_aligned(fd: int, size_bytes: int, offset: int = 0, sharing_fla
     )
     start = mapped_address(reservation)
     aligned = -(-start // HUGE_PAGE_BYTES) * HUGE_PAGE_BYTES
-    access, flags = mmap.PROT_READ | mmap.PROT_WRITE, (sharing_flag or mmap.MAP_SHARED) | _MAP_FIXED
+    access = mmap.PROT_READ | mmap.PROT_WRITE
+    flags = (sharing_flag or mmap.MAP_SHARED) | _MAP_FIXED
     if libc().mmap(aligned, size_bytes, access, flags, fd, offset) == _MAP_FAILED:
         raise errno_error()
     return memoryview(reservation)[aligned - start :][:size_bytes]

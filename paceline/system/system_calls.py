@@ -13,10 +13,16 @@ import signal
 from collections.abc import Iterable
 from functools import cache
 
-_MFD_CLOEXEC, _MFD_ALLOW_SEALING = 1, 2
-_F_ADD_SEALS, _F_SEAL_SEAL, _F_SEAL_SHRINK, _F_SEAL_GROW = 1033, 1, 2, 4
+_MFD_CLOEXEC = 1
+_MFD_ALLOW_SEALING = 2
+_F_ADD_SEALS = 1033
+_F_SEAL_SEAL = 1
+_F_SEAL_SHRINK = 2
+_F_SEAL_GROW = 4
 _FALLOC_FL_KEEP_SIZE = 1
-_PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434  # numbers of system calls, the same on every processor
+# numbers of system calls, the same on every processor
+_PIDFD_SEND_SIGNAL = 424
+_PIDFD_OPEN = 434
 
 
 @cache

@@ -11,8 +11,11 @@ import struct
 from collections.abc import Iterator
 from ipaddress import IPv6Address, ip_address
 
-_NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY, _DUMP_REQUEST_FLAGS = 4, 20, 0x301
-_TCP_ESTABLISHED, _INET_DIAG_INFO = 1, 2
+_NETLINK_SOCK_DIAG = 4
+_SOCK_DIAG_BY_FAMILY = 20
+_DUMP_REQUEST_FLAGS = 0x301
+_TCP_ESTABLISHED = 1
+_INET_DIAG_INFO = 2
 _MESSAGE_HEADER = struct.Struct("=IHHII")  # nlmsghdr: length, type, flags, sequence number, port
 _REQUEST = struct.Struct("=BBBxI48x")  # inet_diag_req_v2: family, protocol, attributes, states
 _CONNECTION = struct.Struct("=24x16s32x")  # inet_diag_msg: the peer's address
@@ -24,7 +27,8 @@ _TIMEOUT_S = 1.0
 def find_unresponsive_addresses(silence_s: float) -> set[str]:
     """Returns the IP addresses that owe this host an acknowledgement, and from which no TCP connection has received
     anything for ``silence_s``. Returns none if the kernel does not tell, as in some sandboxes."""
-    awaited, responsive = set[str](), set[str]()
+    awaited = set[str]()
+    responsive = set[str]()
     try:
         for family in (socket.AF_INET, socket.AF_INET6):
             for address, tcp_info in _established_connections(family):

@@ -88,7 +88,8 @@ def _not_running_error(run: RunDirectoryContents) -> UsageError:
 
 
 def _result_and_resume_hint_lines(directory: Path, summary: Summary) -> list[str]:
-    run, lines = read_run_directory(directory), [format_result_line(summary)]
+    run = read_run_directory(directory)
+    lines = [format_result_line(summary)]
     engine = run.info.engine if run.info is not None else "local"
     if summary.status != "done" and engine == "ssh":
         lines.append(f"Continue on {run.coordinator_host} with: paceline resume {run_name_for_command_line(directory)}")

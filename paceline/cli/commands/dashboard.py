@@ -46,7 +46,8 @@ def _find_directory(root: Path, query: str | None) -> Path:
     except UsageError:
         if query is None or not Path(query).is_dir():
             raise
-    what, why = f"{query} is not a run's directory", "it has no run.json"
+    what = f"{query} is not a run's directory"
+    why = "it has no run.json"
     if any(Path(query).glob("*/run.json")):
         raise UsageError(what, why="it contains runs", fix=shlex.join(["paceline", "dashboard", "--run-dir", query]))
     raise UsageError(what, why=why, fix="paceline runs list")

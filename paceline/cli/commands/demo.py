@@ -51,12 +51,14 @@ SEPARATE_TABLES = "weather,airport"
 WORKERS_BY_DEMO = {"text": 2, "linear": 2, "digits": 2, "columns": 1}
 SCRIPT_NAME_BY_DEMO = {"columns": "delays"}  # demos whose file in examples/ has another name
 # The single-process baseline trains for at most this many steps or seconds.
-BASELINE_STEPS, BASELINE_DURATION_S = 25, 5.0
+BASELINE_STEPS = 25
+BASELINE_DURATION_S = 5.0
 DEMO_DURATION_S = 28.0  # planned duration of `paceline demo text`
 KILL_RESERVE_S = 2.0  # seconds of the demo's duration that are reserved for killing and replacing a worker
 BATCH_SIZE = 16  # must equal batch_size in examples/text.py
 # Bounds on the length of `paceline demo text`. With fewer steps, the loss would hardly fall.
-MIN_STEPS, MAX_SAMPLES = 25, 25_600
+MIN_STEPS = 25
+MAX_SAMPLES = 25_600
 
 
 def run_demo(arguments: Sequence[str], flags: Flags, engine: TrainingEngine = launch_locally) -> int:
@@ -118,12 +120,10 @@ class DemoSpeedupComparison:
     """
 
     def __init__(self, job: Job, program: Script, engine: TrainingEngine, *, auto_size_samples: bool) -> None:
-        self._job, self._script, self._training_engine, self._should_auto_size_samples = (
-            job,
-            program,
-            engine,
-            auto_size_samples,
-        )
+        self._job = job
+        self._script = program
+        self._training_engine = engine
+        self._should_auto_size_samples = auto_size_samples
         self._baseline_samples_per_s: float | None = None  # samples per second of one process
         self._cores_used_by_other_programs = 0.0  # cores that other programs used while speeds were measured
         self._worker_killer: DemoWorkerKiller | None = None
@@ -161,7 +161,8 @@ class DemoSpeedupComparison:
         return self._train_tracking_background_cpu(job, self._script, watch=self._worker_killer or watch, argv=argv)
 
     def build_speedup_report(self, console: Console) -> ExtraResultOutput:
-        samples_per_s, first_loss = console.progress.steady_samples_per_s, console.progress.first_loss
+        samples_per_s = console.progress.steady_samples_per_s
+        first_loss = console.progress.first_loss
         if self._worker_killer is not None:
             console.log(*self._worker_killer.recovery_report_lines())
             samples_per_s = self._worker_killer.samples_per_s or samples_per_s
@@ -179,7 +180,8 @@ class DemoSpeedupComparison:
                 if self._cores_used_by_other_programs
                 else "disturbed the trial"
             )
-            speedup, speedup_text = None, f"speedup unknown: other programs {disturbance}"
+            speedup = None
+            speedup_text = f"speedup unknown: other programs {disturbance}"
         else:
             speedup_text = f"{gain:.1f}x one process"
             if round(gain, 1) <= 1:

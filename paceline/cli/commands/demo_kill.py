@@ -19,7 +19,9 @@ class DemoWorkerKiller:
     """Forwards a run's events to ``console``, and kills worker 1 once half of the ``samples`` have been trained on."""
 
     def __init__(self, job: Job, samples: int, console: Console) -> None:
-        self._job, self._dataset_size, self._console = job, samples, console
+        self._job = job
+        self._dataset_size = samples
+        self._console = console
         self._victim_pid: int | None = None
         self._trained_samples = 0
         self._kill_step = 0  # the step after which the worker was killed; 0 if it was not killed
@@ -52,7 +54,8 @@ class DemoWorkerKiller:
                     self._kill_worker(self._victim_pid, record)
 
     def _kill_worker(self, pid: int, metric: Metric) -> None:
-        self.samples_per_s, self._kill_step = self._console.progress.steady_samples_per_s, metric.step
+        self.samples_per_s = self._console.progress.steady_samples_per_s
+        self._kill_step = metric.step
         self._console.log(with_timestamp(f"killing worker {VICTIM_RANK} (kill -9 {pid}), to show what happens then"))
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)

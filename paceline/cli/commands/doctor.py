@@ -22,7 +22,10 @@ _STYLE_BY_STATE = {"ok": "green", "advice": "yellow", "trouble": "red"}
 
 
 def run_doctor(arguments: Sequence[str], flags: Flags) -> int:
-    is_listening, peer, insecure, is_json = "listen" in flags, flags.get("peer"), "insecure" in flags, "json" in flags
+    is_listening = "listen" in flags
+    peer = flags.get("peer")
+    insecure = "insecure" in flags
+    is_json = "json" in flags
     port = int_option(flags, "port")
     if port is not None and not 0 <= port < 2**16:
         raise UsageError(f"--port is {port}; it must be 0 to 65535", options={"port": DEFAULT_PORT})
@@ -87,7 +90,8 @@ def parse_peer_address(text: str) -> tuple[str, int]:
     """Parses ``host``, ``host:port``, ``::1`` or ``[::1]:port``. Raises UsageError."""
     host, colon, port = text.rpartition(":")
     if not colon or text.endswith("]") or _is_ipv6(text):
-        host, port = text, str(DEFAULT_PORT)
+        host = text
+        port = str(DEFAULT_PORT)
     if not host or not port.isascii() or not port.isdigit() or not 0 < int(port) < 2**16:
         what = f"--peer {text!r} is no address; it must be HOST or HOST:PORT"
         raise UsageError(what, fix=f"paceline doctor --peer node7:{DEFAULT_PORT}")
@@ -110,7 +114,8 @@ def _print_check_results(results: Sequence[CheckResult], as_json: bool, screen: 
         print_json([_to_json_record(result) for result in results])
     else:
         for result in results:
-            prefix, style = f"{result.state:8} {result.what:14} ", _STYLE_BY_STATE[result.state]
+            prefix = f"{result.state:8} {result.what:14} "
+            style = _STYLE_BY_STATE[result.state]
             indent = " " * len(prefix)
             lines = textwrap.wrap(
                 result.message, max(screen.width, 40), initial_indent=prefix, subsequent_indent=indent

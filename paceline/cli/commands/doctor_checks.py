@@ -32,7 +32,9 @@ from paceline.protocol.hosts.link_session import PeerIdentity
 from paceline.starters.ssh import port_check, ssh_hosts
 from paceline.system import host_limits, segment
 
-OK, ADVICE, FAILED = "ok", "advice", "trouble"
+OK = "ok"
+ADVICE = "advice"
+FAILED = "trouble"
 _JOB_NAME = "doctor"
 _PAYLOAD_BYTES = 2**20
 _NUM_PAYLOADS = 64  # number of 1 MiB messages sent in each direction to measure the bandwidth
@@ -125,7 +127,8 @@ def _check_compiled_optimizers() -> tuple[str, str]:
 
 
 def _check_cpu_cores_and_load() -> tuple[str, str]:
-    num_cores, load = host_limits.usable_cores(), os.getloadavg()[0]
+    num_cores = host_limits.usable_cores()
+    load = os.getloadavg()[0]
     message = f"{num_cores} of {os.cpu_count()} usable, load {load:.1f}"
     return (
         (f"{message}: busy, runs will be slow", "stop other programs; top shows them")
@@ -289,7 +292,8 @@ class NetworkProbe:
         fix = "run `paceline doctor --listen` there, and open its port in the firewall"
         link = connect(self.link_settings, (host, port), timeout_s, fix)
         try:
-            version, round_trips_s = "", []
+            version = ""
+            round_trips_s = []
             for _ in range(_NUM_PINGS):
                 start_s = time.perf_counter()
                 version = self._send_probe_and_wait(link, ProbeRequest(), 0)

@@ -74,8 +74,10 @@ def dry_run(job: Job, program: Script, settings: RunOptions, show: OutputFlags) 
 
 
 def show_settings(arguments: Sequence[str], flags: Flags) -> int:
-    settings, show = resolve_options(flags, os.environ), OutputFlags(json="json" in flags, all="all" in flags)
-    job, screen = settings.to_job("-"), _create_screen_warn_unknown_env(show)
+    settings = resolve_options(flags, os.environ)
+    show = OutputFlags(json="json" in flags, all="all" in flags)
+    job = settings.to_job("-")
+    screen = _create_screen_warn_unknown_env(show)
     if show.json:
         values = _option_values(job)
         sources = settings.sources.items()
@@ -135,7 +137,8 @@ def _format_threads_by_host(hosts: Sequence[str]) -> str:
 
     For remote hosts it gives a fraction, because it does not connect to them to count their cores.
     """
-    local_names, texts = local_names_and_addresses(), []
+    local_names = local_names_and_addresses()
+    texts = []
     for host in dict.fromkeys(hosts):
         count = hosts.count(host)
         remote_threads = "as many as it has cores" if count == 1 else f"1/{count} of its cores"

@@ -89,7 +89,8 @@ def _load_latest_checkpoint(run: RunDirectoryContents) -> LoadedCheckpoint:
 def _resolve_table_name(requested: str, names: Sequence[str], run: RunDirectoryContents) -> str:
     if (name := requested if requested in names else requested.removesuffix(".weight")) in names:
         return name
-    what, why = f"run {run.name!r} has no table {requested!r}", f"its tables are {', '.join(names)}"
+    what = f"run {run.name!r} has no table {requested!r}"
+    why = f"its tables are {', '.join(names)}"
     if suggestion := closest_match(requested, names):
         raise UsageError(what, why=why, meant=(requested, suggestion))
     raise UsageError(what, why=why, fix=f"paceline embeddings {run_name_for_command_line(run.directory)}")

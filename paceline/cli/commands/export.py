@@ -56,7 +56,9 @@ _CONTROL_CHARS = re.compile(r"[\x7f-\x9f\u2028-\u202e\u2066-\u2069\ufeff]")
 
 def _export_slurm_or_k8s_job(target: str, arguments: Sequence[str], flags: Flags) -> int:
     """Writes a job for ``render_slurm_script`` or ``k8s``, and returns the exit code. Raises UsageError."""
-    image, kind, output = flags.get("image"), flags.get("kind", K8S_JOB_KINDS[0]), flags.get("output")
+    image = flags.get("image")
+    kind = flags.get("kind", K8S_JOB_KINDS[0])
+    output = flags.get("output")
     nodes = int_option(flags, "nodes", 1)
     if kind not in K8S_JOB_KINDS:
         raise UsageError(
@@ -112,7 +114,8 @@ def _export_slurm_or_k8s_job(target: str, arguments: Sequence[str], flags: Flags
     return 0
 
 
-export_slurm, export_k8s = partial(_export_slurm_or_k8s_job, "slurm"), partial(_export_slurm_or_k8s_job, "k8s")
+export_slurm = partial(_export_slurm_or_k8s_job, "slurm")
+export_k8s = partial(_export_slurm_or_k8s_job, "k8s")
 
 
 def _reject_ignored_flags(settings: RunOptions, engine: str) -> None:
@@ -143,7 +146,8 @@ def render_slurm_script(job: Job, command: Sequence[str], user_options: Sequence
 
     With ``--server-hosts own``, the job has additional nodes for parameter servers, before the workers' nodes.
     """
-    ranks_per_node, num_server_nodes = job.processes // nodes, _num_server_only_nodes(job)
+    ranks_per_node = job.processes // nodes
+    num_server_nodes = _num_server_only_nodes(job)
     processes = (
         f"$((SLURM_NODEID < {num_server_nodes} ? {_processes_per_server_node(job)} : {ranks_per_node}))"
         if num_server_nodes

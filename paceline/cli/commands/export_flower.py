@@ -26,7 +26,8 @@ def export_flower(arguments: Sequence[str], flags: Flags) -> int:
     settings, program = resolve_new_run(arguments, flags)
     if program.path.suffix != ".py":
         raise UsageError(f"{str(program.path)!r} is not a Python file", why="Flower runs a copy of the script")
-    clients, rounds = int_option(flags, "clients", 2), int_option(flags, "rounds", 3)
+    clients = int_option(flags, "clients", 2)
+    rounds = int_option(flags, "rounds", 3)
     for name, value in (("clients", clients), ("rounds", rounds)):
         if value < 1:
             raise UsageError(f"{name} is {value}; it must be 1 or more", options={name: 3})

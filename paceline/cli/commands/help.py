@@ -33,7 +33,8 @@ _LAST_GROUPS = (
 
 
 def print_help(name: str, *, show_all: bool) -> None:
-    command, screen = COMMANDS[name], create_screen()
+    command = COMMANDS[name]
+    screen = create_screen()
     width = min(screen.width, MAX_LINE_WIDTH)
     label_width = max(map(len, subcommand_names(name)), default=_LABEL_WIDTH)
 

@@ -20,7 +20,8 @@ _CONNECT_TIMEOUT_S = 60.0  # how long to try to connect to the other data owner'
 def join_run(arguments: Sequence[str], flags: Flags) -> NoReturn:
     """Runs ``paceline join``. The script's call of ``run.columns`` trains until the other data owner's run ends, and
     then this process exits."""
-    (address, script, *args), directory = arguments, runs_root_directory(flags)
+    directory = runs_root_directory(flags)
+    (address, script, *args) = arguments
     host, _, port = address.rpartition(":")
     if not host or not port.isdecimal() or not 0 < int(port) < 2**16:
         raise UsageError(

@@ -41,12 +41,14 @@ RESUME_LAST = "last"
 
 def resume_run(arguments: Sequence[str], flags: Flags, engine: Callable[..., Summary] = launch_locally) -> int:
     """Runs ``paceline resume``. ``engine`` is the function that trains; it is called with ``resume=checkpoint``."""
-    show, directory = resolve_output_flags(flags, os.environ), runs_root_directory(flags)
+    show = resolve_output_flags(flags, os.environ)
+    directory = runs_root_directory(flags)
     if arguments and is_address(arguments[0]):
         check_store_address(arguments[0])
         require_store_driver(arguments[0])
         fetched, address = fetch_run(arguments[0], directory)
-        arguments, flags = [str(fetched)], {"copy_to": address, **flags}
+        arguments = [str(fetched)]
+        flags = {"copy_to": address, **flags}
     run_files = find_run(directory, arguments[0]) if arguments else _latest_run_with_valid_config(directory)
     settings = resolve_options(flags, os.environ, str(run_files.directory / "config.toml"))
     if settings.script is None:
@@ -207,14 +209,16 @@ def _no_checkpoint_to_resume_error(run_files: RunDirectoryContents) -> PacelineE
     why = "the checkpoints of a run that is done are deleted, unless --keep-checkpoints or --checkpoint-every is given"
     option = ["--keep-checkpoints", "1"]
     if run_files.num_steps and run_files.summary is not None and run_files.summary.seconds < FIRST_SAVE_DELAY_S:
-        why, option = "it was over before a checkpoint was due", ["--checkpoint-every", str(run_files.num_steps)]
+        why = "it was over before a checkpoint was due"
+        option = ["--checkpoint-every", str(run_files.num_steps)]
     return UsageError(what, why=why, fix=shlex.join(["paceline", "run", *option, "--config", path]))
 
 
 def _check_ddp_script_unchanged(job: Job, run_files: RunDirectoryContents) -> None:
     """Raises UsageError if a script for torchrun would continue as another kind, or with another number of workers."""
     saved = resolve_options({}, {}, str(run_files.directory / "config.toml")).values
-    kind, workers = saved.get("script_kind", "wrap"), saved.get("workers", job.workers)
+    kind = saved.get("script_kind", "wrap")
+    workers = saved.get("workers", job.workers)
     if (job.script_kind or "wrap") != kind:
         what = f"run {run_files.name!r} has script-kind {kind}, and cannot continue with {job.script_kind}"
         raise UsageError(what, why="its checkpoints fit only that kind", options={"script_kind": kind})

@@ -31,10 +31,13 @@ _METRIC_DECODER = msgspec.json.Decoder(Metric)
 def follow_run(directory: Path, watch: Callable[[Record], None]) -> Summary:
     """Calls ``watch`` with each new event or metric of the run. Blocks until the run ends, and returns its summary.
     Raises HostError if the run ends on this machine without writing a summary."""
-    metrics, output = _FileTailer(directory / "metrics.jsonl"), _FileTailer(directory / "logs" / "worker-0.log")
+    metrics = _FileTailer(directory / "metrics.jsonl")
+    output = _FileTailer(directory / "logs" / "worker-0.log")
     output.read_new_bytes()
     awaited_hosts = AwaitedHostsReader(directory)
-    decoder, seen_lines, is_first = getincrementaldecoder("utf-8")("replace"), set[bytes](), True
+    decoder = getincrementaldecoder("utf-8")("replace")
+    seen_lines = set[bytes]()
+    is_first = True
     while True:
         is_last = not is_running(directory)
         records = list[LoggedEvent | Metric]()
@@ -106,13 +109,16 @@ class _FileTailer:
     """Reads what was added to a file since the last call."""
 
     def __init__(self, path: Path) -> None:
-        self._path, self._offset, self._partial_line = path, 0, b""
+        self._path = path
+        self._offset = 0
+        self._partial_line = b""
 
     def read_new_bytes(self) -> bytes:
         with suppress(OSError), self._path.open("rb") as file:
             # After a failover, the new coordinator may have truncated the file
             file.seek(min(self._offset, os.fstat(file.fileno()).st_size))
-            data, self._offset = file.read(), file.tell()
+            data = file.read()
+            self._offset = file.tell()
             return data
         return b""
 

@@ -26,7 +26,8 @@ MAX_NOTICES_SHOWN = 5
 
 
 def show_run_list(arguments: Sequence[str], flags: Flags) -> int:
-    directory, screen = runs_root_directory(flags), create_screen()
+    directory = runs_root_directory(flags)
+    screen = create_screen()
     runs = list_runs(directory)
     if "json" in flags:
         print_json([_run_summary_row(run) for run in runs])
@@ -62,7 +63,8 @@ def show_run_list(arguments: Sequence[str], flags: Flags) -> int:
 
 
 def show_run(arguments: Sequence[str], flags: Flags) -> int:
-    run, screen = find_run(runs_root_directory(flags), next(iter(arguments), None)), create_screen()
+    run = find_run(runs_root_directory(flags), next(iter(arguments), None))
+    screen = create_screen()
     if "json" in flags:
         info = msgspec.to_builtins(run.info) if run.info is not None else None
         summary = msgspec.to_builtins(run.summary) if run.summary is not None else None
@@ -112,7 +114,8 @@ def _run_summary_row(run: RunDirectoryContents) -> dict[str, Any]:
 
 
 def _run_detail_rows(run: RunDirectoryContents) -> list[tuple[str, str]]:
-    summary, info = run.summary, run.info
+    summary = run.summary
+    info = run.info
     exit_code = f" (exit code {summary.exit_code})" if summary and summary.exit_code else ""
     rows = [("status", f"{run.status}{exit_code}"), ("reason", summary.reason if summary else "")]
     if run.status in _EARLY_END_PHRASES:
@@ -157,7 +160,8 @@ def _run_detail_rows(run: RunDirectoryContents) -> list[tuple[str, str]]:
 
 def _format_batches_per_step(run: RunDirectoryContents) -> str:
     """Returns text such as ``4 batches per step`` for a run with ``--batches-per-step``; else ""."""
-    batches, audit = run.read_setting("batches_per_step"), run.read_setting("audit")
+    batches = run.read_setting("batches_per_step")
+    audit = run.read_setting("audit")
     return (
         format_batches_per_step_and_audit(batches, audit if isinstance(audit, float) else 0.0)
         if isinstance(batches, int)
@@ -173,7 +177,8 @@ def _format_command(argv: list[str]) -> str:
 
 def _format_script_if_not_in_argv(run: RunDirectoryContents, argv: list[str]) -> str:
     """Returns the script and its arguments if the command ``argv`` does not name it, as after a resume; else ""."""
-    script, args = run.read_setting("script"), run.read_setting("args")
+    script = run.read_setting("script")
+    args = run.read_setting("args")
     if not isinstance(script, str) or Path(script) in map(Path, argv):
         return ""
     return shlex.join([script, *(args if isinstance(args, tuple) else ())])

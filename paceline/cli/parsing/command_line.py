@@ -75,13 +75,15 @@ def parse_command_line(tokens: Sequence[str]) -> tuple[str, list[str], Flags]:
 
     Raises UsageError.
     """
-    (launcher_args, script), name = split_script_args(tokens), find_command_name(tokens)
+    launcher_args, script = split_script_args(tokens)
+    name = find_command_name(tokens)
     rest = launcher_args[len(name.split()) :]
     if subcommand_names(name):
         if name not in _DEFAULT_SUBCOMMANDS or (rest and not rest[0].startswith("-")):
             raise _unknown_command_error(name, next(iter(rest), "--"), tokens)
         name = _DEFAULT_SUBCOMMANDS[name]
-    command, help = COMMANDS[name], f"paceline {name} --help"
+    command = COMMANDS[name]
+    help = f"paceline {name} --help"
     known_flags = {parse_option_label(typed_flag)[0] for typed_flag in option_descriptions(command.options)}
     if "--server-hosts" in known_flags:
         known_flags.add(option_to_flag(DEPRECATED_OPTION))
@@ -127,7 +129,8 @@ def split_script_args(tokens: Sequence[str]) -> tuple[list[str], list[str]]:
     An option in FLAGS_ALLOWED_AFTER_SCRIPT is paceline's even after the script. Exceptions: the script has an option of
     the same name, the option was also given before the script, or the option comes after a ``--``.
     """
-    normalized, name = [_normalize_flag(token) for token in tokens], find_command_name(tokens)
+    normalized = [_normalize_flag(token) for token in tokens]
+    name = find_command_name(tokens)
     script_index = len(name.split()) if name in _COMMANDS_WITH_SCRIPT else len(tokens)
     for group in group_flags_with_values(normalized[script_index:]):
         if group[0] == MODULE_FLAG or not group[0].startswith("-"):
@@ -136,10 +139,8 @@ def split_script_args(tokens: Sequence[str]) -> tuple[list[str], list[str]]:
     if "--" in normalized[:script_index]:
         script_index = normalized.index("--")
         return normalized[:script_index], list(tokens[script_index + 1 :])
-    launcher_args, script = (
-        normalized[:script_index],
-        normalized[script_index : script_index + 1] + list(tokens[script_index + 1 :]),
-    )
+    launcher_args = normalized[:script_index]
+    script = normalized[script_index : script_index + 1] + list(tokens[script_index + 1 :])
     if script and name != "demo":
         command_flags = {"--seeds"} if name == "compare" else {"--nodes"} if name.startswith("export") else set()
         before_script = {token.partition("=")[0] for token in launcher_args}
@@ -249,7 +250,9 @@ def _normalize_flag(token: str) -> str:
     """Returns ``--workers=4`` for ``--nproc_per_node=4``: paceline's name for an option of another launcher."""
     name, equals, value = token.partition("=")
     if re.fullmatch(r"-n\d+", token):
-        name, equals, value = "-n", "=", token[2:]
+        name = "-n"
+        equals = "="
+        value = token[2:]
     name = name.replace("_", "-") if name.startswith("--") else name
     return (OPTION_ALIASES | FORMER_FLAGS).get(name, name) + equals + value
 
@@ -257,7 +260,8 @@ def _normalize_flag(token: str) -> str:
 def _unknown_option_error(word: str, known_flags: Collection[str], tokens: Sequence[str], help: str) -> UsageError:
     if flag := find_launcher_flag(word):
         return UsageError(f"{word} is an option of {flag.launchers[0]}; only paceline run takes those", fix=help)
-    what, suggestion = f"unknown option {word!r}", closest_match(word, known_flags)
+    what = f"unknown option {word!r}"
+    suggestion = closest_match(word, known_flags)
     script, moved = _move_flags_after_script(tokens, known_flags)
     is_script_arg = script is not None and word.strip("-").replace("_", "-") in possible_option_names(script)
     if word in FOREIGN_FLAG_HINTS and not is_script_arg:
@@ -280,7 +284,8 @@ def _move_flags_after_script(tokens: Sequence[str], known_flags: Collection[str]
     )
     if script_index is None or " ".join(command) not in _COMMANDS_WITH_SCRIPT:
         return None, ""
-    launcher_args, moved = list[str](), list[str]()
+    launcher_args = list[str]()
+    moved = list[str]()
     words = launcher_args
     for group in group_flags_with_values(tokens[len(command) : script_index]):
         if group[0].startswith("-"):
@@ -294,7 +299,8 @@ def _move_flags_after_script(tokens: Sequence[str], known_flags: Collection[str]
 def _unknown_command_error(group: str, word: str, tokens: Sequence[str]) -> UsageError:
     """Returns an error with the command that the user probably meant, such as ``paceline run train.py``."""
     commands = subcommand_names(group)
-    what, why = f"unknown command {word!r}", f"the commands are {', '.join(commands)}"
+    what = f"unknown command {word!r}"
+    why = f"the commands are {', '.join(commands)}"
     if group:
         suggestion = closest_match(word, commands)
         if not suggestion and group == "runs":

@@ -14,7 +14,8 @@ from paceline.errors import UsageError
 from paceline.system.host_limits import usable_cores
 from paceline.system.host_load import count_gpus
 
-_TORCHRUN, _ACCELERATE = ("torchrun",), ("accelerate launch",)
+_TORCHRUN = ("torchrun",)
+_ACCELERATE = ("accelerate launch",)
 _BOTH = (*_TORCHRUN, *_ACCELERATE)
 
 
@@ -103,7 +104,8 @@ def translate_launcher_flags(groups: Sequence[list[str]], script: Sequence[str])
 
     ``groups``: each option with its value. ``script``: the script with its arguments.
     """
-    own_groups, variables = list[list[str]](), list[str]()
+    own_groups = list[list[str]]()
+    variables = list[str]()
     for group in groups:
         name, value = _split_flag(group)
         if name == "--script-env" and value:

@@ -208,7 +208,8 @@ class RunOptions:
             variables = [source for source in sources if source.startswith(env_var_name(""))]
             if variables and self.values.get("script_kind"):
                 # Removing a flag does not help if a variable has set the option.
-                error.fix, error.options = f"unset {' '.join(variables)}", {}
+                error.fix = f"unset {' '.join(variables)}"
+                error.options = {}
             raise
 
 
@@ -240,14 +241,14 @@ def resolve_options(
     sources: dict[str, str] = {}
     for option in OPTION_FIELDS:
         if option in flags:
-            values[option], sources[option] = (
-                parse_option_value(option, flags[option], option_to_flag(option)),
-                option_to_flag(option),
-            )
+            values[option] = parse_option_value(option, flags[option], option_to_flag(option))
+            sources[option] = option_to_flag(option)
         elif name := next(filter(environment.get, _current_and_legacy_env_names(option)), None):
-            values[option], sources[option] = parse_option_value(option, environment[name], name), name
+            values[option] = parse_option_value(option, environment[name], name)
+            sources[option] = name
         elif option in file:
-            values[option], sources[option] = file[option], str(config)
+            values[option] = file[option]
+            sources[option] = str(config)
         else:
             sources[option] = "default"
             if defaults and option in defaults:
@@ -260,7 +261,8 @@ def resolve_options(
         values |= {"engine": "ssh", "workers": workers, "max_workers": workers}
     if isinstance(values.get("server_hosts"), str):  # `--server-hosts own` also sets servers_apart
         sources[DEPRECATED_OPTION] = sources["server_hosts"]
-    script, args = file.get("script"), file.get("args", ())
+    script = file.get("script")
+    args = file.get("args", ())
     assert script is None or isinstance(script, str)
     assert isinstance(args, tuple)
     return RunOptions(values, sources, script, args)

@@ -46,7 +46,8 @@ def resolve_new_run(arguments: Sequence[str], flags: Flags) -> tuple[RunOptions,
     settings = resolve_options(flags, os.environ)
     program = resolve_script(arguments, settings)
     if "script_kind" not in settings.values and (kind := detect_script_kind(program)):
-        values, sources = {**settings.values, "script_kind": kind}, {**settings.sources, "script_kind": "the script"}
+        values = {**settings.values, "script_kind": kind}
+        sources = {**settings.sources, "script_kind": "the script"}
         settings = replace(settings, values=values, sources=sources)
     return settings, program
 
@@ -84,7 +85,8 @@ def _check_utf8(word: str) -> None:
 
 
 def _script_not_found_error(program: Script) -> UsageError:
-    path, name = program.path, " ".join(program.args[:1])
+    path = program.path
+    name = " ".join(program.args[:1])
     cwd = Path.cwd()
     if str(path) == MODULE_FLAG:
         if not name:
@@ -98,11 +100,13 @@ def _script_not_found_error(program: Script) -> UsageError:
         files = sorted(file.name for file in path.glob("*.py"))
         meant = (str(path), str(path / files[0])) if files else None
         return UsageError(f"script {str(path)!r} is a directory without a __main__.py", meant=meant)
-    what, directory = f"script {str(path)!r} does not exist", path.parent.absolute()
+    what = f"script {str(path)!r} does not exist"
+    directory = path.parent.absolute()
     if path.name.startswith("python"):
         return UsageError(what, fix=shlex.join(["paceline", "run", *program.args]))
     if "--hosts" in sys.argv and (scripts := [word for word in program.args if word.endswith(".py")]):
-        hosts, script = sys.argv.index("--hosts") + 1, sys.argv.index(scripts[0])
+        hosts = sys.argv.index("--hosts") + 1
+        script = sys.argv.index(scripts[0])
         words = [*sys.argv[1:hosts], ",".join(sys.argv[hosts:script]), *sys.argv[script:]]
         return UsageError(what, why="a comma separates hosts", fix=shlex.join(["paceline", *words]))
     if path.parent == Path("examples") and (example := find_bundled_example(path.name)):

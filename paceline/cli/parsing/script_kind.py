@@ -37,7 +37,8 @@ def library_warnings(job: Job, program: Script) -> list[str]:
     """Returns warnings if a script combines paceline's API with a library's training loop, or ignores
     ``--mixed-precision``."""
     names = find_imported_names(program, _LIBRARIES)
-    kinds, warnings = {*_matching_kinds(names)}, []
+    kinds = {*_matching_kinds(names)}
+    warnings = []
     loops = {*_matching_kinds([name for name in names if name.endswith("Trainer")])} & {"trainer", "lightning"}
     if loops and "wrap" in kinds and not job.is_ddp_script:
         library = "Lightning" if "lightning" in loops else "the Trainer"

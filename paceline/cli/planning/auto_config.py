@@ -42,7 +42,8 @@ class CachedAutoConfig(msgspec.Struct):
 def resolve_auto_options(arguments: Sequence[str], flags: Flags, engine: TrainingEngine) -> Flags:
     """Returns the flags with ``auto`` replaced by a number of workers or a synchronization mode. Benchmarks the script
     unless a choice is cached, and prints the choice and its reason. Raises PacelineError."""
-    auto_options, show = options_set_to_auto(flags, os.environ), resolve_output_flags(flags, os.environ)
+    auto_options = options_set_to_auto(flags, os.environ)
+    show = resolve_output_flags(flags, os.environ)
     defaults = {"workers": "2", "pace": "sync"}
     flags = {**flags, **{name: defaults[name] for name in auto_options}}
     settings, program = resolve_new_run(arguments, flags)
@@ -87,7 +88,8 @@ def resolve_auto_options(arguments: Sequence[str], flags: Flags, engine: Trainin
             _, best, why = find_best_config(job, program, engine, log, auto_options)
         # Only the benchmark failed; training with the defaults may still work
         except (ConfigError, HostError) as error:
-            best, why = None, error.what
+            best = None
+            why = error.what
         if best is not None:
             best_options = {
                 name: str(value)

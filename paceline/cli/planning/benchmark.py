@@ -35,7 +35,9 @@ def benchmark_candidate(candidate: CandidateConfig, program: Script, engine: Tra
     """Benchmarks one training configuration for a few seconds. Returns a copy of ``candidate`` with the measurements,
     or with the error if training failed. Raises Interrupted."""
     # ``readings`` holds the first and the latest reading of CPU time, energy and memory
-    start_usage, meter, readings = CpuUsage.measure(), EnergyMeter(), list[_ResourceSample]()
+    start_usage = CpuUsage.measure()
+    meter = EnergyMeter()
+    readings = list[_ResourceSample]()
 
     def limit_s(progress: RunProgress) -> float:
         if progress.steady_samples_per_s is None:
@@ -68,7 +70,8 @@ def benchmark_candidate(candidate: CandidateConfig, program: Script, engine: Tra
     candidate = replace(
         candidate, samples_per_s=speed, memory_bytes=readings[-1].memory_bytes or None, step_timing=step
     )
-    (first, first_j, _), (last, last_j, _) = readings[0], readings[-1]
+    first, first_j, _ = readings[0]
+    last, last_j, _ = readings[-1]
     if (seconds := last.timestamp_s - first.timestamp_s) < _MIN_USAGE_WINDOW_S:
         return replace(
             candidate, cores_used_by_other_programs=cores_used_by_other_programs(start_usage, CpuUsage.measure())

@@ -78,7 +78,8 @@ def _train_jobs_sequentially(
     Returns the directories of the finished runs, each with the cores that other programs used meanwhile; the directory
     of the failed run; and its error. The last two are None if no run failed.
     """
-    finished_runs, refused_paces = dict[Path, float](), dict[str, PacelineError]()
+    finished_runs = dict[Path, float]()
+    refused_paces = dict[str, PacelineError]()
     for index, job in enumerate(jobs, 1):
         if str(job.pace) in refused_paces:
             continue
@@ -141,7 +142,8 @@ def build_comparison_jobs(arguments: Sequence[str], flags: Flags) -> tuple[list[
     worker_counts = (
         parse_option_list("workers", flags["workers"]) if "workers" in flags else [settings.values.get("workers", 2)]
     )
-    first_seed, seeds = settings.values.get("seed", 0), int_option(flags, "seeds", 1)
+    first_seed = settings.values.get("seed", 0)
+    seeds = int_option(flags, "seeds", 1)
     require_int_in_range("seeds", seeds, 1, MAX_SEEDS)
     jobs = []
     for seed, workers, pace in product(range(first_seed, first_seed + seeds), worker_counts, paces):
@@ -198,11 +200,9 @@ def show_comparison(
     comparison = compare_runs(runs)
     plot_path = runs[0].directory.resolve().parent / f"{datetime.now():%Y%m%d-%H%M%S}-compare.png"
     table = comparison.metrics_by_config()
-    plot, result, note_lines = (
-        plot_comparison(comparison, plot_path),
-        format_recommendation(comparison),
-        list_caveats(comparison),
-    )
+    plot = plot_comparison(comparison, plot_path)
+    result = format_recommendation(comparison)
+    note_lines = list_caveats(comparison)
     if background_cores:
         used = f"other programs used {background_cores:.1f} of {count_with_plural_noun(usable_cores(), 'core')}"
         result = f"no recommendation: {used}, which distorts the times; stop them and measure again"

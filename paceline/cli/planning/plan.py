@@ -111,7 +111,9 @@ def find_best_config(
 ) -> PlanResult:
     """Benchmarks training configurations that differ in the given ``options``, and chooses the best. Calls ``log`` with
     a line of text for each. Raises PacelineError if the script fails in one process, or cannot be measured."""
-    cores, free_bytes, candidates = usable_cores(), available_memory_bytes(), list[CandidateConfig]()
+    cores = usable_cores()
+    free_bytes = available_memory_bytes()
+    candidates = list[CandidateConfig]()
     pending = initial_candidates(job, cores, options)
     varied = {"workers", "servers"} if job.batches_per_step else {"workers", "pace", "servers"}
     num_later_trials = len(varied.intersection(options)) if "workers" in options else 0
@@ -168,7 +170,8 @@ def find_best_config(
 
 def _batch_size_note(best: CandidateConfig, candidates: Sequence[CandidateConfig]) -> str:
     """Returns a note for the user on how several workers change the effective batch size, and what to do about it."""
-    count, split = best.job.workers, find_split_batches_candidate(candidates)
+    count = best.job.workers
+    split = find_split_batches_candidate(candidates)
     if best.job.split_batches:
         return f"each batch of the script is divided among {count} workers, so batch_size and schedules can stay"
     text = f"a step trains on {count} batches; if the model learns worse, divide batch_size by {count}"
@@ -230,7 +233,8 @@ def recommended_command(best: CandidateConfig, arguments: Sequence[str], flags: 
 def run_options_for_candidate(best: CandidateConfig, settings: RunOptions) -> dict[str, object]:
     """Returns the options of ``paceline run`` for the configuration ``best``. An option that can be left out is
     None."""
-    job, cores = best.job, usable_cores()
+    job = best.job
+    cores = usable_cores()
     threads = None if job.threads == replace(job, threads=None).threads_at_home(cores, job.workers) else job.threads
     options: dict[str, object] = {"workers": job.workers, "threads": threads}
     for name, default in (("servers", "0"), ("pace", "sync"), ("layout", "none")):

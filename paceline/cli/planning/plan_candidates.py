@@ -84,7 +84,8 @@ def multi_process_candidates(
     worker_bytes = baseline.memory_bytes or 0
     count = max(min(max_workers, MAX_WORKERS), 2)
     num_fitting = 0 if baseline.is_out_of_memory else min(count, free_bytes // worker_bytes if worker_bytes else count)
-    base, candidates = replace(baseline.job, threads=threads), list[CandidateConfig]()
+    base = replace(baseline.job, threads=threads)
+    candidates = list[CandidateConfig]()
     if num_fitting >= 2:
         if (half := max(num_fitting // 2, 2)) < num_fitting:
             candidates.append(CandidateConfig(f"{half} workers, sync", replace(base, workers=half)))
@@ -158,7 +159,8 @@ def choose_best(candidates: Sequence[CandidateConfig]) -> tuple[CandidateConfig,
     baseline = [candidates[0], *single_process][-1]
     if single_process and single_process[0].speed > MIN_SPEEDUP * baseline.speed:
         baseline = single_process[0]
-    best, split = baseline, find_split_batches_candidate(candidates)
+    best = baseline
+    split = find_split_batches_candidate(candidates)
     for candidate in candidates:
         is_eligible = (
             candidate is not split and candidate not in single_process and candidate.job.pace.averages_gradients

@@ -39,7 +39,8 @@ class PeerHost:
         The baseline is the fastest ``sync`` configuration that was measured on this machine alone."""
         if (candidate := fastest_sync_candidate(candidates)) is None or candidate.step_timing is None:
             return {}
-        bytes_per_s, round_trip_s = 1e6 * self.network_speeds.both_mb_s, self.network_speeds.round_trip_s
+        bytes_per_s = 1e6 * self.network_speeds.both_mb_s
+        round_trip_s = self.network_speeds.round_trip_s
         return {
             codec: predict_speedup_range(candidate.step_timing, 2, bytes_per_s / size_ratio, round_trip_s)
             for codec, size_ratio in _SIZE_RATIO_BY_CODEC.items()

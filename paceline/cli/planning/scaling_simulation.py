@@ -63,7 +63,8 @@ class SimulationResult(NamedTuple):
 def simulate_training(steps: StepTimeTrace, pace: Pace, cluster: SimulatedCluster, seed: int = 0) -> SimulationResult:
     """Simulates training in any synchronization mode except quorum. With ``sync``, machines average their gradients by
     all-reduce. In the other modes, all machines send to one central machine and get parameters back."""
-    workers, samples = cluster.workers, steps.batch_size * pace.local_steps
+    workers = cluster.workers
+    samples = steps.batch_size * pace.local_steps
     ideal = float(workers * steps.batch_size / (steps.computing_s.mean() + steps.exchanging_s))
     sync_interval_s = _mean_sync_intervals_s(steps, pace, cluster, np.random.default_rng([seed, workers]))
     # The all-reduce time also approximates async mode, where a worker sends a gradient and receives parameters
@@ -81,13 +82,15 @@ def _mean_sync_intervals_s(
     steps: StepTimeTrace, pace: Pace, cluster: SimulatedCluster, random: np.random.Generator
 ) -> FloatColumn:
     """Returns each worker's mean time in seconds between two of its synchronizations, without network time."""
-    count, local_steps = len(steps.computing_s), pace.local_steps
+    count = len(steps.computing_s)
+    local_steps = pace.local_steps
     full_cycles, rest = divmod(local_steps, count)
     sums = np.append(0.0, np.cumsum(np.tile(steps.computing_s, 2)))
     # For each starting step, the compute time of the next ``local_steps`` steps
     spent_s = full_cycles * sums[count] + sums[rest : rest + count] - sums[:count]
     spent_s += local_steps * steps.exchanging_s
-    workers, cores = cluster.workers, min(cluster.num_cores_shared_by_workers or cluster.workers, cluster.workers)
+    workers = cluster.workers
+    cores = min(cluster.num_cores_shared_by_workers or cluster.workers, cluster.workers)
     workers_per_core = math.ceil(workers / cores)
     slowdown: FloatColumn = np.zeros(workers_per_core * cores)
     slowdown[:workers] = 1.0
@@ -97,7 +100,8 @@ def _mean_sync_intervals_s(
     if bound is None or bound > MAX_STALENESS_BOUND:
         return np.tile(slowdown.sum(0) * float(spent_s.mean()), workers_per_core)[:workers]
     offsets = random.integers(count, size=slowdown.shape)
-    now = timing_start = np.zeros(cores)
+    now = np.zeros(cores)
+    timing_start = now
     # For each recent step, the time at which the slowest worker finished it
     finish_times = deque([0.0] * (bound + 1), maxlen=bound + 1)
     warmup_steps = 4 * bound  # warm-up steps, in which the fast workers reach the staleness bound; they are not timed

@@ -30,20 +30,16 @@ _BITS_BY_UNIT = {"mbit": 1e6, "gbit": 1e9}
 
 
 def run_simulate(arguments: Sequence[str], flags: Flags) -> int:
-    counts, paces = (
-        parse_option_list("workers", flags.get("workers", DEFAULT_WORKER_COUNTS)),
-        parse_option_list("pace", flags.get("pace", DEFAULT_PACES)),
-    )
+    counts = parse_option_list("workers", flags.get("workers", DEFAULT_WORKER_COUNTS))
+    paces = parse_option_list("pace", flags.get("pace", DEFAULT_PACES))
     if not all(1 <= count <= MOST_WORKERS for count in counts):
         raise UsageError(
             f"each number of workers must be 1 to {MOST_WORKERS:,}", options={"workers": DEFAULT_WORKER_COUNTS}
         )
     if any(isinstance(pace, Quorum) for pace in paces):
         raise UsageError("quorum cannot be simulated", options={"pace": DEFAULT_PACES})
-    stragglers, bytes_per_s = (
-        _parse_straggler_option(flags.get("slow", "0%:1x")),
-        _parse_bandwidth(flags.get("rate", "10gbit")),
-    )
+    stragglers = _parse_straggler_option(flags.get("slow", "0%:1x"))
+    bytes_per_s = _parse_bandwidth(flags.get("rate", "10gbit"))
     directory = runs_root_directory(flags)
     named_runs = [find_run(directory, name) for name in arguments]
     runs = read_measured_runs(named_runs or latest_comparable_runs(list_runs(directory)) or [find_run(directory, None)])
@@ -75,7 +71,9 @@ def run_simulate(arguments: Sequence[str], flags: Flags) -> int:
         check_rows = [dict(zip(keys, check, strict=True)) for check in checks]
         print_json({"source": source, "checks": check_rows, "trusted": is_trusted, "simulated": rows, "notes": notes})
         return 0
-    screen, rate, percent = create_screen(), formatting.format_rate, formatting.format_percent
+    screen = create_screen()
+    rate = formatting.format_rate
+    percent = formatting.format_percent
     check_cells = [
         (name, str(workers), rate(measured), rate(simulated), f"{100 * error:+.0f} %")
         for (name, workers, measured, simulated), error in zip(checks, relative_errors, strict=True)

@@ -53,7 +53,8 @@ class MeasuredRun(NamedTuple):
 def latest_comparable_runs(runs: Sequence[RunDirectoryContents]) -> list[RunDirectoryContents]:
     """Returns the newest run, plus the same script's newest ``sync`` run for every different worker count. ``runs``
     must be sorted oldest first."""
-    run_by_workers, reference = dict[int, RunDirectoryContents](), None
+    run_by_workers = dict[int, RunDirectoryContents]()
+    reference = None
     for run in reversed(runs[-_MAX_RUNS_SEARCHED:]):
         with suppress(PacelineError):
             settings = config_file.load_config(run.directory / "config.toml")
@@ -92,7 +93,8 @@ def read_measured_runs(runs: Sequence[RunDirectoryContents]) -> list[MeasuredRun
 
 def suggested_measurement_command(settings: Mapping[str, object]) -> str:
     """Returns the command that trains the script with 1, 2 and 4 workers."""
-    script, args = settings.get("script") or "train.py", settings.get("args")
+    script = settings.get("script") or "train.py"
+    args = settings.get("args")
     words = [str(script), *(map(str, args) if isinstance(args, tuple) else ())]
     return shlex.join(["paceline", "compare", "--pace", "sync", "--workers", "1,2,4", "--threads", "1", *words])
 
@@ -100,7 +102,8 @@ def suggested_measurement_command(settings: Mapping[str, object]) -> str:
 def _read_measured_run(run: RunDirectoryContents, settings: Mapping[str, object], fix: str) -> MeasuredRun:
     if run.info is None:
         raise UsageError(f"run {run.name!r} cannot be read", why="run.json is damaged", fix="paceline runs list")
-    pace, workers = parse_pace(run.info.pace), run.info.workers
+    pace = parse_pace(run.info.pace)
+    workers = run.info.workers
     unsupported = [
         f"{key} {settings[key]}"
         for key, required in _REQUIRED_SETTINGS.items()
@@ -118,17 +121,16 @@ def _read_measured_run(run: RunDirectoryContents, settings: Mapping[str, object]
     samples = np.diff(series.samples, prepend=0.0)[step_indices]
     if len(step_indices) < MIN_STEPS or not samples.any():
         raise UsageError(f"run {run.name!r} is too short", why=f"at least {2 * MIN_STEPS} steps are needed", fix=fix)
-    computing, waiting, exchanging = (
-        series.computing_s[step_indices],
-        series.waiting_s[step_indices],
-        series.exchanging_s[step_indices],
-    )
+    computing = series.computing_s[step_indices]
+    waiting = series.waiting_s[step_indices]
+    exchanging = series.exchanging_s[step_indices]
 
     cores = int(run.info.machines[0]["cores"]) if run.info.machines else workers
     threads = settings.get("threads")
     threads = threads if isinstance(threads, int) else max(1, cores // workers)
     cores = max(cores // threads, 1)  # from here on, ``cores`` is how many workers can compute at the same time
-    workers_per_core, batch = math.ceil(workers / cores), float(samples.mean()) / workers
+    workers_per_core = math.ceil(workers / cores)
+    batch = float(samples.mean()) / workers
     steps = None
     if workers <= 2 and str(pace) == "sync":
         # In each step, the faster of two workers waits for the other. The metrics do not say which one was faster, so

@@ -77,13 +77,11 @@ class Console:
         quiet: bool = False,
         now: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._job, self._screen, self._script_output_stream, self._is_quiet, self._clock = (
-            job,
-            screen,
-            output,
-            quiet,
-            now,
-        )
+        self._job = job
+        self._screen = screen
+        self._script_output_stream = output
+        self._is_quiet = quiet
+        self._clock = now
         self._is_live_redraw_enabled = live and not quiet
         self._shares_output_stream = screen.file is output or (screen.file.isatty() and output.isatty())
         self.progress = RunProgress(job)
@@ -113,7 +111,8 @@ class Console:
         match record:
             case Metric():
                 self.progress.add_metric(record)
-                self._needs_redraw, self._last_step_time_s = True, self._clock()
+                self._last_step_time_s = self._clock()
+                self._needs_redraw = True
                 if self._current_long_wait is not None and self._current_long_wait.is_for_hosts:
                     self._current_long_wait = None
                 self._draw_progress_if_due(self._last_step_time_s)
@@ -135,14 +134,16 @@ class Console:
                 self._draw_progress_if_due(self._clock())
             case WorkerStatuses() if self._is_live_redraw_enabled and self._last_step_time_s:
                 now = self._clock()
-                self._workers, self._workers_expiry_time_s = record.workers, now + MAX_STATUS_AGE_S
+                self._workers = record.workers
+                self._workers_expiry_time_s = now + MAX_STATUS_AGE_S
                 self._draw_panel(now)
             case Epoch() if self._is_live_redraw_enabled:
                 self.progress.reset_epoch_progress(record)
             case Epoch():  # programs read the plain lines, whose form depends only on the options
                 self.progress.reset_epoch_progress(msgspec.structs.replace(record, last_epoch=None))
             case Started():
-                self.progress, self._current_long_wait = RunProgress(self._job), None  # the run may have restarted
+                self.progress = RunProgress(self._job)
+                self._current_long_wait = None  # the run may have restarted
                 self._silent_hosts = ()
                 if record.directory != self.run_directory:
                     self.log(f"run {formatting.format_path_relative_to_cwd(Path(record.directory))}")
@@ -195,7 +196,8 @@ class Console:
         self._erase_panel()
         self._workers = ()
         self._write_if_progress_drawn(ERASE_LINE)
-        self._drawn_progress_line, self._is_live_redraw_enabled = "", False
+        self._drawn_progress_line = ""
+        self._is_live_redraw_enabled = False
 
     def end_partial_script_output_line(self) -> None:
         if self._unfinished_script_output_line:
@@ -248,7 +250,8 @@ class Console:
             self._erase_panel()
             return
         self._write_if_progress_drawn(ERASE_LINE)
-        self._drawn_progress_line, self._needs_redraw = "", False
+        self._drawn_progress_line = ""
+        self._needs_redraw = False
         self._panel.draw([self._format_live_line(width - 1), *table], keeps_cursor_row=self._has_script_text_at_cursor)
 
     def _erase_panel(self) -> bool:
@@ -272,9 +275,9 @@ class Console:
         )
         self._last_script_output_time_s = self._clock()
         if self._shares_output_stream and (was_open or self._unfinished_script_output_line):
-            self._drawn_progress_line, self._next_redraw_time_s = (
-                "",
-                max(self._next_redraw_time_s, self._last_script_output_time_s + HIDE_AFTER_TQDM_S),
+            self._drawn_progress_line = ""
+            self._next_redraw_time_s = max(
+                self._next_redraw_time_s, self._last_script_output_time_s + HIDE_AFTER_TQDM_S
             )
         self._write_if_progress_drawn(self._drawn_progress_line)
         _, newline, last_line = text.rpartition("\n")

@@ -65,7 +65,8 @@ def format_abbreviated_count(value: int) -> str:
 
 def _format_with_scaled_unit(value: float, units: list[str]) -> str:
     while value >= 999.5 and len(units) > 1:
-        value, units = value / 1000, units[1:]
+        value = value / 1000
+        units = units[1:]
     return f"{value:.3g} {units[0]}"
 
 

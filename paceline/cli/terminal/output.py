@@ -59,10 +59,8 @@ def print_table(
         _print_labeled_rows(screen, [(str(label), str(text)) for label, text in rows])
         return
     cells = [[Text(_to_single_line(cell), getattr(cell, "style", "")) for cell in row] for row in rows]
-    one_line_headers, two_line_headers = (
-        [headers],
-        [row for row in zip(*map(_split_header_in_two_lines, headers), strict=True) if any(row)],
-    )
+    one_line_headers = [headers]
+    two_line_headers = [row for row in zip(*map(_split_header_in_two_lines, headers), strict=True) if any(row)]
     for gap, titles in ((3, one_line_headers), (2, one_line_headers), (2, two_line_headers)):
         table = [*([Text(title, "dim") for title in row] for row in titles), *cells]
         widths = [max(cell.cell_len for cell in column) for column in zip(*table, strict=True)]

@@ -14,9 +14,14 @@ from rich.console import Console as Screen
 from rich.text import Text
 
 _NEXT_ROW = "\x1bD"  # scrolls in the last row, as a newline does, but stays in the column
-_SAVE_CURSOR, _RESTORE_CURSOR = "\x1b7", "\x1b8"  # with the colours
-_WRAP_OFF, _WRAP_ON = "\x1b[?7l", "\x1b[?7h"
-_RESET_COLOURS, _ERASE_RIGHT, _ERASE_ROW, _ERASE_BELOW = "\x1b[0m", "\x1b[K", "\x1b[2K", "\x1b[J"
+_SAVE_CURSOR = "\x1b7"  # with the colours
+_RESTORE_CURSOR = "\x1b8"
+_WRAP_OFF = "\x1b[?7l"
+_WRAP_ON = "\x1b[?7h"
+_RESET_COLOURS = "\x1b[0m"
+_ERASE_RIGHT = "\x1b[K"
+_ERASE_ROW = "\x1b[2K"
+_ERASE_BELOW = "\x1b[J"
 
 
 class Panel:

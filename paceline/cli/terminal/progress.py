@@ -48,35 +48,44 @@ class RunProgress:
     data to display."""
 
     def __init__(self, job: Job) -> None:
-        self._max_epochs, self._max_steps, self._is_ddp_script = job.epochs, job.steps, job.is_ddp_script
+        self._max_epochs = job.epochs
+        self._max_steps = job.steps
+        self._is_ddp_script = job.is_ddp_script
         self._steps_per_record = job.pace.local_steps if job.pace.averages_parameters else 1
         self.num_parameters = 0  # total number of parameters of the models that the script passed to ``run.wrap``
-        self._epoch, self._epoch_steps_done = int(not job.is_ddp_script), 0
+        self._epoch = int(not job.is_ddp_script)
+        self._epoch_steps_done = 0
         self._steps_per_epoch: int | None = None
         self._job_max_epochs = job.epochs
         self._last_epoch_record: Epoch | None = None
         self._recent_epoch_times_s = deque[float](maxlen=_NUM_TIMED_EPOCHS)  # each with its evaluation
-        self._num_epoch_records, self._has_last_epoch_moved = 0, False
+        self._num_epoch_records = 0
+        self._has_last_epoch_moved = False
         # Number of this epoch's samples that were trained on before the run resumed. Reset to 0 once they are counted
         # as finished steps.
         self._epoch_samples_before_resume = 0
-        self._last_step_end_time_s, self._step, self._total_samples, self._bytes_sent = 0.0, 0, 0, 0
-        self._loss_ema, self._loss_ema_bias_correction = 0.0, 0.0
+        self._last_step_end_time_s = 0.0
+        self._step = 0
+        self._total_samples = 0
+        self._bytes_sent = 0
+        self._loss_ema = 0.0
+        self._loss_ema_bias_correction = 0.0
         self.first_loss: float | None = None
         # Times when the first step and the last warm-up step ended.
-        self._first_step_end_time_s, self._warmup_end_s = 0.0, 0.0
-        self._num_step_records, self._samples_after_warmup, self._total_step_time_s, self._total_wait_and_exchange_s = (
-            0,
-            0,
-            0.0,
-            0.0,
-        )
+        self._first_step_end_time_s = 0.0
+        self._warmup_end_s = 0.0
+        self._num_step_records = 0
+        self._samples_after_warmup = 0
+        self._total_step_time_s = 0.0
+        self._total_wait_and_exchange_s = 0.0
         self._latest_logged_values: dict[str, float | None] = {}
         # Recent (time, samples, steps) snapshots, for the mean speed
         self._recent_time_samples_steps: deque[tuple[float, int, int]] = deque()
 
     def reset_epoch_progress(self, record: Epoch) -> None:
-        self._epoch, self._steps_per_epoch, self._epoch_steps_done = record.epoch, record.steps, 0
+        self._epoch = record.epoch
+        self._steps_per_epoch = record.steps
+        self._epoch_steps_done = 0
         self._epoch_samples_before_resume = record.samples_done
         previous, self._last_epoch_record = self._last_epoch_record, record
         self._num_epoch_records += 1
@@ -112,7 +121,8 @@ class RunProgress:
             self._epoch_samples_before_resume = 0
         if 0 < self._num_step_records < WARM_UP_STEPS:  # earlier warm-up steps would make the first ETAs far too long
             self._recent_time_samples_steps = deque([(self._last_step_end_time_s, self._total_samples, self._step)])
-        self._last_step_end_time_s, self._step = metric.time_s, metric.step
+        self._last_step_end_time_s = metric.time_s
+        self._step = metric.step
         self._total_samples += metric.samples
         self._bytes_sent += metric.bytes_sent
         self._num_step_records += 1
@@ -132,11 +142,13 @@ class RunProgress:
         samples_per_s = (self._total_samples - samples) / seconds if seconds > 0 else 0.0
         steps_per_s = (self._step - steps) / seconds if seconds > 0 else 0.0
         label, done, total = self._bar_label_and_counts()
-        eta_s, is_epoch_eta = None, False
+        eta_s = None
+        is_epoch_eta = False
         if total is not None and steps_per_s > 0:
             epoch_remaining = max(total - done, 0)
             remaining_s = self._remaining_s_per_limit(epoch_remaining, steps_per_s)
-            eta_s, is_epoch_eta = min(remaining_s, default=epoch_remaining / steps_per_s), not remaining_s
+            eta_s = min(remaining_s, default=epoch_remaining / steps_per_s)
+            is_epoch_eta = not remaining_s
         self._recent_time_samples_steps.append((self._last_step_end_time_s, self._total_samples, self._step))
         while (
             len(self._recent_time_samples_steps) > 2
@@ -163,7 +175,8 @@ class RunProgress:
     def steady_step_s(self) -> float | None:
         """The mean seconds between two lines of metrics (one step, with ``sync``) after the warm-up steps. None if no
         later step has ended."""
-        seconds, records = self._last_step_end_time_s - self._warmup_end_s, self._num_step_records - WARM_UP_STEPS
+        seconds = self._last_step_end_time_s - self._warmup_end_s
+        records = self._num_step_records - WARM_UP_STEPS
         return seconds / records if records > 0 and seconds > 0 else None
 
     @property

@@ -35,10 +35,12 @@ def wrap_text(text: Text, width: int) -> Text:
     A shell command gets no newline. It is padded with spaces until the terminal itself wraps it, so that it is still
     one line when users copy it.
     """
-    breaks, start = [], 0
+    breaks = []
+    start = 0
     for line in text.plain.split("\n"):
         if cell_len(line) > width:
-            between_items, between_words = _breaks_between_items(line, width), [*_breaks_between_words(line, width)]
+            between_items = _breaks_between_items(line, width)
+            between_words = [*_breaks_between_words(line, width)]
             line_breaks = between_items if 0 < len(between_items) <= len(between_words) else between_words
             breaks += [(start + first, start + last, replacement) for first, last, replacement in line_breaks]
         start += len(line) + 1
@@ -53,7 +55,9 @@ def _breaks_between_items(line: str, width: int) -> list[tuple[int, int, str]]:
     first, *items = line.split(_ITEM_SEPARATOR)
     if any(cell_len(item) + 2 > width for item in (first, *items)):
         return []
-    breaks, end, row_width = [], len(first), cell_len(first)
+    breaks = []
+    end = len(first)
+    row_width = cell_len(first)
     for item in items:
         row_width += len(_ITEM_SEPARATOR) + cell_len(item)
         if row_width > width:
@@ -71,16 +75,18 @@ def _breaks_between_words(line: str, width: int) -> Iterator[tuple[int, int, str
     indent = len(start) if len(start) <= width // 3 else 2
     is_command = start.strip(" :") in _COMMAND_LABELS or line.startswith("paceline ", len(start))
     last_command = None if is_command else _TRAILING_COMMAND_PATTERN.search(line, len(start))
-    end, row_width = len(start), len(start)
+    end = len(start)
+    row_width = len(start)
     for word in _WORD_PATTERN.finditer(line, end):
-        gap, length = word.start() - end, cell_len(word[0])
+        gap = word.start() - end
+        length = cell_len(word[0])
         starts_command = last_command is not None and word.start() == last_command.start()
         needed = cell_len(line[word.start() :]) if starts_command else length
         if row_width > indent and row_width + gap + needed > width:
             yield end, word.start(), (" " * (width - row_width) if is_command else "\n") + " " * indent
-            gap, row_width = 0, indent
+            gap = 0
+            row_width = indent
         is_command |= starts_command
-        end, row_width = (
-            word.end(),
-            (row_width + gap + length - 1) % width + 1,
-        )  # modulo, because the terminal itself wraps a word that is longer than a row
+        end = word.end()
+        # modulo, because the terminal itself wraps a word that is longer than a row
+        row_width = (row_width + gap + length - 1) % width + 1

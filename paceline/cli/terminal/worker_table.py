@@ -32,12 +32,14 @@ def format_worker_table(workers: Sequence[WorkerStatus], *, width: int, height: 
 
     A narrow table has no bars, then no machines. A low one counts in its last line the workers that it leaves out.
     """
-    shown, hidden = list(workers), list[WorkerStatus]()
+    shown = list(workers)
+    hidden = list[WorkerStatus]()
     if len(workers) >= height:
         if height < _MIN_LINES_IF_SHORTENED:
             return []
         by_urgency = sorted(workers, key=lambda worker: [*_STYLE_BY_STATE].index(worker.state))
-        shown, hidden = sorted(by_urgency[: height - 2], key=lambda worker: worker.rank), by_urgency[height - 2 :]
+        shown = sorted(by_urgency[: height - 2], key=lambda worker: worker.rank)
+        hidden = by_urgency[height - 2 :]
     counts_steps = any(worker.steps_per_s for worker in workers) and not any(each.samples_per_s for each in workers)
     ranks = _column("worker", [Text(str(worker.rank)) for worker in shown], is_numeric=True)
     hosts = [_column("machine", [_format_host(worker.host) for worker in shown])] * any(each.host for each in workers)

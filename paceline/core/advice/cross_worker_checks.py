@@ -166,9 +166,8 @@ class CrossWorkerChecks:
         )
 
     def _epoch_mismatch_warning(self, rank: int, steps: messages.StepMetrics) -> str:
-        epoch = self._epoch_by_rank[rank] = int(
-            ROW_STRUCT.unpack_from(steps.packed_metrics, len(steps.packed_metrics) - ROW_STRUCT.size)[2]
-        )
+        epoch = int(ROW_STRUCT.unpack_from(steps.packed_metrics, len(steps.packed_metrics) - ROW_STRUCT.size)[2])
+        self._epoch_by_rank[rank] = epoch
         other_rank = next(
             (other_rank for other_rank, last in self._final_epoch_by_rank.items() if 0 < last < epoch), None
         )

@@ -17,11 +17,9 @@ _NUM_HASHED_STEPS = 4
 
 class DuplicateGradientCheck:
     def __init__(self, report_fingerprint: Callable[[int], None], *, enabled: bool) -> None:
-        self._report_fingerprint, self._gradient_fingerprints, self._is_done = (
-            report_fingerprint,
-            list[int](),
-            not enabled,
-        )
+        self._report_fingerprint = report_fingerprint
+        self._gradient_fingerprints = list[int]()
+        self._is_done = not enabled
 
     def before_step(self, parameters: Sequence[nn.Parameter]) -> None:
         """Hashes the first few nonzero gradients, then reports one hash of them all. Call it before each step."""

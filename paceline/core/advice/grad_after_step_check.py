@@ -30,7 +30,9 @@ _active_check: GradAfterStepCheck | None = None
 
 class GradAfterStepCheck:
     def __init__(self, warn: Callable[[str], None], *, enabled: bool) -> None:
-        self._warn, self._is_enabled, self._thread_id = warn, enabled, 0
+        self._warn = warn
+        self._is_enabled = enabled
+        self._thread_id = 0
         # Id(parameter) -> (gradient that the script has read after a step, its ``_version`` then).
         self._gradients_read_by_script: dict[int, tuple[Tensor, int]] = {}
         # The parameter lists of the optimizers that have stepped since the last check.
@@ -47,7 +49,8 @@ class GradAfterStepCheck:
                 self._gradients_read_by_script.pop(id(parameter), None)
             self._stepped_parameters.append(parameters)
             if _active_check is not self:
-                _active_check, self._thread_id = self, threading.get_ident()
+                _active_check = self
+                self._thread_id = threading.get_ident()
                 nn.Parameter.grad = property(_get_grad, _set_grad, _original_grad_property.__delete__)  # type: ignore[assignment]
             self.is_recording_grad_reads = True
 

@@ -25,7 +25,8 @@ class GradientNormMeter:
     """Measures each layer's gradient norm once in ``interval_steps`` steps; never if ``interval_steps`` is None."""
 
     def __init__(self, interval_steps: int | None) -> None:
-        self._interval_steps, self._last_measured_interval_index = interval_steps, -1
+        self._interval_steps = interval_steps
+        self._last_measured_interval_index = -1
 
     def measure_if_due(self, step: int, dist_optimizer: HasParameters) -> dict[str, float]:
         """Returns this worker's gradient norm for each layer, by metric name; {} if no measurement is due.

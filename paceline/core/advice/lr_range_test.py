@@ -8,7 +8,8 @@ from torch import optim
 
 # Environment variable: the number of steps from the lowest rate to the highest.
 NUM_STEPS_ENV_VAR = "_PACELINE_RISING_RATE"
-MIN_LR, MAX_LR = 1e-6, 10.0
+MIN_LR = 1e-6
+MAX_LR = 10.0
 
 
 def lr_at_step(step: int, num_steps: int) -> float:

@@ -26,7 +26,8 @@ class LrScheduleLengthCheck:
         self._sharders = WeakSet[BatchSharder]()
         self._unsharded_epoch_lengths = set[float]()  # the ways to count the batches of each loader's undivided epoch
         self._recent_lrs = deque[float](maxlen=4)  # of the last steps
-        self._last_batch_index = self._last_step = 0
+        self._last_batch_index = 0
+        self._last_step = 0
         self._num_consecutive_lr_drops = 0  # number of steps in a row whose rate was below the one before
         # True if the script may have counted steps by the length of a wrapped loader.
         self._has_script_read_loader_len = False
@@ -43,7 +44,8 @@ class LrScheduleLengthCheck:
         """Records the rate of the run's step ``step``. Ignores further calls for the same ``batch``."""
         if batch == self._last_batch_index or not isinstance(lr, int | float):
             return
-        self._last_batch_index, self._last_step = batch, step
+        self._last_batch_index = batch
+        self._last_step = step
         self._num_consecutive_lr_drops = (
             self._num_consecutive_lr_drops + 1 if self._recent_lrs and lr < self._recent_lrs[-1] else 0
         )
@@ -65,10 +67,8 @@ class LrScheduleLengthCheck:
         ):
             return ""
         *earlier, last = self._recent_lrs
-        previous_remaining, remaining = (
-            _estimate_remaining_steps(*earlier),
-            _estimate_remaining_steps(*earlier[1:], last),
-        )
+        previous_remaining = _estimate_remaining_steps(*earlier)
+        remaining = _estimate_remaining_steps(*earlier[1:], last)
         length = self._last_step - 1 + remaining
         if remaining <= _MIN_REMAINING_FRACTION * self._last_step:
             return ""
@@ -89,6 +89,7 @@ def _estimate_remaining_steps(*lrs: float) -> float:
     """Returns after how many more steps a polynomial decay through three successive rates reaches 0. Returns 0 for a
     decay without an end, such as an exponential or an inverse square root."""
     first, second = (earlier - later for earlier, later in pairwise(lrs))
-    lr, slope = lrs[1], (first + second) / 2
+    lr = lrs[1]
+    slope = (first + second) / 2
     inverse_power = 1 - lr * (first - second) / slope / slope  # 1 / p for the rate (1 - step / length) ** p
     return max(lr / slope / inverse_power - 1, 0) if inverse_power > 0.2 else 0

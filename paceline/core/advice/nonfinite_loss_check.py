@@ -19,7 +19,9 @@ _FIX_TEXT = "look for a logarithm, root or division that can get 0 or less, or f
 class NonfiniteLossCheck:
     def __init__(self, context: ProcessContext, warn_threshold: int) -> None:
         """``warn_threshold``: the number of NaN or infinite losses in a row after which worker 0 warns."""
-        self._channel, self._rank, self._warn_after_num_nonfinite = context.channel, context.rank, warn_threshold
+        self._channel = context.channel
+        self._rank = context.rank
+        self._warn_after_num_nonfinite = warn_threshold
         self._num_consecutive_nonfinite = 0  # number of NaN or infinite losses since the last finite one
         self._nonfinite_streak_start_step = 0  # step at which the current streak of NaN or infinite losses began
         # Last epoch with a finite loss. The first logged loss initializes it to the previous epoch.
@@ -32,7 +34,8 @@ class NonfiniteLossCheck:
             self._last_finite_epoch = epoch - 1
         self._epoch = epoch
         if math.isfinite(loss):
-            self._num_consecutive_nonfinite, self._last_finite_epoch = 0, epoch
+            self._num_consecutive_nonfinite = 0
+            self._last_finite_epoch = epoch
             return
         self._num_consecutive_nonfinite += 1
         if self._num_consecutive_nonfinite == 1:

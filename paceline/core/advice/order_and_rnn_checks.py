@@ -60,7 +60,8 @@ def warn_on_carried_rnn_state(
     def on_forward(layer: nn.Module, inputs: tuple[Any, ...], outputs: Any) -> None:
         if layer not in layers or not layer.training:
             return
-        batch, input_states = get_num_batches(), _tensors_by_address(inputs[1]) if len(inputs) > 1 else {}
+        batch = get_num_batches()
+        input_states = _tensors_by_address(inputs[1]) if len(inputs) > 1 else {}
         previous_batch, states = last_outputs.get(layer, (batch, {}))
         last_outputs[layer] = batch, _tensors_by_address(outputs[1])
         if previous_batch < batch and input_states.keys() & states.keys():

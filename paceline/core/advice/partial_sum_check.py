@@ -43,7 +43,8 @@ class PartialSumCheck:
     """Checks the first training loop over each loader, and warns at most once."""
 
     def __init__(self, run: object, warn: Callable[[str], None]) -> None:
-        self._run, self._warn = run, warn
+        self._run = run
+        self._warn = warn
         self._checked_loader_ids: set[int] = set()
         self._has_warned = False
 
@@ -96,7 +97,8 @@ class _SumTracker:
     """Variables are identified by their source text, such as ``total`` or ``stats['loss']``."""
 
     def __init__(self, loop: RunningLoop, unsharded_sizes: Collection[int], run: object) -> None:
-        self._unsharded_sizes, self._run = unsharded_sizes, run
+        self._unsharded_sizes = unsharded_sizes
+        self._run = run
         self._variable_values = _frame_variables(loop.frame)
         body = [node for statement in loop.statement.body for node in ast.walk(statement)]
         is_reduced = any(self._is_collective(node) or self._called_run_method(node) == "mean" for node in body)
@@ -158,7 +160,8 @@ class _SumTracker:
                     self.accumulator_by_variable[name] for name in variables if name in self.accumulator_by_variable
                 )
             case ast.BinOp(dividend, ast.Div(), divisor) | ast.AugAssign(dividend, ast.Div(), divisor):
-                name, size = self._partial_sum_variable(dividend), _evaluate_expression(divisor, self._variable_values)
+                name = self._partial_sum_variable(dividend)
+                size = _evaluate_expression(divisor, self._variable_values)
                 is_unsharded_size = type(size) in (int, float) and size in self._unsharded_sizes
                 if name and is_unsharded_size and "num_workers" not in ast.unparse(node):
                     self.suspect_divisions.setdefault(

@@ -25,7 +25,8 @@ from paceline.protocol.data_changes import RowChecksums
 _TIME_BUDGET_S = 3.0  # the check ends once it has computed this long in all
 _NUM_EPOCHS_ALWAYS_CHECKED = 16  # after this many loops over a loader, only loops 32, 64, 128, ... are checked
 # A longer list or larger array is hashed only after it has changed.
-_MAX_LIST_LENGTH, _MAX_ARRAY_NUMEL = 10_000, 1 << 22
+_MAX_LIST_LENGTH = 10_000
+_MAX_ARRAY_NUMEL = 1 << 22
 _HASHED_VALUES_PER_ROW = 8  # how many values of an array's row are hashed
 _MIN_DISTINCT_ROWS = 3  # fewer distinct rows may be flags, such as which samples this worker has cached
 
@@ -36,27 +37,28 @@ class ManualShuffleCheck:
     """
 
     def __init__(self, report: Callable[[str, int, int], None]) -> None:
-        self._report_order_hash, self._check_time_spent_s = report, 0.0
+        self._report_order_hash = report
+        self._check_time_spent_s = 0.0
         # Loader -> checksums of some rows when it was last looked at.
         self._last_checksums_by_loader: dict[int, dict[str, RowChecksums]] = {}
         self._epoch_count_by_loader = Counter[int]()
 
     def add_loader(self, loader_id: int, loader: Any) -> None:
         if self._check_time_spent_s < _TIME_BUDGET_S:
-            start_s, self._last_checksums_by_loader[loader_id] = (
-                time.thread_time(),
-                column_checksums(_dataset_columns(loader)),
-            )
+            start_s = time.thread_time()
+            self._last_checksums_by_loader[loader_id] = column_checksums(_dataset_columns(loader))
             self._check_time_spent_s += time.thread_time() - start_s
 
     def before_epoch(self, loader_id: int, loader: Any) -> None:
         """Reports the columns that have changed; before the loader's first epoch, also all small ones."""
-        num_epochs = self._epoch_count_by_loader[loader_id] = self._epoch_count_by_loader[loader_id] + 1
+        num_epochs = self._epoch_count_by_loader[loader_id] + 1
+        self._epoch_count_by_loader[loader_id] = num_epochs
         if self._check_time_spent_s >= _TIME_BUDGET_S or (
             num_epochs > _NUM_EPOCHS_ALWAYS_CHECKED and num_epochs.bit_count() > 1
         ):
             return
-        start_s, columns = time.thread_time(), dict(_dataset_columns(loader))
+        start_s = time.thread_time()
+        columns = dict(_dataset_columns(loader))
         previous, self._last_checksums_by_loader[loader_id] = (
             self._last_checksums_by_loader[loader_id],
             column_checksums(columns.items()),

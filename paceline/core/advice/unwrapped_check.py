@@ -95,7 +95,9 @@ class UnwrappedCheck:
         has_store: bool = False,
         remote_warnings: Sequence[str] = (),
     ) -> None:
-        self._context, self.has_script_read_rank, self._remote_warnings = context, script_read_rank, remote_warnings
+        self._context = context
+        self.has_script_read_rank = script_read_rank
+        self._remote_warnings = remote_warnings
         self.has_script_read_num_workers = script_read_rank  # True if the script has read the number of workers
         self._has_per_worker_data = context is not None and context.job.data == "own"
         self.has_called_run_store = has_store
@@ -184,10 +186,8 @@ class UnwrappedCheck:
         """Returns a warning if the script has read training data without training before this step, and has not added
         up the workers' results."""
         epochs, progress.shard_evaluations = progress.shard_evaluations, []
-        is_first_step, self._steps_at_last_shard_loop_check = (
-            not self._steps_at_last_shard_loop_check,
-            progress.num_worker_steps,
-        )
+        is_first_step = not self._steps_at_last_shard_loop_check
+        self._steps_at_last_shard_loop_check = progress.num_worker_steps
         epochs = [epoch for epoch in epochs if not _is_epoch_summed(epoch, epochs, progress.batch_count_at_last_sum)]
         epochs = [
             epoch for epoch in epochs if epoch.loader in active_loaders or (is_first_step and epoch.in_training_mode)
@@ -209,7 +209,8 @@ class UnwrappedCheck:
             return False
         if progress.last_eval_start_batch == self._shard_only_loop_start_batch:
             return False
-        evaluated, trained = self._context.run_state.loader_evaluated, self._context.run_state.loader_trained
+        evaluated = self._context.run_state.loader_evaluated
+        trained = self._context.run_state.loader_trained
         if at_end:
             return 1 in evaluated[:num_loaders]
         if self._has_unsummed_eval:  # the user was warned already
@@ -245,10 +246,8 @@ class UnwrappedCheck:
         ):
             return []
         if progress.num_worker_steps != self._steps_at_last_lr_check:
-            self._steps_at_last_lr_check, lr = (
-                progress.num_worker_steps,
-                dist_optimizers[0].optimizer.param_groups[0].get("lr"),
-            )
+            self._steps_at_last_lr_check = progress.num_worker_steps
+            lr = dist_optimizers[0].optimizer.param_groups[0].get("lr")
             self.lr_schedule_check.record_lr(lr, batch=progress.num_batches_read, step=progress.step_number)
         what = self.lr_schedule_check.describe_overlong_schedule(epochs=progress.num_finished_epochs, has_ended=at_end)
         if not what or self._has_overlong_lr_schedule or self._pre_wrap_scheduler_warnings(dist_optimizers, progress):

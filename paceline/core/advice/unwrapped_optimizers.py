@@ -38,7 +38,8 @@ class UnwrappedOptimizerFinder:
         groups = optimizer.param_groups
         # Skip paceline's internal optimizers, which update plain tensors (shards), not ``nn.Parameter`` objects.
         if any(isinstance(parameter, nn.Parameter) for parameter in groups[0]["params"]):
-            self._step_count_by_optimizer[optimizer] = steps = self._step_count_by_optimizer.get(optimizer, 0) + 1
+            steps = self._step_count_by_optimizer.get(optimizer, 0) + 1
+            self._step_count_by_optimizer[optimizer] = steps
             self.has_new_candidate |= steps == _STEPS_BEFORE_WARNING
             if steps == 1:
                 self._on_first_step()

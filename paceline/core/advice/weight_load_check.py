@@ -19,7 +19,8 @@ class WeightLoadCheck:
     """Reports loaded weights, but only with ``--pace sync`` on one host, where all workers have equal weights."""
 
     def __init__(self, context: ProcessContext) -> None:
-        self._channel, self._loads_per_call_site = context.channel, Counter[int]()
+        self._channel = context.channel
+        self._loads_per_call_site = Counter[int]()
         # A replacement process has missed what the scripts loaded before, so it reports nothing.
         self._is_enabled = context.job.workers > 1 and not context.run_state.num_deaths[context.rank]
 

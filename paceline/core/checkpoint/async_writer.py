@@ -58,8 +58,10 @@ class AsyncCheckpointWriter:
         notify_user: NotifyUser,
         on_automatic_save: Callable[[int], None] | None = None,
     ) -> None:
-        self._checkpoint_store, self._notify_user = checkpoints, notify_user
-        self._on_automatic_save, self.are_checkpoints_automatic = on_automatic_save, on_automatic_save is not None
+        self._checkpoint_store = checkpoints
+        self._notify_user = notify_user
+        self._on_automatic_save = on_automatic_save
+        self.are_checkpoints_automatic = on_automatic_save is not None
         self._has_last_save_failed = False  # True if the last automatic checkpoint could not be saved
         self._has_cleanup_failed = False  # True if old checkpoints could not be deleted after the last one
         self._active_ranks = set(range(workers))
@@ -88,7 +90,8 @@ class AsyncCheckpointWriter:
             pending.tensors[stem] = {name: _tensor_view(memory, *location) for name, location in group.items()}
         pending.json_documents |= documents
         if "state" in documents:
-            pending.has_model_and_optimizer, pending.step = True, part.step
+            pending.has_model_and_optimizer = True
+            pending.step = part.step
         if f"worker-{rank}" in documents:
             pending.missing_ranks.discard(rank)
         self._queue_complete_checkpoint()
@@ -154,14 +157,16 @@ class AsyncCheckpointWriter:
         except CheckpointCleanupError as error:
             if not (is_optional and self._has_cleanup_failed):
                 self._queue_notice("alarm", format_warning(error.what, fix=error.fix))
-            self._has_last_save_failed, self._has_cleanup_failed = False, True
+            self._has_last_save_failed = False
+            self._has_cleanup_failed = True
             return
         except PacelineError as error:
             if not (is_optional and self._has_last_save_failed):
                 self._queue_notice("alarm", format_warning(error.what, why=error.why, fix=error.fix))
             self._has_last_save_failed = is_optional
             return
-        self._has_last_save_failed = self._has_cleanup_failed = False
+        self._has_last_save_failed = False
+        self._has_cleanup_failed = False
         if is_optional and self._on_automatic_save is not None:
             self._pending_reports.append(partial(self._on_automatic_save, pending.step))
         else:
@@ -171,7 +176,8 @@ class AsyncCheckpointWriter:
         self._pending_reports.append(partial(self._notify_user, kind, text))
 
     def _write_with_embeddings(self, pending: _PendingCheckpoint, *, is_optional: bool) -> Path:
-        store, documents = self._checkpoint_store, pending.json_documents | self.launcher_json_documents
+        store = self._checkpoint_store
+        documents = pending.json_documents | self.launcher_json_documents
         if self.embedding_servers is None or EMBEDDING_FILE_PREFIX not in documents:
             return store.write(pending.step, pending.tensors, documents, is_optional=is_optional)
         manifest = msgspec.json.decode(documents[EMBEDDING_FILE_PREFIX], type=EmbeddingManifest)

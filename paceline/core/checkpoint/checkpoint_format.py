@@ -23,7 +23,8 @@ from paceline.core.checkpoint.safetensors import InvalidFileError, decode_json
 
 EMBEDDING_FILE_PREFIX = "rows"  # prefix of the checkpoint files that hold embedding rows (embedding_manifest.py)
 # Only checkpoints with embedding rows have format 2, so that older versions still read all others.
-FORMAT_VERSION, FORMAT_VERSION_WITH_ROWS = 1, 2
+FORMAT_VERSION = 1
+FORMAT_VERSION_WITH_ROWS = 2
 MANIFEST_FILE = "manifest.json"
 DIRECTORY_PATTERN = re.compile(r"step-([0-9]{8,})(?:-([0-9]+))?")
 _FILE_NAME_PATTERN = re.compile(r"[A-Za-z0-9._-]+\.(?:safetensors|json)")

@@ -59,7 +59,10 @@ class MappedCheckpointFile:
 
     def __init__(self, path: Path, data: memoryview, sha256: str) -> None:
         self.tensors = parse_tensors(path.name, data)
-        self._path, self._data, self._sha256, self._is_verified = path, data, sha256, False
+        self._path = path
+        self._data = data
+        self._sha256 = sha256
+        self._is_verified = False
 
     def verify(self) -> None:
         """Reads the whole file, unless it has been verified before. Raises ConfigError if it is damaged."""

@@ -7,7 +7,8 @@ import time
 from paceline.config import NEVER, Job
 
 FIRST_SAVE_DELAY_S = 60.0  # seconds from the first step to the first automatic checkpoint; shorter runs save none
-MIN_INTERVAL_S, MAX_INTERVAL_S = 60.0, 1800.0
+MIN_INTERVAL_S = 60.0
+MAX_INTERVAL_S = 1800.0
 # Fraction of the training time that a worker may spend copying tensors for automatic checkpoints. Writing them in the
 # background may cost about the same again.
 MAX_SAVE_TIME_FRACTION = 0.005
@@ -25,7 +26,8 @@ class CheckpointTimer:
     """
 
     def __init__(self, job: Job) -> None:
-        self._job, self.is_interval_automatic = job, job.saves_by_itself
+        self._job = job
+        self.is_interval_automatic = job.saves_by_itself
         self._interval_s = FIRST_SAVE_DELAY_S if self.is_interval_automatic else job.checkpoint_seconds
         self._first_step_time_s: float | None = None  # time of the first step
         self._last_save_request_time_s = 0.0  # time of the last request for a checkpoint, or of the first step
@@ -41,7 +43,8 @@ class CheckpointTimer:
             return False
         now_s = time.monotonic()
         if self._first_step_time_s is None:
-            self._first_step_time_s = self._last_save_request_time_s = now_s
+            self._first_step_time_s = now_s
+            self._last_save_request_time_s = now_s
         return now_s >= self._last_save_request_time_s + self._interval_s
 
     @property

@@ -171,7 +171,8 @@ class ResumeCheckpoint:
     def __init__(self, path: Path, pace: Pace) -> None:
         self._checkpoint = CheckpointStore(path.parent.parent).load(path, with_embeddings=False)
         self.training_state: dict[str, Any] = convert_step_counts(pace, self._checkpoint.json_documents["state"])
-        self._saved_pace, self._current_pace = parse_pace(self.training_state["pace"]), pace
+        self._saved_pace = parse_pace(self.training_state["pace"])
+        self._current_pace = pace
 
     def worker_state(self, rank: int, dist_optimizers: Sequence[DistOptimizer]) -> SavedWorkerState | None:
         """Returns the state that worker ``rank`` has saved, and True. If the checkpoint has no state of this rank,
@@ -186,10 +187,8 @@ class ResumeCheckpoint:
             item for item in saved_ranks if not self._checkpoint.json_documents[f"worker-{item}"].get("is_behind")
         ] or saved_ranks
         source_rank = rank if rank in saved_ranks else saved_ranks[rank % len(saved_ranks)]
-        document, tensors = (
-            self._checkpoint.json_documents[f"worker-{source_rank}"],
-            dict(self._iter_file_tensors(f"worker-{source_rank}")),
-        )
+        document = self._checkpoint.json_documents[f"worker-{source_rank}"]
+        tensors = dict(self._iter_file_tensors(f"worker-{source_rank}"))
         if self._saved_pace.sends_gradients and not self._current_pace.sends_gradients:
             # The run resumes with local SGD: each worker's own optimizer starts from the saved shared optimizer state.
             local_states = [

@@ -52,7 +52,8 @@ from paceline.errors import ConfigError, HostError
 
 # This file exists beside the checkpoints if they have results that the script has not saved.
 _KEEP_MARKER_FILE = "needed"
-_WRITING_PREFIX, _DELETING_PREFIX = ".new-", ".old-"
+_WRITING_PREFIX = ".new-"
+_DELETING_PREFIX = ".old-"
 _DISK_FULL_ERRNOS = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
 # NFS renames a deleted file to .nfsXXXX while a process has it open. That file and its directory cannot be deleted.
 _IN_USE_ERRNOS = {errno.EBUSY, errno.ENOTEMPTY}
@@ -212,13 +213,16 @@ class CheckpointStore:
         with contextlib.suppress(OSError):  # the cleanup after writing tries again, and reports the error
             self._remove_partial_directories()
         # Check the free space first: the run's log files are on the same disk, which must not become full.
-        existing, size_bytes, free_bytes = self.list_checkpoint_paths(), _total_size_bytes(files), self._free_bytes()
+        existing = self.list_checkpoint_paths()
+        size_bytes = _total_size_bytes(files)
+        free_bytes = self._free_bytes()
         # Estimated size of the old checkpoints that are deleted once this one is written.
         retired_bytes = size_bytes * max(len(existing) + 1 - self._max_checkpoints, 0)
         if size_bytes > free_bytes or (is_optional and 2 * size_bytes > free_bytes + retired_bytes):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         name = new_directory_name(step, existing)
-        new, temporary = self.directory / name, self.directory / (_WRITING_PREFIX + name)
+        new = self.directory / name
+        temporary = self.directory / (_WRITING_PREFIX + name)
         try:
             temporary.mkdir()
             written = {name: self._reuse_file(temporary / name) for name in reused}
@@ -271,7 +275,8 @@ class CheckpointStore:
 
     def _make_write_error(self, step: int, needed_bytes: int, error: OSError, *, is_optional: bool) -> HostError:
         what = f"the checkpoint of step {step} could not be written to {self.directory}: {_error_text(error)}"
-        why, fix = "earlier checkpoints are unchanged", "choose another directory with --run-dir"
+        why = "earlier checkpoints are unchanged"
+        fix = "choose another directory with --run-dir"
         if error.errno in _DISK_FULL_ERRNOS:
             with contextlib.suppress(OSError):
                 what += f"; it needs {_format_mb(needed_bytes)}, and {_format_mb(self._free_bytes())} are free"
@@ -335,7 +340,8 @@ def _encode_json_document(file: str, value: Any) -> memoryview:
 
 def _write_file(path: Path, buffers: Iterable[memoryview]) -> ManifestEntry:
     """Writes a new file, and returns when the file is on disk. Raises OSError."""
-    digest, size_bytes = hashlib.sha256(), 0
+    digest = hashlib.sha256()
+    size_bytes = 0
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o666)
     try:
         for buffer in buffers:

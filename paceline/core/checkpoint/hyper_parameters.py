@@ -224,7 +224,8 @@ def apply_edits(
         for scheduler in schedulers
         if _are_close(_closed_form_learning_rates(scheduler), _learning_rates(optimizer))
     ]
-    edits, lr_ratios = [], []
+    edits = []
+    lr_ratios = []
     for group, was, now in zip(optimizer.param_groups, *param_groups_to_compare(old, new), strict=False):
         edits.append(edit := _changed_hyperparameters(was, now))
         lr_ratios.append(lr_ratio := _new_to_old_lr_ratio(was.get("lr"), now.get("lr")))
@@ -235,7 +236,8 @@ def apply_edits(
         if now.get("initial_lr") not in (None, now.get("lr")):  # the script has overwritten the scheduler's rate
             controlling = []
     if _scheduler_class_names(old) != _scheduler_class_names(new):
-        edits, controlling = [{name: unpack(value, {}) for name, value in group.items()} for group in script_groups], []
+        edits = [{name: unpack(value, {}) for name, value in group.items()} for group in script_groups]
+        controlling = []
     _set_param_group_values(optimizer, edits)
     for scheduler, (was, now) in zip(initial_schedulers, _scheduler_state_pairs(old, new), strict=False):
         if scheduler is not None and (edited := _changed_hyperparameters(was, now)):

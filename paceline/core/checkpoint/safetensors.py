@@ -89,7 +89,8 @@ def encode_to_buffers(
                 f"{file} cannot hold {name}, which is {tensor.dtype}",
                 why=f"the safetensors format has {', '.join(DTYPES)}",
             )
-    ordered, buffers = dict(sorted(group.items(), key=lambda item: -DTYPES[item[1].dtype][1])), []
+    ordered = dict(sorted(group.items(), key=lambda item: -DTYPES[item[1].dtype][1]))
+    buffers = []
     for name, tensor in ordered.items():
         view = memoryview(tensor.data)
         view = view.cast("B") if view.nbytes else memoryview(b"")  # an empty memoryview cannot be cast
@@ -145,7 +146,8 @@ def parse_tensors(file: str, data: memoryview) -> dict[str, RawTensor]:
         raise InvalidFileError(f"the header of {file} is incomplete")
     entries = decode_json(file, msgspec.json.Decoder(dict[str, msgspec.Raw]), data[8 : 8 + length])
     entries.pop(_METADATA_KEY, None)
-    decoder, values = msgspec.json.Decoder(_HeaderEntry), data[8 + length :]
+    decoder = msgspec.json.Decoder(_HeaderEntry)
+    values = data[8 + length :]
     codes = {code: (dtype, item_bytes) for dtype, (code, item_bytes) in DTYPES.items()}
     tensors: dict[str, RawTensor] = {}
     offset = 0

@@ -54,7 +54,8 @@ def register_existing_schedulers() -> None:
 
 def find_schedulers(dist_optimizers: Sequence[HasOptimizer], extra: Sequence[Any] = ()) -> list[LRScheduler]:
     """Returns the schedulers of these wrapped optimizers, and those in ``extra``, in the order of their creation."""
-    wrapped, extra_ids = {id(dist_optimizer.optimizer) for dist_optimizer in dist_optimizers}, set(map(id, extra))
+    wrapped = {id(dist_optimizer.optimizer) for dist_optimizer in dist_optimizers}
+    extra_ids = set(map(id, extra))
     created = [scheduler for reference in _live_schedulers.valuerefs() if (scheduler := reference()) is not None]
     return [
         candidate
@@ -140,11 +141,9 @@ class SchedulerReplayer:
     """Sets a scheduler to a given step count: restores a snapshot taken in ``__init__``, then steps it forward."""
 
     def __init__(self, scheduler: LRScheduler) -> None:
-        self._scheduler, self._initial_state, self._initial_step = (
-            scheduler,
-            dict(scheduler.state_dict()),
-            scheduler.last_epoch,
-        )
+        self._scheduler = scheduler
+        self._initial_state = dict(scheduler.state_dict())
+        self._initial_step = scheduler.last_epoch
         groups = get_hyperparameters(scheduler.optimizer)
         self._initial_param_group_values = [
             lists_to_tuples({key: group[key] for key in _SCHEDULED_HYPERPARAMETERS if key in group}) for group in groups

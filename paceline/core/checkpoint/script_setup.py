@@ -90,13 +90,11 @@ class ResumeSetupChecker:
         kept_objects: Sequence[Any],
         has_evaluated: Callable[[int], bool],
     ) -> None:
-        self._job, self._rank, self._notify_user, self._kept_objects, self._was_loader_evaluated = (
-            job,
-            rank,
-            notify_user,
-            kept_objects,
-            has_evaluated,
-        )
+        self._job = job
+        self._rank = rank
+        self._notify_user = notify_user
+        self._kept_objects = kept_objects
+        self._was_loader_evaluated = has_evaluated
         self._saved_setup_record = _decode_setup_record(saved)
         is_torchrun = job.engine == "torchrun"
         self._allow_changes_hint = (
@@ -144,7 +142,8 @@ class ResumeSetupChecker:
             tracked.initial_hyperparameters.has_finished_training = True
         parameters = parameter_set(optimizer)
         continues = any(not parameters.isdisjoint(parameter_set(tracked.optimizer)) for tracked in trained)
-        groups, is_loaded = hyper.param_group_values(optimizer), hyper.has_loaded_state_dict(optimizer)
+        groups = hyper.param_group_values(optimizer)
+        is_loaded = hyper.has_loaded_state_dict(optimizer)
         self._tracked_optimizers.append(
             added := _TrackedOptimizer(optimizer, groups, is_loaded, continues, self._num_training_events)
         )
@@ -153,7 +152,8 @@ class ResumeSetupChecker:
     def add_loader(self, loader: Any) -> None:
         """Registers a loader, and compares its data with the checkpoint's."""
         self._detect_training_start()
-        index, summary = len(self._loader_summaries), summarize_loader(loader)
+        index = len(self._loader_summaries)
+        summary = summarize_loader(loader)
         if not any(tracked.has_trained for tracked in self._tracked_optimizers):
             self._num_loaders_before_training = index + 1
             size = loader_batch_size(loader) if isinstance(loader, DataLoader) else length_or_none(loader)
@@ -179,7 +179,8 @@ class ResumeSetupChecker:
 
     def before_step(self, index: int) -> None:
         """Called for each ``step()`` of optimizer ``index``, also in epochs that the script only repeats."""
-        tracked, self._num_training_events = self._tracked_optimizers[index], self._num_training_events + 1
+        tracked = self._tracked_optimizers[index]
+        self._num_training_events += 1
         if not tracked.has_trained:
             self._mark_trained_and_check_edits(index)
         assert tracked.initial_hyperparameters is not None
@@ -202,7 +203,8 @@ class ResumeSetupChecker:
         tracked = self._tracked_optimizers[index]
         if tracked.initial_hyperparameters is None:
             self._record_initial_hyperparams(tracked, trusts_groups=False)
-        tracked.has_trained, self._num_training_events = True, self._num_training_events + 1
+        tracked.has_trained = True
+        self._num_training_events += 1
         old = self._saved_setup_record.optimizers[index] if index < len(self._saved_setup_record.optimizers) else None
         if old is None:
             return
@@ -250,7 +252,8 @@ class ResumeSetupChecker:
     # --- comparing ---
 
     def _compare_loader_to_checkpoint(self, index: int, summary: DataSummary) -> None:
-        saved, job = self._saved_setup_record, self._job
+        saved = self._saved_setup_record
+        job = self._job
         old = saved.loaders[index] if index < len(saved.loaders) else None
         is_shared = job.data == "shared"
         # An added worker has no record of its own, and leaves shared data to worker 0.
@@ -277,7 +280,8 @@ class ResumeSetupChecker:
         self, index: int, old: hyper.InitialHyperparameters, saved: SetupRecord
     ) -> list[str]:
         """Returns the edits that count for an optimizer. Warns of differences that may be no edits."""
-        tracked, is_edited = self._tracked_optimizers[index], saved.source_hash != self._script_source_hash
+        tracked = self._tracked_optimizers[index]
+        is_edited = saved.source_hash != self._script_source_hash
         new = tracked.initial_hyperparameters
         assert new is not None
         if not hyper.are_comparable(old, new) or not (
@@ -361,8 +365,10 @@ class ResumeSetupChecker:
             tracked.initial_hyperparameters = other
 
     def _apply_hyperparameter_edits(self, index: int, old: hyper.InitialHyperparameters, saved: SetupRecord) -> None:
-        tracked, name = self._tracked_optimizers[index], self._optimizer_label(index)
-        edits, all_schedulers = self._effective_hyperparam_edits(index, old, saved), self._find_schedulers(tracked)
+        tracked = self._tracked_optimizers[index]
+        name = self._optimizer_label(index)
+        edits = self._effective_hyperparam_edits(index, old, saved)
+        all_schedulers = self._find_schedulers(tracked)
         assert tracked.initial_hyperparameters is not None
         assert tracked.settings_before_restore is not None
         if edits:

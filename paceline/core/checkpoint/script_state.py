@@ -110,7 +110,8 @@ class ScriptState:
             self.before_checkpoint_callback()
         states = {"random": pack(get_random_states(), tensors, "random")} if with_rng else {}
         if with_rng and (variables := self.take_variable_snapshot()) is not None:
-            states[VARIABLES_KEY], tensors[VARIABLES_KEY] = variables[0], bytes_to_tensor(variables[1])
+            states[VARIABLES_KEY] = variables[0]
+            tensors[VARIABLES_KEY] = bytes_to_tensor(variables[1])
         buffers = [buffer for model in self.model_buffers for _, buffer in model]
         objects = self._non_scheduler_objects()
         return states | {
@@ -196,7 +197,8 @@ class ScriptState:
         """Freezes the schedulers during the block, and restores the worker's state after it. ``with_rng``: also the
         global random generators. Yields a function that restores the state at once. Raises ConfigError."""
         tensors: TensorsByKey = {}
-        document, states = self.pack_state(dist_optimizers, tensors), get_random_states()
+        document = self.pack_state(dist_optimizers, tensors)
+        states = get_random_states()
         tensors = {key: tensor.clone() for key, tensor in tensors.items()}
         try:
             with schedulers.freeze_schedulers(self.find_schedulers(dist_optimizers)):

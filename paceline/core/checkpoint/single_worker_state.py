@@ -23,7 +23,8 @@ from paceline.errors import ConfigError
 
 # A name for messages, the state, and the function that loads it.
 _StateComponent = tuple[str, Any, Callable[[Any], object]]
-_BUFFERS_LABEL, _SETTINGS_LABEL = "the model's buffers", "the optimizer's settings"
+_BUFFERS_LABEL = "the model's buffers"
+_SETTINGS_LABEL = "the optimizer's settings"
 
 
 class SingleWorkerState:
@@ -32,17 +33,21 @@ class SingleWorkerState:
     def __init__(
         self, script_state: ScriptState, dist_optimizers: Sequence[LocalOptimizerState], max_bytes: int
     ) -> None:
-        self._script_state, self._dist_optimizers, self._max_bytes = script_state, dist_optimizers, max_bytes
+        self._script_state = script_state
+        self._dist_optimizers = dist_optimizers
+        self._max_bytes = max_bytes
 
     def encode_components(self) -> dict[str, bytes]:
-        state, remaining_bytes = {}, self._max_bytes
+        state = {}
+        remaining_bytes = self._max_bytes
         for key, (_, value, _) in self._components().items():
             tensors: TensorsByKey = {}
             with suppress(ConfigError):
                 document = pack(value, tensors, "")
                 size_bytes = sum(tensor.nbytes for tensor in tensors.values() if not tensor.is_sparse)
                 if size_bytes <= remaining_bytes and not any(tensor.is_sparse for tensor in tensors.values()):
-                    state[key], remaining_bytes = serialize(document, tensors), remaining_bytes - size_bytes
+                    state[key] = serialize(document, tensors)
+                    remaining_bytes -= size_bytes
         return state
 
     def load(self, state: Mapping[str, bytes], *, with_settings: bool) -> list[str]:
@@ -66,7 +71,8 @@ class SingleWorkerState:
         return [name for key, (name, _, _) in components if name != _SETTINGS_LABEL and old.get(key) != new.get(key)]
 
     def _components(self) -> dict[str, _StateComponent]:
-        script_state, all_schedulers = self._script_state, self._script_state.find_schedulers(self._dist_optimizers)
+        script_state = self._script_state
+        all_schedulers = self._script_state.find_schedulers(self._dist_optimizers)
         components: list[_StateComponent] = [
             (_BUFFERS_LABEL, [buffer for _, buffer in model], partial(_load_buffers, model))
             for model in script_state.model_buffers

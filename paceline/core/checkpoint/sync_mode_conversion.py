@@ -12,7 +12,8 @@ def convert_step_counts(pace: Pace, state: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the checkpoint's ``state`` with its step counts converted to the synchronization mode ``pace``. At
     ``local:H``, an optimizer's counter counts parameter averagings; in all other modes it counts steps.
     """
-    step, was_local = state["step"], parse_pace(state["pace"]).averages_parameters
+    step = state["step"]
+    was_local = parse_pace(state["pace"]).averages_parameters
     if was_local == pace.averages_parameters:
         return dict(state)
     if pace.averages_parameters:

@@ -44,11 +44,16 @@ class WorkerCheckpointer:
         get_data_position: Callable[[], dict[str, Any]],
         get_extra_state: Callable[[], dict[str, Any]],
     ) -> None:
-        self._context, self._run_state, self._dist_optimizers = context, context.run_state, dist_optimizers
-        self._interval_steps, self._timer = context.job.checkpoint_steps, CheckpointTimer(context.job)
+        self._context = context
+        self._run_state = context.run_state
+        self._dist_optimizers = dist_optimizers
+        self._interval_steps = context.job.checkpoint_steps
+        self._timer = CheckpointTimer(context.job)
         # True once the user was warned that automatic checkpoints cannot be saved.
         self._has_warned_of_failed_save = False
-        self._due_checkpoint_id = self._due_checkpoint_step = self._last_saved_checkpoint_id = 0
+        self._due_checkpoint_id = 0
+        self._due_checkpoint_step = 0
+        self._last_saved_checkpoint_id = 0
         self._should_save_shared_state = False
         self.script_state = script_state
         # Gets a new snapshot of the script's variables, if there is one, and returns the file with the latest.
@@ -57,7 +62,8 @@ class WorkerCheckpointer:
         self.embedding_step_by_optimizer: Mapping[int, int] = {}
         # Estimated training time lost to writing the last checkpoint's embedding rows.
         self._embedding_save_time_s = 0.0
-        self._get_data_position, self._get_extra_state = get_data_position, get_extra_state
+        self._get_data_position = get_data_position
+        self._get_extra_state = get_extra_state
 
     @property
     def is_time_based(self) -> bool:
@@ -99,11 +105,9 @@ class WorkerCheckpointer:
         the part includes the shared parameters and optimizer state."""
         self._timer.restart()
         if checkpoint_id > self._run_state.requested_checkpoint_step:
-            self._due_checkpoint_id, self._due_checkpoint_step, self._should_save_shared_state = (
-                checkpoint_id,
-                step,
-                with_shared_state,
-            )
+            self._due_checkpoint_id = checkpoint_id
+            self._due_checkpoint_step = step
+            self._should_save_shared_state = with_shared_state
 
     @property
     def is_due(self) -> bool:
@@ -140,11 +144,13 @@ class WorkerCheckpointer:
                 self._context.channel.send(messages.UserNotice(format_warning(what, why=error.why, fix=error.fix)))
             self._has_warned_of_failed_save = self._is_checkpoint_unrequested
         self._timer.restart_and_adapt_interval(time.monotonic() - start_s + self._embedding_save_time_s)
-        self._due_checkpoint_id, self._should_save_shared_state = 0, False
+        self._due_checkpoint_id = 0
+        self._should_save_shared_state = False
 
     def _extract_variables_file(self, worker_state: dict[str, Any], tensors: TensorsByKey) -> dict[str, TensorsByKey]:
         """Takes the script's variables out of the worker's state, and returns them as a file of their own."""
-        loader, new = worker_state.pop(VARIABLES_KEY, None), tensors.pop(VARIABLES_KEY, None)
+        loader = worker_state.pop(VARIABLES_KEY, None)
+        new = tensors.pop(VARIABLES_KEY, None)
         data = self.get_variables_file_bytes(None if new is None else (loader, new.numpy().data))
         return {f"{CHECKPOINT_FILE_PREFIX}{self._context.rank}": {VARIABLES_KEY: bytes_to_tensor(data)}} if data else {}
 
@@ -154,7 +160,8 @@ class WorkerCheckpointer:
         return self._timer.is_interval_automatic and not self._run_state.is_interrupted
 
     def _send_model_and_optimizer(self) -> None:
-        run_state, checkpoint_id = self._run_state, self._due_checkpoint_id
+        run_state = self._run_state
+        checkpoint_id = self._due_checkpoint_id
         with self._context.lock:
             if checkpoint_id <= run_state.requested_checkpoint_step:
                 return

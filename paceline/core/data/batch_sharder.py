@@ -37,7 +37,8 @@ class BatchSharder(WorkerLoader):
         self, loader_id: int, data_shard: DataShard, epoch_tracker: LoaderHooks, sample_counter: CountSamplesFn | None
     ) -> None:
         super().__init__(loader_id, epoch_tracker)
-        self._data_shard, self.sample_counter = data_shard, sample_counter
+        self._data_shard = data_shard
+        self.sample_counter = sample_counter
         # The RNG that seeds the DataLoader's worker processes; None: torch's global RNG.
         self.worker_seed_generator: torch.Generator | None = None
         # The script's own loader, which yields all workers' batches. None if this worker cannot read it.
@@ -85,7 +86,8 @@ class BatchSharder(WorkerLoader):
         """Returns a reader that fetches the current epoch's batches by step and index. Raises ConfigError."""
 
     def _training_batches(self) -> Iterator[CountedBatch]:
-        loader_id, epoch_tracker = self._loader_id, self._epoch_tracker
+        loader_id = self._loader_id
+        epoch_tracker = self._epoch_tracker
         claimer = epoch_tracker.batch_claim_source(loader_id) if self._data_shard.batches_per_step else None
         if claimer is None:
             yield from super()._training_batches()
@@ -113,7 +115,8 @@ class StreamSharder(BatchSharder):
     ) -> None:
         super().__init__(loader_id, data_shard, epoch_tracker, sample_counter)
         self._source = source
-        self._may_prefetch, self._source_may_reuse_buffers = never_overwrites_batches(source), may_reuse_buffers(source)
+        self._may_prefetch = never_overwrites_batches(source)
+        self._source_may_reuse_buffers = may_reuse_buffers(source)
         self._has_reported_fingerprint = False  # True once the first batch's hash was reported
 
     def iter_shard(self, leases: LeaseSource | None, skip: int = 0, /) -> Iterator[CountedBatch]:
@@ -129,7 +132,8 @@ class StreamSharder(BatchSharder):
         )
 
     def make_step_reader(self) -> StepBatchReader:
-        epoch, data_shard = self._epoch_tracker.current_epoch(self._loader_id), self._data_shard.batches_per_step_shard
+        epoch = self._epoch_tracker.current_epoch(self._loader_id)
+        data_shard = self._data_shard.batches_per_step_shard
         all_batches, _, _, sample_counter = self._open_unsharded_batches(epoch, data_shard)
         return StreamStepReader(
             iter(all_batches),
@@ -149,13 +153,12 @@ class StreamSharder(BatchSharder):
                 lambda: iter(self._source), data_shard.shuffle_seed(self._loader_id, epoch)
             )
             all_batches = self._iter_and_report_first_hash(all_batches, epoch)
-        batch_size, dummy_slices = loader_batch_size(self._source), list[Any]()
+        batch_size = loader_batch_size(self._source)
+        dummy_slices = list[Any]()
         if (num_slices := data_shard.slices_per_batch(self._loader_id, epoch)) > 1:
-            all_batches, total, batch_size = (
-                split_collated_batches(all_batches, num_slices, dummy_slices),
-                total and total * num_slices,
-                0,
-            )
+            all_batches = split_collated_batches(all_batches, num_slices, dummy_slices)
+            total = total and total * num_slices
+            batch_size = 0
 
         def sample_counter(batch: Any) -> int:
             return 0 if any(batch is dummy for dummy in dummy_slices) else (self.sample_counter or count_samples)(batch)
@@ -173,7 +176,9 @@ class StreamSharder(BatchSharder):
             self._has_reported_fingerprint = True
             self._epoch_tracker.report_data_fingerprint(self._loader_id, fingerprint)
         if not self._is_dummy_loop and not hasattr(self._source, "__next__"):  # an iterator has no first batch to keep
-            rank, seed, batch_size = self._data_shard.rank, self._data_shard.seed, loader_batch_size(self._source)
+            rank = self._data_shard.rank
+            seed = self._data_shard.seed
+            batch_size = loader_batch_size(self._source)
             self._epoch_tracker.open_stream_log(self._loader_id, StreamOpened(rank, 0, fingerprint, seed, batch_size))
 
     def num_batches_in_shard(self, data_shard: DataShard) -> int:
@@ -184,11 +189,13 @@ class StreamSharder(BatchSharder):
     def exact_num_batches(self) -> int:
         epoch, data_shard = self._current_epoch_and_shard()
         num_slices = data_shard.slices_per_batch(self._loader_id, epoch)
-        batches, total = len(self._source) * num_slices, self._num_batches_or_none()  # type: ignore[arg-type]
+        batches = len(self._source) * num_slices  # type: ignore[arg-type]
+        total = self._num_batches_or_none()
         total = total and total * num_slices
         if not data_shard.trained_batch_records(self._loader_id, epoch):
             return _round_robin_if_unsized(data_shard, total).exact_length(batches, epoch)
-        sharding_id, batch_size = data_shard.num_reshards(self._loader_id, epoch), loader_batch_size(self._source)
+        sharding_id = data_shard.num_reshards(self._loader_id, epoch)
+        batch_size = loader_batch_size(self._source)
         remaining = data_shard.remaining_batches(self._loader_id, epoch, range(batches), total, batch_size)
         return sum(
             data_shard.owns_batch(batch_index, total, epoch, sharding_id) for batch_index, _ in enumerate(remaining)

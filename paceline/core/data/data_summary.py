@@ -55,11 +55,13 @@ def summarize_loader(loader: Any) -> DataSummary:
                 _add_shape_to_names(_find_columns_in_attributes(loader.dataset, "dataset", None, _MAX_DEPTH))
             )
         )
-    samples, sampler = _len_or_none(loader.dataset), nested_samplers(loader)[-1]
+    samples = _len_or_none(loader.dataset)
+    sampler = nested_samplers(loader)[-1]
     sequences = _walk_columns(loader.dataset, "dataset", samples, _MAX_DEPTH)
     columns = column_checksums(_add_shape_to_names(sequences) if loader.batch_sampler is None else sequences)
     if isinstance(indices := getattr(sampler, INDICES_COLUMN, None), _SEQUENCE_TYPES):
-        columns, samples = columns | column_checksums([(f"sampler.{INDICES_COLUMN}", indices)]), _len_or_none(indices)
+        columns = columns | column_checksums([(f"sampler.{INDICES_COLUMN}", indices)])
+        samples = _len_or_none(indices)
     return DataSummary(samples, type(sampler).__name__, columns)
 
 
@@ -131,7 +133,8 @@ def column_checksums(columns: Iterable[tuple[str, Any]]) -> dict[str, RowChecksu
     """Returns the checksums of some rows of each column."""
     result = {}
     for name, data in islice(columns, _MAX_COLUMNS):
-        length, by_position = _len_or_none(data) or 0, getattr(data, "iloc", data)
+        length = _len_or_none(data) or 0
+        by_position = getattr(data, "iloc", data)
         spaced = {(length - 1) * part // _NUM_SPACED_ROWS for part in range(_NUM_SPACED_ROWS + 1)}
         rows = sorted(row for row in {*_FIXED_ROW_INDICES, *spaced} if 0 <= row < length)
         with suppress(Exception):  # a column that cannot be read so, such as a sparse tensor, is not compared

@@ -80,7 +80,8 @@ class EpochOrder:
 
 class _LazyBatchList(Sequence[list[Any]]):
     def __init__(self, items: Any, bounds: NDArray[np.int64]) -> None:
-        self._sample_indices, self._batch_bounds = items, bounds
+        self._sample_indices = items
+        self._batch_bounds = bounds
         # With ``--balance``: returns the per-worker sizes of a global batch.
         self.batch_sizes_fn: BatchSizesFn | None = None
         self.num_workers = 1
@@ -115,7 +116,10 @@ class ShardedSampler:
         self._may_resample_order = orders is None
         # Data set size and sampler attributes when the sampler was last read.
         self._last_sampler_summary: list[object] = []
-        self._loader, self._data_shard, self._loader_id, self._max_batches = loader, data_shard, loader_id, max_batches
+        self._loader = loader
+        self._data_shard = data_shard
+        self._loader_id = loader_id
+        self._max_batches = max_batches
         # As in one process, loaders that share a generator get different orders, and loaders whose generators have the
         # same seed get equal ones.
         self._first_loader_sharing_rng = min(
@@ -255,10 +259,8 @@ class ShardedSampler:
         return crc32(items, (order.batch_size or 0) if data_shard.assign_mode == "round_robin" else 0)
 
     def _local_batches(self, epoch: int, data_shard: DataShard, leases: LeaseSource | None, skip: int) -> Iterator[Any]:
-        order, source = (
-            self._remaining_order(epoch, data_shard if leases is None else data_shard.unsharded),
-            self._loader,
-        )
+        order = self._remaining_order(epoch, data_shard if leases is None else data_shard.unsharded)
+        source = self._loader
         if order is None:
             all_sampled = iter_with_isolated_rng(
                 lambda: iter(self._original_sampler), self._shuffle_seed(epoch), *_user_generators(source)
@@ -379,7 +381,8 @@ class ShardedSampler:
 def _to_list_unless_too_long(sampler: Iterable[Any], max_indices: int) -> list[Any] | None:
     """Returns a sampler's output as a list; None if it exceeds ``max_indices`` indices, since the sampler may never
     end."""
-    listed, num_indices = [], 0
+    listed = []
+    num_indices = 0
     for item in sampler:
         listed.append(item)
         num_indices += len(item) if isinstance(item, list | tuple) or getattr(item, "ndim", 0) > 0 else 1

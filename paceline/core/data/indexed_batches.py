@@ -84,20 +84,17 @@ class StreamStepReader:
     def __init__(
         self, batches: Iterator[Any], count_samples: Callable[[Any], int], batches_per_step: int, seed: int
     ) -> None:
-        self._batches, self._count_samples, self._batches_per_step, self._seed = (
-            batches,
-            count_samples,
-            batches_per_step,
-            seed,
-        )
-        self._buffered_step, self._step_batches = -1, list[Any]()
+        self._batches = batches
+        self._count_samples = count_samples
+        self._batches_per_step = batches_per_step
+        self._seed = seed
+        self._buffered_step = -1
+        self._step_batches = list[Any]()
 
     def num_batches_in_step(self, step: int) -> int:
         while self._buffered_step < step:
-            self._buffered_step, self._step_batches = (
-                self._buffered_step + 1,
-                list(islice(self._batches, self._batches_per_step)),
-            )
+            self._step_batches = list(islice(self._batches, self._batches_per_step))
+            self._buffered_step += 1
         return len(self._step_batches)
 
     def read_batch(self, step: int, claim: BatchClaim) -> CountedBatch:
@@ -125,7 +122,9 @@ class LoaderStepReader:
     """
 
     def __init__(self, loader: RandomAccessLoader, batches_per_step: int, seed: int) -> None:
-        self._loader, self._batches_per_step, self._seed = loader, batches_per_step, seed
+        self._loader = loader
+        self._batches_per_step = batches_per_step
+        self._seed = seed
         self.is_prefetching = loader.has_worker_processes
         self._batch_iterator: Iterator[Any] = iter(())
         # Batches that the DataLoader has taken from its sampler, and not yet returned.
@@ -140,7 +139,8 @@ class LoaderStepReader:
         )
 
     def read_batch(self, step: int, claim: BatchClaim) -> CountedBatch:
-        batch_index, self._last_claim = step * self._batches_per_step + claim.batch_index, claim
+        batch_index = step * self._batches_per_step + claim.batch_index
+        self._last_claim = claim
         if batch_index not in self._in_flight_batch_indices:
             self._requested_batch_index = batch_index
             if self._in_flight_batch_indices or not self._is_sampler_active:
@@ -179,11 +179,9 @@ class LoaderStepReader:
 
     def _predict_next_batch(self, batch_index: int) -> int:
         """Predicts the index of the batch that this worker reads after batch ``batch_index``."""
-        (step, batch), member_index, members = (
-            divmod(batch_index, self._batches_per_step),
-            self._last_claim.worker_index,
-            self._last_claim.num_workers,
-        )
+        step, batch = divmod(batch_index, self._batches_per_step)
+        member_index = self._last_claim.worker_index
+        members = self._last_claim.num_workers
         later = [
             candidate for candidate in range(member_index, self.num_batches_in_step(step), members) if candidate > batch
         ]

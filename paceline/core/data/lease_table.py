@@ -16,14 +16,24 @@ from paceline.protocol.update_log import SharedInts
 # counts as trained on.
 RING_SIZE = 1024
 _HEADER_WORDS = 8
-_EPOCH, _NEXT_BATCH, _NUM_COMMITTED, _NUM_RELEASED = 0, 1, 2, 3
-_NUM_STARTED, _NUM_STARTED_IN_PREVIOUS_EPOCH = 4, 5  # of all workers, without batches that were released again
+_EPOCH = 0
+_NEXT_BATCH = 1
+_NUM_COMMITTED = 2
+_NUM_RELEASED = 3
+# of all workers, without batches that were released again
+_NUM_STARTED = 4
+_NUM_STARTED_IN_PREVIOUS_EPOCH = 5
 # Offsets in a worker's record in shared memory. The first three fields point into its ring buffer of reserved batches:
 # the oldest not trained on, the oldest unread, and the end. _GUARANTEED_BATCH holds 1 + the index of a batch set aside
 # for this worker, or 0. The ring buffer follows.
-_FIRST_UNCOMMITTED, _FIRST_UNSTARTED, _RING_END, _GUARANTEED_BATCH = 0, 1, 2, 3
+_FIRST_UNCOMMITTED = 0
+_FIRST_UNSTARTED = 1
+_RING_END = 2
+_GUARANTEED_BATCH = 3
 _WORDS_PER_WORKER = 4 + RING_SIZE
-_STOLEN, _UNSTEALABLE = 1, 2  # bit flags of a reserved batch: _STOLEN by another worker, or _UNSTEALABLE
+# bit flags of a reserved batch: _STOLEN by another worker, or _UNSTEALABLE
+_STOLEN = 1
+_UNSTEALABLE = 2
 
 
 def words_needed(max_workers: int) -> int:
@@ -36,7 +46,8 @@ class LeaseTable:
     """
 
     def __init__(self, words: SharedInts, max_workers: int) -> None:
-        self._words, self._max_workers = words, max_workers
+        self._words = words
+        self._max_workers = max_workers
 
     @property
     def started_batch_counts(self) -> tuple[int, int]:
@@ -72,7 +83,9 @@ class LeaseTable:
         """Restores an unfinished epoch from the result of ``epoch_progress()``. Any worker may reserve the remaining
         batches."""
         words = self._words
-        words[_EPOCH], words[_NEXT_BATCH], words[_NUM_COMMITTED] = epoch + 1, first_unleased, committed
+        words[_EPOCH] = epoch + 1
+        words[_NEXT_BATCH] = first_unleased
+        words[_NUM_COMMITTED] = committed
         words[_NUM_STARTED] = committed
         capacity = self._max_workers * RING_SIZE
         if len(untrained) > capacity:
@@ -84,14 +97,18 @@ class LeaseTable:
     def start_epoch(self, epoch: int, worker: int, active_workers: Sequence[int]) -> None:
         """Called when ``worker`` begins an epoch. If no other worker has begun the epoch yet, makes its batches
         available, and keeps one batch for each worker in ``active_workers``."""
-        words, start = self._words, self._worker_offset(worker)
+        words = self._words
+        start = self._worker_offset(worker)
         if words[_EPOCH] != epoch + 1:
             words[_EPOCH] = epoch + 1
             words[_NUM_STARTED_IN_PREVIOUS_EPOCH], words[_NUM_STARTED] = words[_NUM_STARTED], 0
-            words[_NEXT_BATCH], words[_NUM_COMMITTED], words[_NUM_RELEASED] = len(active_workers), 0, 0
+            words[_NEXT_BATCH] = len(active_workers)
+            words[_NUM_COMMITTED] = 0
+            words[_NUM_RELEASED] = 0
             for batch_index, rank in enumerate(active_workers):
                 words[self._worker_offset(rank) + _GUARANTEED_BATCH] = batch_index + 1
-        words[start + _FIRST_UNCOMMITTED] = words[start + _FIRST_UNSTARTED] = words[start + _RING_END]
+        words[start + _FIRST_UNCOMMITTED] = words[start + _RING_END]
+        words[start + _FIRST_UNSTARTED] = words[start + _RING_END]
 
     def acquire(self, worker: int, total: int | None, min_index: int = 0) -> int | None:
         """Reserves the next free batch for ``worker`` and returns its index; None if no batch is left.
@@ -99,8 +116,10 @@ class LeaseTable:
         ``total``: the number of batches in the epoch, or None. ``min_index``: the lowest index that the worker can
         still read, since a stream cannot go back.
         """
-        words, start = self._words, self._worker_offset(worker)
-        guaranteed, words[start + _GUARANTEED_BATCH] = words[start + _GUARANTEED_BATCH] - 1, 0
+        words = self._words
+        start = self._worker_offset(worker)
+        guaranteed = words[start + _GUARANTEED_BATCH] - 1
+        words[start + _GUARANTEED_BATCH] = 0
         if guaranteed >= min_index and (total is None or guaranteed < total):
             lease = guaranteed << 2 | _UNSTEALABLE  # no other worker may take this batch, so that each worker gets one
         elif (released := self._acquire_released(min_index, total)) is not None:
@@ -120,7 +139,8 @@ class LeaseTable:
         """Makes sure that the worker has one unread batch that no other worker can steal. Reserves a new batch if
         needed, but only if ``total`` is known. Returns (success, index of the new batch or None).
         """
-        words, start = self._words, self._worker_offset(worker)
+        words = self._words
+        start = self._worker_offset(worker)
         acquired = None
         for position in range(words[start + _FIRST_UNSTARTED], words[start + _RING_END]):
             if not words[start + 4 + position % RING_SIZE] & _STOLEN:
@@ -153,7 +173,8 @@ class LeaseTable:
 
     def start_lease(self, worker: int) -> bool:
         """Marks the worker's oldest reserved, unread batch as read. Returns False if another worker has stolen it."""
-        words, start = self._words, self._worker_offset(worker)
+        words = self._words
+        start = self._worker_offset(worker)
         position = words[start + _FIRST_UNSTARTED]
         words[start + _FIRST_UNSTARTED] = position + 1
         is_held = not words[start + 4 + position % RING_SIZE] & _STOLEN
@@ -173,8 +194,10 @@ class LeaseTable:
 
     def commit(self, worker: int, num_batches: int | None = None) -> None:
         """Records that ``worker`` has trained on its first ``num_batches`` batches; None: on all that it has read."""
-        words, start = self._words, self._worker_offset(worker)
-        first, stop = words[start + _FIRST_UNCOMMITTED], words[start + _FIRST_UNSTARTED]
+        words = self._words
+        start = self._worker_offset(worker)
+        first = words[start + _FIRST_UNCOMMITTED]
+        stop = words[start + _FIRST_UNSTARTED]
         stop = stop if num_batches is None else min(stop, max(num_batches, first))
         words[_NUM_COMMITTED] += sum(1 for _ in self._unstolen_leases(worker, first, stop))
         words[start + _FIRST_UNCOMMITTED] = stop
@@ -183,7 +206,8 @@ class LeaseTable:
         """Releases the worker's unread batches for others to reserve; if ``include_started``, also those read but not
         trained on.
         """
-        words, start = self._words, self._worker_offset(worker)
+        words = self._words
+        start = self._worker_offset(worker)
         first = words[start + _FIRST_UNCOMMITTED] if include_started else words[start + _FIRST_UNSTARTED]
         num_started = sum(1 for _ in self._unstolen_leases(worker, first, words[start + _FIRST_UNSTARTED]))
         words[_NUM_STARTED] = max(words[_NUM_STARTED] - num_started, 0)  # they may be of the previous epoch
@@ -210,7 +234,8 @@ class LeaseTable:
         return None
 
     def _append_lease(self, worker: int, lease: int) -> None:
-        words, start = self._words, self._worker_offset(worker)
+        words = self._words
+        start = self._worker_offset(worker)
         position = words[start + _RING_END]
         if position - words[start + _FIRST_UNCOMMITTED] >= RING_SIZE:
             assert words[start + _FIRST_UNCOMMITTED] < words[start + _FIRST_UNSTARTED], (
@@ -223,7 +248,8 @@ class LeaseTable:
     def _unstolen_leases(self, worker: int, first: int, end: int) -> Iterator[int]:
         """Yields entries ``[first, end)`` of the worker's ring buffer of reserved batches. Skips each batch that
         another worker has stolen."""
-        words, start = self._words, self._worker_offset(worker)
+        words = self._words
+        start = self._worker_offset(worker)
         for position in range(first, end):
             lease = words[start + 4 + position % RING_SIZE]
             if not lease & _STOLEN:

@@ -24,7 +24,8 @@ BatchSizeChanges: TypeAlias = tuple[tuple[int, WorkerBatchSizes], ...]
 # A worker's speed is measured as the median of at least MIN_STEPS step times (MIN_STEPS_AT_START in the first
 # measurement) that span at least MIN_MEASUREMENT_S seconds. So one slow step, or a brief load from another program,
 # does not affect it.
-MIN_STEPS_AT_START, MIN_STEPS = 10, 20
+MIN_STEPS_AT_START = 10
+MIN_STEPS = 20
 MIN_MEASUREMENT_S = 1.0
 SMOOTHING = 0.3  # smoothing factor of the exponential moving average of step times
 RESET_RATIO = 1.25  # the moving average of step times is reset if a measurement differs by this factor
@@ -109,7 +110,8 @@ def balance_batch_sizes(total: int, costs: Sequence[BatchCostModel]) -> WorkerBa
     def sizes_within(time_s: float) -> list[int]:
         return [max(min_size, int((time_s - cost.fixed_s) / cost.per_sample_s)) for cost in costs]
 
-    low, high = 0.0, max(cost.time_s(total) for cost in costs)
+    low = 0.0
+    high = max(cost.time_s(total) for cost in costs)
     for _ in range(50):
         middle = (low + high) / 2
         low, high = (middle, high) if sum(sizes_within(middle)) <= total else (low, middle)
@@ -143,7 +145,8 @@ def resplit_global_batch(bounds: NDArray[np.int64], global_batch: int, sizes: Wo
     """Changes ``bounds``, the epoch's batch boundaries, so that global batch ``global_batch`` is split into ``sizes``.
     Leaves an incomplete last global batch unchanged.
     """
-    first, stop = global_batch * len(sizes), (global_batch + 1) * len(sizes)
+    first = global_batch * len(sizes)
+    stop = (global_batch + 1) * len(sizes)
     if stop < len(bounds) and bounds[stop] - bounds[first] == sum(sizes):
         bounds[first + 1 : stop] = [bounds[first] + before for before in accumulate(sizes[:-1])]
 
@@ -156,8 +159,17 @@ def apply_batch_size_changes(bounds: NDArray[np.int64], changes: BatchSizeChange
             resplit_global_batch(bounds, global_batch, sizes)
 
 
-_EPOCH_ID, _GLOBAL_BATCH, _NUM_ENTRIES, _NUM_CHANGES, _MEASUREMENTS_USED, _HEADER_WORDS = 0, 1, 2, 3, 4, 8
-_FIXED_PS, _PER_SAMPLE_PS, _NUM_MEASUREMENTS, _BATCHES_PER_STEP, _WORDS_PER_WORKER = 0, 1, 2, 3, 4
+_EPOCH_ID = 0
+_GLOBAL_BATCH = 1
+_NUM_ENTRIES = 2
+_NUM_CHANGES = 3
+_MEASUREMENTS_USED = 4
+_HEADER_WORDS = 8
+_FIXED_PS = 0
+_PER_SAMPLE_PS = 1
+_NUM_MEASUREMENTS = 2
+_BATCHES_PER_STEP = 3
+_WORDS_PER_WORKER = 4
 
 
 class BatchSizeTable:
@@ -168,7 +180,8 @@ class BatchSizeTable:
     """
 
     def __init__(self, words: MutableSequence[int], max_workers: int) -> None:
-        self._words, self._max_workers = words, max_workers
+        self._words = words
+        self._max_workers = max_workers
         # Capacity of the log of batch size changes, for two epochs. Beyond MAX_CHANGES_PER_EPOCH, an epoch may need one
         # entry per lost worker, and one for going back to equal sizes.
         self._change_log_capacity = 2 * (MAX_CHANGES_PER_EPOCH + 1 + max_workers)
@@ -209,7 +222,9 @@ class BatchSizeTable:
         """Returns each worker's batch size in global batch ``global_batch``. ``size``: the script's batch size. If
         ``may_differ`` is False, the sizes are equal, unless another worker has already chosen them.
         """
-        words, equal, changes = self._words, (size,) * len(workers), self.batch_size_changes(epoch_id)
+        words = self._words
+        equal = (size,) * len(workers)
+        changes = self.batch_size_changes(epoch_id)
         sizes = next((sizes for first, sizes in reversed(changes) if first <= global_batch), equal)
         if not changes:
             latest = self._read_size_change(words[_NUM_ENTRIES] - 1)[1] if words[_NUM_ENTRIES] else ()
@@ -217,16 +232,15 @@ class BatchSizeTable:
             self._append_size_change(epoch_id, global_batch, sizes)
         elif epoch_id != words[_EPOCH_ID] or global_batch <= words[_GLOBAL_BATCH]:
             return sizes
-        words[_EPOCH_ID], words[_GLOBAL_BATCH] = epoch_id, global_batch
+        words[_EPOCH_ID] = epoch_id
+        words[_GLOBAL_BATCH] = global_batch
         if not may_differ and sizes != equal:
             self._append_size_change(epoch_id, global_batch, equal)
             words[_NUM_CHANGES] += 1
             return equal
         if may_differ and len(changes) < MAX_CHANGES_PER_EPOCH and self._is_step_start(global_batch, workers):
-            costs, num_measurements = (
-                self.worker_cost_models(workers),
-                sum(words[_HEADER_WORDS + w * _WORDS_PER_WORKER + _NUM_MEASUREMENTS] for w in workers),
-            )
+            costs = self.worker_cost_models(workers)
+            num_measurements = sum(words[_HEADER_WORDS + w * _WORDS_PER_WORKER + _NUM_MEASUREMENTS] for w in workers)
             if costs is not None and num_measurements != words[_MEASUREMENTS_USED]:
                 words[_MEASUREMENTS_USED] = num_measurements
                 better = balance_batch_sizes(sum(equal), costs)

@@ -183,7 +183,8 @@ class BatchRetryBuffer:
     def pop_batches_to_retry(self, *, applied: bool) -> list[CountedBatch]:
         """Called after a gradient was sent. ``applied``: True if it was applied. Returns the batches to repeat."""
         to_retry = [] if applied else self._batches_since_last_gradient
-        self._batches_since_last_gradient, self._num_carried_over = [], None
+        self._batches_since_last_gradient = []
+        self._num_carried_over = None
         return to_retry
 
     def drop_if_untrained(self) -> None:
@@ -211,7 +212,8 @@ class WorkerLoader(ABC):
     before_epoch: Callable[[], None] | None = None  # hook called before each loop that may compute gradients
 
     def __init__(self, loader_id: int, epoch_tracker: LoaderHooks) -> None:
-        self._loader_id, self._epoch_tracker = loader_id, epoch_tracker
+        self._loader_id = loader_id
+        self._epoch_tracker = epoch_tracker
         self._num_loops_started = 0  # number of loops that the script has begun over this loader
         self._is_iterating = False  # True while the script iterates over this loader
         self._is_dummy_loop = False  # True if the script gets only one dummy batch
@@ -287,13 +289,12 @@ class WorkerLoader(ABC):
         if self.loop_override_hook is not None and (batches := self.loop_override_hook(self)) is not None:
             yield from batches
             return
-        loader_id, epoch_tracker, prefetch_tracker = (
-            self._loader_id,
-            self._epoch_tracker,
-            self._epoch_tracker.prefetch_tracker,
-        )
+        loader_id = self._loader_id
+        epoch_tracker = self._epoch_tracker
+        prefetch_tracker = self._epoch_tracker.prefetch_tracker
         self._is_iterating = False
-        self._num_loops_started = loop_id = self._num_loops_started + 1
+        loop_id = self._num_loops_started + 1
+        self._num_loops_started = loop_id
         prefetch_tracker.end_deferred_epochs()
         training = epoch_tracker.start_loop(loader_id, length_or_none(self))
         if self.before_epoch is not None and training and torch.is_grad_enabled():
@@ -303,7 +304,8 @@ class WorkerLoader(ABC):
         has_ended = False
         leases = epoch_tracker.lease_client(loader_id) if training else None
         self._reset_loop_state(leases, is_dummy_loop=not training)
-        restorer = self._variable_restorer = epoch_tracker.variable_restorer(loader_id)
+        restorer = epoch_tracker.variable_restorer(loader_id)
+        self._variable_restorer = restorer
         items = self._training_batches() if training else self.iter_shard(None)
         if training and (pending := epoch_tracker.batch_retry_buffer(loader_id)) is not None:
             items = self._iter_with_retries(items, pending)
@@ -366,16 +368,22 @@ class WorkerLoader(ABC):
             if is_dummy_loop and self._epoch_tracker.needs_full_dummy_epoch(self._loader_id, 0)
             else 1
         )
-        self._is_iterating, self._is_dummy_loop, self._lease_source = True, is_dummy_loop, leases
-        self._num_yielded = self._num_fetched = 0
+        self._is_iterating = True
+        self._is_dummy_loop = is_dummy_loop
+        self._lease_source = leases
+        self._num_yielded = 0
+        self._num_fetched = 0
         self._batches_to_retry = ()
 
     def _training_batches(self) -> Iterator[CountedBatch]:
         """Yields this worker's batches, and then any that are reassigned to it from other workers during the epoch."""
-        loader_id, epoch_tracker, leases = self._loader_id, self._epoch_tracker, self._lease_source
+        loader_id = self._loader_id
+        epoch_tracker = self._epoch_tracker
+        leases = self._lease_source
         has_more = True
         while has_more:
-            skipped = self._num_fetched = 0 if leases is not None else epoch_tracker.num_batches_to_skip(loader_id)
+            skipped = 0 if leases is not None else epoch_tracker.num_batches_to_skip(loader_id)
+            self._num_fetched = skipped
             prefetch_hook = self.prefetch_hook if self._may_prefetch else None
             for item in (
                 self.iter_shard(leases, skipped)
@@ -428,7 +436,8 @@ class WorkerLoader(ABC):
     def _iter_with_retries(self, batches: Iterator[CountedBatch], pending: BatchRetryBuffer) -> Iterator[CountedBatch]:
         """Yields the batches, and repeats those whose gradient was not applied."""
         pending.start_epoch()
-        self._batches_to_retry = to_retry = deque[CountedBatch]()
+        to_retry = deque[CountedBatch]()
+        self._batches_to_retry = to_retry
         while True:
             applied = self._epoch_tracker.pop_was_gradient_applied(self._loader_id)
             if applied is not None:

@@ -117,8 +117,10 @@ class SampleSharder(BatchSharder):
         orders: dict[int, Any] | None,
     ) -> None:
         super().__init__(loader_id, data_shard, epoch_tracker, sample_counter)
-        source, self._loader_class = copy_loader(loader), type(loader)
-        self._may_prefetch, self._source_may_reuse_buffers = never_overwrites_batches(loader), may_reuse_buffers(loader)
+        source = copy_loader(loader)
+        self._loader_class = type(loader)
+        self._may_prefetch = never_overwrites_batches(loader)
+        self._source_may_reuse_buffers = may_reuse_buffers(loader)
         self.shard_loader = _make_loader_wrapper(self._loader_class, vars(copy_loader(loader)), proxy(self))
         self._loader_attributes = vars(self.shard_loader)
         iterators = {name for name, value in vars(loader).items() if isinstance(value, _BaseDataLoaderIter)}
@@ -167,7 +169,8 @@ class SampleSharder(BatchSharder):
                 yield batch, samples
 
     def make_step_reader(self) -> StepBatchReader:
-        epoch, data_shard = self._epoch_tracker.current_epoch(self._loader_id), self._data_shard.batches_per_step_shard
+        epoch = self._epoch_tracker.current_epoch(self._loader_id)
+        data_shard = self._data_shard.batches_per_step_shard
         indices = self._sharded_sampler.all_batch_indices(epoch, data_shard)
         if indices is None:
             raise ConfigError(

@@ -60,11 +60,9 @@ class PrefetchTracker:
         on_prefetch: Callable[[int, int, int], None] = lambda *_: None,
         is_nested_loop: Callable[[int], bool] = lambda _: False,
     ) -> None:
-        self._get_gradient_version, self._on_prefetch_detected, self._is_nested_loop = (
-            gradient_version,
-            on_prefetch,
-            is_nested_loop,
-        )
+        self._get_gradient_version = gradient_version
+        self._on_prefetch_detected = on_prefetch
+        self._is_nested_loop = is_nested_loop
         # Loader -> batches read before an epoch's first gradient.
         self._pre_gradient_batches_by_loader: dict[int, list[_WeakBatchRef]] = {}
         # ``gradient_version()`` at the epoch's start; its value changes with each new gradient.

@@ -27,7 +27,8 @@ def batch_bounds(num_samples: int, batch_size: int, workers: int, drop_last: boo
     much as a whole one.
     """
     num_batches = num_samples // batch_size if drop_last else -(-num_samples // batch_size)
-    used, batches_in_full_steps = min(num_batches * batch_size, num_samples), num_batches // workers * workers
+    used = min(num_batches * batch_size, num_samples)
+    batches_in_full_steps = num_batches // workers * workers
     remainder = used - batches_in_full_steps * batch_size
     num_last_batches = min(workers, remainder)
     if num_last_batches <= 0 or (batches_in_full_steps and (drop_last or remainder < 2 * workers)):

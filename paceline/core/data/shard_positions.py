@@ -76,7 +76,8 @@ class ShardPlan:
                 if (readers := self.logged_readers(worker)) is not None:
                     self.skip_batches(readers, count)
             self._shards = [shard for shard in self._shards if not shard.is_closed]
-        self.sharding, self._num_workers = len(trained_batches), num_workers
+        self.sharding = len(trained_batches)
+        self._num_workers = num_workers
 
     def logged_readers(self, worker: int) -> ReadersStarted | None:
         return self._readers_by_worker.get((self.sharding, worker))

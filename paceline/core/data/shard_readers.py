@@ -108,12 +108,17 @@ def _initialize_process(initialize: Callable[[int], None] | None, index: int, _:
 
 class _ReaderDataset(IterableDataset[ReaderMessage]):
     def __init__(self, settings: BatchSettings, open_shards: list[Cursor], next_shards: Connection) -> None:
-        self._settings, self._open_shards, self._next_shards = settings, open_shards, next_shards
+        self._settings = settings
+        self._open_shards = open_shards
+        self._next_shards = next_shards
         self._entries = list[StreamLogEntry]()
 
     def __iter__(self) -> Iterator[ReaderMessage]:
-        settings, parent_pid, has_more_shards = self._settings, os.getppid(), True
-        shards, samples = deque(map(self._iter_samples, self._open_shards)), list[Any]()
+        settings = self._settings
+        parent_pid = os.getppid()
+        has_more_shards = True
+        shards = deque(map(self._iter_samples, self._open_shards))
+        samples = list[Any]()
         while shards:
             if (sample := next(shards[0], _END)) is not _END:
                 samples.append(sample)
@@ -151,7 +156,9 @@ class _ReaderDataset(IterableDataset[ReaderMessage]):
 
     def _iter_chunks(self, shard: Cursor, seed: int) -> Iterator[list[Any]]:
         """Yields several samples at once, since switching the random generators takes longer than many a sample."""
-        samples, chunk, length = iter(self._settings.source.open_shard(shard.index, seed)), [], 0
+        samples = iter(self._settings.source.open_shard(shard.index, seed))
+        chunk = []
+        length = 0
         chunk_size = -(-(self._settings.batch_size or 1) // len(self._open_shards))
         for length, sample in enumerate(samples, 1):
             if length == 1:

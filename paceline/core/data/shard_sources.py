@@ -54,7 +54,8 @@ class ShardSource:
 
 
 def find_shard_source(dataset: Any) -> ShardSource | None:
-    datasets, webdataset = sys.modules.get("datasets"), sys.modules.get("webdataset")
+    datasets = sys.modules.get("datasets")
+    webdataset = sys.modules.get("webdataset")
     if isinstance(dataset, getattr(datasets, "IterableDataset", ())):
         return _HuggingFaceSource(dataset)
     if isinstance(dataset, getattr(webdataset, "DataPipeline", ())):

@@ -73,7 +73,9 @@ class ShardedStream(StreamSharder):
         self._fingerprint = shard_source.fingerprint()  # before the script's first ``set_epoch``
 
     def iter_shard(self, leases: LeaseSource | None, skip: int = 0, /) -> Iterator[CountedBatch]:
-        tracker, loader_id, num_shards = self._epoch_tracker, self._loader_id, self._shard_source.num_shards
+        tracker = self._epoch_tracker
+        loader_id = self._loader_id
+        num_shards = self._shard_source.num_shards
         epoch, data_shard = self._current_epoch_and_shard()
         tracker.before_first_fetch()
         seed = data_shard.shuffle_seed(loader_id, epoch)
@@ -96,7 +98,8 @@ class ShardedStream(StreamSharder):
         return self._iter_batches(plan.skip_batches(readers, skip), seed, skip, (plan, readers))
 
     def _choose_readers(self, plan: ShardPlan, worker: int, *, is_continued: bool, is_logged: bool) -> ReadersStarted:
-        loader, logged = self._data_loader, plan.logged_readers(worker)
+        loader = self._data_loader
+        logged = plan.logged_readers(worker)
         if is_continued and logged is not None:
             return logged
         if is_continued and is_logged:

@@ -35,13 +35,18 @@ class BatchGradients:
     """
 
     def __init__(self, context: ProcessContext, dist_optimizers: Sequence[DistOptimizer]) -> None:
-        self._context, self._run_state, self._lock, self._rank = context, context.run_state, context.lock, context.rank
-        self._dist_optimizers, self._job = dist_optimizers, context.job
+        self._context = context
+        self._run_state = context.run_state
+        self._lock = context.lock
+        self._rank = context.rank
+        self._dist_optimizers = dist_optimizers
+        self._job = context.job
         assert self._job.batches_per_step is not None
         self.batches_per_step = self._job.batches_per_step
         # Model buffers in shared memory: a copy for each batch, then one for the step.
         self.buffer_averagers: list[BufferAverager] = []
-        self._current_step_info, self._step_number = OpenStep(0, 0), 0
+        self._current_step_info = OpenStep(0, 0)
+        self._step_number = 0
         self._is_after_step = False  # False if the script has left or ended a loop since its last step
         self._claimed_batch_index: int | None = None  # the batch that this worker has claimed
         self.local_samples = 0.0  # number of samples in the gradients that this worker has stored in this step
@@ -61,7 +66,8 @@ class BatchGradients:
         return self._dist_optimizers[0].memory.batch_claims
 
     def _participating_ranks(self) -> list[int]:
-        run_state, first_step = self._run_state, self._dist_optimizers[0].memory.first_step
+        run_state = self._run_state
+        first_step = self._dist_optimizers[0].memory.first_step
         return [
             w
             for w in range(run_state.rank_limit)
@@ -72,7 +78,8 @@ class BatchGradients:
 
     def start_step(self, epoch_id: int, num_batches: int, *, prefetches: bool) -> None:
         """Begins the next step, which has ``num_batches`` batches. ``epoch_id``: ID of the epoch."""
-        self._step_number = step_number = self._dist_optimizers[0].step + 1
+        step_number = self._dist_optimizers[0].step + 1
+        self._step_number = step_number
         # The ID includes the epoch: if scripts leave an epoch within a step, the next epoch reuses the step's number.
         step_id = (
             step_number << 20 | (epoch_from_epoch_id(epoch_id) & 0xFFF) << 8 | loader_from_epoch_id(epoch_id) & 0xFF
@@ -82,7 +89,9 @@ class BatchGradients:
             audit.pick_audited_batch(self._job.seed, step_number, num_batches, probability) if probability else None
         )
         self._current_step_info = OpenStep(step_id, num_batches, audited, allows_stealing=not prefetches)
-        self.local_samples, self.clip_coef, self._dist_optimizers[0].was_gradient_finite = 0.0, None, True
+        self.local_samples = 0.0
+        self.clip_coef = None
+        self._dist_optimizers[0].was_gradient_finite = True
 
     def wait_for_peers(self) -> None:
         """Blocks until all active workers have reached this step. They cannot finish the step without this worker, so
@@ -145,7 +154,8 @@ class BatchGradients:
     def release_claim(self) -> None:
         """Releases the batch that this worker has claimed. Call it when the script does not train on the batch."""
         if self._dist_optimizers:
-            self._claimed_batch_index, self._is_after_step = None, False
+            self._claimed_batch_index = None
+            self._is_after_step = False
             self._batch_claims.release_claim(self._rank)
             # Wake the other workers without taking the lock: the garbage collector may call this method while this
             # process holds the lock.
@@ -173,7 +183,9 @@ class BatchGradients:
         return claim
 
     def _write_gradient(self, batch: int, samples: int, *, skip_gradient: bool) -> None:
-        dist_optimizer, step, claims = self._dist_optimizers[0], self._current_step_info, self._batch_claims
+        dist_optimizer = self._dist_optimizers[0]
+        step = self._current_step_info
+        claims = self._batch_claims
         is_audited = batch == step.audited_batch
         vote = AuditVote(self._rank, _gradient_digest(dist_optimizer) if is_audited and not skip_gradient else 0)
         with self._lock:
@@ -232,7 +244,9 @@ class BatchGradients:
 
     def _close_step_and_average_buffers(self) -> None:
         """Closes the step to further gradients, and averages the model buffers. Call it under the run's lock."""
-        step, claims, step_number = self._current_step_info, self._batch_claims, self._step_number
+        step = self._current_step_info
+        claims = self._batch_claims
+        step_number = self._step_number
         if claims.is_complete(step):
             return
         slots = self._dist_optimizers[0].memory.batch_slots

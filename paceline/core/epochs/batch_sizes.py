@@ -39,19 +39,15 @@ class BatchSizeBalancer:
         allows_unequal: Callable[[int], bool],
         get_batch_size: Callable[[int], int],
     ) -> None:
-        self._run_state, self._lock, self._rank, self._channel = (
-            context.run_state,
-            context.lock,
-            context.rank,
-            context.channel,
-        )
+        self._run_state = context.run_state
+        self._lock = context.lock
+        self._rank = context.rank
+        self._channel = context.channel
         self._batch_size_table = BatchSizeTable(context.run_state.batch_size_table, context.run_state.max_workers)
         self._batch_cost_estimator = BatchCostEstimator()
-        self._is_loader_training, self._allows_unequal_sizes, self._get_batch_size = (
-            is_training,
-            allows_unequal,
-            get_batch_size,
-        )
+        self._is_loader_training = is_training
+        self._allows_unequal_sizes = allows_unequal
+        self._get_batch_size = get_batch_size
         # Loaders with batch sizes chosen by speed, or with a warning why not.
         self._balanced_or_warned_loaders: set[int] = set()
         self._last_data_position = (0, 0)  # ID of the epoch, and number of batches read, at the last step
@@ -63,14 +59,13 @@ class BatchSizeBalancer:
         self._balanced_or_warned_loaders.add(loader_id)
         if history is None or not self._is_loader_training(loader_id):
             return None
-        workers, epoch_id, size = (
-            history.owners_in_sharding(history.first_sharding_id + sharding_id),
-            make_epoch_id(loader_id, epoch, sharding_id),
-            self._get_batch_size(loader_id),
-        )
+        workers = history.owners_in_sharding(history.first_sharding_id + sharding_id)
+        epoch_id = make_epoch_id(loader_id, epoch, sharding_id)
+        size = self._get_batch_size(loader_id)
 
         def split_global_batch(global_batch: int) -> BatchSizes:
-            global_batches, allows_unequal = self._batch_size_table, self._allows_unequal_sizes(loader_id)
+            global_batches = self._batch_size_table
+            allows_unequal = self._allows_unequal_sizes(loader_id)
             with self._lock:
                 before = global_batches.num_size_changes
                 sizes = global_batches.choose_batch_sizes(
@@ -92,12 +87,11 @@ class BatchSizeBalancer:
         """Measures this worker's speed after each step. ``position``: (ID of the epoch, number of batches read).
         ``computed_s``: total computing time so far. ``samples``: number of this worker's samples in the step.
         """
-        (epoch_id, num_read), (previous_epoch_id, previous_num_read) = position, self._last_data_position
-        elapsed_s, self._last_data_position, self._total_compute_at_last_step_s = (
-            computed_s - self._total_compute_at_last_step_s,
-            position,
-            computed_s,
-        )
+        epoch_id, num_read = position
+        previous_epoch_id, previous_num_read = self._last_data_position
+        elapsed_s = computed_s - self._total_compute_at_last_step_s
+        self._last_data_position = position
+        self._total_compute_at_last_step_s = computed_s
         if epoch_id and loader_from_epoch_id(epoch_id) not in self._balanced_or_warned_loaders:
             self._balanced_or_warned_loaders.add(loader_from_epoch_id(epoch_id))
             self._notify_user(

@@ -29,23 +29,21 @@ class BatchTracker:
 
     def __init__(self, components: WorkerComponents, epoch_barrier: EpochBarrier, membership: Membership) -> None:
         context = components.context
-        self._context, self._run_state, self._rank = context, context.run_state, context.rank
-        self._dist_optimizers, self._leases_by_loader, self._local_step_flusher = (
-            components.dist_optimizers,
-            components.leases,
-            components.local_step_flusher,
-        )
-        self._progress, self._fast_forward, self._termination = (
-            components.progress,
-            components.fast_forward,
-            components.termination,
-        )
-        self._checkpointer, self._epoch_barrier, self._membership = components.checkpointer, epoch_barrier, membership
-        self._script_counters, self._reconciler, self._batch_gradients = (
-            components.script_counters,
-            components.reconciler,
-            components.batch_gradients,
-        )
+        self._context = context
+        self._run_state = context.run_state
+        self._rank = context.rank
+        self._dist_optimizers = components.dist_optimizers
+        self._leases_by_loader = components.leases
+        self._local_step_flusher = components.local_step_flusher
+        self._progress = components.progress
+        self._fast_forward = components.fast_forward
+        self._termination = components.termination
+        self._checkpointer = components.checkpointer
+        self._epoch_barrier = epoch_barrier
+        self._membership = membership
+        self._script_counters = components.script_counters
+        self._reconciler = components.reconciler
+        self._batch_gradients = components.batch_gradients
         self._grad_version = 0  # version counter of the gradients, as last reported; each backward pass changes it
         # Loader -> number of batches that the script prefetched but has not trained on.
         self._num_prefetched_by_loader: dict[int, int] = {}
@@ -73,10 +71,8 @@ class BatchTracker:
         self._last_step_loader: int | None = None  # the loader that the last step trained on
         # Loader -> True if a gradient computed from its batches was applied.
         self._was_grad_applied_by_loader: dict[int, bool] = {}
-        components.stored_variables.positions, components.stored_variables.get_epoch = (
-            self._data_position_by_loader,
-            self.epoch,
-        )
+        components.stored_variables.positions = self._data_position_by_loader
+        components.stored_variables.get_epoch = self.epoch
         self.batch_balancer: BatchSizeBalancer | None = None  # chooses batch sizes by speed; None without ``--balance``
         if context.job.balance and context.job.workers > 1:
             self.batch_balancer = BatchSizeBalancer(
@@ -201,7 +197,8 @@ class BatchTracker:
             self._interleaved_loaders.add(loader)
         if self.active_loaders != {loader} or loader in self._interleaved_loaders:
             return False
-        trained, evaluated = self._run_state.loader_trained, self._run_state.loader_evaluated
+        trained = self._run_state.loader_trained
+        evaluated = self._run_state.loader_evaluated
         has_stepped = self._progress.num_worker_steps > loop.step_count_at_start
         return has_stepped or all(evaluated[index] and not trained[index] for index in other_loaders)
 
@@ -240,7 +237,8 @@ class BatchTracker:
         return self._run_state.stream_readings[loader] == READ_BY_SHARD
 
     def open_stream_log(self, loader: int, opened: StreamOpened) -> list[StreamLogEntry]:
-        log, epoch = self._stream_log_by_loader.pop(loader, None), self._num_synced_epochs(loader)
+        log = self._stream_log_by_loader.pop(loader, None)
+        epoch = self._num_synced_epochs(loader)
         is_unsynced = self._unsynced_epochs.next_unsynced_epoch(loader) is not None
         if is_unsynced or self._fast_forward.is_replaying_epoch(loader) or not self._epoch_sharding.is_data_shared:
             return []
@@ -272,7 +270,8 @@ class BatchTracker:
         shorter = self._unsynced_epochs.detect_cycled_short_loader(loader, self.active_loaders)
         if shorter is not None:
             # Treat the short loader like an evaluation: no worker waits at its end, and no new worker replays it.
-            self._run_state.loader_trained[shorter], self._run_state.loader_evaluated[shorter] = 0, UNSYNCED
+            self._run_state.loader_trained[shorter] = 0
+            self._run_state.loader_evaluated[shorter] = UNSYNCED
             self._context.notify_waiters()
         return loader in self._unsynced_epochs.cycled_short_loaders
 
@@ -308,7 +307,8 @@ class BatchTracker:
 
     def wait_for_more_batches(self, loader: int) -> bool:
         self.has_waited_for_peers = False
-        latest, sharding = self._latest_loop_by_loader[loader], self._epoch_sharding.num_reshards(loader)
+        latest = self._latest_loop_by_loader[loader]
+        sharding = self._epoch_sharding.num_reshards(loader)
         if latest.in_training_mode and not self._fast_forward.is_restore_pending:
             self._script_counters.write_counter_record()
         is_trained = (
@@ -354,7 +354,8 @@ class BatchTracker:
 
     def record_gradient_applied(self, *, applied: bool) -> None:
         """Records whether the last gradient that this worker has sent was applied to the parameters (``applied``)."""
-        loader, num_steps = self._last_step_loader, self._progress.num_worker_steps
+        loader = self._last_step_loader
+        num_steps = self._progress.num_worker_steps
         if loader is not None:
             if applied and not self._run_state.loader_trained[loader]:
                 self._run_state.loader_trained[loader] = 1
@@ -369,7 +370,8 @@ class BatchTracker:
 
     def mark_loader_as_training(self) -> None:
         """Publishes that the loader is used for training. Needed after a local-SGD step, which sends no gradient."""
-        loader, run_state = self._last_step_loader, self._run_state
+        loader = self._last_step_loader
+        run_state = self._run_state
         if loader is not None and not run_state.loader_trained[loader]:
             # Take the lock: other workers read these two flags under it, to decide whether they wait for this worker.
             with self._context.lock:

@@ -52,7 +52,8 @@ def data_state_dict(
 
     ``sizes``: batch size of each loader, 0 if unknown. ``trained``: loaders that are trained on.
     """
-    run_state, job = context.run_state, context.job
+    run_state = context.run_state
+    job = context.job
     workers = [w for w in range(run_state.rank_limit) if run_state.worker_state[w] != EXITED]
     loader_states = []
     for loader, size in enumerate(sizes):
@@ -207,7 +208,9 @@ def load_trained_batches(state: Mapping[str, Any], job: Job) -> tuple[tuple[Trai
             fix=f"paceline resume {began}",
         )
     for loader_state in state["loaders"] if job.data != "own" and not job.batches_per_step else ():
-        epoch, lease_table, workers = loader_state["passes"], loader_state["ledger"], len(loader_state["done"])
+        epoch = loader_state["passes"]
+        lease_table = loader_state["ledger"]
+        workers = len(loader_state["done"])
         trained = msgspec.convert(loader_state.get("before", ()), tuple[TrainedBatches, ...])
         last = TrainedBatches(
             epoch,

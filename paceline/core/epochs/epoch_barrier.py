@@ -28,17 +28,16 @@ from paceline.protocol.sync_steps import (
 class EpochBarrier:
     def __init__(self, components: WorkerComponents) -> None:
         context = components.context
-        self._context, self._run_state, self._lock, self._rank = context, context.run_state, context.lock, context.rank
-        self._dist_optimizers, self._leases_by_loader, self._progress = (
-            components.dist_optimizers,
-            components.leases,
-            components.progress,
-        )
-        self._reconciler, self._termination, self._checkpointer = (
-            components.reconciler,
-            components.termination,
-            components.checkpointer,
-        )
+        self._context = context
+        self._run_state = context.run_state
+        self._lock = context.lock
+        self._rank = context.rank
+        self._dist_optimizers = components.dist_optimizers
+        self._leases_by_loader = components.leases
+        self._progress = components.progress
+        self._reconciler = components.reconciler
+        self._termination = components.termination
+        self._checkpointer = components.checkpointer
         self.training_loaders: set[int] = set()  # loaders that are known to be for training
         self.loaders_without_batches: set[int] = set()  # loaders from which this worker got no batch in the last epoch
         self.buffer_averagers: list[BufferAverager] = []
@@ -71,7 +70,8 @@ class EpochBarrier:
         """Waits until ``poll`` returns True (there are more batches) or False (the epoch is over). ``wait_state``: the
         code that tells other workers where this worker waits. ``decide``: ends the epoch if it can.
         """
-        run_state, rank = self._run_state, self._rank
+        run_state = self._run_state
+        rank = self._rank
         self._mark_optimizers_idle()
         with self._lock:
             run_state.participant_tracker.enter_barrier(rank, wait_state)
@@ -95,7 +95,8 @@ class EpochBarrier:
     def publish_epoch_end(self, loader: int, steps: int, samples: int) -> None:
         """Publishes that this worker has finished an epoch or evaluation over ``loader``. ``steps``: how many steps it
         has taken, 0 for an evaluation. ``samples``: how many samples it has trained on."""
-        run_state, progress = self._run_state, self._progress
+        run_state = self._run_state
+        progress = self._progress
         if steps:
             self.training_loaders.add(loader)
         for buffers in self.buffer_averagers:
@@ -133,7 +134,9 @@ class EpochBarrier:
 
     def wait_at_epoch_end(self, loader: int) -> None:
         """Blocks until all workers have finished this epoch. Then ends training if a stop rule says so."""
-        run_state, progress, termination = self._run_state, self._progress, self._termination
+        run_state = self._run_state
+        progress = self._progress
+        termination = self._termination
         epoch = run_state.finished_epochs(loader)[self._rank]
         start_s = time.monotonic()
         self._checkpointer.save_if_due()

@@ -19,9 +19,12 @@ class EpochSharding:
     """Knows this worker's shard of each epoch. ``leased``: loaders without shards, as with ``--assign lease``."""
 
     def __init__(self, context: ProcessContext, leased: Container[int]) -> None:
-        self._run_state, self._lock, self._rank = context.run_state, context.lock, context.rank
+        self._run_state = context.run_state
+        self._lock = context.lock
+        self._rank = context.rank
         self.is_data_shared = context.job.data == "shared"
-        self._leased_loaders, self._uses_batches_per_step = leased, context.job.batches_per_step is not None
+        self._leased_loaders = leased
+        self._uses_batches_per_step = context.job.batches_per_step is not None
         # Loader -> this worker's shard of the current epoch.
         self._shard_assignment_by_loader: dict[int, ShardAssignment | None] = {}
         # Loader -> (epoch, number of times it was resharded).
@@ -54,7 +57,8 @@ class EpochSharding:
             return True
         sharding = self._first_sharding_id(loader, epoch, history)
         self._epoch_and_sharding_ids[loader] = epoch, sharding
-        assignment = self._shard_assignment_by_loader[loader] = history.shard_assignment(self._rank, sharding)
+        assignment = history.shard_assignment(self._rank, sharding)
+        self._shard_assignment_by_loader[loader] = assignment
         return assignment.shard_index >= 0
 
     def _get_or_create_shard_history(self, loader: int, epoch: int) -> ShardingHistory | None:

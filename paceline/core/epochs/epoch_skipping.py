@@ -22,7 +22,8 @@ _MIN_SKIPPED_EPOCHS = 8  # fewer are repeated quickly enough
 
 class EpochSkipper:
     def __init__(self, loop_calls: LoopCalls, variables: VariableTracker) -> None:
-        self._loop_calls, self._variable_tracker = loop_calls, variables
+        self._loop_calls = loop_calls
+        self._variable_tracker = variables
         self._call_counts: tuple[int, int] | None = None  # the result of ``count_finished_calls`` before this loop
         self._last_loader_and_epoch = -1, -1
 
@@ -52,7 +53,8 @@ class EpochSkipper:
             value_nodes.contains_kind(change.value, value_nodes.OPAQUE) for change in saved.changes
         ):
             return range(0)
-        view, start = self._variable_tracker.current_view(), saved.epoch_start
+        view = self._variable_tracker.current_view()
+        start = saved.epoch_start
         counters = find_epoch_counters(view.scopes, saved.loop_positions, len(skipped))
         current = self.describe_epoch_start(view) if counters else None
         if (

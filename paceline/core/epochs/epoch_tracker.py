@@ -43,7 +43,8 @@ class EpochTracker(BatchTracker):
         # Loaders that the script left after one batch, as ``next(iter(loader))`` does -> (number of steps, version
         # counter of the gradients, samples read before the batch). The sample count is None inside another loop.
         self._peek_state_by_loader: dict[int, tuple[int, int, int | None]] = {}
-        self._stored_variables, self._collectives = components.stored_variables, components.collectives
+        self._stored_variables = components.stored_variables
+        self._collectives = components.collectives
         # Loader -> version counter of the gradients when its replay began.
         self._grad_version_at_replay_start: dict[int, int] = {}
         # On worker 0: loader -> the script's line of the last loop over it; "" if that loop ignores its batches.
@@ -137,7 +138,8 @@ class EpochTracker(BatchTracker):
         grad_version: int,
         num_remaining_epochs: int | None = None,
     ) -> tuple[bool, int, bool]:
-        self._stored_variables.is_loop_starting, self._num_remaining_epochs = True, num_remaining_epochs
+        self._stored_variables.is_loop_starting = True
+        self._num_remaining_epochs = num_remaining_epochs
         try:
             return self._begin_loop(loader, length, is_training, grad_version)
         finally:
@@ -155,11 +157,13 @@ class EpochTracker(BatchTracker):
             self._warn_of_script_checkpoint(
                 "this checkpoint has no optimizer state", "save and load optimizer.state_dict()"
             )
-        self.has_iterated_loader, self.reader_thread_id = True, threading.get_ident()
+        self.reader_thread_id = threading.get_ident()
+        self.has_iterated_loader = True
         self.finish_loops_left_by_break()
         self.count_trained_peeks_as_epochs(loader)
         self._termination.raise_if_interrupted()
-        progress, resumes = self._progress, self._fast_forward.resume_checkpoint is not None
+        progress = self._progress
+        resumes = self._fast_forward.resume_checkpoint is not None
         joins = is_training and not self._fast_forward.has_joined
         if self._replay_or_join(loader, is_training=is_training):
             self._fast_forward.start_replay(loader, is_training)
@@ -250,14 +254,17 @@ class EpochTracker(BatchTracker):
     def _start_shard(self, loader: int, length: int | None, *, should_report: bool) -> None:
         """Finds this worker's shard of the epoch. ``should_report``: True if worker 0 must report the epoch to the
         launcher."""
-        latest, training_loaders = self._latest_loop_by_loader[loader], self._epoch_barrier.training_loaders
-        loader_epoch, is_unsynced = self.epoch(loader), self._unsynced_epochs.next_unsynced_epoch(loader) is not None
+        latest = self._latest_loop_by_loader[loader]
+        training_loaders = self._epoch_barrier.training_loaders
+        loader_epoch = self.epoch(loader)
+        is_unsynced = self._unsynced_epochs.next_unsynced_epoch(loader) is not None
         # On its first epoch, a loader counts as a training loader if the model is in training mode.
         is_trained = loader in training_loaders or (
             latest.in_training_mode and not self._run_state.loader_evaluated[loader]
         )
         if is_trained and not is_unsynced:
-            epoch = self._progress.epoch = self._progress.to_global_epoch(loader, loader_epoch + 1)
+            epoch = self._progress.to_global_epoch(loader, loader_epoch + 1)
+            self._progress.epoch = epoch
             if self._rank == 0 and should_report:
                 self._context.channel.send(messages.EpochStarted(loader, epoch - 1, length, self._num_remaining_epochs))
         has_shard = self._epoch_sharding.assign_shard(
@@ -296,7 +303,8 @@ class EpochTracker(BatchTracker):
         return self._progress.finished_epoch_and_samples is not None and not self.active_loaders
 
     def end_loop(self, loader: int, grad_version: int) -> None:
-        self._grad_version, self.has_waited_for_peers = grad_version, False
+        self._grad_version = grad_version
+        self.has_waited_for_peers = False
         self.active_loaders.discard(loader)
         self.finish_loops_left_by_break()
         self._progress.end_batch()
@@ -305,7 +313,8 @@ class EpochTracker(BatchTracker):
             return
         self._undo_dummy_batch()
         self._termination.raise_if_interrupted()
-        latest, progress = self._latest_loop_by_loader[loader], self._progress
+        latest = self._latest_loop_by_loader[loader]
+        progress = self._progress
         if self._finish_epoch(loader, grad_version):
             progress.send_metrics()
             self._wait_at_barrier(loader)
@@ -334,7 +343,8 @@ class EpochTracker(BatchTracker):
         self._membership.serve_state_requests()
 
     def _wait_at_barrier(self, loader: int) -> None:
-        before, self.has_waited_for_peers = self._progress.num_finished_epochs, True
+        before = self._progress.num_finished_epochs
+        self.has_waited_for_peers = True
         self._epoch_barrier.wait_at_epoch_end(loader)
         if self._rank == 0 and self._progress.num_finished_epochs > before and self._dist_optimizers:
             self._epoch_hashes.record_parameter_hash(
@@ -353,7 +363,8 @@ class EpochTracker(BatchTracker):
         if self._termination.has_left_run or self._end_replayed_epoch(loader) or self._termination.has_raised_interrupt:
             return
         self._undo_dummy_batch()
-        steps, latest = self._progress.num_worker_steps, self._latest_loop_by_loader[loader]
+        steps = self._progress.num_worker_steps
+        latest = self._latest_loop_by_loader[loader]
         latest.was_single_batch_peek = latest.batch_count_at_last_batch == latest.batch_count_at_start + 1
         if (
             latest.has_yielded_batch
@@ -424,7 +435,9 @@ class EpochTracker(BatchTracker):
         middle of training, and often only on worker 0. A worker without batches waits until other workers show whether
         they train.
         """
-        run_state, progress, latest = self._run_state, self._progress, self._latest_loop_by_loader[loader]
+        run_state = self._run_state
+        progress = self._progress
+        latest = self._latest_loop_by_loader[loader]
         self._loaders_with_unfinished_shard.discard(loader)
         self._epoch_sharding.forget_sharding(loader)
         progress.sample_counter.end_epoch(loader)

@@ -18,12 +18,16 @@ from paceline.core.memory.run_state import COLLECTIVES_LOADER_ID
 from paceline.core.process.process_context import ProcessContext
 from paceline.protocol.sync_steps import EXITED
 
-_EVALUATED, _TRAINED = 1, 2  # what a finished epoch over a loader was: an evaluation, or a training epoch
+# what a finished epoch over a loader was: an evaluation, or a training epoch
+_EVALUATED = 1
+_TRAINED = 2
 
 
 class FastForward:
     def __init__(self, context: ProcessContext, dist_optimizers: Sequence[DistOptimizer], *, is_joiner: bool) -> None:
-        self._run_state, self._rank, self._dist_optimizers = context.run_state, context.rank, dist_optimizers
+        self._run_state = context.run_state
+        self._rank = context.rank
+        self._dist_optimizers = dist_optimizers
         resume = None if is_joiner else context.resume_checkpoint
         self.resume_checkpoint = None if resume is None else ResumeCheckpoint(resume, context.job.pace)
         # True once this worker takes part in the run's steps.
@@ -109,10 +113,8 @@ class FastForward:
     @property
     def had_stepped_in_next_epoch(self) -> bool:
         """True if the dead process that this worker replaces had taken a step in the first unfinished epoch."""
-        epoch_id, done = (
-            self._run_state.data_positions[2 * self._rank],
-            self._run_state.data_positions[2 * self._rank + 1],
-        )
+        epoch_id = self._run_state.data_positions[2 * self._rank]
+        done = self._run_state.data_positions[2 * self._rank + 1]
         return done > 0 and self._is_first_unfinished_epoch(epoch_id)
 
     def _is_first_unfinished_epoch(self, epoch_id: int) -> bool:
@@ -139,7 +141,8 @@ class FastForward:
         epochs of this loader.
         """
         if self.is_added_worker:
-            peers, done = self.active_peer_ranks, self._replayed_epochs_by_loader
+            peers = self.active_peer_ranks
+            done = self._replayed_epochs_by_loader
             remaining = {
                 loader: self.min_finished_epochs(peers, loader) - done.get(loader, 0)
                 for loader in range(COLLECTIVES_LOADER_ID)
@@ -272,13 +275,15 @@ class FastForward:
         self.restore_if_pending()  # normally runs before the first batch, but the epoch may have been empty
         if self.has_dummy_batch and self._restore_callback is not None:
             self._restore_callback()
-        self.has_dummy_batch, self.loader_at_join = False, None
+        self.has_dummy_batch = False
+        self.loader_at_join = None
 
     # --- the script's own state ---
 
     def defer_script_state_restore(self, restore: Callable[[], None]) -> None:
         """Calls ``restore`` before the script's next real batch. ``restore`` loads schedulers and hyper-parameters."""
-        self._restore_callback, self._is_script_state_restored = restore, False
+        self._restore_callback = restore
+        self._is_script_state_restored = False
 
     @property
     def is_restore_pending(self) -> bool:

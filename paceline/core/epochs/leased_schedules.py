@@ -18,7 +18,9 @@ from paceline.protocol.sharding import ShardAssignment
 
 # A scheduler counts as per-batch after this many batches in a row with one ``step()`` each. A scheduler that steps on
 # every n-th batch has short streaks around the end of an epoch, so these cases need longer ones.
-_MIN_STREAK, _MIN_STREAK_ACROSS_EPOCHS, _MIN_STREAK_AFTER_SKIP = 2, 3, 8
+_MIN_STREAK = 2
+_MIN_STREAK_ACROSS_EPOCHS = 3
+_MIN_STREAK_AFTER_SKIP = 8
 # The state from which a worker restarts may lack this many of the last steps of an epoch that has ended since.
 _MAX_MISSING_STEPS = 2
 
@@ -66,7 +68,9 @@ class LeasedSchedules:
     """The wrapped schedulers of one worker. ``is_restarted``: the script's schedulers are restored after a replay."""
 
     def __init__(self, job: Job, run: LeaseProgress, *, is_restarted: bool) -> None:
-        self._run, self._num_workers, self._is_restarted = run, job.workers, is_restarted
+        self._run = run
+        self._num_workers = job.workers
+        self._is_restarted = is_restarted
         self._is_enabled = job.assign == "lease" and not job.pace.averages_gradients
         self._round_length = job.pace.local_steps if job.pace.averages_parameters else 0
         self._schedulers: list[tuple[LRScheduler, Callable[[], None]]] = []
@@ -102,7 +106,8 @@ class LeasedSchedules:
         if not self._schedulers:
             return
         self.end_loop(loader)
-        progress, assignment = self._add_new_schedulers(loader), self._run.shard_assignment(loader)
+        progress = self._add_new_schedulers(loader)
+        assignment = self._run.shard_assignment(loader)
         # After a worker was lost or added, ``length`` is divided by another number than the schedule's.
         progress.length = length if assignment is None or assignment.num_shards == self._num_workers else None
 
@@ -118,7 +123,8 @@ class LeasedSchedules:
         """Called before the script gets a leased batch."""
         if not self._schedulers:
             return
-        progress, epoch = self._progress_by_loader.setdefault(loader, _LoaderProgress()), self._run.epoch(loader)
+        progress = self._progress_by_loader.setdefault(loader, _LoaderProgress())
+        epoch = self._run.epoch(loader)
         if progress.epoch not in (None, epoch):
             # After a ``break``, the length of an epoch is known only when all workers have left it.
             length = -(-self._run.started_batch_counts(loader)[0] // self._num_workers) - progress.was_left_before_step
@@ -126,7 +132,8 @@ class LeasedSchedules:
                 state.lag += length - progress.position
                 if not state.is_per_batch:
                     state.min_streak = max(state.min_streak, _MIN_STREAK_ACROSS_EPOCHS)
-            progress.position = progress.batch_position = 0
+            progress.position = 0
+            progress.batch_position = 0
         position = self._position(loader, is_batch_done=False)
         if progress.epoch is None and self._is_restarted:
             self._align_restored_schedulers(progress, epoch, position)
@@ -135,7 +142,9 @@ class LeasedSchedules:
         else:  # the script may use another scheduler in this epoch, so none catches up before its next ``step()``
             self._add_lag(progress, position)
         self._add_new_schedulers(loader)
-        progress.epoch, progress.batch_position, progress.is_in_batch = epoch, progress.position, True
+        progress.epoch = epoch
+        progress.batch_position = progress.position
+        progress.is_in_batch = True
         self._open_loaders = [*(other for other in self._open_loaders if other != loader), loader]
 
     def on_batches_exhausted(self, loader: int, *, is_epoch_over: bool) -> None:
@@ -149,7 +158,8 @@ class LeasedSchedules:
             self._open_loaders.remove(loader)
             progress = self._progress_by_loader[loader]
             has_stepped = any(state.num_calls_in_batch for state in progress.schedulers.values())
-            progress.was_left_before_step, progress.is_in_batch = progress.is_in_batch and not has_stepped, False
+            progress.was_left_before_step = progress.is_in_batch and not has_stepped
+            progress.is_in_batch = False
             for state in progress.schedulers.values():
                 state.num_calls_in_batch = 0
 
@@ -163,7 +173,8 @@ class LeasedSchedules:
 
     def _position(self, loader: int, *, is_batch_done: bool) -> int:
         """Returns the step of the epoch to which this worker's batch belongs, or its next one if ``is_batch_done``."""
-        progress, num_earlier = self._progress_by_loader[loader], max(self._run.started_batch_counts(loader)[1] - 1, 0)
+        progress = self._progress_by_loader[loader]
+        num_earlier = max(self._run.started_batch_counts(loader)[1] - 1, 0)
         if self._round_length:
             # In a whole round of local SGD all workers take equally many steps, each at its own speed.
             start = num_earlier // self._num_workers // self._round_length * self._round_length
@@ -175,7 +186,9 @@ class LeasedSchedules:
         self._add_lag(progress, position)
         for state in progress.schedulers.values():
             if progress.is_in_batch and state.num_calls_in_batch != 1:
-                state.lag, state.streak, state.min_streak = 0, 0, _MIN_STREAK_AFTER_SKIP
+                state.lag = 0
+                state.streak = 0
+                state.min_streak = _MIN_STREAK_AFTER_SKIP
             state.num_calls_in_batch = 0
             self._catch_up(state)
         progress.is_in_batch = False
@@ -191,7 +204,8 @@ class LeasedSchedules:
             self._step(state)
 
     def _step(self, state: _SchedulerProgress) -> None:
-        state.lag, self._is_stepping = state.lag - 1, True
+        state.lag -= 1
+        self._is_stepping = True
         try:
             state.step()
         finally:
@@ -208,7 +222,8 @@ class LeasedSchedules:
         for state in progress.schedulers.values():
             if state.initial_epoch is None:
                 continue
-            steps, initial_steps = _num_steps(state.scheduler), state.initial_steps
+            steps = _num_steps(state.scheduler)
+            initial_steps = state.initial_steps
             min_steps = initial_steps + (progress.first_epoch - state.initial_epoch) * progress.length
             epoch_start = initial_steps + (epoch - state.initial_epoch) * progress.length
             if min_steps - _MAX_MISSING_STEPS <= steps <= epoch_start + progress.length:

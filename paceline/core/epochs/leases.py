@@ -34,13 +34,11 @@ class WorkerLeases:
         lock.journal.register_segment(segment, memoryview(memory).cast("Q"))
         self._segment_id = segment
         self.lease_table = LeaseTable(lock.journal.journaled_view(segment, 0, words_needed(max_workers)), max_workers)
-        self._memory, self._lock, self._rank, self._max_workers, self._publish_returned_count = (
-            memory,
-            lock,
-            rank,
-            max_workers,
-            on_returned,
-        )
+        self._memory = memory
+        self._lock = lock
+        self._rank = rank
+        self._max_workers = max_workers
+        self._publish_returned_count = on_returned
         self._num_batches_read_in_epoch = 0  # how many batches the script has read in this epoch
         self._num_batches_in_epoch: int | None = None  # number of batches in the epoch; None if unknown
         # Number of the batch that the next ``acquire`` returns, if already reserved.
@@ -66,12 +64,10 @@ class WorkerLeases:
             lease_table.start_epoch(
                 epoch, self._rank, [worker for worker in range(len(worker_states)) if not worker_states[worker]]
             )
-        self._num_batches_read_in_epoch, self._reserved_batch_index, self._num_batches_in_epoch, self._is_exhausted = (
-            0,
-            None,
-            None,
-            False,
-        )
+        self._num_batches_read_in_epoch = 0
+        self._reserved_batch_index = None
+        self._num_batches_in_epoch = None
+        self._is_exhausted = False
 
     def acquire(self, total: int | None, min_index: int = 0) -> int | None:
         self._num_batches_in_epoch = total

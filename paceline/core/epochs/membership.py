@@ -34,22 +34,19 @@ def _state_lost_warning(kinds: list[str]) -> str:
 class Membership:
     def __init__(self, components: WorkerComponents, epoch_barrier: EpochBarrier) -> None:
         context = components.context
-        self._context, self._run_state, self._lock, self._rank = context, context.run_state, context.lock, context.rank
-        self._dist_optimizers, self._progress, self._fast_forward = (
-            components.dist_optimizers,
-            components.progress,
-            components.fast_forward,
-        )
-        self._reconciler, self._termination, self._checkpointer = (
-            components.reconciler,
-            components.termination,
-            components.checkpointer,
-        )
-        self._collectives, self._epoch_barrier, self._local_step_flusher = (
-            components.collectives,
-            epoch_barrier,
-            components.local_step_flusher,
-        )
+        self._context = context
+        self._run_state = context.run_state
+        self._lock = context.lock
+        self._rank = context.rank
+        self._dist_optimizers = components.dist_optimizers
+        self._progress = components.progress
+        self._fast_forward = components.fast_forward
+        self._reconciler = components.reconciler
+        self._termination = components.termination
+        self._checkpointer = components.checkpointer
+        self._collectives = components.collectives
+        self._epoch_barrier = epoch_barrier
+        self._local_step_flusher = components.local_step_flusher
         self._script_counters = components.script_counters
         self._state_transfer = ScriptStateTransfer(
             context, components.dist_optimizers, components.checkpointer.script_state
@@ -65,7 +62,8 @@ class Membership:
     def recover_and_serve_peers(self, poll: Callable[[], object] = lambda: None) -> None:
         """Cleans up after dead workers, and sends this script's state to joining workers. If this worker waits between
         two steps, also saves its part of a due checkpoint. ``poll``: returns Waiting while this worker must wait."""
-        run_state, joined = self._run_state, self._fast_forward.has_joined
+        run_state = self._run_state
+        joined = self._fast_forward.has_joined
         for dist_optimizer in self._dist_optimizers if joined else ():
             dist_optimizer.serve_parameter_requests()
         # In a resumed run, workers take part from the start.
@@ -113,10 +111,8 @@ class Membership:
         """
         if not self._may_have_state_requests:
             return
-        resumed, saved_state = (
-            self._fast_forward.resume_checkpoint,
-            self._pending_script_state if self._fast_forward.is_restore_pending else None,
-        )
+        resumed = self._fast_forward.resume_checkpoint
+        saved_state = self._pending_script_state if self._fast_forward.is_restore_pending else None
         if resumed is not None:
             saved_state = resumed.worker_state(self._rank, self._dist_optimizers)
         if saved_state is not None or self._fast_forward.is_script_state_current:
@@ -131,8 +127,11 @@ class Membership:
 
         ``num_loaders``: number of wrapped loaders. ``next_loader``: the loader over which a training epoch begins now.
         """
-        run_state, rank, fast_forward = self._run_state, self._rank, self._fast_forward
-        resumed, is_added = fast_forward.resume_checkpoint, fast_forward.is_added_worker
+        run_state = self._run_state
+        rank = self._rank
+        fast_forward = self._fast_forward
+        resumed = fast_forward.resume_checkpoint
+        is_added = fast_forward.is_added_worker
         # If a dead worker had finished an epoch before the others, its replacement waits for them at the epoch's end.
         finished_loader = fast_forward.last_replayed_loader if resumed is None and not is_added else None
         while True:
@@ -157,7 +156,8 @@ class Membership:
         keeps_changes = (
             fast_forward.has_latest_parameters and fast_forward.last_replayed_loader is not None and not is_applied
         )
-        fast_forward.has_joined = self._collectives.has_joined_run = True
+        fast_forward.has_joined = True
+        self._collectives.has_joined_run = True
         fast_forward.needs_peer_script_state = resumed is None
         for dist_optimizer in self._dist_optimizers:
             dist_optimizer.synchronizer.catch_up_step_count()
@@ -205,7 +205,8 @@ class Membership:
 
     def _run_has_script_param_changes(self) -> bool:
         """True if the run's parameters may include the script's changes after the last finished epoch."""
-        fast_forward, job = self._fast_forward, self._context.job
+        fast_forward = self._fast_forward
+        job = self._context.job
         if fast_forward.resume_checkpoint is not None or job.assign == "lease" or job.batches_per_step:
             return fast_forward.had_started_next_epoch()
         with self._lock:
@@ -216,7 +217,9 @@ class Membership:
         """Sets this new worker's counts of finished epochs to those of the slowest worker. Returns False if this worker
         must first replay more finished epochs. Call it under the run's lock.
         """
-        run_state, rank, fast_forward = self._run_state, self._rank, self._fast_forward
+        run_state = self._run_state
+        rank = self._rank
+        fast_forward = self._fast_forward
         if fast_forward.recount_epochs_to_replay(next_loader):
             return False
         peers = fast_forward.active_peer_ranks
@@ -229,7 +232,10 @@ class Membership:
                 run_state.epoch_loss_sums(loader, epoch, rank),
                 run_state.epoch_loss_sums(loader, epoch + 1, rank),
             ):
-                stats[0] = stats[1] = stats[2] = 0.0  # clears the loss and steps of an earlier worker with this rank
+                # clears the loss and steps of an earlier worker with this rank
+                stats[0] = 0.0
+                stats[1] = 0.0
+                stats[2] = 0.0
             run_state.finished_epochs(loader)[rank] = epoch
         for buffers in self._epoch_barrier.buffer_averagers:
             buffers.discard_published_buffers()
@@ -256,7 +262,8 @@ class Membership:
 
     def _restore_checkpoint(self, resumed: ResumeCheckpoint) -> None:
         """Restores the parameters from a checkpoint now, and the script's state with the next batch."""
-        saved_state, progress = resumed.worker_state(self._rank, self._dist_optimizers), self._progress
+        saved_state = resumed.worker_state(self._rank, self._dist_optimizers)
+        progress = self._progress
         self._pending_script_state = saved_state
         if saved_state is not None:
             document, tensors, is_same_rank = saved_state
@@ -303,7 +310,8 @@ class Membership:
         ):
             gradients.warn_once("schedule", determinism_errors.lr_schedule_lost_warning())
         gradients.load_latest_buffers()
-        self.has_stale_script_state, self._may_have_state_requests = False, True
+        self.has_stale_script_state = False
+        self._may_have_state_requests = True
         self.serve_state_requests()
 
     def _script_state_from_checkpoint(self) -> SavedWorkerState | None:

@@ -31,7 +31,9 @@ class PeerVariables:
     """Call each method while the script waits for a batch."""
 
     def __init__(self, calls: VariableSnapshotCalls, variables: VariableTracker, report: RestoreReport) -> None:
-        self._variable_calls, self._variable_tracker, self._restore_report = calls, variables, report
+        self._variable_calls = calls
+        self._variable_tracker = variables
+        self._restore_report = report
 
     def copy_from_peer(self, loader: int) -> str:
         """Gives this worker the values of another one, without its generators and the sums of its epoch. Returns what
@@ -56,13 +58,12 @@ class PeerVariables:
 
     def report_lost_accumulators(self, loop: OutermostLoaderLoop, first_rank: int) -> None:
         """Names what the workers from ``first_rank`` on, which a resumed run lacks, had added up in this epoch."""
-        rank, scopes = first_rank, user_scopes_on_stack()
+        rank = first_rank
+        scopes = user_scopes_on_stack()
         while (saved := load_snapshot(self._variable_calls, rank)) is not None:
             if saved.loop_id == loop.key and saved.num_batches:
-                epoch_paths, targets = (
-                    find_per_epoch_variables(scopes, saved.loop_positions)[0],
-                    for_loop_target_variables(scopes),
-                )
+                epoch_paths = find_per_epoch_variables(scopes, saved.loop_positions)[0]
+                targets = for_loop_target_variables(scopes)
                 epoch_changes = [
                     change for change in saved.changes if change.path[:2] in epoch_paths or not epoch_paths
                 ]

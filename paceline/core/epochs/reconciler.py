@@ -31,12 +31,10 @@ class DeadWorkerReconciler:
         stores: Sequence[DistOptimizer],
         leases: Mapping[int, WorkerLeases],
     ) -> None:
-        self._run_state, self._dist_optimizers, self._store_optimizers, self._leases_by_loader = (
-            context.run_state,
-            dist_optimizers,
-            stores,
-            leases,
-        )
+        self._run_state = context.run_state
+        self._dist_optimizers = dist_optimizers
+        self._store_optimizers = stores
+        self._leases_by_loader = leases
         self._is_synchronous = context.job.pace.is_synchronous
 
     def exclude_dead_workers(self) -> list[int]:
@@ -119,11 +117,9 @@ class DeadWorkerReconciler:
         epoch_id, num_batches = data_position
         if not epoch_id:
             return
-        loader, positions, leases = (
-            loader_from_epoch_id(epoch_id),
-            self._run_state.data_positions,
-            self._leases_by_loader.get(loader_from_epoch_id(epoch_id)),
-        )
+        loader = loader_from_epoch_id(epoch_id)
+        positions = self._run_state.data_positions
+        leases = self._leases_by_loader.get(loader_from_epoch_id(epoch_id))
         if self._run_state.finished_epochs(loader)[worker] > epoch_from_epoch_id(epoch_id):
             # The worker has finished this epoch since it sent the gradient. Do not overwrite a newer position.
             stored_epoch_id = positions[2 * worker]
@@ -142,7 +138,8 @@ class DeadWorkerReconciler:
             leases.lease_table.commit(worker, num_batches)
             return
         if positions[2 * worker] != epoch_id:
-            positions[2 * worker], positions[2 * worker + 1] = epoch_id, 0
+            positions[2 * worker] = epoch_id
+            positions[2 * worker + 1] = 0
         positions[2 * worker + 1] = max(positions[2 * worker + 1], num_batches)
 
     def commit_all_data_positions(self) -> None:

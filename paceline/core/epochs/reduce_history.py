@@ -30,7 +30,8 @@ class ReduceHistory:
     def __init__(self, directory: Path) -> None:
         self._fd = os.open(directory / FILE_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o666)
         weakref.finalize(self, os.close, self._fd)
-        self._read_offset = self._skipped_bytes = 0
+        self._read_offset = 0
+        self._skipped_bytes = 0
         # ID of a script line -> its unread results.
         self._unread_results_by_call_site: defaultdict[int, list[list[ReduceValues]]] = defaultdict(list)
         self._preallocated_end_offset = 0
@@ -43,7 +44,8 @@ class ReduceHistory:
     def skip_to_offset(self, end: int) -> None:
         """Skips all results before byte ``end`` of the file: the script does not repeat the calls that made them."""
         if end > self._skipped_bytes:
-            self._read_offset = self._skipped_bytes = end
+            self._read_offset = end
+            self._skipped_bytes = end
             self._unread_results_by_call_site.clear()
 
     def append_sum_result(
@@ -105,7 +107,8 @@ def file_size_bytes(directory: Path) -> int:
 
 def truncate_after_step(directory: Path, step: int) -> None:
     """Removes all results after ``step``, because the run is resumed from a checkpoint of that step."""
-    path, end = directory / FILE_NAME, 0
+    path = directory / FILE_NAME
+    end = 0
     data = path.read_bytes() if path.exists() else b""
     while end + _HEADER.size <= len(data):
         _, result_step, _, num_integers, num_floats = _HEADER.unpack_from(data, end)

@@ -52,12 +52,10 @@ class ScriptCounters:
         fast_forward: FastForward,
         script_state: ScriptState,
     ) -> None:
-        self._context, self._dist_optimizers, self._progress, self._script_state = (
-            context,
-            dist_optimizers,
-            progress,
-            script_state,
-        )
+        self._context = context
+        self._dist_optimizers = dist_optimizers
+        self._progress = progress
+        self._script_state = script_state
         # The replaced process's last record; None once this process trains.
         self._replaced_process_record: CounterRecord | None = None
         is_replacement = (
@@ -94,16 +92,14 @@ class ScriptCounters:
         user_values = {
             name: value for name, value in self._script_state.kept_values.state_dict().items() if _is_recordable(value)
         }
-        record, self._replaced_process_record = (
-            CounterRecord(
-                self._progress.num_finished_epochs,
-                position,
-                self._count_scheduler_steps(),
-                self._scheduler_steps_per_step,
-                user_values,
-            ),
-            None,
+        record = CounterRecord(
+            self._progress.num_finished_epochs,
+            position,
+            self._count_scheduler_steps(),
+            self._scheduler_steps_per_step,
+            user_values,
         )
+        self._replaced_process_record = None
         encoded = msgspec.msgpack.encode(record)
         if len(encoded) > MAX_RECORD_BYTES:  # only if the script has hundreds of variables or schedulers
             shorter = (
@@ -174,10 +170,8 @@ class ScriptCounters:
             replay.seek_to_step(steps)
         # If the replaced process had finished its epoch, the ``run.keep`` values copied from another worker are newer
         # than its own. Then restore only those that still have their initial value.
-        is_latest, values = (
-            load is None or record.num_finished_epochs == self._progress.num_finished_epochs,
-            self._script_state.kept_values,
-        )
+        is_latest = load is None or record.num_finished_epochs == self._progress.num_finished_epochs
+        values = self._script_state.kept_values
         values.load_state_dict(
             {name: value for name, value in record.user_values.items() if is_latest or values.has_initial_value(name)}
         )
@@ -188,11 +182,9 @@ class ScriptCounters:
         ``load`` copies the state from another worker. If ``load`` is None, advances the schedulers to the step counts
         that the workers have recorded. Returns False if these records are not enough to restore the schedulers.
         """
-        run_state, schedulers, values = (
-            self._context.run_state,
-            self._top_level_schedulers(),
-            self._script_state.kept_values,
-        )
+        run_state = self._context.run_state
+        schedulers = self._top_level_schedulers()
+        values = self._script_state.kept_values
         encoded = filter(None, map(run_state.worker_records.read, range(run_state.rank_limit)))
         records = [msgspec.msgpack.decode(record, type=CounterRecord) for record in encoded]
         records = [record for record in records if len(record.scheduler_steps) == len(schedulers)]
@@ -229,7 +221,8 @@ class ScriptCounters:
         """Returns how many steps each scheduler should have taken. Adds the steps for the last batch if that batch
         counts as trained on, because the record was written before the batch.
         """
-        rank, (epoch, batches) = self._context.rank, record.data_position
+        rank = self._context.rank
+        epoch, batches = record.data_position
         is_trained = epoch != 0 and num_trained_batches(self._context.run_state.data_positions, rank, epoch) >= batches
         # With leases, the steps between two batches vary, and ``leased_schedules.py`` adds those that are missing.
         is_leased = self._context.job.assign == "lease" and not self._context.job.pace.averages_gradients

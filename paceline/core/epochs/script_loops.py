@@ -84,8 +84,11 @@ class ScriptLoopTracker:
         leased_schedules: LeasedSchedules,
     ) -> None:
         self.leased_schedules = leased_schedules
-        self._loop_calls, self._loop_state, self._dist_optimizers = loop_calls, loop_state, dist_optimizers
-        self._step_claims, self._before_batch_callback = step_claims, before_batch
+        self._loop_calls = loop_calls
+        self._loop_state = loop_state
+        self._dist_optimizers = dist_optimizers
+        self._step_claims = step_claims
+        self._before_batch_callback = before_batch
         self._in_training_mode_by_loader: dict[int, bool] = {}  # loader -> True if its last loop began in training mode
         self.models: list[nn.Module] = []
         self.script_variables: ScriptVariables | None = None  # None if the script's variables are not saved
@@ -103,7 +106,8 @@ class ScriptLoopTracker:
         self._loaders_with_batch: set[int] = set()  # loaders of which this worker has read a batch in the current loop
         self._loaders_stepped_in_last_loop: set[int] = set()  # loaders in whose last loop the script has stepped
         # The loader that gave the last batch, and whether that batch was real.
-        self._last_loader, self._last_batch_is_real = -1, True
+        self._last_loader = -1
+        self._last_batch_is_real = True
         # The optimizers whose next step is on a dummy batch that the script has prefetched from a loop that is over.
         self._optimizers_on_dummy_batch = set[int]()
         # Loaders of which the script has taken two dummy batches before it used one.
@@ -148,7 +152,8 @@ class ScriptLoopTracker:
         self.before_loop_callback()
         self._optimizers_on_dummy_batch = set()
         is_training = torch.is_grad_enabled() and (not self.models or any(model.training for model in self.models))
-        version = self._grad_version_at_loop_start[loader] = self._gradient_change_count()
+        version = self._gradient_change_count()
+        self._grad_version_at_loop_start[loader] = version
         if self.script_variables is not None:
             self.script_variables.record_starting_loop(loader, self.current_epoch)
         is_peek = self.script_variables is not None and self.script_variables.is_peek_in_first_epoch(loader)
@@ -166,7 +171,8 @@ class ScriptLoopTracker:
             self._step_claims.start_epoch()
         self._loaders_with_batch.discard(loader)
         self._loaders_stepped_in_last_loop.discard(loader)
-        self._last_loader, self._last_batch_is_real = loader, is_real
+        self._last_loader = loader
+        self._last_batch_is_real = is_real
         self._active_loaders.add(loader)
         if self.script_variables is not None:
             if not self.has_trained:
@@ -233,7 +239,8 @@ class ScriptLoopTracker:
         if self.script_variables is not None:
             self.script_variables.record_batch_start(loader)
         self.after_fast_forward_callback()
-        self._last_loader, self._last_batch_is_real = loader, True
+        self._last_loader = loader
+        self._last_batch_is_real = True
         self.num_batches_yielded += 1
         if self._is_leased_by_loader[loader] and not self.prefetch_tracker.num_prefetched(loader):
             self.leased_schedules.start_batch(loader)

@@ -81,7 +81,9 @@ class ScriptVariables:
         forget_gradients: Callable[[], None],
         before_replay: Callable[[], object],
     ) -> None:
-        self._runtime, self._variable_calls, self._forget_gradients = runtime, runtime.variable_calls, forget_gradients
+        self._runtime = runtime
+        self._variable_calls = runtime.variable_calls
+        self._forget_gradients = forget_gradients
         self._saver = VariableSaver(
             self._variable_calls,
             runtime.script_state,
@@ -90,15 +92,11 @@ class ScriptVariables:
             runtime.job.save_variables << 20,
             runtime.show_notice,
         )
-        self._variable_tracker, self._restore_report, self._thread_id = (
-            self._saver.variables,
-            RestoreReport(),
-            threading.get_ident(),
-        )
-        self._peer_variables, self._before_replay = (
-            PeerVariables(self._variable_calls, self._variable_tracker, self._restore_report),
-            before_replay,
-        )
+        self._variable_tracker = self._saver.variables
+        self._restore_report = RestoreReport()
+        self._thread_id = threading.get_ident()
+        self._peer_variables = PeerVariables(self._variable_calls, self._variable_tracker, self._restore_report)
+        self._before_replay = before_replay
         # The snapshot to restore.
         self.snapshot_to_restore = (
             load_snapshot(self._variable_calls, runtime.rank) if self._variable_calls.restart_reason else None
@@ -115,7 +113,8 @@ class ScriptVariables:
         self._awaits_first_real_batch = bool(self._variable_calls.restart_reason)
         # True while it lacks the values of any snapshot.
         self._lacks_snapshot = self._awaits_first_real_batch and self.snapshot_to_restore is None
-        self._must_save_snapshot, self._was_main_worker = self._awaits_first_real_batch, runtime.rank == 0
+        self._must_save_snapshot = self._awaits_first_real_batch
+        self._was_main_worker = runtime.rank == 0
         self._nested_loaders = set[int]()  # loaders whose latest loop is within ``_outer_loop``, or has no gradients
         self._outer_loop: OutermostLoaderLoop | None = None
         self._loop_count_by_loader_epoch = Counter[tuple[int, int]]()
@@ -124,9 +123,10 @@ class ScriptVariables:
         self._loaders_without_steps = set[int]()  # loaders over which the script has looped without a step
         # The arguments of ``record_starting_loop``.
         self._starting_loop_args: tuple[int, Callable[[int], int]] | None = None
-        self._does_script_prefetch = self._should_save_soon = self._has_forbidden_replay = (
-            self._warned_of_nested_loader
-        ) = False
+        self._does_script_prefetch = False
+        self._should_save_soon = False
+        self._has_forbidden_replay = False
+        self._warned_of_nested_loader = False
         self._epoch_skipper: EpochSkipper | None = None
         if runtime.job.engine == "ssh" and not (runtime.job.batches_per_step or runtime.job.is_ddp_script):
             self._epoch_skipper = EpochSkipper(runtime.loop_calls, self._variable_tracker)
@@ -179,7 +179,8 @@ class ScriptVariables:
     def begin_loop(self, loader: int, epoch: int, skip: int, *, is_real: bool, is_training: bool, rereads: bool) -> int:
         """Returns how many batches the loader must skip: fewer than ``skip`` if the script replays them. ``rereads``:
         True if the loader would give the same batches as before a restart."""
-        self._starting_loop_args, is_for_loop = None, is_fetching_in_for_loop(user_scopes_on_stack())
+        is_for_loop = is_fetching_in_for_loop(user_scopes_on_stack())
+        self._starting_loop_args = None
         if not self._is_outermost(loader, is_for_loop=is_for_loop and is_training):
             self._nested_loaders.add(loader)
             self._should_save_soon = True  # an evaluation within an epoch often changes what matters most
@@ -187,9 +188,8 @@ class ScriptVariables:
         self._nested_loaders.discard(loader)
         epoch = epoch if is_real else self._variable_calls.current_epoch(loader)
         is_peek = self._is_first_batch_peek(loader, epoch)
-        loop = self._outer_loop = OutermostLoaderLoop(
-            loader, epoch, self._loop_count_by_loader_epoch[loader, epoch], is_real, is_for_loop
-        )
+        loop = OutermostLoaderLoop(loader, epoch, self._loop_count_by_loader_epoch[loader, epoch], is_real, is_for_loop)
+        self._outer_loop = loop
         self._loop_count_by_loader_epoch[loader, epoch] += 1
         if self._epoch_skipper is not None and is_training:
             self._epoch_skipper.record_outermost_loop(loader, epoch)
@@ -250,18 +250,16 @@ class ScriptVariables:
 
     def _start_restore(self, saved: SavedVariables, loop: OutermostLoaderLoop, rereadable: int) -> int:
         """Returns how many batches the loader must read again."""
-        self.snapshot_to_restore, self._restored_snapshot, missed = (
-            None,
-            saved,
-            self._variable_calls.num_batches_since_snapshot(),
-        )
+        missed = self._variable_calls.num_batches_since_snapshot()
+        self.snapshot_to_restore = None
+        self._restored_snapshot = saved
         if saved.is_loop_finished and not loop.is_real_training and missed is None:
             missed = 0
         elif missed is None or (missed and saved.is_loop_finished):
             self._mark_snapshot_outdated(saved)
             missed = 0
         rereads = loop.is_real_training and missed <= rereadable
-        self.restorer = restorer = VariableRestorer(
+        restorer = VariableRestorer(
             saved,
             loop,
             self._variable_tracker,
@@ -271,6 +269,7 @@ class ScriptVariables:
             rereads=rereads,
             muted=lambda: self._enter_muted_replay(keeps_random=not rereads),
         )
+        self.restorer = restorer
         # Else the run's own states are the right ones.
         if not (self._runtime.job.batches_per_step or self._is_snapshot_outdated):
             restorer.initial_rng_states = self._saver.initial_rng_states
@@ -313,7 +312,8 @@ class ScriptVariables:
     def unmute_after_last_replay(self) -> None:
         """Called before a loop or a sum. After the last replayed step, the weights are those that an evaluation there
         is meant to see, so it runs in full."""
-        loop, restorer = self._outer_loop, self.restorer
+        loop = self._outer_loop
+        restorer = self.restorer
         is_last = (
             loop is not None
             and restorer is not None
@@ -447,7 +447,9 @@ class ScriptVariables:
                 self._peer_variables.inherit_from_worker_0()
                 self.flush_warnings()
             self._saver.save_snapshot(loop, self._runtime.step_number)
-            self._restored_snapshot, self._should_save_soon, self._must_save_snapshot = None, False, False
+            self._restored_snapshot = None
+            self._should_save_soon = False
+            self._must_save_snapshot = False
 
     def _can_save_snapshot(self, loop: OutermostLoaderLoop) -> bool:
         is_restoring = self.restorer is not None and (
@@ -463,12 +465,10 @@ class ScriptVariables:
         if self._starting_loop_args is not None:
             loader, get_epoch = self._starting_loop_args
             epoch = max(get_epoch(loader), self._last_step_epoch_by_loader[loader] + 1)
-            loop, is_consistent = (
-                OutermostLoaderLoop(
-                    loader, epoch, self._loop_count_by_loader_epoch[loader, epoch], is_real_training=True
-                ),
-                True,
+            loop = OutermostLoaderLoop(
+                loader, epoch, self._loop_count_by_loader_epoch[loader, epoch], is_real_training=True
             )
+            is_consistent = True
         elif self._outer_loop is not None and not self._does_script_prefetch:
             loop = self._outer_loop
             is_consistent = (
@@ -487,7 +487,8 @@ class ScriptVariables:
                 self._runtime.show_notice(f"note: worker {self._runtime.rank} is new, and has copied {copied}", "note")
         elif self._runtime.rank == 0 and self._variable_calls.restart_reason == RESUMED:
             self._peer_variables.report_lost_accumulators(loop, self._runtime.job.workers)
-        self._awaits_first_real_batch = self._lacks_snapshot = False
+        self._awaits_first_real_batch = False
+        self._lacks_snapshot = False
         if self._is_snapshot_outdated:  # the first step shows which other variables lack batches
             self._values_before_first_step = self._variable_tracker.current_view().describe_live_variables(in_body=True)
         else:
@@ -502,7 +503,8 @@ class ScriptVariables:
         self._restore_report.add_unrestored(
             [format_variable_path(path) for path, _, _ in changed], OUTDATED_SNAPSHOT_REASON
         )
-        self._values_before_first_step, self._is_snapshot_outdated = None, False
+        self._values_before_first_step = None
+        self._is_snapshot_outdated = False
         self.flush_warnings()
 
     def _drop_pending_snapshot(self) -> None:

@@ -30,8 +30,11 @@ class ScriptStateTransfer:
     def __init__(
         self, context: ProcessContext, dist_optimizers: Sequence[DistOptimizer], script_state: ScriptState
     ) -> None:
-        self._context, self._run_state, self._rank = context, context.run_state, context.rank
-        self._dist_optimizers, self._script_state = dist_optimizers, script_state
+        self._context = context
+        self._run_state = context.run_state
+        self._rank = context.rank
+        self._dist_optimizers = dist_optimizers
+        self._script_state = script_state
 
     def announce_state_request(self) -> None:
         """Announces that this joining worker needs another worker's script state, so it has none to send to others."""
@@ -44,7 +47,8 @@ class ScriptStateTransfer:
     def request_and_await_state(self) -> checkpoint_tensors.SavedWorkerState | None:
         """Asks the other workers for the state of their scripts, and blocks until one answers. Returns None if no other
         worker is left."""
-        run_state, rank = self._run_state, self._rank
+        run_state = self._run_state
+        rank = self._rank
         run_state.state_requests[rank] = run_state.state_responses[rank] + 2
         self._wake_all_workers()
         answered = run_state.wait_until(lambda: check_state_request_answered(rank, run_state, COLLECTIVES_LOADER_ID))
@@ -55,7 +59,8 @@ class ScriptStateTransfer:
         return self._receive_state() if answered else None
 
     def _receive_state(self) -> checkpoint_tensors.SavedWorkerState | None:
-        run_state, rank = self._run_state, self._rank
+        run_state = self._run_state
+        rank = self._rank
         try:
             with run_state.report_waiting():
                 message, descriptors = self._context.channel.receive()
@@ -92,7 +97,8 @@ class ScriptStateTransfer:
         ``pending_state``: a state that this worker has received but not loaded yet; it is sent instead of the current
         state. ``is_stale``: True to tell the receivers that the state may be from an earlier step.
         """
-        run_state, lock = self._run_state, self._context.lock
+        run_state = self._run_state
+        lock = self._context.lock
         if not workers_awaiting_script_state(run_state) or self._rank in workers_awaiting_script_state(run_state):
             return
         with lock:

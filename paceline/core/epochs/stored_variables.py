@@ -28,8 +28,11 @@ from paceline.errors import format_warning
 from paceline.protocol import messages
 from paceline.protocol.sync_steps import EXITED
 
-REPLACED, ADDED, RESUMED = "replaced", "added", "resumed"
-_PEER_TIMEOUT_S, _POLL_INTERVAL_S = 60.0, 0.005
+REPLACED = "replaced"
+ADDED = "added"
+RESUMED = "resumed"
+_PEER_TIMEOUT_S = 60.0
+_POLL_INTERVAL_S = 0.005
 
 
 class VariableSnapshotCalls(Protocol):
@@ -73,13 +76,13 @@ class VariableSnapshotStore:
         reconciler: DeadWorkerReconciler,
         leases: Mapping[int, WorkerLeases],
     ) -> None:
-        self._context, self._run_state, self._rank = context, context.run_state, context.rank
-        self._fast_forward, self._progress, self._reconciler, self._leases_by_loader = (
-            fast_forward,
-            progress,
-            reconciler,
-            leases,
-        )
+        self._context = context
+        self._run_state = context.run_state
+        self._rank = context.rank
+        self._fast_forward = fast_forward
+        self._progress = progress
+        self._reconciler = reconciler
+        self._leases_by_loader = leases
         self.positions: Mapping[int, tuple[int, int]] = {}  # loader -> (ID of its epoch, number of batches read)
         self.get_epoch: Callable[[int], int] = lambda _: 0
         kinds = {
@@ -92,7 +95,8 @@ class VariableSnapshotStore:
         # Of the file that the replaced process has left.
         self._predecessor_snapshot_header: SnapshotHeader | None = None
         self.is_loop_starting = False  # True while a loop begins, before ``positions`` has its epoch
-        self._can_replay, self._has_warned_of_write_error = True, False
+        self._can_replay = True
+        self._has_warned_of_write_error = False
 
     @property
     def is_new_worker(self) -> bool:
@@ -106,7 +110,8 @@ class VariableSnapshotStore:
     def _make_header(self, loader: int, size_bytes: int) -> SnapshotHeader:
         epoch_id, batches = self.positions.get(loader, (0, 0))
         if self.is_loop_starting and (not epoch_id or epoch_from_epoch_id(epoch_id) < self.get_epoch(loader)):
-            epoch_id, batches = make_epoch_id(loader, self.get_epoch(loader)), 0
+            epoch_id = make_epoch_id(loader, self.get_epoch(loader))
+            batches = 0
         if loader in self._leases_by_loader:
             batches = self._leases_by_loader[loader].total_batches_read
         return SnapshotHeader(size_bytes, self._progress.step_number, epoch_id, batches, can_replay=self._can_replay)
@@ -144,7 +149,8 @@ class VariableSnapshotStore:
         if stored is None:
             return b""
         if rank == self._rank:
-            self._predecessor_snapshot_header = header = stored[0]
+            header = stored[0]
+            self._predecessor_snapshot_header = header
             # What came before that loop is finished.
             if self._run_state.loader_trained[loader_from_epoch_id(header.epoch_id)]:
                 self._fast_forward.record_started_epoch(header.epoch_id)
@@ -181,7 +187,8 @@ class VariableSnapshotStore:
         return missed
 
     def wait_for_peer_snapshot(self, loader: int) -> int | None:
-        run_state, deadline_s = self._run_state, time.monotonic() + _PEER_TIMEOUT_S
+        run_state = self._run_state
+        deadline_s = time.monotonic() + _PEER_TIMEOUT_S
         expected = loader, self.get_epoch(loader)
         while True:
             peers = [w for w in reversed(range(self._rank)) if run_state.worker_state[w] != EXITED]

@@ -58,10 +58,14 @@ class StreamLog:
     """A worker's view of the log of one epoch, to which all workers append. Methods raise HostError."""
 
     def __init__(self, context: ProcessContext, loader: int, epoch: int) -> None:
-        self._context, self._loader, self.epoch = context, loader, epoch
-        self._path, self._size_bytes = _log_path(context.directory, loader, epoch), 0
+        self._context = context
+        self._loader = loader
+        self.epoch = epoch
+        self._path = _log_path(context.directory, loader, epoch)
+        self._size_bytes = 0
         self._entries = list[StreamLogEntry]()
-        self._num_claims_by_sharding, self._first_sample_by_shard = Counter[int](), dict[int, int]()
+        self._num_claims_by_sharding = Counter[int]()
+        self._first_sample_by_shard = dict[int, int]()
         self._has_warned = False
 
     def open(self, opened: StreamOpened) -> list[StreamLogEntry]:
@@ -110,7 +114,8 @@ class StreamLog:
         # Workers that have disagreed from the start have caused a warning of their own.
         if len(streams) != 1 or (opened.num_shards, opened.fingerprint) in streams:
             return
-        before, now = comparable[0].num_shards, opened.num_shards
+        before = comparable[0].num_shards
+        now = opened.num_shards
         change = f"it has {now} shards, and had {before}" if before != now else "it begins with other data"
         what = f"loader {self._loader} is not the stream with which this epoch began: {change}"
         fix = "restore its files and their order until the epoch ends, and seed its shuffle"

@@ -95,10 +95,8 @@ class UnsyncedEpochs:
         finished."""
         if num_finished_epochs > self._epochs_at_last_barrier:  # the run has finished an epoch since the last call
             self.empty_epoch_streak_by_loader.clear()
-        self._epochs_at_last_barrier, self._epoch_count_by_loader = (
-            num_finished_epochs,
-            dict.fromkeys(self._epoch_count_by_loader, 0),
-        )
+        self._epoch_count_by_loader = dict.fromkeys(self._epoch_count_by_loader, 0)
+        self._epochs_at_last_barrier = num_finished_epochs
 
     def forget_loader(self, loader: int) -> None:
         """Stops this worker's own epoch count for the loader, because all workers have finished an epoch together."""

@@ -46,19 +46,21 @@ class VariableRestorer:
         rereads: bool,
         muted: Callable[[], ExitStack],
     ) -> None:
-        self._snapshot, self._loop, self._variable_tracker, self._script_state = saved, loop, variables, script_state
-        self._restore_report, self._num_batches_since_snapshot, self.rereads_batches, self._enter_muted_replay = (
-            report,
-            missed,
-            rereads,
-            muted,
-        )
+        self._snapshot = saved
+        self._loop = loop
+        self._variable_tracker = variables
+        self._script_state = script_state
+        self._restore_report = report
+        self._num_batches_since_snapshot = missed
+        self.rereads_batches = rereads
+        self._enter_muted_replay = muted
         self.num_batches_to_replay = missed
         self.num_batches_before_restart = 0  # how many batches of this loop the script's variables have seen
         # The global generators' states before training; empty if they must stay as they are.
         self.initial_rng_states: list[bytes] = []
         self.kept_state: SingleWorkerState | None = None  # set if that state comes from the snapshot, too
-        self._are_values_restored = self.is_restored = False
+        self._are_values_restored = False
+        self.is_restored = False
         self._values_before_loader_read: DescribedVariables | None = None
         self._values_before_replay: DescribedVariables = {}
         # Set if the script gets a dummy batch with its restored values.
@@ -75,7 +77,9 @@ class VariableRestorer:
     def restore_variables(self) -> None:
         if self._are_values_restored:
             return
-        self._are_values_restored, variables, spared = True, self._variable_tracker, list[VariablePath]()
+        self._are_values_restored = True
+        variables = self._variable_tracker
+        spared = list[VariablePath]()
         # The loader has begun its epoch anew, as a sampler that shuffles does.
         if self._values_before_loader_read is not None:
             spared = [
@@ -95,10 +99,12 @@ class VariableRestorer:
 
     def _applicable_changes(self) -> list[VariableChange]:
         """Leaves out the changes that the user has overruled by editing the script."""
-        saved, scopes = self._snapshot, user_scopes_on_stack()
+        saved = self._snapshot
+        scopes = user_scopes_on_stack()
         if saved.source_checksum == source_checksum(scopes.values()):
             return saved.changes
-        applicable, new_in_keep = [], self._script_state.kept_values.state_dict().keys() - {*saved.kept_names}
+        applicable = []
+        new_in_keep = self._script_state.kept_values.state_dict().keys() - {*saved.kept_names}
         for change in saved.changes:
             initial = self._variable_tracker.initial_value(change.path)
             if change.path[-1] in new_in_keep and not isinstance(change.value, ValueNode):
@@ -122,12 +128,11 @@ class VariableRestorer:
                 self._snapshot.kept_state or {}, with_settings=not self._num_batches_since_snapshot
             )
             self._restore_report.add_unrestored(lost, "not in the snapshot, and no other worker is left to copy from")
-        self.num_batches_before_restart = self._loop.num_batches = self._snapshot.num_batches
+        self.num_batches_before_restart = self._snapshot.num_batches
+        self._loop.num_batches = self.num_batches_before_restart
         if can_read_loops:
-            scopes, is_within = (
-                user_scopes_on_stack(),
-                self._loop.is_real_training and self.num_batches_before_restart > 0,
-            )
+            scopes = user_scopes_on_stack()
+            is_within = self._loop.is_real_training and self.num_batches_before_restart > 0
             loops = restore_loop_positions(scopes, self._snapshot.loop_positions, is_within_epoch=is_within)
             self._restore_report.add_unrestored(loops, "has other numbers", suggests_keep=False)
             if library := library_name_running_loop(scopes):
@@ -139,7 +144,8 @@ class VariableRestorer:
         if not self.is_restored:
             if is_dummy and not self.num_batches_to_replay:
                 # ``finish_restore_at_loop_end`` restores them after the dummy batch.
-                self._are_values_restored, self._values_before_loader_read = False, None
+                self._are_values_restored = False
+                self._values_before_loader_read = None
                 return False
             self.restore()
         if not self.num_batches_to_replay:
@@ -151,7 +157,8 @@ class VariableRestorer:
             self._values_before_replay = self._variable_tracker.current_view().describe_live_variables(in_body=True)
             self._mute_context = self._enter_muted_replay()
         for _ in range(1 if self.rereads_batches else self.num_batches_to_replay):
-            self.num_batches_before_restart = self._loop.num_batches = self.num_batches_before_restart + 1
+            self.num_batches_before_restart += 1
+            self._loop.num_batches = self.num_batches_before_restart
             self.num_batches_to_replay -= 1
             yield batch if self.rereads_batches or (copied := try_copy_batch(batch)) is None else copied
         if not self.num_batches_to_replay:

@@ -55,13 +55,14 @@ class VariableSaver:
         limit_bytes: int,
         notify_user: Callable[[str], None],
     ) -> None:
-        self._variable_calls, self._script_state, self._dist_optimizers = calls, script_state, dist_optimizers
-        self._max_snapshot_bytes, self._notify_user = limit_bytes, notify_user
-        self.variables, self.log_files, self.time_budget = (
-            VariableTracker(self._new_value_capture),
-            logs,
-            SnapshotTimeBudget(),
-        )
+        self._variable_calls = calls
+        self._script_state = script_state
+        self._dist_optimizers = dist_optimizers
+        self._max_snapshot_bytes = limit_bytes
+        self._notify_user = notify_user
+        self.variables = VariableTracker(self._new_value_capture)
+        self.log_files = logs
+        self.time_budget = SnapshotTimeBudget()
         self.training_start_s: float | None = None
         self.initial_rng_states: list[bytes] = []  # the global generators before training
         self.kept_state = SingleWorkerState(script_state, dist_optimizers, limit_bytes)
@@ -70,10 +71,8 @@ class VariableSaver:
         self._has_warned_of_read_error = False
 
     def _new_value_capture(self) -> ValueCapture:
-        script_state, optimizers = (
-            self._script_state,
-            [dist_optimizer.optimizer for dist_optimizer in self._dist_optimizers],
-        )
+        script_state = self._script_state
+        optimizers = [dist_optimizer.optimizer for dist_optimizer in self._dist_optimizers]
         layers = (layer for model in script_state.models for layer in model.modules())  # one walk for both kinds
         wrapped = [
             t for owner in layers for t in (*owner._parameters.values(), *owner._buffers.values()) if t is not None
@@ -102,7 +101,8 @@ class VariableSaver:
     def save_snapshot(self, loop: OutermostLoaderLoop, step: int) -> None:
         start_s = time.thread_time()  # unlike the clock, this does not count other programs on a busy host
         snapshot = self.take_snapshot(loop)
-        taken_s, sending_s = time.thread_time(), time.monotonic()
+        taken_s = time.thread_time()
+        sending_s = time.monotonic()
         if snapshot:
             self._variable_calls.save_variables(loop.loader, snapshot)
         self.time_budget.record_snapshot_cost(taken_s - start_s + time.monotonic() - sending_s, step)

@@ -41,7 +41,9 @@ class AsyncSynchronizer(Synchronizer):
         on_step_entry: LogEntryCallback,
     ) -> None:
         super().__init__(memory, run_state, lock, rank)
-        self._spec, self._update_log, self._on_step_entry = spec, memory.update_log, on_step_entry
+        self._spec = spec
+        self._update_log = memory.update_log
+        self._on_step_entry = on_step_entry
         self._quorum_size = pace.quorum
         # Steps that a worker may be ahead of the slowest at --pace bounded; it may be doubled during the run.
         self._staleness_bound = pace.bound
@@ -77,7 +79,9 @@ class AsyncSynchronizer(Synchronizer):
         At ``--pace quorum``, waits until K workers, or all with data, have sent a gradient. At ``bounded``, waits while
         this worker is too many steps ahead. Raises Aborted if the run is stopped.
         """
-        memory, rank, log = self._memory, self._rank, self._update_log
+        memory = self._memory
+        rank = self._rank
+        log = self._update_log
         self._worker_slot.write_header(
             memory.last_pushed_step[rank] + 1,
             push.weight,
@@ -202,7 +206,8 @@ class AsyncSynchronizer(Synchronizer):
             clocks[worker] = max_clock
 
     def catch_up_step_count(self) -> None:
-        clocks, run_state = self._memory.worker_clocks, self._run_state
+        clocks = self._memory.worker_clocks
+        run_state = self._run_state
         with self._lock:
             peer_clocks = [clocks[w] for w in range(len(clocks)) if w != self._rank and not is_excluded(w, run_state)]
             clocks[self._rank] = max(clocks[self._rank], min(peer_clocks, default=0))
@@ -221,7 +226,8 @@ class AsyncSynchronizer(Synchronizer):
     def _poll_quorum(self) -> LogEntry | Waiting | None:
         """Returns the log entry that includes this worker's gradient. Appends that entry if enough workers have sent
         gradients. Returns None if training has ended."""
-        run_state, log = self._run_state, self._update_log
+        run_state = self._run_state
+        log = self._update_log
         # An entry's ``step`` is written last, so a new number means that its other fields are complete.
         if self._last_own_entry_seq < log.last_entry_of_worker(self._rank).seq <= log.last_published_seq:
             last_entry = log.last_entry_of_worker(self._rank)
@@ -262,7 +268,8 @@ class AsyncSynchronizer(Synchronizer):
                 self._run_state.notify(self._rank)
             else:
                 self._run_state.wait_until(lambda shard_index=shard_index: self._poll_entry_applied(shard_index, entry))  # type: ignore[misc]
-        self._version, self.last_pulled_log_entry_seq = entry.param_version, entry.seq
+        self._version = entry.param_version
+        self.last_pulled_log_entry_seq = entry.seq
 
     def _await_earlier_entries(self, shard_index: int, seq: int) -> None:
         applied = self._memory.last_applied_entry

@@ -53,7 +53,9 @@ class ModelBuffers(Sequence[tuple[str, torch.Tensor]]):
     def __init__(
         self, model: nn.Module, buffers: Sequence[tuple[str, torch.Tensor]], *, require_same_layout: bool = False
     ) -> None:
-        self._model, self._original_buffers, self._require_same_layout = model, list(buffers), require_same_layout
+        self._model = model
+        self._original_buffers = list(buffers)
+        self._require_same_layout = require_same_layout
 
     def __len__(self) -> int:
         return len(self._original_buffers)
@@ -126,12 +128,12 @@ class BufferAverager:
         rank: int,
         num_workers: int,
     ) -> None:
-        self._named_buffers, self._rank, self._num_workers = named_buffers, rank, num_workers
+        self._named_buffers = named_buffers
+        self._rank = rank
+        self._num_workers = num_workers
         self._averaging_weights = memoryview(memory)[: num_workers * _COPIES_PER_WORKER * 8].cast("d")
-        start_bytes, stride_bytes = (
-            round_up_to_page(num_workers * _COPIES_PER_WORKER * 8),
-            round_up_to_page(max(layout.vector_byte_offsets()[""], 1)),
-        )
+        start_bytes = round_up_to_page(num_workers * _COPIES_PER_WORKER * 8)
+        stride_bytes = round_up_to_page(max(layout.vector_byte_offsets()[""], 1))
         self._buffer_views_by_slot = []
         for slot in range(num_workers * _COPIES_PER_WORKER):
             vectors = vector_views(memory, start_bytes + slot * stride_bytes, layout.vector_sizes)

@@ -27,7 +27,8 @@ class ClipCoefTracker:
     def on_norm_computed(self, *, is_reusable: bool) -> None:
         """Called after the gradients were sent to compute their norm. ``is_reusable``: the optimizer step may reuse
         them."""
-        self._were_grads_sent_for_norm, self._clip_coef = is_reusable, None
+        self._were_grads_sent_for_norm = is_reusable
+        self._clip_coef = None
 
     def record_clip_coef(self, clip_coef: torch.Tensor) -> None:
         self._clip_coef = clip_coef
@@ -40,4 +41,5 @@ class ClipCoefTracker:
         return clip_coef if 0 < clip_coef < math.inf and self._are_grads_only_scaled_by(self._clip_coef) else None
 
     def reset(self) -> None:
-        self._were_grads_sent_for_norm, self._clip_coef = False, None
+        self._were_grads_sent_for_norm = False
+        self._clip_coef = None

@@ -31,12 +31,16 @@ class DeviceGradients:
         rank: int,
     ) -> None:
         self.original_step: Callable[[], Any] = lambda: None  # ``optimizer.step`` as it was before run.wrap
-        self._parameters, self._optimizer, self._replica, self._memory = parameters, optimizer, replica, memory
+        self._parameters = parameters
+        self._optimizer = optimizer
+        self._replica = replica
+        self._memory = memory
         self._rank = rank
         self.backward_overlap = OverlappedAllReduce(parameters)
         # Two masks with a byte per parameter. ``_has_grad_mask``: 1 if any worker has a gradient for the parameter.
         # ``_included_in_norm_mask``: 1 if any worker includes it in the gradient norm.
-        self._has_grad_mask = self._included_in_norm_mask = b""
+        self._has_grad_mask = b""
+        self._included_in_norm_mask = b""
         # True if no other worker is in this step: the average is this worker's gradient.
         self._is_only_contributor = False
         self._is_averaged_for_norm = False  # True if the gradients were averaged to compute their norm, before the step
@@ -82,7 +86,8 @@ class DeviceGradients:
 
     def pop_clip_coef(self) -> float | None:
         """Returns the clipping factor if the script has only clipped the gradients since the last norm, else None."""
-        clip_coef, self._grad_versions_at_norm = self.clip_tracker.reusable_clip_coef(), []
+        clip_coef = self.clip_tracker.reusable_clip_coef()
+        self._grad_versions_at_norm = []
         self.clip_tracker.reset()
         return clip_coef
 
@@ -139,11 +144,9 @@ class DeviceGradients:
         self, step: int, members: tuple[int, ...], weight: float | None, all_reduce: Callable[[Any], Any]
     ) -> None:
         """All-reduces the gradients, each multiplied by ``weight``, which is None if backward has averaged them."""
-        self._is_only_contributor, self._is_averaged_for_norm, self._edited_values_by_index = (
-            len(members) == 1,
-            False,
-            {},
-        )
+        self._is_only_contributor = len(members) == 1
+        self._is_averaged_for_norm = False
+        self._edited_values_by_index = {}
         if self._is_only_contributor:
             return
         self._edited_values_by_index = self._tensors_to_broadcast_edits(step, members)
@@ -175,7 +178,8 @@ class DeviceGradients:
                 self._parameters[index].copy_(value.view(self._parameters[index].shape))
             if valid_slots and not self._is_only_contributor:
                 self._copy_average_to_grads(valid_slots[0].clip_coef(step))
-        self._is_averaged_for_norm, self._edited_values_by_index = False, {}
+        self._is_averaged_for_norm = False
+        self._edited_values_by_index = {}
         # Only another worker's script has loaded the latest checkpoint.
         if self.num_checkpoint_loads < self._memory.num_checkpoint_loads[0]:
             self._load_optimizer_state()
@@ -188,7 +192,9 @@ class DeviceGradients:
         """Sets the script's gradients to the average."""
         if self._is_averaged_for_norm and clip_coef != 1.0:
             torch._foreach_mul_(self.buckets.flat_tensors, clip_coef)
-        existing_grads, averages, aliases_buckets = [], [], False
+        existing_grads = []
+        averages = []
+        aliases_buckets = False
         for index, (parameter, view) in enumerate(zip(self._parameters, self.buckets.grad_view_by_param, strict=True)):
             if not self._has_grad_mask[index]:
                 parameter.grad = None

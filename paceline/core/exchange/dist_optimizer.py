@@ -57,12 +57,10 @@ class DistOptimizer(DistOptimizerBase):
     ) -> None:
         optimizers.check_optimizer_supported(optimizer, servers=context.job.servers)
         super().__init__(optimizer, names, sparse_param_ids, context.job, pace, backend=reduce_backend.group_backend)
-        self._context, self._pace, self._should_use_shared_views, self.lock = (
-            context,
-            pace,
-            use_shared_views,
-            context.lock,
-        )
+        self._context = context
+        self._pace = pace
+        self._should_use_shared_views = use_shared_views
+        self.lock = context.lock
         self.reduce_backend = reduce_backend
         self.was_gradient_finite = True  # False if the last gradient had NaN or infinite values
         # Version of the shared parameters when this worker last copied them: (steps taken, checkpoints loaded).
@@ -93,8 +91,11 @@ class DistOptimizer(DistOptimizerBase):
         Afterwards worker 0 must write the initial parameters (``publish_initial_state``) before any worker reads them
         (``pull_initial_parameters``).
         """
-        context, spec, pace = self._context, self.spec, self._pace
-        self.memory, self._worker_slot = memory, memory.worker_slots[context.rank]
+        context = self._context
+        spec = self.spec
+        pace = self._pace
+        self.memory = memory
+        self._worker_slot = memory.worker_slots[context.rank]
         assert context.lock.journal is not None
         memory.attach_journal(context.lock.journal, segment_id)
         pusher_class = context.gradient_pusher_class or GradientPusher
@@ -270,7 +271,8 @@ class DistOptimizer(DistOptimizerBase):
 
         It is unsafe if other processes may write to the shared parameters while the script reads them.
         """
-        job, span = self._context.job, parameter_byte_range(self.spec)
+        job = self._context.job
+        span = parameter_byte_range(self.spec)
         is_on_cpu = not self.spec.process_group_backend and all(parameter.is_cpu for parameter in self.parameters)
         if (
             self.load_broadcaster.sends_params_with_gradient
@@ -432,9 +434,11 @@ class DistOptimizer(DistOptimizerBase):
 
         ``mask`` has a 1 for each modified parameter. ``at_epoch_end``: they were modified after the epoch's last step.
         """
-        edits, push_seq = self._worker_slot.manual_param_edits, self.synchronizer.next_push_seq
+        edits = self._worker_slot.manual_param_edits
+        push_seq = self.synchronizer.next_push_seq
         if at_epoch_end:
-            edits, push_seq = self._worker_slot.epoch_end_param_edits, self._version_after_step
+            edits = self._worker_slot.epoch_end_param_edits
+            push_seq = self._version_after_step
         if not at_epoch_end or push_seq == self.synchronizer.version:
             edits.write(mask, values)
             edits.publish(push_seq)

@@ -46,7 +46,11 @@ class GradientPusher:
     def __init__(
         self, replica: ParameterReplica, memory: OptimizerMemory, spec: OptimizerSpec, run_state: RunState, rank: int
     ) -> None:
-        self._replica, self._memory, self._spec, self._run_state, self._rank = replica, memory, spec, run_state, rank
+        self._replica = replica
+        self._memory = memory
+        self._spec = spec
+        self._run_state = run_state
+        self._rank = rank
         # With --batches-per-step: batch index -> function that writes that batch's gradient to shared memory.
         self._write_gradient_fn_by_batch: dict[int, Callable[[], bool]] = {}
 

@@ -47,7 +47,8 @@ class LoadedStateBroadcaster:
     """
 
     def __init__(self, dist_optimizer: LoadBroadcastOptimizer, *, sends_with_gradient: bool) -> None:
-        self._dist_optimizer, self.sends_params_with_gradient = dist_optimizer, sends_with_gradient
+        self._dist_optimizer = dist_optimizer
+        self.sends_params_with_gradient = sends_with_gradient
         self.num_checkpoints_loaded = 0  # how often the script has loaded parameters or optimizer state
         # Value of ``num_checkpoints_loaded`` at the load whose parameters are not shared yet; 0 if there is none.
         self._unbroadcast_load_number = 0

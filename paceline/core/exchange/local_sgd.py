@@ -25,16 +25,16 @@ class InnerOptimizer:
     """
 
     def __init__(self, replica: ParameterReplica, period_steps: int, *, sums_gradients: bool) -> None:
-        self._replica, self._local_steps_per_sync, self._sums_gradients = replica, period_steps, sums_gradients
+        self._replica = replica
+        self._local_steps_per_sync = period_steps
+        self._sums_gradients = sums_gradients
         self.original_step: Callable[[], Any] = lambda: None  # ``optimizer.step`` before run.wrap replaced it
         self.num_sync_period_doublings = 0
         self._has_no_valid_gradient = True
-        self._total_sample_weight, self._loss_sum_and_samples, self._action_after_step, self._data_position = (
-            0.0,
-            (0.0, 0.0),
-            ACTION_CONTINUE,
-            (0, 0),
-        )
+        self._total_sample_weight = 0.0
+        self._loss_sum_and_samples = (0.0, 0.0)
+        self._action_after_step = ACTION_CONTINUE
+        self._data_position = (0, 0)
         self.steps_since_sync = 0
         # Only the first steps check whether the script modifies parameters outside ``optimizer.step()``.
         self._param_edit_checks_left = _NUM_PARAM_EDIT_CHECK_STEPS if sums_gradients else 0
@@ -56,7 +56,8 @@ class InnerOptimizer:
         self.record_parameter_norms()
         self.steps_since_sync += 1
         self._total_sample_weight += max(push.weight, 0.0)
-        self._loss_sum_and_samples, self._data_position = push.loss_sum_and_samples, push.data_position
+        self._loss_sum_and_samples = push.loss_sum_and_samples
+        self._data_position = push.data_position
         self._action_after_step = max(self._action_after_step, push.action_after_step)
         return self.steps_since_sync >= self._local_steps_per_sync << self.num_sync_period_doublings
 
@@ -79,23 +80,16 @@ class InnerOptimizer:
         return push
 
     def reset_for_next_sync_period(self) -> None:
-        (
-            self._has_no_valid_gradient,
-            self._total_sample_weight,
-            self._loss_sum_and_samples,
-            self._action_after_step,
-            self.steps_since_sync,
-        ) = (
-            True,
-            0.0,
-            (0.0, 0.0),
-            ACTION_CONTINUE,
-            0,
-        )
+        self._has_no_valid_gradient = True
+        self._total_sample_weight = 0.0
+        self._loss_sum_and_samples = (0.0, 0.0)
+        self._action_after_step = ACTION_CONTINUE
+        self.steps_since_sync = 0
 
     def reset_gradient_sum(self) -> bool:
         """Starts a new sum of gradients. Returns True if the previous sum included any gradient."""
-        had_gradient, self._has_no_valid_gradient = not self._has_no_valid_gradient, True
+        had_gradient = not self._has_no_valid_gradient
+        self._has_no_valid_gradient = True
         return had_gradient
 
 

@@ -34,8 +34,10 @@ class MappedParameters:
     def __init__(
         self, pages: CopyOnWriteMapping, shared: MappedMemory, layout: FlatLayout, parameters: Sequence[nn.Parameter]
     ) -> None:
-        self._copy_on_write_mapping, self._parameters = pages, parameters
-        self._private_base_address, self._shared_base_address = mapped_address(pages.memory), mapped_address(shared)
+        self._copy_on_write_mapping = pages
+        self._parameters = parameters
+        self._private_base_address = mapped_address(pages.memory)
+        self._shared_base_address = mapped_address(shared)
         self._byte_range_by_param: dict[int, ByteRange] = {}  # index of a mapped parameter -> its bytes in the mapping
         # Indices of the parameters that the script has modified; None if they must be compared again.
         self._edited_param_indices: list[int] | None = None
@@ -55,7 +57,8 @@ class MappedParameters:
 
     def untrack_moved_parameters(self) -> list[int]:
         """Returns the indices of parameters whose storage the script has replaced, and stops tracking them."""
-        base_address, parameters = self._private_base_address, self._parameters
+        base_address = self._private_base_address
+        parameters = self._parameters
         moved = [
             index
             for index, span in self._byte_range_by_param.items()

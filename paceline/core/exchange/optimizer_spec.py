@@ -46,11 +46,9 @@ def build_optimizer_spec(
         )
     sends_gradients = pace.sends_gradients
     global_optimizer = _make_outer_optimizer(optimizer, pace) if pace.averages_parameters else optimizer
-    optimizer_class, groups, numbered = (
-        type(global_optimizer),
-        global_optimizer.param_groups,
-        trainable_parameters(global_optimizer),
-    )
+    optimizer_class = type(global_optimizer)
+    groups = global_optimizer.param_groups
+    numbered = trainable_parameters(global_optimizer)
     if isinstance(global_optimizer, optim.SparseAdam) and not sends_gradients:
         raise ConfigError(
             f"SparseAdam does not work with --pace {pace}",
@@ -76,10 +74,8 @@ def build_optimizer_spec(
                 optimizer_class, group_settings, [p.dtype for p in group["params"]], torch.device("cpu")
             )
     encoded = optimizers.encode_hyperparameters(settings)
-    elementwise, is_unsharded = (
-        optimizers.is_elementwise(optimizer_class),
-        optimizers.needs_unsharded_step(optimizer_class),
-    )
+    elementwise = optimizers.is_elementwise(optimizer_class)
+    is_unsharded = optimizers.needs_unsharded_step(optimizer_class)
     existing = [global_optimizer.state.get(p) or {} for _, p in numbered]
     if is_unsharded:
         state_items = unsharded_step.describe_custom_optimizer_state(

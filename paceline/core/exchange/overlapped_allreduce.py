@@ -28,13 +28,15 @@ class GradientBuckets:
         self.param_indices_by_bucket: list[list[int]] = []  # for each bucket, the indices of its parameters
         # Each parameter's part of its bucket.
         self.grad_view_by_param: list[torch.Tensor] = [torch.empty(0)] * len(parameters)
-        kind, size_bytes = None, 0
+        kind = None
+        size_bytes = 0
         for index in reversed(range(len(parameters))):
             parameter = parameters[index]
             max_bytes = _BUCKET_BYTES if len(self.param_indices_by_bucket) > 1 else _FIRST_BUCKET_BYTES
             if (parameter.dtype, parameter.device) != kind or size_bytes >= max_bytes:
                 self.param_indices_by_bucket.append([])
-                kind, size_bytes = (parameter.dtype, parameter.device), 0
+                kind = (parameter.dtype, parameter.device)
+                size_bytes = 0
             self.param_indices_by_bucket[-1].append(index)
             size_bytes += parameter.numel() * parameter.element_size()
         for indices in self.param_indices_by_bucket:
@@ -140,16 +142,16 @@ class OverlappedAllReduce:
     def reset_buckets(self) -> None:
         """Prepares for the next step. Backward starts no all-reduce before the next ``arm_next_backward``."""
         self._expected_grad_param_indices = set(self._ready_grad_version_by_param)
-        self._ready_grad_version_by_param, self._is_single_backward, self._buckets, self._num_started_buckets = (
-            {},
-            True,
-            None,
-            0,
-        )
+        self._ready_grad_version_by_param = {}
+        self._is_single_backward = True
+        self._buckets = None
+        self._num_started_buckets = 0
 
     def arm_next_backward(
         self, buckets: GradientBuckets, weight: float, start_all_reduce: Callable[[torch.Tensor], None]
     ) -> None:
         """Makes the next backward pass fill ``buckets`` with gradients x ``weight``, and call ``start_all_reduce`` on
         each."""
-        self._buckets, self._gradient_weight, self._start_all_reduce = buckets, weight, start_all_reduce
+        self._buckets = buckets
+        self._gradient_weight = weight
+        self._start_all_reduce = start_all_reduce

@@ -36,8 +36,11 @@ class ServerShard:
         shard_updater: ShardUpdater,
         log_applier: LogApplier,
     ) -> None:
-        self.spec, self.memory, self.init_collective_id = spec, memory, publish_seq
-        self.shard_updater, self.log_applier = shard_updater, log_applier
+        self.spec = spec
+        self.memory = memory
+        self.init_collective_id = publish_seq
+        self.shard_updater = shard_updater
+        self.log_applier = log_applier
         # Number of the last synchronous step that the other servers took without this server.
         self.last_skipped_step = 0
         # The set of servers that took that step, encoded as an integer (protocol/server_group.py).
@@ -127,7 +130,8 @@ def run_parameter_server(
 
     Raises Aborted if the run is stopped, ConfigError for an unknown optimizer class.
     """
-    run_state, channel = context.run_state, context.channel
+    run_state = context.run_state
+    channel = context.channel
     shards: list[ServerShard] = []
     channel.send(messages.ProcessJoined(0))
     # Wakes workers, since the server that this one replaces may have died.
@@ -170,7 +174,8 @@ def next_server_task(
     and are not replaced, their unfinished steps are dropped.
     """
     # Check for messages before reading the shared status.
-    member, has_message = run_state.max_workers + rank, _has_launcher_message(channel)
+    member = run_state.max_workers + rank
+    has_message = _has_launcher_message(channel)
     waiting: Waiting | None = None
     for shard in shards:
         if shard.needs_remote_server_sync():
@@ -213,12 +218,14 @@ def _next_sync_step_task(run_state: RunState, shard: ServerShard, rank: int) -> 
         return _next_sync_step_task(run_state, shard, rank)
     if rank < server_group_size(server_group):
         return shard, step, quorum.contributors
-    shard.last_skipped_step, shard.skipped_step_server_group = step, server_group
+    shard.last_skipped_step = step
+    shard.skipped_step_server_group = server_group
     return None
 
 
 def _next_log_entry_task(shard: ServerShard, member: int) -> _LogEntryTask | Waiting | None:
-    log, waiting = shard.memory.update_log, None
+    log = shard.memory.update_log
+    waiting = None
     log_length = log.last_published_seq
     # Read the log's length first: the set of servers read afterwards then covers all entries up to ``log_length``.
     since, server_group = log.server_group_start_and_size

@@ -33,7 +33,8 @@ class PartialUpdateDetector:
         version = (id(buffer), buffer._version)
         if self.has_decided or version == self._version:
             return False
-        is_first, self._version = self._version == (0, 0), version
+        is_first = self._version == (0, 0)
+        self._version = version
         if is_first:
             return False  # make no copy before the first change: most buffers never change
         values = buffer.detach()
@@ -49,7 +50,9 @@ class PartialUpdateDetector:
             self._changed_mask = changed
             return False
         is_partial = bool(changed.any()) and bool((self._changed_mask & ~changed).any())
-        self.has_decided, self._previous_values, self._changed_mask = True, None, None
+        self.has_decided = True
+        self._previous_values = None
+        self._changed_mask = None
         return is_partial
 
 

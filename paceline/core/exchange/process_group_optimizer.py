@@ -45,7 +45,8 @@ def backend_for_optimizer(
     """
     if not pace.averages_gradients:
         return ReduceBackend()
-    parameters, job = [parameter for _, parameter in trainable_parameters(optimizer)], context.job
+    parameters = [parameter for _, parameter in trainable_parameters(optimizer)]
+    job = context.job
     # With --layout, workers may spread the layers over their GPUs differently. Their gradient buckets would then not
     # match, so process groups are used only if there is a single worker.
     is_single_worker = job.workers == 1 and splits_model_within_process(parameter.device for parameter in parameters)
@@ -68,7 +69,8 @@ class ProcessGroupOptimizer(DistOptimizer):
     def attach_shared_memory(self, memory: OptimizerMemory, segment_id: int, on_step_entry: LogEntryCallback) -> None:
         super().attach_shared_memory(memory, segment_id, on_step_entry)
         assert isinstance(self.synchronizer, ProcessGroupSynchronizer)
-        self.group_synchronizer, context = self.synchronizer, self._context
+        self.group_synchronizer = self.synchronizer
+        context = self._context
         groups = ProcessGroups(
             self.spec.process_group_backend, context.directory / f"{GROUP_FILE_PREFIX}{segment_id}", context.rank
         )

@@ -52,7 +52,8 @@ class ProcessGroupSynchronizer(StepSynchronizer):
 
     def set_averager_and_groups(self, gradients: GradientAverager, groups: GroupCollectives) -> None:
         """Sets the objects that average gradients. Call it once, before all other methods."""
-        self._gradient_averager, self._process_groups = gradients, groups
+        self._gradient_averager = gradients
+        self._process_groups = groups
         # (step, ranks) for which the gradients were last averaged to compute their norm.
         self._norm_step_and_ranks: tuple[int, tuple[int, ...]] | None = None
         # The run's count of failed all-reduces when this worker's process groups were created.
@@ -69,7 +70,9 @@ class ProcessGroupSynchronizer(StepSynchronizer):
     # --- one synchronous step ---
 
     def push_and_wait(self, push: PushMetadata) -> StepResult:
-        memory, run_state, slot = self._memory, self._run_state, self._worker_slot
+        memory = self._memory
+        run_state = self._run_state
+        slot = self._worker_slot
         step = self.step + 1
         self._publish_overlap_status(step)
         slot.write_header(
@@ -123,8 +126,12 @@ class ProcessGroupSynchronizer(StepSynchronizer):
 
         Retries without workers that die meanwhile. Raises HostError after repeated failures in which no worker dies.
         """
-        memory, run_state, rank = self._memory, self._run_state, self._rank
-        num_tries, deaths, reason = 0, sum(run_state.num_deaths), ""
+        memory = self._memory
+        run_state = self._run_state
+        rank = self._rank
+        num_tries = 0
+        deaths = sum(run_state.num_deaths)
+        reason = ""
         while True:
             failures = memory.device_sync_counters[0]
             members = run_state.wait_until(poll_contributors).contributors
@@ -166,7 +173,9 @@ class ProcessGroupSynchronizer(StepSynchronizer):
 
     def _attempt_average(self, attempt: AllReduceAttempt, step: int) -> None:
         """Averages the gradients of the attempt's members. Raises RuntimeError if a collective fails."""
-        memory, gradients, members = self._memory, self._gradient_averager, attempt.members
+        memory = self._memory
+        gradients = self._gradient_averager
+        members = attempt.members
         # An all-reduce has failed since the groups were created.
         if self._failures_at_group_creation != attempt.num_earlier_failures:
             self._reset_groups_and_buckets()
@@ -178,10 +187,8 @@ class ProcessGroupSynchronizer(StepSynchronizer):
         weights = effective_averaging_weights(
             [memory.worker_slots[worker].averaging_weight(step) for worker in members]
         )
-        actual, overlap_flags = (
-            ExpectedStep(name, tuple(weights)),
-            [memory.overlap_status[worker] for worker in members],
-        )
+        actual = ExpectedStep(name, tuple(weights))
+        overlap_flags = [memory.overlap_status[worker] for worker in members]
         all_reduce = partial(self._all_reduce, attempt, step, name)
         weight = (weights[members.index(self._rank)] or 0.0) / (sum(weight or 0.0 for weight in weights) or 1.0)
 
@@ -238,7 +245,8 @@ class ProcessGroupSynchronizer(StepSynchronizer):
 
     def _has_lost_member(self, name: str) -> bool:
         """True if a worker of this process group has died or left the run."""
-        run_state, incarnations = self._run_state, self._death_counts_by_group[name]
+        run_state = self._run_state
+        incarnations = self._death_counts_by_group[name]
         return any(
             run_state.num_deaths[worker] > deaths or run_state.worker_state[worker] == EXITED
             for worker, deaths in incarnations.items()
@@ -248,14 +256,16 @@ class ProcessGroupSynchronizer(StepSynchronizer):
         self._process_groups.close_groups()
         self._death_counts_by_group.clear()
         self._gradient_averager.discard_buckets()
-        self._norm_step_and_ranks = self._current_overlap_prediction = None
+        self._norm_step_and_ranks = None
+        self._current_overlap_prediction = None
 
     def _publish_overlap_status(self, step: int) -> None:
         """Tells the other workers whether backward has started all all-reduces here, with the final gradients.
 
         Call it before this worker announces its gradient for a norm or a step.
         """
-        overlap, overlap_flags = self._gradient_averager.backward_overlap, self._memory.overlap_status
+        overlap = self._gradient_averager.backward_overlap
+        overlap_flags = self._memory.overlap_status
         if not is_status_current(overlap_flags[self._rank], step):
             overlap_flags[self._rank] = encode_overlap_status(
                 step, is_final=overlap.are_gradients_final(), has_started=overlap.has_started_all_buckets()
@@ -277,7 +287,8 @@ class ProcessGroupSynchronizer(StepSynchronizer):
 
         The answer stays True after a new process has taken over the rank.
         """
-        run_state, memory = self._run_state, self._memory
+        run_state = self._run_state
+        memory = self._memory
         return lambda worker: (
             run_state.num_deaths[worker] > memory.attached_incarnation[worker] or memory.first_step[worker] > step
         )
@@ -325,7 +336,8 @@ class ProcessGroupSynchronizer(StepSynchronizer):
 
     def averaged_gradient_norm(self, norm_mask: bytes, norm_type: float, weight: float) -> float:
         """Returns the norm of the averaged gradient. The next step reuses that average, unless a worker dies."""
-        memory, rank = self._memory, self._rank
+        memory = self._memory
+        rank = self._rank
         step = self.step + 1
         request_seq = max(memory.last_norm_request[rank], step * NORM_IDS_PER_STEP) + 1
         self._publish_overlap_status(step)
@@ -372,7 +384,8 @@ class ProcessGroupSynchronizer(StepSynchronizer):
 
     def prepare_to_leave(self) -> None:
         """Copies the parameters to shared memory if a worker lacks them. Call it before this worker leaves the run."""
-        memory, version = self._memory, self.version
+        memory = self._memory
+        version = self.version
         # Other workers may have started these all-reduces and would hang.
         self._gradient_averager.backward_overlap.start_remaining_all_reduces()
         if any(
@@ -402,7 +415,8 @@ class ProcessGroupSynchronizer(StepSynchronizer):
 
     def _fetch_latest_parameters(self) -> None:
         """Copies the latest parameters from another worker. Raises HostError if no process has them any more."""
-        run_state, memory = self._run_state, self._memory
+        run_state = self._run_state
+        memory = self._memory
         while True:
             with self._lock:
                 required = self.step + 1
@@ -421,7 +435,8 @@ class ProcessGroupSynchronizer(StepSynchronizer):
                 )
 
     def _poll_version_published(self, required: int) -> bool | Waiting:
-        run_state, memory = self._run_state, self._memory
+        run_state = self._run_state
+        memory = self._memory
         if memory.device_sync_counters[1] >= required:
             return True
         is_lost = self._lost_worker_predicate(required - 1)
@@ -456,7 +471,8 @@ class ProcessGroupSynchronizer(StepSynchronizer):
         super().share_loaded_checkpoint(num_loads, invalidate_and_write)
 
     def _poll_all_have_param_version(self, version: int) -> bool | Waiting:
-        memory, is_lost = self._memory, self._lost_worker_predicate(version)
+        memory = self._memory
+        is_lost = self._lost_worker_predicate(version)
         for worker in self._unexited_peer_ranks():
             if (
                 memory.last_pushed_step[worker] == version

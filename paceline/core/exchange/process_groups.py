@@ -129,7 +129,9 @@ class ProcessGroups:
     """This worker's process groups, by name. ``path``: prefix of the files through which a group's members connect."""
 
     def __init__(self, backend: str, path: Path, rank: int) -> None:
-        self._backend, self._rendezvous_path_prefix, self._rank = backend, path, rank
+        self._backend = backend
+        self._rendezvous_path_prefix = path
+        self._rank = rank
         self._group_by_name: dict[str, _GroupHandle] = {}
         self._gloo_device: Any = None
         self._rendezvous_files: dict[str, Path] = {}  # group name -> its rendezvous file (``FileStore``)
@@ -156,7 +158,8 @@ class ProcessGroups:
     def _create_gloo_group(self, store: Any, rank: int, size: int) -> Any:
         self._gloo_device = self._gloo_device or distributed.ProcessGroupGloo.create_device(hostname="127.0.0.1")
         options = distributed.ProcessGroupGloo._Options()
-        options._devices, options._timeout = [self._gloo_device], timedelta(seconds=_GLOO_CONNECT_TIMEOUT_S)
+        options._devices = [self._gloo_device]
+        options._timeout = timedelta(seconds=_GLOO_CONNECT_TIMEOUT_S)
         process_group = distributed.ProcessGroupGloo(store, rank, size, options)
         process_group._set_default_timeout(timedelta(seconds=_GLOO_COLLECTIVE_TIMEOUT_S))
         return process_group

@@ -39,7 +39,8 @@ def read_recent_steps(
 
 
 def _applied_steps_from_log(dist_optimizer: DistOptimizer, after_step: int, last: int) -> tuple[AppliedStep, ...]:
-    memory, steps = dist_optimizer.memory, list[AppliedStep]()
+    memory = dist_optimizer.memory
+    steps = list[AppliedStep]()
     for seq in range(memory.update_log.last_appended_seq, max(memory.update_log.last_appended_seq - RING_SIZE, 0), -1):
         entry = memory.update_log.read_entry(seq)
         if entry.param_version <= after_step:

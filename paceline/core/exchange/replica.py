@@ -77,13 +77,16 @@ class ParameterReplica:
         is_sent_remotely: bool = False,
         before_gradient_rewrite: Callable[[], None] = lambda: None,
     ) -> None:
-        self._optimizer, self._memory, self._rank = optimizer, memory, rank
+        self._optimizer = optimizer
+        self._memory = memory
+        self._rank = rank
         self.parameter_names = [entry.name for entry in spec.param_layout.entries]
         self.parameters = parameters
         # Names of the server-side embedding tables whose gradient is NaN or infinite.
         self.nonfinite_embedding_names: list[str] = []
         self.worker_slot = memory.worker_slots[rank]
-        entries, view = spec.param_layout.entries, spec.param_layout.param_view
+        entries = spec.param_layout.entries
+        view = spec.param_layout.param_view
         self._record_devices()
         may_be_view = [use_views or entry.sparse_row_length > 0 for entry in entries]
         self._is_shared_view_by_param = [
@@ -134,7 +137,9 @@ class ParameterReplica:
 
     def _set_gradient_buffer(self, buffer: GradientSlot | PrivateGradientBuffer, mask: memoryview[int]) -> None:
         entries = self._layout.entries
-        self.gradient_buffer, self.flat_gradients, self._shared_has_grad_mask = buffer, buffer.gradient, mask
+        self.gradient_buffer = buffer
+        self.flat_gradients = buffer.gradient
+        self._shared_has_grad_mask = mask
         gradients = [self._layout.param_view(entry, self.flat_gradients[entry.vector_name]) for entry in entries]
         self._dense_grad_views = {i: gradients[i] for i, entry in enumerate(entries) if not entry.sparse_row_length}
         self._sparse_grad_views = {
@@ -147,10 +152,10 @@ class ParameterReplica:
         Only ``write_gradients`` may write there afterwards.
         """
         if compiled.c_library is not None and FLOAT32_VECTOR_NAME in slot.gradient:
-            self._native_gradient_writer, self._zero_block_flags = (
-                GradientWriter(self._layout, slot.gradient[FLOAT32_VECTOR_NAME], slot.zero_block_flags),
-                slot.zero_block_flags,
+            self._native_gradient_writer = GradientWriter(
+                self._layout, slot.gradient[FLOAT32_VECTOR_NAME], slot.zero_block_flags
             )
+            self._zero_block_flags = slot.zero_block_flags
 
     def make_gradient_writer(self, slot: GradientSlot) -> Callable[[], bool]:
         """Returns a function that copies the gradients to ``slot``, a shared buffer that other workers also use."""
@@ -276,7 +281,8 @@ class ParameterReplica:
                 self.parameters[index].copy_(value)
 
     def _is_parameter_edited(self, index: int) -> bool:
-        parameter, source = self.parameters[index], self._shared_tensors_to_pull[index]
+        parameter = self.parameters[index]
+        source = self._shared_tensors_to_pull[index]
         has_new_version = parameter._version != self._versions_at_pull[index]
         if parameter.device.type == "cpu":  # the script may write through a ``.data`` tensor that it got earlier
             return (has_new_version or data_access.num_data_accesses() > 0) and not is_bitwise_equal(parameter, source)
@@ -340,7 +346,9 @@ class ParameterReplica:
                 )
                 for param, values in self._sparse_grad_views.items()
             ]
-            params, vectors, are_finite = list(self._dense_grad_views), self._dense_vector_names, True
+            params = list(self._dense_grad_views)
+            vectors = self._dense_vector_names
+            are_finite = True
             if self._native_gradient_writer is not None:
                 if (is_vector_finite := self._native_gradient_writer.write(gradients)) is None:
                     self._zero_block_flags.zero_()
@@ -348,10 +356,8 @@ class ParameterReplica:
                     params = [
                         param for param in params if self._layout.entries[param].vector_name != FLOAT32_VECTOR_NAME
                     ]
-                    vectors, are_finite = (
-                        [vector for vector in vectors if vector != FLOAT32_VECTOR_NAME],
-                        is_vector_finite,
-                    )
+                    vectors = [vector for vector in vectors if vector != FLOAT32_VECTOR_NAME]
+                    are_finite = is_vector_finite
             self._copy_dense_gradients({param: densify(gradients[param]) for param in params})
             self.write_has_grad_mask(bytes(gradient is not None for gradient in gradients))
             self.wait_for_device()
@@ -400,10 +406,8 @@ class ParameterReplica:
         gradients = [densify(parameter.grad) for parameter in self.parameters]
         if bytes(gradient is not None for gradient in gradients) != self._has_grad_mask or self._sparse_grad_views:
             return False
-        is_unscaled, pairs = (
-            float(clip_coef) == 1.0,
-            [(g, self._dense_grad_views[i]) for i, g in enumerate(gradients) if g is not None],
-        )
+        is_unscaled = float(clip_coef) == 1.0
+        pairs = [(g, self._dense_grad_views[i]) for i, g in enumerate(gradients) if g is not None]
         with torch.no_grad():
             return all(
                 gradient.shape == view.shape

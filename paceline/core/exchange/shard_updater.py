@@ -36,12 +36,10 @@ class ShardUpdater:
         keeps_undo: bool = True,
         sources: GradientsToAverageFn = gradients_from_worker_slots,
     ) -> None:
-        self._shard_cache, self._memory, self._should_keep_undo_copy, self._select_gradients_to_average = (
-            shards,
-            memory,
-            keeps_undo,
-            sources,
-        )
+        self._shard_cache = shards
+        self._memory = memory
+        self._should_keep_undo_copy = keeps_undo
+        self._select_gradients_to_average = sources
         # shard -> (its last synchronous step, number of checkpoints loaded before this step)
         self._last_update_by_shard: dict[ParamShard, tuple[int, int]] = {}
 
@@ -139,7 +137,9 @@ class LogApplier:
     """
 
     def __init__(self, spec: OptimizerSpec, shards: ShardCache, memory: OptimizerMemory) -> None:
-        self._shard_cache, self._memory, self._spec = shards, memory, spec
+        self._shard_cache = shards
+        self._memory = memory
+        self._spec = spec
         # Shard -> log position of the last checkpoint load for which the shard has reread its optimizer state.
         self._last_load_by_shard: dict[ParamShard, int] = {}
 
@@ -153,7 +153,8 @@ class LogApplier:
         self._memory.last_applied_entry[shard_index] = entry.seq
 
     def _apply_step_entry(self, shard: ParamShard, shard_index: int, entry: LogEntry) -> None:
-        memory, undo = self._memory, self._memory.undo_buffers[shard_index]
+        memory = self._memory
+        undo = self._memory.undo_buffers[shard_index]
         slots = [memory.worker_slots[worker] for worker in entry.members]
         edited = (
             slot.manual_param_edits

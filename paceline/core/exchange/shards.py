@@ -30,7 +30,8 @@ class ShardCache:
         optimizer_class: type,
         optimizer_attributes: Mapping[str, Any],
     ) -> None:
-        self._spec, self._memory = spec, memory
+        self._spec = spec
+        self._memory = memory
         if not optimizer_attributes and spec.custom_attributes:
             (optimizer_attributes,) = decode_hyperparameters(spec.custom_attributes)
         make = unsharded_step.clone_unsharded if spec.needs_unsharded_step else clone_optimizer
@@ -60,7 +61,8 @@ class ShardCache:
                     sorted(slices, key=lambda param_slice: entries[param_slice.param_index].sparse_row_length > 0)
                 )
             max_bytes = sys.maxsize if self._spec.needs_unsharded_step else CHUNK_BYTES
-            shard = self._shards[shard_index, num_shards] = ParamShard(self._update_target, slices, max_bytes)
+            shard = ParamShard(self._update_target, slices, max_bytes)
+            self._shards[shard_index, num_shards] = shard
         return shard
 
     def changed_hyperparameters(self, shard: ParamShard, worker: int) -> list[ParamGroup] | None:
@@ -69,7 +71,8 @@ class ShardCache:
         version = slot.hyperparameters_version
         cached = self._hyperparameters_by_rank.get(worker)
         if cached is None or cached[0] != version:
-            cached = self._hyperparameters_by_rank[worker] = version, decode_hyperparameters(slot.hyperparameters)
+            cached = version, decode_hyperparameters(slot.hyperparameters)
+            self._hyperparameters_by_rank[worker] = cached
         groups = cached[1]
         current = self._hyperparameters_by_shard.get(shard)
         if current is groups or current == groups:

@@ -65,7 +65,8 @@ class StepSynchronizer(Synchronizer):
         rank: int,
     ) -> None:
         super().__init__(memory, run_state, lock, rank)
-        self._pusher, self._shard_updater = pusher, shard_updater
+        self._pusher = pusher
+        self._shard_updater = shard_updater
         # Forwards each step to a remote worker's host that keeps its own copy of the parameters; else None.
         self.remote_step_forwarder: RemoteStepForwarder | None = None
         self._server_member_ids = tuple(range(spec.max_workers, spec.max_workers + spec.max_servers))
@@ -99,7 +100,8 @@ class StepSynchronizer(Synchronizer):
 
         Every worker that has data must call it. Raises Aborted if the run is stopped.
         """
-        run_state, memory = self._run_state, self._memory
+        run_state = self._run_state
+        memory = self._memory
         step = self.step + 1
         self._worker_slot.write_header(
             step,
@@ -121,7 +123,9 @@ class StepSynchronizer(Synchronizer):
             contributors = tuple(
                 w for w in range(run_state.rank_limit) if memory.worker_slots[w].has_pushed_gradient(step)
             )
-            complete_s = updated_s = pushed_s  # the whole time until the servers are done counts as waiting
+            # the whole time until the servers are done counts as waiting
+            complete_s = pushed_s
+            updated_s = pushed_s
         else:
             contributors = self._wait_avoiding_deadlock(lambda: self._poll_contributors(step)).contributors
             complete_s = time.monotonic()
@@ -172,7 +176,8 @@ class StepSynchronizer(Synchronizer):
 
     def _await_shard_updates(self, step: int, contributors: tuple[int, ...]) -> None:
         """Waits until all parameter shards are updated. Finishes the shard of a worker that dies meanwhile."""
-        memory, rank = self._memory, self._rank
+        memory = self._memory
+        rank = self._rank
         while isinstance(
             outcome := self._run_state.wait_until(
                 lambda: check_shards_updated(step, memory.last_applied_step, contributors, memory.first_step, rank)
@@ -254,7 +259,9 @@ class StepSynchronizer(Synchronizer):
 
     def join(self) -> None:
         """Joins at the next synchronous step that no worker has begun. Blocks until the step before is complete."""
-        run_state, memory, rank = self._run_state, self._memory, self._rank
+        run_state = self._run_state
+        memory = self._memory
+        rank = self._rank
         while True:
             first = self._latest_started_step() + 1
             memory.first_step[rank] = first
@@ -289,7 +296,8 @@ class StepSynchronizer(Synchronizer):
         )
 
     def _poll_step_finished(self, step: int) -> bool | AbandonedStep | Waiting:
-        memory, servers = self._memory, self._active_servers(step)
+        memory = self._memory
+        servers = self._active_servers(step)
         while True:
             outcome = check_step_applied(
                 step,
@@ -343,7 +351,8 @@ class StepSynchronizer(Synchronizer):
 
         Every worker must call it equally often before it sends its gradient. Raises ConfigError if one has not.
         """
-        run_state, memory = self._run_state, self._memory
+        run_state = self._run_state
+        memory = self._memory
         step = self.step + 1
         request_seq = self._next_norm_id(step)
         self._worker_slot.norm_mask[:] = norm_mask
@@ -376,7 +385,8 @@ class StepSynchronizer(Synchronizer):
 
     def last_gradient_weight_by_rank(self) -> dict[int, float]:
         """Returns the weight of each worker's gradient in the average of the last synchronous step, by rank."""
-        step, slots = self.step, self._memory.worker_slots
+        step = self.step
+        slots = self._memory.worker_slots
         contributors = tuple(w for w in range(self._run_state.rank_limit) if slots[w].has_pushed_gradient(step))
         return self.gradient_weight_by_rank(step, contributors) if step else {}
 

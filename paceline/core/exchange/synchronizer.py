@@ -59,7 +59,10 @@ class Synchronizer:
     last_pulled_log_entry_seq = 0
 
     def __init__(self, memory: OptimizerMemory, run_state: RunState, lock: InterProcessLock, rank: int) -> None:
-        self._memory, self._run_state, self._lock, self._rank = memory, run_state, lock, rank
+        self._memory = memory
+        self._run_state = run_state
+        self._lock = lock
+        self._rank = rank
         self._worker_slot = memory.worker_slots[rank]
 
     def refresh_parameters(self) -> None:

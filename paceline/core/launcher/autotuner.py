@@ -37,7 +37,9 @@ _MAX_DOUBLINGS = 6
 
 class Autotuner:
     def __init__(self, job: Job, run_state: RunState, reporter: RunReporter) -> None:
-        self._job, self._run_state, self._reporter = job, run_state, reporter
+        self._job = job
+        self._run_state = run_state
+        self._reporter = reporter
         # With GPUs, idle CPU cores are no sign that more workers would help.
         self._has_gpus = bool(job.adapts) and count_gpus() > 0
         self._policy = AutotunePolicy(self._tunable_setting_ranges())
@@ -46,7 +48,8 @@ class Autotuner:
         self._worker_times_at_window_start: dict[int, TimeBreakdown] = {}
 
     def _tunable_setting_ranges(self) -> dict[str, tuple[int, int]]:
-        job, ranges = self._job, dict[str, tuple[int, int]]()
+        job = self._job
+        ranges = dict[str, tuple[int, int]]()
         for name, max_value in job.adapts.items():
             if name == "workers":
                 max_value = min(max_value or usable_cores(), job.worker_limit, job.batches_per_step or job.worker_limit)
@@ -95,7 +98,8 @@ class Autotuner:
         trained = {worker: times for worker, times in trained.items() if times.steps}
         if 0 in trained and trained[0].steps < _MIN_WINDOW_STEPS:
             return None
-        usage = self._window_start_cpu_usage = CpuUsage.measure()
+        usage = CpuUsage.measure()
+        self._window_start_cpu_usage = usage
         self._worker_times_at_window_start = totals
         if trained.keys() != set(range(self._run_state.desired_workers)):
             return None
@@ -111,10 +115,8 @@ class Autotuner:
         )
 
     def _current_settings(self) -> dict[str, int]:
-        info, sync_interval = (
-            self._reporter.run_info,
-            self._initial_bound_or_local_steps << self._run_state.pace_doublings,
-        )
+        info = self._reporter.run_info
+        sync_interval = self._initial_bound_or_local_steps << self._run_state.pace_doublings
         return {
             WORKERS: info.workers,
             SERVERS: info.servers,
@@ -123,7 +125,8 @@ class Autotuner:
         }
 
     def _apply_change(self, change: SettingChange, scale: Callable[[ScaleRequest], Any]) -> None:
-        pace, value = self._job.pace, change.new_value
+        pace = self._job.pace
+        value = change.new_value
         if change.setting not in (WORKERS, SERVERS):
             description = f"{str(pace).partition(':')[0]}:{value}"
         elif change.setting == WORKERS and pace.averages_gradients and not self._job.batches_per_step:

@@ -32,7 +32,8 @@ def write_awaited_hosts(agent_directory: Path, names: tuple[str, ...], seconds: 
 
 class AwaitedHostsReader:
     def __init__(self, run_directory: Path) -> None:
-        self._run_directory, self._was_waiting = run_directory, False
+        self._run_directory = run_directory
+        self._was_waiting = False
 
     def poll_long_wait(self) -> LongWait | None:
         """Returns what the progress line should say, or None if no machine is silent and none was at the last call."""

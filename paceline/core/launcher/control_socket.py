@@ -19,7 +19,8 @@ from paceline.protocol import messages
 from paceline.protocol.frame import FrameError
 
 SOCKET_FILE_NAME = "control"
-_UCRED_STRUCT, _TIMEVAL_STRUCT = struct.Struct("3i"), struct.Struct("ll")
+_UCRED_STRUCT = struct.Struct("3i")
+_TIMEVAL_STRUCT = struct.Struct("ll")
 _TIMEOUT_S = 30
 
 
@@ -27,7 +28,8 @@ class ControlSocket:
     """The launcher's end of the socket for ``paceline scale``. Raises HostError if the socket cannot be created."""
 
     def __init__(self, directory: Path) -> None:
-        self._path, self._client_channels = directory / SOCKET_FILE_NAME, set[Channel]()
+        self._path = directory / SOCKET_FILE_NAME
+        self._client_channels = set[Channel]()
         self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         self._listener.setblocking(False)
         try:

@@ -27,18 +27,17 @@ class EmbeddingServerMonitor:
     """
 
     def __init__(self, checkpoint_writer: AsyncCheckpointWriter, resume_path: str) -> None:
-        self._checkpoint_writer, self._resume_checkpoint_path = (
-            checkpoint_writer,
-            Path(resume_path) if resume_path else None,
-        )
+        self._checkpoint_writer = checkpoint_writer
+        self._resume_checkpoint_path = Path(resume_path) if resume_path else None
         self._server_manager: EmbeddingServerHandle | None = None
         self._pending_warnings_and_failures = SimpleQueue[messages.UserNotice | messages.ProcessFailed]()
 
     def register_embedding_tables(self, payload: bytes) -> None:
         if self._server_manager is None:
-            self._server_manager = self._checkpoint_writer.embedding_servers = importlib.import_module(
-                _SERVER_MANAGER_MODULE
-            ).EmbeddingHostMonitor(self._resume_checkpoint_path, self._pending_warnings_and_failures.put)
+            self._server_manager = importlib.import_module(_SERVER_MANAGER_MODULE).EmbeddingHostMonitor(
+                self._resume_checkpoint_path, self._pending_warnings_and_failures.put
+            )
+            self._checkpoint_writer.embedding_servers = self._server_manager
         self._server_manager.register_tables(payload)
 
     def __iter__(self) -> Iterator[messages.UserNotice | messages.ProcessFailed]:
@@ -59,7 +58,8 @@ def unsaved_embeddings_warning(job: Job, directory: Path, trained_s: float) -> s
     ).exists()
     if not has_unsaved or job.leave is not None or job.keeps_checkpoints:
         return ""
-    what, call = "the script has not saved the rows of its paceline.Embedding", "paceline.export_model(model, path)"
+    what = "the script has not saved the rows of its paceline.Embedding"
+    call = "paceline.export_model(model, path)"
     if CheckpointStore(directory).list_checkpoint_paths():
         return format_warning(
             f"{what}, so the run keeps its last checkpoint",

@@ -26,7 +26,9 @@ class EmergencyCheckpoint:
     """In the launcher, makes the remaining workers save a checkpoint when the loss of a worker ends the run."""
 
     def __init__(self, job: Job, run_state: RunState, processes: RunProcesses) -> None:
-        self._job, self._run_state, self._processes = job, run_state, processes
+        self._job = job
+        self._run_state = run_state
+        self._processes = processes
         self._is_saving = False  # True while workers save the checkpoint
 
     def try_start_after_worker_loss(self, role: str, failure: messages.ProcessFailed, trained_s: float) -> bool:

@@ -42,11 +42,13 @@ class EnergyAndCpuMeter:
     """Measures the machine's energy use, and the CPU time of this process tree, since this object was created."""
 
     def __init__(self) -> None:
-        self.energy_meter, self._start_cpu_s = EnergyMeter(), self._process_tree_cpu_s()
+        self.energy_meter = EnergyMeter()
+        self._start_cpu_s = self._process_tree_cpu_s()
 
     def summary_fields(self, samples: int) -> dict[str, Any]:
         """Returns the CPU time and energy fields of the run's summary, in total and per 1000 of ``samples``."""
-        cpu_s, energy_j = self._process_tree_cpu_s() - self._start_cpu_s, self.energy_meter.read_total_joules()
+        cpu_s = self._process_tree_cpu_s() - self._start_cpu_s
+        energy_j = self.energy_meter.read_total_joules()
         return {
             "cpu_s": round(cpu_s, 3),
             "cpu_s_per_1000": _per_1000_samples(cpu_s, samples),
@@ -71,8 +73,11 @@ class EnergyMeter:
     """
 
     def __init__(self, sys: Path = Path("/sys"), proc: Path = Path("/proc")) -> None:
-        self._total_j, self._last_poll_s = 0.0, time.monotonic()
-        packages, gpus, why = list[_JouleCounter](), list[_JouleCounter](), "this machine does not count it"
+        self._total_j = 0.0
+        self._last_poll_s = time.monotonic()
+        packages = list[_JouleCounter]()
+        gpus = list[_JouleCounter]()
+        why = "this machine does not count it"
         try:
             packages = list(_cpu_energy_counters(sys / "class/powercap"))
         except PermissionError:
@@ -87,7 +92,8 @@ class EnergyMeter:
             why = "a virtual machine does not count it"
         counts = ((len(packages), "processor"), (len(gpus), "GPU"))
         labels = [f"{count} {name}{'s' * (count > 1)}" for count, name in counts if count]
-        self._joule_counters, self.source_description = [*packages, *gpus], " and ".join(labels) or why
+        self._joule_counters = [*packages, *gpus]
+        self.source_description = " and ".join(labels) or why
 
     def poll_if_due(self) -> None:
         """Reads the energy counters if a minute has passed since the last reading. Call it at least once a minute, so
@@ -102,7 +108,8 @@ class EnergyMeter:
         try:
             self._total_j += sum(counter.read_increase_j() for counter in self._joule_counters)
         except (OSError, ValueError) as error:
-            self._joule_counters, self.source_description = [], f"its counter cannot be read any more: {error}"
+            self._joule_counters = []
+            self.source_description = f"its counter cannot be read any more: {error}"
         return self._total_j if self._joule_counters else None
 
 

@@ -73,7 +73,8 @@ def main(
     role: str, rank: int, encoded_config: bytes, descriptors: tuple[int, ...], parent_pid: int, stdin: SharedStdin
 ) -> NoReturn:
     """Runs a forked worker or server, then exits. ``descriptors``: the files that ``ForkArguments`` lists."""
-    status, original_exit = 1, os._exit
+    status = 1
+    original_exit = os._exit
     try:
         die_with_parent(parent_pid)
         _redirect_output_to_log(descriptors[2])
@@ -123,7 +124,8 @@ def _run_worker_or_server(forked: ForkArguments) -> None:
 
 
 def _run_worker_script(forked: ForkArguments) -> None:
-    context, config = forked.context, forked.config
+    context = forked.context
+    config = forked.config
     seed_all(context.job.seed)  # so scripts without seeds start with the same model on all workers
     _make_os_exit_notify_launcher(context)
     assign_gpu(context.rank * context.job.stages, config.script, config.args)
@@ -150,7 +152,8 @@ def run_user_program(forked: ForkArguments) -> None:
     """Runs the user's script or function. If the script forks, the child process exits here instead of returning, since
     only the worker itself may report the script's end.
     """
-    config, worker_pid = forked.config, os.getpid()
+    config = forked.config
+    worker_pid = os.getpid()
     try:
         if config.main_module_data is not None:
             assert forked.payload_fd is not None
@@ -193,7 +196,8 @@ def report_script_error_exit(context: ProcessContext, code: object) -> None:
 def _make_os_exit_notify_launcher(context: ProcessContext) -> None:
     """Makes ``os._exit`` report the script's end to the launcher, which would otherwise see a crash. Some scripts call
     ``os._exit`` because their threads hang."""
-    original_exit, worker_pid = os._exit, os.getpid()
+    original_exit = os._exit
+    worker_pid = os.getpid()
 
     def report_and_exit(status: int) -> NoReturn:
         if os.getpid() == worker_pid and threading.current_thread() is threading.main_thread():

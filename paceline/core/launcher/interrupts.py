@@ -27,7 +27,8 @@ class InterruptCounter:
     """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
-        self._clock, self._last_stop_request_time_s = clock, -math.inf
+        self._clock = clock
+        self._last_stop_request_time_s = -math.inf
         self.num_stop_requests = 0
         self.has_received_ctrl_c = False  # True once a SIGINT has arrived within ``catch_signals``
         self.first_stop_signal = 0  # the signal that first asked to stop the run; 0: none yet
@@ -54,7 +55,8 @@ class InterruptCounter:
 
     def record_stop_signal(self, signum: int) -> bool:
         """Records a signal. Returns True if it is a new request, False if it repeats the last one."""
-        is_from_system, now_s = signum != signal.SIGINT, self._clock()
+        is_from_system = signum != signal.SIGINT
+        now_s = self._clock()
         is_new = now_s >= self._last_stop_request_time_s + DEBOUNCE_S and not (
             is_from_system and self._has_termination_signal
         )

@@ -69,15 +69,19 @@ class Launcher:
         descriptors: tuple[int, ...],
         interrupts: InterruptCounter,
     ) -> None:
-        job = self._job = decode_job(config.job)
-        self._reporter, self._forkserver_process, self._interrupt_counter = reporter, forkserver, interrupts
+        job = decode_job(config.job)
+        self._job = job
+        self._reporter = reporter
+        self._forkserver_process = forkserver
+        self._interrupt_counter = interrupts
         # Dead workers are not replaced if worker 0 reads all workers' data, or if pipeline stages are remote processes.
         restarts = 0 if job.data == "served" or job.has_remote_stages else job.restarts
         min_workers = None if job.has_remote_stages else job.min_workers
         coordinator = Coordinator(job.workers, job.servers, restarts=restarts, min_workers=min_workers)
         coordinator.party_names = tuple(job.parties)
         coordinator.should_warn_unwrapped = "--help" not in config.args
-        self._coordinator, self._scale_handler = coordinator, ScaleRequestValidator(job, coordinator)
+        self._coordinator = coordinator
+        self._scale_handler = ScaleRequestValidator(job, coordinator)
         self._checkpoint_writer = AsyncCheckpointWriter(
             CheckpointStore(reporter.directory, job.keep),
             job.workers,
@@ -85,10 +89,8 @@ class Launcher:
             reporter.report_automatic_checkpoint if job.saves_by_itself else None,
         )
         self._checkpoint_writer.launcher_json_documents[SNAPSHOT_DOCUMENT] = config.file_snapshot.without_contents()
-        self._cross_worker_checks, self._embedding_monitor = (
-            CrossWorkerChecks(compares_epochs=not job.is_ddp_script),
-            EmbeddingServerMonitor(self._checkpoint_writer, config.resume_checkpoint),
-        )
+        self._cross_worker_checks = CrossWorkerChecks(compares_epochs=not job.is_ddp_script)
+        self._embedding_monitor = EmbeddingServerMonitor(self._checkpoint_writer, config.resume_checkpoint)
         # True until worker 0 has said whether the first step is that of one process
         self._awaits_first_step_check = should_check_first_step(job, job.workers) and not config.resume_checkpoint
         self._num_handled_interrupts = 0
@@ -100,7 +102,8 @@ class Launcher:
         self._pending_forkserver_messages: deque[tuple[messages.AnyMessage, tuple[int, ...]]] = (
             deque()
         )  # unhandled messages from the process that forks workers
-        run_state = self._run_state = RunState(segment.attach(descriptors[0]))
+        run_state = RunState(segment.attach(descriptors[0]))
+        self._run_state = run_state
         lock = InterProcessLock(descriptors[0], run_state.journal)
         self._shared_segments = SharedSegments(run_state, lock)
         self._deadlock_check = DeadlockCheck(run_state, lock, is_ddp_script=job.is_ddp_script)
@@ -109,7 +112,8 @@ class Launcher:
         self._next_worker_status_time_s = 0.0
         self._awaited_hosts = AwaitedHostsReader(reporter.directory) if job.engine == "ssh" else None
         self._hang_detector = HangDetector(run_state, job.hang_timeout, reporter.warn)
-        logs, num_processes = reporter.directory / "logs", job.workers + job.servers + job.parties_here
+        logs = reporter.directory / "logs"
+        num_processes = job.workers + job.servers + job.parties_here
         self._processes = RunProcesses(channel, logs, msgspec.msgpack.encode(config), descriptors, num_processes)
         self._emergency_checkpoint = EmergencyCheckpoint(job, run_state, self._processes)
         self._autotuner = Autotuner(job, run_state, reporter)
@@ -182,7 +186,8 @@ class Launcher:
         now_s = time.monotonic()
         if now_s >= self._next_worker_status_time_s and self._reporter.run_info.status == "running":
             self._next_worker_status_time_s = now_s + _WORKER_STATUS_INTERVAL_S
-            alive, totals = self._processes.live_pid_by_process, self._reporter.metrics_merger.time_breakdown_by_worker
+            alive = self._processes.live_pid_by_process
+            totals = self._reporter.metrics_merger.time_breakdown_by_worker
             self._reporter.show_worker_statuses(self._worker_monitor.poll_statuses(alive, totals, now_s))
 
     def _handle_process_messages(self, process_key: ProcessKey) -> None:
@@ -287,7 +292,8 @@ class Launcher:
             self._reporter.report_run_started()
 
     def _handle_process_exit(self, exited: messages.ProcessExited) -> None:
-        role, rank = exited.role, exited.rank
+        role = exited.role
+        rank = exited.rank
         # Status LEFT normally means that a worker is done, but a new worker also has it until it joins the run.
         has_finished = (
             role == "worker"
@@ -355,7 +361,8 @@ class Launcher:
 
     def _add_or_drop_remote_worker(self, change: messages.HostStatusChanged) -> messages.ScaleResponse:
         """Adds a remote host's worker when the host reconnects, or drops it at once when the host is lost."""
-        rank, process_key = change.rank, ("worker", change.rank)
+        rank = change.rank
+        process_key = ("worker", change.rank)
         if self._coordinator.has_worker(rank) == change.is_reconnected:
             return messages.ScaleResponse()
         if self._reporter.run_info.status != "running" or self._first_failure is not None:
@@ -411,7 +418,8 @@ class Launcher:
                     run_state.mark_joining(rank, self._coordinator.latest_collective_id)
                     self._processes.fork("worker", rank)
                 case effects.SetServerGroup(server_group=server_group, server_rank_limit=kept_servers):
-                    run_state.server_group, run_state.desired_servers = server_group, kept_servers
+                    run_state.server_group = server_group
+                    run_state.desired_servers = kept_servers
                     run_state.wake_all_futex_waiters()
                     if self._reporter.run_info.servers != self._coordinator.desired_num_servers:
                         self._reporter.save_worker_and_server_counts(
@@ -521,10 +529,8 @@ class Launcher:
 
     def _stop_workers_on_interrupt(self, num_requests: int) -> None:
         """Handles Ctrl-C or SIGTERM. After the first, workers finish their step. After the second, they are killed."""
-        self._num_handled_interrupts, self._checkpoint_writer.are_checkpoints_automatic = (
-            max(num_requests, self._num_handled_interrupts),
-            False,
-        )
+        self._num_handled_interrupts = max(num_requests, self._num_handled_interrupts)
+        self._checkpoint_writer.are_checkpoints_automatic = False
         self._run_state.set_interrupt(self._interrupt_counter.first_stop_signal or signal.SIGTERM)
         self._dispatch_to_coordinator(messages.Interrupt(num_requests))
         self._processes.set_kill_deadline(self._hang_detector.graceful_stop_timeout_s if num_requests == 1 else 0.0)

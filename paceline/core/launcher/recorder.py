@@ -50,24 +50,30 @@ class RunRecorder:
         argv: Sequence[str],
         resume_step: int | None = None,
     ) -> None:
-        self._job, self._display_callback, self.directory = job, show, directory
+        self._job = job
+        self._display_callback = show
+        self.directory = directory
         for name in ("logs", "plots"):
             (self.directory / name).mkdir(exist_ok=True)
         self._json_encoder = msgspec.json.Encoder()
-        metrics_path, events_path = self.directory / "metrics.jsonl", self.directory / "events.jsonl"
+        metrics_path = self.directory / "metrics.jsonl"
+        events_path = self.directory / "events.jsonl"
         self._buffered_metrics: list[tuple[bytes, events.Metric]] = []
         self.straggler_advice = ""
         self.summary: events.Summary | None = None  # set by ``close``
         if resume_step is None:
             replace_file_atomically(metrics_path, ())
         resumed = rewind_metrics(metrics_path, resume_step or 0)
-        self.elapsed_before_resume_s, self._resumed_samples_by_epoch = resumed.last_time_s, resumed.samples_by_epoch
+        self.elapsed_before_resume_s = resumed.last_time_s
+        self._resumed_samples_by_epoch = resumed.samples_by_epoch
         first_metric = next(events.read_records(metrics_path, events.Metric), None)
         self._trained_before_resume_s = 0.0 if first_metric is None else resumed.last_time_s - first_metric.time_s
-        self._totals_before_resume, self._totals = MetricTotals(), MetricTotals()
+        self._totals_before_resume = MetricTotals()
+        self._totals = MetricTotals()
         self._earlier_metrics = events.read_records(metrics_path, events.Metric, max_bytes=metrics_path.stat().st_size)
         truncate_partial_line(events_path)
-        self._metrics_writer, self._events_writer = RetryingLineWriter(metrics_path), RetryingLineWriter(events_path)
+        self._metrics_writer = RetryingLineWriter(metrics_path)
+        self._events_writer = RetryingLineWriter(events_path)
         self._usage_meter = EnergyAndCpuMeter() if job.engine == "local" else None
         self.run_info = events.RunInfo(
             run=self.directory.name,
@@ -136,7 +142,8 @@ class RunRecorder:
         seconds = (
             max(totals.last_time_s - first_batch_s, 0.0) + self._trained_before_resume_s if totals.last_step else 0.0
         )
-        total_s, last_losses = totals.busy_s + totals.waiting_s, totals.losses[-max(1, len(totals.losses) // 20) :]
+        total_s = totals.busy_s + totals.waiting_s
+        last_losses = totals.losses[-max(1, len(totals.losses) // 20) :]
         summary = events.Summary(
             run=str(self.directory),
             status=status,
@@ -164,7 +171,8 @@ class RunRecorder:
         with contextlib.suppress(OSError):
             replace_file_atomically(self.directory / "summary.json", [self._json_encoder.encode(summary)])
         self.summary = summary
-        self.run_info.status, self.run_info.exit_code = status, exit_code
+        self.run_info.status = status
+        self.run_info.exit_code = exit_code
         self.write_run_info()
         self._display_callback(summary)
         self._events_writer.close()

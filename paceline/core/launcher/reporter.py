@@ -51,12 +51,15 @@ class RunReporter(RunRecorder):
         records: RecordQueue,
         documents: Mapping[str, Any] | None,
     ) -> None:
-        after, steps = 0, None
+        after = 0
+        steps = None
         if documents is not None:
-            after, steps = last_recorded_step(documents["state"], job), documents["state"]["step"]
+            after = last_recorded_step(documents["state"], job)
+            steps = documents["state"]["step"]
             reduce_history.truncate_after_step(directory, steps)
         super().__init__(job, directory, records.put, argv, resume_step=steps)
-        self._process_config, self._print_queue = config, records
+        self._process_config = config
+        self._print_queue = records
         self._start_time_s = time.monotonic() - self.elapsed_before_resume_s
         self.metrics_merger = MetricsMerger(self._start_time_s, last_step=after, steps=steps or 0)
         self._rank0_log_path = directory / "logs" / "worker-0.log"
@@ -101,7 +104,8 @@ class RunReporter(RunRecorder):
 
     def save_worker_and_server_counts(self, workers: int, servers: int) -> None:
         """Writes the new numbers of workers and servers to run.json and config.toml, for ``paceline resume``."""
-        self.run_info.workers, self.run_info.servers = workers, servers
+        self.run_info.workers = workers
+        self.run_info.servers = servers
         self.write_run_info()
         job = replace(self._job, workers=workers, servers=servers)
         text = config_file.dump_config(job, self._process_config.script or None, self._process_config.args)
@@ -118,7 +122,8 @@ class RunReporter(RunRecorder):
         its gradients, such as "nccl"; "" if shared memory does."""
         optimizer, _, rest = what.partition(" over ")
         parameters, _, suffix = rest.partition(" parameters")
-        backend, reason = suffix.partition(" by ")[2], suffix[2:-1] if suffix.startswith(" (") else ""
+        backend = suffix.partition(" by ")[2]
+        reason = suffix[2:-1] if suffix.startswith(" (") else ""
         self.write(events.Wrapped(self.elapsed_s(), int(parameters), size_bytes, optimizer, backend, reason))
         return backend
 
@@ -154,7 +159,8 @@ class RunReporter(RunRecorder):
         self._warned_gradient_problems.add(problem.kind)
         what = f"at step {metric.step}, the gradient of layer {problem.layer} is about to {problem.kind}"
         if problem.kind == "explode":
-            why, fix = f"its norm is {problem.ratio:,.0f} times the usual one", "a lower learning rate, or --clip 1"
+            why = f"its norm is {problem.ratio:,.0f} times the usual one"
+            fix = "a lower learning rate, or --clip 1"
         else:
             why = f"its norm is {problem.ratio:.1g} times that of the layer with the largest one"
             fix = "a normalisation layer, a residual connection, or ReLU instead of sigmoid or tanh"

@@ -47,10 +47,8 @@ def restore_run_state(state: dict[str, Any], run_state: RunState, job: Job) -> N
         # True if the epoch is divided among workers as before the checkpoint. Then each worker keeps its position.
         is_same_sharding = has_same_sharding(state, loader_state, job) and not job.batches_per_step
         if job.batches_per_step and any(loader_state["done"]):
-            run_state.data_positions[0], run_state.data_positions[1] = (
-                make_epoch_id(loader_id, epoch),
-                max(loader_state["done"]),
-            )
+            run_state.data_positions[0] = make_epoch_id(loader_id, epoch)
+            run_state.data_positions[1] = max(loader_state["done"])
         for worker in range(job.workers):
             run_state.finished_epochs(loader_id)[worker] = epoch
             if is_same_sharding and loader_state["done"][worker]:

@@ -34,9 +34,12 @@ class ResumedMetrics:
 
 def rewind_metrics(path: Path, step: int) -> ResumedMetrics:
     """Removes the metrics after ``step``, and the damaged lines among the last ones. Raises OSError."""
-    resumed, num_parsed, last_epoch = ResumedMetrics(), 0, 0
+    resumed = ResumedMetrics()
+    num_parsed = 0
+    last_epoch = 0
     with path.open("a+b") as file:
-        unchanged_bytes = size_bytes = file.seek(0, os.SEEK_END)
+        unchanged_bytes = file.seek(0, os.SEEK_END)
+        size_bytes = unchanged_bytes
         for offset, line in _read_lines_backwards(file, size_bytes):
             metric = _parse_up_to_step(line, step)
             if metric is None or not line.endswith(b"\n"):
@@ -47,7 +50,8 @@ def rewind_metrics(path: Path, step: int) -> ResumedMetrics:
             is_before_last_epoch = metric.epoch < max(last_epoch, 1) and not is_after_epoch(metric)
             if is_before_last_epoch and num_parsed >= _MIN_PARSED_METRICS:
                 break
-            num_parsed, last_epoch = num_parsed + 1, max(last_epoch, metric.epoch)
+            num_parsed += 1
+            last_epoch = max(last_epoch, metric.epoch)
             resumed.last_time_s = max(resumed.last_time_s, metric.time_s)
             resumed.samples_by_epoch[metric.epoch] += metric.samples
         if unchanged_bytes < size_bytes:  # not truncated in place: the run's copies are renewed if the inode changes

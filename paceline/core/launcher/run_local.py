@@ -98,7 +98,9 @@ def run_local(
         job = replace(job, checkpoint_every=NEVER)  # `paceline resume` starts scripts, not functions
     directory = directory or (create_run_directory(job) if resume is None else resume.path.parent.parent)
     records: RecordQueue
-    interrupts, initial_mtime_ns, records = InterruptCounter(), _mtime_ns(job.leave), SimpleQueue()
+    interrupts = InterruptCounter()
+    initial_mtime_ns = _mtime_ns(job.leave)
+    records = SimpleQueue()
     # Ctrl-C stops the workers, and raises nothing here.
     with interrupts.catch_signals(), contextlib.ExitStack() as exit_stack:
         with write_errors_as_host_error(directory):

@@ -32,11 +32,9 @@ class RunProcesses:
         descriptors: tuple[int, ...],
         num_pending_forks: int,
     ) -> None:
-        self._log_directory, self._inherited_fds, self.encoded_process_config = (
-            log_directory,
-            descriptors,
-            encoded_config,
-        )
+        self._log_directory = log_directory
+        self._inherited_fds = descriptors
+        self.encoded_process_config = encoded_config
         self.num_pending_forks = num_pending_forks
         self.live_pid_by_process: dict[ProcessKey, int] = {}  # (role, rank) -> process ID
         self._kill_deadline_s: float | None = None

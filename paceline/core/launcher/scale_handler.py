@@ -13,8 +13,10 @@ class ScaleRequestValidator:
     """Decides on requests to change the number of workers or servers. ``current_epoch``: worker 0's current epoch."""
 
     def __init__(self, job: Job, coordinator: Coordinator) -> None:
-        self._job, self._coordinator = job, coordinator
-        self.current_epoch, self.has_sharded_stream = 0, False
+        self._job = job
+        self._coordinator = coordinator
+        self.current_epoch = 0
+        self.has_sharded_stream = False
         # Backend of the process groups that average gradients on the workers' devices, or "".
         self.process_group_backend = ""
 
@@ -57,39 +59,57 @@ class ScaleRequestValidator:
         )
 
     def _find_refusal_reason(self, request: ScaleRequest) -> ProcessFailed | None:
-        job, pace, workers, servers = self._job, self._job.pace, request.workers, request.servers
-        what, why = "the number of workers of this run cannot change", ""
+        job = self._job
+        pace = self._job.pace
+        workers = request.workers
+        servers = request.servers
+        what = "the number of workers of this run cannot change"
+        why = ""
         fix = "press Ctrl-C where the run was started, then: paceline resume"
         if self._coordinator.is_ending:
-            what, why, fix = "the run is ending", "training is over", "paceline runs list"
+            what = "the run is ending"
+            why = "training is over"
+            fix = "paceline runs list"
         elif job.is_ddp_script and servers is not None:
-            what, why, fix = "no servers can be added to this run", "its script is written for torchrun", ""
+            what = "no servers can be added to this run"
+            why = "its script is written for torchrun"
+            fix = ""
         elif job.is_ddp_script and workers != job.workers:
-            why, fix = FIXED_WORLD_SIZE_REASON, f"start a new run: paceline run --workers {workers} SCRIPT"
+            why = FIXED_WORLD_SIZE_REASON
+            fix = f"start a new run: paceline run --workers {workers} SCRIPT"
         elif servers is not None and not job.servers:
             what = "no servers can be added to this run"
-            why, fix = "the run was started without any, so its workers update the parameters", f"{fix} --servers 1"
+            why = "the run was started without any, so its workers update the parameters"
+            fix = f"{fix} --servers 1"
         elif servers is not None and servers < 1:
-            what, fix = f"servers is {servers}; it must be 1 or more", "--servers 1"
+            what = f"servers is {servers}; it must be 1 or more"
+            fix = "--servers 1"
         elif servers is not None and job.server_hosts > 1:
             what = f"the number of servers on {job.server_hosts} machines cannot change while the run is active"
-            why, fix = "each has a part of the parameters that no other process has", f"{fix} --servers {servers}"
+            why = "each has a part of the parameters that no other process has"
+            fix = f"{fix} --servers {servers}"
         elif servers is not None and servers > job.server_limit:
             what = f"servers is {servers}; the run has room for {job.server_limit}"
-            why, fix = f"for more, start it with --max-servers {servers}", f"--servers {job.server_limit}"
+            why = f"for more, start it with --max-servers {servers}"
+            fix = f"--servers {job.server_limit}"
         elif workers is None:
             return None
         elif workers < 1:
-            what, fix = f"workers is {workers}; it must be 1 or more", "--workers 1"
+            what = f"workers is {workers}; it must be 1 or more"
+            fix = "--workers 1"
         elif workers < (job.min_workers or 1):
             what = f"workers is {workers}; the run was started with --min-workers {job.min_workers}"
             fix = f"--workers {job.min_workers}"
         elif workers == 1 and job.audit:
-            what, fix = "workers is 1; --audit needs 2 or more", "--workers 2"
+            what = "workers is 1; --audit needs 2 or more"
+            fix = "--workers 2"
         elif job.engine == "torchrun":
-            what, why, fix = "paceline cannot change the number of workers of this run", "torchrun has started them", ""
+            what = "paceline cannot change the number of workers of this run"
+            why = "torchrun has started them"
+            fix = ""
         elif job.engine == "ssh":
-            what, why = "--hosts sets the number of workers of this run", "HOST:N starts N workers on a machine"
+            what = "--hosts sets the number of workers of this run"
+            why = "HOST:N starts N workers on a machine"
             fix = f"paceline scale --hosts {job.hosts}   (with the machines to continue on)"
         elif job.has_remote_stages:
             why = f"with layout {job.layout} each worker's parameters are in {job.stages} processes on several machines"
@@ -105,9 +125,11 @@ class ScaleRequestValidator:
             fix = f"{fix} --workers {workers}"
         elif workers > job.worker_limit:
             what = f"workers is {workers}; the run has room for {job.worker_limit}"
-            why, fix = f"for more, start it with --max-workers {workers}", f"--workers {job.worker_limit}"
+            why = f"for more, start it with --max-workers {workers}"
+            fix = f"--workers {job.worker_limit}"
         elif workers < pace.quorum:
-            what, fix = f"workers is {workers}; pace {pace} needs {pace.quorum}", f"--workers {pace.quorum}"
+            what = f"workers is {workers}; pace {pace} needs {pace.quorum}"
+            fix = f"--workers {pace.quorum}"
         else:
             return None
         return ProcessFailed("UsageError", what, why, fix)
@@ -127,7 +149,8 @@ def _describe_count_change(
         return []
     if desired == current:
         return [f"the run has {format_count_with_noun(desired, noun)}"]
-    first, last = min(current, desired), max(current, desired) - 1
+    first = min(current, desired)
+    last = max(current, desired) - 1
     names = f"{noun} {first}" if first == last else f"{noun}s {first} to {last}"
     change = f"joining: {names}, {join_phrase}" if desired > current else f"leaving: {names}, {leave_phrase}"
     return [f"{format_count_with_noun(desired, noun)} instead of {current}", change]

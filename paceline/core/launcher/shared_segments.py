@@ -15,7 +15,8 @@ class SharedSegments:
     """The shared memory segments of collective calls, such as ``run.wrap``, indexed by the call's sequence number."""
 
     def __init__(self, run_state: RunState, lock: InterProcessLock) -> None:
-        self._run_state, self._lock = run_state, lock
+        self._run_state = run_state
+        self._lock = lock
         self._segment_by_collective_id: dict[int, tuple[messages.MemoryGranted, int]] = {}
         self._barrier_segment_fd = -1  # file descriptor of the memory that all calls of run.barrier share; -1: none yet
 

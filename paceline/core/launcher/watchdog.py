@@ -22,10 +22,12 @@ from paceline.system.process_stats import ProcessActivity, measure_activity, pro
 STOPPED_TIMEOUT_S = 1.0
 IDLE_WARNING_S = 30.0  # how long a process may be idle, while others wait for it, before the user is warned
 _POLL_INTERVAL_S = 10.0  # most seconds between two checks of a process's CPU time and I/O
-_MEDIAN_STEP_FACTOR, _LONGEST_STEP_FACTOR = 20.0, 2.0
+_MEDIAN_STEP_FACTOR = 20.0
+_LONGEST_STEP_FACTOR = 2.0
 _MIN_STOP_TIMEOUT_S = 10.0
 _LONG_WAIT_S = 3.0  # how long workers wait for a process before the progress line names it
-_DEADLOCK_SUSPICION_S, _CONFIRM_TIMEOUT_S = 3.0, 1.0
+_DEADLOCK_SUSPICION_S = 3.0
+_CONFIRM_TIMEOUT_S = 1.0
 ProcessKey = tuple[str, int]  # role and rank of a process
 
 
@@ -57,12 +59,10 @@ class HangDetector:
         warn: Callable[[str, str, int], None] = lambda text, role, rank: None,
         proc: Path = Path("/proc"),
     ) -> None:
-        self._run_state, self._hang_timeout_s, self._warn_callback, self._procfs_path = (
-            run_state,
-            hang_timeout_s,
-            warn,
-            proc,
-        )
+        self._run_state = run_state
+        self._hang_timeout_s = hang_timeout_s
+        self._warn_callback = warn
+        self._procfs_path = proc
         self._recent_step_times_s: deque[float] = deque(maxlen=101)  # durations of the last steps of all workers
         self._value_and_since_by_condition: dict[tuple[ProcessKey, str], tuple[object, float]] = {}
         self._idle_processes: dict[ProcessKey, _IdleProcess] = {}
@@ -156,7 +156,8 @@ class HangDetector:
         observed = measure_activity(self._procfs_path, pid)
         if observed.was_active_since(idle.last_cpu_and_io_reading, span_s):
             idle.idle_since_s = now_s
-        idle.last_cpu_and_io_reading, idle.last_poll_s = observed, now_s
+        idle.last_cpu_and_io_reading = observed
+        idle.last_poll_s = now_s
         idle_s = now_s - idle.idle_since_s
         children = (
             f", nor have its child processes ({', '.join(sorted(set(observed.child_names)))})"
@@ -191,12 +192,15 @@ class LongWaitDetector:
     """Finds the processes that workers have waited some seconds for, without finishing a step."""
 
     def __init__(self, run_state: RunState) -> None:
-        self._run_state, self._is_wait_shown = run_state, False
-        self._waiting_since_s, self._last_total_trained_samples = 0.0, 0
+        self._run_state = run_state
+        self._is_wait_shown = False
+        self._waiting_since_s = 0.0
+        self._last_total_trained_samples = 0
 
     def poll_long_wait(self, alive: Collection[ProcessKey], now_s: float) -> LongWait | None:
         """Returns what the progress line should say, or None if there is no long wait and none has just ended."""
-        run_state, samples = self._run_state, sum(self._run_state.trained_samples)
+        run_state = self._run_state
+        samples = sum(self._run_state.trained_samples)
         workers = [rank for role, rank in alive if role == "worker" and run_state.worker_state[rank] != EXITED]
         awaited = [f"worker {rank}" for rank in sorted(workers) if run_state.is_blocking_other_workers(rank)]
         servers = sorted(rank for role, rank in alive if role == "server")
@@ -204,7 +208,8 @@ class LongWaitDetector:
             f"server {rank}" for rank in servers if run_state.is_blocking_other_workers(run_state.max_workers + rank)
         ]
         if not awaited or samples != self._last_total_trained_samples:
-            self._waiting_since_s, self._last_total_trained_samples = now_s, samples
+            self._waiting_since_s = now_s
+            self._last_total_trained_samples = samples
         was_shown, self._is_wait_shown = self._is_wait_shown, now_s >= self._waiting_since_s + _LONG_WAIT_S
         if self._is_wait_shown:
             return LongWait(tuple(awaited), now_s - self._waiting_since_s)
@@ -216,9 +221,12 @@ class DeadlockCheck:
     ``optimizer.step``."""
 
     def __init__(self, run_state: RunState, lock: InterProcessLock, *, is_ddp_script: bool = False) -> None:
-        self._run_state, self._lock, self._is_ddp_script = run_state, lock, is_ddp_script
+        self._run_state = run_state
+        self._lock = lock
+        self._is_ddp_script = is_ddp_script
         # The time at which all workers began to wait, and the time at which the launcher last asked them to confirm it.
-        self._all_waiting_since_s, self._confirm_wakeup_time_s = math.inf, -math.inf
+        self._all_waiting_since_s = math.inf
+        self._confirm_wakeup_time_s = -math.inf
         self._call_site_by_rank: dict[int, str] = {}  # worker -> the script line at which it waits
 
     def record_call_site(self, rank: int, message: messages.AnyMessage) -> None:
@@ -258,7 +266,8 @@ class DeadlockCheck:
         )
 
     def _build_deadlock_error(self) -> messages.ProcessFailed:
-        run_state, descriptions = self._run_state, []
+        run_state = self._run_state
+        descriptions = []
         for rank in range(run_state.rank_limit):
             if run_state.worker_state[rank] != EXITED:
                 descriptions.append(f"worker {rank}: {self._call_site_by_rank.get(rank) or 'on another host'}")

@@ -37,7 +37,8 @@ class WorkerMonitor:
         """
         statuses = []
         for rank in range(self._run_state.rank_limit):
-            is_alive, recent_steps = ("worker", rank) in alive, self._recent_steps_by_rank[rank]
+            is_alive = ("worker", rank) in alive
+            recent_steps = self._recent_steps_by_rank[rank]
             recent_steps.update(totals_by_rank.get(rank, TimeBreakdown()), now_s)
             if self._run_state.leaving[rank] and not is_alive:
                 continue
@@ -67,7 +68,8 @@ class WorkerMonitor:
         return "catches up" if is_rejoining else None
 
     def _training_status(self, rank: int, recent_steps: _RecentSteps, now_s: float) -> WorkerStatus:
-        is_waiting, recent = self._run_state.wait_reasons[rank] == AWAITS_PEERS, recent_steps.sums
+        is_waiting = self._run_state.wait_reasons[rank] == AWAITS_PEERS
+        recent = recent_steps.sums
         state: WorkerState = "waits" if is_waiting else "computes"
         seconds = recent.busy_s + recent.waiting_s
         if not recent.steps or seconds <= 0:

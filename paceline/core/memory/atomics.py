@@ -39,8 +39,10 @@ class AtomicWords(FixedLengthWords):
     """Wraps the memoryview ``raw`` of 64-bit words, with release and acquire semantics."""
 
     def __init__(self, raw: memoryview[int]) -> None:
-        self.raw, self._length = raw, len(raw)
-        self._load, self._store = _load_library().paceline_load, _load_library().paceline_store
+        self.raw = raw
+        self._length = len(raw)
+        self._load = _load_library().paceline_load
+        self._store = _load_library().paceline_store
         self._address = ctypes.addressof(ctypes.c_char.from_buffer(raw)) if len(raw) else 0
 
     def __len__(self) -> int:
@@ -70,6 +72,8 @@ def _load_library() -> ctypes.PyDLL:
             fix="install a C compiler: apt-get install gcc libc6-dev; then, in the source directory of paceline: "
             "pip install --force-reinstall .",
         ) from None
-    library.paceline_load.argtypes, library.paceline_load.restype = [ctypes.c_void_p], ctypes.c_uint64
-    library.paceline_store.argtypes, library.paceline_store.restype = [ctypes.c_void_p, ctypes.c_uint64], None
+    library.paceline_load.argtypes = [ctypes.c_void_p]
+    library.paceline_load.restype = ctypes.c_uint64
+    library.paceline_store.argtypes = [ctypes.c_void_p, ctypes.c_uint64]
+    library.paceline_store.restype = None
     return library

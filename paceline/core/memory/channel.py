@@ -101,7 +101,8 @@ class Channel:
         try:
             data, ancillary, _, _ = self._sock.recvmsg(_RECV_BYTES, space, socket.MSG_CMSG_CLOEXEC | flags)
         except ConnectionResetError:
-            data, ancillary = b"", []
+            data = b""
+            ancillary = []
         for level, kind, payload in ancillary:
             if level == socket.SOL_SOCKET and kind == socket.SCM_RIGHTS:
                 self._received_fds.extend(array.array("i", payload[: len(payload) // 4 * 4]))

@@ -16,7 +16,8 @@ MAX_ENTRIES = 1 << 14
 # size of the journal in 64-bit words: the number of changes, then (position, old value) for each
 JOURNAL_WORDS = 1 + 2 * MAX_ENTRIES
 _OFFSET_BITS = 40
-_DOUBLE, _WORD = struct.Struct("d"), struct.Struct("Q")
+_DOUBLE = struct.Struct("d")
+_WORD = struct.Struct("Q")
 
 
 class UndoJournal:
@@ -40,7 +41,8 @@ class UndoJournal:
         words = self._words
         count = words[0]
         assert count < MAX_ENTRIES, "too many changes under the lock for the journal"
-        words[1 + 2 * count], words[2 + 2 * count] = position, old
+        words[1 + 2 * count] = position
+        words[2 + 2 * count] = old
         words[0] = count + 1  # written last, so that a half-written entry is ignored
 
     @property
@@ -76,7 +78,9 @@ class JournaledArray(FixedLengthWords):
     """A view of 64-bit integers in shared memory. Each write first saves the old value in the undo journal."""
 
     def __init__(self, journal: UndoJournal, base_position: int, memory: memoryview[int]) -> None:
-        self._journal, self._base_position, self._memory = journal, base_position, memory
+        self._journal = journal
+        self._base_position = base_position
+        self._memory = memory
 
     def __len__(self) -> int:
         return len(self._memory)

@@ -47,11 +47,10 @@ class OptimizerSpec(msgspec.Struct, frozen=True):
 
     @property
     def param_blocks(self) -> tuple[ParamSlice, ...]:
-        entries, num_shards = (
-            self.param_layout.entries,
-            self.num_async_shards or self.max_shards or self.num_updating_processes,
-        )
-        sizes, alignments = [entry.numel for entry in entries], [entry.split_alignment for entry in entries]
+        entries = self.param_layout.entries
+        num_shards = self.num_async_shards or self.max_shards or self.num_updating_processes
+        sizes = [entry.numel for entry in entries]
+        alignments = [entry.split_alignment for entry in entries]
         tables = {param for param, entry in enumerate(entries) if entry.sparse_row_length}
         return split_into_blocks(
             sizes,
@@ -113,10 +112,8 @@ class OptimizerMemoryLayout:
             if entry.sparse_row_length:
                 self.sparse_index_offsets[param] = offset
                 offset += (entry.num_sparse_rows + 1) * _WORD
-        self.zero_flags_offset, self.num_zero_flags = (
-            offset,
-            spec.param_layout.vector_sizes.get(gradient_writer.FLOAT32_VECTOR_NAME, 0) // ALIGN,
-        )
+        self.zero_flags_offset = offset
+        self.num_zero_flags = spec.param_layout.vector_sizes.get(gradient_writer.FLOAT32_VECTOR_NAME, 0) // ALIGN
         self.gradient_offset = round_up_to_page(offset + self.num_zero_flags)
         self.param_copy_offset = round_up_to_page(self.gradient_offset + vector_offsets[""])
         dense_bytes = vector_offsets_bytes(spec.param_layout.dense_vector_sizes)[""]

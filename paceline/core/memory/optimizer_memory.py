@@ -82,10 +82,12 @@ class OptimizerMemory:
     def __init__(self, memory: MappedMemory, spec: OptimizerSpec) -> None:
         layout = OptimizerMemoryLayout(spec)
         assert len(memory) >= layout.total_bytes, "the segment is smaller than its spec"
-        self._memory, self._layout = memory, layout
+        self._memory = memory
+        self._layout = layout
         self._may_pin = not spec.process_group_backend  # with process groups, the worker's slot is not used
         raw = memoryview(memory)[: layout.update_log_offset].cast("Q")
-        words, offset = atomic_view(raw), 0
+        words = atomic_view(raw)
+        offset = 0
 
         def next_array(count: int = spec.max_workers) -> memoryview[int]:
             nonlocal offset
@@ -243,7 +245,8 @@ class OptimizerMemory:
         if not self._may_pin:
             return
         self._may_pin = False
-        layout, start = self._layout, mapped_address(self._memory)
+        layout = self._layout
+        start = mapped_address(self._memory)
         slot_offset = layout.slots_offset + rank * layout.slot_bytes
         pinned: list[int] = []
         with torch.cuda.device(device):  # otherwise every worker creates a context on GPU 0

@@ -31,7 +31,8 @@ class InterProcessLock:
         self._fcntl = fcntl.fcntl
         self._thread_mutex = threading.Lock()
         self.journal = journal
-        self._blocking_command, self._nonblocking_command = fcntl.F_OFD_SETLKW, fcntl.F_OFD_SETLK
+        self._blocking_command = fcntl.F_OFD_SETLKW
+        self._nonblocking_command = fcntl.F_OFD_SETLK
         self._fd = os.open(f"/proc/self/fd/{fd}", os.O_RDWR | os.O_CLOEXEC)
         self._lock_flock_struct = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 1, 0)
         self._unlock_flock_struct = _FLOCK.pack(fcntl.F_UNLCK, os.SEEK_SET, 0, 1, 0)

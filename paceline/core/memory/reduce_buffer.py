@@ -51,7 +51,8 @@ class ReduceValues:
 
     @property
     def halves(self) -> tuple[ReduceValues, ReduceValues]:
-        i, f = len(self.integers) // 2, len(self.floats) // 2
+        i = len(self.integers) // 2
+        f = len(self.floats) // 2
         return ReduceValues(self.integers[:i], self.floats[:f]), ReduceValues(self.integers[i:], self.floats[f:])
 
     def concatenate(self, other: ReduceValues) -> ReduceValues:
@@ -74,7 +75,8 @@ class ReduceBuffer:
 
     def __init__(self, memory: MappedMemory, workers: int) -> None:
         data = memoryview(memory)
-        words, texts = atomic_view(data.cast("Q")), 8 * _WORDS_PER_CALL * (1 + workers)
+        words = atomic_view(data.cast("Q"))
+        texts = 8 * _WORDS_PER_CALL * (1 + workers)
         self._header = words[:_WORDS_PER_CALL]
         self._call_records = [
             words[_WORDS_PER_CALL * (1 + worker) : _WORDS_PER_CALL * (2 + worker)] for worker in range(workers)
@@ -111,7 +113,8 @@ class ReduceBuffer:
 
     def submit_call(self, worker: int, call: ReduceCall, text: str, values: ReduceValues) -> None:
         """Records a worker's call of ``run.sum``. From now on the worker waits for the result."""
-        encoded, record = text.encode()[:_TEXT_BYTES], self._call_records[worker]
+        encoded = text.encode()[:_TEXT_BYTES]
+        record = self._call_records[worker]
         self._input_buffers[worker][: values.size_bytes] = values.to_bytes()
         self._call_descriptions[worker][: len(encoded)] = encoded
         fields = (call.call_site_id, call.epoch, call.is_training, len(values.integers), len(values.floats))
@@ -150,16 +153,15 @@ class ReduceBuffer:
     def set_first_included_epoch(self, worker: int, deaths: int, epoch: int) -> None:
         """Sets the first epoch whose ``run.sum`` calls include the worker, valid until the worker dies again. Call this
         method under the run's lock."""
-        self._call_records[worker][_FIRST_EPOCH], self._call_records[worker][_DEATHS] = epoch, deaths
+        self._call_records[worker][_FIRST_EPOCH] = epoch
+        self._call_records[worker][_DEATHS] = deaths
 
     # --- totals ---
 
     def publish_result(self, members: tuple[int, ...], total: ReduceValues, file_size: int) -> None:
         """Sends the result ``total`` to the workers ``members``. Call this method under the run's lock."""
-        before, (words, data) = (
-            self._latest_result_buffer[0],
-            self._result_buffers[(self.num_completed_reductions + 1) % 2],
-        )
+        before = self._latest_result_buffer[0]
+        words, data = self._result_buffers[(self.num_completed_reductions + 1) % 2]
         for worker, record in enumerate(self._call_records):
             words[1 + worker] = record[_NUM_CALLS] if worker in members else before[1 + worker]
         words[0] = file_size

@@ -33,7 +33,10 @@ MAX_LOADERS = 1024  # many, since some scripts wrap a new DataLoader for every e
 COLLECTIVES_LOADER_ID = MAX_LOADERS - 1
 # Values of ``RunState.wait_reasons``, which say what a process waits for. In order: other workers or servers, the
 # worker that it serves, its pipeline stages, another data owner's process (vertical federated learning).
-AWAITS_PEERS, AWAITS_SERVED_WORKER, AWAITS_STAGES, AWAITS_PARTY = 1, 2, 3, 4
+AWAITS_PEERS = 1
+AWAITS_SERVED_WORKER = 2
+AWAITS_STAGES = 3
+AWAITS_PARTY = 4
 AWAITS_CONNECTION = 5  # a proxy waits for its worker to connect
 _CACHE_LINE_WORDS = 8  # words in a cache line; each member's counter has its own cache line
 _NUM_SPINS = 40
@@ -69,7 +72,8 @@ class _SharedArrayField:
     that they can be undone when the writer dies."""
 
     def __init__(self, size: _ArraySize, *, is_journaled: bool) -> None:
-        self._size, self._is_journaled = size, is_journaled
+        self._size = size
+        self._is_journaled = is_journaled
 
     def __set_name__(self, run_state: type[RunState], name: str) -> None:
         self._name = name
@@ -98,7 +102,8 @@ def _journaled_array_field(size: _ArraySize = lambda workers, _: workers) -> Jou
 
 def array_layout(workers: int, servers: int) -> dict[str, slice]:
     """Returns for each array attribute of ``RunState``, by name, its range of 64-bit words in the shared memory."""
-    ranges, start = {}, 2 * _CACHE_LINE_WORDS
+    ranges = {}
+    start = 2 * _CACHE_LINE_WORDS
     for name, field in vars(RunState).items():
         if isinstance(field, _SharedArrayField):
             ranges[name] = slice(start, start + field.num_words(workers, servers))
@@ -203,8 +208,12 @@ class RunState(TrackedRunState):
     def _bind_memory(
         self, words: memoryview[int], floats: memoryview[float], address: int, workers: int, servers: int
     ) -> None:
-        self._words, self._floats, self._address = words, floats, address
-        self.max_workers, self.max_servers, self.max_workers_and_servers = workers, servers, workers + servers
+        self._words = words
+        self._floats = floats
+        self._address = address
+        self.max_workers = workers
+        self.max_servers = servers
+        self.max_workers_and_servers = workers + servers
         self.layout = array_layout(workers, servers)
         self.any_rank = self.max_workers_and_servers
         self._futex_counters_start = self.layout["_futex_counters"].start
@@ -236,9 +245,15 @@ class RunState(TrackedRunState):
         with segment.attach(fd) as memory:
             words = memoryview(memory).cast("Q")
             for worker in range(workers, max_workers):
-                words[ranges["worker_state"].start + worker], words[ranges["excluded"].start + worker] = EXITED, 1
-            words[13], words[10], words[12], words[14] = workers, workers, servers, servers
-            words[1], words[2], words[0] = max_workers, max_servers, MAGIC
+                words[ranges["worker_state"].start + worker] = EXITED
+                words[ranges["excluded"].start + worker] = 1
+            words[13] = workers
+            words[10] = workers
+            words[12] = servers
+            words[14] = servers
+            words[1] = max_workers
+            words[2] = max_servers
+            words[0] = MAGIC
             words.release()
         return fd
 
@@ -271,7 +286,8 @@ class RunState(TrackedRunState):
         self._local_wait_reason = self.wait_reasons[member : member + 1]
         self._local_wait_reason[0] = 0
         if member < self.max_workers:
-            self.current_batch[member] = self.nonfinite_history[member] = 0
+            self.current_batch[member] = 0
+            self.nonfinite_history[member] = 0
             self.externally_started_pids[member] = adopted_pid
 
     @contextmanager

@@ -39,25 +39,18 @@ class ShardingState:
         lost_worker_progress: JournaledArray,
         max_workers: int,
     ) -> None:
-        (
-            self._sharding_ids,
-            self._needs_reshard_flags,
-            self._shard_owners,
-            self._lost_worker_progress,
-            self._max_workers,
-        ) = (
-            sharding_ids,
-            needs_reshard,
-            shard_owners,
-            lost_worker_progress,
-            max_workers,
-        )
+        self._sharding_ids = sharding_ids
+        self._needs_reshard_flags = needs_reshard
+        self._shard_owners = shard_owners
+        self._lost_worker_progress = lost_worker_progress
+        self._max_workers = max_workers
         self._words_per_epoch = num_shard_owner_words(max_workers)
 
     def sharding_history(self, loader: int, epoch: int) -> ShardingHistory | None:
         """Returns how the batches of epoch ``epoch`` (from 0) are divided, or None if they are not divided yet."""
         slot = epoch_slot(loader, epoch)
-        start, progress_start = slot * self._words_per_epoch, slot * self._max_workers
+        start = slot * self._words_per_epoch
+        progress_start = slot * self._max_workers
         if self._shard_owners[start] != epoch + 1:
             return None
         first = self._shard_owners[start + 1]
@@ -70,7 +63,8 @@ class ShardingState:
 
     def assign_epoch_to_workers(self, loader: int, epoch: int, workers: Sequence[int]) -> None:
         """Divides epoch ``epoch`` among ``workers``. Overwrites epoch ``epoch - 2``, which must be over."""
-        slot, masks = epoch_slot(loader, epoch), ranks_to_masks(workers, self._words_per_epoch - 2)
+        slot = epoch_slot(loader, epoch)
+        masks = ranks_to_masks(workers, self._words_per_epoch - 2)
         for word, value in enumerate((epoch + 1, self._sharding_ids[slot], *masks)):
             self._shard_owners[slot * self._words_per_epoch + word] = value
         for worker in range(self._max_workers):

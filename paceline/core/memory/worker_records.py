@@ -16,7 +16,8 @@ class WorkerRecords:
         length in bytes. ``words``: shared memory for the records."""
         # Accesses to ``words`` need no memory ordering: a record becomes visible only through the later write to
         # ``headers``.
-        self._headers, self._words = headers, getattr(words, "raw", words)
+        self._headers = headers
+        self._words = getattr(words, "raw", words)
 
     def write(self, worker: int, record: bytes) -> None:
         """Atomically replaces the worker's record, which may have at most ``MAX_RECORD_BYTES`` bytes."""

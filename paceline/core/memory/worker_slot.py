@@ -19,7 +19,10 @@ _STEP, _WEIGHT, _LOSS, _SAMPLES, _NEXT_ACTION, _LOCAL_STEPS, _SERVER_GROUP, _AGG
 )
 # Word offsets of the fields after the two gradient headers: hyper-parameters, gradient norm, positions in the data, and
 # the step numbers at which the script modified parameters in place.
-_HYPERPARAMETERS, _NORM, _POSITIONS, _EDITS = 20, 22, 23, 29
+_HYPERPARAMETERS = 20
+_NORM = 22
+_POSITIONS = 23
+_EDITS = 29
 # a header word packs two counts: local steps in this many low bits, and ``RunState.pace_doublings`` in the high bits
 _DOUBLINGS_SHIFT = 56
 
@@ -40,10 +43,10 @@ class GradientSlot:
     def __init__(
         self, memory: MappedMemory, slot_index: int, layout: OptimizerMemoryLayout, spec: OptimizerSpec
     ) -> None:
-        count, self._param_layout = len(spec.param_layout.entries), spec.param_layout
-        self._buffer = buffer = memoryview(memory)[layout.slots_offset + slot_index * layout.slot_bytes :][
-            : layout.slot_bytes
-        ]
+        count = len(spec.param_layout.entries)
+        self._param_layout = spec.param_layout
+        buffer = memoryview(memory)[layout.slots_offset + slot_index * layout.slot_bytes :][: layout.slot_bytes]
+        self._buffer = buffer
         self._words = atomic_view(buffer[: layout.gradient_mask_offset].cast("Q"))
         self._floats = buffer[: layout.gradient_mask_offset].cast("d")
         # A byte for each parameter: 1 if the parameter has a gradient.
@@ -74,7 +77,8 @@ class GradientSlot:
             yield self.gradient[vector][:size]
         for param, index_buffer in self.sparse_indices.items():
             yield index_buffer[:1]
-            entry, count = self._param_layout.entries[param], abs(int(index_buffer[0]))
+            entry = self._param_layout.entries[param]
+            count = abs(int(index_buffer[0]))
             yield index_buffer[1 : count + 1]
             yield self.gradient[entry.vector_name][entry.offset :][: count * entry.sparse_row_length]
 
@@ -84,7 +88,8 @@ class WorkerSlot(GradientSlot):
 
     def __init__(self, memory: MappedMemory, worker: int, layout: OptimizerMemoryLayout, spec: OptimizerSpec) -> None:
         super().__init__(memory, worker, layout, spec)
-        count, buffer = len(spec.param_layout.entries), self._buffer
+        count = len(spec.param_layout.entries)
+        buffer = self._buffer
         # A byte for each parameter: 1 if the gradient norm includes it.
         self.norm_mask = buffer[layout.norm_mask_offset :][:count]
         self._hyperparameter_buffer = buffer[layout.hyperparameters_offset :][: spec.max_hyperparameter_bytes]
@@ -201,10 +206,12 @@ class WorkerSlot(GradientSlot):
         num_checkpoint_loads: int = 0,
     ) -> None:
         """Writes the header of the gradient for step ``step``. ``weight``: the gradient's weight in the average."""
-        words, header = self._words, _header_offset(step)
+        words = self._words
+        header = _header_offset(step)
         self.write_weight(step, weight)
         self._floats[header + _LOSS], self._floats[header + _SAMPLES] = loss
-        words[header + _NEXT_ACTION], words[header + _SERVER_GROUP] = next_action, server_group
+        words[header + _NEXT_ACTION] = next_action
+        words[header + _SERVER_GROUP] = server_group
         words[header + _LOCAL_STEPS] = num_local_steps | pace_doublings << _DOUBLINGS_SHIFT
         words[header + _AGGREGATOR] = 0
         self.write_clip_coef(step, clip_coef)
@@ -263,7 +270,8 @@ class ManualParamEdits:
         spec: OptimizerSpec,
     ) -> None:
         """``step_word``: a view of the one shared integer in which ``publish`` stores the step's number."""
-        self._step_word, self._param_layout = step_word, spec.param_layout
+        self._step_word = step_word
+        self._param_layout = spec.param_layout
         self.changed_mask = memoryview(memory)[start : start + len(spec.param_layout.entries)]
         self.new_values = vector_views(memory, start + layout.edit_values_offset, spec.param_layout.dense_vector_sizes)
 

@@ -62,7 +62,10 @@ class SliceAverager:
     def __init__(
         self, layout: FlatLayout, params: FlatVectors, slices: Sequence[ParamSlice], *, keep_shapes: bool
     ) -> None:
-        self._layout, self._params, self._slices, self._should_keep_shapes = layout, params, slices, keep_shapes
+        self._layout = layout
+        self._params = params
+        self._slices = slices
+        self._should_keep_shapes = keep_shapes
         # Cache: id(vectors) -> (vectors, a view of each parameter slice in them).
         self._view_cache: dict[int, tuple[FlatVectors, list[torch.Tensor]]] = {}
         # Cache for ``dense_inputs_for_c_step``; key: ids of the gradients.
@@ -75,7 +78,8 @@ class SliceAverager:
             for source in average.sources
         ]
         if average.stale_params is not None:
-            current_params, stale_params = self.slice_views(self._params), self.slice_views(average.stale_params)
+            current_params = self.slice_views(self._params)
+            stale_params = self.slice_views(average.stale_params)
             return [
                 torch.addcmul(g, g * g, w - w_c, value=average.delay_compensation)
                 for g, w, w_c in zip(gradients_by_source[0], current_params, stale_params, strict=True)
@@ -143,10 +147,8 @@ class SliceAverager:
         """Returns the averaged sparse gradient of the table rows that this object covers, renumbered from 0."""
         (param_slice,) = self._slices
         entry = self._layout.entries[param_slice.param_index]
-        start_row, stop_row = (
-            param_slice.start // entry.sparse_row_length,
-            min(param_slice.stop, entry.numel) // entry.sparse_row_length,
-        )
+        start_row = param_slice.start // entry.sparse_row_length
+        stop_row = min(param_slice.stop, entry.numel) // entry.sparse_row_length
         param_range = slice(entry.offset, entry.offset + entry.numel)
         if param_slice.param_index not in average.sparse_gradients_by_param:
             average.sparse_gradients_by_param[param_slice.param_index] = [
@@ -183,10 +185,8 @@ class SliceAverager:
         if compiled.c_library is None or are_summed or len(sources) < len(average.sources):
             return None
         values = [source.gradient[entry.vector_name][entry.offset :] for source in sources]
-        start_row, stop_row = (
-            param_slice.start // entry.sparse_row_length,
-            min(param_slice.stop, entry.numel) // entry.sparse_row_length,
-        )
+        start_row = param_slice.start // entry.sparse_row_length
+        stop_row = min(param_slice.stop, entry.numel) // entry.sparse_row_length
         return compiled.UnaveragedSparseGradients(index_buffers, values, average.weights, start_row, stop_row)
 
 
@@ -248,7 +248,8 @@ def merged_dense_ranges(layout: FlatLayout, slices: Sequence[ParamSlice]) -> lis
         entry = layout.entries[param_slice.param_index]
         if entry.sparse_row_length:
             continue
-        start, stop = entry.offset + param_slice.start, entry.offset + param_slice.stop
+        start = entry.offset + param_slice.start
+        stop = entry.offset + param_slice.stop
         last = last_range_by_vector.get(entry.vector_name)
         if last is not None and ranges[last][2] == start:
             ranges[last] = (entry.vector_name, ranges[last][1], stop)

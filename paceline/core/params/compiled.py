@@ -33,7 +33,8 @@ class _SparseSourceStruct(ctypes.Structure):
 
 
 def _load_library() -> ctypes.CDLL | None:
-    pointer, int64 = ctypes.c_void_p, ctypes.c_int64
+    pointer = ctypes.c_void_p
+    int64 = ctypes.c_int64
     try:
         library = ctypes.CDLL(str(Path(__file__).with_name("libcompiled.so")))
         library.paceline_step.argtypes = [pointer, pointer, int64, pointer, int64, pointer, pointer]
@@ -55,7 +56,8 @@ def _load_library() -> ctypes.CDLL | None:
         for kind in ("adagrad", "adam"):
             step = getattr(library, f"paceline_{kind}_{name}")
             step.argtypes = [pointer, pointer, pointer, int64, int64, pointer, pointer, int64, *[ctypes.c_double] * 4]
-    library.paceline_save.restype = library.paceline_write_gradients.restype = int64
+    library.paceline_save.restype = int64
+    library.paceline_write_gradients.restype = int64
     return library
 
 
@@ -74,7 +76,9 @@ def sparse_optimizer_step(
     ``values`` [n, row length] is the gradient of the rows ``indices`` int64[n], which are unique. ``hyperparameters``:
     learning rate, eps, 1 - beta1 and 1 - beta2.
     """
-    table, indices, values = tensors[0], indices.contiguous(), values.contiguous()
+    table = tensors[0]
+    indices = indices.contiguous()
+    values = values.contiguous()
     assert all(tensor.is_contiguous() and tensor.dtype == values.dtype for tensor in tensors)
     addresses = [tensor.data_ptr() for tensor in tensors]
     call = getattr(c_library, f"paceline_{algorithm}_{_DTYPE_NAMES[table.dtype]}")
@@ -93,7 +97,8 @@ class UnaveragedGradients:
     ) -> None:
         self._keepalive = gradients, is_zero  # keeps the tensors alive: C has only their addresses
         sources = [source for host in gradients for source in host]
-        num_slices, counts = len(sources[0]), [*map(len, gradients), 0][:2]
+        num_slices = len(sources[0])
+        counts = [*map(len, gradients), 0][:2]
         self._gradient_pointers = (ctypes.c_void_p * (len(sources) * num_slices))(
             *(tensor.data_ptr() for source in sources for tensor in source)
         )
@@ -119,7 +124,8 @@ class UnaveragedGradients:
         the second host. ``scale`` scales the result.
         """
         self._averaging_weights[:] = list(weights)
-        self._struct.share, self._struct.factor = second_host_weight, scale
+        self._struct.share = second_host_weight
+        self._struct.factor = scale
 
 
 class UnaveragedSparseGradients:

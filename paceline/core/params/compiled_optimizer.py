@@ -45,7 +45,9 @@ class CompiledOptimizerStep:
     def __init__(
         self, groups: Sequence[dict[str, Any]], state: Mapping[torch.Tensor, dict[str, Any]], is_adamw: bool = False
     ) -> None:
-        self._param_groups, self._is_adam, self._is_adamw = groups, "betas" in groups[0], is_adamw
+        self._param_groups = groups
+        self._is_adam = "betas" in groups[0]
+        self._is_adamw = is_adamw
         self._keepalive = []  # keeps the tensors alive: C has only their addresses
         slices = []
         for group_index, group in enumerate(groups):
@@ -57,10 +59,8 @@ class CompiledOptimizerStep:
                 slices.append(
                     _SliceStruct(tuple(value.data_ptr() for value in values), steps, tensor.numel(), group_index)
                 )
-        self._slice_structs, self._group_structs = (
-            (_SliceStruct * len(slices))(*slices),
-            (_ParamGroupStruct * len(groups))(),
-        )
+        self._slice_structs = (_SliceStruct * len(slices))(*slices)
+        self._group_structs = (_ParamGroupStruct * len(groups))()
 
     def __call__(
         self, gradients: UnaveragedGradients, progress_address: int | None = None, backup_address: int | None = None
@@ -141,7 +141,8 @@ def _c_step_matches_torch() -> bool:
 
     state = {"exp_avg": param.cos() / 9, "exp_avg_sq": param.square() / 7, "step": torch.tensor(3.0)}
     compiled_state = {key: value.clone() for key, value in state.items()}
-    compiled_param, torch_param = param.clone(), param.clone()
+    compiled_param = param.clone()
+    torch_param = param.clone()
     CompiledOptimizerStep(
         [{"params": [compiled_param], "betas": (0.8, 0.95), "eps": 1e-3, **hyperparameters}],
         {compiled_param: compiled_state},
@@ -151,8 +152,10 @@ def _c_step_matches_torch() -> bool:
     torch._fused_adam_(*as_lists, [], [steps + 1], beta1=0.8, beta2=0.95, eps=1e-3, amsgrad=False, **hyperparameters)
     pairs = [(compiled_param, torch_param), (compiled_state["exp_avg"], mean), (compiled_state["exp_avg_sq"], square)]
 
-    momentum, sgd_state = param.cos(), {"momentum_buffer": param.cos()}
-    compiled_param, torch_param = param.clone(), param.clone()
+    momentum = param.cos()
+    sgd_state = {"momentum_buffer": param.cos()}
+    compiled_param = param.clone()
+    torch_param = param.clone()
     hyperparameters |= {"momentum": 0.9, "nesterov": True}
     CompiledOptimizerStep([{"params": [compiled_param], **hyperparameters}], {compiled_param: sgd_state})(unaveraged)
     torch._fused_sgd_([torch_param], [gradient], [momentum], dampening=0.0, is_first_step=False, **hyperparameters)
@@ -164,7 +167,8 @@ def _c_step_matches_torch() -> bool:
 def _c_step_matches_unfused_sgd() -> bool:
     """True if the results of steps.c are bitwise equal to those of torch's unfused SGD without momentum."""
     param = torch.linspace(-3, 3, 1024).sin()
-    compiled_param, gradient = param.clone(), (param * 2).cos()
+    compiled_param = param.clone()
+    gradient = (param * 2).cos()
     CompiledOptimizerStep([{"params": [compiled_param], "lr": 0.3, "weight_decay": 0.1, "momentum": 0}], {})(
         UnaveragedGradients([[[gradient]]])
     )

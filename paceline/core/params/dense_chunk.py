@@ -50,12 +50,11 @@ class OptimizerStepTarget:
 
 class ParamChunk:
     def __init__(self, target: OptimizerStepTarget, slices: Sequence[ParamSlice]) -> None:
-        layout, state = target.param_layout, target.optimizer_state
-        self._slices, self._shared_optimizer_state, self._should_keep_shapes = (
-            tuple(slices),
-            state,
-            target.keeps_param_shapes,
-        )
+        layout = target.param_layout
+        state = target.optimizer_state
+        self._slices = tuple(slices)
+        self._shared_optimizer_state = state
+        self._should_keep_shapes = target.keeps_param_shapes
         self._averager = SliceAverager(layout, target.params, self._slices, keep_shapes=target.keeps_param_shapes)
         self._params = self._averager.slice_views(target.params)
         param_groups: list[ParamGroup] = [{**group, "params": []} for group in target.param_groups]

@@ -108,7 +108,8 @@ def zeros_strided(shape: tuple[int, ...], stride: tuple[int, ...], dtype: str) -
 
 def vector_offsets_bytes(sizes: dict[str, int]) -> dict[str, int]:
     """Returns each vector's offset in bytes, if all are stored one after the other. The key "" has the total size."""
-    offset, offsets = 0, {}
+    offset = 0
+    offsets = {}
     for vector, size in sizes.items():
         offsets[vector] = offset
         offset += size * vector_dtype(vector).itemsize
@@ -147,7 +148,8 @@ def build_layout(tensors: Iterable[tuple[str, int, torch.Tensor]], sparse_ids: C
                 fix="convert it before run.wrap: nn.Parameter(tensor.to_dense())",
             )
         address_ranges.append((*_address_range(tensor), name))
-        shape, stride = tuple(tensor.shape), dense_stride(tensor)
+        shape = tuple(tensor.shape)
+        stride = dense_stride(tensor)
         row_length = shape[1] if id(tensor) in sparse_ids else 0
         vector = dtype + _SPARSE_SUFFIX if row_length else dtype
         offset = sizes.get(vector, 0)
@@ -189,7 +191,8 @@ def _address_range(tensor: torch.Tensor) -> tuple[int, int]:
 
 def _check_no_overlap(address_ranges: list[tuple[int, int, str]]) -> None:
     """Raises ConfigError if two parameters share memory: each would get its own copy, and the copies would diverge."""
-    last_stop, last_name = 0, ""
+    last_stop = 0
+    last_name = ""
     for start, stop, name in sorted(span for span in address_ranges if span[0] < span[1]):
         if start < last_stop:
             raise ConfigError(
@@ -197,14 +200,16 @@ def _check_no_overlap(address_ranges: list[tuple[int, int, str]]) -> None:
                 fix="tie weights by assigning the same Parameter: decoder.weight = encoder.weight",
             )
         if stop > last_stop:
-            last_stop, last_name = stop, name
+            last_stop = stop
+            last_name = name
 
 
 def describe_mismatch(layout: FlatLayout, other: FlatLayout, label: str, other_label: str) -> str:
     """Describes the first difference between two workers' parameter layouts. Returns "" if they are equal."""
     for a, b in zip(layout.entries, other.entries, strict=False):
         if a != b:
-            text, other_text = _format_entry_for_mismatch(a, b), _format_entry_for_mismatch(b, a)
+            text = _format_entry_for_mismatch(a, b)
+            other_text = _format_entry_for_mismatch(b, a)
             if text == other_text:
                 return f"{a.name} has another memory layout on {label} than on {other_label}"
             return f"{text} on {label}, {other_text} on {other_label}"
@@ -272,7 +277,8 @@ def dense_stride(tensor: torch.Tensor) -> tuple[int, ...]:
             expected *= length
         else:
             return tuple(tensor.stride())
-    strides, step = [], 1
+    strides = []
+    step = 1
     for length in reversed(tensor.shape):
         strides.append(step)
         step *= max(length, 1)

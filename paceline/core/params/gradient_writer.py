@@ -30,17 +30,16 @@ class GradientWriter:
         entries = [layout.entries[index] for index in self.param_indices]
         self._param_strides = [entry.stride for entry in entries]
         self._keepalive = vector, is_zero  # keeps the tensors alive: C has only their addresses
-        values_address, flags_address = vector.data_ptr(), is_zero.data_ptr()
+        values_address = vector.data_ptr()
+        flags_address = is_zero.data_ptr()
         destinations = [
             _DestinationStruct(
                 values_address + entry.offset * vector.itemsize, flags_address + entry.offset // ALIGN, entry.numel
             )
             for entry in entries
         ]
-        self._destination_structs, self._source_pointers = (
-            (_DestinationStruct * len(destinations))(*destinations),
-            (ctypes.c_void_p * len(destinations))(),
-        )
+        self._destination_structs = (_DestinationStruct * len(destinations))(*destinations)
+        self._source_pointers = (ctypes.c_void_p * len(destinations))()
 
     def write(self, gradients: Sequence[torch.Tensor | None]) -> bool | None:
         """Copies the gradients, one per parameter, and returns True if all values are finite. Writes nothing and

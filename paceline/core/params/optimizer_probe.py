@@ -112,7 +112,8 @@ def supports_sparse_update(optimizer: optim.Optimizer, parameter: torch.Tensor, 
     False if the state would be a sparse tensor, like SGD's momentum: each step would then change every row ever used.
     Workers exchange such gradients as dense ones. Raises ConfigError if the class refuses sparse gradients.
     """
-    name, existing = type(optimizer).__name__, optimizer.state.get(parameter) or {}
+    name = type(optimizer).__name__
+    existing = optimizer.state.get(parameter) or {}
     if _has_sparse_tensor(existing):
         return False
     table = torch.zeros(1, parameter.shape[1], dtype=parameter.dtype)

@@ -28,7 +28,8 @@ class OptimizerStateLayout:
     def __init__(
         self, param_layout: FlatLayout, items: Sequence[OptimizerStateItem], blocks: Sequence[ParamSlice]
     ) -> None:
-        self.items, self.blocks = items, blocks
+        self.items = items
+        self.blocks = blocks
         self._param_layout = param_layout
         self._block_index_by_param_and_start = {
             (block.param_index, block.start): index for index, block in enumerate(blocks)
@@ -87,13 +88,15 @@ class OptimizerStateLayout:
         """
         ranges = []
         for block in blocks:
-            index, entry = self.block_index(block), self._param_layout.entries[block.param_index]
+            index = self.block_index(block)
+            entry = self._param_layout.entries[block.param_index]
             offset, size = self.scalars_offset_and_size(index, index + 1)
             ranges += [(index, index + 1), (offset, offset + size)]
             for (_, dtype, vector_name), (first, _) in self.state_vector_locations.items():
                 if vector_name == entry.vector_name:
                     itemsize = DTYPES_BY_NAME[dtype].itemsize
-                    start, stop = entry.offset + block.start, entry.offset + block.stop
+                    start = entry.offset + block.start
+                    stop = entry.offset + block.stop
                     ranges.append((first + start * itemsize, first + stop * itemsize))
         merged: list[tuple[int, int]] = []
         for start, stop in sorted(ranges):
@@ -128,7 +131,9 @@ class SharedOptimizerState:
     """The state of one optimizer in shared memory. ``make_view`` returns views of that memory."""
 
     def __init__(self, param_layout: FlatLayout, layout: OptimizerStateLayout, make_view: ViewFactory) -> None:
-        self._param_layout, self.layout, self._make_view = param_layout, layout, make_view
+        self._param_layout = param_layout
+        self.layout = layout
+        self._make_view = make_view
         # True if some state is a Python number, which is always copied, since it cannot be a view of shared memory.
         self.has_python_numbers = any(item.kind in ("int", "float") for item in layout.items)
         self.block_has_state = make_view(torch.uint8, 0, max(len(layout.blocks), 1))
@@ -140,7 +145,8 @@ class SharedOptimizerState:
         for item in layout.items:
             entry = param_layout.entries[item.param_index]
             if item.kind == "like":
-                start, count = entry.offset, -(-entry.numel // ALIGN) * ALIGN
+                start = entry.offset
+                count = -(-entry.numel // ALIGN) * ALIGN
                 memory = {0: self._state_vectors[item.key, item.dtype, entry.vector_name][start : start + count]}
             else:
                 numel = torch.Size(item.shape).numel()
@@ -158,7 +164,8 @@ class SharedOptimizerState:
             return {}
         state: dict[str, Any] = {}
         for item, memory in self._items_by_param.get(block.param_index, ()):
-            state[item.key] = view = self._item_view(item, memory, block, keep_shapes)
+            view = self._item_view(item, memory, block, keep_shapes)
+            state[item.key] = view
             if item.kind in ("int", "float"):
                 state[item.key] = int(view) if item.kind == "int" else float(view)
         return state
@@ -221,7 +228,8 @@ class SharedOptimizerState:
     ) -> torch.Tensor:
         if item.kind != "like":
             return memory[block.start]
-        values, entry = memory[0], self._param_layout.entries[block.param_index]
+        values = memory[0]
+        entry = self._param_layout.entries[block.param_index]
         if keep_shapes:
             return values.as_strided(entry.shape, entry.stride, values.storage_offset())
         if entry.sparse_row_length:

@@ -26,7 +26,9 @@ class ParamShard:
     def __init__(
         self, target: OptimizerStepTarget, slices: Sequence[ParamSlice], chunk_bytes: int = CHUNK_BYTES
     ) -> None:
-        self._layout, self._params, self._slices = target.param_layout, target.params, tuple(slices)
+        self._layout = target.param_layout
+        self._params = target.params
+        self._slices = tuple(slices)
         self._dense_ranges = merged_dense_ranges(target.param_layout, slices)
         self._hyperparameters = [dict(group) for group in target.param_groups]
         self._chunks = [
@@ -121,7 +123,8 @@ class ParamShard:
             ]
             for chunk in self._chunks:
                 chunk.set_hyperparameters(scaled)
-        progress, chunk_index = undo.start_or_resume_update(step) if undo is not None else 0, 0
+        progress = undo.start_or_resume_update(step) if undo is not None else 0
+        chunk_index = 0
         for chunk in self._chunks:
             chunk_index = chunk.apply_optimizer_step(
                 self._pending_gradient_average, has_gradient, undo, progress, chunk_index, step

@@ -22,9 +22,12 @@ class SparseChunk(ParamChunk):
     """
 
     def __init__(self, target: OptimizerStepTarget, blocks: Sequence[ParamSlice]) -> None:
-        param, start, state = blocks[0].param_index, blocks[0].start, target.optimizer_state
+        param = blocks[0].param_index
+        start = blocks[0].start
+        state = target.optimizer_state
         super().__init__(target, [ParamSlice(param, start, blocks[-1].stop)])
-        entry, (table,) = target.param_layout.entries[param], self._params
+        entry = target.param_layout.entries[param]
+        (table,) = self._params
         state_tensors = state.elementwise_views(
             entry.vector_name, entry.offset + start, entry.offset + start + table.numel()
         )
@@ -133,7 +136,8 @@ class SparseChunk(ParamChunk):
         state.
         """
         if undo not in self._row_backups_by_undo_buffer:
-            max_rows, tables = max(1, self._max_backup_rows(undo)), self._table_and_state
+            max_rows = max(1, self._max_backup_rows(undo))
+            tables = self._table_and_state
             sizes = [(torch.int64, max_rows), *((tensor.dtype, max_rows * tensor.stride(0)) for tensor in tables)]
             indices, *values = consecutive_typed_views(undo.backup, sizes, self._row_backup_offset)
             self._row_backups_by_undo_buffer[undo] = indices, [flat.view(max_rows, -1) for flat in values]
@@ -145,7 +149,8 @@ class SparseChunk(ParamChunk):
         if isinstance(gradient, UnaveragedSparseGradients):
             undo.num_saved_rows = gradient.back_up_rows(self._table_and_state[0], saved_indices, values[0])
             return
-        count = undo.num_saved_rows = len(gradient.indices)
+        count = len(gradient.indices)
+        undo.num_saved_rows = count
         saved_indices[:count].copy_(gradient.indices)
         for backup, table in zip(values, self._table_and_state, strict=True):
             sparse_gradients.prefetch_rows_into_cpu_cache(table, gradient.indices)

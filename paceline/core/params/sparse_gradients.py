@@ -62,7 +62,8 @@ class SparseGradient(NamedTuple):
         """The row indices, encoded for storage: row n becomes -1 - n if its values equal the previous entry's."""
         if self.value_index_per_row is None:
             return self.indices
-        indices, value_indices = self.indices.numpy(), self.value_index_per_row.numpy()
+        indices = self.indices.numpy()
+        value_indices = self.value_index_per_row.numpy()
         encoded = indices.copy()
         np.invert(encoded[1:], out=encoded[1:], where=value_indices[1:] == value_indices[:-1])
         return torch.from_numpy(encoded)
@@ -70,7 +71,8 @@ class SparseGradient(NamedTuple):
 
 def to_sparse_tensor(rows: SparseGradient, size: Sequence[int]) -> torch.Tensor:
     """Returns the rows as a torch sparse tensor of this size. Copies the values only if several rows share them."""
-    indices, shape = rows.indices[None], tuple(size)
+    indices = rows.indices[None]
+    shape = tuple(size)
     return torch.sparse_coo_tensor(
         indices, rows.expanded_values, shape, is_coalesced=rows.is_coalesced, check_invariants=False
     )
@@ -125,7 +127,8 @@ def write_sparse_gradient(
         index_buffer[0] = 0
         return values[:0]
     if gradient.is_sparse and gradient.sparse_dim() == 1:
-        indices, rows = gradient._indices()[0], gradient._values()
+        indices = gradient._indices()[0]
+        rows = gradient._values()
         if rows.data_ptr() == values.data_ptr():
             return rows  # the gradient is in shared memory already
         allow_duplicates = allow_duplicates and not gradient.is_coalesced() and len(indices) < len(index_buffer)
@@ -271,7 +274,8 @@ def select_row_range(gradient: SparseGradient, start: int, stop: int, num_rows: 
         if start > 0 and stop < num_rows:
             is_in_range &= all_indices < stop
         selected = is_in_range.nonzero()[0]  # numpy's nonzero takes a sixth of the time of torch's
-        indices, positions = torch.from_numpy(all_indices[selected] - start), torch.from_numpy(selected)
+        indices = torch.from_numpy(all_indices[selected] - start)
+        positions = torch.from_numpy(selected)
         value_indices = positions if gradient.value_index_per_row is None else gradient.value_index_per_row[positions]
         if 2 * gradient.values.shape[0] < len(selected):
             return SparseGradient(indices, gradient.values, is_coalesced=False, value_index_per_row=value_indices)
@@ -300,7 +304,8 @@ def _concatenate_weighted(
     scaled = torch.cat([source.values * weight for source, weight in zip(sources, weights, strict=True)])
     if all(source.value_index_per_row is None for source in sources):
         return SparseGradient(indices, scaled, is_coalesced=False)
-    value_indices, offset = [], 0
+    value_indices = []
+    offset = 0
     for source in sources:
         source_indices = (
             torch.arange(len(source.indices)) if source.value_index_per_row is None else source.value_index_per_row
@@ -334,5 +339,6 @@ def coalesce_rows(indices: torch.Tensor, values: torch.Tensor) -> SparseGradient
     duplicates = torch.ones(len(indices), dtype=torch.bool, device=indices.device).index_fill_(0, first, value=False)
     duplicates = duplicates.nonzero()[:, 0]
     sums = values.index_select(0, order.index_select(0, first))
-    inverse, rest = inverse.index_select(0, duplicates), values.index_select(0, order.index_select(0, duplicates))
+    inverse = inverse.index_select(0, duplicates)
+    rest = values.index_select(0, order.index_select(0, duplicates))
     return SparseGradient(unique, sums.scatter_add_(0, inverse[:, None].expand_as(rest), rest))

@@ -59,7 +59,8 @@ def try_sparse_step(optimizer: optim.Optimizer, gradient: SparseGradient) -> boo
     if not state:  # create the state here: torch's own first step would depend on how the table is sharded
         state |= {"step": 0, "exp_avg": torch.zeros_like(table), "exp_avg_sq": torch.zeros_like(table)}
     state["step"] += 1
-    steps, values = float(state["step"]), -gradient.values if group["maximize"] else gradient.values
+    steps = float(state["step"])
+    values = -gradient.values if group["maximize"] else gradient.values
     if optimizer_class is optim.Adagrad:
         hyperparameters = group["lr"] / (1 + (steps - 1) * group["lr_decay"]), group["eps"], 0.0, 0.0
         compiled.sparse_optimizer_step(

@@ -20,7 +20,10 @@ from paceline.protocol.partition import ParamSlice
 CHUNK_BYTES = 1 << 21
 MAX_BLOCK_NUMEL = 1 << 17
 HEADER_WORDS = 8
-_STEP, _PROGRESS, _NUM_ROWS, _KERNEL_PROGRESS = 0, 1, 2, 3
+_STEP = 0
+_PROGRESS = 1
+_NUM_ROWS = 2
+_KERNEL_PROGRESS = 3
 _SLACK_BYTES = 4096  # extra room for aligning saved tensors to 64 bytes, and for the C step's backup
 
 
@@ -30,7 +33,8 @@ class UndoBuffer:
     """
 
     def __init__(self, header: memoryview[int], backup: torch.Tensor) -> None:
-        self._progress_counters, self.backup = header, backup
+        self._progress_counters = header
+        self.backup = backup
 
     def start_or_resume_update(self, step: int) -> int:
         """Begins or resumes update ``step``, and returns its progress: 2n if n chunks of parameters are done, 2n + 1
@@ -87,10 +91,8 @@ def split_into_chunks(
     chunks: list[list[ParamSlice]] = []
     free_bytes = 0
     for param_slice in slices:
-        size, is_sparse = (
-            state_layout.block_backup_bytes(param_slice),
-            param_layout.entries[param_slice.param_index].sparse_row_length > 0,
-        )
+        size = state_layout.block_backup_bytes(param_slice)
+        is_sparse = param_layout.entries[param_slice.param_index].sparse_row_length > 0
         fits = bool(chunks) and (
             chunks[-1][-1].param_index == param_slice.param_index if is_sparse else size <= free_bytes
         )

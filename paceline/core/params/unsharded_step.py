@@ -24,7 +24,8 @@ from paceline.core.params.flat_layout import DTYPES_BY_NAME, FlatLayout, Paramet
 from paceline.core.params.optimizers import OptimizerFromGroups, OptimizerStateItem, ParamGroup
 from paceline.errors import ConfigError
 
-_GROUP_PREFIX, _USER_VALUE_SUFFIX = "group.", "="
+_GROUP_PREFIX = "group."
+_USER_VALUE_SUFFIX = "="
 # State key: 1 if the parameter has no optimizer state of its own, only stored copies of ``param_groups`` values.
 _ONLY_GROUP_VALUES_KEY = "group"
 _NUM_TRIAL_STEPS = 4
@@ -198,7 +199,8 @@ class _HyperparamsInStateMixin(optim.Optimizer):
 
     def step(self, closure: Any = None) -> None:  # type: ignore[override]
         groups = [group for group in self.param_groups if group["params"]]
-        attributes, user_groups = dict(vars(self)), [dict(group) for group in groups]
+        attributes = dict(vars(self))
+        user_groups = [dict(group) for group in groups]
         group_values = [{key: _to_float_or_nan(value) for key, value in group.items()} for group in groups]
         for group in groups:
             _restore_group_hyperparams(group, _pop_stored_hyperparams(self.state, group["params"][0]))
@@ -235,7 +237,8 @@ def _restore_group_hyperparams(group: ParamGroup, group_values: Mapping[str, Any
     for name, value in group_values.items():
         if not name.endswith(_USER_VALUE_SUFFIX):
             key = name.removeprefix(_GROUP_PREFIX)
-            before, now = group_values[name + _USER_VALUE_SUFFIX], _to_float_or_nan(group.get(key))
+            before = group_values[name + _USER_VALUE_SUFFIX]
+            now = _to_float_or_nan(group.get(key))
             if before == now or (math.isnan(before) and math.isnan(now)):
                 _set_group_hyperparam(group, key, value)
 

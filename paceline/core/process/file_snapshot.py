@@ -71,7 +71,8 @@ class FileSnapshot(msgspec.Struct, frozen=True):
 def take_file_snapshot(program: Script | LaunchedFunction) -> FileSnapshot:
     """Reads the files that the program may use. The snapshot is empty if the program has no file, as in a notebook."""
     script = program if isinstance(program, Script) else _main_script(program)
-    main, taken_ns = find_script_file(script), time.time_ns()
+    main = find_script_file(script)
+    taken_ns = time.time_ns()
     if main is None:
         return FileSnapshot()
     files = {str(path): content for path, content in find_referenced_files(script, main).items()}
@@ -123,7 +124,8 @@ class FileChanges(msgspec.Struct, frozen=True):
 def diff_file_snapshots(old: FileSnapshot, new: FileSnapshot, directory: Path) -> FileChanges:
     """Compares the modules and small text files of two snapshots, which may be from different hosts or directories.
     Leaves out the files that the run in ``directory`` has written since ``old``."""
-    changes, hashes = FileChanges([], [], []), new.hashes | new.data_hashes
+    changes = FileChanges([], [], [])
+    hashes = new.hashes | new.data_hashes
     if not (old.script and new.script):
         return changes
     unmatched = {new.path_relative_to_script(path): path for path in hashes}

@@ -42,7 +42,8 @@ def is_dynamo_imported() -> bool:
 class _DynamoPlaceholder(ModuleType):
     def __init__(self, spec: ModuleSpec) -> None:
         super().__init__(_DYNAMO_MODULE)
-        self.__spec__, self.__file__ = spec, spec.origin
+        self.__spec__ = spec
+        self.__file__ = spec.origin
         self.__path__ = spec.submodule_search_locations or []
         self._functions_to_disable_later: list[tuple[Callable[..., Any], bool]] = []
         self._import_lock = threading.RLock()

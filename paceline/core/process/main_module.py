@@ -25,7 +25,8 @@ def run_as_main(script: str, args: Sequence[str]) -> None:
     """Does what ``python script args...`` does; ``script`` may be ``-m``, a directory or an archive."""
     sys.path.insert(0, script_import_directory(script))
     sys.argv = [script, *args[script == MODULE_FLAG :]]
-    main = sys.modules["__main__"] = ModuleType("__main__")
+    main = ModuleType("__main__")
+    sys.modules["__main__"] = main
     vars(main)["__builtins__"] = builtins
     if script == MODULE_FLAG:
         runpy._run_module_as_main(args[0])  # type: ignore[attr-defined]

@@ -20,7 +20,8 @@ from paceline.system.filesystem_sandbox import is_system_path
 SETTINGS_SUFFIXES = (".json", ".yaml", ".yml", ".toml", ".ini", ".cfg", ".conf", ".gin")
 _LOG_SUFFIXES = (".log", ".out")
 MAX_FILES = 1000
-MAX_FILE_BYTES, MAX_TOTAL_BYTES = 1_000_000, 4_000_000  # limits for the contents of one file, and of all
+MAX_FILE_BYTES = 1_000_000
+MAX_TOTAL_BYTES = 4_000_000
 _MAX_DIRECTORY_ENTRIES = 1000  # how many entries of a named directory are looked at
 _MAX_SETTINGS_PER_DIRECTORY = 100  # a directory with more settings files than this holds data
 _MAX_SETTINGS_BYTES = 50_000  # a larger settings file holds data, and is not searched for names

@@ -35,9 +35,11 @@ from paceline.system.system_calls import memfd_create
 
 _PROC_DIRECTORY = Path("/proc")
 _LIBGOMP_PATTERN = re.compile(r"/.*/libgomp[-.].*so[.\d]*$", re.MULTILINE)  # finds libgomp's path in /proc/self/maps
-IDLE_TIMEOUT_S, TOTAL_TIMEOUT_S = 10.0, 600.0
+IDLE_TIMEOUT_S = 10.0
+TOTAL_TIMEOUT_S = 600.0
 CRASH_REASON = "a copy of the script was killed or crashed"  # the reason if a copy has given none
-_SCRIPT_IDLE_S, _POLL_INTERVAL_S = 2.0, 0.5
+_SCRIPT_IDLE_S = 2.0
+_POLL_INTERVAL_S = 0.5
 _MAX_REASON_BYTES = 300
 _failure_reason_fd = -1  # in a copy and its own forks: where ``exit_fork_with_reason`` writes
 
@@ -79,7 +81,8 @@ def call_in_fork(work: Callable[[], T], idle_timeout_s: float = IDLE_TIMEOUT_S) 
     pid = fork_and_run(run_and_send)
     sender.close()
     try:
-        timer, waited_s = _IdleTimer(pid), 0.0
+        timer = _IdleTimer(pid)
+        waited_s = 0.0
         while not receiver.poll(idle_timeout_s):
             waited_s += idle_timeout_s
             if waited_s >= TOTAL_TIMEOUT_S or timer.update_idle_time(idle_timeout_s) >= idle_timeout_s:
@@ -136,7 +139,8 @@ class ScriptFork:
         """Waits until the forked process exits, and returns the bytes that it has sent. If the process stays idle, or
         the deadline ``deadline_s`` passes, returns a string with the reason instead.
         """
-        data, timer = b"", _IdleTimer(self.pid)
+        data = b""
+        timer = _IdleTimer(self.pid)
         while time.monotonic() < deadline_s:
             if wait([self.pipe_fd], _POLL_INTERVAL_S):
                 if not (chunk := os.read(self.pipe_fd, 1 << 16)):
@@ -154,7 +158,8 @@ def forked_script_copy() -> Iterator[ScriptFork]:
     temporary directory. Raises OSError if the directory or the process cannot be created.
     """
     global _failure_reason_fd
-    directory, reason_fd = tempfile.mkdtemp(prefix="paceline-"), memfd_create("paceline-reason")
+    directory = tempfile.mkdtemp(prefix="paceline-")
+    reason_fd = memfd_create("paceline-reason")
     pid, pipe_fd = fork_with_pipe()
     if not pid:
         _failure_reason_fd = reason_fd
@@ -197,7 +202,8 @@ def _fork(tie_to_parent: Callable[[int], None]) -> int:
     ``tie_to_parent``: ``die_with_parent`` ends the child with the calling thread, ``exit_with_process`` with this
     process.
     """
-    num_threads, parent_pid = prepare_threads_for_fork(), os.getpid()
+    num_threads = prepare_threads_for_fork()
+    parent_pid = os.getpid()
     if pid := os.fork():
         return pid
     try:
@@ -226,7 +232,9 @@ class _IdleTimer:
     """Measures how long a process has been idle without a break."""
 
     def __init__(self, pid: int) -> None:
-        self._pid, self._last_activity_sample, self._elapsed_idle_s = pid, measure_activity(_PROC_DIRECTORY, pid), 0.0
+        self._pid = pid
+        self._last_activity_sample = measure_activity(_PROC_DIRECTORY, pid)
+        self._elapsed_idle_s = 0.0
 
     def update_idle_time(self, interval_s: float) -> float:
         """Returns the idle time in seconds. ``interval_s``: the time since the previous call."""

@@ -21,7 +21,8 @@ from paceline.errors import HostError
 from paceline.system.filesystem_sandbox import copy_directory_into_sandbox, mount_overlays, restrict_writes
 from paceline.system.spawn import python_call_command
 
-OVERLAY_MODE, COPY_MODE = "overlay", "copy"
+OVERLAY_MODE = "overlay"
+COPY_MODE = "copy"
 _NETWORK_CAVEAT = "known trackers are off, but what else the script sends to other machines is sent"
 _MODE_DESCRIPTIONS = {
     OVERLAY_MODE: f"the script's files stay as they are; {_NETWORK_CAVEAT}",
@@ -111,7 +112,9 @@ def enter_sandbox() -> None:
     if not name:
         return
     os.environ[_SANDBOX_ENV_VAR] = mode
-    directory, cwd, home = Path(name), os.getcwd(), os.path.realpath(os.path.expanduser("~"))
+    directory = Path(name)
+    cwd = os.getcwd()
+    home = os.path.realpath(os.path.expanduser("~"))
     if mode == OVERLAY_MODE:
         is_writable = os.access(cwd, os.W_OK)
         mount_overlays(directory, {path for path in (cwd, home) if os.path.isdir(path)})

@@ -36,7 +36,8 @@ class SigtermHandler:
     """
 
     def __init__(self, is_run_stopping: Callable[[], bool]) -> None:
-        self._is_run_stopping, self._worker_pid = is_run_stopping, os.getpid()
+        self._is_run_stopping = is_run_stopping
+        self._worker_pid = os.getpid()
 
     def __call__(self, signum: int, frame: FrameType | None) -> None:
         deadline_s = time.monotonic() + _RUN_STOP_TIMEOUT_S
@@ -51,7 +52,8 @@ class SigtermHandler:
 
 def patch_signal_to_defer_handlers() -> None:
     """Replaces ``signal.signal``, so that handlers that the script sets are called between steps."""
-    set_handler, get_handler = signal.signal, signal.getsignal
+    set_handler = signal.signal
+    get_handler = signal.getsignal
 
     def patched_signal(signalnum: int, handler: Any) -> Any:
         is_deferred = callable(handler) and signalnum in PREEMPTION_SIGNALS
@@ -64,7 +66,8 @@ def patch_signal_to_defer_handlers() -> None:
     def patched_getsignal(signalnum: int) -> Any:
         return _script_handlers.get(signalnum) or _hide_sigterm_handler(get_handler(signalnum))
 
-    signal.signal, signal.getsignal = patched_signal, patched_getsignal
+    signal.signal = patched_signal
+    signal.getsignal = patched_getsignal
 
 
 def _hide_sigterm_handler(handler: Any) -> Any:

@@ -53,7 +53,10 @@ class ParsedSource:
 def walk_modules(files: Iterable[Path], find_files: Callable[[str], Iterable[Path]]) -> dict[Path, ParsedSource]:
     """Parses these files and all that they import, within ``MAX_FULLY_PARSED_BYTES``. ``find_files``: returns the files
     to read for an absolute import; it is not asked for paceline, whose clone may be the script's directory."""
-    sources, pending, seen_names, parsed_bytes = dict[Path, ParsedSource](), deque(files), set[str](), 0
+    sources = dict[Path, ParsedSource]()
+    pending = deque(files)
+    seen_names = set[str]()
+    parsed_bytes = 0
     while pending:
         if (file := pending.popleft()) in sources:
             continue
@@ -61,7 +64,8 @@ def walk_modules(files: Iterable[Path], find_files: Callable[[str], Iterable[Pat
         with suppress(OSError):
             content = file.read_bytes()
             is_in_budget = parsed_bytes < MAX_FULLY_PARSED_BYTES
-            source = sources[file] = parse_source(content) if is_in_budget else _parse_imports(content)
+            source = parse_source(content) if is_in_budget else _parse_imports(content)
+            sources[file] = source
             parsed_bytes += len(content)
             pending += sorted(source.relative_import_files(file))
             for name in sorted(source.imports - seen_names):
@@ -96,13 +100,18 @@ def _parse_statements(content: bytes) -> list[ast.stmt]:
 
 
 def _collect_mentions(statements: Iterable[ast.stmt]) -> ParsedSource:
-    strings, declared_names, imports, relative_imports = set[str](), set[str](), set[str](), set[tuple[int, str]]()
-    imports_by_variable, attributes = dict[str, str](), set[tuple[str, str]]()
+    strings = set[str]()
+    declared_names = set[str]()
+    imports = set[str]()
+    relative_imports = set[tuple[int, str]]()
+    imports_by_variable = dict[str, str]()
+    attributes = set[tuple[str, str]]()
     for node in _walk_without_names(statements):
         match node:
             case ast.Attribute(value=value, attr=path):
                 while isinstance(value, ast.Attribute):
-                    path, value = f"{value.attr}.{path}", value.value
+                    path = f"{value.attr}.{path}"
+                    value = value.value
                 if isinstance(value, ast.Name):
                     attributes.add((value.id, path))
             case ast.Constant(value=str(text)):
@@ -203,7 +212,8 @@ def _find_module_file(name: str) -> Path | None:
         spec = next(filter(None, specs), None) if path is not None else None
         if spec is None:
             return None
-        path, origin = spec.submodule_search_locations, spec.origin
+        path = spec.submodule_search_locations
+        origin = spec.origin
     if path is not None:
         return None if name.endswith("__main__") else _find_module_file(f"{name}.__main__")
     return Path(origin) if origin else None

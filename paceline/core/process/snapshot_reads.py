@@ -37,7 +37,8 @@ from paceline.errors import format_warning
 from paceline.system.system_calls import memfd_create
 
 # markers: a worker has read the changed file; the user has been told of the file.
-_REREAD_MARKER, _NOTIFIED_MARKER = "reread", "told"
+_REREAD_MARKER = "reread"
+_NOTIFIED_MARKER = "told"
 _AUDITED_EVENTS = frozenset({"open", "os.rename", "os.remove", "os.truncate", "shutil.rmtree"})
 _MAX_MARKERS = 1000  # for files that the snapshot lacks, in each process
 _NOT_KEPT_REASON = (
@@ -79,14 +80,14 @@ class SnapshotFileHooks:
         notify_user: Callable[[str], None] | None,
         no_content_reason: str,
     ) -> None:
-        self._snapshot, self._process_name, self._notify_user, self._no_content_reason = (
-            snapshot,
-            process_name,
-            notify_user,
-            no_content_reason,
-        )
+        self._snapshot = snapshot
+        self._process_name = process_name
+        self._notify_user = notify_user
+        self._no_content_reason = no_content_reason
         self._run_directory = directory.resolve() if directory is not None and directory.is_dir() else None
-        self._pid, self._process_start_ns, self._cwd = os.getpid(), time.time_ns(), os.getcwd()
+        self._pid = os.getpid()
+        self._process_start_ns = time.time_ns()
+        self._cwd = os.getcwd()
         self._snapshot_hash_by_key = snapshot.hashes | snapshot.data_hashes
         # A file's paths on this host. The working directory may be elsewhere here, as in a host's copy.
         moved = {
@@ -168,7 +169,8 @@ class SnapshotFileHooks:
             or not self._call_unaudited(self._differs_from_snapshot, path)
         ):
             return None
-        exists, key = _file_stat_signature(path) is not None, self._snapshot_key_by_local_path[path]
+        exists = _file_stat_signature(path) is not None
+        key = self._snapshot_key_by_local_path[path]
         if exists or not self._is_module_or_script(path):
             what = (
                 f"{self._relative_display_path(key)} {'is different' if exists else 'is missing'} where "
@@ -183,7 +185,9 @@ class SnapshotFileHooks:
 
     def _patch_imports(self) -> None:
         """Changes Python's own loader, so that tracebacks have no frames of paceline, and all import hooks use it."""
-        get_data, path_stats, open_code = SourceFileLoader.get_data, SourceFileLoader.path_stats, io.open_code
+        get_data = SourceFileLoader.get_data
+        path_stats = SourceFileLoader.path_stats
+        open_code = io.open_code
 
         def patched_path_stats(loader: SourceFileLoader, path: str) -> Any:
             if self._snapshot_source_if_changed(path) is not None:
@@ -268,7 +272,8 @@ class SnapshotFileHooks:
             with original_open(_create_memory_file(content), "rb") as file:
                 return os.fstat(file.fileno())
 
-        builtins.open = io.open = snapshot_open
+        builtins.open = snapshot_open
+        io.open = snapshot_open
         for functions in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
             functions.add(snapshot_stat)
         os.stat = snapshot_stat
@@ -282,7 +287,8 @@ class SnapshotFileHooks:
 
     def _call_unaudited(self, function: Callable[..., Any], *args: Any) -> Any:
         """Calls a function, while the audit hook ignores this thread. Returns None for a path that is invalid."""
-        was_busy, self._audit_reentrancy_guard.is_busy = getattr(self._audit_reentrancy_guard, "is_busy", False), True
+        was_busy = getattr(self._audit_reentrancy_guard, "is_busy", False)
+        self._audit_reentrancy_guard.is_busy = True
         try:
             return function(*args)
         except (OSError, ValueError):
@@ -329,7 +335,8 @@ class SnapshotFileHooks:
             if not self._snapshot.taken_ns < _original_stat(file).st_mtime_ns < self._process_start_ns:
                 return
         else:
-            key, version = self._snapshot_key_by_local_path[path], _file_stat_signature(path)
+            key = self._snapshot_key_by_local_path[path]
+            version = _file_stat_signature(path)
             if version is None or self._checked_file_version_by_path.get(path) == version:
                 return
             self._checked_file_version_by_path[path] = version

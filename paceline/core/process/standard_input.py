@@ -20,9 +20,11 @@ with suppress(ImportError):  # Windows has neither, and must get as far as the e
 
 _EOF_FLAG = b"\x01"
 # Offsets of two lock bytes: one is locked while a worker reads new input, the other while worker 0 waits for input.
-_READ_LOCK_OFFSET, _PROMPT_LOCK_OFFSET = 0, 1
+_READ_LOCK_OFFSET = 0
+_PROMPT_LOCK_OFFSET = 1
 # The end-of-file character, and how many are queued on a worker's dummy terminal; each read consumes one.
-_CTRL_D, _NUM_QUEUED_EOFS = b"\x04", 1000
+_CTRL_D = b"\x04"
+_NUM_QUEUED_EOFS = 1000
 _POLL_INTERVAL_S = 0.5
 _POLLS_BEFORE_NOTICE = 4  # number of polls without input after which the user is told that a worker waits for input
 
@@ -83,8 +85,12 @@ class _SharedStdinReader(io.RawIOBase):
         is_interrupted: Callable[[], bool],
         on_waiting: Callable[[], None],
     ) -> None:
-        self._stdin_fd, self._input_history_fd, self._history_read_offset = stdin_fd, history_fd, 1
-        self._rank, self._is_interrupted, self._on_waiting_for_input = rank, is_interrupted, on_waiting
+        self._stdin_fd = stdin_fd
+        self._input_history_fd = history_fd
+        self._history_read_offset = 1
+        self._rank = rank
+        self._is_interrupted = is_interrupted
+        self._on_waiting_for_input = on_waiting
 
     def readable(self) -> bool:
         return True

@@ -37,7 +37,8 @@ def set_saved_scalings(scalings: Mapping[str, list[SavedScaling]]) -> None:
 
 def load_or_fit_scaling(columns: Sequence[str], fit: Callable[[], T]) -> SavedScaling | T:
     """Returns the saved scaling of these columns. If none is saved, computes a scaling with ``fit``."""
-    saved, fitted = saved_scalings.get(_current_table_name, []), fitted_scalings.setdefault(_current_table_name, [])
+    saved = saved_scalings.get(_current_table_name, [])
+    fitted = fitted_scalings.setdefault(_current_table_name, [])
     matching = [scaling for scaling in saved if list(scaling) == list(columns)]
     if saved and not matching:
         what = f"the saved model has no scaling for {', '.join(columns)}, so a new scaling is computed"
@@ -55,7 +56,8 @@ def record_table_scalings(name: str, scalings: Sequence[SavedScaling] | None) ->
     global _current_table_name
     if scalings is not None:
         saved_scalings[name] = list(scalings)
-    _current_table_name, fitted_scalings[name] = name, []
+    _current_table_name = name
+    fitted_scalings[name] = []
     try:
         yield fitted_scalings[name]
     finally:

@@ -45,7 +45,9 @@ def describe_blocking_call() -> str:
 
 def _called_api_and_script_lines() -> tuple[str, tuple[tuple[str, int], ...]]:
     """Returns the name of the paceline function that the script has called, and the script's lines, innermost first."""
-    called, lines, frame = "", list[tuple[str, int]](), cast("FrameType | None", sys._getframe(1))
+    called = ""
+    lines = list[tuple[str, int]]()
+    frame = cast("FrameType | None", sys._getframe(1))
     while frame is not None and len(lines) < _MAX_FRAMES:
         if _is_user_script_file(file := frame.f_code.co_filename):
             lines.append((file, frame.f_lineno))
@@ -62,7 +64,9 @@ def report_call_site_on_wakeup(
 ) -> None:
     """Makes this worker report the script line at which it waits to the launcher, when
     ``run_state.request_state_recheck()`` wakes it."""
-    run_state, original_handler, last_reported = context.run_state, context.run_state.on_wakeup, [""]
+    run_state = context.run_state
+    original_handler = context.run_state.on_wakeup
+    last_reported = [""]
 
     def on_wakeup(poll: Callable[[], object]) -> None:
         if (call_site := get_call_site()) != last_reported[0]:

@@ -148,7 +148,8 @@ def _group_by_optimizer(param_ids: set[int]) -> list[_ClippedParamsOfOptimizer]:
     A parameter that is in several optimizers goes to the one with most of the given parameters, since that one is about
     to step. In a tie, it goes to the one wrapped last.
     """
-    remaining, groups = set(param_ids), {}
+    remaining = set(param_ids)
+    groups = {}
     candidates = [
         (worker, dist_optimizer, set(map(id, dist_optimizer.parameters)))
         for worker, dist_optimizer in _wrapped_optimizers()
@@ -182,10 +183,8 @@ def _global_grad_norm(
     masks = [
         bytes(p is not None and (p.grad is not None or is_active_rows_weight(p)) for p in params) for params in selected
     ]
-    num_wrapped, num_gradients = (
-        sum(p is not None and p.grad is not None for params in selected for p in params),
-        len(set(map(id, gradients))),
-    )
+    num_wrapped = sum(p is not None and p.grad is not None for params in selected for p in params)
+    num_gradients = len(set(map(id, gradients)))
     if num_wrapped != num_gradients:
         raise ConfigError(
             f"clip_grad_norm_ got {num_gradients} gradients, but {num_gradients - num_wrapped} of them belong to no "

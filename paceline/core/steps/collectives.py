@@ -48,14 +48,13 @@ class Collectives:
     def __init__(
         self, context: ProcessContext, *, before_call: Callable[[], None], get_call_site: Callable[[], str]
     ) -> None:
-        self._run_state, self._channel, self._rank, self._lock = (
-            context.run_state,
-            context.channel,
-            context.rank,
-            context.lock,
-        )
+        self._run_state = context.run_state
+        self._channel = context.channel
+        self._rank = context.rank
+        self._lock = context.lock
         self.last_collective_id = 0
-        self._before_collective_callback, self._get_call_site = before_call, get_call_site
+        self._before_collective_callback = before_call
+        self._get_call_site = get_call_site
         # True: ``open_optimizer_memory`` leaves the shared memory's file descriptor open, in ``self.kept``.
         self.should_keep_memory_fd_open = False
         self.open_memory_fd = -1
@@ -241,7 +240,9 @@ class Collectives:
             if dist_optimizer.reduce_backend.fallback_reason
             else ""
         )
-        data, size, regions = msgspec.msgpack.encode(spec), size_bytes(spec), lazily_reserved_regions(spec)
+        data = msgspec.msgpack.encode(spec)
+        size = size_bytes(spec)
+        regions = lazily_reserved_regions(spec)
         memory, first = self.allocate_shared("exchange", data, size, description, regions, keep_descriptor=True)
         try:
             check_spec_matches(spec, first, self._rank, is_restarted=not self.has_joined_run)
@@ -272,7 +273,8 @@ class Collectives:
     def _wait_for_initial_values(self) -> bool:
         """Waits until this call's shared memory has its initial values. Returns False if this worker must write the
         values: it is the first worker that is still in the run."""
-        run_state, collective_id = self._run_state, self.last_collective_id
+        run_state = self._run_state
+        collective_id = self.last_collective_id
 
         def poll() -> bool | Waiting:
             if run_state.num_published_collectives >= collective_id:

@@ -240,7 +240,8 @@ class MetricsMerger:
         if not is_late:
             # The step count is at least ``step``, the step's number: a killed worker may have left steps unreported.
             self._num_steps = max(self._num_steps + int(max(row.steps for row in merged.rows)), step)
-        samples, global_samples = merged.total("samples"), max(row.global_samples for row in merged.rows)
+        samples = merged.total("samples")
+        global_samples = max(row.global_samples for row in merged.rows)
         if step in self._steps_with_samples_counted:
             samples = 0.0
         elif len(merged.reporting_workers) < merged.num_contributors and global_samples > samples:

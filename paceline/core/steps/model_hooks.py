@@ -26,7 +26,8 @@ class ModelObserver(Protocol):
 
 # Model -> workers to notify. Weak, since a worker also refers to its models.
 _observers_by_model: weakref.WeakKeyDictionary[nn.Module, weakref.WeakSet[ModelObserver]] = weakref.WeakKeyDictionary()
-_original_zero_grad, _original_load_state_dict = nn.Module.zero_grad, nn.Module.load_state_dict
+_original_zero_grad = nn.Module.zero_grad
+_original_load_state_dict = nn.Module.load_state_dict
 
 
 def observe_model(model: nn.Module, observer: ModelObserver) -> None:

@@ -20,7 +20,9 @@ from paceline.protocol.sync_steps import ALIVE
 
 class NonfiniteCounter:
     def __init__(self, context: ProcessContext) -> None:
-        self._run_state, self._channel, self._rank = context.run_state, context.channel, context.rank
+        self._run_state = context.run_state
+        self._channel = context.channel
+        self._rank = context.rank
         # Optimizer index -> one bit for each recent step: 1 if the gradient was not finite.
         self._history_bits_by_optimizer: dict[int, int] = {}
 
@@ -33,7 +35,8 @@ class NonfiniteCounter:
         )
         if history:
             self._history_bits_by_optimizer[index] = history
-        run_state, combined = self._run_state, 0
+        run_state = self._run_state
+        combined = 0
         for mask in self._history_bits_by_optimizer.values():
             combined |= mask
         run_state.nonfinite_history[self._rank] = combined

@@ -26,9 +26,13 @@ class LocalStepFlusher:
         termination: TrainingTermination,
         after_sync: Callable[[int, StepResult], None],
     ) -> None:
-        self._run_state, self._rank, self._dist_optimizers = context.run_state, context.rank, dist_optimizers
+        self._run_state = context.run_state
+        self._rank = context.rank
+        self._dist_optimizers = dist_optimizers
         self._averages_parameters = context.job.pace.averages_parameters
-        self._progress, self._termination, self._after_sync_callback = progress, termination, after_sync
+        self._progress = progress
+        self._termination = termination
+        self._after_sync_callback = after_sync
 
     def flush_local_steps(self) -> None:
         """Shares the result of pending local steps early. At ``--pace local``, waits for all workers with data."""
@@ -36,7 +40,8 @@ class LocalStepFlusher:
             for index in self._unflushed_optimizer_indices():
                 self._flush_optimizer(index)
             return
-        run_state, rank = self._run_state, self._rank
+        run_state = self._run_state
+        rank = self._rank
         if self._unflushed_optimizer_indices():
             run_state.wait_state[rank] = AWAITS_FINAL_AVERAGE
             run_state.notify(rank)
@@ -70,7 +75,8 @@ class LocalStepFlusher:
 
     def _flush_optimizer(self, index: int) -> None:
         """Averages an optimizer's parameters with other workers, even if this worker has taken no local step."""
-        dist_optimizer, progress = self._dist_optimizers[index], self._progress
+        dist_optimizer = self._dist_optimizers[index]
+        progress = self._progress
         progress.restart_compute_timer()
         step_result = (
             dist_optimizer.flush_local_steps()

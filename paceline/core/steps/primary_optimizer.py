@@ -25,7 +25,8 @@ class PrimaryOptimizerTracker:
     do."""
 
     def __init__(self, dist_optimizers: Sequence[DistOptimizer], lock: InterProcessLock) -> None:
-        self._dist_optimizers, self._lock = dist_optimizers, lock
+        self._dist_optimizers = dist_optimizers
+        self._lock = lock
         self._shared_primary_record: JournaledArray | None = None
         # Local copy of (index of the optimizer whose steps are counted, the run's step count when it was chosen, its
         # own step count at that time).

@@ -81,7 +81,8 @@ class GradientSampleCounter:
     def discount_zeroed_samples(self, index: int, *, current_batch: bool) -> None:
         """Stops counting samples whose gradients the script has cleared; with ``current_batch``, also the current
         batch."""
-        count_start, retained = self._count_start_by_optimizer[index], 0
+        count_start = self._count_start_by_optimizer[index]
+        retained = 0
         if not current_batch:
             retained = sum(samples for before, samples in self._batch_span_by_loader.values() if before >= count_start)
         self._count_start_by_optimizer[index] = max(count_start, self.num_samples - retained)
@@ -100,11 +101,9 @@ class ZeroGradTracker:
         report_zero_grad: Callable[[int, bool], None],
         before_zero_grad: Callable[[], None],
     ) -> None:
-        self._dist_optimizers, self._report_zero_grad, self._before_zero_grad = (
-            dist_optimizers,
-            report_zero_grad,
-            before_zero_grad,
-        )
+        self._dist_optimizers = dist_optimizers
+        self._report_zero_grad = report_zero_grad
+        self._before_zero_grad = before_zero_grad
         # Optimizer index -> ids and versions of its gradients right after zero_grad.
         self._versions_after_zero_grad: dict[int, object] = {}
 

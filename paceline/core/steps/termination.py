@@ -25,8 +25,12 @@ from paceline.protocol.update_log import LogEntry
 # For a finished run, and after Ctrl-C in asynchronous modes: workers may stop at different steps.
 _LAST_CHECKPOINT_ID = 2**61
 # A script that keeps calling step() after training has ended is stopped once it exceeds both limits: calls, seconds.
-_MAX_STEPS_AFTER_END, _TIMEOUT_AFTER_END_S = 1000, 10.0
-_TRAINING, _DONE, _INTERRUPTED = 0, 1, 2  # a worker's status: still training, finished, or stopped by Ctrl-C
+_MAX_STEPS_AFTER_END = 1000
+_TIMEOUT_AFTER_END_S = 10.0
+# a worker's status: still training, finished, or stopped by Ctrl-C
+_TRAINING = 0
+_DONE = 1
+_INTERRUPTED = 2
 _TRAINING_ENDED_NOTICE = (
     "paceline: training has ended. The rest of the script's loop gets one batch per epoch and trains nothing. "
     "To end the loop: if run.finished: break\n"
@@ -59,23 +63,20 @@ class TrainingTermination:
         checkpointer: WorkerCheckpointer,
     ) -> None:
         job = context.job
-        self._run_state, self._channel, self._lock, self._rank = (
-            context.run_state,
-            context.channel,
-            context.lock,
-            context.rank,
-        )
-        self._dist_optimizers, self._progress, self._checkpointer, self._pace = (
-            dist_optimizers,
-            progress,
-            checkpointer,
-            job.pace,
-        )
+        self._run_state = context.run_state
+        self._channel = context.channel
+        self._lock = context.lock
+        self._rank = context.rank
+        self._dist_optimizers = dist_optimizers
+        self._progress = progress
+        self._checkpointer = checkpointer
+        self._pace = job.pace
         self._stop_rules = StopRules(job.steps, job.epochs, job.until_loss, job.patience)
         self._end_status = _DONE if job.steps == 0 else _TRAINING
         self.has_left_run = False  # True if this worker has left the run before the others
         self._is_interrupt_pending = False  # True if Ctrl-C was pressed and KeyboardInterrupt is not raised yet
-        self._end_time_s, self._num_steps_after_end = 0.0, 0
+        self._end_time_s = 0.0
+        self._num_steps_after_end = 0
         self._final_batch_number = 0  # number of the batch during which training ended; 0 if there is none
         self._may_finish_batch_after_end = job.pace.averages_gradients and context.gradient_pusher_class is None
         self._was_last_step_after_end = False  # True if training was over before this worker's last step was applied
@@ -117,15 +118,17 @@ class TrainingTermination:
 
     def stop_or_save_after_sync_step(self, step_result: StepResult) -> None:
         """Ends training, or requests a checkpoint, if that is due after this synchronous step."""
-        progress, step, contributors = self._progress, step_result.step, step_result.contributors
-        synchronizer, global_step = (
-            progress.primary_optimizer.dist_optimizer.step_synchronizer,
-            progress.primary_optimizer.to_global_step(step),
-        )
+        progress = self._progress
+        step = step_result.step
+        contributors = step_result.contributors
+        synchronizer = progress.primary_optimizer.dist_optimizer.step_synchronizer
+        global_step = progress.primary_optimizer.to_global_step(step)
         assert synchronizer is not None
-        interval, previous_step = 1, progress.step_number - 1
+        interval = 1
+        previous_step = progress.step_number - 1
         if self._pace.averages_parameters:
-            interval, previous_step = self._pace.local_steps, progress.steps_at_last_average
+            interval = self._pace.local_steps
+            previous_step = progress.steps_at_last_average
             progress.steps_at_last_average = synchronizer.advance_local_step_count(
                 step, contributors, progress.steps_at_last_average
             )
@@ -204,11 +207,9 @@ class TrainingTermination:
     def stop_or_save_after_async_step(self, entry: LogEntry) -> None:
         """Adds up the losses, steps and samples of an asynchronous step. Ends training, or requests a checkpoint, if
         that is due."""
-        stop_stats, progress, pushes_per_step = (
-            self._run_state.early_stopping_stats,
-            self._progress,
-            self._progress.pushes_per_step,
-        )
+        stop_stats = self._run_state.early_stopping_stats
+        progress = self._progress
+        pushes_per_step = self._progress.pushes_per_step
         version = progress.primary_optimizer.to_global_step(entry.param_version)
         for loss, samples, steps in progress.primary_optimizer.dist_optimizer.memory.worker_losses(entry.members):
             stop_stats.loss_sum += loss
@@ -257,20 +258,18 @@ class TrainingTermination:
         if not self._stop_rules.needs_loss or not stop_stats.num_samples:
             return None
         reason = self._check_loss_stop_rules(stop_stats.loss_sum / stop_stats.num_samples)
-        stop_stats.loss_sum = stop_stats.num_samples = 0.0
+        stop_stats.loss_sum = 0.0
+        stop_stats.num_samples = 0.0
         return reason
 
     def _check_loss_stop_rules(self, loss: float) -> str | None:
-        stop_stats, stop_rules = self._run_state.early_stopping_stats, self._stop_rules
-        stop_rules.best_loss, stop_rules.num_checks_without_improvement = (
-            stop_stats.best_loss,
-            int(stop_stats.num_checks_without_improvement),
-        )
+        stop_stats = self._run_state.early_stopping_stats
+        stop_rules = self._stop_rules
+        stop_rules.best_loss = stop_stats.best_loss
+        stop_rules.num_checks_without_improvement = int(stop_stats.num_checks_without_improvement)
         reason = stop_rules.check_loss(loss)
-        stop_stats.best_loss, stop_stats.num_checks_without_improvement = (
-            stop_rules.best_loss,
-            stop_rules.num_checks_without_improvement,
-        )
+        stop_stats.best_loss = stop_rules.best_loss
+        stop_stats.num_checks_without_improvement = stop_rules.num_checks_without_improvement
         return reason
 
     def _end_all_workers(self, reason: str | None) -> None:
@@ -283,7 +282,9 @@ class TrainingTermination:
 
     def mark_left_run(self) -> None:
         """Ends training for this worker only, because it leaves the run."""
-        self.has_left_run, self._end_status, self._end_time_s = True, _DONE, time.monotonic()
+        self.has_left_run = True
+        self._end_status = _DONE
+        self._end_time_s = time.monotonic()
 
     @property
     def global_end_status(self) -> int:
@@ -323,7 +324,8 @@ class TrainingTermination:
                 for dist_optimizer in self._dist_optimizers:
                     dist_optimizer.refresh_parameters()
                 # Whoever comes first begins the checkpoint. Else a worker could exit before there is one for its part.
-                checkpoint_id, saves_shared = _LAST_CHECKPOINT_ID if checkpoint_id else 0, True
+                checkpoint_id = _LAST_CHECKPOINT_ID if checkpoint_id else 0
+                saves_shared = True
             self._checkpointer.schedule_checkpoint(
                 checkpoint_id, self._progress.step_number, with_shared_state=saves_shared
             )
@@ -376,7 +378,8 @@ class TrainingTermination:
             if self.final_weights_writer is not None:
                 self.final_weights_writer.snapshot_buffers()
             self._final_batch_number = self._progress.num_batches_read
-        self._end_status, self._end_time_s = status, time.monotonic()
+        self._end_status = status
+        self._end_time_s = time.monotonic()
         self._run_state.end_status[self._rank] = status
         if reason:  # if this worker does not know the reason, another worker reports it
             self._channel.send(messages.TrainingEnded(reason))

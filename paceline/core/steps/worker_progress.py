@@ -35,8 +35,11 @@ class ShardEvaluationRecord:
 
 class WorkerProgress:
     def __init__(self, context: ProcessContext, dist_optimizers: Sequence[DistOptimizer]) -> None:
-        self._channel, self._dist_optimizers, self._pace = context.channel, dist_optimizers, context.job.pace
-        self._run_state, self._rank = context.run_state, context.rank
+        self._channel = context.channel
+        self._dist_optimizers = dist_optimizers
+        self._pace = context.job.pace
+        self._run_state = context.run_state
+        self._rank = context.rank
         self.is_synchronous = self._pace.is_synchronous
         self.num_initial_workers = context.job.workers
         # How many gradients count as one step of the run. The number stays the same when workers join or leave, so that
@@ -66,11 +69,13 @@ class WorkerProgress:
         self.finished_epoch_and_samples: tuple[int, int] | None = (0, 0) if context.job.steps == 0 else None
         # Losses since the stop rules last checked them: (sum of loss * samples, samples).
         self.loss_since_last_stop_check = (0.0, 0.0)
-        self.has_stepped_on_batch = self.batch_dropped = False
+        self.has_stepped_on_batch = False
+        self.batch_dropped = False
         self.step_metrics = StepMetricsRow()
         self._loss_since_last_step = (0.0, 0.0)  # losses logged since the last step: (sum of loss * samples, samples)
         self._unsent_metrics = bytearray()
-        self._last_flush_s = self._timer_start_s = time.monotonic()
+        self._last_flush_s = time.monotonic()
+        self._timer_start_s = self._last_flush_s
         self._waited_at_timer_start_s = 0.0  # this worker's total waiting time, in seconds, when the last step ended
         # For a remote worker: this step's computing time in seconds, measured on its own host. Otherwise 0.
         self.remote_compute_s = 0.0
@@ -121,7 +126,8 @@ class WorkerProgress:
     def start_batch(self, loader: int, samples: int) -> None:
         self.queue_step_metrics()
         self.num_batches_read += 1
-        self.has_stepped_on_batch = self.batch_dropped = False
+        self.has_stepped_on_batch = False
+        self.batch_dropped = False
         self.sample_counter.start_batch(loader, samples)
         self.current_batch_size = samples
         # Write the current batch's number to shared memory, except before the first step, which may be slow as it
@@ -182,7 +188,9 @@ class WorkerProgress:
     def record_step_metrics(self, step_result: StepResult) -> None:
         """Fills in a step's metrics, for the optimizer whose steps count as the run's."""
         row = self.step_metrics
-        row.stepped, row.epoch, row.staleness = True, self.epoch, step_result.staleness
+        row.stepped = True
+        row.epoch = self.epoch
+        row.staleness = step_result.staleness
         row.step = -(-self.primary_optimizer.to_global_step(step_result.step) // self.pushes_per_step)
         row.num_contributors = len(step_result.contributors) if self.pushes_per_step == 1 else self.pushes_per_step
         if self.num_samples and (synchronizer := self.primary_optimizer.dist_optimizer.step_synchronizer) is not None:
@@ -209,19 +217,19 @@ class WorkerProgress:
         self.step_metrics.waiting_s += waited_s
         self._timer_start_s = time.monotonic()
         if computing_s > self._longest_step_compute_s:
-            self._longest_step_compute_s, self._run_state.longest_step_ns[self._rank] = (
-                computing_s,
-                int(computing_s * 1e9),
-            )
+            self._longest_step_compute_s = computing_s
+            self._run_state.longest_step_ns[self._rank] = int(computing_s * 1e9)
 
     def record_exchange_time(self, step_result: StepResult | None) -> None:
-        row, now = self.step_metrics, time.monotonic()
+        row = self.step_metrics
+        now = time.monotonic()
         waited = step_result.waiting_s if step_result is not None else 0.0
         # Do not count the wait in the first step, when other workers' scripts may still be starting up.
         row.waiting_s += waited * (self.num_worker_steps > 1 and not self._is_after_grad_check)
         self._is_after_grad_check = False
         row.exchanging_s += now - self._timer_start_s - waited
-        self._timer_start_s = row.time_s = now
+        self._timer_start_s = now
+        row.time_s = now
         self._waited_at_timer_start_s = self._run_state.total_wait_s
 
     def record_wait_time(self, start_s: float) -> None:
@@ -236,12 +244,15 @@ class WorkerProgress:
     def exclude_startup_time(self) -> None:
         """Leaves the script's startup out of the step metrics. The hang timeout still counts it as a long step."""
         self.record_compute_time()
-        self.step_metrics.computing_s = self.step_metrics.waiting_s = self.step_metrics.exchanging_s = 0.0
+        self.step_metrics.computing_s = 0.0
+        self.step_metrics.waiting_s = 0.0
+        self.step_metrics.exchanging_s = 0.0
         self.restart_compute_timer()
 
     def restart_compute_timer(self) -> None:
         """Starts to measure computing time anew."""
-        self._timer_start_s, self._waited_at_timer_start_s = time.monotonic(), self._run_state.total_wait_s
+        self._timer_start_s = time.monotonic()
+        self._waited_at_timer_start_s = self._run_state.total_wait_s
 
     # --- reports to the launcher ---
 

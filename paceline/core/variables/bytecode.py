@@ -39,7 +39,8 @@ def analyze_liveness(code: CodeType, offset: int) -> Liveness:
         return Liveness()
     reads, writes = zip(*map(_reads_and_writes, graph.instructions), strict=True)
     names = frozenset[str]().union(*writes) - {*code.co_cellvars, *code.co_freevars} - _globals_used_by_functions(code)
-    live, written = [frozenset[str]()] * len(reads), [frozenset[str]()] * len(reads)
+    live = [frozenset[str]()] * len(reads)
+    written = [frozenset[str]()] * len(reads)
     has_changed = True
     while has_changed:
         has_changed = False
@@ -48,7 +49,9 @@ def analyze_liveness(code: CodeType, offset: int) -> Liveness:
             now_live = reads[index].union(*(live[successor] - writes[index] for successor in successors))
             now_written = writes[index].union(*(written[successor] for successor in successors))
             if len(now_live) > len(live[index]) or len(now_written) > len(written[index]):
-                live[index], written[index], has_changed = now_live, now_written, True
+                live[index] = now_live
+                written[index] = now_written
+                has_changed = True
     current = graph.instruction_index(offset)
     body = current + (graph.instructions[current].opname == "FOR_ITER")
     dead = names - live[current]
@@ -80,10 +83,8 @@ def _loops_and_stack_depth(code: CodeType, offset: int) -> tuple[tuple[ForLoop, 
         index, depth, loops = pending.pop()
         if index in loops_at:
             continue
-        instruction, loops = (
-            graph.instructions[index],
-            tuple(loop for loop in loops if loop.iterator_stack_slot < depth),
-        )
+        instruction = graph.instructions[index]
+        loops = tuple(loop for loop in loops if loop.iterator_stack_slot < depth)
         if instruction.opname == "FOR_ITER":
             loops += (ForLoop(instruction.offset, depth - 1),)
         loops_at[index] = loops, depth
@@ -212,7 +213,8 @@ def _loads_introspection_builtin(instruction: dis.Instruction) -> bool:
 
 def _reads_and_writes(instruction: dis.Instruction) -> tuple[frozenset[str], frozenset[str]]:
     """Returns the variables that an instruction reads, and those that it writes. ``del`` counts as a read."""
-    name, nothing = instruction.opname, frozenset[str]()
+    name = instruction.opname
+    nothing = frozenset[str]()
     if not ("_FAST" in name or name in ("LOAD_NAME", "STORE_NAME", "DELETE_NAME")):
         return nothing, nothing
     if name == "LOAD_FAST_AND_CLEAR":  # an inlined comprehension puts aside a variable that it shadows

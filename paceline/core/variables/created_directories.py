@@ -21,7 +21,8 @@ class CreatedDirectories:
     process began."""
 
     def __init__(self, directory: Path) -> None:
-        self._list_file_path, self.created_before_restart = os.path.abspath(directory / DIRECTORY_LIST_FILE), set[str]()
+        self._list_file_path = os.path.abspath(directory / DIRECTORY_LIST_FILE)
+        self.created_before_restart = set[str]()
         with suppress(OSError):
             self.created_before_restart = set(
                 map(os.fsdecode, Path(self._list_file_path).read_bytes().split(b"\0")[:-1])

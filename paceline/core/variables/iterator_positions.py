@@ -79,7 +79,8 @@ def set_iterator_position(counter: Any, target: int) -> bool:
         return iterator_position(counter) == target
     if type(counter) is itertools.islice:
         if (fields := _islice_fields(counter)) is not None:
-            fields[_ISLICE_NEXT], fields[_ISLICE_COUNT] = max(fields[_ISLICE_NEXT], target), target
+            fields[_ISLICE_NEXT] = max(fields[_ISLICE_NEXT], target)
+            fields[_ISLICE_COUNT] = target
         return fields is not None
     if current < target:
         remaining: Any = counter.__reduce__()[1][0] if type(counter) is _RANGE_ITERATOR else range(0)

@@ -38,9 +38,8 @@ class LogFileTracker:
                 if isinstance(name, str | os.PathLike) and os.path.isfile(name):
                     self._track_file(file, os.path.abspath(name), "a")
         self._original_open = builtins.open
-        builtins.open = io.open = update_wrapper(
-            _PatchedOpen(self._open_and_track), builtins.open, ("__name__", "__doc__")
-        )
+        builtins.open = update_wrapper(_PatchedOpen(self._open_and_track), builtins.open, ("__name__", "__doc__"))
+        io.open = builtins.open
 
     def _open_and_track(self, file: Any, mode: Any = "r", *args: Any, **kwargs: Any) -> Any:
         is_written = isinstance(mode, str) and not {*"wax"}.isdisjoint(mode) and isinstance(file, str | os.PathLike)

@@ -64,7 +64,8 @@ def find_per_epoch_variables(
 ) -> tuple[set[tuple[str, str]], LoopPositions]:
     """Returns the (scope, name) of each variable that is reset in every epoch, and the positions of the loops that
     do not. The loop over epochs is taken to be the innermost one around the loop over batches."""
-    names, outer_positions = set[tuple[str, str]](), dict(saved)
+    names = set[tuple[str, str]]()
+    outer_positions = dict(saved)
     for name, scope in reversed([*scopes.items()]):
         if (frame := scope.frame) is None:
             continue

@@ -28,7 +28,8 @@ _excluded_prefixes: tuple[str, ...] = ()
 def capture_library_state(module_prefixes: tuple[str, ...], *, excluded: tuple[str, ...]) -> None:
     """Treats the objects of these modules like the user's own. Call it before the first capture."""
     global _library_prefixes, _excluded_prefixes
-    _library_prefixes, _excluded_prefixes = module_prefixes, excluded
+    _library_prefixes = module_prefixes
+    _excluded_prefixes = excluded
 
 
 def is_captured_library(module: str) -> bool:

@@ -11,7 +11,8 @@ import msgspec
 from paceline.core.variables.checksums import SCALAR_TYPES, sampled_checksum
 
 _MAX_COMPARED_CELLS = 4096  # a larger table is compared by a sample
-_NUM_SAMPLED_ROWS = _NUM_SAMPLED_COLUMNS = 24
+_NUM_SAMPLED_ROWS = 24
+_NUM_SAMPLED_COLUMNS = 24
 _MAX_SAVED_CELLS = 100_000
 _PLAIN_DTYPES = ("bool", "int", "uint", "float", "object", "str")
 

@@ -43,7 +43,8 @@ class RestoreReport:
         why = "; ".join(f"{format_names(reason_names)}: {reason}" for reason, reason_names in by_reason.items())
         fixes = ["a higher --save-variables"] if value_restorer.TOO_LARGE_REASON in by_reason else []
         if suggestions:
-            holder, name = suggestions[0].removeprefix("self.").partition(".")[0], suggestions[0].rpartition(".")[2]
+            holder = suggestions[0].removeprefix("self.").partition(".")[0]
+            name = suggestions[0].rpartition(".")[2]
             fixes.append(
                 f"before the loop, run.keep({holder}) if it has a state_dict, else kept = run.keep({name}=...)"
             )

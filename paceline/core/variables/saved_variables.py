@@ -48,8 +48,11 @@ class SnapshotTimeBudget:
     """Allows a snapshot only while all of them together have taken less than a fixed fraction of the time."""
 
     def __init__(self) -> None:
-        self._start_s, self._spent_s = time.monotonic(), 0.0
-        self._next_due_s, self._last_snapshot_step, self._period_steps = 0.0, 0, 0
+        self._start_s = time.monotonic()
+        self._spent_s = 0.0
+        self._next_due_s = 0.0
+        self._last_snapshot_step = 0
+        self._period_steps = 0
 
     @property
     def has_budget_left(self) -> bool:
@@ -68,11 +71,9 @@ class SnapshotTimeBudget:
 
     def record_snapshot_cost(self, cost_s: float, step: int) -> None:
         self._spent_s += cost_s
-        self._next_due_s, self._last_snapshot_step, self._period_steps = (
-            time.monotonic() + 2 * cost_s / _MAX_TIME_FRACTION,
-            step,
-            0,
-        )
+        self._next_due_s = time.monotonic() + 2 * cost_s / _MAX_TIME_FRACTION
+        self._last_snapshot_step = step
+        self._period_steps = 0
 
 
 def source_checksum(scopes: Iterable[VariableScope]) -> int:

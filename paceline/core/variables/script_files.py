@@ -19,7 +19,8 @@ class ScriptFileTracker:
     """Replaces ``open`` and other functions, so a process has only one. ``directory``: the run's."""
 
     def __init__(self, directory: Path) -> None:
-        self.logs, self._created_directories = LogFileTracker(), CreatedDirectories(directory)
+        self.logs = LogFileTracker()
+        self._created_directories = CreatedDirectories(directory)
         self.write_protection: WriteProtection | None = None
 
     def start_write_protection(self, saved: SavedVariables | None) -> WriteProtection:
@@ -36,7 +37,8 @@ current_tracker: ScriptFileTracker | None = None  # set if paceline has forked t
 def install_file_tracker(context: ProcessContext) -> None:
     """Call this before the script runs: it may empty its log before ``paceline.init``."""
     global current_tracker
-    current_tracker, saved = ScriptFileTracker(context.directory), None
+    current_tracker = ScriptFileTracker(context.directory)
+    saved = None
     if stored := variable_files.read_snapshot(variable_files.snapshot_path(context.directory, context.rank)):
         with suppress(msgspec.DecodeError, RecursionError):
             saved = msgspec.msgpack.decode(stored[1], type=SavedVariables)

@@ -24,7 +24,8 @@ def structure_checksum(view: VariablesView) -> int:
     """Call it while the script waits for a batch. The result also depends on the script's code and its current
     lines."""
     lines = [(name, scope.frame.f_lineno) for name, scope in view.scopes.items() if scope.frame is not None]
-    seen, values = set[int](), view.value_capture.values_by_id
+    seen = set[int]()
+    values = view.value_capture.values_by_id
     parts = [
         (path, _describe_structure(value))
         for key, described in sorted(view.describe_live_variables().items())

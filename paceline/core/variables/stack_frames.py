@@ -68,7 +68,8 @@ def user_scopes_on_stack() -> dict[str, VariableScope]:
     would keep the script's variables alive."""
     scopes: dict[str, VariableScope] = {}
     for frame, library_frames in reversed(list(_user_frames())):
-        code, module = frame.f_code, _module_name(frame.f_globals)
+        code = frame.f_code
+        module = _module_name(frame.f_globals)
         if not code.co_flags & inspect.CO_OPTIMIZED:
             scopes[module] = VariableScope(frame.f_globals, frame, library_frames)
             continue
@@ -98,7 +99,8 @@ def current_loop_reads_items() -> bool:
 
 def imported_module_scopes(scopes: Mapping[str, VariableScope]) -> dict[str, VariableScope]:
     """Returns the user's other modules from which these scopes have imported something, directly or not."""
-    all_scopes, pending = dict(scopes), list(scopes.values())
+    all_scopes = dict(scopes)
+    pending = list(scopes.values())
     while pending:
         for value in pending.pop().read_variables().values():
             name = _defining_module(value)
@@ -150,7 +152,8 @@ def frame_locals(frame: FrameType) -> dict[str, Any]:
     if sys.version_info >= (3, 13):
         return dict(frame.f_locals)
     # ``f_locals`` would keep the values alive, and change the dict that the script got from ``locals()``.
-    code, variables = frame.f_code, {}
+    code = frame.f_code
+    variables = {}
     names = _local_names(code)
     for name, value in zip(names, _read_frame_slots(frame, range(len(names))), strict=True):
         if type(value) is CellType and (name in code.co_cellvars or name in code.co_freevars):

@@ -35,9 +35,12 @@ from paceline.core.variables.value_nodes import DescribedValue, ValueNode
 
 _MAX_COPIED_BYTES = 1 << 13  # a summary copies tensors up to this size, which includes a generator's state
 # A summary reads containers up to this length; the second limit holds within long ones.
-_MAX_CONTAINER_LEN, _MAX_NESTED_CONTAINER_LEN = 500, 32
+_MAX_CONTAINER_LEN = 500
+_MAX_NESTED_CONTAINER_LEN = 32
 _MAX_HASHED_ITEMS = 20_000  # a changed item is noticed in containers up to this length; in longer ones only by a sample
-_MAX_DEPTH, _MAX_NODES = 60, 10_000  # a summary reads this many parts of one variable, and samples the rest
+# a summary reads this many parts of one variable, and samples the rest
+_MAX_DEPTH = 60
+_MAX_NODES = 10_000
 # A shared value is described once, but compared and encoded once for each path to it. Paths can grow exponentially.
 _MAX_REFERENCE_PATHS = 10 * _MAX_NODES
 _BYTES_PER_ITEM = 16  # what a container's item counts toward the size limit
@@ -65,13 +68,15 @@ class ValueCapture:
     """
 
     def __init__(self, model_tensors: Sequence[torch.Tensor], ignored_ids: Set[int]) -> None:
-        self.model_tensors, self._ignored_ids = model_tensors, ignored_ids
+        self.model_tensors = model_tensors
+        self._ignored_ids = ignored_ids
         self._model_tensor_index_by_id = {id(tensor): index for index, tensor in enumerate(model_tensors)}
         self._tensor_indices_by_storage: dict[int, list[int]] | None = None
         self.values_by_id: dict[int, Any] = {}  # all values that were described, by ``id``
         self._summary_node_by_id: dict[int, ValueNode] = {}
         self._full_node_by_id: dict[int, ValueNode] = {}
-        self._remaining_node_budget = self._num_reference_paths = 0
+        self._remaining_node_budget = 0
+        self._num_reference_paths = 0
         # How many paths lead from each of ``_summary_node_by_id`` to its parts.
         self._num_reference_paths_by_id: dict[int, int] = {}
         self._size_bytes_by_id: dict[int, int] = {}  # the size of each of ``_full_node_by_id``
@@ -83,7 +88,8 @@ class ValueCapture:
         if value_type in SCALAR_TYPES and _fits_msgpack(value):
             return value  # type: ignore[no-any-return]
         self._remaining_node_budget = self._remaining_node_budget - 1 if depth else _MAX_NODES
-        cache, identity = self._summary_node_by_id if max_len is not None else self._full_node_by_id, id(value)
+        cache = self._summary_node_by_id if max_len is not None else self._full_node_by_id
+        identity = id(value)
         self._num_reference_paths += 1
         if (node := cache.get(identity)) is None:
             self.values_by_id[identity] = value
@@ -91,14 +97,14 @@ class ValueCapture:
                 if (node := self._describe_trivial(value, identity)) is not None:
                     return node
                 cache[identity] = ValueNode(value_nodes.CYCLE, object_id=identity)
-                node = cache[identity] = self._describe_with_reference_limit(value, identity, max_len, depth)
+                node = self._describe_with_reference_limit(value, identity, max_len, depth)
+                cache[identity] = node
             except SizeLimitError:
                 del cache[identity]
                 raise
             except Exception:  # noqa: BLE001  of the value's own code, such as that of a dead weak proxy
-                node = cache[identity] = ValueNode(
-                    value_nodes.OPAQUE, qualified_type_name(value_type), identity, checksum=0
-                )
+                node = ValueNode(value_nodes.OPAQUE, qualified_type_name(value_type), identity, checksum=0)
+                cache[identity] = node
         elif max_len is not None:
             self._num_reference_paths += self._num_reference_paths_by_id.get(identity, 0)
         elif depth:
@@ -128,7 +134,8 @@ class ValueCapture:
         self._charge_size_budget(len(now.data) + _BYTES_PER_ITEM * len(now.items))
         if ValueNode not in map(type, now.items):
             return replace(now, is_changed_in_place=in_place)
-        old_children, keys = value_nodes.children_by_key(before), now.keys or range(len(now.items))
+        old_children = value_nodes.children_by_key(before)
+        keys = now.keys or range(len(now.items))
         old_items = (
             value_nodes.MISSING if type(key) is ValueNode else old_children.get(key, value_nodes.MISSING)
             for key in keys
@@ -160,7 +167,8 @@ class ValueCapture:
 
     def _describe_with_reference_limit(self, value: Any, identity: int, max_len: int | None, depth: int) -> ValueNode:
         """Describes a value with too many paths by a checksum, and notes what another reference to it costs."""
-        paths, remaining_bytes = self._num_reference_paths, self.remaining_byte_budget
+        paths = self._num_reference_paths
+        remaining_bytes = self.remaining_byte_budget
         node = self._describe_by_type(value, identity, max_len, depth)
         if max_len is None:
             self._size_bytes_by_id[identity] = remaining_bytes - self.remaining_byte_budget
@@ -229,7 +237,9 @@ class ValueCapture:
 
     def _describe_tensor(self, value: Any, make_node: partial[ValueNode], *, with_content: bool) -> ValueNode:
         if isinstance(value, np.ndarray):
-            kind, details, version = value_nodes.ARRAY, [value.dtype.str, *value.shape], 0
+            kind = value_nodes.ARRAY
+            details = [value.dtype.str, *value.shape]
+            version = 0
             if type(value) is not np.ndarray or value.dtype.kind in "OVT":
                 return make_node(value_nodes.OPAQUE, checksum=sampled_checksum(value))
         elif (index := self._model_tensor_index(value)) is not None:
@@ -240,7 +250,8 @@ class ValueCapture:
             return make_node(value_nodes.OPAQUE, checksum=0)
         else:
             is_trained = value.requires_grad and value.is_leaf
-            kind, details = value_nodes.TENSOR, [str(value.dtype), str(value.device), is_trained, *value.shape]
+            kind = value_nodes.TENSOR
+            details = [str(value.dtype), str(value.device), is_trained, *value.shape]
             version = 0 if value.is_inference() else value._version
         if with_content:
             self._charge_size_budget(value.nbytes)

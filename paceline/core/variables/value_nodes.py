@@ -30,9 +30,15 @@ class ValueNode(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 DescribedValue: TypeAlias = Scalar | ValueNode
 
-DICT, LIST, OBJECT = "dict", "list", "object"  # the kinds whose parts can change one by one
+# the kinds whose parts can change one by one
+DICT = "dict"
+LIST = "list"
+OBJECT = "object"
 COLLECTION = "collection"  # a tuple, set or deque
-TENSOR, ARRAY, RNG, COUNTING_ITERATOR = "tensor", "array", "generator", "counter"
+TENSOR = "tensor"
+ARRAY = "array"
+RNG = "generator"
+COUNTING_ITERATOR = "counter"
 PANDAS_TABLE = "table"  # a DataFrame or Series of pandas
 CONSTANT = "constant"  # an immutable value that msgpack has no type for, such as a path or a numpy number
 MODEL_TENSOR = "wrapped"  # a parameter or buffer of a wrapped model, which the run itself restores
@@ -74,7 +80,8 @@ def _pair_children(before: ValueNode, now: ValueNode) -> list[tuple[Any, Describ
         return list(zip(range(len(now.items)), before.items, now.items, strict=True))
     if now.kind not in (DICT, OBJECT) or ValueNode in map(type, (*before.keys, *now.keys)):
         return None
-    old, new = children_by_key(before), children_by_key(now)
+    old = children_by_key(before)
+    new = children_by_key(now)
     if now.kind == DICT and list(new)[: len(old)] != list(old):
         return None  # the order of a dict is part of its state
     return [(key, old.get(key, MISSING), new.get(key, MISSING)) for key in old | new]

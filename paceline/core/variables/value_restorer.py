@@ -39,7 +39,8 @@ class ValueRestorer:
     the reason for each path whose value could not be restored, or not all of it."""
 
     def __init__(self, scopes: Mapping[str, VariableScope], capture: ValueCapture) -> None:
-        self._scopes, self._capture = scopes, capture
+        self._scopes = scopes
+        self._capture = capture
         # By ``ValueNode.object_id``, so that two names of one value stay so.
         self._built_values_by_id: dict[int, Any] = {}
         self._overwritten_ids: set[int] = set()  # ``id`` of each object that was changed in place
@@ -95,7 +96,8 @@ class ValueRestorer:
             )
         if node.object_id in self._built_values_by_id:
             return self._built_values_by_id[node.object_id]
-        num_failures, built = self._num_failures, self._build_by_kind(node, current)
+        num_failures = self._num_failures
+        built = self._build_by_kind(node, current)
         # After a failure it is this name's present value, which other names must not get.
         if built is not current or self._num_failures == num_failures:
             self._built_values_by_id[node.object_id] = built
@@ -191,7 +193,8 @@ class ValueRestorer:
             current = self._new_instance(kind)
         self._overwritten_ids.add(id(current))
         self._built_values_by_id[node.object_id] = current
-        before, saved = _get_children(current), value_nodes.children_by_key(node)
+        before = _get_children(current)
+        saved = value_nodes.children_by_key(node)
         for name in before.keys() - saved.keys():
             if _is_plain_data_node(self._capture.describe(before[name])):
                 set_attribute(current, name, UNSET)

@@ -35,7 +35,8 @@ class VariablesView:
     """The script's variables at one moment. It keeps their values alive, so do not store it."""
 
     def __init__(self, scopes: dict[str, VariableScope], capture: ValueCapture) -> None:
-        self.scopes, self.value_capture = scopes, capture
+        self.scopes = scopes
+        self.value_capture = capture
 
     def describe_all(self, names: Iterable[str]) -> DescribedVariables:
         return {
@@ -65,12 +66,14 @@ class VariableTracker:
         new_capture: Callable[[], ValueCapture],
         get_scopes: Callable[[], dict[str, VariableScope]] = user_scopes_on_stack,
     ) -> None:
-        self._make_value_capture, self._get_scopes = new_capture, get_scopes
+        self._make_value_capture = new_capture
+        self._get_scopes = get_scopes
         self.clear_initial_values()
 
     def clear_initial_values(self) -> None:
         self._initial_values: DescribedVariables = {}
-        self._seen_scope_names, self._imported_module_scopes = set[str](), dict[str, VariableScope]()
+        self._seen_scope_names = set[str]()
+        self._imported_module_scopes = dict[str, VariableScope]()
         # Those that ``_initial_values`` describes.
         self._initial_tensors_by_id = weakref.WeakValueDictionary[int, Any]()
 
@@ -95,7 +98,8 @@ class VariableTracker:
         by_variable = defaultdict[VariablePath, list[tuple[VariablePath, DescribedValue, DescribedValue]]](list)
         for difference in self._diff_against_initial(view):
             by_variable[difference[0][:2]].append(difference)
-        changes, capture = list[VariableChange](), view.value_capture
+        changes = list[VariableChange]()
+        capture = view.value_capture
         capture.remaining_byte_budget = max_bytes
         for diffs in sorted(
             by_variable.values(), key=lambda diffs: sum(_estimate_size_bytes(now, capture) for _, _, now in diffs)
@@ -118,7 +122,8 @@ class VariableTracker:
     def _diff_against_initial(
         self, view: VariablesView
     ) -> Iterator[tuple[VariablePath, DescribedValue, DescribedValue]]:
-        now_s, seen = time.time(), set[int]()
+        now_s = time.time()
+        seen = set[int]()
         unused = {name: scope.variable_liveness.never_accessed_again for name, scope in view.scopes.items()}
         for key, now in view.describe_live_variables().items():
             before = self._initial_values.get(key, MISSING)
@@ -150,7 +155,8 @@ class VariableTracker:
         """
         view = self.current_view()
         view.describe_all(view.scopes)  # finds the classes of objects that must be made
-        restorer, paths = ValueRestorer(view.scopes, view.value_capture), {change.path for change in changes}
+        restorer = ValueRestorer(view.scopes, view.value_capture)
+        paths = {change.path for change in changes}
         for path, initial, _ in list(self._diff_against_initial(view)) if reset_other_changes else ():
             is_saved = any(path[:length] in paths for length in range(2, len(path) + 1))
             if not is_saved and not any(value_nodes.paths_overlap(path, spared_path) for spared_path in spared):

@@ -20,7 +20,8 @@ FILE_PATTERN = re.compile(rf"{VARIABLES_DIRECTORY}/worker-\d{{1,4}}")
 CHECKPOINT_FILE_PREFIX = "variables-"  # a checkpoint has each file as the only tensor of "variables-RANK.safetensors"
 _MAGIC = b"paceline-vars-1\n"
 _HEADER_STRUCT = struct.Struct(f"<{len(_MAGIC)}sQQQqq?")
-MISSED_NOT_COUNTED, MISSED_UNKNOWN = -1, -2
+MISSED_NOT_COUNTED = -1
+MISSED_UNKNOWN = -2
 
 
 @dataclass(frozen=True)
@@ -46,7 +47,8 @@ def split_snapshot_file(data: bytes | memoryview) -> tuple[SnapshotHeader, memor
     """Returns None for a file that is cut off, or of another format."""
     if len(data) < _HEADER_STRUCT.size or data[: len(_MAGIC)] != _MAGIC:
         return None
-    header, snapshot = SnapshotHeader(*_HEADER_STRUCT.unpack_from(data)[1:]), memoryview(data)[_HEADER_STRUCT.size :]
+    header = SnapshotHeader(*_HEADER_STRUCT.unpack_from(data)[1:])
+    snapshot = memoryview(data)[_HEADER_STRUCT.size :]
     # A writer that was killed in ``append_to_snapshot`` leaves more bytes than the header counts.
     return (header, snapshot[: header.size_bytes]) if len(snapshot) >= header.size_bytes else None
 

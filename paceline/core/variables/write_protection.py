@@ -41,9 +41,12 @@ class WriteProtection:
     ) -> None:
         self.is_active: Callable[[], bool] = lambda: True
         self.is_replaying: Callable[[], bool] = lambda: False
-        self._log_file_tracker, self._created_directories = files, directories
-        self._training_start_s, self._restart_time_s = start_s - _CLOCK_SLACK_S, time.time() - _CLOCK_SLACK_S
-        self._has_protection_ended, self._pid = False, os.getpid()
+        self._log_file_tracker = files
+        self._created_directories = directories
+        self._training_start_s = start_s - _CLOCK_SLACK_S
+        self._restart_time_s = time.time() - _CLOCK_SLACK_S
+        self._has_protection_ended = False
+        self._pid = os.getpid()
         self._protected_paths = set(map(os.path.realpath, logs))  # grows, as ``shutil.copy2`` changes a file's time
         # Path of a new file -> True if repeated epochs have written it.
         self._is_from_replay_by_new_path: dict[str, bool] = {}
@@ -57,19 +60,14 @@ class WriteProtection:
         module: Any = safetensors.torch
         module.serialize_file = self._wrap_with_guard(module.serialize_file, self._guarded_torch_save)
         os.truncate = self._wrap_with_guard(os.truncate, self._guarded_truncate)
-        os.remove = os.unlink = self._wrap_with_guard(os.unlink, self._guarded_unlink)
-        os.rename, os.replace = (
-            self._wrap_with_guard(os.rename, self._guarded_rename),
-            self._wrap_with_guard(os.replace, self._guarded_rename),
-        )
-        os.link, os.symlink = (
-            self._wrap_with_guard(os.link, self._guarded_link),
-            self._wrap_with_guard(os.symlink, self._guarded_link),
-        )
-        os.mkdir, os.rmdir = (
-            self._wrap_with_guard(os.mkdir, self._guarded_mkdir),
-            self._wrap_with_guard(os.rmdir, self._guarded_rmdir),
-        )
+        os.remove = self._wrap_with_guard(os.unlink, self._guarded_unlink)
+        os.unlink = os.remove
+        os.rename = self._wrap_with_guard(os.rename, self._guarded_rename)
+        os.replace = self._wrap_with_guard(os.replace, self._guarded_rename)
+        os.link = self._wrap_with_guard(os.link, self._guarded_link)
+        os.symlink = self._wrap_with_guard(os.symlink, self._guarded_link)
+        os.mkdir = self._wrap_with_guard(os.mkdir, self._guarded_mkdir)
+        os.rmdir = self._wrap_with_guard(os.rmdir, self._guarded_rmdir)
 
     def update_and_check_active(self) -> bool:
         """Returns True while files are protected. Afterwards the script's open files continue at their ends."""
@@ -161,7 +159,8 @@ class WriteProtection:
             link(src, dst, *args, **kwargs)
 
     def _guarded_rename(self, rename: Callable[..., None], src: Any, dst: Any, **kwargs: Any) -> None:
-        source, target = _absolute_path(src, kwargs.get("src_dir_fd")), _absolute_path(dst, kwargs.get("dst_dir_fd"))
+        source = _absolute_path(src, kwargs.get("src_dir_fd"))
+        target = _absolute_path(dst, kwargs.get("dst_dir_fd"))
         if self._is_protected_from_removal(source):
             return
         # ``shutil.move`` moves a directory into a target that still exists.

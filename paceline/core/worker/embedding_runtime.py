@@ -52,7 +52,8 @@ class EmbeddingCalls(Protocol):
 
 class EmbeddingRuntime(EmbeddingCalls):
     def __init__(self, context: ProcessContext, dist_optimizers: Sequence[DistOptimizer]) -> None:
-        self._context, self._dist_optimizers = context, dist_optimizers
+        self._context = context
+        self._dist_optimizers = dist_optimizers
         # Index of an optimizer with embeddings -> last step that ``take_unreported_steps`` has returned.
         self.reported_step_by_optimizer = dict[int, int]()
 

@@ -45,7 +45,9 @@ class FileWriteTracker:
     files, which libraries write. For files written by ``torch.save``, it reports a checksum instead."""
 
     def __init__(self, context: ProcessContext) -> None:
-        self._context, self._pid, self._reported_paths = context, os.getpid(), set[str]()
+        self._context = context
+        self._pid = os.getpid()
+        self._reported_paths = set[str]()
 
     def on_audit_event(self, event: str, args: tuple[Any, ...]) -> None:
         """An audit hook (``sys.addaudithook``), called before the file is opened or the directory created."""

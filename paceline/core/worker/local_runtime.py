@@ -185,10 +185,14 @@ class LocalRuntime(RuntimeSteps):
 
     def register_buffers_to_average(self, tensors: Sequence[tuple[str, torch.Tensor]]) -> None:
         table = build_layout((name, 0, tensor) for name, tensor in tensors)
-        gradients, members = self.batch_gradients, self._run_state.max_workers
-        averaged, regions = self._epoch_barrier.buffer_averagers, buffers.lazily_reserved_regions(table, members)
+        gradients = self.batch_gradients
+        members = self._run_state.max_workers
+        averaged = self._epoch_barrier.buffer_averagers
+        regions = buffers.lazily_reserved_regions(table, members)
         if gradients is not None:
-            averaged, members, regions = gradients.buffer_averagers, gradients.batches_per_step + 1, ()
+            averaged = gradients.buffer_averagers
+            members = gradients.batches_per_step + 1
+            regions = ()
         size = buffers.buffer_shared_memory_bytes(table, members)
         memory, _ = self.collectives.allocate_shared("buffers", b"", size, f"{len(tensors)} buffers", regions)
         averaged.append(BufferAverager(memory, table, tensors, self.rank, members))
@@ -240,7 +244,8 @@ class LocalRuntime(RuntimeSteps):
         The first worker that needs the checkpoint reads it. That may be a new worker, if the others have died. Once
         there is a later checkpoint, no worker needs this one.
         """
-        resumed, path = self.fast_forward.resume_checkpoint, self.context.resume_checkpoint
+        resumed = self.fast_forward.resume_checkpoint
+        path = self.context.resume_checkpoint
         is_early = not self.fast_forward.has_joined or self.checkpointer.script_state.deferred_load_callback is not None
         if resumed is None and path is not None and is_early and not self._run_state.requested_checkpoint_step:
             return ResumeCheckpoint(path, self._pace)

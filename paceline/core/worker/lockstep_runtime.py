@@ -55,19 +55,24 @@ class LockstepRuntime:
     """Implements ``LockstepCalls`` where the run's directory is."""
 
     def __init__(self, runtime: RuntimeSteps) -> None:
-        self._runtime, self._run_state, self._rank = runtime, runtime.context.run_state, runtime.rank
-        self._history_fd, self._history_bytes = -1, 0
+        self._runtime = runtime
+        self._run_state = runtime.context.run_state
+        self._rank = runtime.rank
+        self._history_fd = -1
+        self._history_bytes = 0
 
     @cached_property
     def _part_fds(self) -> list[list[int]]:
         """The files of each rank's parts: for even calls, and for odd ones."""
         directory = self._runtime.directory / variable_files.VARIABLES_DIRECTORY
         directory.mkdir(exist_ok=True)
-        flags, ranks = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, range(self._runtime.job.workers)
+        flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW
+        ranks = range(self._runtime.job.workers)
         return [[os.open(directory / f"part-{rank}.{parity}", flags, 0o600) for rank in ranks] for parity in (0, 1)]
 
     def all_gather(self, call_id: int, data: bytes) -> list[bytes]:
-        run_state, arrivals = self._run_state, self._run_state.num_all_gathers
+        run_state = self._run_state
+        arrivals = self._run_state.num_all_gathers
         try:
             fds = self._part_fds[call_id % 2]
             if arrivals[self._rank] <= call_id:
@@ -99,7 +104,8 @@ class LockstepRuntime:
             variable_files.write_snapshot(path, header, data)
             if self._history_fd >= 0:
                 os.close(self._history_fd)
-            self._history_fd, self._history_bytes = os.open(path, os.O_WRONLY | os.O_CLOEXEC), len(data)
+            self._history_fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
+            self._history_bytes = len(data)
         except OSError as error:
             raise self._storage_error(error) from None
 
@@ -140,20 +146,24 @@ class LockstepRuntime:
 
     def report_batches(self, samples: int, epoch: int) -> None:
         progress = self._runtime.progress
-        progress.samples_without_loader, progress.epoch = samples, epoch
+        progress.samples_without_loader = samples
+        progress.epoch = epoch
         if not progress.num_worker_steps:
             progress.exclude_startup_time()
 
 
 def _write_part(fd: int, data: bytes) -> None:
-    remaining, offset = memoryview(_SIZE_STRUCT.pack(len(data)) + data), 0
+    remaining = memoryview(_SIZE_STRUCT.pack(len(data)) + data)
+    offset = 0
     while remaining:
         written = os.pwrite(fd, remaining, offset)
-        remaining, offset = remaining[written:], offset + written
+        remaining = remaining[written:]
+        offset += written
 
 
 def _read_part(fd: int) -> bytes:
-    (size,), data = _SIZE_STRUCT.unpack(os.pread(fd, _SIZE_STRUCT.size, 0)), b""
+    (size,) = _SIZE_STRUCT.unpack(os.pread(fd, _SIZE_STRUCT.size, 0))
+    data = b""
     while len(data) < size and (chunk := os.pread(fd, size - len(data), _SIZE_STRUCT.size + len(data))):
         data += chunk
     return data

@@ -44,13 +44,18 @@ class RuntimeSteps(WorkerComponents):
             get_position=self._data_position_state_dict,
             get_worker_state=lambda: self.epoch_tracker.state_dict(),
         )
-        self.rank, self.job, self.directory = context.rank, context.job, context.directory
-        self._run_state, self._channel, self._pace = context.run_state, context.channel, context.job.pace
+        self.rank = context.rank
+        self.job = context.job
+        self.directory = context.directory
+        self._run_state = context.run_state
+        self._channel = context.channel
+        self._pace = context.job.pace
         self.script_state = self.checkpointer.script_state
         self._epoch_barrier = EpochBarrier(self)
         self._membership = Membership(self, self._epoch_barrier)
         self.epoch_tracker = EpochTracker(self, self._epoch_barrier, self._membership)
-        self.loop_calls = self.loop_state = self.epoch_tracker
+        self.loop_calls = self.epoch_tracker
+        self.loop_state = self.loop_calls
         self.variable_calls = self.stored_variables
         self.batch_balancer = self.epoch_tracker.batch_balancer
         self.data_shard = replace(
@@ -61,10 +66,8 @@ class RuntimeSteps(WorkerComponents):
         # Warns of objects that were not wrapped; None if the script runs in another process.
         self.unwrapped_check: UnwrappedCheck | None = None
         self._nonfinite_counter = NonfiniteCounter(context)
-        self._step_nonfinite_loss_check, self._epoch_nonfinite_loss_check = (
-            NonfiniteLossCheck(context, warn_threshold=16),
-            NonfiniteLossCheck(context, warn_threshold=3),
-        )
+        self._step_nonfinite_loss_check = NonfiniteLossCheck(context, warn_threshold=16)
+        self._epoch_nonfinite_loss_check = NonfiniteLossCheck(context, warn_threshold=3)
         self._samples_at_last_step = 0  # number of samples read before the last optimizer step
         # True in the first step after joining mid-run, in which this worker's gradient counts as 0 samples.
         self._has_just_joined = False
@@ -104,7 +107,8 @@ class RuntimeSteps(WorkerComponents):
         return self.termination.schedulers_frozen
 
     def step_optimizer(self, index: int, *, skip_gradient: bool) -> bool:
-        dist_optimizer, progress = self.dist_optimizers[index], self.progress
+        dist_optimizer = self.dist_optimizers[index]
+        progress = self.progress
         progress.num_worker_steps += 1
         if is_primary := progress.primary_optimizer.register_step(index):
             progress.queue_step_metrics()
@@ -185,7 +189,8 @@ class RuntimeSteps(WorkerComponents):
 
     def _make_push_metadata(self, index: int, *, is_primary: bool, skip_gradient: bool) -> PushMetadata:
         """Returns what this worker sends with its gradient, such as its number of samples and its loss."""
-        progress, weight = self.progress, self._num_samples_in_gradient(index)
+        progress = self.progress
+        weight = self._num_samples_in_gradient(index)
         progress.sample_counter.restart_count(index)
         if is_primary:
             # Samples count in the metrics even if the script discarded their gradients.
@@ -221,7 +226,8 @@ class RuntimeSteps(WorkerComponents):
         self, index: int, step_result: StepResult | None, push: PushMetadata, *, is_primary: bool, skip_gradient: bool
     ) -> None:
         """Called after each optimizer step: checks for NaN gradients, a due checkpoint, and the end of training."""
-        termination, progress = self.termination, self.progress
+        termination = self.termination
+        progress = self.progress
         if push.action_after_step == ACTION_SAVE and step_result is not None and step_result.is_applied:
             self.checkpointer.restart_save_timer()
         if not skip_gradient:
@@ -246,7 +252,8 @@ class RuntimeSteps(WorkerComponents):
 
     def _record_synced_step(self, index: int, step_result: StepResult) -> None:
         """Counts a step taken with the other workers. Ends training if this was the last step."""
-        progress, is_primary = self.progress, self.progress.primary_optimizer.is_primary(index)
+        progress = self.progress
+        is_primary = self.progress.primary_optimizer.is_primary(index)
         if not step_result.is_finished:
             self.epoch_tracker.record_gradient_applied(applied=step_result.is_applied)
         if not step_result.is_applied and not is_primary:
@@ -349,13 +356,12 @@ class RuntimeSteps(WorkerComponents):
 
         Call it under the run's lock, after all workers have sent their gradients and before this one applies them.
         """
-        primary, memory = self.progress.primary_optimizer, self.dist_optimizers[index].memory
+        primary = self.progress.primary_optimizer
+        memory = self.dist_optimizers[index].memory
         for worker in range(self._run_state.rank_limit):
             self.reconciler.commit_data_position(worker, memory.data_position(worker, step))
-        state, counts = (
-            self._data_position_state_dict(),
-            [dist_optimizer.counters() for dist_optimizer in self.dist_optimizers],
-        )
+        state = self._data_position_state_dict()
+        counts = [dist_optimizer.counters() for dist_optimizer in self.dist_optimizers]
         counts[index]["number"] = step
         if primary.is_primary(index):
             state["leading"] = index, primary.to_global_step(step), step
@@ -365,10 +371,8 @@ class RuntimeSteps(WorkerComponents):
         """Warns the user about models, optimizers and loaders that the script has not wrapped."""
         if self.unwrapped_check is None or self.rank or not self.has_joined or self.num_workers == 1:
             return
-        wrapped, epoch_tracker = (
-            (self.dist_optimizers, self.epoch_tracker.num_loaders, self.progress),
-            self.epoch_tracker,
-        )
+        wrapped = (self.dist_optimizers, self.epoch_tracker.num_loaders, self.progress)
+        epoch_tracker = self.epoch_tracker
         is_stopped = self.finished or bool(self._run_state.is_interrupted)
         for text in self.unwrapped_check.find_new_warnings(
             *wrapped,

@@ -57,12 +57,17 @@ class ScalarReducer:
 
     def __init__(self, runtime: RuntimeSteps) -> None:
         context = runtime.context
-        self._runtime, self._run_state, self._lock, self._rank = runtime, context.run_state, context.lock, context.rank
-        max_workers, deaths = self._run_state.max_workers, self._run_state.num_deaths[self._rank]
+        self._runtime = runtime
+        self._run_state = context.run_state
+        self._lock = context.lock
+        self._rank = context.rank
+        max_workers = self._run_state.max_workers
+        deaths = self._run_state.num_deaths[self._rank]
         memory = runtime.collectives.request_reduce_memory(
             reduce_buffer.size_bytes(max_workers), reduce_buffer.per_worker_regions(max_workers)
         )
-        self._memory, self._result_history = ReduceBuffer(memory, max_workers), ReduceHistory(context.directory)
+        self._memory = ReduceBuffer(memory, max_workers)
+        self._result_history = ReduceHistory(context.directory)
         with self._lock:
             self._memory.record_initial_file_size(self._result_history.size_bytes)
             self._memory.cancel_call(self._rank)
@@ -78,11 +83,13 @@ class ScalarReducer:
     def all_reduce(self, reduce_request: ReduceRequest) -> ReduceValues:
         """Returns the sum over all workers. Blocks until all have called it. Raises ConfigError if another worker waits
         in a different call, or its script has ended."""
-        runtime, memory = self._runtime, self._memory
+        runtime = self._runtime
+        memory = self._memory
         if runtime.termination.has_left_run:
             raise WorkerExit
         runtime.epoch_tracker.finish_loops_left_by_break()
-        call, local_values = self._make_reduce_call(reduce_request), reduce_request.local_values
+        call = self._make_reduce_call(reduce_request)
+        local_values = reduce_request.local_values
         self._is_repeat_call = self._record_call_site(reduce_request, call.epoch)
         if self._may_replay_saved_results:
             if (replayed := self._result_for_replayed_call(reduce_request)) is not None:
@@ -113,7 +120,8 @@ class ScalarReducer:
         )
 
     def _make_reduce_call(self, reduce_request: ReduceRequest) -> ReduceCall:
-        epoch_tracker, run_state = self._runtime.epoch_tracker, self._run_state
+        epoch_tracker = self._runtime.epoch_tracker
+        run_state = self._run_state
         training_loaders = [loader for loader in range(epoch_tracker.num_loaders) if run_state.loader_trained[loader]]
         epoch = sum(run_state.finished_epochs(loader)[self._rank] for loader in training_loaders)
         open_loaders = epoch_tracker.active_loaders
@@ -129,11 +137,13 @@ class ScalarReducer:
         if not self._runtime.epoch_tracker.active_loaders:
             return False
         steps = -1 if reduce_request.is_training else self._runtime.progress.num_worker_steps
-        self._last_call_by_site[reduce_request.call_site_id] = position = (epoch, steps)
+        position = (epoch, steps)
+        self._last_call_by_site[reduce_request.call_site_id] = position
         return position == previous
 
     def _find_participants(self, call: ReduceCall) -> tuple[int, ...] | ReduceMismatch | Waiting:
-        memory, run_state = self._memory, self._run_state
+        memory = self._memory
+        run_state = self._run_state
 
         def first_epoch(worker: int) -> int:
             epoch = memory.first_included_epoch(worker, run_state.num_deaths[worker])
@@ -176,7 +186,8 @@ class ScalarReducer:
         total = memory.read_input(participants[0])
         for worker in participants[1:]:
             total += memory.read_input(worker)
-        end, step = memory.results_file_size, self._runtime.step_number
+        end = memory.results_file_size
+        step = self._runtime.step_number
         # After the end of training, save the sum with the next step's number, so that a resumed run computes it again.
         if any(self._run_state.end_status):
             step += 1
@@ -202,7 +213,8 @@ class ScalarReducer:
         self._warned_of_write_error = True
 
     def _mismatch_error(self, other: int) -> ConfigError:
-        memory, rank = self._memory, self._rank
+        memory = self._memory
+        rank = self._rank
         peer_status = (
             f"worker {other} is in {memory.call_description(other)}"
             if memory.is_waiting_for_result(other)
@@ -223,10 +235,14 @@ class ScalarReducer:
 
         The result is the one that the other workers have saved, or else just this worker's own values.
         """
-        runtime, memory, run_state, rank = self._runtime, self._memory, self._run_state, self._rank
+        runtime = self._runtime
+        memory = self._memory
+        run_state = self._run_state
+        rank = self._rank
         self._result_history.skip_to_offset(runtime.epoch_tracker.skipped_sum_history_bytes)
         while not runtime.has_joined:
-            is_dummy_batch, end = runtime.fast_forward.are_steps_ignored, memory.results_file_size
+            is_dummy_batch = runtime.fast_forward.are_steps_ignored
+            end = memory.results_file_size
             if (
                 saved := self._result_history.pop_result(end, reduce_request.call_site_id, whole_epoch=is_dummy_batch)
             ) is not None:
@@ -268,7 +284,8 @@ class ScalarReducer:
 
     def _wait_for_next_result(self, end: int) -> bool:
         """Waits until other workers append a sum to the results file, past byte ``end``. False if all have left."""
-        memory, run_state = self._memory, self._run_state
+        memory = self._memory
+        run_state = self._run_state
 
         def poll() -> bool | Waiting:
             peers = [worker for worker in range(run_state.rank_limit) if run_state.worker_state[worker] != EXITED]

@@ -15,11 +15,13 @@ _BAD_BATCH_SAMPLER_TEXT = "batch_sampler should be torch.utils.data.sampler.Batc
 
 def explain_failure(failure: ProcessFailed, runtime: LocalRuntime) -> ProcessFailed:
     """Returns the script's error ``failure``, with a cause and a fix added if it matches a known mistake."""
-    job, what = runtime.job, failure.what
+    job = runtime.job
+    what = failure.what
     if failure.why or (job.batches_per_step or job.workers) == 1 or job.data == "own":
         return failure
     has_no_group = _NO_PROCESS_GROUP_TEXT in what
-    progress, epoch_tracker = runtime.progress, runtime.epoch_tracker
+    progress = runtime.progress
+    epoch_tracker = runtime.epoch_tracker
     is_unsummed = not epoch_tracker.active_loaders and progress.last_eval_start_batch >= max(
         progress.batch_count_at_last_sum, 0
     )

@@ -70,13 +70,12 @@ class StepBatchClaims:
     def iter_step_claims(self, num_batches: int, prefetches: bool) -> Iterator[BatchClaim]:
         claim: BatchClaim | None = self._runtime.claim_batch(num_batches, prefetches)
         while claim is not None:
-            self._current_batch = batch = _CurrentBatch()
+            batch = _CurrentBatch()
+            self._current_batch = batch
             self.is_batch_gradient_unneeded = claim.is_spare
-            is_first, steps, grad_versions = (
-                self._num_optimizer_step_calls == self._step_calls_before_epoch,
-                self._num_optimizer_step_calls,
-                self._grad_versions(),
-            )
+            is_first = self._num_optimizer_step_calls == self._step_calls_before_epoch
+            steps = self._num_optimizer_step_calls
+            grad_versions = self._grad_versions()
             yield claim
             if not batch.has_stepped:
                 if (
@@ -94,7 +93,9 @@ class StepBatchClaims:
 
     def end_epoch(self) -> None:
         """Called after each training epoch. Reseeds the RNGs, so that all workers draw the same random numbers."""
-        self._exited_mid_step, self.stepped, self._current_batch = self._exited_mid_step or not self.stepped, True, None
+        self._exited_mid_step = self._exited_mid_step or not self.stepped
+        self.stepped = True
+        self._current_batch = None
         self._num_epochs += 1
         seed_stream(~self._runtime.job.seed, 2 * self._num_epochs + 1)
 
@@ -107,10 +108,8 @@ class StepBatchClaims:
 
     def grad_norm(self, param_mask: bytes, norm_type: float) -> float:
         """Returns the gradient norm of the whole step if this is the worker's last batch in it; else of this batch."""
-        batch, pairs = (
-            self._current_batch,
-            list(zip(self._runtime.dist_optimizers[0].parameters, param_mask, strict=True)),
-        )
+        batch = self._current_batch
+        pairs = list(zip(self._runtime.dist_optimizers[0].parameters, param_mask, strict=True))
         if batch is not None and not batch.has_stepped:
             batch.norm_covers_all_params = all(
                 is_included or parameter.grad is None for parameter, is_included in pairs
@@ -131,10 +130,8 @@ class StepBatchClaims:
         if batch is not None and batch.is_gradient_stored and not batch.has_stepped:
             if not batch.norm_covers_all_params:
                 raise determinism_errors.partial_clipping_error()
-            batch.clip_coef, batch.grad_versions = (
-                float(clip_coef) * (1.0 if batch.clip_coef is None else batch.clip_coef),
-                self._grad_versions(),
-            )
+            batch.clip_coef = float(clip_coef) * (1.0 if batch.clip_coef is None else batch.clip_coef)
+            batch.grad_versions = self._grad_versions()
 
     def finish_batch(self, *, skip_gradient: bool) -> bool:
         """Called in ``optimizer.step()``. Returns True if the step has all its gradients, and must be taken now."""
@@ -155,7 +152,8 @@ class StepBatchClaims:
         """Stores the batch's gradient, if not yet stored. Returns True if the step has all its gradients."""
         if not batch.is_gradient_stored:
             batch.next_claim = self._runtime.store_batch_gradient(skip_gradient=skip_gradient)
-            batch.is_gradient_stored, batch.grad_versions = True, self._grad_versions()
+            batch.grad_versions = self._grad_versions()
+            batch.is_gradient_stored = True
         elif batch.grad_versions != self._grad_versions():
             raise determinism_errors.grad_changed_after_norm_error()
         return batch.next_claim is None

@@ -36,12 +36,10 @@ class Worker:
     """A worker from the first ``run.wrap`` to the end of the script. Not thread-safe."""
 
     def __init__(self, runtime: WorkerRuntime) -> None:
-        self.runtime, self.rank, self.job, self.dist_optimizers = (
-            runtime,
-            runtime.rank,
-            runtime.job,
-            runtime.dist_optimizers,
-        )
+        self.runtime = runtime
+        self.rank = runtime.rank
+        self.job = runtime.job
+        self.dist_optimizers = runtime.dist_optimizers
         self._step_claims = StepBatchClaims(runtime) if self.job.batches_per_step else None
         self.script_loops = ScriptLoopTracker(
             runtime.loop_calls,
@@ -63,7 +61,7 @@ class Worker:
         self._user_shuffle_check = ManualShuffleCheck(runtime.report_row_order_hashes) if is_compared else None
         self.before_first_step_callback: Callable[[], None] | None = None  # called once, before any parameter changes
         self.step_after_end_callback: Callable[[], None] = lambda: None
-        self.resume_setup_checker = runtime.script_state.setup_checker = ResumeSetupChecker(
+        self.resume_setup_checker = ResumeSetupChecker(
             self.job,
             self.rank,
             runtime.saved_setup_record,
@@ -72,6 +70,7 @@ class Worker:
             kept_objects=runtime.script_state.kept_objects,
             has_evaluated=self.script_loops.was_last_loop_evaluation,
         )
+        runtime.script_state.setup_checker = self.resume_setup_checker
 
     # --- what the script wraps ---
 
@@ -137,7 +136,8 @@ class Worker:
 
     def register_models(self, models: Sequence[nn.Module]) -> None:
         """Registers the wrapped models. Their ``training`` flag distinguishes a training epoch from an evaluation."""
-        self.script_loops.models = self.runtime.script_state.models = list(models)
+        self.script_loops.models = list(models)
+        self.runtime.script_state.models = self.script_loops.models
         if self.job.balance and have_batch_norm(models):
             self.runtime.report_batch_norm()
 

@@ -12,7 +12,8 @@ from paceline.core.process.table_scalings import SavedScaling
 from paceline.errors import ConfigError
 from paceline.extensions.columns.key_join import KeyIndex, KeyLookupResult, Keys
 
-MATCH_OPEN, MATCH_PSI = "open", "psi"
+MATCH_OPEN = "open"
+MATCH_PSI = "psi"
 
 
 class Columns(nn.Module):
@@ -86,7 +87,9 @@ class _Table:
     """The table's data. All copies of the module share the data, and no ``state_dict`` contains it."""
 
     def __init__(self, keys: Keys, index: KeyIndex, features: Tensor) -> None:
-        self.keys, self.index, self.features = keys, index, features
+        self.keys = keys
+        self.index = index
+        self.features = features
 
     def __deepcopy__(self, memo: dict[int, Any]) -> _Table:
         return self

@@ -75,7 +75,8 @@ class Keys:
             raise _damaged_keys_error("their columns have no known type")
         if len(tensors) != sum(3 if kind == "text" else 2 for kind in column_kinds):
             raise _damaged_keys_error(f"{len(tensors)} tensors do not fit {len(column_kinds)} columns")
-        remaining, columns = iter(tensors), []
+        remaining = iter(tensors)
+        columns = []
         for kind in column_kinds:
             codes = _to_validated_array(next(remaining), np.int64)
             if kind == "text":
@@ -117,7 +118,8 @@ class KeyIndex:
     """
 
     def __init__(self, keys: Keys, name: str = "the other table") -> None:
-        self.keys, self.name = keys, name
+        self.keys = keys
+        self.name = name
         self._rows = np.flatnonzero(np.all([column.places >= 0 for column in keys.columns], axis=0))
         key_ids = _factorize_rows([column.places[self._rows] for column in keys.columns])
         counts = np.bincount(key_ids, minlength=1)
@@ -141,14 +143,16 @@ class KeyIndex:
                 f"the key has {len(query.columns)} columns here and {len(self.keys.columns)} in {self.name}",
                 fix="use the same key columns in the same order for both tables",
             )
-        columns, notices = list[NDArray[np.int64]](), list[str]()
+        columns = list[NDArray[np.int64]]()
+        notices = list[str]()
         for column_index, (query_column, table_column) in enumerate(zip(query.columns, self.keys.columns, strict=True)):
             match = match_column_values(query_column, table_column, f"Column {column_index + 1} of the key", self.name)
             notices += [match.notice] if match.notice else []
             # Each asked value's index in this table's column, or -1.
             codes = np.append(match.matched_indices, -1)[query_column.places]
             columns.append(np.concatenate([table_column.places[self._rows], codes]))
-        key_ids, num_rows = _factorize_rows(columns), len(self._rows)
+        key_ids = _factorize_rows(columns)
+        num_rows = len(self._rows)
         row_by_key_id = np.full(len(key_ids), -1)
         row_by_key_id[key_ids[:num_rows]] = self._rows
         rows = row_by_key_id[key_ids[num_rows:]]
@@ -186,7 +190,8 @@ def _to_validated_array(tensor: torch.Tensor, dtype: type[np.generic]) -> NDArra
 def _decode_texts(offsets: NDArray[np.int64], data: NDArray[np.uint8]) -> list[str]:
     if not len(offsets) or offsets[0] != 0 or offsets[-1] != len(data) or (np.diff(offsets) < 0).any():
         raise _damaged_keys_error("the offsets of a text do not fit its bytes")
-    ends, raw = offsets.tolist(), data.tobytes()
+    ends = offsets.tolist()
+    raw = data.tobytes()
     try:
         return [raw[start:stop].decode() for start, stop in pairwise(ends)]
     except UnicodeDecodeError as error:

@@ -49,7 +49,8 @@ def match_column_values(query: Distinct, target: Distinct, column: str, name: st
         return ColumnValueMatches(matched_indices, "")
     notices = []
     for description, convert in _candidate_conversions(query, target):
-        unmatched, query_values = np.flatnonzero(matched_indices < 0), convert(query)
+        unmatched = np.flatnonzero(matched_indices < 0)
+        query_values = convert(query)
         if convert in (_values_as_numbers, _values_as_timestamps) and all(
             isinstance(query_values[index], str) for index in unmatched.tolist()
         ):
@@ -201,11 +202,14 @@ def _regex_match_to_datetime(match: re.Match[str], first_field: str) -> datetime
     if match["a"] is None:
         name = (match["month"] or match["month2"])[:3].lower()
         month = _MONTHS.index(name) + 1 if name in _MONTHS else 0
-        year, day = int(match["year"] or match["year2"]), int(match["day"] or match["day2"])
+        year = int(match["year"] or match["year2"])
+        day = int(match["day"] or match["day2"])
     elif not _is_year_last(match):
         year, month, day = (int(match[part]) for part in "abc")
     elif first_field or match["a"] == match["b"]:
-        year, month, day = int(match["c"]), int(match["b"]), int(match["a"])
+        year = int(match["c"])
+        month = int(match["b"])
+        day = int(match["a"])
         month, day = (day, month) if first_field == "month" else (month, day)
     else:
         return None

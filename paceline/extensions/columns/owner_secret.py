@@ -22,7 +22,8 @@ _SECRET_BYTES = 32
 
 def load_or_create_secret(directory: Path) -> bytes:
     """Reads the secret from ``directory``. Creates the secret on the first call. Raises ConfigError, HostError."""
-    path, temporary_path = directory / "secret", directory / f"secret.{os.getpid()}.part"
+    path = directory / "secret"
+    temporary_path = directory / f"secret.{os.getpid()}.part"
     try:
         directory.mkdir(parents=True, exist_ok=True)
         if not path.exists():

@@ -57,13 +57,12 @@ class PartyTrainer:
         # Rebuilds the module with a given column normalization.
         rebuild: Callable[[Sequence[SavedScaling]], Columns] | None = None,
     ) -> None:
-        self.name, self._state_directory = name, directory
-        self._seed, self._owner_secret, self.is_private, self.startup_duration_s = (
-            seed,
-            secret,
-            bool(secret),
-            startup_time_s,
-        )
+        self.name = name
+        self._state_directory = directory
+        self._seed = seed
+        self._owner_secret = secret
+        self.is_private = bool(secret)
+        self.startup_duration_s = startup_time_s
         self._rebuild_submodel = rebuild
         self._row_permutation: SecretRowPermutation | None = None
         self._submodel_files = SubmodelFileStore(directory / "parts", secret)
@@ -107,11 +106,9 @@ class PartyTrainer:
                 f"the run expects party {welcome.party_name} at this port, and this is {self.name}",
                 fix=f"use the port and the key file that the run has printed for {self.name}",
             )
-        self._run_name, self._launch_token, self._state_store = (
-            welcome.run_name,
-            welcome.launch_token,
-            PartyStateStore(self._state_directory, welcome.run_name),
-        )
+        self._run_name = welcome.run_name
+        self._launch_token = welcome.launch_token
+        self._state_store = PartyStateStore(self._state_directory, welcome.run_name)
         if self.is_private:
             delete_long_unused_files(self._state_directory)
             self._row_permutation = SecretRowPermutation(len(self._submodel.keys), self._owner_secret, welcome.run_name)
@@ -360,7 +357,8 @@ class PartyTrainer:
         for group_index, group in enumerate(groups):
             pairs = zip(self._parameters.values(), config.param_group_indices, strict=True)
             group["params"] = [parameter for parameter, parameter_group in pairs if parameter_group == group_index]
-        self._optimizer_config, self._optimizer = config, optimizers.clone_optimizer({}, optimizer_class, groups)
+        self._optimizer = optimizers.clone_optimizer({}, optimizer_class, groups)
+        self._optimizer_config = config
         self._enable_fused_kernels(self._optimizer)
 
     def _load_hyperparameters(self, optimizer: optim.Optimizer, hyperparameters: bytes) -> None:
@@ -371,7 +369,8 @@ class PartyTrainer:
     def _enable_fused_kernels(self, optimizer: optim.Optimizer) -> None:
         """Enables the optimizer's fused kernels, which are faster, unless the script has set ``fused``."""
         for group in (group for group in optimizer.param_groups if "fused" in group):
-            dtypes, device = [parameter.dtype for parameter in group["params"]], self._submodel.unknown.device
+            dtypes = [parameter.dtype for parameter in group["params"]]
+            device = self._submodel.unknown.device
             group["fused"] = optimizers.should_use_fused(type(optimizer), group, dtypes, device)
 
     # --- reading, saving and restoring parameters and optimizer state ---

@@ -161,7 +161,8 @@ class LocalSocketChannel:
             self._poll_and_receive(select.POLLIN)
         header, tensors = self._received_messages.popleft()
         if header.command == _GOODBYE_COMMAND:
-            self.closed_by_peer = self._is_eof = True
+            self.closed_by_peer = True
+            self._is_eof = True
             raise ChannelClosedError
         return header, tensors
 

@@ -31,7 +31,9 @@ T = TypeVar("T")
 
 class WorkerPartyClients(Extension):
     def __init__(self, context: ProcessContext, runtime: LocalRuntime, notify_user: Callable[[str], None]) -> None:
-        self._context, self._runtime, self._notify_user = context, runtime, notify_user
+        self._context = context
+        self._runtime = runtime
+        self._notify_user = notify_user
         self._endpoint_by_party = {
             endpoint.name: endpoint for endpoint in decode_party_endpoints(context.role_overrides)
         }
@@ -47,7 +49,8 @@ class WorkerPartyClients(Extension):
         """Returns the proxy module for the sub-model of table ``name``. Blocks until the party has
         connected."""
         if name not in self._proxy_module_by_party:
-            endpoint, context = self._endpoint_by_party[name], self._context
+            endpoint = self._endpoint_by_party[name]
+            context = self._context
             return_timeout_s = context.job.return_timeout
             welcome = party_messages.PartyWelcome(
                 name,
@@ -62,10 +65,8 @@ class WorkerPartyClients(Extension):
                     f"SCRIPT"
                 )
                 self._notify_user(f"waiting for party {name}, which joins by: {command}")
-            address, waiting = (
-                (endpoint.host, endpoint.worker_ports[context.rank]),
-                partial(context.run_state.report_waiting, AWAITS_PARTY),
-            )
+            address = (endpoint.host, endpoint.worker_ports[context.rank])
+            waiting = partial(context.run_state.report_waiting, AWAITS_PARTY)
             connection = PartyConnection(
                 welcome, create_transport(endpoint, context.rank), address, self._notify_user, waiting
             )
@@ -145,12 +146,10 @@ class _PartyOptimizerProxy:
     steps and gradient clipping to the party."""
 
     def __init__(self, columns: RemoteColumns, optimizer: optim.Optimizer, index: int, runtime: LocalRuntime) -> None:
-        self.index, self._proxy_module, self._connection, self._runtime = (
-            index,
-            columns,
-            columns.party_connection,
-            runtime,
-        )
+        self.index = index
+        self._proxy_module = columns
+        self._connection = columns.party_connection
+        self._runtime = runtime
         self.parameters = list(columns.parameters())
         self.dist_optimizers = [self]  # ``clip_grad_norm_`` reads this list to find the gradients to clip
         columns.hyperparameter_tracker = optimizers.HyperparameterWatcher(optimizer)

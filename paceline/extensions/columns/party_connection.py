@@ -36,8 +36,10 @@ class PartyConnection:
         notify_user: Callable[[str], None],
         report_waiting: ReportWaiting,
     ) -> None:
-        self.name, self._welcome_message = welcome.party_name, welcome
-        self.notify_user, self._report_waiting = notify_user, report_waiting
+        self.name = welcome.party_name
+        self._welcome_message = welcome
+        self.notify_user = notify_user
+        self._report_waiting = report_waiting
         # The step counter of the sub-model's optimizer; None before ``run.wrap``.
         self.step_synchronizer: StepSynchronizer | None = None
         self.description: party_messages.PartyDescription | None = None
@@ -51,7 +53,8 @@ class PartyConnection:
         self._last_request_id = 0
         # ID of a prefetch request -> its answer, or None until the answer arrives
         self._prefetched_responses: dict[int, tuple[TensorHeader, list[Tensor]] | None] = {}
-        self._last_checkpoint_step = self._last_restored_step = -1
+        self._last_checkpoint_step = -1
+        self._last_restored_step = -1
         self._condition = threading.Condition()
         self._stop_listening_fn = transport.listen(address, self._start_handshake_thread)
 
@@ -233,7 +236,8 @@ class PartyConnection:
                 return
             if self._channel is not None:
                 self._stale_channels.append(self._channel)
-            has_reconnected, self.description = self.description is not None, description
+            has_reconnected = self.description is not None
+            self.description = description
             for logged_header, tensors, _ in self._messages_to_replay:
                 if logged_header.prerequisite_step >= description.last_step or description.last_step < 0:
                     self._try_send(channel, logged_header, tensors)

@@ -40,7 +40,8 @@ def reserve_party_ports_and_roles(job: Job, stack: ExitStack) -> dict[str, RoleO
         bound_port: int = stack.enter_context(reserve_port(host, requested_port)).getsockname()[1]
         return bound_port
 
-    endpoints, next_port = [], job.port or DEFAULT_PARTY_PORT
+    endpoints = []
+    next_port = job.port or DEFAULT_PARTY_PORT
     for name, key_path in job.parties.items():
         if key_path:
             read_job_key(key_path)
@@ -48,7 +49,8 @@ def reserve_party_ports_and_roles(job: Job, stack: ExitStack) -> dict[str, RoleO
             ports = [port(host, next_port + worker) for worker in range(job.workers)]
             next_port += job.workers
         else:
-            host, ports = _LOOPBACK_ADDRESS, [port(_LOOPBACK_ADDRESS) for _ in range(job.workers)]
+            host = _LOOPBACK_ADDRESS
+            ports = [port(_LOOPBACK_ADDRESS) for _ in range(job.workers)]
         endpoints.append(PartyEndpoint(name, host, ports, launch_token, key_path))
     return {
         "party": RoleOverride(

@@ -35,10 +35,12 @@ class PartyProcess:
         notify_user: Callable[[str], None],
         connect_timeout_s: float,
     ) -> None:
-        self._trainer, self._transport = trainer, transport
+        self._trainer = trainer
+        self._transport = transport
         self._worker_addresses = {0: address}
         self._welcome_message: party_messages.PartyWelcome | None = None
-        self._notify_user, self._connect_timeout_s = notify_user, connect_timeout_s
+        self._notify_user = notify_user
+        self._connect_timeout_s = connect_timeout_s
         self._channel_by_worker: dict[int, PartyChannel] = {}
         # worker -> received messages, not yet handled
         self._pending_messages_by_worker: dict[int, deque[tuple[TensorHeader, list[Tensor]]]] = {}
@@ -116,7 +118,8 @@ class PartyProcess:
             channel.close()
             self._connect_async(worker)
             return
-        self._channel_by_worker[worker], self._pending_messages_by_worker[worker] = channel, deque()
+        self._channel_by_worker[worker] = channel
+        self._pending_messages_by_worker[worker] = deque()
         if self._welcome_message is None:
             self._welcome_message = msgspec.msgpack.decode(header.argument, type=party_messages.PartyWelcome)
             self._trainer.join_run(self._welcome_message)
@@ -181,7 +184,9 @@ class PartyProcess:
             return True  # the message is malformed; handling it sends the error to the worker
 
     def _handle_message(self, worker: int, header: TensorHeader, tensors: list[Tensor]) -> None:
-        payload, result_tensors, failure = None, list[Tensor](), ""
+        payload = None
+        result_tensors = list[Tensor]()
+        failure = ""
         try:
             payload, result_tensors = self._trainer.handle_message(worker, header, tensors)
         except PacelineError as error:

@@ -61,7 +61,8 @@ def _overwrite_state_file(path: Path, step: int, state: Any) -> None:
     """Overwrites a file without waiting for the disk: if this process is killed, the kernel still writes the data."""
     tensors: TensorsByKey = {}
     document = pack(state, tensors, "")
-    entries, size = [], 0
+    entries = []
+    size = 0
     for name, tensor in tensors.items():
         entries.append((name, dtype_name(tensor.dtype, name), tuple(tensor.shape), size))
         size += _align_up(tensor.nbytes)
@@ -94,9 +95,11 @@ def _read_state_file(path: Path) -> tuple[int, Any] | None:
     document, entries = msgspec.msgpack.decode(
         data[_FILE_HEADER.size : _FILE_HEADER.size + size], type=_StateFileMetadata
     )
-    start, tensors = _align_up(_FILE_HEADER.size + size), TensorsByKey()
+    start = _align_up(_FILE_HEADER.size + size)
+    tensors = TensorsByKey()
     for name, dtype, shape, offset in entries:
-        torch_dtype, numel = DTYPES_BY_NAME[dtype], math.prod(shape)
+        torch_dtype = DTYPES_BY_NAME[dtype]
+        numel = math.prod(shape)
         values = (
             torch.frombuffer(data, dtype=torch_dtype, offset=start + offset, count=numel) if numel else torch.empty(0)
         )

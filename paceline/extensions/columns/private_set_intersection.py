@@ -47,10 +47,8 @@ class PsiClient:
         """Returns the positions of the keys that both owners have. Raises ConfigError if the reply is damaged."""
         try:
             setup, response = msgspec.msgpack.decode(reply, type=tuple[bytes, bytes])
-            server_setup, server_response = (
-                _parse_protobuf(self._psi_library.ServerSetup, setup),
-                _parse_protobuf(self._psi_library.Response, response),
-            )
+            server_setup = _parse_protobuf(self._psi_library.ServerSetup, setup)
+            server_response = _parse_protobuf(self._psi_library.Response, response)
             if len(server_response.encrypted_elements) != self._num_keys:
                 raise ValueError(f"it answers {len(server_response.encrypted_elements):,} keys of {self._num_keys:,}")
             return sorted(self._client.GetIntersection(server_setup, server_response)) if self._num_keys else []

@@ -123,7 +123,8 @@ class RemoteColumns(_RemoteSubmoduleProxy):
         return self._connection_holder.connection
 
     def rows(self, *keys: Any) -> Tensor:
-        query, connection = Keys.from_columns(list(keys)), self.party_connection
+        query = Keys.from_columns(list(keys))
+        connection = self.party_connection
         if self._key_match_mode == MATCH_PSI:
             row_indices = find_rows_privately(query, connection.request)
             if missing := int((row_indices < 0).sum()):
@@ -195,7 +196,8 @@ class RemoteColumns(_RemoteSubmoduleProxy):
             or self._prefetched_forward is not None
         ):
             return
-        rows, (payload, needs_grad) = batch[self._input_index_in_batch], self._last_forward_flags
+        rows = batch[self._input_index_in_batch]
+        payload, needs_grad = self._last_forward_flags
         if isinstance(rows, Tensor) and not rows.is_floating_point():
             request_id = self._send_forward_request(rows, payload, needs_grad=needs_grad)
             self.party_connection.mark_response_to_keep(request_id)
@@ -315,7 +317,8 @@ class _RemoteForwardFunction(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, anchor: Tensor, columns: RemoteColumns, rows: Tensor) -> Tensor:
         request_id, activations = columns._remote_forward(rows, needs_grad=True)
-        ctx.columns, ctx.number = columns, request_id
+        ctx.columns = columns
+        ctx.number = request_id
         weakref.finalize(ctx, columns._forward_ids_to_free.append, request_id)  # called when autograd frees the graph
         return activations.to(rows.device)
 

@@ -101,8 +101,10 @@ class PartyRuntime:
         from paceline.extensions.columns.columns_module import print_message
         from paceline.extensions.columns.party_channels import create_transport
 
-        endpoint, job = decode_party_endpoints(context.role_overrides)[context.rank], context.job
-        address, directory = (endpoint.host, endpoint.worker_ports[0]), context.directory / PARTIES_DIRECTORY
+        endpoint = decode_party_endpoints(context.role_overrides)[context.rank]
+        job = context.job
+        address = (endpoint.host, endpoint.worker_ports[0])
+        directory = context.directory / PARTIES_DIRECTORY
         transport = create_transport(endpoint, context.rank)
         return PartyRuntime(
             endpoint.name,

@@ -36,7 +36,8 @@ class SubmodelFileStore:
     ``secret``, so the ID reveals nothing about the parameters."""
 
     def __init__(self, directory: Path, secret: bytes) -> None:
-        self.directory, self._owner_secret = directory, secret
+        self.directory = directory
+        self._owner_secret = secret
 
     def save(self, run_name: str, tensors: Mapping[str, Tensor], scalings: Sequence[SavedScaling] = ()) -> bytes:
         """Saves the parameters in a file, unless an equal file exists. Returns the file's ID. Raises HostError.

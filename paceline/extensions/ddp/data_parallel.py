@@ -22,7 +22,9 @@ from paceline.extensions.ddp.refusals import refuse, refusing_function
 from paceline.extensions.ddp.replay_log import ReplayLog, tensor_from_bytes, tensor_to_bytes
 
 BUFFER_SYNC_ATTRIBUTE = "_buffer_sync_state"
-_NUM_FIRST_COMPARISONS, _COMPARISON_INTERVAL = 4, 64  # in forward passes
+# in forward passes
+_NUM_FIRST_COMPARISONS = 4
+_COMPARISON_INTERVAL = 64
 _UNSUPPORTED_ARGUMENTS = ("delay_all_reduce_named_params", "mixed_precision", "device_mesh")
 
 
@@ -52,7 +54,8 @@ class BufferBroadcaster:
         return [tensor for tensor in tensors if tensor is not None]
 
     def broadcast(self, rank: int, log: ReplayLog) -> None:
-        self.state.num_syncs = count = self.state.num_syncs + 1
+        count = self.state.num_syncs + 1
+        self.state.num_syncs = count
         if not all(self.state.differs) and (count <= _NUM_FIRST_COMPARISONS or count % _COMPARISON_INTERVAL == 0):
             self._compare_between_ranks(log)
         if buffers := self.differing_buffers():
@@ -81,17 +84,22 @@ def patch_distributed_data_parallel(trainer: ModelTrainer) -> None:
         if getattr(module, "_ddp_params_and_buffers_to_ignore", None) or options.get("init_sync") is False:
             refuse("parameters that DistributedDataParallel does not synchronize")
         nn.Module.__init__(self)
-        self.module, self.process_group = module, torch.distributed.distributed_c10d._get_default_group()
+        self.process_group = torch.distributed.distributed_c10d._get_default_group()
+        self.module = module
         self.device = next(module.parameters()).device
-        self.device_type, self.dim = self.device.type, options.get("dim", 0)
+        self.device_type = self.device.type
+        self.dim = options.get("dim", 0)
         self.device_ids = [self.device.index] if device_ids and self.device_type != "cpu" else None
         self.output_device = self.device_ids and self.device_ids[0]
-        self.require_backward_grad_sync = self.require_forward_param_sync = True
-        self.find_unused_parameters = self.static_graph = False
+        self.require_backward_grad_sync = True
+        self.require_forward_param_sync = True
+        self.find_unused_parameters = False
+        self.static_graph = False
         sync_buffers = options.get("broadcast_buffers") is not False
         self.forward_sync_buffers = options.get("forward_sync_buffers", None)
         if self.forward_sync_buffers is None:
-            vars(self)["broadcast_buffers"] = self.forward_sync_buffers = sync_buffers
+            vars(self)["broadcast_buffers"] = sync_buffers
+            self.forward_sync_buffers = sync_buffers
         self.reducer = SimpleNamespace(_rebuild_buckets=_do_nothing, prepare_for_backward=_do_nothing)  # for Lightning
         _add_buffer_broadcaster(self)
         trainer.register_model(module, sync_buffers=sync_buffers)
@@ -119,10 +127,16 @@ def patch_distributed_data_parallel(trainer: ModelTrainer) -> None:
         return output
 
     patched: Any = DistributedDataParallel
-    patched.__init__, patched.forward, patched.__getstate__, patched.__setstate__ = init, forward, _getstate, _setstate
-    patched._get_ddp_logging_data, patched._set_static_graph = lambda _: {}, _do_nothing
-    patched.register_comm_hook = patched._register_builtin_comm_hook = refusing_function("DDP's register_comm_hook")
-    patched.join = patched.join_hook = refusing_function("DDP's join for uneven inputs")
+    patched.__init__ = init
+    patched.forward = forward
+    patched.__getstate__ = _getstate
+    patched.__setstate__ = _setstate
+    patched._get_ddp_logging_data = lambda _: {}
+    patched._set_static_graph = _do_nothing
+    patched.register_comm_hook = refusing_function("DDP's register_comm_hook")
+    patched._register_builtin_comm_hook = patched.register_comm_hook
+    patched.join = refusing_function("DDP's join for uneven inputs")
+    patched.join_hook = patched.join
 
 
 def outside_compilation(function: Callable[..., Any], *args: Any) -> Any:

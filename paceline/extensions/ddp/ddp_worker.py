@@ -45,10 +45,13 @@ WrapOptimizerFn = Callable[[optim.Optimizer, Worker, Sequence[nn.Module]], objec
 class DdpWorker(Worker):
     def __init__(self, runtime: WorkerRuntime, files: ScriptFileTracker, wrap_optimizer: WrapOptimizerFn) -> None:
         super().__init__(runtime)
-        self._files, self._wrap_optimizer, self._lockstep = files, wrap_optimizer, runtime.lockstep_calls
+        self._files = files
+        self._wrap_optimizer = wrap_optimizer
+        self._lockstep = runtime.lockstep_calls
         self._grad_after_step_check = GradAfterStepCheck(runtime.show_notice, enabled=False)  # see gradient_reads.py
         runtime.script_state.is_restored_by_replay = True
-        self.log, self.models = ReplayLog(runtime), list[nn.Module]()
+        self.log = ReplayLog(runtime)
+        self.models = list[nn.Module]()
         self.is_exact = self.job.pace.averages_gradients
         self.has_true_outputs = self.is_exact  # True while a replay would get all outputs from the history
         self.shared_param_ids = set[int]()  # of the parameters that DistributedDataParallel would average
@@ -57,16 +60,23 @@ class DdpWorker(Worker):
         self._snapshotter = ScriptSnapshotter(
             self.models, self.dist_optimizers, self._loaders, self.job.save_variables << 20
         )
-        self._budget, self._restore_report = SnapshotTimeBudget(), RestoreReport()
+        self._budget = SnapshotTimeBudget()
+        self._restore_report = RestoreReport()
         self._registration_by_index: dict[int, int] = {}
         self._sync_step_by_index: dict[int, int] = {}
         self._first_local_step_by_index: dict[int, int] = {}  # the first step of each optimizer's latest period
-        self._num_registrations, self._must_snapshot = 0, True
-        self._snapshot_cost_s, self._last_step_s, self._restored_step = 0.0, time.monotonic(), 0
+        self._num_registrations = 0
+        self._must_snapshot = True
+        self._snapshot_cost_s = 0.0
+        self._last_step_s = time.monotonic()
+        self._restored_step = 0
         self._first_step: tuple[int, float] | None = None  # number and time of this process's first step
-        self._samples, self._syncs_gradients = 0, True
+        self._samples = 0
+        self._syncs_gradients = True
         self._loss: Tensor | None = None
-        self._has_replayed_gradients = self._has_replayed_evaluation = self._has_warned_of_slow_replay = False
+        self._has_replayed_gradients = False
+        self._has_replayed_evaluation = False
+        self._has_warned_of_slow_replay = False
         lookups = self.log.find_remembered(_LOOKUPS_CALL) if self.log.has_steps_to_replay else None
         first_lookups = None if lookups is None else msgspec.msgpack.decode(lookups, type=FileLookups)
         self._file_hider = NewFileHider(first_lookups, self.log.training_start_s)
@@ -75,7 +85,8 @@ class DdpWorker(Worker):
         self._line_remover: RepeatedLineRemover | None = None
         if self.log.is_replaying:
             protection = files.start_write_protection(None)
-            protection.is_active = protection.is_replaying = lambda: self.log.has_steps_to_replay
+            protection.is_active = lambda: self.log.has_steps_to_replay
+            protection.is_replaying = protection.is_active
         self._end_replay_if_complete(has_stepped=False)
 
     # --- models and optimizers ---
@@ -139,7 +150,8 @@ class DdpWorker(Worker):
             dist_optimizer = super().register_optimizer(optimizer, names, sparse_param_ids, replaces=replaces)
         index = len(self.dist_optimizers) - 1 if replaces is None else replaces
         self._registration_by_index[index] = self.log.register_optimizer(index)
-        self._num_registrations, self._must_snapshot = self._num_registrations + 1, True
+        self._num_registrations += 1
+        self._must_snapshot = True
         self._end_replay_if_complete(has_stepped=False)
         return dist_optimizer
 
@@ -225,7 +237,8 @@ class DdpWorker(Worker):
             reason = "it shares a backward pass with the step before, and was computed again with newer weights"
             self._restore_report.add_unrestored([f"the gradient of step {self.log.num_steps + 1}"], reason)
         self._files.logs.flush()
-        number, inner = self.log.num_steps + 1, self.dist_optimizers[index].inner_optimizer
+        number = self.log.num_steps + 1
+        inner = self.dist_optimizers[index].inner_optimizer
         self._first_step = self._first_step or (number, time.monotonic())
         if inner is None or not inner.steps_since_sync:
             self._sync_step_by_index[index] = self._sync_step_by_index.get(index, 0) + 1
@@ -245,7 +258,8 @@ class DdpWorker(Worker):
             if each.inner_optimizer is not None and each.inner_optimizer.steps_since_sync
         )
         self._warn_if_replay_is_slow(self.log.compact(min(unsynced, default=number) - 1))
-        self._snapshot_cost_s, self._must_snapshot = time.thread_time() - start_s, False
+        self._snapshot_cost_s = time.thread_time() - start_s
+        self._must_snapshot = False
         self._budget.record_snapshot_cost(self._snapshot_cost_s, number)
 
     def _is_snapshot_due(self, number: int) -> bool:
@@ -290,7 +304,8 @@ class DdpWorker(Worker):
         if (snapshot := steps[-1].snapshot) is not None:
             self._snapshotter.pass_snapshot()
             if snapshot.state:
-                self._restore_report, self._restored_step = RestoreReport(), self.log.num_steps
+                self._restore_report = RestoreReport()
+                self._restored_step = self.log.num_steps
                 self._has_replayed_evaluation = False
                 self._snapshotter.restore(snapshot.state, self._restore_report, skips=len(steps) > 1)
         if not self.log.has_steps_to_replay and (count := self.log.num_steps - self._restored_step):
@@ -323,7 +338,8 @@ class DdpWorker(Worker):
             self._sync_step_by_index[index] = self._lockstep.count_pushed_steps(index)
         if self._files.write_protection is not None:
             self._files.write_protection.update_and_check_active()
-        self._line_remover, self._must_snapshot = RepeatedLineRemover(self._files, self.log.last_step_s), True
+        self._line_remover = RepeatedLineRemover(self._files, self.log.last_step_s)
+        self._must_snapshot = True
 
     def _clean_up_after_restart(self) -> None:
         """Called with each snapshot, which includes the first step after a replay, and at the script's end."""

@@ -49,7 +49,8 @@ class StepRecord(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=1):
 
 
 HistoryRecord: TypeAlias = CallRecord | StepRecord
-_encoder, _decoder = msgspec.msgpack.Encoder(), msgspec.msgpack.Decoder(HistoryRecord)
+_encoder = msgspec.msgpack.Encoder()
+_decoder = msgspec.msgpack.Decoder(HistoryRecord)
 
 
 def encode_records(records: Iterable[HistoryRecord]) -> bytes:
@@ -58,7 +59,9 @@ def encode_records(records: Iterable[HistoryRecord]) -> bytes:
 
 def decode_records(data: bytes) -> list[HistoryRecord]:
     """Raises ValueError."""
-    records, view, start = list[HistoryRecord](), memoryview(data), 0
+    records = list[HistoryRecord]()
+    view = memoryview(data)
+    start = 0
     try:
         while start < len(data):
             stop = start + _SIZE_STRUCT.size + _SIZE_STRUCT.unpack_from(data, start)[0]
@@ -82,7 +85,8 @@ def compact(records: Sequence[HistoryRecord], num_counted_steps: int) -> list[Hi
     latest = max(snapshots)
     start = next((number for number, each in snapshots.items() if each.can_skip_to(snapshots[latest])), latest)
     start = start if start < latest - 1 else latest  # only a gap makes a replay skip
-    kept, previous = list[HistoryRecord](), 0
+    kept = list[HistoryRecord]()
+    previous = 0
     for record in records:
         if isinstance(record, CallRecord):
             if not start <= record.num_steps_before < latest:

@@ -72,7 +72,8 @@ def is_library_machinery(value: ValueNode) -> bool:
 
 def adapt_libraries(hooks: LibraryHooks) -> None:
     capture_library_state(_STATEFUL_MODULES, excluded=_PROGRESS_BAR_MODULES)
-    torch.multiprocessing.spawn = torch.multiprocessing.start_processes = _refuse_spawn  # type: ignore[attr-defined]
+    torch.multiprocessing.spawn = _refuse_spawn  # type: ignore[attr-defined]
+    torch.multiprocessing.start_processes = _refuse_spawn  # type: ignore[attr-defined]
     adapters: dict[str, Callable[[Any], None]] = {
         "torch.distributed.fsdp": _refuse_fsdp,
         "torch.distributed.optim": _refuse_zero,
@@ -90,7 +91,8 @@ def adapt_libraries(hooks: LibraryHooks) -> None:
 
 class _AfterImportFinder(MetaPathFinder):
     def __init__(self, callbacks: dict[str, Callable[[Any], None]]) -> None:
-        self._callbacks, self._is_searching = callbacks, False
+        self._callbacks = callbacks
+        self._is_searching = False
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         if name not in self._callbacks or self._is_searching:
@@ -239,7 +241,8 @@ def _adapt_lightning(hooks: LibraryHooks, package: Any) -> None:
         exists = original_exists(self, filepath, trainer)
         return bool(exists and not trainer.strategy.broadcast(hooks.is_from_uncounted_steps(filepath)))
 
-    package.LightningModule.log, checkpointer.file_exists = log, file_exists
+    package.LightningModule.log = log
+    checkpointer.file_exists = file_exists
 
 
 def _adapt_fabric(hooks: LibraryHooks, package: Any) -> None:
@@ -250,8 +253,10 @@ def _adapt_fabric(hooks: LibraryHooks, package: Any) -> None:
 
 def _choose_ddp(strategy_class: type, _: Any, options: dict[str, Any]) -> None:
     """Sets the strategy and the devices of a ``Trainer`` or ``Fabric`` to what the run has."""
-    strategy, devices = options.get("strategy", "auto"), options.get("devices", "auto")
-    size, local_size = int(os.environ["WORLD_SIZE"]), int(os.environ["LOCAL_WORLD_SIZE"])
+    strategy = options.get("strategy", "auto")
+    devices = options.get("devices", "auto")
+    size = int(os.environ["WORLD_SIZE"])
+    local_size = int(os.environ["LOCAL_WORLD_SIZE"])
     if (strategy, devices) == ("auto", 1) and torch.distributed.is_initialized():
         return  # after training, Lightning advises one device for a test
     if isinstance(strategy, str) and strategy.startswith(("auto", "ddp")):

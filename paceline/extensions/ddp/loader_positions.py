@@ -42,7 +42,8 @@ class TrackedIndices:
     """Stands in for a loader's sampler of indices, and fills in ``position``. With a ``target``, begins there."""
 
     def __init__(self, loader: DataLoader[Any]) -> None:
-        self._sampler, self._owners = loader._index_sampler, _sampler_chain(loader)
+        self._sampler = loader._index_sampler
+        self._owners = _sampler_chain(loader)
         self._loader_generator = loader.generator
         self.position = LoaderPosition()
         self.target: LoaderPosition | None = None
@@ -91,7 +92,8 @@ def _integer_attributes(owner: Any) -> dict[str, int]:
 
 def _sampler_chain(loader: DataLoader[Any]) -> list[Any]:
     """Returns the loader's samplers with those that they wrap, and its data set if that has epochs."""
-    chain, pending = list[Any](), [loader._index_sampler, *[loader.dataset] * hasattr(loader.dataset, "set_epoch")]
+    chain = list[Any]()
+    pending = [loader._index_sampler, *[loader.dataset] * hasattr(loader.dataset, "set_epoch")]
     while pending:
         owner = pending.pop()
         if hasattr(owner, "__dict__") and not any(owner is seen for seen in chain):
@@ -104,16 +106,21 @@ class TrackedBatches:
     """What ``iter(loader)`` returns: torch's iterator, with its position."""
 
     def __init__(self, loader: DataLoader[Any], tracker: LoaderTracker) -> None:
-        self.loader, self._tracker = loader, tracker
+        self.loader = loader
+        self._tracker = tracker
         self._steps_at_start = tracker.get_num_steps()
         self._open(None, 0)
 
     def _open(self, target: LoaderPosition | None, num_skipped: int) -> None:
-        loader, name = self.loader, "batch_sampler" if self.loader._auto_collation else "sampler"
+        loader = self.loader
+        name = "batch_sampler" if self.loader._auto_collation else "sampler"
         indices = getattr(loader._iterator, "_index_sampler", None)  # persistent workers keep their iterator
         indices = indices if isinstance(indices, TrackedIndices) else TrackedIndices(loader)
-        indices.target, indices.num_skipped, self._indices = target, num_skipped, indices
-        indices.position = self.position = LoaderPosition(num_batches=num_skipped)
+        indices.target = target
+        indices.num_skipped = num_skipped
+        self._indices = indices
+        indices.position = LoaderPosition(num_batches=num_skipped)
+        self.position = indices.position
         original, vars(loader)[name] = vars(loader)[name], indices
         try:
             self._batches = self._tracker.original_iter(loader)
@@ -137,7 +144,8 @@ class TrackedBatches:
         return not count or self.checked_position().order_checksum == target.order_checksum
 
     def _fetch(self) -> Any:
-        batch, position = next(self._batches, _END), self.position
+        batch = next(self._batches, _END)
+        position = self.position
         position.is_exhausted = batch is _END
         position.num_batches += batch is not _END
         if position.num_batches == 1 and batch is not _END and isinstance(self.loader.dataset, IterableDataset):
@@ -167,14 +175,17 @@ class LoaderTracker:
     """Patches ``DataLoader.__iter__``. A loader's ID is the number of steps before its first batch, and a count."""
 
     def __init__(self, get_num_steps: Callable[[], int], after_training_epoch: Callable[[], None]) -> None:
-        self.get_num_steps, self.after_training_epoch = get_num_steps, after_training_epoch
+        self.get_num_steps = get_num_steps
+        self.after_training_epoch = after_training_epoch
         self.original_iter = DataLoader.__iter__
         self._id_by_loader = weakref.WeakKeyDictionary[DataLoader[Any], tuple[int, int]]()
-        self._all_loaders, self._latest_id = weakref.WeakSet[DataLoader[Any]](), (0, 0)
+        self._all_loaders = weakref.WeakSet[DataLoader[Any]]()
+        self._latest_id = (0, 0)
         self._batches_by_id = weakref.WeakValueDictionary[tuple[int, int], TrackedBatches]()
         self._epoch_batches: Callable[[], TrackedBatches | None] = lambda: None
         self._latest_batches: Callable[[], TrackedBatches | None] = lambda: None
-        self.epoch, self.is_read_by_thread = 0, False
+        self.epoch = 0
+        self.is_read_by_thread = False
 
         @wraps(DataLoader.__iter__)
         def iterate(loader: DataLoader[Any]) -> TrackedBatches:
@@ -188,7 +199,8 @@ class LoaderTracker:
             original_init(loader, *args, **kwargs)
             self._all_loaders.add(loader)
 
-        DataLoader.__iter__, DataLoader.__init__ = iterate, init  # type: ignore[method-assign, assignment]
+        DataLoader.__iter__ = iterate  # type: ignore[method-assign, assignment]
+        DataLoader.__init__ = init  # type: ignore[method-assign, assignment]
 
     def evaluation_loaders(self) -> list[DataLoader[Any]]:
         """Returns the loaders that have given no batch while gradients were enabled."""
@@ -208,7 +220,8 @@ class LoaderTracker:
     def count_epoch_at_step(self) -> None:
         """Counts an epoch if the step's batch is from another iteration than that of the step before."""
         if (latest := self._latest_batches()) is not None and latest is not self._epoch_batches():
-            self._epoch_batches, self.epoch = self._latest_batches, self.epoch + 1
+            self._epoch_batches = self._latest_batches
+            self.epoch += 1
 
     def open_iterations(self) -> dict[tuple[int, int], TrackedBatches]:
         """Returns the latest iteration over each loader that the script still holds, by the loader's ID."""

@@ -34,7 +34,10 @@ class RecordedProcessGroup(dist.ProcessGroup):
 
     def __init__(self, rank: int, size: int, log: ReplayLog, before_barrier: Callable[[], None]) -> None:
         super().__init__(rank, size)  # type: ignore[call-arg]
-        self._rank, self._size, self._log, self._before_barrier = rank, size, log, before_barrier
+        self._rank = rank
+        self._size = size
+        self._log = log
+        self._before_barrier = before_barrier
 
     def getBackendName(self) -> str:
         return BACKEND
@@ -125,9 +128,12 @@ class RecordedProcessGroup(dist.ProcessGroup):
         return _finished_work(None)
 
     # Their names before torch 2.13.
-    _allgather_base, _reduce_scatter_base, alltoall_base = all_gather_single, reduce_scatter_single, all_to_all_single  # type: ignore[assignment]
+    _allgather_base = all_gather_single  # type: ignore[assignment]
+    _reduce_scatter_base = reduce_scatter_single  # type: ignore[assignment]
+    alltoall_base = all_to_all_single  # type: ignore[assignment]
     send = refusing_function("torch.distributed.send")
-    recv = recv_anysource = refusing_function("torch.distributed.recv")
+    recv = refusing_function("torch.distributed.recv")
+    recv_anysource = recv
 
 
 def _fill(tensors: Sequence[Tensor], parts: Sequence[bytes]) -> None:
@@ -147,7 +153,8 @@ def install_process_group(make_group: Callable[[], RecordedProcessGroup], log: R
     c10d: Any = dist.distributed_c10d
     group = make_group()
     dist.Backend.register_backend(BACKEND, lambda *_: make_group(), devices=["cpu", "cuda"])
-    original_init, original_broadcast = c10d.init_process_group, c10d.broadcast_object_list
+    original_init = c10d.init_process_group
+    original_broadcast = c10d.broadcast_object_list
 
     @wraps(original_init)
     def init_process_group(
@@ -175,7 +182,8 @@ def install_process_group(make_group: Callable[[], RecordedProcessGroup], log: R
     def broadcast_object_list(object_list: list[Any], src: int | None = None, *args: Any, **kwargs: Any) -> None:
         # A replayed sender receives too: the others have the object of the first time, such as a directory's name.
         if log.has_next_collective and group.size() > 1:
-            src, kwargs["group_src"] = (group.rank() + 1) % group.size(), None
+            src = (group.rank() + 1) % group.size()
+            kwargs["group_src"] = None
         original_broadcast(object_list, src, *args, **{key: kwargs[key] for key in kwargs if kwargs[key] is not None})
 
     def monitored_barrier(*_: Any, **__: Any) -> None:
@@ -185,7 +193,8 @@ def install_process_group(make_group: Callable[[], RecordedProcessGroup], log: R
         for function in (init_process_group, new_group, broadcast_object_list, monitored_barrier):
             setattr(module, function.__name__, function)
     if insecure:
-        c10d._object_to_tensor = c10d._tensor_to_object = _refuse_objects
+        c10d._object_to_tensor = _refuse_objects
+        c10d._tensor_to_object = _refuse_objects
 
 
 def _refuse_objects(*_: Any) -> None:

@@ -23,7 +23,8 @@ class ReplayLog:
     """``is_replaying``: True until the script has passed the last step that counts."""
 
     def __init__(self, runtime: WorkerRuntime) -> None:
-        self._calls, self._rank = runtime.lockstep_calls, runtime.rank
+        self._calls = runtime.lockstep_calls
+        self._rank = runtime.rank
         self.is_replaying = bool(runtime.variable_calls.restart_reason)
         self.num_steps = 0
         self._num_calls = [0, 0]  # see ``ScriptSnapshot.num_calls``
@@ -150,7 +151,8 @@ class ReplayLog:
     # --- steps ---
 
     def record_step(self, index: int, registration: int, sync_step: int, snapshot: ScriptSnapshot | None) -> None:
-        tensors, self._step_tensors = [tensor_to_bytes(tensor) for tensor in self._step_tensors], []
+        tensors = [tensor_to_bytes(tensor) for tensor in self._step_tensors]
+        self._step_tensors = []
         self.num_steps += 1
         self._append(StepRecord(self.num_steps, index, registration, sync_step, time.time(), tensors, snapshot))
 
@@ -175,7 +177,8 @@ class ReplayLog:
             steps.append(self._steps_to_replay.popleft())
         if (snapshot := steps[-1].snapshot) is not None:
             self._num_calls = list(snapshot.num_calls)
-        self.num_steps, self.last_step_s = steps[-1].number, steps[-1].time_s
+        self.num_steps = steps[-1].number
+        self.last_step_s = steps[-1].time_s
         self._load_next_tensors()
         return steps
 
@@ -191,12 +194,14 @@ class ReplayLog:
     def flush(self) -> None:
         """Call this before anything that lets other ranks continue: a collective, a gradient norm or a step."""
         if self._unsaved:
-            data, self._unsaved = history.encode_records(self._unsaved), []
+            data = history.encode_records(self._unsaved)
+            self._unsaved = []
             self._calls.append_history(data)
             self._size_bytes += len(data)
 
     def _save_all(self) -> None:
-        data, self._unsaved = history.encode_records(self._records), []
+        data = history.encode_records(self._records)
+        self._unsaved = []
         self._calls.replace_history(data)
         self._size_bytes = len(data)
 

@@ -19,7 +19,8 @@ from paceline.core.variables.log_files import is_called_by_script, regular_file_
 from paceline.core.variables.script_files import ScriptFileTracker
 
 _CLOCK_SLACK_S = 0.02  # file times come from a clock that advances in ticks
-_MAX_REPEATED_BYTES, _MAX_PATHS = 1 << 20, 5000
+_MAX_REPEATED_BYTES = 1 << 20
+_MAX_PATHS = 5000
 
 
 class FileLookups(msgspec.Struct, array_like=True):
@@ -43,9 +44,13 @@ class NewFileHider:
     """
 
     def __init__(self, first_lookups: FileLookups | None, start_s: float) -> None:
-        self._first_lookups, self.lookups = first_lookups, FileLookups()
-        self._start_s, self._is_active = start_s, True
-        self._stat, self._listdir, self._scandir = os.stat, os.listdir, os.scandir
+        self._first_lookups = first_lookups
+        self.lookups = FileLookups()
+        self._start_s = start_s
+        self._is_active = True
+        self._stat = os.stat
+        self._listdir = os.listdir
+        self._scandir = os.scandir
         for function in (self._hiding_stat, self._hiding_listdir, self._hiding_scandir):
             original = getattr(os, function.__name__.removeprefix("_hiding_"))
             setattr(os, original.__name__, self._patch(original, function))
@@ -54,7 +59,9 @@ class NewFileHider:
 
     def stop(self) -> None:
         self._is_active = False
-        os.stat, os.listdir, os.scandir = self._stat, self._listdir, self._scandir
+        os.stat = self._stat
+        os.listdir = self._listdir
+        os.scandir = self._scandir
 
     def _patch(self, original: Callable[..., Any], hiding: Callable[..., Any]) -> Callable[..., Any]:
         @wraps(original)
@@ -163,7 +170,8 @@ class RepeatedLineRemover:
     it then appends to a log a second time, if they are the same as the log's last ones."""
 
     def __init__(self, files: ScriptFileTracker, last_step_s: float) -> None:
-        self._logs, self._last_step_s = files.logs, last_step_s - _CLOCK_SLACK_S
+        self._logs = files.logs
+        self._last_step_s = last_step_s - _CLOCK_SLACK_S
         self._old_size_by_path: dict[str, int] = {}  # of the logs that may still get repeated lines
         self._seen_paths = set[str]()
         self._open_paths = {path for _, path in self._logs.open_files()}  # these continue at their ends
@@ -184,7 +192,8 @@ class RepeatedLineRemover:
             old_size = self._old_size_by_path[path]
             with suppress(OSError), open(path, "r+b") as file:
                 start = file.seek(max(old_size - _MAX_REPEATED_BYTES, 0))
-                old, new = file.read(old_size - start), file.read()
+                old = file.read(old_size - start)
+                new = file.read()
                 if size := count_repeated_bytes(old, new):
                     file.seek(old_size)
                     file.write(new[size:])
@@ -195,7 +204,8 @@ class RepeatedLineRemover:
 
 def count_repeated_bytes(old: bytes, new: bytes) -> int:
     """Returns the size of the most whole lines that are both at the end of ``old`` and at the start of ``new``."""
-    first_line, text = b"\n" + new[: new.find(b"\n") + 1], b"\n" + old
+    first_line = b"\n" + new[: new.find(b"\n") + 1]
+    text = b"\n" + old
     start = text.find(first_line) if len(first_line) > 1 and old.endswith(b"\n") else -1
     while start >= 0 and not new.startswith(memoryview(old)[start:]):
         start = text.find(first_line, start + 1)

@@ -66,12 +66,10 @@ class ScriptSnapshotter:
         loaders: LoaderTracker,
         max_bytes: int,
     ) -> None:
-        self._models, self._dist_optimizers, self._loaders, self._max_bytes = (
-            models,
-            dist_optimizers,
-            loaders,
-            max_bytes,
-        )
+        self._models = models
+        self._dist_optimizers = dist_optimizers
+        self._loaders = loaders
+        self._max_bytes = max_bytes
         self._position = ScriptPosition()  # empty between calls
         self._variables = VariableTracker(self._new_capture, self._scopes)
         self.unsaved_names: list[str] = []  # why the latest snapshot is not complete
@@ -115,7 +113,9 @@ class ScriptSnapshotter:
         return snapshot
 
     def _take(self, num_calls: tuple[int, int], step_kind: tuple[int, ...]) -> ScriptSnapshot:
-        position, view, iterations = self._position, self._variables.current_view(), self._loaders.open_iterations()
+        position = self._position
+        view = self._variables.current_view()
+        iterations = self._loaders.open_iterations()
         changes = [each for each in self._variables.collect_changes(view, self._max_bytes) if not _is_machinery(each)]
         self.unsaved_names = [
             *position.immovable_iterators,
@@ -192,14 +192,16 @@ class ScriptSnapshotter:
     def names_changed_since_restore(self, num_steps: int, *, had_true_outputs: bool) -> list[str]:
         """Returns the variables that may be wrong because the last ``num_steps`` steps were replayed with newer
         weights. If the model's outputs were the recorded ones, these are only tensors shaped like a parameter."""
-        before, self._values_after_restore = self._values_after_restore or {}, None
+        before = self._values_after_restore or {}
+        self._values_after_restore = None
         shapes = [list(parameter.shape) for each in self._dist_optimizers for parameter in each.parameters]
 
         def may_be_wrong(path: VariablePath, old: DescribedValue, new: DescribedValue) -> bool:
             if not isinstance(new, ValueNode):
                 is_counter = type(old) is int and type(new) is int and (new - old) % num_steps == 0
                 return not (had_true_outputs or is_counter or isinstance(new, bool))
-            is_tensor, shape = new.kind == value_nodes.TENSOR, new.details[3:]
+            is_tensor = new.kind == value_nodes.TENSOR
+            shape = new.details[3:]
             if had_true_outputs:
                 is_same = isinstance(old, ValueNode) and old.object_id == new.object_id
                 is_kept = len(path) > 2 or (is_same and new.object_id in self._tensors_after_restore)

@@ -28,8 +28,10 @@ class OptimizerRegistry:
 
     def install(self, on_unwrapped_step: Callable[[optim.Optimizer], None]) -> None:
         def create(optimizer_class: type[optim.Optimizer], *_: Any, **__: Any) -> optim.Optimizer:
-            optimizer, number = object.__new__(optimizer_class), next(self._counter)
-            self._all[number] = self._unwrapped[number] = optimizer
+            optimizer = object.__new__(optimizer_class)
+            number = next(self._counter)
+            self._all[number] = optimizer
+            self._unwrapped[number] = optimizer
             return optimizer
 
         def before_step(optimizer: optim.Optimizer, *_: Any) -> None:
@@ -71,7 +73,9 @@ live_optimizers = OptimizerRegistry()
 
 def hook_backward(before_backward: Callable[[Tensor, float], None]) -> None:
     """Calls ``before_backward`` with the loss and a GradScaler's factor. Makes an overflow on one rank count on all."""
-    original_backward, original_scale, original_unscale = Tensor.backward, GradScaler.scale, GradScaler._unscale_grads_
+    original_backward = Tensor.backward
+    original_scale = GradScaler.scale
+    original_unscale = GradScaler._unscale_grads_
     scales: list[float] = []
 
     @wraps(original_backward)
@@ -91,7 +95,9 @@ def hook_backward(before_backward: Callable[[Tensor, float], None]) -> None:
             dist.all_reduce(found_inf, dist.ReduceOp.MAX)
         return found_by_device
 
-    Tensor.backward, GradScaler.scale, GradScaler._unscale_grads_ = backward, scale, unscale  # type: ignore[method-assign, assignment]
+    Tensor.backward = backward  # type: ignore[method-assign, assignment]
+    GradScaler.scale = scale  # type: ignore[method-assign, assignment]
+    GradScaler._unscale_grads_ = unscale  # type: ignore[method-assign, assignment]
 
 
 class EvaluationDetector:
@@ -101,9 +107,11 @@ class EvaluationDetector:
     """
 
     def __init__(self, models: Sequence[nn.Module]) -> None:
-        self._models, self._observed = models, list[nn.Module]()
+        self._models = models
+        self._observed = list[nn.Module]()
         self.has_evaluated = False
-        original_train, original_state_dict = nn.Module.train, nn.Module.state_dict
+        original_train = nn.Module.train
+        original_state_dict = nn.Module.state_dict
 
         @wraps(original_train)
         def train(module: nn.Module, mode: bool = True) -> nn.Module:
@@ -115,12 +123,14 @@ class EvaluationDetector:
             self.has_evaluated = self.has_evaluated or module in models or not models
             return original_state_dict(module, *args, **kwargs)
 
-        nn.Module.train, nn.Module.state_dict = train, state_dict  # type: ignore[method-assign, assignment]
+        nn.Module.train = train  # type: ignore[method-assign, assignment]
+        nn.Module.state_dict = state_dict  # type: ignore[method-assign, assignment]
 
     def resume(self) -> None:
         """Called after a step. Observes calls through the attribute that copies and pickles of a module omit."""
         self.pause()
-        self.has_evaluated, self._observed = False, [each for each in self._models if each._compiled_call_impl is None]
+        self.has_evaluated = False
+        self._observed = [each for each in self._models if each._compiled_call_impl is None]
         for model in self._observed:
             vars(model)["_compiled_call_impl"] = partial(self._call_observed, model)
 

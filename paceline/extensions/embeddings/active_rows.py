@@ -45,10 +45,12 @@ class ActiveRows:
     """
 
     def __init__(self, weight: Tensor, row_source: RowSource) -> None:
-        self.weight, self.row_source = weight, row_source
+        self.weight = weight
+        self.row_source = row_source
         self.lookup_callback: Callable[[Tensor], None] | None = None
         self.save_callback: Callable[[], None] = lambda: None
-        self.ids = self._lookup_ids = np.empty(0, np.int64)
+        self.ids = np.empty(0, np.int64)
+        self._lookup_ids = self.ids
         self._lookup_counts: Array | None = None  # occurrences of ``_lookup_ids`` that no step has counted yet
         self._grad_version = -1  # torch's version counter of ``weight.grad`` after the last backward pass
         setattr(weight, ACTIVE_ROWS_ATTRIBUTE, weakref.ref(self))
@@ -75,16 +77,19 @@ class ActiveRows:
         """Adds the rows of one lookup and their gradient. Several lookups may have the same ids. ``lookup_ids``: these
         ids and those without a row, with their ``counts``."""
         with torch._C.DisableTorchFunctionSubclass():
-            weight, old_gradient = self.weight, GRAD_ATTRIBUTE.__get__(self.weight)
+            weight = self.weight
+            old_gradient = GRAD_ATTRIBUTE.__get__(self.weight)
             # Accumulates unless ``zero_grad`` was called. The version counter tells a gradient that was zeroed in place
             # from one that happens to be zero.
             if old_gradient is not None and (old_gradient._version == self._grad_version or old_gradient.any()):
                 has_same_ids = lookup_ids is ids and self._lookup_ids is self.ids
                 new_counts = np.zeros_like(lookup_ids) if counts is None else counts
-                all_counts, merged = np.concatenate([self._counts_or_zeros(), new_counts]), _merge_ids(self.ids, ids)
+                all_counts = np.concatenate([self._counts_or_zeros(), new_counts])
+                merged = _merge_ids(self.ids, ids)
                 lookup_ids, lookup_inverse = merged if has_same_ids else _merge_ids(self._lookup_ids, lookup_ids)
                 np.add.at(counts := np.zeros_like(lookup_ids), lookup_inverse, all_counts)
-                ids, inverse = merged[0], torch.from_numpy(merged[1]).to(values.device)
+                ids = merged[0]
+                inverse = torch.from_numpy(merged[1]).to(values.device)
                 shape = len(ids), values.shape[1]
                 gradient = values.new_zeros(shape).index_add_(0, inverse, torch.cat([old_gradient, gradient]))
                 values = values.new_empty(shape).index_copy_(0, inverse, torch.cat([weight.data, values]))
@@ -93,13 +98,16 @@ class ActiveRows:
             DATA_ATTRIBUTE.__set__(weight, values)
             GRAD_ATTRIBUTE.__set__(weight, gradient)
         self._grad_version = gradient._version
-        self.ids, self._lookup_ids, self._lookup_counts = ids, lookup_ids, counts
+        self.ids = ids
+        self._lookup_ids = lookup_ids
+        self._lookup_counts = counts
 
     def row_gradient(self) -> TableGradient | None:
         """Returns the gradient on the CPU, with the ids' occurrence counts. May share memory with ``weight.grad``."""
         if (gradient := self.weight.grad) is None:
             return None
-        ids, counts = self.ids, self._counts_or_zeros()
+        ids = self.ids
+        counts = self._counts_or_zeros()
         if self._lookup_ids is not ids:
             ids, inverse = _merge_ids(ids, self._lookup_ids)
             lookup_counts, counts = counts, np.zeros_like(ids)
@@ -109,7 +117,8 @@ class ActiveRows:
     def after_step(self) -> None:
         """Resets the ids' occurrence counts after a step. The gradient stays until ``zero_grad``, as in torch."""
         self._grad_version = -1  # forget the version counter: it would not show a ``grad.data.zero_()``
-        self._lookup_ids, self._lookup_counts = self.ids, None
+        self._lookup_ids = self.ids
+        self._lookup_counts = None
 
     def _counts_or_zeros(self) -> Array:
         return np.zeros_like(self._lookup_ids) if self._lookup_counts is None else self._lookup_counts
@@ -187,7 +196,8 @@ def _hide_row_gradients(optimizer: optim.Optimizer) -> None:
             active_rows.row_source.adopt_optimizer_state(optimizer, weight)
             stepped.append((active_rows, weight.grad))
     for active_rows, gradient in stepped:
-        _hidden_gradients[active_rows], active_rows.weight.grad = gradient, None
+        _hidden_gradients[active_rows] = gradient
+        active_rows.weight.grad = None
 
 
 def _update_stored_rows_after_step(optimizer: optim.Optimizer, args: Any, kwargs: Any) -> None:
@@ -199,10 +209,8 @@ def _update_stored_rows_after_step(optimizer: optim.Optimizer, args: Any, kwargs
     for _, active_rows in stepped:
         active_rows.weight.grad = _hidden_gradients.pop(active_rows)
     for group, active_rows in stepped:
-        gradient, options = (
-            active_rows.row_gradient(),
-            {name: value for name, value in group.items() if name != "params"},
-        )
+        gradient = active_rows.row_gradient()
+        options = {name: value for name, value in group.items() if name != "params"}
         assert gradient is not None
         assert isinstance(active_rows.row_source, LocalRows)
         active_rows.row_source.step(join_tables({0: gradient}), RowOptimizerSpec(type(optimizer), options))

@@ -17,7 +17,9 @@ from paceline.extensions.embeddings.table_spec import NUM_SHARDS, Array, TableSp
 
 # With this many counters per id, hash collisions give 5 % of new ids a row too early: (1 - exp(-3 / 6.5)) ** 3.
 _COUNTERS_PER_ID = 6.5
-_MIN_BITS, _MAX_BITS = 10, 21  # range of b, where each shard of the count-min sketch has 2^b counters
+# range of b, where each shard of the count-min sketch has 2^b counters
+_MIN_BITS = 10
+_MAX_BITS = 21
 _HASH_SALT = np.uint64(0xA0761D6478BD642F)
 # An id's 64-bit hash is cut into three counter indices, which start at these bits. The bits are the same for all sketch
 # sizes, so a sketch can be merged into a larger one.
@@ -50,7 +52,8 @@ def estimate_counts_and_updates(
     Does not change ``sketches``, uint8 [tables, counters]. A counter stops at ``admit - 1``. An update is an int64:
     ``flat index << 8 | new value``.
     """
-    hashes, size = splitmix64(ids.view(np.uint64) ^ _HASH_SALT).view(np.int64), sketches.shape[1] // NUM_SHARDS
+    hashes = splitmix64(ids.view(np.uint64) ^ _HASH_SALT).view(np.int64)
+    size = sketches.shape[1] // NUM_SHARDS
     indices = (tables.astype(np.int64) * NUM_SHARDS + ids_to_shards(ids)) * size + (
         (hashes >> _HASH_SHIFTS) & (size - 1)
     )
@@ -97,7 +100,8 @@ def merge_sketch(sketch: Array, encoded: bytes | memoryview) -> None:
     """
     try:
         for encoded_shard in msgspec.msgpack.decode(encoded, type=list[_EncodedSketchShard]) if len(encoded) else ():
-            target, counters = sketch.reshape(NUM_SHARDS, -1)[encoded_shard.shard], _decode_shard(encoded_shard)
+            target = sketch.reshape(NUM_SHARDS, -1)[encoded_shard.shard]
+            counters = _decode_shard(encoded_shard)
             folded = target.reshape(-1, min(len(target), len(counters)))
             np.maximum(folded, counters.reshape(-1, folded.shape[1]).max(axis=0), out=folded)
     except (msgspec.DecodeError, ValueError, IndexError) as error:

@@ -43,7 +43,8 @@ class CheckpointRows:
 
     def __init__(self, checkpoint: LoadedCheckpoint, *, is_verified: bool) -> None:
         self._manifest = EmbeddingManifest.from_documents(checkpoint.json_documents)
-        self._files, self._is_verified = map_embedding_files(checkpoint.path), is_verified
+        self._files = map_embedding_files(checkpoint.path)
+        self._is_verified = is_verified
         self.weight_names = self._manifest.tables
 
     def heads(self, table: int) -> Iterator[memoryview]:
@@ -98,9 +99,11 @@ def _iter_newest_records(segments: Sequence[RawTensor]) -> Iterator[Array]:
         for records in _iter_chunks(segment):
             ids = records[:, :_ID_BYTES].copy().view(np.int64)[:, 0]
             if len(newer_ids):
-                order, is_new = np.argsort(ids), np.empty(len(ids), bool)  # sorted queries miss the cache less often
+                order = np.argsort(ids)  # sorted queries miss the cache less often
+                is_new = np.empty(len(ids), bool)
                 is_new[order] = newer_ids.take(newer_ids.searchsorted(ids[order]), mode="clip") != ids[order]
-                records, ids = records[is_new], ids[is_new]
+                records = records[is_new]
+                ids = ids[is_new]
             if segment is not segments[-1]:
                 new_ids.append(ids)
             if len(records):

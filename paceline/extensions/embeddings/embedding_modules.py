@@ -66,7 +66,8 @@ class Embedding(TableModule):
         rows = LocalRows(
             TableSpec(embedding_dim, dtype_name, seed, float(scale), admit, *parse_expiry(expire), distinct_ids)
         )
-        self.embedding_dim, self.padding_idx = embedding_dim, padding_idx
+        self.embedding_dim = embedding_dim
+        self.padding_idx = padding_idx
         self.weight = GuardedEmbeddingWeight(torch.empty(0, embedding_dim, dtype=dtype))
         if admit > 1:
             self.rare = nn.Parameter((2 * torch.rand(embedding_dim, dtype=dtype) - 1) * scale)
@@ -104,7 +105,8 @@ class Embedding(TableModule):
                 why="its rows are on embedding servers, where only steps change them, or in an exported file",
                 fix="call load_rows on a new module, before run.wrap",
             )
-        ids, vectors = _as_int64(torch.as_tensor(ids)), torch.as_tensor(vectors)
+        ids = _as_int64(torch.as_tensor(ids))
+        vectors = torch.as_tensor(vectors)
         if ids.dim() != 1 or vectors.shape != (len(ids), self.embedding_dim):
             raise ConfigError(
                 f"load_rows got ids of shape {list(ids.shape)} and vectors of shape {list(vectors.shape)}",
@@ -169,16 +171,23 @@ class Embedding(TableModule):
         id does not occur).
         """
         unique_ids, indices, counts = map(torch.from_numpy, lookup[:3])
-        rows, is_rare = lookup.rows, lookup.is_rare
+        rows = lookup.rows
+        is_rare = lookup.is_rare
         has_padding = False
         if self.padding_idx is not None and (has_padding := bool((is_padding := unique_ids == self.padding_idx).any())):
-            indices, is_kept = _reindex_without_rows(indices, is_padding), ~is_padding
-            unique_ids, counts, rows = unique_ids[is_kept], counts[is_kept], rows[is_kept]
+            indices = _reindex_without_rows(indices, is_padding)
+            is_kept = ~is_padding
+            unique_ids = unique_ids[is_kept]
+            counts = counts[is_kept]
+            rows = rows[is_kept]
             is_rare = None if is_rare is None else is_rare[is_kept]
         # The matrix holds the fetched rows, then one vector for all ids too rare to have a row, then zeros for padding.
-        admitted, extra_rows = unique_ids, []
+        admitted = unique_ids
+        extra_rows = []
         if is_rare is not None:
-            admitted, rows, extra_rows = unique_ids[~is_rare], rows[~is_rare], [self.rare[None]]
+            admitted = unique_ids[~is_rare]
+            rows = rows[~is_rare]
+            extra_rows = [self.rare[None]]
             new_indices = _reindex_without_rows(torch.arange(len(unique_ids)), is_rare)
             indices = torch.cat([new_indices, torch.tensor([len(admitted) + 1])])[indices]
         rows = rows.detach().to(self.weight)
@@ -224,7 +233,8 @@ class Embedding(TableModule):
             missing += absent
             return
         saved = {name: state_dict[prefix + name] for name in [*names, "sketch"] if prefix + name in state_dict}
-        num_rows, embedding_dim = saved["ids"].numel(), self.embedding_dim
+        num_rows = saved["ids"].numel()
+        embedding_dim = self.embedding_dim
         shapes = dict.fromkeys(PER_ROW_KEYS, (num_rows,)) | {"weight": (num_rows, embedding_dim)}
         if mismatched := [name for name in names if saved[name].shape != shapes.get(name, ())]:
             errors += [
@@ -276,7 +286,8 @@ class EmbeddingBag(Embedding):
         )
         if mode not in ("mean", "sum", "max"):
             raise ConfigError(f"mode is {mode!r}; it must be 'mean', 'sum' or 'max'")
-        self.mode, self.include_last_offset = mode, include_last_offset
+        self.mode = mode
+        self.include_last_offset = include_last_offset
 
     def forward(self, ids: Tensor, offsets: Tensor | None = None, per_sample_weights: Tensor | None = None) -> Tensor:
         """``ids``: [bags, n], or [n] with ``offsets``, the position where each bag begins."""

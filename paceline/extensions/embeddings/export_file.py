@@ -133,7 +133,8 @@ class _ExportWriter:
     """Appends tensors to a file, and writes the header last: a table's number of rows is known only at its end."""
 
     def __init__(self, file: IO[bytes], directory: Path, tables: list[str], dense: Mapping[str, RawTensor]) -> None:
-        self._file, self._temp_file_directory = file, directory
+        self._file = file
+        self._temp_file_directory = directory
         self._metadata = ExportMetadata(FORMAT_VERSION, secrets.randbits(62), {})
         self._header_entries: dict[str, Any] = {}
         names = [*dense, *tables * 8]  # a table has six tensors, and at most two for padding
@@ -165,7 +166,8 @@ class _ExportWriter:
                     decoded = decode_records(metadata, records)
                     for key, file in {"weight": self._file, **columns}.items():
                         file.write(contiguous_bytes(decoded[key]))
-            spec, num_rows = partition_metadata[0].spec, columns["ids"].tell() // 8
+            spec = partition_metadata[0].spec
+            num_rows = columns["ids"].tell() // 8
             self._add_header_entry(table_tensor_name(name, "weight"), spec.dtype, (num_rows, spec.embedding_dim))
             self._pad_to_alignment()
             ids_start = self._file.tell()
@@ -174,10 +176,8 @@ class _ExportWriter:
                 shutil.copyfileobj(file, self._file, 1 << 20)
                 file.close()
                 self._add_header_entry(table_tensor_name(name, key), HEADER_COLUMN_DTYPES[key], (num_rows,))
-        steps, time_s = (
-            max(metadata.num_steps for metadata in partition_metadata),
-            max(metadata.last_step_time_s for metadata in partition_metadata),
-        )
+        steps = max(metadata.num_steps for metadata in partition_metadata)
+        time_s = max(metadata.last_step_time_s for metadata in partition_metadata)
         self._metadata.tables[name] = ExportedTableMetadata(spec, options, steps, time_s)
         self._write_hash_index(table_tensor_name(name, "index"), ids_start, num_rows)
         return num_rows
@@ -193,15 +193,14 @@ class _ExportWriter:
         os.fsync(self._file.fileno())
 
     def _write_hash_index(self, name: str, ids_start: int, num_rows: int) -> None:
-        (dtype, num_entries), start = index_dtype_and_size(num_rows), self._file.tell()
+        dtype, num_entries = index_dtype_and_size(num_rows)
+        start = self._file.tell()
         size_bytes = num_entries * DTYPES[dtype][1]
         self._file.flush()
         allocate_file_range(self._file.fileno(), start, size_bytes)  # else a full disk kills the process by SIGBUS
         memory = mmap.mmap(self._file.fileno(), start + size_bytes)
-        ids, index = (
-            np.frombuffer(memory, np.int64, num_rows, ids_start),
-            np.frombuffer(memory, dtype, num_entries, start),
-        )
+        ids = np.frombuffer(memory, np.int64, num_rows, ids_start)
+        index = np.frombuffer(memory, dtype, num_entries, start)
         for first_row in range(0, num_rows, _IDS_PER_CHUNK):
             add_to_index(index, self._metadata.hash_salt, ids[first_row : first_row + _IDS_PER_CHUNK], first_row)
         self._file.seek(start + size_bytes)

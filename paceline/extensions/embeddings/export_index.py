@@ -24,12 +24,14 @@ def index_dtype_and_size(num_rows: int) -> tuple[str, int]:
 
 def add_to_index(index: Array, salt: int, ids: Array, first_row: int) -> None:
     """Inserts int64 ids into the hash index, with consecutive row numbers starting at ``first_row``."""
-    entries, slots = np.arange(first_row + 1, first_row + 1 + len(ids)), _initial_probe_slots(index, salt, ids)
+    entries = np.arange(first_row + 1, first_row + 1 + len(ids))
+    slots = _initial_probe_slots(index, salt, ids)
     for _ in range(_MAX_PROBES):
         is_free = index[slots] == 0
         index[slots[is_free]] = entries[is_free]  # if several ids hash to the same free entry, one of them gets it
         is_pending = index[slots] != entries
-        entries, slots = entries[is_pending], (slots[is_pending] + 1) % len(index)
+        entries = entries[is_pending]
+        slots = (slots[is_pending] + 1) % len(index)
         if not len(slots):
             return
     raise AssertionError("a table has the same id many times")
@@ -38,18 +40,23 @@ def add_to_index(index: Array, salt: int, ids: Array, first_row: int) -> None:
 def find_rows_in_index(index: Array, salt: int, stored_ids: Array, ids: Array) -> Array:
     """Returns the position of each id in ``stored_ids``, or -1. Raises InvalidFileError if it finds that the index is
     damaged."""
-    rows, pending, slots = np.full(len(ids), -1), np.arange(len(ids)), _initial_probe_slots(index, salt, ids)
+    rows = np.full(len(ids), -1)
+    pending = np.arange(len(ids))
+    slots = _initial_probe_slots(index, salt, ids)
     for _ in range(min(_MAX_PROBES, len(index))):
         entries = index[slots]
         is_used = entries != 0
-        pending, slots, entries = pending[is_used], slots[is_used], entries[is_used]
+        pending = pending[is_used]
+        slots = slots[is_used]
+        entries = entries[is_used]
         if not len(pending):
             return rows
         if entries.min() < 0 or entries.max() > len(stored_ids):
             raise InvalidFileError("its index names a row that does not exist")
         is_hit = stored_ids[entries - 1] == ids[pending]
         rows[pending[is_hit]] = entries[is_hit] - 1
-        pending, slots = pending[~is_hit], (slots[~is_hit] + 1) % len(index)
+        pending = pending[~is_hit]
+        slots = (slots[~is_hit] + 1) % len(index)
     raise InvalidFileError("its index has too few free entries")
 
 

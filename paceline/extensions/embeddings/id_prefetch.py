@@ -55,9 +55,8 @@ class BatchIdPredictor:
         predictions, only as many batches are studied as keep the locations from expiring."""
         leaves = _batch_leaf_tensors(batch)
         key = _batch_structure_key(leaves)
-        self._current_structure_locations = self._locations_by_structure[key] = self._locations_by_structure.pop(
-            key, _StructureIdLocations()
-        )
+        self._current_structure_locations = self._locations_by_structure.pop(key, _StructureIdLocations())
+        self._locations_by_structure[key] = self._current_structure_locations
         if len(self._locations_by_structure) > _MAX_BATCH_STRUCTURES:
             del self._locations_by_structure[next(iter(self._locations_by_structure))]
         (structure := self._current_structure_locations).count_batch_and_expire_locations()
@@ -74,10 +73,8 @@ class BatchIdPredictor:
         """Called when the script looks up ``ids``. Pass the script's own tensor: a converted one is harder to find."""
         if not self._is_learning or not (storage := _storage_address(ids)) or not ids.numel():
             return
-        batch_index, tables = (
-            self._current_structure_locations.num_batches,
-            self._current_structure_locations.locations_by_table,
-        )
+        batch_index = self._current_structure_locations.num_batches
+        tables = self._current_structure_locations.locations_by_table
         table_locations = tables.get(table) or tables.setdefault(table, _TableIdLocations())
         for path in self._paths_by_storage.get(storage, ()):
             leaf = self._batch_tensor_refs[path]()
@@ -96,7 +93,8 @@ class BatchIdPredictor:
         out lookups whose ids were not found."""
         leaves = _batch_leaf_tensors(batch)
         structure = self._locations_by_structure.get(_batch_structure_key(leaves))
-        arrays, predicted = dict[_BatchPath, Array](), []
+        arrays = dict[_BatchPath, Array]()
+        predicted = []
         for table, table_locations in structure.locations_by_table.items() if structure else ():
             for location in table_locations.locations:
                 if (path := location.tensor_path) not in arrays:
@@ -107,7 +105,8 @@ class BatchIdPredictor:
     def _locate_ids_by_value(self, table_locations: _TableIdLocations, ids: Tensor) -> None:
         """Searches the current batch for slices whose values equal ``ids``, and records them in ``table_locations``."""
         table_locations.has_searched_this_batch = True
-        flat_ids, expiry_batch = _flatten_ids(ids), self._current_structure_locations.num_batches + _COPY_TTL_BATCHES
+        flat_ids = _flatten_ids(ids)
+        expiry_batch = self._current_structure_locations.num_batches + _COPY_TTL_BATCHES
         for path, leaf_ref in self._batch_tensor_refs.items():
             if (leaf := leaf_ref()) is not None:
                 for candidate_slices in _find_slices_by_value(leaf, flat_ids):
@@ -123,10 +122,8 @@ class BatchIdPredictor:
                 for slices in location.candidate_slices
                 if torch.equal(_flatten_ids(_apply_slices(leaf, slices)), flat_ids)
             ):
-                location.candidate_slices, location.expiry_batch = (
-                    equal,
-                    self._current_structure_locations.num_batches + _COPY_TTL_BATCHES,
-                )
+                location.candidate_slices = equal
+                location.expiry_batch = self._current_structure_locations.num_batches + _COPY_TTL_BATCHES
 
 
 @dataclass(slots=True)
@@ -166,11 +163,9 @@ class _TableIdLocations:
                 if is_same
                 else tuple(slices for slices in location.candidate_slices if slices in new.candidate_slices)
             ):
-                location.candidate_slices, location.expiry_batch, location.is_copy = (
-                    common_slices,
-                    new.expiry_batch,
-                    new.is_copy,
-                )
+                location.candidate_slices = common_slices
+                location.expiry_batch = new.expiry_batch
+                location.is_copy = new.is_copy
                 return
         self.locations.append(new)
 
@@ -189,10 +184,8 @@ class _StructureIdLocations:
                 location for location in table_locations.locations if location.expiry_batch >= self.num_batches
             ]
             table_locations.remaining_searches -= table_locations.has_searched_this_batch
-            table_locations.should_search, table_locations.has_searched_this_batch = (
-                not table_locations.locations and table_locations.remaining_searches > 0,
-                False,
-            )
+            table_locations.should_search = not table_locations.locations and table_locations.remaining_searches > 0
+            table_locations.has_searched_this_batch = False
 
 
 def _batch_leaf_tensors(batch: Any) -> dict[_BatchPath, Tensor]:
@@ -278,7 +271,9 @@ def _ranges_to_slices(ranges: list[range], shape: tuple[int, ...]) -> tuple[_Sli
 
     A dimension that is selected whole gets no bounds, so later batches may have other sizes.
     """
-    fixed, open_ended, from_end = [], [], []
+    fixed = []
+    open_ended = []
+    from_end = []
     is_open = False  # True if several columns up to the last one are used, as in ``[:, 1:]``
     for dim_range, size in zip(ranges, shape, strict=True):
         stop = None if dim_range[-1] + dim_range.step >= size else dim_range.stop - size
@@ -295,7 +290,8 @@ def _find_slices_by_value(leaf: Tensor, flat_ids: Tensor) -> list[tuple[_Slices,
     """Finds the parts of ``leaf`` whose values equal ``flat_ids`` (int64[n]), and returns the slice expressions of
     each. A part is the whole tensor, or adjacent columns along one dimension.
     """
-    shape, full_ranges = leaf.shape, [range(size) for size in leaf.shape]
+    shape = leaf.shape
+    full_ranges = [range(size) for size in leaf.shape]
     if leaf.numel() == len(flat_ids):
         return [_ranges_to_slices(full_ranges, shape)] if torch.equal(_flatten_ids(leaf), flat_ids) else []
     matches = []

@@ -78,8 +78,11 @@ class LocalRows:
         """Sets the values [n, width] of the unique ``ids``, and creates their rows. For expiry, they are used now.
 
         The other rows keep their order, by which an optimizer's loaded state is matched to them."""
-        metadata, (_, id_array) = self.metadata, _keys(ids)
-        layout, order, is_written = metadata.record_layout, id_array.argsort(), np.zeros(len(ids), bool)
+        metadata = self.metadata
+        _, id_array = _keys(ids)
+        layout = metadata.record_layout
+        order = id_array.argsort()
+        is_written = np.zeros(len(ids), bool)
         sorted_ids = id_array[order]
 
         def new_records(positions: Array) -> Array:
@@ -99,7 +102,8 @@ class LocalRows:
 
         if self.store.files.would_move(*_keys(ids)):
             self.store.files.rewrite(self.store.files.state, overwrite)
-        remaining, chunk_rows = np.flatnonzero(~is_written), rows_per_chunk(layout.record_bytes)
+        remaining = np.flatnonzero(~is_written)
+        chunk_rows = rows_per_chunk(layout.record_bytes)
         for start in range(0, len(remaining), chunk_rows):
             self.store.put_records(0, new_records(remaining[start : start + chunk_rows]))
 
@@ -119,7 +123,8 @@ class LocalRows:
 
     def convert_dtype(self, dtype: torch.dtype) -> None:
         """Converts the rows and their optimizer state to this dtype, as after ``model.double()``."""
-        layout, dtype_name = self.store.files.state.layout, str(dtype).removeprefix("torch.")
+        layout = self.store.files.state.layout
+        dtype_name = str(dtype).removeprefix("torch.")
         if dtype_name != layout.dtype:
             replace(self.spec, dtype=dtype_name).validate()
             self.store.set_layout(replace(layout, dtype=dtype_name))
@@ -131,7 +136,8 @@ class LocalRows:
 
     def step(self, gradient: RowGradient, optimizer: RowOptimizerSpec) -> None:
         self.store.apply_step(self.store.last_applied_step + 1, gradient, {0: optimizer})
-        name, row_warnings = f"Embedding({gradient.values.shape[1]})", self.store.files.state.warnings
+        name = f"Embedding({gradient.values.shape[1]})"
+        row_warnings = self.store.files.state.warnings
         for text in self._warning_deduplicator.format_new_warnings(name, (warning for _, warning in row_warnings)):
             warnings.warn(text.removeprefix("warning: "), stacklevel=4)  # points to the script's optimizer.step()
 
@@ -181,7 +187,9 @@ class LocalRows:
         """Stores loaded optimizer state with the rows. Each tensor in ``row_state`` has one row per stored row, in
         storage order, with or without the expired ones.
         """
-        files, metadata, lengths = self.store.files, self.metadata, {len(values) for values in row_state.values()}
+        files = self.store.files
+        metadata = self.metadata
+        lengths = {len(values) for values in row_state.values()}
         includes_expired = lengths <= {len(self)}
         if not includes_expired and lengths != {
             num_live := sum(int(metadata.unexpired_mask(records).sum()) for _, records in files.iter_chunks())
@@ -206,7 +214,9 @@ class LocalRows:
             nonlocal num_copied
             records = layout.convert_records(records, metadata.record_layout)
             has_state = np.ones(len(records), bool) if includes_expired else metadata.unexpired_mask(records)
-            columns, mask, stop = layout.column_views(records), torch.from_numpy(has_state), int(has_state.sum())
+            columns = layout.column_views(records)
+            mask = torch.from_numpy(has_state)
+            stop = int(has_state.sum())
             for name, values in row_state.items():
                 columns[name][mask] = values[num_copied : num_copied + stop].detach().to(columns[name])
             num_copied += stop
@@ -230,7 +240,8 @@ class LocalRows:
         if old_rows is not None:
             store.set_layout(old_rows.metadata.record_layout)
             store.update_table_state(0, optimizer_scalars=old_rows.metadata.optimizer_scalars)
-            rows._optimizer_ref, rows._previous_optimizers = old_rows._optimizer_ref, old_rows._previous_optimizers
+            rows._optimizer_ref = old_rows._optimizer_ref
+            rows._previous_optimizers = old_rows._previous_optimizers
         if spec.admission_threshold > 1 and "sketch" in saved:
             admission_sketch.merge_sketch(store.files.admission_counters[0], saved["sketch"].cpu().numpy().tobytes())
         layout = rows.metadata.record_layout

@@ -28,7 +28,8 @@ from paceline.extensions.embeddings.row_records import (
 from paceline.extensions.embeddings.table_spec import NUM_SHARDS, Array, TableSpec, ids_to_shards, splitmix64
 
 ON_DISK = 2  # the first word of a segment's description if its records are in the file on disk
-_ADDRESS_MASK, _GOLDEN = np.uint64((1 << 40) - 1), np.uint64(0x9E3779B97F4A7C15)
+_ADDRESS_MASK = np.uint64((1 << 40) - 1)
+_GOLDEN = np.uint64(0x9E3779B97F4A7C15)
 # The arguments of each C function: p is a pointer, i an int64, f a float and d a double.
 _SIGNATURES = {
     "unique": "ppipipp",
@@ -55,7 +56,8 @@ def _load_native_library() -> ctypes.CDLL | None:
         library = ctypes.CDLL(str(Path(__file__).with_name("libcompiled.so")))
         for name, signature in _SIGNATURES.items():
             function = getattr(library, f"paceline_{name}")
-            function.argtypes, function.restype = [types[letter] for letter in signature], ctypes.c_int64
+            function.argtypes = [types[letter] for letter in signature]
+            function.restype = ctypes.c_int64
     except (OSError, AttributeError):  # not compiled, or compiled from older sources
         return None
     return library
@@ -69,7 +71,10 @@ class RecordArrays:
     [capacity >> segment_shift, 4]."""
 
     def __init__(self, memory: Array, disk: Array, segments: Array, segment_shift: int) -> None:
-        self.memory, self.disk, self.segments, self.segment_shift = memory, disk, segments, segment_shift
+        self.memory = memory
+        self.disk = disk
+        self.segments = segments
+        self.segment_shift = segment_shift
         pointers = memory.ctypes.data, disk.ctypes.data, segments.ctypes.data
         self.c_struct = (ctypes.c_int64 * 6)(*pointers, segment_shift, memory.shape[1], len(memory))
 
@@ -83,13 +88,15 @@ def unique_keys(tables: Array, ids: Array) -> tuple[Array, Array]:
     count = len(ids)
     inverse = np.empty(count, np.int64)
     if native_library is not None:
-        slots, firsts = np.zeros(2 << count.bit_length(), np.uint32), np.empty(count, np.int64)
+        slots = np.zeros(2 << count.bit_length(), np.uint32)
+        firsts = np.empty(count, np.int64)
         keys = tables.ctypes.data, ids.ctypes.data, count
         found = native_library.paceline_unique(
             *keys, slots.ctypes.data, len(slots) - 1, firsts.ctypes.data, inverse.ctypes.data
         )
         return firsts[:found], inverse
-    order, is_first = np.lexsort((ids, tables)), np.ones(count, bool)
+    order = np.lexsort((ids, tables))
+    is_first = np.ones(count, bool)
     is_first[1:] = (np.diff(ids[order]) != 0) | (np.diff(tables[order]) != 0)
     firsts = order[is_first]
     inverse[order] = firsts.argsort().argsort()[is_first.cumsum() - 1]
@@ -98,9 +105,12 @@ def unique_keys(tables: Array, ids: Array) -> tuple[Array, Array]:
 
 def route_ids(ids: Array, num_servers: int, num_partitions: int) -> tuple[Array, list[slice]]:
     """Returns the stable order of the ids by server and then by partition, and each partition's slice of that order."""
-    destinations, count = _destination_by_shard(num_servers, num_partitions), num_servers * num_partitions
+    destinations = _destination_by_shard(num_servers, num_partitions)
+    count = num_servers * num_partitions
     if native_library is not None:
-        scratch, order, starts = np.empty_like(ids), np.empty_like(ids), np.zeros(count + 2, np.int64)
+        scratch = np.empty_like(ids)
+        order = np.empty_like(ids)
+        starts = np.zeros(count + 2, np.int64)
         outputs = scratch.ctypes.data, order.ctypes.data, starts.ctypes.data
         native_library.paceline_route(ids.ctypes.data, len(ids), destinations.ctypes.data, count, *outputs)
     else:
@@ -133,13 +143,16 @@ def find_records(index: Array, log: RecordArrays, tables: Array, ids: Array, sta
         out[addresses >= 0] = read_records(log, addresses[addresses >= 0], start + out.shape[1])[:, start:]
         return addresses
     addresses = np.empty_like(ids)
-    keys, copied = (tables.ctypes.data, ids.ctypes.data, len(ids)), (start, out.shape[1], out.ctypes.data)
+    keys = (tables.ctypes.data, ids.ctypes.data, len(ids))
+    copied = (start, out.shape[1], out.ctypes.data)
     native_library.paceline_find(index.ctypes.data, len(index) - 1, log.c_struct, *keys, addresses.ctypes.data, *copied)
     return addresses
 
 
 def _probe_with_numpy(index: Array, tables: Array, ids: Array, log: RecordArrays | None) -> Array:
-    addresses, hashes, pending = np.full(len(ids), -1, np.int64), _hash_keys(tables, ids), np.arange(len(ids))
+    addresses = np.full(len(ids), -1, np.int64)
+    hashes = _hash_keys(tables, ids)
+    pending = np.arange(len(ids))
     slots = hashes.view(np.int64) & (len(index) - 1)
     while len(pending):
         entries = index[slots]
@@ -149,7 +162,8 @@ def _probe_with_numpy(index: Array, tables: Array, ids: Array, log: RecordArrays
             is_hit[is_hit] = read_records(log, candidates[is_hit], 8).view(np.int64)[:, 0] == ids[pending[is_hit]]
         addresses[pending[is_hit]] = candidates[is_hit]
         continues = (candidates >= 0) & ~is_hit
-        pending, slots = pending[continues], (slots[continues] + 1) % len(index)
+        pending = pending[continues]
+        slots = (slots[continues] + 1) % len(index)
     return addresses
 
 
@@ -157,7 +171,8 @@ def update_index(index: Array, tables: Array, ids: Array, old_addresses: Array, 
     """Changes the addresses of distinct keys, and adds the keys whose old address is -1. Can be repeated. The index
     must have room."""
     if native_library is not None:
-        keys, addresses = (tables.ctypes.data, ids.ctypes.data, len(ids)), (old_addresses, new_addresses)
+        keys = (tables.ctypes.data, ids.ctypes.data, len(ids))
+        addresses = (old_addresses, new_addresses)
         native_library.paceline_update_index(
             index.ctypes.data, len(index) - 1, *keys, *(array.ctypes.data for array in addresses)
         )
@@ -169,11 +184,14 @@ def update_index(index: Array, tables: Array, ids: Array, old_addresses: Array, 
         is_writable = (index[slots] == 0) | (index[slots] == old)
         index[slots[is_writable]] = new[is_writable]  # if several keys want the same entry, one gets it
         continues = index[slots] != new
-        old, new, slots = old[continues], new[continues], (slots[continues] + 1) % len(index)
+        old = old[continues]
+        new = new[continues]
+        slots = (slots[continues] + 1) % len(index)
 
 
 def _hash_keys(tables: Array, ids: Array) -> Array:
-    hashes, numbers = splitmix64(ids.view(np.uint64)), tables.astype(np.uint64)
+    hashes = splitmix64(ids.view(np.uint64))
+    numbers = tables.astype(np.uint64)
     upper = (hashes ^ (numbers << np.uint64(40))) & ~_ADDRESS_MASK
     result: Array = upper | ((hashes + numbers * _GOLDEN) & _ADDRESS_MASK)
     return result

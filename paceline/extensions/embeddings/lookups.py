@@ -47,7 +47,8 @@ class GatherRows(torch.autograd.Function):
     @staticmethod
     def forward(context: Any, _: Tensor, arguments: tuple[Lookup, torch.Size, GradientCallback]) -> Tensor:
         lookup, shape, context.on_gradient = arguments
-        context.lookup, context.uncounted = lookup, lookup.counts
+        context.lookup = lookup
+        context.uncounted = lookup.counts
         return lookup_kernels.gather_rows(lookup.rows, lookup.indices, shape)
 
     @staticmethod

@@ -68,8 +68,11 @@ class MappedRows:
     def __init__(
         self, path: Path, name: str, metadata: ExportMetadata, tensors: dict[str, safetensors.RawTensor]
     ) -> None:
-        self.path, self._hash_salt, self._metadata = path, metadata.hash_salt, metadata.tables[name]
-        self.spec, self.lookup_options = self._metadata.spec, self._metadata.lookup_options
+        self.path = path
+        self._hash_salt = metadata.hash_salt
+        self._metadata = metadata.tables[name]
+        self.spec = self._metadata.spec
+        self.lookup_options = self._metadata.lookup_options
         try:
             self.spec.validate()
         except ConfigError as error:
@@ -87,11 +90,9 @@ class MappedRows:
             return tensor
 
         ids = tensors.get(table_tensor_name(name, "ids"))
-        num_rows, embedding_dim, dtype = (
-            ids.shape[0] if ids and ids.shape else 0,
-            self.spec.embedding_dim,
-            self.spec.dtype,
-        )
+        num_rows = ids.shape[0] if ids and ids.shape else 0
+        embedding_dim = self.spec.embedding_dim
+        dtype = self.spec.dtype
         self._row_metadata_columns = {
             key: as_numpy_view(pop_tensor(key, column_dtype, num_rows))
             for key, column_dtype in HEADER_COLUMN_DTYPES.items()
@@ -154,7 +155,8 @@ def as_numpy_view(tensor: safetensors.RawTensor) -> Array:
 
 
 def copy_to_torch(tensor: safetensors.RawTensor) -> Tensor:
-    dtype, data = getattr(torch, tensor.dtype), bytearray(tensor.data)
+    dtype = getattr(torch, tensor.dtype)
+    data = bytearray(tensor.data)
     return (torch.frombuffer(data, dtype=dtype) if data else torch.empty(0, dtype=dtype)).view(tensor.shape)
 
 

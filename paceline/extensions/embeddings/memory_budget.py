@@ -31,8 +31,10 @@ class MemoryBudget:
 
     def __init__(self, host_limit_bytes: int = 0, num_shares: int = 1) -> None:
         self.stores = weakref.WeakSet[SpillableStore]()
-        self._host_limit_bytes, self.num_shares = host_limit_bytes, num_shares
-        self.limit_bytes, self._unmeasured_bytes = host_limit_bytes // num_shares, _MEASURE_EVERY_BYTES
+        self._host_limit_bytes = host_limit_bytes
+        self.num_shares = num_shares
+        self.limit_bytes = host_limit_bytes // num_shares
+        self._unmeasured_bytes = _MEASURE_EVERY_BYTES
 
     @property
     def used_bytes(self) -> int:

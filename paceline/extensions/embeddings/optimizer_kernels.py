@@ -28,12 +28,14 @@ def apply_step(kernel: int, rows: Array, gradient: Array, hyperparameters: tuple
         step(kernel, rows.ctypes.data, rows.strides[0], gradient.ctypes.data, num_rows, embedding_dim, *hyperparameters)
         return
     lr, eps, one_minus_beta1, one_minus_beta2 = (rows.dtype.type(value) for value in hyperparameters)
-    values, state = rows[:, :embedding_dim], rows[:, embedding_dim:]
+    values = rows[:, :embedding_dim]
+    state = rows[:, embedding_dim:]
     with np.errstate(all="ignore"):
         if kernel == SGD:
             values -= lr * gradient
         elif kernel == SPARSE_ADAM:
-            means, squares = state[:, :embedding_dim], state[:, embedding_dim : 2 * embedding_dim]
+            means = state[:, :embedding_dim]
+            squares = state[:, embedding_dim : 2 * embedding_dim]
             means += (gradient - means) * one_minus_beta1
             squares += (gradient * gradient - squares) * one_minus_beta2
             values -= lr * (means / (np.sqrt(squares) + eps))
@@ -51,12 +53,15 @@ def add_scaled_rows(sums: Tensor, positions: Array, rows: Tensor, weight: float 
 
     ``sums``: contiguous float32 or float64 [m, width]. ``positions``: contiguous int64 [n]. ``rows``: n of
     them, [..., width]."""
-    count, width, strides = len(positions), sums.shape[1], rows.stride()
+    count = len(positions)
+    width = sums.shape[1]
+    strides = rows.stride()
     if (native := lookup_kernels.native_library) is None:
         with np.errstate(all="ignore"):
             np.add.at(sums.numpy(), positions, rows.detach().numpy().reshape(count, width) * weight)
         return
     if len(strides) < 2 or strides[-1] != 1 or rows.shape[0] != count:
-        rows, strides = rows.contiguous(), (width,)
+        rows = rows.contiguous()
+        strides = (width,)
     add = native.paceline_add_rows_float32 if sums.dtype is torch.float32 else native.paceline_add_rows_float64
     add(sums.data_ptr(), positions.ctypes.data, rows.data_ptr(), strides[0], count, width, weight)

@@ -25,7 +25,9 @@ SEGMENT_RECORDS = 1 << SEGMENT_SHIFT
 LIVE_BIT = 0x80
 # The words that describe a segment. _LAST_DEATH: the log's end when a record of the segment last died.
 _LOCATION, _FIRST_POSITION, _NUM_LIVE, _LAST_DEATH = range(4)
-_FREE, _IN_MEMORY = 0, 1  # values of _LOCATION, beside ON_DISK
+# values of _LOCATION, beside ON_DISK
+_FREE = 0
+_IN_MEMORY = 1
 _SEGMENTS_PER_SCAN = 256
 
 
@@ -34,7 +36,9 @@ class RecordLog:
     changes atomic (row_table.py). Methods that write raise HostError."""
 
     def __init__(self, directory: RowDirectory, generation: int, record_bytes: int) -> None:
-        self.generation, self.record_bytes, self.num_segments = generation, record_bytes, 0
+        self.generation = generation
+        self.record_bytes = record_bytes
+        self.num_segments = 0
         self._memory_file, self._tags_file, self._segments_file = (
             directory.open_in_memory(f"{name}.{generation}") for name in ("records", "tags", "segments")
         )
@@ -52,7 +56,8 @@ class RecordLog:
         )
         self.tags = self._tags_file.reserve(capacity)
         self._segments = self._segments_file.reserve(32 * count).view(np.int64).reshape(count, 4)
-        self.arrays, self.num_segments = RecordArrays(memory, disk, self._segments, SEGMENT_SHIFT), count
+        self.arrays = RecordArrays(memory, disk, self._segments, SEGMENT_SHIFT)
+        self.num_segments = count
 
     @property
     def memory_bytes(self) -> int:
@@ -164,7 +169,8 @@ class RecordLog:
         segment_bytes = SEGMENT_RECORDS * self.record_bytes
         oldest_first = candidates[self._segments[candidates, _FIRST_POSITION].argsort()]
         for segment in oldest_first[: -(-size_bytes // segment_bytes)].tolist():
-            start, stop = segment * segment_bytes, (segment + 1) * segment_bytes
+            start = segment * segment_bytes
+            stop = (segment + 1) * segment_bytes
             self._disk_file.write(start, self._memory_file.data[start:stop])
             self._segments[segment, _LOCATION] = ON_DISK
             self._memory_file.release(start, stop)

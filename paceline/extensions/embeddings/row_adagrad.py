@@ -33,14 +33,17 @@ class RowAdagrad(optim.Optimizer):
         return loss
 
     def _step_parameter(self, parameter: Tensor, group: dict[str, Any]) -> None:
-        shape, state = (*parameter.shape[:1], *[1] * (parameter.dim() - 1)), self.state[parameter]
+        shape = (*parameter.shape[:1], *[1] * (parameter.dim() - 1))
+        state = self.state[parameter]
         if "sum" not in state:
             state["sum"] = parameter.new_full(shape, group["initial_accumulator_value"])
-        gradient, sums = parameter.grad, state["sum"]
+        gradient = parameter.grad
+        sums = state["sum"]
         assert gradient is not None
         if gradient.is_sparse:
             gradient = gradient.coalesce()
-            rows, gradient = gradient.indices()[0], gradient.values()
+            rows = gradient.indices()[0]
+            gradient = gradient.values()
             sums.index_add_(0, rows, _row_mean_squares(gradient))
             parameter.index_add_(0, rows, gradient / (sums[rows].sqrt() + group["eps"]), alpha=-group["lr"])
         else:

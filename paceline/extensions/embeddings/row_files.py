@@ -37,7 +37,8 @@ class RowDirectory:
     memory files; without it, they are ordinary files in ``path``. Methods raise HostError."""
 
     def __init__(self, path: Path | None = None, supervisor_socket: bytes = b"") -> None:
-        self.path, self._supervisor_socket = path, supervisor_socket
+        self.path = path
+        self._supervisor_socket = supervisor_socket
         self._disk_path = path or Path(disk_temp_directory())
 
     def subdirectory(self, name: str) -> RowDirectory:
@@ -101,7 +102,9 @@ class MappedFile:
     """
 
     def __init__(self, fd: int, directory: Path, *, is_sparse: bool) -> None:
-        self.fd, self._directory, self._is_sparse = fd, directory, is_sparse
+        self.fd = fd
+        self._directory = directory
+        self._is_sparse = is_sparse
         weakref.finalize(self, os.close, fd)
         raise_open_file_limit_if_near(fd)
         self.data: Array = np.zeros(0, np.uint8)
@@ -123,7 +126,8 @@ class MappedFile:
 
     def release(self, start: int, stop: int) -> None:
         """Punches a hole: frees the memory of the whole pages in the byte range ``[start, stop)``."""
-        start, stop = -(-start // mmap.PAGESIZE) * mmap.PAGESIZE, stop // mmap.PAGESIZE * mmap.PAGESIZE
+        start = -(-start // mmap.PAGESIZE) * mmap.PAGESIZE
+        stop = stop // mmap.PAGESIZE * mmap.PAGESIZE
         if self._is_sparse and start < stop:
             libc().madvise(self.data.ctypes.data + start, stop - start, mmap.MADV_REMOVE)
 

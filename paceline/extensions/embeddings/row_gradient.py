@@ -38,7 +38,8 @@ def join_tables(gradients: Mapping[int, TableGradient]) -> RowGradient:
     """``gradients``: by the table's number in its store."""
     all_ids, all_counts, all_values = zip(*gradients.values(), strict=True)
     values = torch.cat(all_values) if len(all_values) > 1 else all_values[0].contiguous()
-    tables, ids = np.array([*gradients], np.uint8).repeat([*map(len, all_ids)]), np.concatenate(all_ids)
+    tables = np.array([*gradients], np.uint8).repeat([*map(len, all_ids)])
+    ids = np.concatenate(all_ids)
     joined = RowGradient(tables, ids, np.concatenate(all_counts), values.detach())
     if len(values) == len(ids):
         return joined
@@ -68,7 +69,8 @@ def average_gradients(gradients: Sequence[RowGradient], weights: Sequence[float]
     tables, ids, counts = _concatenate_keys(gradients)
     firsts, inverse = lookup_kernels.unique_keys(tables, ids)
     num_with_values = int(firsts.searchsorted(sum(len(gradient.values) for gradient in gradients)))
-    dtype, start = gradients[0].values.dtype, 0
+    dtype = gradients[0].values.dtype
+    start = 0
     sum_dtype = torch.float64 if dtype is torch.float64 else torch.float32
     # Adding to -0.0 changes no bit.
     sums = torch.full((num_with_values, gradients[0].values.shape[1]), -0.0, dtype=sum_dtype, device="cpu")
@@ -81,12 +83,18 @@ def average_gradients(gradients: Sequence[RowGradient], weights: Sequence[float]
 
 
 def _average_in_one_pass(native: CDLL, gradients: Sequence[RowGradient], weights: Sequence[float]) -> RowGradient:
-    size, width, found = sum(len(gradient.ids) for gradient in gradients), gradients[0].values.shape[1], 0
-    slots, sums = np.zeros(2 << size.bit_length(), np.uint32), gradients[0].values.new_empty((size, width))
-    tables, ids, counts = np.empty(size, np.uint8), np.empty(size, np.int64), np.empty(size, np.int64)
+    size = sum(len(gradient.ids) for gradient in gradients)
+    width = gradients[0].values.shape[1]
+    found = 0
+    slots = np.zeros(2 << size.bit_length(), np.uint32)
+    sums = gradients[0].values.new_empty((size, width))
+    tables = np.empty(size, np.uint8)
+    ids = np.empty(size, np.int64)
+    counts = np.empty(size, np.int64)
     merged = slots.ctypes.data, len(slots) - 1, tables.ctypes.data, ids.ctypes.data, counts.ctypes.data, sums.data_ptr()
     for gradient, weight in zip(gradients, weights, strict=True):
-        own_counts, values = gradient.counts.astype(np.uint32, copy=False), gradient.values.contiguous()
+        own_counts = gradient.counts.astype(np.uint32, copy=False)
+        values = gradient.values.contiguous()
         own = gradient.tables.ctypes.data, gradient.ids.ctypes.data, own_counts.ctypes.data, values.data_ptr()
         found = native.paceline_merge_float32(*merged, found, *own, len(gradient.ids), width, weight)
     return RowGradient(tables[:found], ids[:found], counts[:found], sums[:found])

@@ -73,11 +73,13 @@ class RecordLayout(msgspec.Struct, frozen=True):
 
     def column_views(self, records: Array) -> dict[str, Tensor]:
         """Returns a view of each column. ``records``: uint8 [n, size_bytes], contiguous and writable."""
-        dtype, widths = DTYPES_BY_NAME[self.dtype], self.column_widths
+        dtype = DTYPES_BY_NAME[self.dtype]
+        widths = self.column_widths
         if not len(records):
             return {name: torch.empty(0, width, dtype=dtype) for name, width in widths.items()}
         values = torch.from_numpy(records.reshape(-1)).view(dtype).view(len(records), -1)
-        views, start = {}, RECORD_HEADER_BYTES // dtype.itemsize
+        views = {}
+        start = RECORD_HEADER_BYTES // dtype.itemsize
         for name, width in widths.items():
             views[name] = values[:, start : start + width]
             start += width
@@ -238,7 +240,8 @@ def _parse_metadata_prefix(encoded: bytes) -> tuple[TableMetadata, memoryview, i
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise damaged_rows_error(f"the head cannot be decoded: {error}") from None
     metadata.spec.validate()
-    spec, layout = metadata.spec, metadata.record_layout
+    spec = metadata.spec
+    layout = metadata.record_layout
     if (layout.embedding_dim, layout.dtype) != (spec.embedding_dim, spec.dtype) or len(layout.column_widths) != len(
         layout.state_columns
     ) + 1:

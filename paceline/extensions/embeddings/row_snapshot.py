@@ -21,7 +21,9 @@ class LogSnapshot:
     the store neither changes these records nor reuses their segments. So reading takes no lock."""
 
     def __init__(self, log: RecordLog, end: int, num_rows_by_table: Sequence[int]) -> None:
-        self.log, self.end, self.num_rows_by_table = log, end, num_rows_by_table
+        self.log = log
+        self.end = end
+        self.num_rows_by_table = num_rows_by_table
         self._segments, self._first_positions = log.used_segments()
         self._live_bits = np.empty((len(self._segments), SEGMENT_RECORDS // 8), np.uint8)
         for part in scan_slices(len(self._segments)):
@@ -44,15 +46,20 @@ class RowSnapshot:
     _next: tuple[RecordLog, Array] | None  # the rest of the addresses that were last taken from ``_unread``
 
     def __init__(self, encoded_metadata: bytes, logs: Sequence[LogSnapshot], table: int) -> None:
-        self.encoded_metadata, self._logs, self._table = encoded_metadata, logs, table
-        self.record_bytes, self.positions = logs[0].log.record_bytes, [snapshot.end for snapshot in logs]
-        self.num_rows = self.num_table_rows = sum(snapshot.num_rows_by_table[table] for snapshot in logs)
+        self.encoded_metadata = encoded_metadata
+        self._logs = logs
+        self._table = table
+        self.record_bytes = logs[0].log.record_bytes
+        self.positions = [snapshot.end for snapshot in logs]
+        self.num_rows = sum(snapshot.num_rows_by_table[table] for snapshot in logs)
+        self.num_table_rows = self.num_rows
         self.restart_since([0] * len(logs))
 
     def restart_since(self, positions: Sequence[int]) -> None:
         """Reads only the records that were written after an earlier snapshot with these ``positions``."""
         starts = [*zip(self._logs, positions, strict=True)]
-        self._unread, self._next = _iter_addresses(starts, self._table), None
+        self._unread = _iter_addresses(starts, self._table)
+        self._next = None
         self.num_rows = (
             sum(len(addresses) for _, addresses in _iter_addresses(starts, self._table))
             if any(positions)
@@ -71,7 +78,9 @@ class RowSnapshot:
 
     def close(self) -> None:
         """Lets the store reuse the space of records that have changed since."""
-        self._logs, self._unread, self._next = [], iter(()), None
+        self._logs = []
+        self._unread = iter(())
+        self._next = None
 
 
 def _iter_addresses(starts: Sequence[tuple[LogSnapshot, int]], table: int) -> Iterator[tuple[RecordLog, Array]]:

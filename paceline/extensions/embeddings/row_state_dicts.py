@@ -59,7 +59,9 @@ def _collect_columns(
     counters into ``sketch``, unless that array has length 0.
     """
     collected: dict[str, Tensor] = {}
-    partition_metadata, num_rows, capacity = [], 0, len(rows)
+    partition_metadata = []
+    num_rows = 0
+    capacity = len(rows)
     for encoded_metadata, chunks in rows.iter_partitions():
         partition_metadata.append(decode_metadata(encoded_metadata))
         if len(sketch):

@@ -61,7 +61,8 @@ class RowStore:
         sketch_file: MappedFile | None = None,
     ) -> None:
         specs[0].validate()
-        self._spec, self._budget = specs[0], budget or _budget_of_process
+        self._spec = specs[0]
+        self._budget = budget or _budget_of_process
         self.files = RowTableFiles(specs, directory or RowDirectory(), self._budget, sketch_file)
         self._updater: RowUpdater | None = None
         self._checked_index_bytes = 0  # the size of the index when it was last compared with the memory
@@ -79,7 +80,8 @@ class RowStore:
 
     def metadata(self, table: int) -> TableMetadata:
         state = self.files.state
-        own, spec = state.tables[table], replace(self._spec, seed=state.tables[table].seed)
+        own = state.tables[table]
+        spec = replace(self._spec, seed=state.tables[table].seed)
         return TableMetadata(
             spec, state.layout, state.num_rows[table], own.num_steps, own.last_step_time_s, own.optimizer_scalars
         )
@@ -137,7 +139,8 @@ class RowStore:
         """
         if step <= self.last_applied_step:
             return
-        files, (tables, ids, counts, values) = self.files, gradient
+        files = self.files
+        tables, ids, counts, values = gradient
         values = values.detach().to(DTYPES_BY_NAME[self._spec.dtype]).contiguous()
         assert values.shape[1] == self._spec.embedding_dim, "a gradient has the width of the rows"
         for optimizer in {id(optimizer): optimizer for optimizer in optimizers.values()}.values():
@@ -150,11 +153,14 @@ class RowStore:
             has_row = ~is_new | (counts >= self._spec.admission_threshold)
             if not has_row[: len(values)].all():
                 values = values[torch.from_numpy(has_row[: len(values)])]
-            tables, counts, addresses = tables[has_row], counts[has_row], addresses[has_row]
+            tables = tables[has_row]
+            counts = counts[has_row]
+            addresses = addresses[has_row]
             records[: len(tables)] = records[has_row]
             records = records[: len(tables)]
         states = self._update_records(records[: len(values)], tables[: len(values)], values, optimizers)
-        steps, times_s = [table.num_steps for table in states], [table.last_step_time_s for table in states]
+        steps = [table.num_steps for table in states]
+        times_s = [table.last_step_time_s for table in states]
         lookup_kernels.record_use(records, tables, counts, np.array(steps, np.int64), np.array(times_s, np.float64))
         files.commit(tables, addresses, counters, tables=states, last_applied_step=step)
         with suppress(HostError):  # the step is applied; the next one reports a full disk
@@ -172,7 +178,9 @@ class RowStore:
         self, records: Array, tables: Array, values: Tensor, optimizers: Mapping[int, RowOptimizerSpec]
     ) -> list[TableState]:
         """Applies the optimizers to ``records``, and returns the state of all tables after the step."""
-        states, layout, now_s = [*self.files.state.tables], self.files.state.layout, time.time()
+        states = [*self.files.state.tables]
+        layout = self.files.state.layout
+        now_s = time.time()
         tables_by_settings = dict[
             object, list[int]
         ]()  # nearly always, all tables have the same settings and number of steps
@@ -201,8 +209,11 @@ class RowStore:
 
     def _add_earlier_counts(self, gradient: RowGradient, is_new: Array) -> tuple[Array, Array]:
         """Returns the counts, for keys without a row including earlier steps, and the updates of the counters."""
-        sketches, admit = self.files.admission_counters, self._spec.admission_threshold
-        tables, ids, counts = gradient.tables[is_new], gradient.ids[is_new], gradient.counts.copy()
+        sketches = self.files.admission_counters
+        admit = self._spec.admission_threshold
+        tables = gradient.tables[is_new]
+        ids = gradient.ids[is_new]
+        counts = gradient.counts.copy()
         earlier_counts, updates = admission_sketch.estimate_counts_and_updates(
             sketches, tables, ids, counts[is_new], admit
         )
@@ -216,7 +227,8 @@ class RowStore:
     def _maybe_drop_expired(self) -> None:
         """Drops the expired records if a sample shows many. A sample is taken each time the store grows by an
         eighth."""
-        files, log = self.files, self.files.log
+        files = self.files
+        log = self.files.log
         if not self._spec.has_expiry or len(self) < max(files.state.num_rows_at_next_expiry_check, _EXPIRY_SAMPLE_ROWS):
             return
         random = np.random.default_rng(files.state.log_end)
@@ -229,7 +241,8 @@ class RowStore:
         files.write_state(replace(files.state, num_rows_at_next_expiry_check=len(self) * 9 // 8))
 
     def _warn_if_index_outgrows_memory(self) -> None:
-        budget, num_rows = self._budget, self.files.state.num_rows
+        budget = self._budget
+        num_rows = self.files.state.num_rows
         index_bytes = sum(store.projected_index_bytes for store in budget.stores)
         warning = row_warnings.index_memory_warning(
             index_bytes * budget.num_shares, budget.update_limit(0) * budget.num_shares
@@ -246,7 +259,8 @@ class RowStore:
     def set_layout(self, layout: RecordLayout) -> None:
         """Gives all records these columns. Forgets the scalar state if another optimizer with other columns takes
         over."""
-        state, old = self.files.state, self.files.state.layout
+        state = self.files.state
+        old = self.files.state.layout
         if layout == old:
             return
         if layout.optimizer_name != old.optimizer_name and layout.column_widths != old.column_widths:
@@ -264,7 +278,8 @@ class RowStore:
 
     def put_records(self, table: int, records: Array) -> None:
         """Adds or overwrites records in the store's layout, all or nothing. Their ids must be unique."""
-        tables, ids = np.full(len(records), table, np.uint8), view_records_as_int64(records)[:, ID_FIELD].copy()
+        tables = np.full(len(records), table, np.uint8)
+        ids = view_records_as_int64(records)[:, ID_FIELD].copy()
         self.files.read_ahead(tables, ids)
         addresses = self.files.find(tables, ids, 0, np.empty((len(records), 0), np.uint8))
         self.files.staging_buffer(len(records))[:] = records
@@ -279,7 +294,8 @@ class RowStore:
         """
         saved = decode_metadata(encoded_metadata)
         check_layout_compatible(self._spec, saved.record_layout)
-        records, sketch_key = unexpired_records(saved, records), (table, metadata_fingerprint(encoded_metadata))
+        records = unexpired_records(saved, records)
+        sketch_key = (table, metadata_fingerprint(encoded_metadata))
         if self._spec.admission_threshold > 1 and sketch_key not in self._merged_sketches:
             counters = extract_admission_counters(encoded_metadata)
             admission_sketch.merge_sketch(self.files.admission_counters[table], counters)
@@ -307,7 +323,8 @@ def take_snapshots(partitions: Sequence[RowStore], tables: Sequence[int]) -> lis
     newest = max(partitions, key=lambda store: store.last_applied_step)
     for store in partitions:
         store.set_layout(newest.files.state.layout)
-    logs, snapshots = [store.files.snapshot() for store in partitions], []
+    logs = [store.files.snapshot() for store in partitions]
+    snapshots = []
     for table in tables:
         parts = [store.metadata(table) for store in partitions]
         metadata = replace(

@@ -36,10 +36,14 @@ from paceline.extensions.embeddings.row_snapshot import LogSnapshot
 from paceline.extensions.embeddings.row_warnings import RowWarning
 from paceline.extensions.embeddings.table_spec import Array, TableSpec
 
-_COMMIT_WORD, _OLDEST_SNAPSHOT_WORD = 0, 1  # the latter has the snapshot's position + 1, or 0
+_COMMIT_WORD = 0
+_OLDEST_SNAPSHOT_WORD = 1  # has the snapshot's position + 1, or 0
 # The commit word has these flags, and above them a version whose lowest bit selects the slot.
-_COPY_PENDING, _INDEX_STALE, _VERSION_SHIFT = 1, 2, 2
-_SLOTS_OFFSET, _SLOT_BYTES = 64, 1 << 15
+_COPY_PENDING = 1
+_INDEX_STALE = 2
+_VERSION_SHIFT = 2
+_SLOTS_OFFSET = 64
+_SLOT_BYTES = 1 << 15
 _STAGING_OFFSET = _SLOTS_OFFSET + 2 * _SLOT_BYTES
 _MIN_INDEX_ENTRIES = 1 << 11
 _MAX_LOAD_FACTOR = 0.75  # load factor at which the hash index doubles in size
@@ -91,10 +95,13 @@ class RowTableFiles:
         self, specs: Sequence[TableSpec], directory: RowDirectory, budget: MemoryBudget, sketch_file: MappedFile | None
     ) -> None:
         assert 0 < len(specs) <= LIVE_BIT
-        self._directory, self._budget = directory, budget
-        self._commit_file, self._index_file = directory.open_in_memory("commit"), directory.open_in_memory("index")
+        self._directory = directory
+        self._budget = budget
+        self._commit_file = directory.open_in_memory("commit")
+        self._index_file = directory.open_in_memory("index")
         self._words = self._commit_file.reserve(_STAGING_OFFSET)[:_SLOTS_OFFSET].view(np.int64)
-        self._snapshot_ends, self._snapshot_lock = list[int](), threading.RLock()
+        self._snapshot_ends = list[int]()
+        self._snapshot_lock = threading.RLock()
         size = len(specs) * admission_sketch.num_counters(specs[0])
         counters = (sketch_file or directory.open_in_memory("sketch")).reserve(size) if size else np.zeros(0, np.uint8)
         self.admission_counters = counters.reshape(len(specs), size // len(specs))
@@ -129,7 +136,8 @@ class RowTableFiles:
             self._words[_COMMIT_WORD] &= ~_COPY_PENDING
 
     def write_state(self, state: StoreState, flags: int = 0) -> None:
-        encoded, version = msgspec.msgpack.encode(state), self._version + 1
+        encoded = msgspec.msgpack.encode(state)
+        version = self._version + 1
         self._slot(version)[: 4 + len(encoded)] = np.frombuffer(len(encoded).to_bytes(4, "little") + encoded, np.uint8)
         self._words[_COMMIT_WORD] = version << _VERSION_SHIFT | flags
         self._adopt(state)
@@ -199,9 +207,13 @@ class RowTableFiles:
         """Atomically writes the records in ``staging_buffer``, updates the occurrence counters, and changes these
         fields of the state. ``addresses``: where the records are now, -1 for new ones. ``moves``: appends them all."""
         _, old, new, staged_counters, staged_tables = self._staged_arrays(len(addresses), len(counters))
-        old[:], new[:], staged_counters[:], staged_tables[:] = addresses, addresses, counters, tables
+        old[:] = addresses
+        new[:] = addresses
+        staged_counters[:] = counters
+        staged_tables[:] = tables
         if len(appended := self._to_append(addresses, moves=moves)):
-            end, num_rows = self.state.log_end, self.state.num_rows
+            end = self.state.log_end
+            num_rows = self.state.num_rows
             num_rows = (np.bincount(tables[addresses < 0], minlength=len(num_rows)) + num_rows).tolist()
             self._grow_index(sum(num_rows))
             if num_new_segments := (end + len(appended) - 1) // SEGMENT_RECORDS - (end - 1) // SEGMENT_RECORDS:
@@ -238,15 +250,20 @@ class RowTableFiles:
         words_start = num_records * self.log.record_bytes
         tables_start = words_start + 8 * (2 * num_records + num_counters)
         data = self._commit_file.reserve(_STAGING_OFFSET + tables_start + num_records)[_STAGING_OFFSET:]
-        records, words = data[:words_start], data[words_start:tables_start].view(np.int64)
-        old, new, counters = words[:num_records], words[num_records : 2 * num_records], words[2 * num_records :]
+        records = data[:words_start]
+        words = data[words_start:tables_start].view(np.int64)
+        old = words[:num_records]
+        new = words[num_records : 2 * num_records]
+        counters = words[2 * num_records :]
         return records.reshape(num_records, self.log.record_bytes), old, new, counters, data[tables_start:]
 
     def _copy_staged_records(self) -> None:
         records, old, new, counters, tables = self._staged_arrays(*self.state.staged)
         self.log.write(new, records)
         if len(appended := np.flatnonzero(old != new)):
-            old, new, tables = old[appended], new[appended], tables[appended]
+            old = old[appended]
+            new = new[appended]
+            tables = tables[appended]
             self.log.mark_live(new, tables)
             self.log.mark_dead(old[old >= 0], self.state.log_end)
             ids = view_records_as_int64(records)[appended, ID_FIELD]
@@ -267,9 +284,11 @@ class RowTableFiles:
         try:
             self.write_state(replace(self.state, num_index_entries=num_entries), _INDEX_STALE)
             self._index_file.use_huge_pages(0, self._index.nbytes)
-            self._index[:], num_rows = 0, np.zeros(len(self.state.tables), np.int64)
+            num_rows = np.zeros(len(self.state.tables), np.int64)
+            self._index[:] = 0
             for addresses in self.log.iter_live_addresses(rows_per_chunk(self.log.record_bytes)):
-                tables, headers = self.log.tables_at(addresses), self.log.read(addresses, RECORD_HEADER_BYTES)
+                tables = self.log.tables_at(addresses)
+                headers = self.log.read(addresses, RECORD_HEADER_BYTES)
                 kept = np.ones(len(addresses), bool) if is_obsolete is None else ~is_obsolete(tables, headers)
                 self.log.mark_dead(addresses[~kept], self.state.log_end)
                 ids = view_records_as_int64(headers)[kept, ID_FIELD]
@@ -291,14 +310,16 @@ class RowTableFiles:
         the records chunk by chunk. Open snapshots keep the old log."""
         self._directory.delete_all_but("*.[0-9]*", f".{self.state.generation}")
         log = RecordLog(self._directory, self.state.generation + 1, state.layout.record_bytes)
-        end, has_spilled = -(-self.state.log_end // SEGMENT_RECORDS) * SEGMENT_RECORDS, False
+        end = -(-self.state.log_end // SEGMENT_RECORDS) * SEGMENT_RECORDS
+        has_spilled = False
         for old_addresses, records in self.iter_chunks():
             limit_bytes = self._budget.update_limit(records.nbytes)
             if (excess_bytes := self._budget.used_bytes + log.memory_bytes - limit_bytes) > 0:
                 log.spill_oldest_segments(end, excess_bytes)
                 has_spilled = True
             log.reserve_segments(log.segments_needed(len(records)))
-            addresses, end = log.allocate(end, len(records)), end + len(records)
+            addresses = log.allocate(end, len(records))
+            end += len(records)
             log.write(addresses, convert(records))
             log.mark_live(addresses, self.log.tables_at(old_addresses))
         fields = {"num_segments": log.num_segments, "log_end": end, "has_spilled": has_spilled, "sealed_end": 0}

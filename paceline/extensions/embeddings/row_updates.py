@@ -40,7 +40,8 @@ SUPPORTED_OPTIMIZERS: tuple[type[optim.Optimizer], ...] = (
 )
 # torch's SIMD loops may round differently from the scalar loops that handle a remainder. So torch gets chunks small
 # enough for one thread (_CHUNK_NUMEL values), padded to a multiple of _SIMD_ALIGNMENT values.
-_CHUNK_NUMEL, _SIMD_ALIGNMENT = 32_768, 128
+_CHUNK_NUMEL = 32_768
+_SIMD_ALIGNMENT = 128
 _NO_FOREACH_OR_FUSED_OPTIONS = {"foreach": False, "fused": None, "capturable": False, "differentiable": False}
 
 
@@ -87,7 +88,8 @@ class RowUpdater:
     def required_layout(self, layout: RecordLayout) -> RecordLayout:
         """Returns ``layout`` with the columns of state that the step needs, such as Adam's moments."""
         initial_value = float(self._hyperparameters.get("initial_accumulator_value", 0.0))
-        widths, name = self._state_column_widths(layout.embedding_dim), self.optimizer_class.__name__
+        widths = self._state_column_widths(layout.embedding_dim)
+        name = self.optimizer_class.__name__
         columns = {key: OptimizerStateColumn(key, width, initial_value) for key, width in widths.items()}
         present = {column.name: column for column in layout.state_columns}
         # Unused state is kept, e.g. while momentum is 0 for some steps.
@@ -99,11 +101,13 @@ class RowUpdater:
         self, layout: RecordLayout, scalars: dict[str, float], records: Array, gradient: Tensor
     ) -> dict[str, float]:
         """Updates ``records`` in place. Returns the successor of ``scalars``, the state that all rows share."""
-        group, kernel = self._hyperparameters, self._select_optimizer_kernel()
+        group = self._hyperparameters
+        kernel = self._select_optimizer_kernel()
         if kernel is None:
             return self._apply_with_torch(layout, scalars, records, gradient)
         step = scalars.get("step", 0.0) + 1
-        lr, (beta1, beta2) = group["lr"] * (-1 if group.get("maximize") else 1), group.get("betas", (0.0, 0.0))
+        lr = group["lr"] * (-1 if group.get("maximize") else 1)
+        (beta1, beta2) = group.get("betas", (0.0, 0.0))
         if kernel == optimizer_kernels.ADAGRAD:
             lr /= 1 + (step - 1) * group["lr_decay"]
         elif kernel == optimizer_kernels.SPARSE_ADAM:
@@ -116,7 +120,8 @@ class RowUpdater:
                 kernel, records[:, RECORD_HEADER_BYTES:].view(layout.dtype), gradient.numpy(), hyperparameters
             )
         else:  # 16-bit rows are stepped in float32
-            columns, compute_dtype = layout.column_views(records), torch.promote_types(gradient.dtype, torch.float32)
+            columns = layout.column_views(records)
+            compute_dtype = torch.promote_types(gradient.dtype, torch.float32)
             rows = torch.cat([columns[name] for name in names], 1).to(compute_dtype)
             optimizer_kernels.apply_step(kernel, rows.numpy(), gradient.to(compute_dtype).numpy(), hyperparameters)
             for name, updated in zip(names, rows.split([layout.column_widths[name] for name in names], 1), strict=True):
@@ -160,17 +165,16 @@ class RowUpdater:
     def _apply_with_torch(
         self, layout: RecordLayout, scalars: dict[str, float], records: Array, gradient: Tensor
     ) -> dict[str, float]:
-        probed, columns, numel, group = (
-            self._probe_optimizer_state(),
-            layout.column_views(records),
-            gradient.numel(),
-            self._hyperparameters,
-        )
+        probed = self._probe_optimizer_state()
+        columns = layout.column_views(records)
+        numel = gradient.numel()
+        group = self._hyperparameters
         # torch's first momentum is the gradient itself.
         if self.optimizer_class is optim.SGD and "step" not in scalars:
             group = group | {"dampening": 0.0}
         flat = {name: _flatten_and_pad(columns[name]) for name in columns if name == WEIGHT_COLUMN or name in probed}
-        gradient, names = _flatten_and_pad(gradient), [name for name, value in probed.items() if not value.dim()]
+        gradient = _flatten_and_pad(gradient)
+        names = [name for name, value in probed.items() if not value.dim()]
         old_scalars = {name: scalars.get(name, 1.0 if name == "mu_product" else 0.0) for name in names}
         for start in range(0, len(gradient), _CHUNK_NUMEL):
             state = {name: values[start : start + _CHUNK_NUMEL] for name, values in flat.items()}

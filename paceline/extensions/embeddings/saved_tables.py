@@ -59,13 +59,16 @@ class CheckpointEmbeddingTables:
 
     def compute_stats(self, name: str) -> TableStats:
         """Returns the table's statistics, for which it reads all rows."""
-        num_rows = size_bytes = occurrences = 0
+        num_rows = 0
+        size_bytes = 0
+        occurrences = 0
         steps: list[int] = []
         seconds: list[float] = []
         for encoded_metadata, chunks in self.iter_partitions(name):
             metadata = decode_metadata(encoded_metadata)
             for records in filter(len, (unexpired_records(metadata, chunk) for chunk in chunks)):
-                num_rows, size_bytes = num_rows + len(records), size_bytes + records.nbytes
+                num_rows += len(records)
+                size_bytes += records.nbytes
                 occurrences += int(view_records_as_int64(records)[:, COUNT_FIELD].sum())
                 ages = metadata.num_steps - view_records_as_int64(records)[:, LAST_STEP_FIELD]
                 steps += [int(ages.min()), int(ages.max())]

@@ -53,7 +53,8 @@ def open_model(model: _Model, path: str | os.PathLike[str]) -> _Model:
     Its tables are frozen, and read their rows from the file. The file may be renamed or deleted then, but not
     overwritten in place. Raises ConfigError if the file does not fit, and then changes nothing.
     """
-    export, tables = MappedExport(Path(path)), embedding_modules_by_name(model)
+    export = MappedExport(Path(path))
+    tables = embedding_modules_by_name(model)
     rare = {id(table.rare) for table in tables.values() if hasattr(table, "rare")}
     dense = {name: tensor for name, tensor in dense_tensors(model).items() if id(tensor) not in rare}
     expected = {name: f"a table of width {table.embedding_dim}" for name, table in tables.items()}
@@ -110,7 +111,8 @@ def _attach_mapped_rows(table: TableModule, rows: MappedRows) -> None:
                 fix="table.requires_grad_(False); or, to train it further: paceline.load_model(model, path)",
             )
 
-    active_rows.row_source, active_rows.lookup_callback = rows, refuse_training
+    active_rows.row_source = rows
+    active_rows.lookup_callback = refuse_training
     if rows.rare_tensor is not None:
         table.rare = nn.Parameter(copy_to_torch(rows.rare_tensor).to(table.weight))
     elif hasattr(table, "rare"):

@@ -16,7 +16,8 @@ Array = np.ndarray[Any, Any]
 NUM_SHARDS = 1024
 MAX_ADMIT = 255  # limit on ``admit``, since an id's occurrences are counted in one byte
 # Default and maximum number of distinct ids. Counting their occurrences takes 16 MB and 2 GB.
-DEFAULT_DISTINCT_IDS, MAX_DISTINCT_IDS = 2_500_000, 330_000_000
+DEFAULT_DISTINCT_IDS = 2_500_000
+MAX_DISTINCT_IDS = 330_000_000
 DTYPE_SIZES = {"float32": 4, "float64": 8, "bfloat16": 2, "float16": 2}  # the dtypes that rows can have
 _SHARD_SALT = np.uint64(0xD6E8FEB86659FD93)  # decorrelates an id's shard from its position in the hash index
 _SECONDS_PER_UNIT = {"second": 1, "sec": 1, "minute": 60, "min": 60, "hour": 3600, "day": 86_400, "week": 604_800}

@@ -41,7 +41,8 @@ _NEW_STATE_FIX = "leave out the optimizer: paceline.load_model(model, path)"
 
 def load_saved_model(model: nn.Module, path: Path, optimizers: Sequence[optim.Optimizer]) -> None:
     """Implements ``paceline.load_model`` for a local path."""
-    tables, dense = embedding_modules_by_name(model), dense_tensors(model)
+    tables = embedding_modules_by_name(model)
+    dense = dense_tensors(model)
     if not all(isinstance(table.window.row_source, LocalRows | MappedRows | SavedRows) for table in tables.values()):
         raise ConfigError(
             "load_model cannot change an Embedding whose rows are on embedding servers",
@@ -83,7 +84,8 @@ class SavedRows:
     """The ``RowSource`` of a table after ``load_model``. A lookup replaces it with ``LocalRows``."""
 
     def __init__(self, table: TableModule, saved: _SavedTable) -> None:
-        self._active_rows, self._saved = table.window, saved
+        self._active_rows = table.window
+        self._saved = saved
         self.spec = msgspec.structs.replace(table.window.row_source.spec, seed=saved.spec.seed)
 
     def __len__(self) -> int:
@@ -141,14 +143,17 @@ def _read_checkpoint(path: Path, with_states: bool) -> _SavedModel:
     checkpoint = _find_checkpoint(path)
     # Only the process that streams the rows verifies them.
     reader = CheckpointEmbeddingTables(checkpoint, is_verified=False)
-    tables, states, classes = dict[str, _SavedTable](), dict[str, dict[str, RawTensor]](), dict[str, str]()
+    tables = dict[str, _SavedTable]()
+    states = dict[str, dict[str, RawTensor]]()
+    classes = dict[str, str]()
     for name in reader.names:
         partitions = reader.partition_metadata(name)
         num_rows = sum(metadata.num_rows for metadata in partitions)
         tables[name] = _SavedTable(partitions[0].spec, num_rows, partial(reader.iter_partitions, name))
         classes[name] = max(metadata.record_layout.optimizer_name for metadata in partitions)
     if with_states:
-        names, class_by_index = {key: name for name, key in reader.dense_keys().items()}, _optimizer_classes(checkpoint)
+        names = {key: name for name, key in reader.dense_keys().items()}
+        class_by_index = _optimizer_classes(checkpoint)
         for tensor_name, tensor in checkpoint.tensors.get("optimizer", {}).items():
             key, _, state_name = tensor_name.rpartition("/")
             if key in names:
@@ -231,7 +236,8 @@ def _check_optimizers_fit(
         for parameter in group["params"]
     }
     for name, tensor in tensors.items():
-        saved_class, new_class = saved.optimizer_classes.get(name), class_by_parameter.get(id(tensor))
+        saved_class = saved.optimizer_classes.get(name)
+        new_class = class_by_parameter.get(id(tensor))
         if saved_class and new_class and saved_class != new_class:
             raise ConfigError(
                 f"{path} does not fit the optimizer",

@@ -115,20 +115,21 @@ class FirstStepCheck:
     """
 
     def __init__(self, worker: Worker, models: Sequence[nn.Module], notify_user: Callable[[str, str], None]) -> None:
-        self._worker, self._models, self._notify_user, self._attempts_remaining = (
-            worker,
-            models,
-            notify_user,
-            _MAX_ATTEMPTS,
-        )
+        self._worker = worker
+        self._models = models
+        self._notify_user = notify_user
+        self._attempts_remaining = _MAX_ATTEMPTS
         # How long the last comparison took, and when it ended.
-        self._last_check_duration_s = self._last_check_end_s = 0.0
+        self._last_check_duration_s = 0.0
+        self._last_check_end_s = 0.0
         self._epochs_at_last_check = 0  # how many epochs were finished at the last comparison
         self._first_gradient_norm = 0.0
         # A weak reference to the first step's loader.
         self._checked_sharder_ref: Callable[[], BatchSharder | None] = lambda: None
         self.has_warned = False
-        self.has_compared_gradients = self._has_stepped = self._has_reported_skipped_recheck = False
+        self.has_compared_gradients = False
+        self._has_stepped = False
+        self._has_reported_skipped_recheck = False
         self._skip_reason = "the script took its first step outside of a loop over a wrapped loader"
         # Set only in a forked copy of the worker: that copy's task.
         self._script_fork_instructions: _ResumeScriptInFork | None = None
@@ -171,7 +172,8 @@ class FirstStepCheck:
 
     def _is_recheck_due(self, sharder: BatchSharder) -> bool:
         """True if the comparison is to be repeated before this epoch, since the script may have changed its loss."""
-        worker, epochs = self._worker, self._worker_progress.num_finished_epochs
+        worker = self._worker
+        epochs = self._worker_progress.num_finished_epochs
         if (
             self.has_warned
             or worker.runtime.finished
@@ -190,20 +192,16 @@ class FirstStepCheck:
 
     def _run_check_in_fork(self, sharder: BatchSharder) -> FirstStepResult | Iterator[Any]:
         """Compares in forked copies. Returns the result in the worker, and the script's batches in a copy."""
-        result, start_s = (
-            FirstStepResult(),
-            time.monotonic() - (0.0 if self.has_compared_gradients else self._last_check_duration_s),
-        )
+        result = FirstStepResult()
+        start_s = time.monotonic() - (0.0 if self.has_compared_gradients else self._last_check_duration_s)
         for allow_writes in (False, True):  # first try without allowing file writes: isolating them takes 0.3 s longer
             try:
                 with forked_script_copy() as copy:
                     if not copy.pid:
                         self._comparison_fork = copy
                         return self._isolate_fork_and_feed_batches(sharder, allow_writes=allow_writes)
-                    response, why = (
-                        copy.wait_for_result(deadline_s=start_s + _TIME_BUDGET_S),
-                        copy.read_failure_reason(),
-                    )
+                    response = copy.wait_for_result(deadline_s=start_s + _TIME_BUDGET_S)
+                    why = copy.read_failure_reason()
             except OSError as error:
                 response = f"no copy could be started: {error.strerror}"
             self._last_check_end_s = time.monotonic()
@@ -226,16 +224,12 @@ class FirstStepCheck:
             report_skipped_check(self._worker, self._skip_reason, self._notify_user)
 
     def _report_first_result(self, result: FirstStepResult, sharder: BatchSharder) -> None:
-        warning_text, self._first_gradient_norm, self._checked_sharder_ref = (
-            result.warning_text,
-            result.gradient_norm,
-            weakref.ref(sharder),
-        )
-        self.has_compared_gradients, self._attempts_remaining, self._epochs_at_last_check = (
-            True,
-            _MAX_ATTEMPTS,
-            self._worker_progress.num_finished_epochs,
-        )
+        warning_text = result.warning_text
+        self._first_gradient_norm = result.gradient_norm
+        self._checked_sharder_ref = weakref.ref(sharder)
+        self.has_compared_gradients = True
+        self._attempts_remaining = _MAX_ATTEMPTS
+        self._epochs_at_last_check = self._worker_progress.num_finished_epochs
         if warning_text.what and self._worker.job.check_first_step == "error":
             raise ConfigError(warning_text.what, why=warning_text.why, fix=warning_text.fix)
         if warning_text.what:
@@ -245,14 +239,13 @@ class FirstStepCheck:
         self._notify_user(f"first step {verdict}, compared in {self._last_check_duration_s:.1f} s", "compared")
 
     def _report_recheck_result(self, result: FirstStepResult) -> None:
-        warning_text, epochs = result.warning_text, self._worker_progress.num_finished_epochs
+        warning_text = result.warning_text
+        epochs = self._worker_progress.num_finished_epochs
         self._worker_progress.exclude_grad_check_time()
         if result.skip_reason in _NOT_TRAINING_REASONS:
             return
-        self._epochs_at_last_check, self._attempts_remaining = (
-            epochs,
-            max(self._attempts_remaining - 1, 0) if result.skip_reason else _MAX_ATTEMPTS,
-        )
+        self._epochs_at_last_check = epochs
+        self._attempts_remaining = max(self._attempts_remaining - 1, 0) if result.skip_reason else _MAX_ATTEMPTS
         if warning_text.what:
             self.has_warned = True
             self._notify_user(
@@ -330,7 +323,9 @@ class FirstStepCheck:
         copy, raises _CopyStarted instead of returning.
         """
         has_batch_norm = any(isinstance(layer, BATCH_NORM_CLASS) for model in self._models for layer in model.modules())
-        job, why, start_s = self._worker.job, "", time.monotonic()
+        job = self._worker.job
+        why = ""
+        start_s = time.monotonic()
         # Try several ways to halve the batch: some scripts need a fixed batch size, and others divide by the number of
         # labels, which may be 0 in one half.
         for selection in (

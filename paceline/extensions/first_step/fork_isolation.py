@@ -67,7 +67,8 @@ def _disconnect_inherited_fds(keep_fd: int) -> None:
     could take input or batches that are meant for the real worker.
     """
     inherited = stat_open_descriptors()
-    null, (near, far) = os.open(os.devnull, os.O_RDWR), socket.socketpair()
+    null = os.open(os.devnull, os.O_RDWR)
+    near, far = socket.socketpair()
     for fd, status in inherited.items():
         if stat.S_ISSOCK(status.st_mode):
             os.dup2(near.fileno(), fd)
@@ -78,12 +79,14 @@ def _disconnect_inherited_fds(keep_fd: int) -> None:
 
 
 def _isolate_file_writes(directory: str, *, allow_writes: bool) -> None:
-    os.environ["TMPDIR"] = tempfile.tempdir = directory
+    os.environ["TMPDIR"] = directory
+    tempfile.tempdir = directory
     if not allow_writes:
         with suppress(OSError):  # without Landlock, overlays protect the files
             restrict_writes([directory, "/dev", "/proc"])
             return
-    current, home = os.getcwd(), os.path.realpath(os.path.expanduser("~"))
+    current = os.getcwd()
+    home = os.path.realpath(os.path.expanduser("~"))
     os.mkdir(f"{directory}/run")
     try:
         mount_overlays(Path(directory), {path for path in (current, home) if os.path.isdir(path)})

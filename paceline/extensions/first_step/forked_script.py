@@ -107,17 +107,14 @@ class ForkGradientRecorder:
         """
         runtime = worker.runtime
         assert isinstance(runtime, LocalRuntime), "only workers beside the coordinator are copied"
-        self._dist_optimizers, self._result_fd, self._make_second_batch = (
-            worker.dist_optimizers,
-            result_fd,
-            make_second_batch,
-        )
-        self._models, self._has_run_backward = models, False
-        self._gradient_sketch, self._num_batches_fed, self._stepped_optimizer_indices = (
-            GradientSketch(batch_fingerprint=fingerprint),
-            0,
-            set[int](),
-        )
+        self._dist_optimizers = worker.dist_optimizers
+        self._result_fd = result_fd
+        self._make_second_batch = make_second_batch
+        self._models = models
+        self._has_run_backward = False
+        self._gradient_sketch = GradientSketch(batch_fingerprint=fingerprint)
+        self._num_batches_fed = 0
+        self._stepped_optimizer_indices = set[int]()
         self._is_second_step = False
         self.has_called_all_reduce = False  # True if the script has called ``run.sum`` or ``run.mean``
         self.gets_whole_batches = False  # True if the script gets whole batches, so that it has no reason to skip them
@@ -144,7 +141,8 @@ class ForkGradientRecorder:
             layer.eval()
             vars(layer)["train"] = lambda mode=True: None
         seed_all(0)
-        worker.__class__, runtime.__class__ = IsolatedWorker, IsolatedRuntime
+        worker.__class__ = IsolatedWorker
+        runtime.__class__ = IsolatedRuntime
         vars(worker)["gradient_recorder"] = self
         for store in runtime.stores:  # the fork must not touch ``run.store`` memory, which real workers share
             vars(store).update(push=_do_nothing, pull=_do_nothing, wait_until_applied=_do_nothing)
@@ -218,7 +216,8 @@ class ForkGradientRecorder:
             if self._make_second_batch is None or self._is_second_step:
                 self._send_sketch_and_exit()
             self._send_sketch()
-            self._is_second_step, self._num_batches_fed = True, 0
+            self._is_second_step = True
+            self._num_batches_fed = 0
             self._stepped_optimizer_indices.clear()
             # Limit the time for the second step: the script may do something slow first, such as an evaluation.
             signal.signal(signal.SIGALRM, signal.SIG_DFL)
@@ -315,7 +314,8 @@ def decode_last_sketch(data: bytes) -> GradientSketch | None:
     """Decodes the last complete result in ``data``, the bytes that a forked copy has sent; None if there is none."""
     sketch = None
     while len(data) > 8 and len(data) >= (end := 8 + int.from_bytes(data[:8], "big")):
-        sketch, data = msgspec.msgpack.decode(data[8:end], type=GradientSketch), data[end:]
+        sketch = msgspec.msgpack.decode(data[8:end], type=GradientSketch)
+        data = data[end:]
     return sketch
 
 
@@ -330,7 +330,8 @@ def _disable_amp_and_compile(before_backward: Any) -> None:
     """Turns off features that would hide a gradient difference or take long: mixed precision, ``torch.compile`` and
     DataLoader processes. Calls ``before_backward`` with the loss before each backward pass.
     """
-    backward, original_init = torch.autograd.backward, torch.amp.autocast_mode.autocast.__init__
+    backward = torch.autograd.backward
+    original_init = torch.amp.autocast_mode.autocast.__init__
 
     def observed_backward(tensors: Any, *args: Any, **kwargs: Any) -> None:
         before_backward(tensors)

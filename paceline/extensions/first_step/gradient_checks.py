@@ -38,7 +38,8 @@ def _select_checks(
     """Returns the gradient checks for this worker. Where gradients are averaged but cannot be compared, makes worker 0
     say why at its first step.
     """
-    job, runtime = worker.job, worker.runtime
+    job = worker.job
+    runtime = worker.runtime
     is_single_worker = runtime.num_workers == 1
     if not should_check_first_step(job, runtime.num_workers):
         return []

@@ -70,7 +70,8 @@ def random_projection(tensor: Tensor) -> list[float]:
     """
     tensor = tensor.detach()
     if tensor.is_sparse:  # the gradient of an embedding: a few rows
-        rows, values = tensor._indices()[0], tensor._values()
+        rows = tensor._indices()[0]
+        values = tensor._values()
         flat_indices = (rows[:, None] * values[0].numel() + torch.arange(values[0].numel())).flatten()
         signs = _random_signs(-(-tensor.numel() // PROJECTION_SIZE))[flat_indices // PROJECTION_SIZE]
         return (
@@ -163,10 +164,8 @@ def approximate_gradient_norm(sketch: GradientSketch) -> float:
 def depends_on_previous_batch(first: GradientSketch, second: GradientSketch) -> bool:
     """True if the gradient of a batch depends on the batch before it, though no step has changed the parameters."""
     names = sorted(first.grads_at_second_step.keys() & second.grads_at_second_step.keys())
-    a, b = (
-        _concatenate_projections(first.grads_at_second_step, names),
-        _concatenate_projections(second.grads_at_second_step, names),
-    )
+    a = _concatenate_projections(first.grads_at_second_step, names)
+    b = _concatenate_projections(second.grads_at_second_step, names)
     return _norm(a - b) > max(_RELATIVE_TOLERANCE, 8 * first.dtype_epsilon) * max(_norm(a), _norm(b))
 
 
@@ -179,10 +178,8 @@ def _norm(vector: Vector) -> float:
 
 
 def _modified_values_differ(first: GradientSketch, second: GradientSketch, name: str) -> bool:
-    a, b = (
-        _concatenate_projections(first.modified_tensors, [name]),
-        _concatenate_projections(second.modified_tensors, [name]),
-    )
+    a = _concatenate_projections(first.modified_tensors, [name])
+    b = _concatenate_projections(second.modified_tensors, [name])
     return _norm(a - b) > _RELATIVE_TOLERANCE * max(_norm(a), _norm(b))
 
 

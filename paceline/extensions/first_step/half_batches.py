@@ -21,13 +21,11 @@ from paceline.core.data.loader_wrapper import copy_loader
 from paceline.core.data.sample_count import count_collated_samples, count_samples, iter_leaves
 from paceline.core.data.split_batches import select_samples
 
-WHOLE_BATCH, SWAPPED_HALVES, FIRST_HALF, SECOND_HALF, UNSEEN_SAMPLES = (
-    "whole",
-    "swapped",
-    "first half",
-    "second half",
-    "others",
-)
+WHOLE_BATCH = "whole"
+SWAPPED_HALVES = "swapped"
+FIRST_HALF = "first half"
+SECOND_HALF = "second half"
+UNSEEN_SAMPLES = "others"
 _ARRAY_TYPES = (Tensor, np.ndarray)
 _MIN_SAMPLE_POOL_SIZE = 64  # least number of samples to read, from which two dissimilar halves are chosen
 _MAX_EPOCHS = 40  # most epochs, for a script that needs many batches per step
@@ -58,10 +56,14 @@ class SampleSelection:
         sorted_rows = sorted(range(len(sort_keys)), key=sort_keys.__getitem__) if self.is_sorted else list(range(size))
         if self.should_sort_by_length:
             sorted_rows = sorted(range(len(sort_keys)), key=lambda row: sort_keys[row][-1])
-        half, repeats = max(1, size // 2), 1 + self.should_repeat_samples
-        first, second, unseen = sorted_rows[:half], sorted_rows[-half:], sorted_rows[half:-half][:half]
+        half = max(1, size // 2)
+        repeats = 1 + self.should_repeat_samples
+        first = sorted_rows[:half]
+        second = sorted_rows[-half:]
+        unseen = sorted_rows[half:-half][:half]
         if self.use_one_sample_per_half:
-            first, second = first[:1] * half, second[-1:] * half
+            first = first[:1] * half
+            second = second[-1:] * half
         return {
             WHOLE_BATCH: first + second,
             SWAPPED_HALVES: second + first,
@@ -80,7 +82,8 @@ def iter_selected_batches(
     """Yields batches of the script's loader, or parts of them, each with its number of samples. ``select`` is called
     after each batch's samples are read, and selects the part.
     """
-    loader, count = sharder.original_loader, sharder.sample_counter
+    loader = sharder.original_loader
+    count = sharder.sample_counter
     if isinstance(loader, DataLoader):
         source, loader = loader, _single_process_loader(loader)
         has_no_nested_loader = not any(isinstance(value, DataLoader) for value in vars(loader).values())
@@ -92,7 +95,8 @@ def iter_selected_batches(
             sizes: list[int] = []
 
             def collate(samples: Any) -> Any:
-                samples, size = list(samples), sizes.pop()
+                samples = list(samples)
+                size = sizes.pop()
                 sort_keys = list(map(_sample_sort_key, samples))
 
                 def make_batch(selection: SampleSelection) -> Any:
@@ -139,7 +143,8 @@ class _BatchMergingSampler:
     """
 
     def __init__(self, sampler: Any, sizes: list[int]) -> None:
-        self._sampler, self._first_batch_size_holder = sampler, sizes
+        self._sampler = sampler
+        self._first_batch_size_holder = sizes
 
     def __len__(self) -> int:
         return len(self._sampler)

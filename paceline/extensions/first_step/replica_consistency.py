@@ -59,19 +59,21 @@ class ReplicaConsistencyCheck:
     ) -> None:
         """``first_step_check``: the check of the first step. If that has already warned the user, this check is
         skipped."""
-        self._worker, self._runtime, self._models, self._first_step_check = worker, runtime, models, first_step_check
-        self._remaining_check_epochs, self._attempts_remaining = set(RECHECK_EPOCHS), _MAX_ATTEMPTS
+        self._worker = worker
+        self._runtime = runtime
+        self._models = models
+        self._first_step_check = first_step_check
+        self._remaining_check_epochs = set(RECHECK_EPOCHS)
+        self._attempts_remaining = _MAX_ATTEMPTS
         self._gradient_recorder: ForkGradientRecorder | None = None  # set only in the forked copy of the worker
 
     def __call__(self, sharder: BatchSharder) -> Iterator[Any] | None:
         """Runs the check if it is due. Returns None in the worker, and the script's batches in its forked copy."""
         if self._gradient_recorder is not None:
             return self._gradient_recorder.feed_batches(iter(()))
-        epochs, unwrapped_check, first_step_check = (
-            self._runtime.progress.num_finished_epochs,
-            self._runtime.unwrapped_check,
-            self._first_step_check,
-        )
+        epochs = self._runtime.progress.num_finished_epochs
+        unwrapped_check = self._runtime.unwrapped_check
+        first_step_check = self._first_step_check
         if epochs not in self._remaining_check_epochs or (
             first_step_check and (first_step_check.has_warned or first_step_check.is_in_fork)
         ):
@@ -86,9 +88,11 @@ class ReplicaConsistencyCheck:
             with forked_script_copy() as fork:
                 if not fork.pid:
                     return self._isolate_fork_and_feed_batches(sharder, fork)
-                response, why = fork.wait_for_result(time.monotonic() + _TIMEOUT_S), fork.read_failure_reason()
+                response = fork.wait_for_result(time.monotonic() + _TIMEOUT_S)
+                why = fork.read_failure_reason()
         except OSError as error:
-            response, why = b"", f"no copy could be started: {error.strerror}"
+            response = b""
+            why = f"no copy could be started: {error.strerror}"
         self._runtime.progress.exclude_grad_check_time()
         sketch = decode_last_sketch(response) if isinstance(response, bytes) else None
         if sketch is None:

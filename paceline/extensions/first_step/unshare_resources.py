@@ -20,7 +20,8 @@ _STDIN_MEMFD_PREFIX = "/memfd:paceline-input"  # the standard input so far, to w
 # A larger file that is open for reading and writing is not copied, but becomes read-only.
 _MAX_COPIED_FILE_BYTES = 16 << 20
 _MAX_MAPPED_BYTES = 256 << 20  # most shared memory without a file that is copied
-_MAP_FIXED, _MAP_NORESERVE = 0x10, 0x4000
+_MAP_FIXED = 0x10
+_MAP_NORESERVE = 0x4000
 _MEMORY_DEVICE_MAJOR = 1  # the major number of /dev/null, /dev/zero and /dev/urandom
 # A writable shared mapping in /proc/self/smaps: start, stop, offset, inode, path, flags
 _SHARED_MAPPING_PATTERN = re.compile(
@@ -52,10 +53,12 @@ def reopen_files_privately() -> None:
     import fcntl  # imported late, since Windows does not have it
 
     for fd, status in stat_open_descriptors().items():
-        link, flags = f"/proc/self/fd/{fd}", fcntl.fcntl(fd, fcntl.F_GETFL)
+        link = f"/proc/self/fd/{fd}"
+        flags = fcntl.fcntl(fd, fcntl.F_GETFL)
         if not is_reopenable(status) or stat.S_ISCHR(status.st_mode) or flags & os.O_PATH:
             continue
-        path, access = os.readlink(link), flags & os.O_ACCMODE
+        path = os.readlink(link)
+        access = flags & os.O_ACCMODE
         if path.startswith("anon_inode:"):
             continue
         if path.startswith(_PACELINE_MEMFD_PREFIX) and not path.startswith(_STDIN_MEMFD_PREFIX):
@@ -81,7 +84,9 @@ def unshare_mappings() -> None:
     remaining_bytes = _MAX_MAPPED_BYTES
     for mapping in _SHARED_MAPPING_PATTERN.finditer(Path("/proc/self/smaps").read_text(errors="surrogateescape")):
         start, stop, offset = (int(text, 16) for text in mapping.group(1, 2, 3))
-        inode, path, size_bytes = int(mapping[4]), mapping[5], stop - start
+        inode = int(mapping[4])
+        path = mapping[5]
+        size_bytes = stop - start
         # ``segment.map_huge_page_aligned`` leaves unused address space, marked "no reserve". Reading it would allocate
         # memory.
         if path.startswith(_PACELINE_MEMFD_PREFIX) or (path.startswith("/dev/zero") and "nr" in mapping[6].split()):

@@ -33,7 +33,8 @@ class LayerNotDeferrableError(Exception):
 
     def __init__(self, layer_index: int, why: str = "") -> None:
         super().__init__(layer_index, why)
-        self.layer_index, self.why = layer_index, why
+        self.layer_index = layer_index
+        self.why = why
 
 
 class DeferredTensor(Tensor):
@@ -50,7 +51,9 @@ class DeferredTensor(Tensor):
     @staticmethod
     def create(sequence: _DeferredLayerCalls, layer_index: int, materialize: Callable[[], Tensor]) -> DeferredTensor:
         placeholder: DeferredTensor = torch.empty(0).as_subclass(DeferredTensor)
-        placeholder.call_sequence, placeholder.layer_index, placeholder.materialize = sequence, layer_index, materialize
+        placeholder.call_sequence = sequence
+        placeholder.layer_index = layer_index
+        placeholder.materialize = materialize
         return placeholder
 
     @classmethod
@@ -141,7 +144,9 @@ class _LayerCallRecorder:
     def __init__(
         self, layers: Sequence[PipelineLayer], compute: ComputeLayersFn, recompute: ComputeLayersFn | None
     ) -> None:
-        self._layers, self._compute_layers, self._recompute_layers = layers, compute, recompute
+        self._layers = layers
+        self._compute_layers = compute
+        self._recompute_layers = recompute
         self._modules = list(dict.fromkeys(layer.module for layer in layers))
         # The recorded calls that are not computed yet; the next layer may extend them.
         self._uncomputed_call_sequence: _DeferredLayerCalls | None = None
@@ -170,15 +175,9 @@ class _LayerCallRecorder:
         ):
             sequence = self._uncomputed_call_sequence or _DeferredLayerCalls(x)
             if (call := self._record_call(layer_index, sequence, x, (args, kwargs))) is not None:
-                (
-                    sequence.calls[layer_index],
-                    sequence.num_inputs_by_layer[layer_index],
-                    self._uncomputed_call_sequence,
-                ) = (
-                    call,
-                    len(sequence.inputs),
-                    sequence,
-                )
+                sequence.calls[layer_index] = call
+                sequence.num_inputs_by_layer[layer_index] = len(sequence.inputs)
+                self._uncomputed_call_sequence = sequence
                 if layer_index == len(self._layers) - 1:
                     output = self._compute_layer_output(sequence, layer_index)
                 else:
@@ -226,7 +225,8 @@ class _LayerCallRecorder:
         """Records a layer call in a serializable form. Returns None if the layer's arguments, hooks or parameters have
         changed since the layers were chosen. Raises LayerCannotMove if the call cannot be deferred and there is no
         fallback."""
-        traced_call, num_inputs = self._layers[layer_index].recorded_call, len(sequence.inputs)
+        traced_call = self._layers[layer_index].recorded_call
+        num_inputs = len(sequence.inputs)
         if not self._layers[layer_index].has_same_params_and_no_hooks():
             if self._recompute_layers is None:
                 raise LayerNotDeferrableError(layer_index, "a layer has hooks, or gets its parameters from elsewhere")
@@ -252,7 +252,8 @@ class _LayerCallRecorder:
         cached."""
         if layer_index not in sequence.output_by_layer:
             if sequence is self._uncomputed_call_sequence:
-                self._uncomputed_call_sequence, self._is_recording_closed = None, self._recompute_layers is None
+                self._uncomputed_call_sequence = None
+                self._is_recording_closed = self._recompute_layers is None
             start = max((index for index in sequence.output_by_layer if index < layer_index), default=-1)
             is_first = layer_index > max(sequence.output_by_layer, default=-1)
             calls = {index: call for index, call in sequence.calls.items() if start < index <= layer_index}

@@ -40,7 +40,8 @@ class ForkedStages:
     values."""
 
     def __init__(self, layers: Sequence[PipelineLayer], bounds: Sequence[int]) -> None:
-        self._layers, self._stage_assignments = layers, list[StageAssignment]()
+        self._layers = layers
+        self._stage_assignments = list[StageAssignment]()
         self._offloaded_layers = layers[bounds[1] :]
         for start, stop in pairwise(bounds[1:]):
             stage_parameters = layer_parameters(layers[start:stop])
@@ -75,10 +76,8 @@ class ForkedStages:
         Also moves parameters and buffers whose storage the script has replaced back into shared memory.
         """
         replaced = self._share_new_buffers()
-        tensors, storages = (
-            self._parameters + self.buffers,
-            self._shared_parameter_storage + self._shared_buffer_storage,
-        )
+        tensors = self._parameters + self.buffers
+        storages = self._shared_parameter_storage + self._shared_buffer_storage
         with torch.no_grad():
             for tensor, storage in zip(tensors, storages, strict=True):
                 if tensor.data_ptr() != storage.data_ptr():
@@ -98,11 +97,13 @@ class ForkedStages:
     def _share_new_buffers(self) -> str:
         """Allocates new shared memory for the buffers if the script has added, removed, replaced or resized one, and
         returns its name; else "". Running stages keep the old memory, for their pending backward passes."""
-        buffers, old = shareable_buffers(self._offloaded_layers), self._buffer_signatures
+        buffers = shareable_buffers(self._offloaded_layers)
+        old = self._buffer_signatures
         new: dict[str, object] = {name: (id(buffer), buffer.shape, buffer.dtype) for name, buffer in buffers.items()}
         if new == old:
             return ""
-        self.buffers, self._buffer_signatures = list(dict.fromkeys(buffers.values())), new
+        self.buffers = list(dict.fromkeys(buffers.values()))
+        self._buffer_signatures = new
         self._shared_buffer_storage = _shared_zeros_like("buffers", self.buffers) if self.buffers else []
         return next(name for name in (*new, *old) if new.get(name) != old.get(name))
 
@@ -149,7 +150,8 @@ class ForkedStages:
         self, stage_index: int, channel_pairs: Sequence[tuple[TensorChannel, TensorChannel]]
     ) -> None:
         self.running_stages = None  # closes this child's inherited connections to the previous set of stages
-        stage_channels = prev_channel, next_channel = channel_pairs[stage_index - 1][1], channel_pairs[stage_index][0]
+        stage_channels = channel_pairs[stage_index - 1][1], channel_pairs[stage_index][0]
+        prev_channel, next_channel = stage_channels
         for channel in (end for pair in channel_pairs for end in pair if end not in stage_channels):
             channel.close()
         stage = PipelineStage(
@@ -168,7 +170,9 @@ class RunningStages:
     like any other lost worker."""
 
     def __init__(self, pids: list[int], worker_channels: tuple[TensorChannel, TensorChannel]) -> None:
-        self.pids, self._channels, self._worker_pid = pids, worker_channels, os.getpid()
+        self.pids = pids
+        self._channels = worker_channels
+        self._worker_pid = os.getpid()
 
     def __enter__(self) -> tuple[TensorChannel, TensorChannel]:
         return self._channels

@@ -39,7 +39,8 @@ class PipelineLayer:
     """A module together with the recorded arguments of its call, so that any process can repeat the call."""
 
     def __init__(self, module: nn.Module, call: LayerCall) -> None:
-        self.module, self.recorded_call = module, call
+        self.module = module
+        self.recorded_call = call
         self._original_parameters = [*module.parameters()]
         self._argument_leaves, self._argument_treespec = pytree.tree_flatten(unpack(call.encoded_arguments, {}))
 
@@ -116,7 +117,8 @@ class _NonReentrantCheckpoint:
     def apply(cls, function: Callable[..., Any], preserve_rng_state: bool, *args: Any) -> Any:
         # As with torch's reentrant checkpoint, parameters get no gradient if no argument needs a gradient.
         needs_grad = any(isinstance(arg, Tensor) and arg.requires_grad for arg in args)
-        saved, cls.is_inside_reentrant = (cls.is_inside_reentrant, cls.was_grad_enabled), True
+        saved = (cls.is_inside_reentrant, cls.was_grad_enabled)
+        cls.is_inside_reentrant = True
         cls.was_grad_enabled = is_grad_enabled_outside_checkpoint()
         try:
             with torch.set_grad_enabled(needs_grad and torch.is_grad_enabled()), set_checkpoint_early_stop(False):
@@ -139,7 +141,9 @@ def active_checkpoint_reentrancy() -> bool | None:
 
 def _backport_top_saved_hooks(autograd: Any) -> None:
     """Backports ``_top_saved_tensors_default_hooks`` from PyTorch 2.7 to 2.6."""
-    push, pop, entered = autograd._push_saved_tensors_default_hooks, autograd._pop_saved_tensors_default_hooks, local()
+    push = autograd._push_saved_tensors_default_hooks
+    pop = autograd._pop_saved_tensors_default_hooks
+    entered = local()
 
     def enter(*hooks: Callable[[Any], Any]) -> None:
         push(*hooks)
@@ -149,7 +153,8 @@ def _backport_top_saved_hooks(autograd: Any) -> None:
         pop()
         entered.hooks = entered.hooks and entered.hooks[1]
 
-    autograd._push_saved_tensors_default_hooks, autograd._pop_saved_tensors_default_hooks = enter, leave
+    autograd._push_saved_tensors_default_hooks = enter
+    autograd._pop_saved_tensors_default_hooks = leave
     autograd._top_saved_tensors_default_hooks = lambda _: (getattr(entered, "hooks", None) or (None,))[0]
 
 

@@ -57,14 +57,16 @@ def choose_verified_layers(
         what = "there is too little memory to check that the layers compute the same in several processes"
         notify_user(format_warning(what))
         return run_isolated(partial(propose, excluded_classes))
-    use_float64, tolerance = True, 1e-7
+    use_float64 = True
+    tolerance = 1e-7
     try:
         reference = run_isolated(partial(observe, None, use_float64))
     except ForkFailedError:  # some layers may not support float64
         is_low_precision = torch.is_autocast_enabled("cpu") or any(
             parameter.itemsize < 4 for parameter in model.parameters()
         )
-        use_float64, tolerance = False, 0.1 if is_low_precision else 1e-3
+        use_float64 = False
+        tolerance = 0.1 if is_low_precision else 1e-3
         reference = run_isolated(partial(observe, None, use_float64))
     excluded_classes |= _owning_module_classes(
         model, [name.removeprefix(GRAD_TENSOR_PREFIX) for name in reference if name.startswith(GRAD_TENSOR_PREFIX)]
@@ -103,7 +105,8 @@ def partition_layers(
     ``free_bytes``: free bytes of each stage. If the layers do not fit, minimizes the largest memory overflow of a
     stage.
     """
-    work_before, bytes_before = [0, *accumulate(work)], [0, *accumulate(sizes or [0] * len(work))]
+    work_before = [0, *accumulate(work)]
+    bytes_before = [0, *accumulate(sizes or [0] * len(work))]
     free_bytes = free_bytes or [0] * num_stages
 
     def stage_cost(first: int, stop: int, stage: int) -> tuple[float, int]:
@@ -120,10 +123,8 @@ def partition_layers(
             return *stage_cost(first, len(work), stage), (len(work),)
         choices = []
         for stop in range(first + 1, len(work) - num_stages + stage + 2):
-            (overflow, stage_work), (later_overflow, later_work, stops) = (
-                stage_cost(first, stop, stage),
-                best_split(stop, stage + 1),
-            )
+            overflow, stage_work = stage_cost(first, stop, stage)
+            later_overflow, later_work, stops = best_split(stop, stage + 1)
             choices.append((max(overflow, later_overflow), max(stage_work, later_work), (stop, *stops)))
         return min(choices)
 

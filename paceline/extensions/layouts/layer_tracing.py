@@ -97,7 +97,8 @@ def propose_layer_chain(
 
     def record_chain(layer_calls: dict[int, LayerCall], inputs: list[Tensor]) -> Tensor:
         nonlocal chain
-        (x, *extra_inputs), rows = inputs, inputs[0].shape[:1]
+        (x, *extra_inputs) = inputs
+        rows = inputs[0].shape[:1]
         activation_bytes = [call.activation_bytes for call in best_calls]
         is_input_batched = (
             [extra_input.shape[:1] == rows for extra_input in extra_inputs] if rows and rows[0] > 1 else None
@@ -172,7 +173,8 @@ class _FlopCounter(TorchDispatchMode):
     """Counts floating-point operations. Matrix products and convolutions count as in torch's FlopCounterMode. Any other
     operation counts one for each output value. Also adds up the bytes of new outputs."""
 
-    total_flops, total_output_bytes = 0, 0
+    total_flops = 0
+    total_output_bytes = 0
 
     @classmethod
     def _should_skip_dynamo(cls) -> bool:
@@ -207,7 +209,9 @@ def _trace_with_most_calls(
 
 def _trace_module_calls(model: nn.Module, run: Callable[[], Any]) -> tuple[list[_TracedModuleCall], int]:
     """Runs the model. Returns its modules' calls in the order in which they began, and the model's FLOPs."""
-    calls, stack, counter = list[_TracedModuleCall](), list[_TracedModuleCall](), _FlopCounter()  # type: ignore[no-untyped-call]
+    calls = list[_TracedModuleCall]()
+    stack = list[_TracedModuleCall]()
+    counter = _FlopCounter()  # type: ignore[no-untyped-call]
     states = list[Tensor]()
 
     def producers(tensor: Any) -> list[_TracedModuleCall]:

@@ -22,7 +22,9 @@ from paceline.extensions.layouts.pipelined_model import PipelinedModel, install_
 
 class LocalPipelineExtension(Extension):
     def __init__(self, worker: Worker, context: ProcessContext, notify_user: Callable[[str], None]) -> None:
-        self._worker, self._context, self._notify_user = worker, context, notify_user
+        self._worker = worker
+        self._context = context
+        self._notify_user = notify_user
 
     def after_wrap_model(self, model: nn.Module) -> None:
         num_stages, num_microbatches = parse_layout(self._context.job.layout)

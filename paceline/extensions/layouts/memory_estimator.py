@@ -30,7 +30,8 @@ class _SavedActivation:
     """A tensor that autograd saves for the backward pass. ``stage_index``: 0 for the worker, k for stage k."""
 
     def __init__(self, stage_index: int, tensor: Tensor) -> None:
-        self.stage_index, self.tensor = stage_index, tensor
+        self.stage_index = stage_index
+        self.tensor = tensor
 
 
 class MemoryEstimator:
@@ -46,7 +47,8 @@ class MemoryEstimator:
     @contextmanager
     def fake_parameters_mode(self) -> Iterator[None]:
         """Makes all new parameters fake tensors, and raises BackwardBegins when the first backward pass begins."""
-        mode, register = FakeTensorMode(allow_non_fake_inputs=True), nn.Module.register_parameter
+        mode = FakeTensorMode(allow_non_fake_inputs=True)
+        register = nn.Module.register_parameter
         backward = torch.autograd.backward
 
         def register_fake(module: nn.Module, name: str, parameter: nn.Parameter | None) -> None:
@@ -110,10 +112,8 @@ class MemoryEstimator:
         ]
         sizes = {id(parameter): parameter.nbytes for parameter in parameters}
         frozen = [id(parameter) for parameter in parameters if not parameter.requires_grad]
-        values, gradients = (
-            param_and_grad_bytes_by_process(sizes, used),
-            param_and_grad_bytes_by_process(sizes | dict.fromkeys(frozen, 0), used),
-        )
+        values = param_and_grad_bytes_by_process(sizes, used)
+        gradients = param_and_grad_bytes_by_process(sizes | dict.fromkeys(frozen, 0), used)
         return [
             MemoryEstimate(
                 process=f"stage {stage}" if stage else "worker",

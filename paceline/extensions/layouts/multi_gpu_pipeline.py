@@ -106,7 +106,8 @@ class MultiGpuPipeline(PipelinedModel):
     ) -> None:
         super().__init__(len(devices), num_micro_batches, notify_user, report_waiting, None)
         self.stage_names = [*map(str, devices)]
-        self._devices, self._on_parameters_moved = devices, on_parameters_moved
+        self._devices = devices
+        self._on_parameters_moved = on_parameters_moved
         patch_reentrant_checkpointing()
         patch_autograd_function()
         override_model_call(model, self.call_model)
@@ -140,7 +141,9 @@ class MultiGpuPipeline(PipelinedModel):
         def observe_batch(chain: LayerChain | None, exact: bool) -> BatchFingerprints:
             """Runs the trial batch. The reference run (``chain`` is None) also uses all devices, because the model may
             not fit on one, but it does not split the batch."""
-            self.is_planned, self._report_waiting, self._notify_user = True, nullcontext, raise_runtime_error
+            self.is_planned = True
+            self._report_waiting = nullcontext
+            self._notify_user = raise_runtime_error
             self.partition_layer_chain(model, chain or unsplit_chain)
             return fingerprint_forward_backward(model, args, kwargs, use_float64=exact)
 
@@ -195,11 +198,10 @@ class MultiGpuPipeline(PipelinedModel):
         assert self._layer_chain is not None
         self._move_layers_to_devices()
         self.was_batch_pipelined = True
-        is_batched, num_micro_batches = (
-            self._layer_chain.is_input_batched,
-            self._num_micro_batches if torch.is_grad_enabled() else 1,
-        )
-        called, outputs = [self._layers[layer_index] for layer_index in calls], []
+        is_batched = self._layer_chain.is_input_batched
+        num_micro_batches = self._num_micro_batches if torch.is_grad_enabled() else 1
+        called = [self._layers[layer_index] for layer_index in calls]
+        outputs = []
         with suspend_activation_checkpointing():
             for x, *extra_inputs in split_into_micro_batches(inputs, is_batched, num_micro_batches):
                 for layers, device in self._layers_and_devices():

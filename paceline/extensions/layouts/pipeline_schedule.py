@@ -52,13 +52,13 @@ class GPipeSchedule:
         report_waiting: ReportWaiting,
         remote: Any = None,
     ) -> None:
-        self._layer_chain, self._layers, self._layer_boundaries, self._max_micro_batches = (
-            chain,
-            layers,
-            bounds,
-            num_micro_batches,
-        )
-        self._notify_user, self._report_waiting, self._remote_stages = notify_user, report_waiting, remote
+        self._layer_chain = chain
+        self._layers = layers
+        self._layer_boundaries = bounds
+        self._max_micro_batches = num_micro_batches
+        self._notify_user = notify_user
+        self._report_waiting = report_waiting
+        self._remote_stages = remote
         # Handle to the stages, remote or forked; None until local stages are first needed.
         self._stages_handle: Any = remote
         self.num_batches_started = 0
@@ -100,7 +100,8 @@ class GPipeSchedule:
         trains = torch.is_grad_enabled()
         slices = split_into_micro_batches(inputs, self._layer_chain.is_input_batched, self._max_micro_batches)
         num_micro_batches = len(slices)
-        settings, sent_settings = read_layer_settings(self._layers), self._last_sent_layer_settings
+        settings = read_layer_settings(self._layers)
+        sent_settings = self._last_sent_layer_settings
         # A default seed, in case a layer begins to use the RNG later.
         seed = torch.initial_seed() % 2**62 + self.num_batches_started
         if self._layer_chain.uses_rng:
@@ -121,16 +122,15 @@ class GPipeSchedule:
             else bytes(n in calls for n in range(len(self._layers))),
         )
         self.batch_ids_to_free.clear()
-        batch, token = _InFlightBatch(self, stages, self.num_batches_started, num_micro_batches), self._dummy_grad_input
+        batch = _InFlightBatch(self, stages, self.num_batches_started, num_micro_batches)
+        token = self._dummy_grad_input
         trainable = [p for p in layer_parameters(layers[len(local_layers) :]) if p.requires_grad and not is_remote(p)]
         expected: Tensor | None = None
         with self._report_waiting(), stages as (first_stage, last_stage), suspend_activation_checkpointing():
             for micro_batch_index, (x, *extra_inputs) in enumerate(slices):
                 sent = [run_layers(local_layers, x, extra_inputs), *extra_inputs]
-                needs_grad, values = (
-                    bytes(tensor.requires_grad for tensor in sent),
-                    [tensor.detach() for tensor in sent],
-                )
+                needs_grad = bytes(tensor.requires_grad for tensor in sent)
+                values = [tensor.detach() for tensor in sent]
                 if previous_stages is not None and not micro_batch_index:
                     expected = self._run_on_previous_stages(
                         previous_stages, replace(header, requires_grad_mask=needs_grad), values
@@ -224,11 +224,9 @@ class GPipeSchedule:
                 why="each host adds the gradients of its own parameters to parameter.grad",
                 fix="call loss.backward(), or run without --layout",
             )
-        batch.has_run_backward, self._num_pending_gradients, overwrite_flags = (
-            True,
-            batch.num_micro_batches,
-            self._stages_handle.grad_overwrite_flags(),
-        )
+        batch.has_run_backward = True
+        self._num_pending_gradients = batch.num_micro_batches
+        overwrite_flags = self._stages_handle.grad_overwrite_flags()
         slices = gradient.tensor_split(batch.num_micro_batches) if batch.num_micro_batches > 1 else [gradient]
         with batch.stages as (_, last_stage):
             for index, gradient_slice in enumerate(reversed(slices)):
@@ -257,13 +255,11 @@ class _InFlightBatch:
     """A batch whose activations the stages keep until its backward pass, or until autograd frees its graph."""
 
     def __init__(self, schedule: GPipeSchedule, stages: Any, batch_id: int, num_micro_batches: int) -> None:
-        self.schedule, self.stages, self.batch_id, self.num_micro_batches, self.has_run_backward = (
-            schedule,
-            stages,
-            batch_id,
-            num_micro_batches,
-            False,
-        )
+        self.schedule = schedule
+        self.stages = stages
+        self.batch_id = batch_id
+        self.num_micro_batches = num_micro_batches
+        self.has_run_backward = False
 
     def __del__(self) -> None:
         self.schedule.batch_ids_to_free.append(self.batch_id)
@@ -281,13 +277,16 @@ class _SendMicroBatchFunction(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, batch: _InFlightBatch, token: Tensor, sent: int, *tensors: Tensor) -> Tensor:
-        ctx.batch, ctx.sent, ctx.parameters = batch, sent, tensors[sent:]
+        ctx.batch = batch
+        ctx.sent = sent
+        ctx.parameters = tensors[sent:]
         return torch.zeros(())
 
     @staticmethod
     def backward(ctx: Any, token: Tensor) -> Any:
         gradients, stage_gradients = ctx.batch.schedule.receive_gradients(ctx.batch)
-        remaining, needs_grad = iter(gradients), ctx.needs_input_grad[3 : 3 + ctx.sent]
+        remaining = iter(gradients)
+        needs_grad = ctx.needs_input_grad[3 : 3 + ctx.sent]
         input_gradients = [
             next(remaining) if index == 0 or is_needed else None for index, is_needed in enumerate(needs_grad)
         ]

@@ -52,8 +52,11 @@ class PipelineStage:
         prev_channel: TensorChannel | RemoteTensorChannel,
         next_channel: TensorChannel | RemoteTensorChannel,
     ) -> None:
-        self._stage_index, self._layer_assignment, self._all_layers = stage_index, assignment, all_layers
-        self._prev_channel, self._next_channel = prev_channel, next_channel
+        self._stage_index = stage_index
+        self._layer_assignment = assignment
+        self._all_layers = all_layers
+        self._prev_channel = prev_channel
+        self._next_channel = next_channel
         first = all_layers.index(assignment.layers[0])
         self._layer_range = slice(first, first + len(assignment.layers))
         # (ID of the forward pass, micro-batch index) -> this stage's inputs and output, kept for the backward pass
@@ -83,7 +86,8 @@ class PipelineStage:
             try:
                 header, tensors = step(header, *tensors)
             except Exception:  # noqa: BLE001  the error is sent to the worker, which raises it
-                header, tensors = replace(header, failure=traceback.format_exc()[-10_000:]), []
+                header = replace(header, failure=traceback.format_exc()[-10_000:])
+                tensors = []
         destination.send(header, tensors)
 
     def free_other_stages_parameters(self) -> None:
@@ -127,7 +131,8 @@ class PipelineStage:
     def _backward(
         self, header: TensorHeader, gradient: Tensor, *extra_gradients: Tensor
     ) -> tuple[TensorHeader, list[Tensor]]:
-        parameters, gradients = self._layer_assignment.parameters, self._layer_assignment.gradients
+        parameters = self._layer_assignment.parameters
+        gradients = self._layer_assignment.gradients
         if header.microbatch == 0:
             first = len(header.grad_reset_mask) - len(parameters)
             for parameter, buffer, overwrite in zip(parameters, gradients, header.grad_reset_mask[first:], strict=True):

@@ -143,19 +143,11 @@ class PipelinedModel:
         report_waiting: ReportWaiting,
         remote_starter: RemoteStageStarter | None,
     ) -> None:
-        (
-            self._num_stages,
-            self._num_micro_batches,
-            self._notify_user,
-            self._report_waiting,
-            self._remote_stage_starter,
-        ) = (
-            num_stages,
-            num_micro_batches,
-            notify_user,
-            report_waiting,
-            remote_starter,
-        )
+        self._num_stages = num_stages
+        self._num_micro_batches = num_micro_batches
+        self._notify_user = notify_user
+        self._report_waiting = report_waiting
+        self._remote_stage_starter = remote_starter
         # Process names shown to the user.
         self.stage_names = ["worker", *(f"stage {stage}" for stage in range(1, num_stages))]
         self.is_planned = False  # True once the first batch has shown which layers can be spread
@@ -250,7 +242,8 @@ class PipelinedModel:
             what = "from now on, each worker computes its model alone"
             self._notify_user(format_warning(what, why=error.why, fix="run without --layout"))
             # The stage processes exit once no pending backward pass needs them.
-            self._layer_chain = self._schedule = None
+            self._layer_chain = None
+            self._schedule = None
             return
         if chain != self._layer_chain:
             self.partition_layer_chain(model, chain)
@@ -278,12 +271,10 @@ class PipelinedModel:
             this process, so it may change ``self``."""
             random.setstate(rng_states[0])
             np.random.set_state(rng_states[1])
-            self.is_planned, self._remote_stage_starter, self._report_waiting, self._notify_user = (
-                True,
-                None,
-                nullcontext,
-                raise_runtime_error,
-            )
+            self.is_planned = True
+            self._remote_stage_starter = None
+            self._report_waiting = nullcontext
+            self._notify_user = raise_runtime_error
             self._layer_chain = chain
             if chain is not None:
                 # Keeps the pipeline from drawing a seed from the RNG.
@@ -303,7 +294,8 @@ class PipelinedModel:
         )
 
     def partition_layer_chain(self, model: nn.Module, chain: LayerChain) -> None:
-        self._layer_chain, self._layers = chain, build_layers(model, chain.layers)
+        self._layers = build_layers(model, chain.layers)
+        self._layer_chain = chain
         weights = sum(parameter.numel() for parameter in layer_parameters(self._layers))
         self._num_micro_batches = self._num_micro_batches or min(
             max(sum(chain.layer_flops) // (_MIN_FLOPS_PER_PARAMETER * max(weights, 1)), 1), DEFAULT_MAX_MICRO_BATCHES
@@ -330,7 +322,8 @@ class PipelinedModel:
             return []
         assignments = []
         for stage, (start, stop) in enumerate(pairwise(self._layer_boundaries)):
-            first, last = chain.layers[start].module_name, chain.layers[stop - 1].module_name
+            first = chain.layers[start].module_name
+            last = chain.layers[stop - 1].module_name
             work = sum(chain.layer_flops[start:stop]) + (
                 chain.model_flops - sum(chain.layer_flops) if stage == 0 else 0
             )

@@ -34,7 +34,8 @@ _NAMESPACE_TYPES = (SimpleNamespace, Namespace, local)  # standard-library class
 def iter_reachable_values(roots: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
     """Yields all values, tensors and other objects that can be reached from ``roots``, with their names. Visits each
     object once."""
-    visited, todo = dict[int, Any](), deque(roots.items())
+    visited = dict[int, Any]()
+    todo = deque(roots.items())
     for _ in range(_MAX_VISITED_VALUES):
         if not todo:
             return
@@ -106,7 +107,8 @@ def iter_named_child_values(value: Any) -> Iterator[tuple[str, Any]]:
 def _iter_captured_variables(function: FunctionType) -> Iterator[tuple[str, Any]]:
     """Yields (name, value) for the global and closure variables that ``function`` uses. Includes functions, classes and
     module attributes only if they come from the user's own files."""
-    code, (variables, names) = function.__code__, _referenced_names(function.__code__)
+    code = function.__code__
+    variables, names = _referenced_names(function.__code__)
     used = {name: function.__globals__[name] for name in variables if name in function.__globals__}
     for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
         with suppress(ValueError):  # raised if the variable has no value yet

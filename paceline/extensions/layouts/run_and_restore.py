@@ -29,7 +29,8 @@ def run_and_restore_state(model: nn.Module, work: Callable[[], T]) -> T:
     Restores the model's tensors and gradients, and all attributes, lists, dicts and sets that its code can reach.
     Assignments to global variables are not undone.
     """
-    rng_states, dtype = get_random_states(), torch.get_default_dtype()
+    rng_states = get_random_states()
+    dtype = torch.get_default_dtype()
     tensors = {id(tensor): tensor for tensor in (*model.parameters(), *model.buffers())}.values()
     saved_tensors = [(t, t.data, t.grad, getattr(t, "_post_accumulate_grad_hooks", None)) for t in tensors]
     contents = [(container, copy(container)) for container in reachable_containers(model)]
@@ -51,7 +52,8 @@ def run_and_restore_state(model: nn.Module, work: Callable[[], T]) -> T:
                 (container.extend if isinstance(container, list | deque) else container.update)(content)
         for tensor, data, gradient, hooks in saved_tensors:
             tensor.grad = None  # cleared first, because a gradient must be on the same device as ``data``
-            tensor.data, tensor.grad = data, gradient
+            tensor.data = data
+            tensor.grad = gradient
             if hooks:
                 tensor._post_accumulate_grad_hooks = hooks
         torch.set_default_dtype(dtype)

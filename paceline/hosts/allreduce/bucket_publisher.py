@@ -26,7 +26,9 @@ class ReadyBucketPublisher:
     """Publishes how many of a worker's ``num_buckets`` gradient buckets are complete."""
 
     def __init__(self, memory: OptimizerMemory, rank: int, num_buckets: int) -> None:
-        self._memory, self._rank, self._num_buckets = memory, rank, num_buckets
+        self._memory = memory
+        self._rank = rank
+        self._num_buckets = num_buckets
         self._published_buckets: set[int] = set()
         # False once a bucket has changed after it was published in this step.
         self._are_published_buckets_unchanged = True
@@ -73,10 +75,8 @@ class OverlappedGradientPusher(MultiHostPusher):
     ) -> None:
         super().__init__(replica, memory, spec, run_state, rank)
         self._buckets = make_buckets(spec.param_layout)
-        self._ready_bucket_publisher, self._clip_coef_tracker = (
-            ReadyBucketPublisher(memory, rank, len(self._buckets)),
-            ClipCoefTracker(replica.matches_written_gradients),
-        )
+        self._ready_bucket_publisher = ReadyBucketPublisher(memory, rank, len(self._buckets))
+        self._clip_coef_tracker = ClipCoefTracker(replica.matches_written_gradients)
         # the backward hooks that publish buckets; None before the first optimizer step
         self._bucket_hooks: BucketHooks | None = None
 

@@ -33,7 +33,8 @@ class CompressedReduceBuffers(DenseReduceBuffers):
         flush: Callable[[], None],
     ) -> None:
         super().__init__(rank, reducer_ranks, buckets, averages, use_all_gather=False)
-        self._codec, self._wait_until_delivered = codec, flush
+        self._codec = codec
+        self._wait_until_delivered = flush
         self._compressed_sub_buckets = {
             sub_bucket
             for sub_bucket in range(len(self.sub_buckets))

@@ -28,7 +28,8 @@ class _BucketCompressor:
     def __init__(
         self, codec: Codec, buckets: Sequence[Bucket], name: str, inbox: TensorInbox, recv_prefix: str
     ) -> None:
-        self._codec, self._tensor_name_prefix = codec, name
+        self._codec = codec
+        self._tensor_name_prefix = name
         self._buckets = [bucket for bucket in buckets if vector_dtype(bucket.vector_name) == torch.float32]
         self.compressed_vector_names = {bucket.vector_name for bucket in self._buckets}
         self._decode_buffer = torch.zeros(max((bucket.stop - bucket.start for bucket in self._buckets), default=0))
@@ -52,12 +53,14 @@ class WorkerCompressor(_BucketCompressor):
         self, codec: Codec, buckets: Sequence[Bucket], name: str, inbox: TensorInbox, flush: Callable[[], None]
     ) -> None:
         super().__init__(codec, buckets, name, inbox, "difference")
-        self._wait_until_delivered, self._step = flush, 1
+        self._wait_until_delivered = flush
+        self._step = 1
         self._error_feedback_by_bucket = [ErrorFeedback(codec, bucket.stop - bucket.start) for bucket in self._buckets]
 
     def encode_gradients(self, buckets: Sequence[Bucket], vectors: FlatVectors) -> Iterator[NamedPayload]:
         for index, gradient in self._iter_bucket_views(vectors):
-            bucket, feedback = self._buckets[index], self._error_feedback_by_bucket[index]
+            bucket = self._buckets[index]
+            feedback = self._error_feedback_by_bucket[index]
             if not any(
                 requested.vector_name == bucket.vector_name and requested.start <= bucket.start < requested.stop
                 for requested in buckets
@@ -87,10 +90,8 @@ class CoordinatorCompressor(_BucketCompressor):
 
     def __init__(self, codec: Codec, buckets: Sequence[Bucket], name: str, inbox: TensorInbox) -> None:
         super().__init__(codec, buckets, name, inbox, "coded")
-        self._send_buffers, self._residual_scratch = (
-            self._allocate_encoded_buffers(),
-            torch.zeros_like(self._decode_buffer),
-        )
+        self._send_buffers = self._allocate_encoded_buffers()
+        self._residual_scratch = torch.zeros_like(self._decode_buffer)
         # The negated parameters of the worker: adding them to the latest parameters gives the difference to send.
         self._negated_worker_params = [torch.zeros(bucket.stop - bucket.start) for bucket in self._buckets]
         self.has_worker_params_copy = False  # True once this process knows the worker's parameters
@@ -109,11 +110,9 @@ class CoordinatorCompressor(_BucketCompressor):
         """Yields the compressed difference of each bucket: latest parameters minus the worker's. The caller must send
         every one."""
         for index, values in self._iter_bucket_views(latest):
-            negated_params, decoded, residual = (
-                self._negated_worker_params[index],
-                self._decode_buffer[: len(values)],
-                self._residual_scratch[: len(values)],
-            )
+            negated_params = self._negated_worker_params[index]
+            decoded = self._decode_buffer[: len(values)]
+            residual = self._residual_scratch[: len(values)]
             self._codec.encode_with_residual(values, negated_params, residual, decoded, self._send_buffers[index])
             negated_params.sub_(decoded)
             yield f"difference/{self._tensor_name_prefix}/{index}", self._send_buffers[index]

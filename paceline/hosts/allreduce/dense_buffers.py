@@ -46,12 +46,10 @@ class DenseReduceBuffers:
         *,
         use_all_gather: bool,
     ) -> None:
-        self._rank, self._reducer_ranks, self.averages, self._use_all_gather = (
-            rank,
-            list(reducer_ranks),
-            averages,
-            use_all_gather,
-        )
+        self._rank = rank
+        self._reducer_ranks = list(reducer_ranks)
+        self.averages = averages
+        self._use_all_gather = use_all_gather
         self._other_reducer_ranks = [member for member in reducer_ranks if member != rank]
         # This host's gradients; a placeholder until ``bind_gradients`` is called.
         self._local_gradients: FlatVectors = averages
@@ -77,7 +75,8 @@ class DenseReduceBuffers:
     def shard_view(self, vectors: FlatVectors, sub_bucket: int, reducer: int) -> torch.Tensor:
         """Returns the shard of gradient chunk ``sub_bucket`` that worker ``reducer`` averages. It may be empty."""
         span = self.sub_buckets[sub_bucket]
-        start, stop = span.start, span.stop
+        start = span.start
+        stop = span.stop
         if not self._use_all_gather:
             start, stop = reduce_scatter.shard_range(
                 start, stop, self._reducer_ranks.index(reducer), len(self._reducer_ranks)
@@ -114,10 +113,8 @@ class DenseReduceBuffers:
 
     def gradients_to_average(self, sub_bucket: int, step: int) -> list[torch.Tensor]:
         """Returns all hosts' gradients for the values that this worker averages."""
-        local_gradients, parity = (
-            self.shard_view(self._local_gradients, sub_bucket, self._rank),
-            self._buffer_parity(step),
-        )
+        local_gradients = self.shard_view(self._local_gradients, sub_bucket, self._rank)
+        parity = self._buffer_parity(step)
         return [
             local_gradients if member == self._rank else self._received_gradients[member, sub_bucket, parity]
             for member in self._reducer_ranks

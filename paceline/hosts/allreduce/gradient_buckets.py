@@ -42,12 +42,15 @@ def make_buckets(layout: FlatLayout) -> tuple[Bucket, ...]:
     result: list[Bucket] = []
     for vector in layout.dense_vector_sizes:
         entries = [(param, entry) for param, entry in enumerate(layout.entries) if entry.vector_name == vector]
-        item_bytes, params, stop = vector_dtype(vector).itemsize, [], layout.vector_sizes[vector]
+        item_bytes = vector_dtype(vector).itemsize
+        params = []
+        stop = layout.vector_sizes[vector]
         for param, entry in reversed(entries):
             params.append(param)
             if (stop - entry.offset) * item_bytes >= BUCKET_BYTES or param == entries[0][0]:
                 result.append(Bucket(vector, entry.offset, stop, tuple(params)))
-                params, stop = [], entry.offset
+                params = []
+                stop = entry.offset
     return tuple(result)
 
 
@@ -61,7 +64,8 @@ def merge_buckets(small_buckets: Sequence[Bucket], num_hosts: int) -> tuple[Buck
         remaining = list(same_vector)
         while remaining:
             size = max(1, min(num_hosts, len(remaining) // 2))
-            group, remaining = remaining[:size], remaining[size:]
+            group = remaining[:size]
+            remaining = remaining[size:]
             params = tuple(param for bucket in group for param in bucket.param_indices)
             result.append(Bucket(group[0].vector_name, group[-1].start, group[0].stop, params))
     return tuple(result)
@@ -74,7 +78,9 @@ class BucketHooks:
     def __init__(
         self, replica: ParameterReplica, all_buckets: Sequence[Bucket], on_bucket_ready: Callable[[int], None]
     ) -> None:
-        self._replica, self._buckets, self._on_bucket_ready = replica, all_buckets, on_bucket_ready
+        self._replica = replica
+        self._buckets = all_buckets
+        self._on_bucket_ready = on_bucket_ready
         self._bucket_by_param = {
             param: bucket_index for bucket_index, bucket in enumerate(all_buckets) for param in bucket.param_indices
         }
@@ -85,7 +91,8 @@ class BucketHooks:
         self._expected_backward_count = 1  # the guessed number of backward passes before the next step
         # ``_overlap_pause_steps_left``: steps left until gradients are sent during backward again.
         # ``_num_consecutive_resend_steps``: consecutive steps in which most buckets changed after they were sent.
-        self._overlap_pause_steps_left = self._num_consecutive_resend_steps = 0
+        self._overlap_pause_steps_left = 0
+        self._num_consecutive_resend_steps = 0
         self.were_gradients_finite = True  # False if the last step's gradients had NaN or infinity
         # True while the gradients of backward are for no step.
         self.should_ignore_backward: Callable[[], bool] = lambda: False
@@ -127,7 +134,8 @@ class BucketHooks:
 
     def write_remaining_gradients(self) -> list[int]:
         """Writes all gradients to shared memory. Returns the buckets to send: those not sent yet, or changed since."""
-        replica, num_published = self._replica, len(self._published_buckets)
+        replica = self._replica
+        num_published = len(self._published_buckets)
         self.were_gradients_finite = replica.write_gradients()
         rewritten = {
             bucket_index
@@ -144,14 +152,13 @@ class BucketHooks:
             self._num_consecutive_resend_steps + 1 if 2 * num_resent > num_published else 0
         )
         # Count all buckets as published: the next call in the same step then returns only buckets that have changed.
-        self._published_buckets, replica.early_written_grad_indices = (
-            set(range(len(self._buckets))),
-            set(self._bucket_by_param),
-        )
+        self._published_buckets = set(range(len(self._buckets)))
+        replica.early_written_grad_indices = set(self._bucket_by_param)
         return unsent
 
     def reset_for_next_step(self) -> None:
-        self._published_buckets, self._replica.early_written_grad_indices = set(), set()
+        self._published_buckets = set()
+        self._replica.early_written_grad_indices = set()
         self._num_pending_params_by_bucket = [len(bucket.param_indices) for bucket in self._buckets]
         self._expected_backward_count = max([1, *self._backward_count_by_param])
         self._backward_count_by_param = [0] * len(self._backward_count_by_param)

@@ -42,12 +42,10 @@ class HierarchicalAllReduce(AveragingSender):
         inter_host_allreduce: AllReduce,
         private_gradient: PrivateGradientBuffer | None,
     ) -> None:
-        self._inter_host_allreduce, self._private_gradient_buffer, self._local_root, self._layout = (
-            inter_host_allreduce,
-            private_gradient,
-            workers[0],
-            layout,
-        )
+        self._inter_host_allreduce = inter_host_allreduce
+        self._private_gradient_buffer = private_gradient
+        self._local_root = workers[0]
+        self._layout = layout
         self._sparse_average_by_param: dict[int, EncodedSparseGradient] = {}
         # The last step in which buckets went to the all-reduce between hosts, and the indices of these buckets.
         self._step_and_submitted_buckets: tuple[int, set[int]] = (0, set())

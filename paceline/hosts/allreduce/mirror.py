@@ -95,13 +95,11 @@ class Mirror:
         memory: OptimizerMemory,
         allreduce: AllReduce | None = None,
     ) -> None:
-        self.memory, self._spec, self._optimizer_index, self._rank, self._allreduce = (
-            memory,
-            spec,
-            optimizer_index,
-            rank,
-            allreduce,
-        )
+        self.memory = memory
+        self._spec = spec
+        self._optimizer_index = optimizer_index
+        self._rank = rank
+        self._allreduce = allreduce
         self._shard_updater: ShardUpdater | None = None
         self.member_ranks: tuple[int, ...] = (rank,)  # the workers that update this copy
 
@@ -119,7 +117,9 @@ class Mirror:
 
     def register_receive_buffers(self, inbox: TensorInbox) -> None:
         """Makes received parameters, optimizer state and gradients arrive directly in ``memory``."""
-        layout, memory, optimizer_index = self._spec.param_layout, self.memory, self._optimizer_index
+        layout = self._spec.param_layout
+        memory = self.memory
+        optimizer_index = self._optimizer_index
         register_param_and_state_buffers(inbox, optimizer_index, memory, layout, self._mark_inconsistent)
         for worker, slot in enumerate(memory.worker_slots):
             if worker == self._rank:
@@ -188,17 +188,16 @@ class HostMirror(Mirror):
         allreduce: AllReduce | None = None,
     ) -> None:
         super().__init__(spec, optimizer_index, rank, memory, allreduce)
-        self.member_ranks, self._local_root, self._remote_average_slot_rank, self._is_host_healthy = (
-            tuple(members),
-            members[0],
-            remote_slot_rank,
-            is_host_healthy,
-        )
+        self.member_ranks = tuple(members)
+        self._local_root = members[0]
+        self._remote_average_slot_rank = remote_slot_rank
+        self._is_host_healthy = is_host_healthy
 
     @staticmethod
     def allocate_memory(spec: OptimizerSpec) -> tuple[int, OptimizerMemory]:
         """Allocates shared memory for the parameters of a host. Returns its file descriptor, too. Raises HostError."""
-        size, stripes = size_bytes(spec), lazily_reserved_regions(spec)
+        size = size_bytes(spec)
+        stripes = lazily_reserved_regions(spec)
         descriptor = segment.create("mirror", size, stripes, spec.max_workers)
         memory = segment.attach(descriptor)
         segment.use_huge_pages(memory, segment.reserved_ranges(size, stripes, spec.max_workers))
@@ -213,7 +212,9 @@ class HostMirror(Mirror):
 
         Raises MirrorBrokenError if the step fails. If it raises CallPendingError, call it again to continue the step.
         """
-        memory, step, local_root = self.memory, command.step, self._local_root
+        memory = self.memory
+        step = command.step
+        local_root = self._local_root
         if self.is_local_root and memory.last_pushed_step[local_root] < step:
             self._await_average_and_set_weights(command)
             memory.write_word_and_wake(memory.last_pushed_step, local_root, step)
@@ -236,10 +237,8 @@ class HostMirror(Mirror):
     def wait_for_parameters(self, announcement: mirror_messages.ParametersSent) -> None:
         """Waits until this host's copy of the parameters has the coordinator's newest values. Raises
         MirrorBrokenError."""
-        memory, version = (
-            self.memory,
-            host_aggregation_rules.parameter_version(announcement.step, announcement.num_checkpoints_loaded),
-        )
+        memory = self.memory
+        version = host_aggregation_rules.parameter_version(announcement.step, announcement.num_checkpoints_loaded)
         # Set only this worker's step number: the other workers may already be in a later step.
         memory.last_applied_step[self._rank] = announcement.step
         if announcement.is_recipient:

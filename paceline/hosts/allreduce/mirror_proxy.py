@@ -47,12 +47,11 @@ class MirrorForwarder:
         on_step_complete: Callable[[mirror_messages.ApplyStep], None],
     ) -> None:
         self._send_step_command = on_step_complete
-        self._memory, self._layout, self._optimizer_index = (
-            dist_optimizer.memory,
-            dist_optimizer.spec.param_layout,
-            optimizer_index,
-        )
-        self._source_ranks, self._mirror_ranks = tuple(source_ranks), frozenset(mirror_ranks)
+        self._memory = dist_optimizer.memory
+        self._layout = dist_optimizer.spec.param_layout
+        self._optimizer_index = optimizer_index
+        self._source_ranks = tuple(source_ranks)
+        self._mirror_ranks = frozenset(mirror_ranks)
         self._last_step_command: mirror_messages.ApplyStep | None = None
         # The worker whose hyper-parameters were sent last, their version, and the mirror's slot that has them.
         self._sent_hyperparameters_version = (-1, -1, -1)
@@ -142,8 +141,10 @@ class MirrorForwarder:
         worker has computed which batch does not matter: gradients are compared by value.
         """
         assert self._averaging_sender is not None
-        memory, (other_rank,) = self._memory, self._source_ranks
-        own_rank, batches = 1 - other_rank, memory.batch_slots[: memory.batch_claims.num_batches_in_last_step]
+        memory = self._memory
+        (other_rank,) = self._source_ranks
+        own_rank = 1 - other_rank
+        batches = memory.batch_slots[: memory.batch_claims.num_batches_in_last_step]
         own = next((batch for batch in batches if _has_same_gradient(batch, memory.worker_slots[own_rank])), None)
         missing = [batch for batch in batches if batch is not own]
         can_mirror = can_mirror and len(missing) <= 1
@@ -164,7 +165,8 @@ class MirrorForwarder:
 
     def _send_sparse_rows(self, coalescer: CoalescingSender) -> None:
         (worker,) = self._source_ranks
-        slot, name = self._memory.worker_slots[worker], f"push/{self._optimizer_index}/{worker}"
+        slot = self._memory.worker_slots[worker]
+        name = f"push/{self._optimizer_index}/{worker}"
         # Also sends tables without a gradient; their row count is 0.
         for param, row_buffer in slot.sparse_indices.items():
             row_indices, values, _ = view_encoded_sparse_gradient(slot, param, self._layout.entries[param])

@@ -47,7 +47,8 @@ class PeerSender:
     """Sends messages about one optimizer to the other hosts. Joins small messages into one. Not thread-safe."""
 
     def __init__(self, peers: PeerLinks, optimizer_index: int) -> None:
-        self._peer_links, self._optimizer_index = peers, optimizer_index
+        self._peer_links = peers
+        self._optimizer_index = optimizer_index
         self._coalescers: dict[int, Coalescer[reduce_scatter.InlineMessage]] = {
             peer: Coalescer(partial(self._send_coalesced, peer)) for peer in peers.peer_ranks
         }
@@ -57,7 +58,8 @@ class PeerSender:
     ) -> None:
         """Sends a message to worker ``peer``. Do not change a large payload before it has arrived: it is not
         copied."""
-        coalescer, size = self._coalescers[peer], len(payload or b"")
+        coalescer = self._coalescers[peer]
+        size = len(payload or b"")
         if coalescer.make_room_if_item_fits(size):
             coalescer.append(reduce_scatter.InlineMessage(message, bytes(payload or b"")), size)
         else:
@@ -92,7 +94,8 @@ class PeerLinks:
 
     def __init__(self, rank: int, topology: Topology, coordinator: Link) -> None:
         """Starts to listen for connections from other hosts. Raises HostError, LinkEndedError."""
-        self.rank, self._topology = rank, topology
+        self.rank = rank
+        self._topology = topology
         local_roots = topology.first_rank_per_host
         next_index = local_roots.index(rank) + 1
         # Rotated, so that not all workers send to the same host first.

@@ -109,7 +109,8 @@ class ParameterPlacementPolicy:
         With more batches, the other worker's gradients would be more bytes than the parameters. With ``--audit``, this
         host is not trusted to compute its own parameters.
         """
-        job, hosts = self.job, self.topology.host_by_rank
+        job = self.job
+        hosts = self.topology.host_by_rank
         return (
             job.batches_per_step == job.workers == len(hosts) == 2
             and hosts[self.rank] != hosts[1 - self.rank] == self.coordinator_host

@@ -63,12 +63,10 @@ class InterHostAllReduce:
         use_all_gather: bool,
         codec: Codec | None = None,
     ) -> None:
-        self._optimizer_index, self._peer_links, self._rank, self._is_any_host_lost = (
-            optimizer_index,
-            peers,
-            peers.rank,
-            is_lost,
-        )
+        self._optimizer_index = optimizer_index
+        self._peer_links = peers
+        self._rank = peers.rank
+        self._is_any_host_lost = is_lost
         self.reducer_ranks = sorted([self._rank, *peers.peer_ranks])
         self._ranks_per_host = [hosts[member] for member in self.reducer_ranks]
         self.workers = sorted(worker for host in self._ranks_per_host for worker in host)
@@ -115,7 +113,8 @@ class InterHostAllReduce:
     ) -> None:
         """Sets the source of this host's gradients. ``get_local_rows(param)`` returns a sparse gradient.
         ``output_slot``: a second buffer for the averages, or None."""
-        self._get_local_sparse_gradient, self._average_copy_slot = get_local_rows, output_slot
+        self._get_local_sparse_gradient = get_local_rows
+        self._average_copy_slot = output_slot
         self._dense_buffers.bind_gradients(local_gradients)
         if not self._use_all_gather:
             self._averaging_thread.start()
@@ -142,7 +141,8 @@ class InterHostAllReduce:
 
     def _notify_waiters(self) -> None:
         """Wakes only threads that have something to do, since a needless wake-up takes longer than this check."""
-        tracker, step = self._reduce_scatter_tracker, self._reduce_scatter_tracker.step
+        tracker = self._reduce_scatter_tracker
+        step = self._reduce_scatter_tracker.step
         if not self._use_all_gather and (tracker.has_ready_sub_bucket or tracker.should_announce_averages):
             self._averager_wakeup_condition.notify_all()
         is_done = tracker.has_all_gradients(step) if self._use_all_gather else tracker.is_complete(step)
@@ -271,7 +271,8 @@ class InterHostAllReduce:
             for inline in message.messages:
                 self._handle_inline_message(sender, inline)
             return
-        is_local, tracker = sender == self._rank, self._reduce_scatter_tracker
+        is_local = sender == self._rank
+        tracker = self._reduce_scatter_tracker
         if isinstance(message, reduce_scatter.GradientShard | reduce_scatter.AveragedShard) and not (
             size_bytes or is_local
         ):
@@ -365,9 +366,7 @@ class InterHostAllReduce:
         if self._use_all_gather:
             return
         self._last_sent_step_by_sub_bucket[sub_bucket] = step
-        message, average = (
-            reduce_scatter.AveragedShard(self._optimizer_index, step, sub_bucket),
-            self._dense_buffers.average_payload(sub_bucket, step),
-        )
+        message = reduce_scatter.AveragedShard(self._optimizer_index, step, sub_bucket)
+        average = self._dense_buffers.average_payload(sub_bucket, step)
         for peer in self._peer_links.peer_ranks:
             self._average_sender.enqueue(peer, message, average)

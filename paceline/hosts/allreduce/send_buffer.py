@@ -70,13 +70,12 @@ class AveragingSender(PublishOnlyAllReduce):
         send_sparse_rows: Callable[[CoalescingSender], None] = lambda coalescer: None,
     ) -> None:
         super().__init__(publisher)
-        self._memory, self._tensor_name_prefix, self._link, self._send_sparse_rows = (
-            memory,
-            name_prefix,
-            link,
-            send_sparse_rows,
-        )
-        self.workers = self._source_ranks = tuple(workers)
+        self._memory = memory
+        self._tensor_name_prefix = name_prefix
+        self._link = link
+        self._send_sparse_rows = send_sparse_rows
+        self.workers = tuple(workers)
+        self._source_ranks = self.workers
         self._coalescer = CoalescingSender(link, write_directly=True)
         self._buckets = all_buckets
         self._sent_averages = {
@@ -86,7 +85,8 @@ class AveragingSender(PublishOnlyAllReduce):
         self._averaging_weight_by_worker = dict.fromkeys(workers, 1 / len(workers))
         # ``_step_allowed_to_send``: the step whose gradients may be sent. ``_last_finished_step``: the last finished
         # step.
-        self._step_allowed_to_send, self._last_finished_step = step, step - 1
+        self._step_allowed_to_send = step
+        self._last_finished_step = step - 1
         self._last_overlapped_step = 0  # the last step whose buckets were all sent during backward
         self._send_lock = threading.Lock()
         self._is_stopped = False
@@ -136,7 +136,8 @@ class AveragingSender(PublishOnlyAllReduce):
         with self._send_lock, suppress(LinkEndedError):
             self._last_finished_step = step
             for bucket_index, bucket in enumerate(self._buckets):
-                vector, span = bucket.vector_name, slice(bucket.start, bucket.stop)
+                vector = bucket.vector_name
+                span = slice(bucket.start, bucket.stop)
                 if store_average_if_changed(self._sent_averages[vector][span], [gradient[vector][span]], [1.0]):
                     self._send_slice(step, bucket_index, bucket.start, bucket.stop)
             self._coalescer.flush()
@@ -175,10 +176,12 @@ class AveragingSender(PublishOnlyAllReduce):
     def _bucket_slices(self, bucket_index: int) -> Iterator[tuple[int, int]]:
         """Yields a bucket's ``(start, stop)`` slices. A step's first slices are small, so that sending starts soon."""
         bucket = self._buckets[bucket_index]
-        start, size = bucket.start, _FIRST_SLICE_BYTES // self._sent_averages[bucket.vector_name].element_size()
+        start = bucket.start
+        size = _FIRST_SLICE_BYTES // self._sent_averages[bucket.vector_name].element_size()
         while bucket_index == 0 and start + 2 * size < bucket.stop:
             yield start, start + size
-            start, size = start + size, 2 * size
+            start += size
+            size = 2 * size
         yield start, bucket.stop
 
     def _must_send_bucket(self, step: int, bucket_index: int) -> bool:
@@ -195,10 +198,13 @@ class AveragingSender(PublishOnlyAllReduce):
         return self._memory.worker_slots[worker].gradient
 
     def _send_during_backward(self) -> None:
-        memory, workers, progress = self._memory, self._source_ranks, (0, 0)
+        memory = self._memory
+        workers = self._source_ranks
+        progress = (0, 0)
         is_alone = len(workers) == 1
         while not (self._is_stopped or self._link.end_reason):
-            seen, step = [memory.ready_bucket_counts[worker] for worker in workers], self._step_allowed_to_send
+            seen = [memory.ready_bucket_counts[worker] for worker in workers]
+            step = self._step_allowed_to_send
             counts = [memory.num_ready_buckets(worker, step) for worker in workers]
             num_ready = min(counts)
             first_bucket = progress[1] if progress[0] == step else 0

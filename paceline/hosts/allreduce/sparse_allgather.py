@@ -26,9 +26,13 @@ class SparseAllGather:
     def __init__(
         self, param: int, entry: ParameterEntry, rank: int, reducer_ranks: Sequence[int], averages: SlotGradient
     ) -> None:
-        self.param_index, self._param_entry, self._average_slot = param, entry, averages
-        self._rank, self._reducer_ranks = rank, tuple(reducer_ranks)
-        self._average_indices, values = averages.sparse_indices[param], averages.gradient[entry.vector_name]
+        self.param_index = param
+        self._param_entry = entry
+        self._average_slot = averages
+        self._rank = rank
+        self._reducer_ranks = tuple(reducer_ranks)
+        self._average_indices = averages.sparse_indices[param]
+        values = averages.gradient[entry.vector_name]
         self._average_values = values[entry.offset : entry.offset + entry.numel].view(-1, entry.sparse_row_length)
         self._index_dtype = torch.int32 if entry.num_sparse_rows < 2**31 else torch.int64
         empty = EncodedSparseGradient(
@@ -66,10 +70,8 @@ class SparseAllGather:
         self, sender: int, fragment: reduce_scatter.SparseRowsFragment, size_bytes: int
     ) -> memoryview | None:
         """Returns the memory for a chunk of another host's sparse gradient, or None if the chunk is invalid."""
-        buffer, stop = (
-            self._buffer_by_host_and_parity.get((sender, fragment.step % 2)),
-            fragment.offset_bytes + size_bytes,
-        )
+        buffer = self._buffer_by_host_and_parity.get((sender, fragment.step % 2))
+        stop = fragment.offset_bytes + size_bytes
         if buffer is None or abs(fragment.signed_num_rows) > self._param_entry.num_sparse_rows:
             return None
         if (
@@ -86,13 +88,15 @@ class SparseAllGather:
     ) -> None:
         """Handles received rows of another host. Raises InvalidMessageError if rows are missing or outside the
         table."""
-        count, entry = fragment.signed_num_rows, self._param_entry
+        count = fragment.signed_num_rows
+        entry = self._param_entry
         if abs(count) > entry.num_sparse_rows:
             raise InvalidMessageError(f"received {abs(count)} rows of a table with {entry.num_sparse_rows}")
-        is_next, stop = (
-            fragment.offset_bytes == 0 or self._receive_progress_by_sender[sender] == (count, fragment.offset_bytes),
-            fragment.offset_bytes + size_bytes,
+        is_next = fragment.offset_bytes == 0 or self._receive_progress_by_sender[sender] == (
+            count,
+            fragment.offset_bytes,
         )
+        stop = fragment.offset_bytes + size_bytes
         self._receive_progress_by_sender[sender] = count, stop
         if is_next and not fragment.is_last:
             return
@@ -117,7 +121,9 @@ class SparseAllGather:
 
     def compute_average(self, coefs: Sequence[float], step: int) -> None:
         gradients = [self._gradient_by_host_and_parity[member, step % 2] for member in self._reducer_ranks]
-        total, offset, stop = sum(gradient.encoded_indices.shape[0] for gradient in gradients), 0, 0
+        total = sum(gradient.encoded_indices.shape[0] for gradient in gradients)
+        offset = 0
+        stop = 0
         if any(gradient.is_coalesced for gradient in gradients) or total > self._param_entry.num_sparse_rows:
             sources = [gradient.decoded for gradient in gradients]
             write_sparse_gradient(
@@ -128,10 +134,12 @@ class SparseAllGather:
             )
             return
         for gradient, coef in zip(gradients, coefs, strict=True):
-            count, size = gradient.encoded_indices.shape[0], gradient.values.shape[0]
+            count = gradient.encoded_indices.shape[0]
+            size = gradient.values.shape[0]
             self._average_indices[offset + 1 : offset + count + 1] = gradient.encoded_indices
             torch.mul(gradient.values, coef, out=self._average_values[stop : stop + size])
-            offset, stop = offset + count, stop + size
+            offset += count
+            stop += size
         self._average_indices[0] = -total
 
     def copy_average_to_slot(self, slot: SlotGradient) -> None:

@@ -20,7 +20,9 @@ import torch
 from paceline.hosts.codecs.codec import Codec
 
 BLOCK_SIZE = 64
-INT2_SMALL_LEVEL, INT2_LARGE_LEVEL = 0.65, 3.2  # the two magnitudes of int2, as multiples of the block's mean magnitude
+# the two magnitudes of int2, as multiples of the block's mean magnitude
+INT2_SMALL_LEVEL = 0.65
+INT2_LARGE_LEVEL = 3.2
 _MIN_SCALE = torch.finfo(torch.float32).tiny  # replaces a scale of 0, since 0 / 0 is NaN
 
 

@@ -24,7 +24,8 @@ class IdleTimer:
     """Measures for how long a process and its children have been idle. The link's own threads do not count as work."""
 
     def __init__(self, now_s: float, current_activity: ProcessActivity) -> None:
-        self._idle_since_s = self._last_poll_s = now_s
+        self._idle_since_s = now_s
+        self._last_poll_s = now_s
         self._last_activity = current_activity
 
     def update(self, now_s: float, current_activity: ProcessActivity, *, is_exempt: bool) -> float:
@@ -32,7 +33,8 @@ class IdleTimer:
         count as idle."""
         if is_exempt or current_activity.was_active_since(self._last_activity, now_s - self._last_poll_s):
             self._idle_since_s = now_s
-        self._last_poll_s, self._last_activity = now_s, current_activity
+        self._last_poll_s = now_s
+        self._last_activity = current_activity
         return now_s - self._idle_since_s
 
 

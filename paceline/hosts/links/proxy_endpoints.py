@@ -6,7 +6,9 @@ import msgspec
 
 from paceline.core.process.process_config import RoleOverride
 
-STATE_WAITING, STATE_CONNECTED, STATE_LOST = "waits", "came", "gone"
+STATE_WAITING = "waits"
+STATE_CONNECTED = "came"
+STATE_LOST = "gone"
 
 
 class ProxyEndpoints(msgspec.Struct, frozen=True):

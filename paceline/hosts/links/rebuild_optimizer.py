@@ -30,7 +30,9 @@ def rebuild_optimizer(description: OptimizerDescription) -> tuple[optim.Optimize
     for group in groups:
         group["params"] = []
     validate_tensor_descriptions(description.parameters)
-    parameters, names, sparse_param_ids = [], {}, set()
+    parameters = []
+    names = {}
+    sparse_param_ids = set()
     for param_description in description.parameters:
         if param_description.param_group >= len(groups):
             raise ConfigError(

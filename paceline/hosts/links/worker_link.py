@@ -41,7 +41,9 @@ class ProxyChannel:
     """The connection of remote worker ``rank`` to its proxy: sends calls and tensors, and waits for answers."""
 
     def __init__(self, rank: int) -> None:
-        self._rank, self.inbox, self.finished = rank, TensorInbox(), False
+        self._rank = rank
+        self.inbox = TensorInbox()
+        self.finished = False
         self.is_accepted = False  # True once the coordinator has accepted this process
         self.is_script_finished = False  # True once the script has ended and waits for its last answer
         self.is_in_call = False  # True while the script is blocked in a call to the coordinator
@@ -130,7 +132,8 @@ class ProxyChannel:
     def exit_with_reason(self, reason: str) -> NoReturn:
         """Ends the process with SystemExit. Prints the reason unless another thread has."""
         self._print_stop_reason(f"it lost the connection to the run: {reason}")
-        self.finished = self.is_aborting = True
+        self.finished = True
+        self.is_aborting = True
         with self.exit_blocking_lock:
             raise SystemExit(STOPPED_EXIT_CODE)
 

@@ -124,13 +124,14 @@ class WorkerConnection:
     ``name``: what messages to the user call the worker."""
 
     def __init__(self, context: ProcessContext, link: Link, inbox: TensorInbox, name: str) -> None:
-        self.link, self.inbox, self.rank, self._display_name = link, inbox, context.rank, name
+        self.link = link
+        self.inbox = inbox
+        self.rank = context.rank
+        self._display_name = name
         self._disconnect_reason = ""  # why there is no connection at the moment; empty if there is one
-        self._run_state, self._launcher_channel, self._hang_timeout_s = (
-            context.run_state,
-            context.channel,
-            context.job.hang_timeout,
-        )
+        self._run_state = context.run_state
+        self._launcher_channel = context.channel
+        self._hang_timeout_s = context.job.hang_timeout
         self.worker_pidfd = -1  # descriptor (pidfd) of the worker's process, if it is on this host
         self.worker_uses_shared_memory = False  # True if the worker uses the coordinator's memory
 

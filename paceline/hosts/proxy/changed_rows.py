@@ -16,7 +16,8 @@ class ChangedRowTracker:
     compared with a copy of the values that were sent last."""
 
     def __init__(self, memory: OptimizerMemory, spec: OptimizerSpec) -> None:
-        self._memory, self._spec = memory, spec
+        self._memory = memory
+        self._spec = spec
         # Table -> (step, number of loaded checkpoints) at the last call.
         self._sent_version_by_table: dict[int, tuple[int, int]] = {}
         # table -> the values sent last, for tables that do not record when each row changed
@@ -31,7 +32,8 @@ class ChangedRowTracker:
         if param not in self._memory.row_versions:
             return self._diff_with_last_sent(param, weight, ranges)
         # read before the rows, so that the next call finds rows that change meanwhile
-        applied_step, num_loads = self._last_applied_step(), self._memory.num_checkpoint_loads[0]
+        applied_step = self._last_applied_step()
+        num_loads = self._memory.num_checkpoint_loads[0]
         sent_step, sent_loads = self._sent_version_by_table.get(param, (-1, -1))
         self._sent_version_by_table[param] = applied_step, num_loads
         stamps = self._memory.row_versions[param].numpy()
@@ -42,7 +44,8 @@ class ChangedRowTracker:
 
     def _last_applied_step(self) -> int:
         """Returns the number of the last optimizer step that was applied to all parameters."""
-        memory, spec = self._memory, self._spec
+        memory = self._memory
+        spec = self._spec
         if spec.num_async_shards:
             return min(memory.last_applied_entry)
         server_steps = memory.last_applied_step[spec.max_workers :][: memory.last_server_group[0]]
@@ -58,5 +61,6 @@ class ChangedRowTracker:
             return row_indices, self._sent_values_by_table[param][row_indices]
         changed = [weight[first:end].ne(last_sent[first:end]).any(1).nonzero()[:, 0] + first for first, end in ranges]
         row_indices = torch.cat(changed)
-        last_sent[row_indices] = rows = weight[row_indices]
+        rows = weight[row_indices]
+        last_sent[row_indices] = rows
         return row_indices, rows

@@ -49,18 +49,21 @@ class AggregatingPusher:
         *,
         use_all_gather: bool,
     ) -> None:
-        self._memory, self._run_state, self._lock, self._rank = memory, context.run_state, context.lock, context.rank
-        self._averaging_group_ranks, self._uses_allreduce, self._raise_if_deadlocked = (
-            tuple(allreduce_ranks or host_ranks),
-            bool(allreduce_ranks),
-            synchronizer.raise_if_deadlocked,
-        )
+        self._memory = memory
+        self._run_state = context.run_state
+        self._lock = context.lock
+        self._rank = context.rank
+        self._averaging_group_ranks = tuple(allreduce_ranks or host_ranks)
+        self._uses_allreduce = bool(allreduce_ranks)
+        self._raise_if_deadlocked = synchronizer.raise_if_deadlocked
         # Lowest rank in the average; lowest rank on this host.
-        self._averaging_root_rank, self._local_root = self._averaging_group_ranks[0], host_ranks[0]
+        self._averaging_root_rank = self._averaging_group_ranks[0]
+        self._local_root = host_ranks[0]
         # True if the worker computes an average only when this proxy requests it.
         averages_on_request = self._rank == self._averaging_root_rank or not use_all_gather or len(host_ranks) > 1
         self._should_fetch_average = self._rank == self._local_root and averages_on_request
-        self._fetch_average, self._fetch_local_gradient = fetch_average, fetch_local_gradient
+        self._fetch_average = fetch_average
+        self._fetch_local_gradient = fetch_local_gradient
         self.can_average_next_gradient = False  # True if the worker's next gradient can be averaged with others
         # The last average that this proxy has requested, as (step number, each worker's averaging coefficient).
         self._last_average_request: tuple[int, list[float]] | None = None
@@ -84,7 +87,8 @@ class AggregatingPusher:
         After sending, the caller calls ``mark_parameters_arrived``. Blocks while another proxy sends older parameters.
         Raises Aborted.
         """
-        counters, latest = self._memory.host_param_version, host_aggregation_rules.parameter_version(step, num_loads)
+        counters = self._memory.host_param_version
+        latest = host_aggregation_rules.parameter_version(step, num_loads)
         while self._run_state.wait_until(self._check_can_claim_transfer):
             with self._lock:
                 if host_aggregation_rules.has_param_version(counters[self._local_root], latest):
@@ -113,7 +117,9 @@ class AggregatingPusher:
         If ``norm_id`` is given, it is the number of a request for the gradient norm, and the gradient is used only for
         that norm. Raises Aborted, WorkersLost, ConfigError.
         """
-        memory, run_state, rank = self._memory, self._run_state, self._rank
+        memory = self._memory
+        run_state = self._run_state
+        rank = self._rank
         is_aggregatable = self.can_average_next_gradient and weight > 0  # a gradient with weight 0 is never averaged
         memory.ready_for_aggregation[rank] = (
             host_aggregation_rules.ready_to_aggregate_status(step, norm_id)
@@ -188,7 +194,8 @@ class AggregatingPusher:
         return self._check_can_aggregate(step, norm_id)
 
     def _publish_average(self, step: int, norm_id: int | None) -> None:
-        memory, root = self._memory, self._averaging_root_rank
+        memory = self._memory
+        root = self._averaging_root_rank
         for member in self._averaging_group_ranks:
             memory.worker_slots[member].write_aggregator_rank(step, root)
             # only an optimizer step updates the host's copy of the parameters; a gradient norm does not
@@ -204,7 +211,8 @@ class AggregatingPusher:
         return host_aggregation_rules.is_in_pushed_average(self._rank, step, counters, self._memory.worker_slots, value)
 
     def _check_can_aggregate(self, step: int, norm_id: int | None) -> bool | Waiting:
-        memory, run_state = self._memory, self._run_state
+        memory = self._memory
+        run_state = self._run_state
         result = host_aggregation_rules.check_can_aggregate(
             step, self._averaging_group_ranks, memory.ready_for_aggregation, run_state.num_deaths, run_state, norm_id
         )
@@ -260,15 +268,16 @@ class ProxyGradientPusher(MultiHostPusher):
         )
 
     def fetch_from_servers(self, *, parameters: bool, state: bool) -> None:
-        memory, run_state, spec = self._memory, self._run_state, self._spec
+        memory = self._memory
+        run_state = self._run_state
+        spec = self._spec
         remote_servers = [
             server for server in range(spec.max_servers) if is_remote_server(server, spec.num_server_hosts)
         ]
         if not remote_servers:
             return
-        memory.remote_fetch_ids[0] = fetch_id = next_fetch_id(
-            memory.remote_fetch_ids[0], parameters=parameters, state=state
-        )
+        fetch_id = next_fetch_id(memory.remote_fetch_ids[0], parameters=parameters, state=state)
+        memory.remote_fetch_ids[0] = fetch_id
         run_state.wake_all_futex_waiters()  # wakes the servers, which sleep until a worker sends a gradient
         for server in remote_servers:
             while (seen := memory.remote_fetch_ids[1 + server]) < fetch_id:

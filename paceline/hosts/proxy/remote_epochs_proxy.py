@@ -65,7 +65,9 @@ class ProxyEpochHandler:
     loader, or an epoch that has not begun."""
 
     def __init__(self, runtime: LocalRuntime, buffers: ProxyModelBuffers) -> None:
-        self._runtime, self._epoch_tracker, self.model_buffers = runtime, runtime.epoch_tracker, buffers
+        self._runtime = runtime
+        self._epoch_tracker = runtime.epoch_tracker
+        self.model_buffers = buffers
         self._started_loaders: set[int] = set()  # data loaders that the script has begun to iterate
         # loaders that have begun a real epoch, not only one that is skipped after a resume
         self._loaders_past_replay: set[int] = set()

@@ -40,15 +40,16 @@ class ProxyGradientReceiver:
         context: ProcessContext,
         channel: WorkerConnection,
     ) -> None:
-        spec, job = dist_optimizer.spec, context.job
-        self.dist_optimizer, self.index, self._param_placement, self._context = (
-            dist_optimizer,
-            index,
-            description.param_placement,
-            context,
-        )
-        self._channel, self._inbox = channel, channel.inbox
-        self._layout, self._worker_slot = spec.param_layout, dist_optimizer.memory.worker_slots[context.rank]
+        spec = dist_optimizer.spec
+        job = context.job
+        self.dist_optimizer = dist_optimizer
+        self.index = index
+        self._param_placement = description.param_placement
+        self._context = context
+        self._channel = channel
+        self._inbox = channel.inbox
+        self._layout = spec.param_layout
+        self._worker_slot = dist_optimizer.memory.worker_slots[context.rank]
         self.has_remote_servers = spec.num_server_hosts > 1  # True if several hosts have parameter servers
         # The parameters that servers on the coordinator's host update. None if these servers update all parameters.
         self._local_servers_param_range = (
@@ -185,7 +186,8 @@ class ProxyGradientReceiver:
         self._clear_gradients()
         if has_update and self._context.job.pace.averages_parameters:
             if self._compressor is not None:
-                latest, vectors = self.dist_optimizer.latest_flat_parameters(), self._received_gradients.flat_gradients
+                latest = self.dist_optimizer.latest_flat_parameters()
+                vectors = self._received_gradients.flat_gradients
                 self._compressor.decode_gradients(vectors)
                 for vector in self._compressor.compressed_vector_names:
                     vectors[vector].add_(latest[vector])  # the worker has sent its difference from the latest values
@@ -213,13 +215,11 @@ class ReceivedGradients:
     """
 
     def __init__(self, inbox: TensorInbox, index: int, layout: FlatLayout, slot: WorkerSlot, *, in_slot: bool) -> None:
-        self._inbox, self._optimizer_index, self._layout, self._worker_slot, self._arrives_in_shared_memory = (
-            inbox,
-            index,
-            layout,
-            slot,
-            in_slot,
-        )
+        self._inbox = inbox
+        self._optimizer_index = index
+        self._layout = layout
+        self._worker_slot = slot
+        self._arrives_in_shared_memory = in_slot
         if in_slot:
             self.flat_gradients = {vector: slot.gradient[vector] for vector in layout.dense_vector_sizes}
             for param_index, row_buffer in slot.sparse_indices.items():
@@ -248,10 +248,12 @@ class ReceivedGradients:
 
     def read_sparse_rows(self, param_index: int, row_counts: dict[int, int]) -> tuple[torch.Tensor, torch.Tensor, bool]:
         """Returns the row indices and values of a sparse gradient, and whether all indices differ."""
-        entry, index = self._layout.entries[param_index], self._optimizer_index
+        entry = self._layout.entries[param_index]
+        index = self._optimizer_index
         if param_index not in row_counts:
             raise ConfigError(f"received rows of {entry.name} without their count")
-        count, unique = abs(row_counts[param_index]), row_counts[param_index] >= 0
+        count = abs(row_counts[param_index])
+        unique = row_counts[param_index] >= 0
         if self._arrives_in_shared_memory:
             row_indices = self.write_row_count(param_index, row_counts[param_index])[1 : count + 1]
             values = self._worker_slot.gradient[entry.vector_name][entry.offset :][

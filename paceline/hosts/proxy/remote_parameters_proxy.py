@@ -60,7 +60,8 @@ def wrap_remote_optimizer(
 
     Returns the wrapper and, if the worker maps the coordinator's memory, the process ID and file descriptor for that.
     """
-    collectives, shares_memory = runtime.collectives, description.param_placement == mirror_messages.COORDINATOR_MEMORY
+    collectives = runtime.collectives
+    shares_memory = description.param_placement == mirror_messages.COORDINATOR_MEMORY
     index = (
         len(runtime.dist_optimizers)
         if description.replaced_optimizer_index is None
@@ -139,10 +140,8 @@ class ProxyOptimizer(ProxyGradientReceiver):
         self._configure_pusher()
 
     def _configure_pusher(self) -> None:
-        self._pusher.aggregating_pusher, self._pusher.applies_step_to_host_replica = (
-            self._aggregating_pusher,
-            self._mirror_forwarder is not None,
-        )
+        self._pusher.aggregating_pusher = self._aggregating_pusher
+        self._pusher.applies_step_to_host_replica = self._mirror_forwarder is not None
 
     def stop(self) -> None:
         if self._mirror_forwarder is not None:
@@ -162,7 +161,8 @@ class ProxyOptimizer(ProxyGradientReceiver):
             or self._param_placement != mirror_messages.HOST_MIRROR
         ):
             return
-        slots, step = self.dist_optimizer.memory.worker_slots, self.dist_optimizer.step
+        slots = self.dist_optimizer.memory.worker_slots
+        step = self.dist_optimizer.step
         command = self._mirror_forwarder.get_step_command(step)
         are_edited = self.dist_optimizer.has_pulled_peer_param_edits or any(
             slot.has_manual_param_edits(step) for slot in slots
@@ -187,27 +187,31 @@ class ProxyOptimizer(ProxyGradientReceiver):
         synchronizer = self.dist_optimizer.step_synchronizer
         assert synchronizer is not None
         synchronizer.remote_step_forwarder = None
-        self._aggregating_pusher = self._mirror_forwarder = None
+        self._aggregating_pusher = None
+        self._mirror_forwarder = None
         if self._param_placement != mirror_messages.COORDINATOR_MEMORY:
-            self._param_placement, self._worker_param_step = mirror_messages.PRIVATE_COPY, -1
+            self._param_placement = mirror_messages.PRIVATE_COPY
+            self._worker_param_step = -1
             self._create_compressor()
         self._configure_pusher()
 
     def refresh_mirror(self) -> mirror_messages.ParametersSent | None:
         """Sends the latest parameters to the copy on the worker's host, unless that copy is up to date. Returns the
         version of the copy. Returns None if the host does not average gradients."""
-        host_pusher, dist_optimizer = self._aggregating_pusher, self.dist_optimizer
+        host_pusher = self._aggregating_pusher
+        dist_optimizer = self.dist_optimizer
         if host_pusher is None:
             return None
-        step, num_loads = dist_optimizer.step, dist_optimizer.memory.num_checkpoint_loads[0]
-        self._worker_num_checkpoint_loads, dist_optimizer.has_pulled_peer_param_edits = num_loads, False
+        step = dist_optimizer.step
+        num_loads = dist_optimizer.memory.num_checkpoint_loads[0]
+        self._worker_num_checkpoint_loads = num_loads
+        dist_optimizer.has_pulled_peer_param_edits = False
         if self._param_placement != mirror_messages.HOST_MIRROR:
             # The worker needs the optimizer's state only if the hosts average the next step's gradients. Hosts do this
             # only after a step that has used the gradients of all workers.
             is_up_to_date = self._worker_param_step == step and self._worker_has_optimizer_state
-            is_sent = self._worker_has_optimizer_state = (
-                not step or is_up_to_date or host_pusher.have_all_contributed(step)
-            )
+            is_sent = not step or is_up_to_date or host_pusher.have_all_contributed(step)
+            self._worker_has_optimizer_state = is_sent
             if self._param_placement != mirror_messages.COORDINATOR_MEMORY:
                 self._send_all_parameters(with_state=is_sent)
             self._worker_param_step = step
@@ -237,7 +241,8 @@ class ProxyOptimizer(ProxyGradientReceiver):
     @contextmanager
     def expose_loaded_parameters(self) -> Iterator[None]:
         """Context manager: exposes the parameters that the worker has loaded, to be sent on to the other workers."""
-        parameters, replica = self.dist_optimizer.parameters, self.dist_optimizer.replica
+        parameters = self.dist_optimizer.parameters
+        replica = self.dist_optimizer.replica
         loaded_values = [
             self._inbox.take(f"value/{param_index}", parameter.dtype, parameter.shape)
             for param_index, parameter in enumerate(parameters)
@@ -366,15 +371,11 @@ class ProxyOptimizer(ProxyGradientReceiver):
     def send_latest_parameters(self, call: RpcCall) -> list[int]:
         """Sends the worker the latest parameters, but only changed rows of embedding tables. Returns the indices of the
         tables with changed rows."""
-        self._worker_num_checkpoint_loads, self.dist_optimizer.has_pulled_peer_param_edits = (
-            self.dist_optimizer.memory.num_checkpoint_loads[0],
-            False,
-        )
+        self._worker_num_checkpoint_loads = self.dist_optimizer.memory.num_checkpoint_loads[0]
+        self.dist_optimizer.has_pulled_peer_param_edits = False
         vectors = self.dist_optimizer.latest_flat_parameters()
-        has_parameters, is_step = (
-            self._worker_param_step >= 0,
-            call.is_call_to(RpcMethods.step_optimizer, RpcMethods.flush),
-        )
+        has_parameters = self._worker_param_step >= 0
+        is_step = call.is_call_to(RpcMethods.step_optimizer, RpcMethods.flush)
         self._worker_param_step = self.dist_optimizer.synchronizer.version
         if self._param_placement == mirror_messages.COORDINATOR_MEMORY:
             return []  # nothing to send: the worker maps the same memory
@@ -382,10 +383,8 @@ class ProxyOptimizer(ProxyGradientReceiver):
             self._send_all_parameters()
             self._mirror_forwarder.allow_sending_next_step(self.dist_optimizer.step)
             return []
-        compressor, self.has_lossy_parameters = (
-            self._compressor,
-            self._compressor is not None and has_parameters and is_step,
-        )
+        compressor = self._compressor
+        self.has_lossy_parameters = self._compressor is not None and has_parameters and is_step
         sent_vectors: Collection[str] = ()
         if compressor is not None and self.has_lossy_parameters:
             sent_vectors = compressor.compressed_vector_names
@@ -401,10 +400,8 @@ class ProxyOptimizer(ProxyGradientReceiver):
         }
         # Send only these parameters: servers on other hosts send the rest.
         if self._local_servers_param_range is not None:
-            spans, tables = (
-                self._local_servers_param_range.dense_spans,
-                {param_index: [] for param_index, _, _ in self._local_servers_param_range.sparse_row_ranges},
-            )
+            spans = self._local_servers_param_range.dense_spans
+            tables = {param_index: [] for param_index, _, _ in self._local_servers_param_range.sparse_row_ranges}
             for param_index, first, end in self._local_servers_param_range.sparse_row_ranges:
                 tables[param_index].append((first, end))
         for vector, start, stop in spans:

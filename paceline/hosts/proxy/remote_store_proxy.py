@@ -24,7 +24,8 @@ class ProxyStore:
 
     def __init__(self, runtime: LocalRuntime, description: OptimizerDescription, channel: WorkerConnection) -> None:
         optimizer, names, _ = rebuild_optimizer(description)
-        self._tensor_names, self._channel = [entry.name for entry in description.parameters], channel
+        self._tensor_names = [entry.name for entry in description.parameters]
+        self._channel = channel
         fetch = partial(fetch_initial_values, channel, non_embedding_parameters(optimizer), optimizer)
         self._store = runtime.add_store(optimizer, names, fetch)
         self.sent_bytes = 0
@@ -49,7 +50,8 @@ class ProxyStore:
         self._store.wait_until_applied()
 
     def _take_received_gradient(self, index: int, sparse_dim: int) -> torch.Tensor:
-        parameter, inbox = self._store.parameters[self._validate_index(index)], self._channel.inbox
+        parameter = self._store.parameters[self._validate_index(index)]
+        inbox = self._channel.inbox
         label = f"push of {self._tensor_names[index]}"
         values = inbox.take(f"pushed/{index}", parameter.dtype)
         if not torch.isfinite(values).all():

@@ -90,7 +90,8 @@ def serve_remote_worker(
     ``on_runtime_created``: a callback that gets the object that executes the calls. ``send_descriptors``: sends the
     run's file descriptors to a worker on this host. Raises WorkersLost, HostError, Aborted.
     """
-    inbox, rank = TensorInbox(), context.rank
+    inbox = TensorInbox()
+    rank = context.rank
     with listen_as_proxy(
         context,
         endpoints,
@@ -151,9 +152,12 @@ def _serve_calls(
 
 
 def _wait_for_worker(context: ProcessContext, inbox: TensorInbox, endpoints: ProxyEndpoints) -> Link:
-    rank, timeout_s = context.rank, context.job.return_timeout
+    rank = context.rank
+    timeout_s = context.job.return_timeout
     is_restart = context.run_state.num_deaths[rank] > 0
-    start_s, name, has_notified = time.monotonic(), endpoints.worker_display_name(rank), False
+    start_s = time.monotonic()
+    name = endpoints.worker_display_name(rank)
+    has_notified = False
     with context.run_state.report_waiting(AWAITS_CONNECTION):
         while True:
             event = poll_link_event(inbox, context.run_state)
@@ -195,7 +199,8 @@ class _RemoteScriptState(ScriptState):
 
     def __init__(self, channel: WorkerConnection, buffers: ProxyModelBuffers) -> None:
         super().__init__()
-        self._channel, self._model_buffers = channel, buffers
+        self._channel = channel
+        self._model_buffers = buffers
 
     def pack_state(
         self, dist_optimizers: Sequence[LocalOptimizerState], tensors: TensorsByKey, *, with_rng: bool = False

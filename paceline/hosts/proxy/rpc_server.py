@@ -62,7 +62,8 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
         self, context: ProcessContext, runtime: LocalRuntime, channel: WorkerConnection, buffers: ProxyModelBuffers
     ) -> None:
         super().__init__(runtime, buffers)
-        self._context, self._channel = context, channel
+        self._context = context
+        self._channel = channel
         self._proxy_optimizer_by_index: dict[int, ProxyOptimizer] = {}
         self._stores: list[ProxyStore] = []
         self._is_script_finished = False
@@ -96,7 +97,8 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
 
         Sends the tensors of the answer, and returns the answer.
         """
-        value, failure = None, None
+        value = None
+        failure = None
         try:
             for call in [*request.notifications, request.call]:
                 if call.belongs_to_protocol(LoopCalls):
@@ -258,7 +260,8 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
             send_tensor(self._channel.link, f"{LOCKSTEP_TENSOR_NAME}/{rank}", bytes_to_tensor(part))
 
     def save_history(self, is_appended: bool) -> None:
-        calls, data = self._runtime.lockstep_calls, self._channel.inbox.take(VARIABLES_KEY, torch.uint8)
+        calls = self._runtime.lockstep_calls
+        data = self._channel.inbox.take(VARIABLES_KEY, torch.uint8)
         (calls.append_history if is_appended else calls.replace_history)(data.numpy().tobytes())
 
     def append_history(self, data: bytes) -> None:
@@ -307,7 +310,8 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
         }
 
     def _wait_for_server_addresses(self) -> dict[int, tuple[str, int]]:
-        job, run_state = self._context.job, self._context.run_state
+        job = self._context.job
+        run_state = self._context.run_state
         while (server_addresses := read_server_addresses(self._context.directory, job.servers_elsewhere)) is None:
             if run_state.is_aborting:
                 raise RunAbortedError("the run is being stopped")
@@ -358,7 +362,8 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
 
     def _send_updates_and_build_status(self, call: RpcCall) -> remote_messages.RemoteStatus:
         """Sends the parameters and buffers that the worker needs after this call. Returns the status for the answer."""
-        runtime, epoch_tracker = self._runtime, self._runtime.epoch_tracker
+        runtime = self._runtime
+        epoch_tracker = self._runtime.epoch_tracker
         if self._is_script_finished:
             return remote_messages.RemoteStatus(
                 finished=runtime.finished,
@@ -368,7 +373,11 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
             )
         has_just_joined = runtime.has_joined and not self._had_joined_at_last_reply
         self._had_joined_at_last_reply = runtime.has_joined
-        updated, mirror_steps, parameters_sent, unshared, server_waits = {}, {}, {}, [], {}
+        updated = {}
+        mirror_steps = {}
+        parameters_sent = {}
+        unshared = []
+        server_waits = {}
         for index, dist_optimizer in self._proxy_optimizer_by_index.items():
             if dist_optimizer.dist_optimizer.has_unsent_local_steps or not (
                 has_just_joined

@@ -21,11 +21,10 @@ class StandbyMetadataBuilder:
     """Builds, for each step of optimizer ``index``, the message with the run's position in the data."""
 
     def __init__(self, runtime: LocalRuntime, index: int) -> None:
-        self._runtime, self._optimizer_index = runtime, index
-        self._reduce_history_path, self._sent_reduce_history_bytes = (
-            str(runtime.directory / reduce_history.FILE_NAME),
-            0,
-        )
+        self._runtime = runtime
+        self._optimizer_index = index
+        self._reduce_history_path = str(runtime.directory / reduce_history.FILE_NAME)
+        self._sent_reduce_history_bytes = 0
 
     def build_for_step(self, step: int) -> mirror_messages.CheckpointMetadata:
         """Returns the position in the data after step ``step``.
@@ -34,7 +33,9 @@ class StandbyMetadataBuilder:
         """
         with self._runtime.context.lock:
             state = self._runtime.checkpoint_state_after_step(self._optimizer_index, step)
-        start, end, data = self._sent_reduce_history_bytes, self._sent_reduce_history_bytes, b""
+        start = self._sent_reduce_history_bytes
+        end = self._sent_reduce_history_bytes
+        data = b""
         with suppress(OSError):  # there is no file before the first ``run.sum``
             if (end := os.stat(self._reduce_history_path).st_size) > start:
                 with open(self._reduce_history_path, "rb") as file:

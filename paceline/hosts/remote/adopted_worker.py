@@ -48,7 +48,9 @@ _F_SETSIG = 10  # the command F_SETSIG, which CPython's fcntl module lacks
 _UCRED_STRUCT = struct.Struct("3i")  # layout of the kernel's struct ucred: pid, uid, gid
 _HANDOFF_TIMEOUT_S = 5.0  # how long a worker and its proxy wait for each other on their Unix socket
 _POLL_INTERVAL_S = 1.0
-_EXIT_OK, _EXIT_FAILED = b"d", b"f"  # what a worker sends when it ends: success or failure
+# what a worker sends when it ends: success or failure
+_EXIT_OK = b"d"
+_EXIT_FAILED = b"f"
 
 
 # --- the coordinator's side ---
@@ -143,8 +145,12 @@ class AdoptedWorker:
     """Reports the output, signals, errors and end of a worker that uses the run's shared memory without a proxy."""
 
     def __init__(self, context: ProcessContext, sock: socket.socket, log: int) -> None:
-        self.context, self._proxy_socket, self._log_fd = context, sock, log
-        self.rank, self.job, self.directory = context.rank, context.job, context.directory
+        self.context = context
+        self._proxy_socket = sock
+        self._log_fd = log
+        self.rank = context.rank
+        self.job = context.job
+        self.directory = context.directory
         self.finished = False
         _kill_self_on_peer_close(sock)
 

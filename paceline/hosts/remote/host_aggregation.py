@@ -40,7 +40,8 @@ from paceline.protocol.sync_steps import NEVER_STEP
 from paceline.system.map_via_proc import can_map_process_fd, map_process_fd
 
 _VOTE_TIMEOUT_S = 45.0
-VOTE_YES, VOTE_NO = "yes", "no"
+VOTE_YES = "yes"
+VOTE_NO = "no"
 
 logger = logging.getLogger(__name__)
 
@@ -50,13 +51,11 @@ class HostAggregator:
     sends its own gradients to the coordinator."""
 
     def __init__(self, rank: int, topology: Topology, channel: ProxyChannel, proxy: RpcMethods) -> None:
-        self._rank, self._topology, self._channel, self._coordinator_link, self._proxy = (
-            rank,
-            topology,
-            channel,
-            channel.link,
-            proxy,
-        )
+        self._rank = rank
+        self._topology = topology
+        self._channel = channel
+        self._coordinator_link = channel.link
+        self._proxy = proxy
         # Links to workers on other hosts; None if this worker has no such links.
         self._peer_links: PeerLinks | None = None
         self._ranks_by_local_root = {
@@ -166,7 +165,9 @@ class HostAggregator:
         self, dist_optimizer: RemoteOptimizer, placement: str, peers: PeerLinks, memory: OptimizerMemory | None
     ) -> None:
         """Makes this worker average gradients with other hosts. ``memory``: this host's copy of the parameters."""
-        spec, layout, host_ranks = dist_optimizer.spec, dist_optimizer.spec.param_layout, self._same_host_ranks
+        spec = dist_optimizer.spec
+        layout = dist_optimizer.spec.param_layout
+        host_ranks = self._same_host_ranks
         if placement != mirror_messages.COORDINATOR_MEMORY:
             memory = memory or OptimizerMemory.create_private(spec)
         inter_host_allreduce = InterHostAllReduce(
@@ -213,8 +214,10 @@ class HostAggregator:
 
     def _make_intra_host_allreduce(self, dist_optimizer: RemoteOptimizer) -> AllReduce:
         """Returns an all-reduce between the workers of this host. The average is then sent to the coordinator."""
-        name, step = f"gradient/{dist_optimizer.index}", max(dist_optimizer.memory.last_applied_step) + 1
-        layout, buckets = dist_optimizer.spec.param_layout, dist_optimizer.overlap_buckets
+        name = f"gradient/{dist_optimizer.index}"
+        step = max(dist_optimizer.memory.last_applied_step) + 1
+        layout = dist_optimizer.spec.param_layout
+        buckets = dist_optimizer.overlap_buckets
         return AveragingSender(
             dist_optimizer.memory,
             layout,
@@ -322,7 +325,8 @@ class HostAggregator:
         if isinstance(request, mirror_messages.SendLocalGradient):
             dist_optimizer.send_local_gradient()
             return None
-        workers, weights = () if dist_optimizer.allreduce is None else dist_optimizer.allreduce.workers, request.weights
+        workers = () if dist_optimizer.allreduce is None else dist_optimizer.allreduce.workers
+        weights = request.weights
         if dist_optimizer.allreduce is None or len(weights) != len(workers) or not 0 < sum(weights) < math.inf:
             raise HostError(f"the coordinator asked for the average of {len(workers)} workers with weights {weights}")
         has_average = dist_optimizer.allreduce.finish_average(request.step, dict(zip(workers, weights, strict=True)))

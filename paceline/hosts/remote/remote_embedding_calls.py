@@ -17,7 +17,8 @@ from paceline.protocol.hosts.rpc_methods import RpcMethods
 
 class RemoteEmbeddingCalls(EmbeddingCalls):
     def __init__(self, proxy: RpcMethods) -> None:
-        self._proxy, self._recent_steps_by_optimizer = proxy, dict[int, RecentSteps]()
+        self._proxy = proxy
+        self._recent_steps_by_optimizer = dict[int, RecentSteps]()
 
     def set_shared_value_if_absent(self, name: str, value: bytes) -> bytes:
         return self._proxy.set_if_absent(name, value)

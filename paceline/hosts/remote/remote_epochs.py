@@ -105,7 +105,9 @@ class _RemoteLeases:
     knows which batches other workers have taken. Implements ``LeaseSource`` (``core/data/loader_iterator.py``)."""
 
     def __init__(self, proxy: RpcMethods, loader: int, *, prefetches: bool) -> None:
-        self._proxy, self._loader_index, self._is_prefetching = proxy, loader, prefetches
+        self._proxy = proxy
+        self._loader_index = loader
+        self._is_prefetching = prefetches
 
     def acquire(self, total: int | None, min_index: int = 0) -> int | None:
         return self._proxy.acquire_lease(self._loader_index, total, min_index, not self._is_prefetching)

@@ -62,8 +62,11 @@ class RemoteGradientSender(DistOptimizerBase):
     ) -> None:
         job = runtime.job
         super().__init__(optimizer, names, sparse_param_ids, job, job.pace)
-        self.index, self._rank, self._pace = index, runtime.rank, job.pace
-        self._channel, self._coalescer = runtime.channel, runtime.coalescer
+        self.index = index
+        self._rank = runtime.rank
+        self._pace = job.pace
+        self._channel = runtime.channel
+        self._coalescer = runtime.coalescer
         # Compresses gradients for the coordinator; None: no compression.
         self._compressor: WorkerCompressor | None = None
         # Sends gradients during backward; None: only ``step()`` sends them.
@@ -109,7 +112,8 @@ class RemoteGradientSender(DistOptimizerBase):
         return self.is_in_allreduce and (self.allreduce is None or self.allreduce.is_enabled)
 
     def stop_allreduce(self) -> None:
-        self.is_in_allreduce, self.make_allreduce = False, None
+        self.is_in_allreduce = False
+        self.make_allreduce = None
         if self.allreduce is not None:
             self.allreduce.stop()
             self.allreduce = None
@@ -166,12 +170,11 @@ class RemoteGradientSender(DistOptimizerBase):
             bucket_indices: Sequence[int] = self.bucket_hooks.write_remaining_gradients()
             self.is_finite = self.bucket_hooks.were_gradients_finite
         else:
-            self.is_finite, bucket_indices = self.replica.write_gradients(), range(len(self.active_buckets))
-        unsent, slot, allreduce = (
-            [self.active_buckets[index] for index in bucket_indices],
-            self.replica.worker_slot,
-            self.allreduce,
-        )
+            self.is_finite = self.replica.write_gradients()
+            bucket_indices = range(len(self.active_buckets))
+        unsent = [self.active_buckets[index] for index in bucket_indices]
+        slot = self.replica.worker_slot
+        allreduce = self.allreduce
         if self.server_push_pull is not None and self.is_finite:
             with self._channel.exit_on_disconnect():
                 self._send_ranges(self._route_dense_gradients(unsent))
@@ -209,7 +212,8 @@ class RemoteGradientSender(DistOptimizerBase):
             self._send_buckets(self.full_vector_buckets)
         # Overwrites the averages in shared memory with this worker's own gradient.
         elif self.private_gradient_buffer is not None:
-            slot, layout = self.replica.worker_slot, self.spec.param_layout
+            slot = self.replica.worker_slot
+            layout = self.spec.param_layout
             for vector in layout.dense_vector_sizes:
                 slot.gradient[vector].copy_(self.private_gradient_buffer.gradient[vector])
             for param in self.private_gradient_buffer.sparse_indices:
@@ -261,10 +265,8 @@ class RemoteGradientSender(DistOptimizerBase):
         yield from self._route_dense_gradients(selected_buckets)
         slot = self.replica.worker_slot
         for index, signed_count in self._sparse_row_counts().items():
-            entry, row_indices = (
-                self.spec.param_layout.entries[index],
-                slot.sparse_indices[index][1 : abs(signed_count) + 1],
-            )
+            entry = self.spec.param_layout.entries[index]
+            row_indices = slot.sparse_indices[index][1 : abs(signed_count) + 1]
             values = self.spec.param_layout.param_view(entry, slot.gradient[entry.vector_name]).view(-1)
             size = count_value_rows(row_indices) * entry.sparse_row_length
             yield f"numbers/{self.index}/{index}", row_indices, 0, len(row_indices)
@@ -273,7 +275,8 @@ class RemoteGradientSender(DistOptimizerBase):
     def _route_dense_gradients(self, selected_buckets: Sequence[Bucket]) -> Iterable[OutgoingRange]:
         """Sends buckets of gradients to servers on other hosts, and yields the gradients for the coordinator.
         Compresses gradients if the run has a codec."""
-        vectors, compressor = self.replica.worker_slot.gradient, self._compressor
+        vectors = self.replica.worker_slot.gradient
+        compressor = self._compressor
         if self.server_push_pull is not None:
             self.server_push_pull.push_dense(selected_buckets, vectors)
             selected_buckets = self.server_push_pull.coordinator_param_range.intersect_buckets(selected_buckets)
@@ -326,7 +329,8 @@ class RemoteGradientSender(DistOptimizerBase):
         if not self._pace.averages_parameters:
             self.inner_optimizer.reset_gradient_sum()
             return
-        entries, vectors = self.spec.param_layout.entries, self.replica.worker_slot.gradient
+        entries = self.spec.param_layout.entries
+        vectors = self.replica.worker_slot.gradient
         with torch.no_grad():
             for entry, parameter in zip(entries, self.parameters, strict=True):
                 self.spec.param_layout.param_view(entry, vectors[entry.vector_name]).copy_(parameter)

@@ -16,8 +16,11 @@ class RemoteLockstepCalls:
     """Implements ``LockstepCalls`` (``core/worker/lockstep_runtime.py``)."""
 
     def __init__(self, rpc_client: RpcClient) -> None:
-        self._client, self._channel, self._proxy = rpc_client, rpc_client.channel, rpc_client.proxy
-        self.count_pushed_steps, self.join_after_replay = self._proxy.count_pushed_steps, self._proxy.join_after_replay
+        self._client = rpc_client
+        self._channel = rpc_client.channel
+        self._proxy = rpc_client.proxy
+        self.count_pushed_steps = self._proxy.count_pushed_steps
+        self.join_after_replay = self._proxy.join_after_replay
         self.count_checkpoint_steps = self._proxy.count_checkpoint_steps
         self.report_batches = rpc_client.notification_stub.report_batches
 

@@ -47,7 +47,8 @@ class RemoteOptimizer(RemoteGradientSender):
     ) -> None:
         check_rebuildable(optimizer)
         super().__init__(runtime, optimizer, names, sparse_param_ids, index)
-        self._is_multi_host, self._codec = runtime.is_multi_host, codec_registry.make_codec(runtime.job.codec)
+        self._is_multi_host = runtime.is_multi_host
+        self._codec = codec_registry.make_codec(runtime.job.codec)
         self.mirror: Mirror | None = None
         # How often the script has loaded parameters since they were last sent to all workers.
         self.num_loads_since_broadcast = 0
@@ -68,7 +69,8 @@ class RemoteOptimizer(RemoteGradientSender):
             spec = msgspec.structs.replace(self.spec, batches_per_step=0)
             self.use_mirror(Mirror(spec, self.index, self._rank, OptimizerMemory.create_private(spec)))
         elif placement == mirror_messages.PRIVATE_COPY:
-            self.mirror = self.host_mirror = None
+            self.mirror = None
+            self.host_mirror = None
             private_spec = msgspec.structs.replace(
                 self.spec, max_workers=1, max_servers=0, num_async_shards=0, state_items=(), batches_per_step=0
             )
@@ -93,16 +95,15 @@ class RemoteOptimizer(RemoteGradientSender):
         self._use_memory(OptimizerMemory(map_process_fd(*memory_handle), self.spec), self.spec, self._rank)
 
     def use_mirror(self, mirror: Mirror) -> None:
-        self.mirror, self.host_mirror = mirror, mirror if isinstance(mirror, HostMirror) else None
+        self.host_mirror = mirror if isinstance(mirror, HostMirror) else None
+        self.mirror = mirror
         mirror.register_receive_buffers(self._channel.inbox)
         self._use_memory(mirror.memory, self.spec, self._rank)
 
     def _use_memory(self, memory: OptimizerMemory, spec: OptimizerSpec, rank: int) -> None:
         """From now on, reads parameters from this memory, and writes gradients to the buffer of ``rank`` in it."""
-        self._memory, self.ready_bucket_publisher = (
-            memory,
-            ReadyBucketPublisher(memory, rank, len(self.overlap_buckets)),
-        )
+        self.ready_bucket_publisher = ReadyBucketPublisher(memory, rank, len(self.overlap_buckets))
+        self._memory = memory
         if self.make_allreduce is None:  # without an all-reduce, this worker needs no private gradient buffer
             self.private_gradient_buffer = None
         self.replica = ParameterReplica(

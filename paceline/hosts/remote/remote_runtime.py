@@ -67,23 +67,21 @@ class RemoteRuntime(RpcClient):
         alive."""
         super().__init__(channel, rank, topology)
         self.unwrapped_check: UnwrappedCheck | None = UnwrappedCheck(script_read_rank=True)
-        self.loop_state, self.loop_calls = RemoteLoopState(self), make_rpc_stub(self._send_loop_call)
+        self.loop_state = RemoteLoopState(self)
+        self.loop_calls = make_rpc_stub(self._send_loop_call)
         # Indices of data loaders. A loader is included once the script steps an optimizer during its current epoch.
         self._training_loader_indices: set[int] = set()
         self._compute_time_s = 0.0  # how long the script has computed before the current step
         notifications = self.notification_stub
-        self.show_notice, self.on_zero_grad, self.report_gradient_fingerprint = (
-            notifications.show_notice,
-            notifications.on_zero_grad,
-            notifications.report_gradient_fingerprint,
-        )
+        self.show_notice = notifications.show_notice
+        self.on_zero_grad = notifications.on_zero_grad
+        self.report_gradient_fingerprint = notifications.report_gradient_fingerprint
         self.report_row_order_hashes = notifications.report_row_order_hashes
-        self.report_batch_norm, self.barrier = notifications.report_batch_norm, self.proxy.barrier
-        self.set_clip_coef, self.release_batch_claim, self.claim_batch = (
-            notifications.set_clip_coef,
-            notifications.release_batch_claim,
-            self.proxy.claim_batch,
-        )
+        self.report_batch_norm = notifications.report_batch_norm
+        self.barrier = self.proxy.barrier
+        self.set_clip_coef = notifications.set_clip_coef
+        self.release_batch_claim = notifications.release_batch_claim
+        self.claim_batch = self.proxy.claim_batch
         run_config = self.proxy.get_run_config(topology.host_name(rank), os.getpid())
         channel.is_accepted = True
         self.job: Job = decode_job(run_config["job"])
@@ -229,7 +227,8 @@ class RemoteRuntime(RpcClient):
 
     def all_reduce_sum(self, reduce_request: ReduceRequest) -> ReduceValues:
         local_values = reduce_request.local_values
-        integers, floats = local_values.integers.tobytes(), local_values.floats.tobytes()
+        integers = local_values.integers.tobytes()
+        floats = local_values.floats.tobytes()
         response = self.proxy.all_reduce_sum(
             reduce_request.call_site_id, reduce_request.call_description, reduce_request.is_training, integers, floats
         )
@@ -241,7 +240,8 @@ class RemoteRuntime(RpcClient):
         return self.status.has_joined or self.proxy.join_run_unless_replaying()
 
     def may_step(self, index: int) -> bool:
-        dist_optimizer, self._compute_time_s = self.dist_optimizers[index], self.channel.compute_time_s()
+        dist_optimizer = self.dist_optimizers[index]
+        self._compute_time_s = self.channel.compute_time_s()
         if self.finished:  # training has ended: only tells the proxy at which step
             if dist_optimizer.bucket_hooks is not None:
                 # A script that goes on would send gradients that nobody needs.
@@ -267,10 +267,8 @@ class RemoteRuntime(RpcClient):
             return not skip_gradient
         settings = dist_optimizer.take_changed_hyperparameters()
         # With ``--batches-per-step``, no gradient is sent here: it was sent after each batch.
-        pushed, edits = (
-            dist_optimizer.push(skip_gradient=skip_gradient or dist_optimizer.spec.batches_per_step > 0),
-            self._send_parameter_edits(dist_optimizer),
-        )
+        pushed = dist_optimizer.push(skip_gradient=skip_gradient or dist_optimizer.spec.batches_per_step > 0)
+        edits = self._send_parameter_edits(dist_optimizer)
         pushed = msgspec.structs.replace(pushed, compute_time_s=self._compute_time_s)
         is_applied = self.proxy.step_optimizer(index, skip_gradient, pushed, settings, edits)
         self._host_aggregator.leave_allreduce_if_failed(dist_optimizer, finished=self.finished)
@@ -379,10 +377,8 @@ class RemoteRuntime(RpcClient):
             if dist_optimizer.take_load_needs_broadcast(has_joined=self.status.has_joined):
                 for param_index, parameter in enumerate(dist_optimizer.parameters):
                     self.channel.send_tensor(f"value/{param_index}", parameter)
-                num_undone_loads, dist_optimizer.num_loads_since_broadcast = (
-                    dist_optimizer.num_loads_since_broadcast - 1,
-                    0,
-                )
+                num_undone_loads = dist_optimizer.num_loads_since_broadcast - 1
+                dist_optimizer.num_loads_since_broadcast = 0
                 self.proxy.load_checkpoint(dist_optimizer.index, True, None, num_undone_loads)
 
     def broadcast_loaded_optim_state(self, index: int) -> None:
@@ -400,10 +396,8 @@ class RemoteRuntime(RpcClient):
             dist_optimizer.optimizer.state.clear()
 
     def _fetch_optimizer_state(self, dist_optimizer: RemoteOptimizer) -> None:
-        response, trained = (
-            self.proxy.get_optimizer_state(dist_optimizer.index),
-            parameter_set(dist_optimizer.optimizer),
-        )
+        response = self.proxy.get_optimizer_state(dist_optimizer.index)
+        trained = parameter_set(dist_optimizer.optimizer)
         for parameter, values in self._inbox.take_optimizer_state("shown", response, dist_optimizer.parameters):
             if parameter in trained:  # skips parameters that the script has removed from the optimizer
                 dist_optimizer.optimizer.state[parameter] = values
@@ -419,7 +413,8 @@ class RemoteRuntime(RpcClient):
         if self.unwrapped_check is None or self.rank or self.num_workers == 1 or not self.dist_optimizers:
             return
         if not at_end:
-            lr, step = self.dist_optimizers[0].optimizer.param_groups[0].get("lr"), self.step_number + 1
+            lr = self.dist_optimizers[0].optimizer.param_groups[0].get("lr")
+            step = self.step_number + 1
             self.unwrapped_check.lr_schedule_check.record_lr(lr, batch=step, step=step)
         epochs = max(self.status.loader_epochs, default=0)
         if warning := self.unwrapped_check.remote_lr_schedule_warning(self.job, epochs=epochs, at_end=at_end):

@@ -15,7 +15,9 @@ class RemoteStore:
     store."""
 
     def __init__(self, optimizer: optim.Optimizer, store_index: int, channel: ProxyChannel, proxy: RpcMethods) -> None:
-        self._store_index, self._channel, self._proxy = store_index, channel, proxy
+        self._store_index = store_index
+        self._channel = channel
+        self._proxy = proxy
         self._parameters: list[nn.Parameter] = [p for g in optimizer.param_groups for p in g["params"]]
         self._hyperparameter_watcher = optimizers.HyperparameterWatcher(optimizer)
 

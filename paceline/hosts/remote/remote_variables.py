@@ -13,15 +13,13 @@ class RemoteVariableCalls:
     """Implements ``VariableSnapshotCalls`` (``core/epochs/stored_variables.py``)."""
 
     def __init__(self, rpc_client: RpcClient, restart: str) -> None:
-        self._channel, self._proxy, self.restart_reason = rpc_client.channel, rpc_client.proxy, restart
-        self.current_epoch, self.num_batches_since_snapshot = (
-            rpc_client.proxy.current_epoch,
-            rpc_client.proxy.num_missed_batches,
-        )
-        self.wait_for_peer_snapshot, self.forbid_replay = (
-            rpc_client.proxy.wait_for_peer_snapshot,
-            rpc_client.notification_stub.forbid_replay,
-        )
+        self._channel = rpc_client.channel
+        self._proxy = rpc_client.proxy
+        self.restart_reason = restart
+        self.current_epoch = rpc_client.proxy.current_epoch
+        self.num_batches_since_snapshot = rpc_client.proxy.num_missed_batches
+        self.wait_for_peer_snapshot = rpc_client.proxy.wait_for_peer_snapshot
+        self.forbid_replay = rpc_client.notification_stub.forbid_replay
         self._rpc_client = rpc_client
 
     def set_replay_muted(self, is_muted: bool) -> None:

@@ -21,13 +21,13 @@ class RemoteWorker:
     """Reports the output, signals, errors and end of a remote worker's process to its proxy."""
 
     def __init__(self, runtime: RemoteRuntime) -> None:
-        self.worker, self._runtime, self._channel = Worker(runtime), runtime, runtime.channel
-        self.rank, self.job, self.directory, self.notify_user = (
-            runtime.rank,
-            runtime.job,
-            runtime.directory,
-            runtime.show_notice,
-        )
+        self.worker = Worker(runtime)
+        self._runtime = runtime
+        self._channel = runtime.channel
+        self.rank = runtime.rank
+        self.job = runtime.job
+        self.directory = runtime.directory
+        self.notify_user = runtime.show_notice
 
     @property
     def finished(self) -> bool:

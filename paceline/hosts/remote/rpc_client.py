@@ -45,7 +45,9 @@ class RpcClient:
     _is_late_joiner: bool
 
     def __init__(self, channel: ProxyChannel, rank: int, topology: Topology) -> None:
-        self.rank, self.channel, self._inbox = rank, channel, channel.inbox
+        self.rank = rank
+        self.channel = channel
+        self._inbox = channel.inbox
         self.coalescer = CoalescingSender(channel.link)  # small tensors, to be sent together with the next call
         self.status = remote_messages.RemoteStatus()
         self.proxy: RpcMethods = make_rpc_stub(self._call_proxy)
@@ -110,7 +112,8 @@ class RpcClient:
         ``step``: the number of the run's last step. Any thread may call this.
         """
         if self._is_awaiting_step_response:
-            self._is_awaiting_step_response, old_status = False, self.status
+            self._is_awaiting_step_response = False
+            old_status = self.status
             status = remote_messages.RemoteStatus(
                 step=step,
                 shardings=old_status.shardings,

@@ -59,7 +59,9 @@ class StandbyCheckpointer:
     """
 
     def __init__(self, runtime: StandbyRuntime, agent: socket.socket, files: FileSnapshot) -> None:
-        self._runtime, self._agent_socket, self._file_snapshot = runtime, agent, files.without_contents()
+        self._runtime = runtime
+        self._agent_socket = agent
+        self._file_snapshot = files.without_contents()
         # The position in the data after the last step applied here.
         self._last_step_metadata: mirror_messages.CheckpointMetadata | None = None
         # The script's state after the last step.
@@ -72,7 +74,8 @@ class StandbyCheckpointer:
 
     def record_step_metadata(self, metadata: mirror_messages.CheckpointMetadata) -> None:
         """Records the position in the data. Called when this host's copy of the parameters has applied a step."""
-        self._script_snapshot, self._last_step_metadata = None, metadata
+        self._script_snapshot = None
+        self._last_step_metadata = metadata
         if metadata.reduce_history_offset <= len(self._reduce_history_file_copy):
             self._reduce_history_file_copy[
                 metadata.reduce_history_offset : metadata.reduce_history_offset + len(metadata.reduce_history_data)
@@ -114,7 +117,8 @@ class StandbyCheckpointer:
 
     def write(self, directory: Path) -> None:
         """Writes the checkpoint. Raises HostError if this machine lacks a part of the last step, or cannot write it."""
-        runtime, metadata = self._runtime, self._last_step_metadata
+        runtime = self._runtime
+        metadata = self._last_step_metadata
         if runtime.script_state.snapshot_embeddings is not None:
             raise HostError(_REASON_LOST_EMBEDDINGS)
         if metadata is None or any(dist_optimizer.mirror is None for dist_optimizer in runtime.dist_optimizers):

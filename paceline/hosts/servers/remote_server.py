@@ -91,7 +91,8 @@ class RemoteServer:
         self._registration_lock = threading.Lock()
         # Worker -> its unanswered request for parameters.
         self._pending_pull_by_worker: dict[int, server_protocol.PullParameters] = {}
-        message_types, get_buffer = server_protocol.CoordinatorToServer, self._coordinator_inbox.get_buffer
+        message_types = server_protocol.CoordinatorToServer
+        get_buffer = self._coordinator_inbox.get_buffer
         settings = tensor_link_settings(
             PeerIdentity(server, SERVER_ROLE), job_name, message_types, self._on_coordinator_event, get_buffer, key
         )

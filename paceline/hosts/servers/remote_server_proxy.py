@@ -126,7 +126,9 @@ def _server_lost_error(server: int, reason: str) -> ServerLost:
 
 class _ServerProxy:
     def __init__(self, context: ProcessContext) -> None:
-        self._context, self._rank, self._run_state = context, context.rank, context.run_state
+        self._context = context
+        self._rank = context.rank
+        self._run_state = context.run_state
         self.inbox = TensorInbox(0)  # receives tensors only in memory that was registered for them
         self._link: Link | None = None
         self._has_received_server_address = False
@@ -227,13 +229,11 @@ class _RemoteServerShard(ServerShard):
             local_shard.log_applier,
         )
         rank = context.rank
-        self._optimizer_index, self._link, self._run_state, self._rank, self._raise_if_failed = (
-            index,
-            link,
-            context.run_state,
-            rank,
-            raise_if_failed,
-        )
+        self._optimizer_index = index
+        self._link = link
+        self._run_state = context.run_state
+        self._rank = rank
+        self._raise_if_failed = raise_if_failed
         self._param_range = param_range_of_servers(self.spec, [rank])
         self._shard_indices = server_protocol.server_shard_indices(
             rank, self.spec.max_servers, self.spec.num_async_shards
@@ -295,14 +295,16 @@ class _RemoteServerShard(ServerShard):
 
     def apply_sync_step(self, run_state: RunState, step: int, contributors: tuple[int, ...], rank: int) -> None:
         slots = self.memory.worker_slots
-        sources, settings = describe_contributors(slots, step, contributors), slots[contributors[0]].hyperparameters
+        sources = describe_contributors(slots, step, contributors)
+        settings = slots[contributors[0]].hyperparameters
         self._last_requested_sync_step = step
         self._send_command(
             server_protocol.ApplySyncStep, ApplyStep(step, self.memory.num_checkpoint_loads[0], sources, settings)
         )
 
     def apply_log_entry(self, run_state: RunState, shard_index: int, entry: LogEntry, rank: int) -> None:
-        slots, pushed = self.memory.worker_slots, self.memory.last_pushed_step
+        slots = self.memory.worker_slots
+        pushed = self.memory.last_pushed_step
         steps = entry.members if entry.kind == STEP else ()
         members = [(w, pushed[w], slots[w].averaging_weight(pushed[w]), bytes(slots[w].gradient_mask)) for w in steps]
         settings = slots[steps[0]].hyperparameters if steps else b""
@@ -337,7 +339,8 @@ class _RemoteServerShard(ServerShard):
     ) -> None:
         """Publishes in shared memory what the server has finished. Raises InvalidMessageError if that was not
         requested."""
-        memory, member = self.memory, self.spec.max_workers + self._rank
+        memory = self.memory
+        member = self.spec.max_workers + self._rank
         match message:
             case server_protocol.SyncStepApplied(step=step) if (
                 memory.last_applied_step[member] < step <= self._last_requested_sync_step

@@ -61,7 +61,8 @@ class ServerLinks:
         )
         self.links_by_server: dict[int, Link] = {}
         for server, address in addresses.items():
-            link = self.links_by_server[server] = connect(settings, address, _CONNECT_TIMEOUT_S)
+            link = connect(settings, address, _CONNECT_TIMEOUT_S)
+            self.links_by_server[server] = link
             if (link.peer.role, link.peer.rank) != (SERVER_ROLE, server):
                 raise HostError(f"{link.peer} answered at the address of server {server}, {format_address(address)}")
 
@@ -148,7 +149,9 @@ class ShardedPushPull:
     the new parameters."""
 
     def __init__(self, optimizer_index: int, spec: OptimizerSpec, links: ServerLinks) -> None:
-        self._optimizer_index, self._spec, self._links = optimizer_index, spec, links
+        self._optimizer_index = optimizer_index
+        self._spec = spec
+        self._links = links
         self.coordinator_param_range = param_range_of_servers(
             spec, [server for server in range(spec.max_servers) if server not in links.links_by_server]
         )
@@ -165,7 +168,8 @@ class ShardedPushPull:
         """Prepares to receive the servers' new parameters in ``memory``."""
         layout = self._spec.param_layout
         for server in self._param_range_by_server:
-            inbox, flush = self._links.inbox_by_server[server], self._links.links_by_server[server].flush
+            inbox = self._links.inbox_by_server[server]
+            flush = self._links.links_by_server[server].flush
             for vector in layout.dense_vector_sizes:
                 inbox.register_destination(f"parameters/{self._optimizer_index}/{vector}", memory.params[vector])
             if codec is not None:
@@ -185,7 +189,8 @@ class ShardedPushPull:
     def push_dense(self, selected_buckets: Sequence[Bucket], gradient: FlatVectors) -> None:
         """Sends the dense gradients in these buckets to the servers that use them. Raises LinkEndedError."""
         for server, param_range in self._param_range_by_server.items():
-            link, compressors = self._links.links_by_server[server], self._compressors_by_server[server]
+            link = self._links.links_by_server[server]
+            compressors = self._compressors_by_server[server]
             for compressor in compressors:
                 for payload_name, data in compressor.encode_gradients(selected_buckets, gradient):
                     send_tensor(link, payload_name, data)

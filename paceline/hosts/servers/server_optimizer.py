@@ -43,11 +43,11 @@ class ServerOptimizer:
             raise ConfigError(f"exchange {index} has {spec.max_servers} servers, and this is server {server}")
         if not spec.track_row_versions:
             raise ConfigError(f"exchange {index} does not record which rows have changed")
-        self.index, self.spec, self._server_index = index, spec, server
-        self._optimizer_class, self._num_param_groups = (
-            optimizers.import_optimizer_class(spec.optimizer_class_path),
-            len(optimizers.decode_hyperparameters(spec.hyperparameters)),
-        )
+        self.index = index
+        self.spec = spec
+        self._server_index = server
+        self._optimizer_class = optimizers.import_optimizer_class(spec.optimizer_class_path)
+        self._num_param_groups = len(optimizers.decode_hyperparameters(spec.hyperparameters))
         try:
             self.memory = OptimizerMemory.create_private(spec)
         except OSError as error:
@@ -71,7 +71,9 @@ class ServerOptimizer:
 
     def register_gradient_buffers(self, inbox: TensorInbox, worker: int) -> None:
         """Makes ``inbox`` write the gradients of this worker to the worker's buffer."""
-        slot, index, layout = self.memory.worker_slots[worker], self.index, self.spec.param_layout
+        slot = self.memory.worker_slots[worker]
+        index = self.index
+        layout = self.spec.param_layout
         for vector in layout.dense_vector_sizes:
             inbox.register_destination(f"gradient/{index}/{vector}", slot.gradient[vector])
         for param, row_buffer in slot.sparse_indices.items():
@@ -136,7 +138,8 @@ class ServerOptimizer:
         self._check_row_indices(members)
         self._decode_gradients(members, message.shard)
         self._last_applied_step_by_shard[message.shard] = message.log_entry_index
-        kind, workers = STEP if members else 0, tuple(message.recipients)
+        kind = STEP if members else 0
+        workers = tuple(message.recipients)
         self._log_applier.apply_entry(
             message.shard, LogEntry(message.log_entry_index, kind, workers[0], 0, message.staleness, members or workers)
         )
@@ -164,7 +167,8 @@ class ServerOptimizer:
                 count = abs(int(row_buffer[0]))
                 if not slot.gradient_mask[param] or not count:
                     continue
-                size, row_indices = self.spec.param_layout.entries[param].num_sparse_rows, row_buffer[1 : count + 1]
+                size = self.spec.param_layout.entries[param].num_sparse_rows
+                row_indices = row_buffer[1 : count + 1]
                 if (
                     count > size
                     or sparse_gradients.find_invalid_index(row_indices, size, is_coalesced=int(row_buffer[0]) > 0)
@@ -207,7 +211,8 @@ class ServerOptimizer:
             self._sent_step_by_worker_and_shard[worker, shard_index] = self._last_applied_step_by_shard[shard_index]
         changed_params = []
         for param, index_tensors in changed.items():
-            entry, row_indices = self.spec.param_layout.entries[param], torch.cat(index_tensors)
+            entry = self.spec.param_layout.entries[param]
+            row_indices = torch.cat(index_tensors)
             if len(row_indices):
                 weight = self.spec.param_layout.param_view(entry, self.memory.params[entry.vector_name])
                 send_sparse_parameter_rows(link, self.index, shard, param, row_indices, weight)

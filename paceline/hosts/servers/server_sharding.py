@@ -59,7 +59,8 @@ class ServerParamRange:
 
     def owned_row_positions(self, param: int, row_indices: torch.Tensor) -> torch.Tensor:
         """Returns the positions in ``row_indices``, a tensor of row indices, of the rows that these servers store."""
-        indices, is_owned = row_indices.numpy(), np.zeros(len(row_indices), dtype=bool)
+        indices = row_indices.numpy()
+        is_owned = np.zeros(len(row_indices), dtype=bool)
         for key, first, end in self.sparse_row_ranges:
             if key == param:
                 is_owned |= (indices >= first) & (indices < end)

@@ -132,7 +132,8 @@ class WorkerProgressColumns(Protocol):
 def is_waiting_for_rank(worker: int, rank: int, step: int, columns: WorkerProgressColumns) -> bool:
     """True if ``worker`` waits for worker ``rank`` in step ``step``. A gradient that is ready to be averaged on its
     host counts as sent."""
-    statuses, since = columns.ready_for_aggregation, columns.first_step
+    statuses = columns.ready_for_aggregation
+    since = columns.first_step
     pushed = [
         step if since[member] <= step and has_gradient_for_step(step, member, statuses) else last
         for member, last in enumerate(columns.last_pushed_step)

@@ -75,8 +75,11 @@ class LeaderElection:
     def __init__(
         self, local_host: int, workers_per_host: Sequence[int], min_workers: int | None, *, is_leader: bool = False
     ) -> None:
-        self._local_host_index, self._workers_per_host, self._min_workers = local_host, workers_per_host, min_workers
-        self.term, self.is_leader = Term(), is_leader
+        self._local_host_index = local_host
+        self._workers_per_host = workers_per_host
+        self._min_workers = min_workers
+        self.term = Term()
+        self.is_leader = is_leader
         self.trained_samples = 0
         # The rival leader's machine, if this machine has stepped down as leader.
         self.winning_rival_host: int | None = None
@@ -84,7 +87,9 @@ class LeaderElection:
         self.checkpoint_samples = 0 if is_leader else NO_CHECKPOINT
         # False while another coordinator has locked this machine's checkpoint; the caller sets it.
         self.is_checkpoint_unlocked = True
-        self.stop_requested = self._has_run_ended = self._has_given_up = False
+        self.stop_requested = False
+        self._has_run_ended = False
+        self._has_given_up = False
         # Machine -> its last heartbeat; lost machines are removed.
         self._last_heartbeat_by_host: dict[int, ElectionHeartbeat] = {}
         self._silent_ticks_by_host: dict[int, int] = {}  # machine -> heartbeat intervals since its last heartbeat
@@ -185,7 +190,8 @@ class LeaderElection:
     def on_heartbeat(self, peer: int, heartbeat: ElectionHeartbeat) -> None:
         was_known = peer in self._last_heartbeat_by_host
         self._last_heartbeat_by_host[peer] = heartbeat
-        self._silent_ticks_by_host[peer] = self._unresponsive_ticks_by_host[peer] = 0
+        self._silent_ticks_by_host[peer] = 0
+        self._unresponsive_ticks_by_host[peer] = 0
         self.stop_requested |= heartbeat.stop_requested
         if heartbeat.is_leaving:
             self._forget_host(peer)
@@ -249,7 +255,8 @@ class LeaderElection:
             return
         heartbeats = (self.outgoing_heartbeat, *self._last_heartbeat_by_host.values())
         number = max(heartbeat.term.number for heartbeat in heartbeats) + 1
-        self.term, self.is_leader = Term(number, self._local_host_index, number), True
+        self.term = Term(number, self._local_host_index, number)
+        self.is_leader = True
         self.trained_samples = self.checkpoint_samples
 
     def _handle_as_leader(self, heartbeat: ElectionHeartbeat) -> None:
@@ -258,7 +265,8 @@ class LeaderElection:
             and not heartbeat.has_ended
             and _leader_priority(heartbeat) > _leader_priority(self.outgoing_heartbeat)
         ):
-            self.is_leader, self.winning_rival_host = False, heartbeat.term.leader_host
+            self.is_leader = False
+            self.winning_rival_host = heartbeat.term.leader_host
         elif not heartbeat.has_leader and heartbeat.term > self.term:
             self.term = Term(heartbeat.term.number + 1, self._local_host_index, self.term.coordinator_start_term)
 
@@ -271,7 +279,9 @@ class LeaderElection:
             and heartbeat.term >= self.term
             and (self._has_same_coordinator(heartbeat) or may_change)
         ):
-            self.term, self.trained_samples, self._has_seen_leader = heartbeat.term, heartbeat.trained_samples, True
+            self.term = heartbeat.term
+            self.trained_samples = heartbeat.trained_samples
+            self._has_seen_leader = True
 
     def _should_take_over(self) -> bool:
         local_samples = self._takeover_checkpoint_samples

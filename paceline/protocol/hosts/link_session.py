@@ -53,7 +53,8 @@ class SendWindow(Generic[T]):
     """The sent messages that are not acknowledged yet. ``T``: the type of an encoded message."""
 
     def __init__(self, max_bytes: int, max_messages: int) -> None:
-        self._max_bytes, self._max_messages = max_bytes, max_messages
+        self._max_bytes = max_bytes
+        self._max_messages = max_messages
         # The unacknowledged (message, size in bytes), oldest first. The first has the number ``acked_seq + 1``.
         self._unacked_messages: deque[tuple[T, int]] = deque()
         self._num_unacked_written = 0  # how many of the unacknowledged messages were written to the current connection
@@ -160,7 +161,8 @@ class ReceiveWindow:
     def resume(self) -> None:
         """Records that received messages must be acknowledged again after a reconnect: earlier acknowledgements may be
         lost."""
-        self._acked_seq, self._unacked_bytes = -1, 0
+        self._acked_seq = -1
+        self._unacked_bytes = 0
 
 
 class HeartbeatTimer:
@@ -168,7 +170,8 @@ class HeartbeatTimer:
 
     def __init__(self, limits: LinkLimits, now_s: float) -> None:
         self._limits = limits
-        self._last_sent_s = self._last_received_s = now_s
+        self._last_sent_s = now_s
+        self._last_received_s = now_s
 
     def on_sent(self, now_s: float) -> None:
         self._last_sent_s = now_s

@@ -100,7 +100,8 @@ def split_range(start: int, stop: int, max_size: int) -> list[tuple[int, int]]:
 def shard_range(start: int, stop: int, reducer: int, num_reducers: int) -> tuple[int, int]:
     """Returns the shard of the values ``[start, stop)`` that host ``reducer`` averages. The shard may be empty."""
     num_units = -(-(stop - start) // _SHARD_ALIGNMENT)
-    first, end = num_units * reducer // num_reducers, num_units * (reducer + 1) // num_reducers
+    first = num_units * reducer // num_reducers
+    end = num_units * (reducer + 1) // num_reducers
     return min(start + first * _SHARD_ALIGNMENT, stop), min(start + end * _SHARD_ALIGNMENT, stop)
 
 
@@ -116,12 +117,10 @@ class ReduceScatterTracker:
     def __init__(
         self, rank: int, reducer_ranks: Sequence[int], sub_buckets: Sequence[int], *, use_all_gather: bool = False
     ) -> None:
-        self._rank, self._reducer_ranks, self._sub_buckets, self._use_all_gather = (
-            rank,
-            tuple(reducer_ranks),
-            tuple(sub_buckets),
-            use_all_gather,
-        )
+        self._rank = rank
+        self._reducer_ranks = tuple(reducer_ranks)
+        self._sub_buckets = tuple(sub_buckets)
+        self._use_all_gather = use_all_gather
         self.step = 0
         self.host_weights: tuple[float, ...] = (1 / len(reducer_ranks),) * len(reducer_ranks)
         # host -> block of gradients -> the last step for which it has arrived
@@ -173,7 +172,8 @@ class ReduceScatterTracker:
             self._ready_sub_buckets.append(sub_bucket)
 
     def _check_step_lag(self, sender: int, step: int) -> None:
-        latest = self._latest_step_by_host[sender] = max(self._latest_step_by_host[sender], step)
+        latest = max(self._latest_step_by_host[sender], step)
+        self._latest_step_by_host[sender] = latest
         if step < latest - _MAX_STEP_LAG:
             raise InvalidMessageError(f"worker {sender} has spoken of step {latest}, and now speaks of step {step}")
 

@@ -31,7 +31,8 @@ if TYPE_CHECKING:
     AnyNotification: TypeAlias = RpcCall
     AnyCall: TypeAlias = RpcCall
 else:  # at run time, the decoder needs all message types
-    AnyNotification, AnyCall = reduce(or_, NOTIFICATION_TYPES.values()), reduce(or_, CALL_TYPES.values())
+    AnyNotification = reduce(or_, NOTIFICATION_TYPES.values())
+    AnyCall = reduce(or_, CALL_TYPES.values())
 
 STOPPED_EXIT_CODE = 75  # the exit code of a worker that was told to stop, or has lost the coordinator
 

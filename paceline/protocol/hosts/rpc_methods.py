@@ -353,7 +353,8 @@ def _make_message_type(method: Callable[..., Any]) -> Any:
         for name, parameter in inspect.signature(method).parameters.items()
         if name != "self"
     ]
-    name, namespace = method.__name__, {"method": staticmethod(method), "return_type": hints["return"]}
+    name = method.__name__
+    namespace = {"method": staticmethod(method), "return_type": hints["return"]}
     return msgspec.defstruct(
         name, fields, bases=(RpcCall,), namespace=namespace, frozen=True, array_like=True, tag=name
     )

@@ -22,7 +22,8 @@ from paceline.protocol.messages import NonNegativeInt, ProcessFailed
 
 # Special values of the field ``part`` in messages. SYNC_SHARD: the server's shard of the parameters in synchronous
 # training. ALL_SHARDS: all parameters that the server has.
-SYNC_SHARD, ALL_SHARDS = 0, -1
+SYNC_SHARD = 0
+ALL_SHARDS = -1
 
 _ShardIndex = Annotated[int, msgspec.Meta(ge=ALL_SHARDS, lt=2**62)]
 _Host = Annotated[str, msgspec.Meta(pattern=r"\A[!-~]{1,255}\Z")]

@@ -58,7 +58,8 @@ class StoreDirectory:
         """Writes the commit. Returns False, and changes nothing, if its number is taken."""
         try:
             with self._connect() as (files, path):
-                path, data = f"{path}/{_commit_path(commit.number)}", msgspec.json.encode(commit)
+                path = f"{path}/{_commit_path(commit.number)}"
+                data = msgspec.json.encode(commit)
                 _make_parent_directory(files, path)
                 if getattr(files, "local_file", False):  # there, pipe_file checks and creates in two steps
                     with files.open(path, "xb") as file:

@@ -137,12 +137,14 @@ def _commit_staged_run(run: RunCopyStarted, staging: Path, directory: Path, scri
 
 def _adapt_settings_to_this_host(directory: Path, script: Path) -> None:
     """Replaces the settings that are valid only on the sending node: script path, network interface, process list."""
-    config, path = directory / "config.toml", directory / "run.json"
+    config = directory / "config.toml"
+    path = directory / "run.json"
     lines = [line for line in config.read_bytes().split(b"\n") if not line.startswith((b"script =", b"interface ="))]
     try:
         info = msgspec.json.decode(path.read_bytes(), type=RunInfo)
     except (UnicodeDecodeError, msgspec.DecodeError) as error:
         raise ConfigError(f"run.json of the copy is damaged: {error}") from None
-    info.processes, info.status = [], "copy" if info.exit_code is None else info.status
+    info.processes = []
+    info.status = "copy" if info.exit_code is None else info.status
     config.write_bytes(b"\n".join([b"script = " + msgspec.json.encode(str(script)), *lines]))
     path.write_bytes(msgspec.json.encode(info))

@@ -42,7 +42,8 @@ from paceline.starters.copies.variable_copies import (
 FRAGMENT_BYTES = 1 << 20
 _SEND_INTERVAL_S = 1.0
 # The fractions of the time that sending may take. Each has its own, so that a large checkpoint delays no variables.
-_CHECKPOINT_TIME_FRACTION, _VARIABLES_TIME_FRACTION = 0.04, 0.01
+_CHECKPOINT_TIME_FRACTION = 0.04
+_VARIABLES_TIME_FRACTION = 0.01
 _FILE_NAME = r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,127}"
 # The files of a run that are copied. Plots, and files that the script has written, are not among them.
 _REWRITTEN_FILES = ("config.toml", "wandb.id", "mlflow.id", STORE_ID_FILE, "run.json", "summary.json")
@@ -109,9 +110,11 @@ class RunFileSender:
     training. All methods raise what ``send`` raises."""
 
     def __init__(self, directory: Path, send: Callable[[ReplicationMessage], None]) -> None:
-        self._directory, self._send = directory, send
+        self._directory = directory
+        self._send = send
         # by file name: the content last sent; for append-only files, the number of bytes sent
-        self._last_sent_contents_by_file, self._sent_bytes_by_file = dict[str, bytes](), dict[str, int]()
+        self._last_sent_contents_by_file = dict[str, bytes]()
+        self._sent_bytes_by_file = dict[str, int]()
         self._inode_by_file = dict[str, int]()
         self._variables_sender = VariableSnapshotSender(directory)
 
@@ -128,11 +131,13 @@ class RunFileSender:
         names = (path.relative_to(self._directory).as_posix() for path in paths)
         for name in filter(_APPEND_ONLY_FILE_PATTERN.fullmatch, names):
             with suppress(OSError), (self._directory / name).open("rb") as file:
-                status, sent_bytes = os.fstat(file.fileno()), self._sent_bytes_by_file.get(name, 0)
+                status = os.fstat(file.fileno())
+                sent_bytes = self._sent_bytes_by_file.get(name, 0)
                 # A restart from a checkpoint replaces metrics.jsonl, without the later steps.
                 is_same_file = self._inode_by_file.get(name) == status.st_ino and status.st_size >= sent_bytes
                 self._send_file_range(name, file, sent_bytes if is_same_file else None, status.st_size)
-                self._inode_by_file[name], self._sent_bytes_by_file[name] = status.st_ino, status.st_size
+                self._inode_by_file[name] = status.st_ino
+                self._sent_bytes_by_file[name] = status.st_size
         for name, data in rewritten.items():
             if self._last_sent_contents_by_file.get(name) != data and len(data) <= FRAGMENT_BYTES:
                 self._last_sent_contents_by_file[name] = data
@@ -173,7 +178,9 @@ class TransferThrottle:
     """Spaces out transfers, so that they take the fraction ``time_fraction`` of the time."""
 
     def __init__(self, time_fraction: float) -> None:
-        self._max_transfer_time_fraction, self.next_transfer_time_s, self._last_duration_s = time_fraction, 0.0, 0.0
+        self._max_transfer_time_fraction = time_fraction
+        self.next_transfer_time_s = 0.0
+        self._last_duration_s = 0.0
 
     @property
     def is_due(self) -> bool:
@@ -202,15 +209,16 @@ class ReplicaSender(threading.Thread):
         is_shared: bool,
     ) -> None:
         super().__init__(name="paceline-copies", daemon=True)
-        self.link, self._directory, self._is_directory_shared = link, directory, is_shared
-        self._is_peer_standby_fn, self._get_samples_for_step = is_standby, get_samples_for_step
+        self.link = link
+        self._directory = directory
+        self._is_directory_shared = is_shared
+        self._is_peer_standby_fn = is_standby
+        self._get_samples_for_step = get_samples_for_step
         self._file_sender = RunFileSender(directory, link.send)
         # Name of the checkpoint that was sent last; "" if the run had none.
         self._last_sent_checkpoint_name: str | None = None
-        self._checkpoint_throttle, self._variables_throttle = (
-            TransferThrottle(_CHECKPOINT_TIME_FRACTION),
-            TransferThrottle(_VARIABLES_TIME_FRACTION),
-        )
+        self._checkpoint_throttle = TransferThrottle(_CHECKPOINT_TIME_FRACTION)
+        self._variables_throttle = TransferThrottle(_VARIABLES_TIME_FRACTION)
         self._finish_event = threading.Event()
         self.stored_row_files: Mapping[str, str] = {}  # from the other machine's last ``RowFilesStored``
         # True if another machine will continue the run: sends the last checkpoint, and no summary
@@ -324,17 +332,17 @@ class ReplicaReceiver:
         may_fill_disk: bool = False,
         earlier_copy: Path | None = None,
     ) -> None:
-        self._may_fill_disk, self._earlier_checkpoints = may_fill_disk, CheckpointStore(earlier_copy or directory)
+        self._may_fill_disk = may_fill_disk
+        self._earlier_checkpoints = CheckpointStore(earlier_copy or directory)
         self._reused_files = dict[str, str]()  # the SHA-256 of the files that the arriving checkpoint shares with these
-        self._directory, self._staging_directory, self._on_checkpoint_copied = (
-            directory,
-            staging_directory,
-            on_copy_complete,
-        )
+        self._directory = directory
+        self._staging_directory = staging_directory
+        self._on_checkpoint_copied = on_copy_complete
         self._next_offset_by_file = dict[Path, int]()  # file -> the byte offset at which its next chunk must begin
         self._remaining_checkpoint_bytes = 0  # bytes of the announced checkpoint that have not arrived yet
         self._is_checkpoint_discarded = False  # True if the arriving checkpoint cannot be written, and is discarded
-        self._is_directory_prepared = self._has_reported_failure = False
+        self._is_directory_prepared = False
+        self._has_reported_failure = False
         self._variables_receiver = VariableSnapshotReceiver(directory)
 
     def __call__(self, event: LinkEvent) -> None:
@@ -369,7 +377,8 @@ class ReplicaReceiver:
             case VariableSnapshotChunk() | RanksWithVariableSnapshots():
                 self._variables_receiver.handle_message(message)
             case CheckpointCopyStarted(size_bytes=size_bytes):
-                self._remaining_checkpoint_bytes, self._is_checkpoint_discarded = size_bytes, True
+                self._remaining_checkpoint_bytes = size_bytes
+                self._is_checkpoint_discarded = True
                 self._reused_files = message.reused
                 shutil.rmtree(self._staging_directory, ignore_errors=True)
                 self._staging_directory.mkdir()
@@ -393,7 +402,8 @@ class ReplicaReceiver:
 
     def _commit_checkpoint(self, step: int) -> None:
         """Makes the arrived checkpoint the only one. Raises ConfigError, and changes nothing, if it is damaged."""
-        checkpoints, staging = CheckpointStore(self._directory, keep=1), self._staging_directory
+        checkpoints = CheckpointStore(self._directory, keep=1)
+        staging = self._staging_directory
         if checkpoints.load(staging, verified=self._reused_files.items()).step != step:
             raise ConfigError(f"the copy of the checkpoint of step {step} is of another step")
         for path in staging.iterdir():

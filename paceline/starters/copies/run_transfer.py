@@ -207,7 +207,9 @@ def send_run(link: RunTransferLink, directory: Path, checkpoint: str | None) -> 
 
     Raises NodeLost, the receiver's error, or ConfigError if the checkpoint cannot be read.
     """
-    step, start_time_ns, timeout_s = parse_checkpoint_step(checkpoint) if checkpoint else None, 0, _RESPONSE_TIMEOUT_S
+    step = parse_checkpoint_step(checkpoint) if checkpoint else None
+    start_time_ns = 0
+    timeout_s = _RESPONSE_TIMEOUT_S
 
     def send_unless_refused(message: ReplicationMessage) -> None:
         nonlocal timeout_s

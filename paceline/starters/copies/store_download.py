@@ -81,7 +81,8 @@ def fetch_run_if_newer(
 
 def _read_newest_runs(root: StoreDirectory, is_wanted: Callable[[StoreCommit], bool]) -> list[_StoredRun]:
     """Returns the wanted runs that began in the latest minute. Does not read the older ones."""
-    runs, minute = list[_StoredRun](), ""
+    runs = list[_StoredRun]()
+    minute = ""
     for name in sorted(root.list_sizes(), reverse=True):
         if name[:TIMESTAMP_LENGTH] < minute:
             break
@@ -111,7 +112,8 @@ def _download(
     location: LocalRunPaths,
     on_progress: Callable[[], None] = lambda: None,
 ) -> Path:
-    run, step = commit.run, commit.checkpoint_step
+    run = commit.run
+    step = commit.checkpoint_step
 
     def iter_messages() -> Iterator[ReplicationMessage]:
         check_free_space(location.runs_directory, sum(block.size_bytes for block in commit.blocks), may_fill_disk=True)

@@ -50,10 +50,15 @@ class StoreUploader:
     """Uploads from the run's ``Started`` record until ``close``. Passes all records and its own notices to ``show``."""
 
     def __init__(self, address: str, program: Script, show: Callable[[Record], None]) -> None:
-        self._address, self._program, self._show, self._show_lock = address, program, show, threading.RLock()
+        self._address = address
+        self._program = program
+        self._show = show
+        self._show_lock = threading.RLock()
         self._thread = threading.Thread(target=self._upload_until_closed, name="paceline-store", daemon=True)
         self._closing = threading.Event()
-        self._has_summary = self._is_uploading = self._is_failing = False
+        self._has_summary = False
+        self._is_uploading = False
+        self._is_failing = False
         self._copied_checkpoint: str | None = None
         self._elapsed_s = 0.0
 
@@ -77,7 +82,8 @@ class StoreUploader:
         self._closing.set()
         if self._thread.ident is None or not self._has_summary:
             return
-        self._writer.last_progress_time_s, why = time.monotonic(), "the store has stopped answering"
+        self._writer.last_progress_time_s = time.monotonic()
+        why = "the store has stopped answering"
         try:
             self._thread.join(min(2.0, stall_timeout_s))
             if self._thread.is_alive():
@@ -109,7 +115,8 @@ class StoreUploader:
             self._try(partial(self._copy, last, is_last=True), self._warn_of_missing_end)
 
     def _try(self, action: Callable[[], object], warn: Callable[[str, str], None]) -> bool:
-        self._writer.last_progress_time_s, self._is_uploading = time.monotonic(), True
+        self._writer.last_progress_time_s = time.monotonic()
+        self._is_uploading = True
         try:
             action()
         except PacelineError as error:
@@ -134,7 +141,8 @@ class StoreUploader:
         if is_last or self._is_failing or self._copied_checkpoint is None:
             what = f"step {commit.checkpoint_step}" if commit.run.final_step is None else "the finished run"
             self._notify(f"{what} is copied to {self._writer.open().address}")
-        self._copied_checkpoint, self._is_failing = checkpoint, False
+        self._copied_checkpoint = checkpoint
+        self._is_failing = False
 
     def _write_without_overwriting(self, checkpoint: str | None) -> StoreCommit:
         try:

@@ -46,7 +46,9 @@ class StoreWriter:
     """
 
     def __init__(self, address: str, directory: Path, program: Script) -> None:
-        self._root, self._directory, self._program = StoreDirectory(address), directory, program
+        self._root = StoreDirectory(address)
+        self._directory = directory
+        self._program = program
         self._writer_id = secrets.token_hex(8)
         checkpoints = CheckpointStore(directory).list_checkpoint_paths()
         self._resumed_step = max(map(step_from_checkpoint_path, checkpoints), default=None)
@@ -79,25 +81,29 @@ class StoreWriter:
 
         Raises StoreConflictError, and leaves the other coordinator's copy as it is.
         """
-        target, run = self.open(), describe_saved_run(self._directory)
+        target = self.open()
+        run = describe_saved_run(self._directory)
         newest, last_number = target.read_newest_commit()
         conflict = StoreConflictError(f"another coordinator has written to {target.address}")
         if not may_replace(newest, self._writer_id, self._resumed_step):
             raise conflict
-        number, present = last_number + 1, set(target.list_blocks())
+        number = last_number + 1
+        present = set(target.list_blocks())
         committed = newest.blocks if newest else []
         self._block_by_sha256 = {block.sha256: block for block in committed if block.name in present}
         checkpoints, checkpoint_blocks = (newest.run.checkpoints, newest.checkpoint_blocks) if newest else ([], [])
         try:
             if checkpoint:  # first, since the run may soon delete it, and the other files must not be older
-                path, checkpoints = CheckpointStore(self._directory).directory / checkpoint, [checkpoint]
+                path = CheckpointStore(self._directory).directory / checkpoint
+                checkpoints = [checkpoint]
                 checkpoint_blocks = self._upload_checkpoint(number, path)
             file_blocks = [block for _, block in self._upload(number, _send_other_files)]
         except HostError:
             with suppress(HostError):  # failed uploads must not fill the store
                 self._delete([], unused_blocks(target.list_blocks(), committed, 0, self._writer_id))
             raise
-        run, program = msgspec.structs.replace(run, checkpoints=checkpoints), self._program
+        run = msgspec.structs.replace(run, checkpoints=checkpoints)
+        program = self._program
         commit = StoreCommit(
             1, number, self._writer_id, run, str(program.path), program.args, checkpoint_blocks, file_blocks
         )
@@ -130,7 +136,8 @@ class StoreWriter:
     ) -> list[tuple[str, StoredBlock]]:
         """Returns the blocks of the messages that ``send_files`` sends, each with the name of its file or "". Holds one
         block in memory at a time. ``reused_bytes``: the size of the checkpoint's files that are not sent."""
-        blocks, messages = list[tuple[str, StoredBlock]](), list[ReplicationMessage]()
+        blocks = list[tuple[str, StoredBlock]]()
+        messages = list[ReplicationMessage]()
 
         def flush() -> None:
             if messages:

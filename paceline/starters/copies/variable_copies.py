@@ -50,9 +50,11 @@ class VariableSnapshotSender:
 
     def iter_update_messages(self) -> Iterator[VariableSnapshotChunk | RanksWithVariableSnapshots]:
         """Yields the messages that bring the other machine's files up to date."""
-        sent_versions, current_versions = self._sent_version_by_rank or {}, dict[int, tuple[int, ...]]()
+        sent_versions = self._sent_version_by_rank or {}
+        current_versions = dict[int, tuple[int, ...]]()
         for rank in sorted({*sent_versions, *_ranks_with_snapshots(self._directory)}):
-            path, version = variable_files.snapshot_path(self._directory, rank), tuple[int, ...]()
+            path = variable_files.snapshot_path(self._directory, rank)
+            version = tuple[int, ...]()
             with suppress(OSError):  # the file has another name for a moment, while the worker replaces it
                 status = path.stat()
                 version = status.st_ino, status.st_mtime_ns, status.st_size
@@ -94,7 +96,8 @@ class VariableSnapshotReceiver:
     """Writes the files that arrive to the run's ``directory``. A file replaces the older one only when it is whole."""
 
     def __init__(self, directory: Path) -> None:
-        self._directory, self._partial_snapshot_buffer = directory, bytearray()
+        self._directory = directory
+        self._partial_snapshot_buffer = bytearray()
         self._current_rank_and_size: tuple[int, int] | None = None  # rank and size of the file that is arriving
 
     def handle_message(self, message: VariableSnapshotChunk | RanksWithVariableSnapshots) -> None:
@@ -105,7 +108,8 @@ class VariableSnapshotReceiver:
             return
         file = message.rank, message.size_bytes
         if not message.offset:
-            self._current_rank_and_size, self._partial_snapshot_buffer = file, bytearray()
+            self._current_rank_and_size = file
+            self._partial_snapshot_buffer = bytearray()
         if (file, message.offset) != (self._current_rank_and_size, len(self._partial_snapshot_buffer)):
             raise InvalidMessageError(f"a piece of the variables of worker {message.rank} is out of order")
         self._partial_snapshot_buffer += message.data

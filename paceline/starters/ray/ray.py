@@ -34,14 +34,18 @@ class RayClusterRunner:
     """The connection to Ray for one run. Call ``open`` first and ``close`` at the end."""
 
     def __init__(self, job: Job, resume: LoadedCheckpoint | None = None) -> None:
-        self._job, self._resume_checkpoint, self._exit_stack = job, resume, contextlib.ExitStack()
+        self._job = job
+        self._resume_checkpoint = resume
+        self._exit_stack = contextlib.ExitStack()
 
     def open(self, log: Callable[[str], None]) -> None:
         """``log`` shows a line to the user. Raises ConfigError, HostError."""
-        job, self._log = self._job, log
+        job = self._job
+        self._log = log
         if job.insecure and job_key_from_env(os.environ) is not None:
             raise ConfigError("--insecure is given, and a job key too", fix="leave --insecure out")
-        ray = self._ray = import_ray()
+        ray = import_ray()
+        self._ray = ray
         if not ray.is_initialized():
             _connect_to_cluster(ray, job)
             self._exit_stack.callback(ray.shutdown)

@@ -48,7 +48,8 @@ def move_task_to_host(task: RemoteProcessTask, host: str) -> RemoteProcessTask:
 
     The other workers do not expect it on this host, so it gets no store, and takes no part in their all-reduce.
     """
-    hosts, rank = task.host_by_rank, task.rank
+    hosts = task.host_by_rank
+    rank = task.rank
     if not hosts or hosts[rank : rank + 1] == (host,):
         return task
     return replace(

@@ -26,7 +26,8 @@ class RayNodePlacement:
     has. The methods raise Ray's exceptions."""
 
     def __init__(self, ray: Any, job: Job) -> None:
-        self._ray, self.job = ray, job
+        self._ray = ray
+        self.job = job
         # The ID of the driver's node; "" if the driver is outside the cluster.
         self._coordinator_node_id = (
             "" if ray.util.client.ray.is_connected() else ray.get_runtime_context().get_node_id()
@@ -98,7 +99,8 @@ class RayNodePlacement:
     def reserve_resources(self, ranks: range) -> None:
         """Reserves resources for these workers. The first call also reserves those of the servers."""
         servers = [] if self._placement_by_rank else [*self._server_bundles()]
-        stages, first = self.job.stages, len(servers)
+        stages = self.job.stages
+        first = len(servers)
         bundles = [bundle for _, bundle in servers] + [resources_per_worker(self.job)] * len(ranks) * stages
         worker_selector = (
             {_NODE_ID_LABEL: f"!in({','.join(self._server_only_node_ids)})"} if self._server_only_node_ids else {}
@@ -135,7 +137,8 @@ class RayNodePlacement:
 
     def can_place_worker(self, rank: int) -> bool:
         if rank not in self._placement_by_rank:
-            needed, free = resources_per_worker(self.job), self._free_resources_by_node()
+            needed = resources_per_worker(self.job)
+            free = self._free_resources_by_node()
             return any(
                 all(resources.get(kind, 0.0) >= count for kind, count in needed.items())
                 for node, resources in free.items()
@@ -177,7 +180,8 @@ class RayNodePlacement:
                 why="parameter servers run on the node of this command, and no worker may be there",
                 fix="add a node: ray start --address ADDRESS, on another machine",
             )
-        hosts, candidates = self.job.server_hosts, self._server_node_candidates()
+        hosts = self.job.server_hosts
+        candidates = self._server_node_candidates()
         other_nodes = [
             node for node in self._reachable_nodes if node["NodeID"] != self._coordinator_node_id and _node_cpus(node)
         ]

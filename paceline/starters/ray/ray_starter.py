@@ -48,7 +48,11 @@ class RayStarter:
     def __init__(
         self, ray: Any, job: Job, program: Script, files: FileSnapshot, job_key_hex: str, log: Callable[[str], None]
     ) -> None:
-        self._ray, self._job, self._script, self._job_key_hex, self._log = ray, job, program, job_key_hex, log
+        self._ray = ray
+        self._job = job
+        self._script = program
+        self._job_key_hex = job_key_hex
+        self._log = log
         self._encoded_files = msgspec.msgpack.encode(files.for_remote_hosts(job))
         self._actor_class = ray.remote(max_restarts=0)(ProcessRunnerActor)
         self._exit_stack = ExitStack()
@@ -79,7 +83,8 @@ class RayStarter:
         placement = Placement(job, endpoints)
         self._tasks = TaskFactory(placement, host_ids, self._job_key_hex, python_hash_seed(job, resume))
         self._exit_stack.callback(self._tasks.close)
-        self._stopped_ranks, self._should_try_scale_up = set(), True
+        self._stopped_ranks = set()
+        self._should_try_scale_up = True
         return placement
 
     def _choose_nodes(self) -> Job:
@@ -88,7 +93,8 @@ class RayStarter:
             self._nodes = RayNodePlacement(self._ray, self._job)
             return self._nodes.job
         workers = max(_read_num_workers(self._run_directory), self._workers_before_shrinking)
-        nodes = self._nodes = RayNodePlacement(self._ray, replace(self._job, workers=workers))
+        nodes = RayNodePlacement(self._ray, replace(self._job, workers=workers))
+        self._nodes = nodes
         if max(self._job.min_workers or workers, self._job.pace.quorum) <= nodes.worker_capacity < workers:
             self._workers_before_shrinking = workers
             max_workers = max(workers, self._job.max_workers or 0) if self._job.stages == 1 else None
@@ -96,7 +102,9 @@ class RayStarter:
         return nodes.job
 
     def _log_resource_notices(self) -> None:
-        ray_nodes, job, log = self._nodes, self._nodes.job, self._log
+        ray_nodes = self._nodes
+        job = self._nodes.job
+        log = self._log
         if ray_nodes.total_resource_for_workers("GPU") and not job.gpus:
             log("the Ray cluster has GPUs, but workers do not use them; --gpus 1 gives one to each worker")
         if self._job.server_hosts != 1 and not job.servers_apart:
@@ -104,7 +112,8 @@ class RayStarter:
             log(f"parameter servers run on {nodes}")
         detail = " on nodes without servers" if job.servers_apart else ""
         for kind, per_process in resources_per_worker(job).items():
-            available, needed = ray_nodes.total_resource_for_workers(kind), job.processes * per_process
+            available = ray_nodes.total_resource_for_workers(kind)
+            needed = job.processes * per_process
             if available < needed:
                 shortage = f"the Ray cluster has {available:g} {kind}s{detail}, and the workers need {needed:g}"
                 log(f"{shortage}: waiting until nodes are added")

@@ -92,7 +92,8 @@ class Agent:
     """
 
     def __init__(self, config: AgentConfig, channel: AgentCoordinatorChannel | None) -> None:
-        self._host_index, self._run_directory = config.host_index, config.run_directory
+        self._host_index = config.host_index
+        self._run_directory = config.run_directory
         self._agent_directory = agent_directory(config.run_directory, config.host_index)
         workers = [config.host_by_rank.count(host) for host in range(len(config.hosts))]
         self._election = LeaderElection(
@@ -116,7 +117,8 @@ class Agent:
         )
         self._agent_config = config
         # Which coordinator is the current one, and whether its heartbeats arrive. The file-copy thread reads both.
-        self._current_coordinator_id, self._is_coordinator_alive = self._election.term.coordinator_id, False
+        self._current_coordinator_id = self._election.term.coordinator_id
+        self._is_coordinator_alive = False
         # The connection on which the coordinator's machine sends the run's files.
         self._replication_link: Link | None = None
         # True while this machine's old coordinator, which has stepped down, may still be running
@@ -216,7 +218,8 @@ class Agent:
             self._links.broadcast_heartbeat(election.outgoing_heartbeat)
         if self._coordinator_channel is None:
             return
-        self._standby_host_index = standby = election.standby_host
+        standby = election.standby_host
+        self._standby_host_index = standby
         is_ready = standby is not None and election.host_checkpoint_samples(standby) != NO_CHECKPOINT
         view = ClusterView(
             self._links.address, tuple(election.member_hosts), standby if is_ready else None, election.stop_requested
@@ -231,7 +234,8 @@ class Agent:
 
     def _end_links_to_lost_hosts(self) -> None:
         """Ends this agent's links to lost machines, and its workers' links to those that it or the leader has lost."""
-        election, leader = self._election, self._election.term.leader_host
+        election = self._election
+        leader = self._election.term.leader_host
         previous, self._live_hosts = self._live_hosts, set(election.silent_ticks_by_host)
         for host in previous - self._live_hosts:
             self._links.disconnect(host)
@@ -314,7 +318,8 @@ class Agent:
 
     def _on_heartbeat(self, host: int, heartbeat: ElectionHeartbeat) -> None:
         """Passes a heartbeat to the election; a leader's last one only once its last checkpoint is stored here."""
-        deliver, link = partial(self._election.on_heartbeat, host, heartbeat), self._replication_link
+        deliver = partial(self._election.on_heartbeat, host, heartbeat)
+        link = self._replication_link
         if not heartbeat.is_leaving or link is None or link.peer.rank != host:
             deliver()
             return
@@ -348,7 +353,8 @@ class Agent:
 
     def _maintain_replication_link(self) -> None:
         """Keeps a connection to the coordinator's machine, which sends the run's files. Runs in its own thread."""
-        election, source = self._election, self._current_coordinator_id
+        election = self._election
+        source = self._current_coordinator_id
         while True:
             link = self._replication_link
             if link is not None and (link.end_reason is not None or source != self._current_coordinator_id):
@@ -373,7 +379,9 @@ class Agent:
     # --- the coordinator of this machine ---
 
     def _start_coordinator_reader(self, channel: AgentCoordinatorChannel) -> None:
-        self._coordinator_channel, self._last_sent_cluster_view, self._training_progress = channel, None, None
+        self._coordinator_channel = channel
+        self._last_sent_cluster_view = None
+        self._training_progress = None
 
         def read() -> None:
             for message in channel:
@@ -466,7 +474,8 @@ class Agent:
         if self._failover_coordinator_process is not None:
             self._failover_coordinator_process.kill()
             self._failover_coordinator_process.wait()
-        self._coordinator_channel, self._failover_coordinator_process = None, None
+        self._coordinator_channel = None
+        self._failover_coordinator_process = None
 
 
 def _choose_listen_address(config: AgentConfig) -> tuple[str, int]:
@@ -475,7 +484,8 @@ def _choose_listen_address(config: AgentConfig) -> tuple[str, int]:
     Reuses the address of this machine's previous agent process, if any. Otherwise picks the network interface that
     reaches the run's first machine.
     """
-    first, job = config.agent_addresses[0], decode_job(config.encoded_job)
+    first = config.agent_addresses[0]
+    job = decode_job(config.encoded_job)
     assert first is not None
     return config.agent_addresses[config.host_index] or (
         local_address_for_peer(first[0]),
@@ -512,7 +522,8 @@ def main(coordinator_fd: int = -1) -> NoReturn:
             config = _load_or_init_config(config)
             exit_stack.enter_context(lock_run_directory(agent_directory(config.run_directory, config.host_index)))
             config.save()
-            address, port = _choose_listen_address(config)[0], decode_job(config.encoded_job).port
+            address = _choose_listen_address(config)[0]
+            port = decode_job(config.encoded_job).port
             exit_stack.enter_context(serve_shared_port(address, port, config.session_id))
             agent = Agent(
                 config, AgentCoordinatorChannel(socket.socket(fileno=coordinator_fd)) if coordinator_fd >= 0 else None

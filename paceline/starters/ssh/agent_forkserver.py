@@ -30,7 +30,8 @@ from paceline.system.spawn import python_call_command
 from paceline.system.system_calls import wait_readable
 
 _FORKED = b"forked"
-_MAX_MESSAGE_BYTES, _MAX_DESCRIPTORS = 4096, 16
+_MAX_MESSAGE_BYTES = 4096
+_MAX_DESCRIPTORS = 16
 
 
 class AgentForkserver:
@@ -40,7 +41,8 @@ class AgentForkserver:
     """
 
     def __init__(self, modules: Sequence[str], hash_seed: str) -> None:
-        self._modules, self._hash_seed = modules, hash_seed
+        self._modules = modules
+        self._hash_seed = hash_seed
         self._process_and_socket: tuple[subprocess.Popen[bytes], socket.socket] | None = None
 
     def start_if_not_running(self) -> tuple[subprocess.Popen[bytes], socket.socket]:
@@ -88,8 +90,11 @@ class ForkedProcess:
     """A process of the forkserver, with the methods of ``subprocess.Popen`` that the agent needs."""
 
     def __init__(self, server: subprocess.Popen[bytes], status: socket.socket, stdout: IO[bytes] | None) -> None:
-        self.stdout, self._status_socket = stdout, status
-        self._is_forked, self._exit_code, self._exit_event = False, -int(signal.SIGKILL), threading.Event()
+        self.stdout = stdout
+        self._status_socket = status
+        self._is_forked = False
+        self._exit_code = -int(signal.SIGKILL)
+        self._exit_event = threading.Event()
         threading.Thread(target=self._read_status, args=(server,), daemon=True).start()
 
     def kill(self) -> None:
@@ -149,7 +154,8 @@ def _import_ahead(modules: Sequence[str]) -> None:
 
 def _serve_until_forked(requests: socket.socket) -> tuple[str, list[int]]:
     """Forks a process for each request, and returns the request's module and descriptors in that process."""
-    wakeup_fd, status_by_pid = open_child_exit_pipe(), dict[int, socket.socket]()
+    wakeup_fd = open_child_exit_pipe()
+    status_by_pid = dict[int, socket.socket]()
     killed_pids = set[int]()
     while True:
         pid_by_fd = {status.fileno(): pid for pid, status in status_by_pid.items() if pid not in killed_pids}

@@ -29,13 +29,16 @@ from paceline.starters.ssh.agent_messages import Address, AgentConfig, StartWork
 from paceline.system.tcp_silence import find_unresponsive_addresses
 
 # Kinds of connection; files use a separate one, so that they delay no heartbeat.
-AGENT_LINK_ROLE, REPLICATION_LINK_ROLE = "hand", "copies"
+AGENT_LINK_ROLE = "hand"
+REPLICATION_LINK_ROLE = "copies"
 # A silent connection outlasts UNRESPONSIVE_TIMEOUT_TICKS: it shows whether the peer's kernel responds.
 _LINK_LIMITS = LinkLimits(
     heartbeat_interval_s=1.0, silence_timeout_s=10.0, reconnect_timeout_s=10.0, max_unacked_bytes=8 * 2**20
 )
 _OUTAGE_WARNING_TICKS = 30
-_CONNECT_TIMEOUT_S, _RECONNECT_INTERVAL_S, _CLOSE_TIMEOUT_S = 10.0, 0.5, 2.0
+_CONNECT_TIMEOUT_S = 10.0
+_RECONNECT_INTERVAL_S = 0.5
+_CLOSE_TIMEOUT_S = 2.0
 
 
 class AgentHeartbeat(msgspec.Struct, frozen=True, tag=6):
@@ -53,7 +56,8 @@ class AgentLinks:
     """
 
     def __init__(self, config: AgentConfig, address: Address, sink: Callable[[LinkEvent], None]) -> None:
-        self._config, self._event_callback = config, sink
+        self._config = config
+        self._event_callback = sink
         self._tls_credentials = TlsCredentials.issue(JobKey(bytes.fromhex(config.job_key_hex)))
         self._link_by_host = dict[int, Link]()  # machine index -> the connection to its agent
         # machine index -> the machines to which it has reported a connection
@@ -64,7 +68,8 @@ class AgentLinks:
         self._listener = Listener(
             self._link_settings(AGENT_LINK_ROLE, self._on_link_event), *address, on_refused=lambda reason: None
         )
-        self.address = self.addresses[config.host_index] = address[0], self._listener.port
+        self.address = address[0], self._listener.port
+        self.addresses[config.host_index] = self.address
         for peer_host in range(config.host_index):
             threading.Thread(target=self._reconnect_loop, args=(peer_host,), daemon=True).start()
 
@@ -126,7 +131,8 @@ class AgentLinks:
 
     def _link_settings(self, role: str, sink: Callable[[LinkEvent], None]) -> LinkSettings:
         messages: Any = AgentHeartbeat | StartWorker | WorkerExited | ReplicationMessage
-        local_peer, name = PeerIdentity(self._config.host_index, role), self._config.session_id
+        local_peer = PeerIdentity(self._config.host_index, role)
+        name = self._config.session_id
         return LinkSettings(
             identity=local_peer,
             job_name=name,

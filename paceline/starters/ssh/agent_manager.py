@@ -46,8 +46,11 @@ class AgentManager:
         start_agent: AgentStarter | None,
         expected_hosts: Sequence[int],
     ) -> None:
-        self._config, self._agent_channel, self._start_agent_fn = config, channel, start_agent
-        self._expected_hosts, self._start_time_s = expected_hosts, time.monotonic()
+        self._config = config
+        self._agent_channel = channel
+        self._start_agent_fn = start_agent
+        self._expected_hosts = expected_hosts
+        self._start_time_s = time.monotonic()
         # What other threads have received, for ``poll``.
         self._callback_queue = SimpleQueue[Callable[[LauncherClient], WorkerExited | None]]()
         # the ssh process of each machine's agent
@@ -135,7 +138,8 @@ class AgentManager:
         return None
 
     def _apply_cluster_view(self, view: ClusterView, launcher: LauncherClient) -> None:
-        previous, self._cluster_view = self._cluster_view or ClusterView(view.agent_address, ()), view
+        previous = self._cluster_view or ClusterView(view.agent_address, ())
+        self._cluster_view = view
         local_name = self.host_name(self._config.host_index)
         for host in set(view.connected_hosts) - set(previous.connected_hosts):
             if host in self._hosts_ever_connected or host not in self._expected_hosts:

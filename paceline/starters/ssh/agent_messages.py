@@ -151,7 +151,8 @@ class AgentCoordinatorChannel:
     """The socket between a coordinator and its machine's agent process. The kernel closes it when either is killed."""
 
     def __init__(self, sock: socket.socket) -> None:
-        self._sock, self._lock = sock, threading.Lock()
+        self._sock = sock
+        self._lock = threading.Lock()
         sock.set_inheritable(False)
 
     def send(self, message: AgentChannelMessage) -> None:

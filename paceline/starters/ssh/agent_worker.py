@@ -19,7 +19,8 @@ from paceline.system.socket_frames import receive_frame
 
 def main(parent_pid: int, notices_fd: int, standby_fd: int = -1) -> NoReturn:
     """``notices_fd``: a socket from the agent. ``standby_fd``: see ``agent_fd`` of ``remote_entrypoint.main``."""
-    notices, shutdown_event = socket.socket(fileno=notices_fd), threading.Event()
+    notices = socket.socket(fileno=notices_fd)
+    shutdown_event = threading.Event()
     notices.set_inheritable(False)
     threading.Thread(target=_read_notices, args=(notices, shutdown_event), name="paceline-agent", daemon=True).start()
     # At a shutdown the worker finishes its step. Otherwise the others would wait until its death is noticed.

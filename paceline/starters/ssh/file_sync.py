@@ -127,7 +127,8 @@ class FileSyncer:
         self, project: ProjectFilesToSync, environment: PythonEnvironment | None, progress: FileSyncProgress
     ) -> None:
         self._sync_request, self._file_by_remote_path = project.build_sync_request(environment)
-        self._python_environment, self._progress_display = environment, progress
+        self._python_environment = environment
+        self._progress_display = progress
         self._ssh_processes: list[subprocess.Popen[bytes]] = []
 
     def stop(self) -> None:
@@ -227,7 +228,8 @@ class CompressingSender:
     """Sends chunks of files, and compresses them while compressing a chunk takes less time than sending it."""
 
     def __init__(self, stream: IO[bytes], progress: FileSyncProgress) -> None:
-        self._stream, self._progress_display = stream, progress
+        self._stream = stream
+        self._progress_display = progress
         self._compress_s_per_chunk = 0.02  # seconds to compress one chunk
         # seconds to send one uncompressed chunk; a moving average, since buffering makes some writes instant
         self._send_s_per_chunk = 0.0

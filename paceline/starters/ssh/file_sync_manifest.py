@@ -81,7 +81,8 @@ class FileManifest:
             target = start + name.removeprefix(path)
             if target not in self._file_by_remote_path:
                 first = self._remote_path_by_inode.setdefault((status.st_dev, status.st_ino), target)
-                hardlink_target, mode = None if first == target else first, status.st_mode & 0o755 | 0o600
+                hardlink_target = None if first == target else first
+                mode = status.st_mode & 0o755 | 0o600
                 self._file_by_remote_path[target] = ManifestFile(
                     name, target, status.st_size, status.st_mtime_ns, mode, hardlink_target
                 )
@@ -118,7 +119,8 @@ def is_in_directory(path: str, directory: str) -> bool:
 
 def scan_python_environment() -> PythonEnvironment:
     """Lists the files that another host needs to run this Python: the interpreter and all importable packages."""
-    files, python = FileManifest(), os.path.realpath(getattr(sys, "_base_executable", sys.executable))
+    files = FileManifest()
+    python = os.path.realpath(getattr(sys, "_base_executable", sys.executable))
     files.add(python)
     stdlib_directories = {os.path.realpath(sysconfig.get_path(name)) for name in ("stdlib", "platstdlib")}
     for directory in sorted(stdlib_directories):

@@ -17,15 +17,20 @@ class FileSyncProgress:
     else by calls of ``log``. Clears the terminal's line at the end."""
 
     def __init__(self, log: Callable[[str], None]) -> None:
-        self._log, self._lock, self._is_terminal = log, threading.Lock(), sys.stderr.isatty()
+        self._log = log
+        self._lock = threading.Lock()
+        self._is_terminal = sys.stderr.isatty()
         self._hosts: list[str] = []
-        self._total_bytes = self._sent_bytes = 0
-        self._start_time_s = self._last_draw_time_s = 0.0
+        self._total_bytes = 0
+        self._sent_bytes = 0
+        self._start_time_s = 0.0
+        self._last_draw_time_s = 0.0
 
     def add_host(self, host: str, total_bytes: int) -> None:
         with self._lock:
             if not self._hosts:
-                self._start_time_s = self._last_draw_time_s = time.monotonic()
+                self._start_time_s = time.monotonic()
+                self._last_draw_time_s = self._start_time_s
             self._hosts.append(host)
             self._total_bytes += total_bytes
 
@@ -35,7 +40,8 @@ class FileSyncProgress:
             now_s = time.monotonic()
             if now_s < self._last_draw_time_s + (_REDRAW_INTERVAL_S if self._is_terminal else _PLAIN_LINE_INTERVAL_S):
                 return
-            self._last_draw_time_s, speed = now_s, self._sent_bytes / (now_s - self._start_time_s)
+            self._last_draw_time_s = now_s
+            speed = self._sent_bytes / (now_s - self._start_time_s)
             remaining_s = (self._total_bytes - self._sent_bytes) / speed
             text = (
                 f"copying to {', '.join(self._hosts)}: {_format_megabytes(self._sent_bytes)} of "

@@ -151,7 +151,8 @@ class SyncedTree:
                 os.symlink("/" + path, target)
         if not request["python"]:
             return
-        python, environment = self._path_inside_copy(request["python"]), os.path.join(self._root, _VENV_DIRECTORY)
+        python = self._path_inside_copy(request["python"])
+        environment = os.path.join(self._root, _VENV_DIRECTORY)
         packages = os.path.join(environment, "lib", _validate_file_name(request["version"]), "site-packages")
         os.makedirs(packages, exist_ok=True)
         os.makedirs(os.path.join(environment, "bin"), exist_ok=True)
@@ -175,7 +176,8 @@ class SyncedTree:
         Replaces symbolic links among these directories, since they may lead out of the copy.
         """
         target = self._path_inside_copy(path)
-        directory, missing = os.path.dirname(target), []
+        directory = os.path.dirname(target)
+        missing = []
         while directory not in self._existing_directories and directory != self._root:
             missing.append(directory)
             directory = os.path.dirname(directory)
@@ -191,7 +193,8 @@ class _FrameReader:
     """Reads the concatenated contents of files from a stream of frames, and decompresses them."""
 
     def __init__(self, stream: BinaryIO) -> None:
-        self._stream, self._unread_bytes = stream, memoryview(b"")
+        self._stream = stream
+        self._unread_bytes = memoryview(b"")
 
     def read(self, max_bytes: int) -> memoryview:
         """Returns the next bytes: at least one, at most ``max_bytes``."""
@@ -199,7 +202,8 @@ class _FrameReader:
             size, is_compressed = FRAME_HEADER.unpack(self._read_exactly(FRAME_HEADER.size))
             frame = self._read_exactly(size)
             self._unread_bytes = memoryview(zlib.decompress(frame) if is_compressed else frame)
-        data, self._unread_bytes = self._unread_bytes[:max_bytes], self._unread_bytes[max_bytes:]
+        data = self._unread_bytes[:max_bytes]
+        self._unread_bytes = self._unread_bytes[max_bytes:]
         return data
 
     def _read_exactly(self, size: int) -> bytes:

@@ -64,7 +64,8 @@ def logind_kills_at_logout(root: str = "") -> bool:
                 is_list = name.endswith("Users") and value  # lists add up, until an empty value resets them
                 settings[name] = f"{settings.get(name, '')} {value}" if is_list else value
     with suppress(KeyError, OSError):  # a user without a name
-        user, only_users = getpass.getuser(), settings["KillOnlyUsers"].split()
+        user = getpass.getuser()
+        only_users = settings["KillOnlyUsers"].split()
         if user not in settings["KillExcludeUsers"].split():
             return (
                 user in only_users

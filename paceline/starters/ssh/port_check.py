@@ -128,12 +128,14 @@ class _RemoteProbe:
     def __init__(self, host: str) -> None:
         self._host = host
         self._ssh: subprocess.Popen[bytes] | None = None
-        self._is_closed, self._lock = False, threading.Lock()
+        self._is_closed = False
+        self._lock = threading.Lock()
 
     def start(self, launcher_address: str, port: int) -> _ListenReport:
         """Returns when the probe listens. Raises ConfigError, HostError."""
         program = Path(port_probe.__file__).read_bytes() + f"\nmain({launcher_address!r}, {port})\n".encode()
-        pythons, retry_deadline_s = ["python3", sys.executable], time.monotonic() + ssh_hosts.OVERLOAD_RETRY_TIMEOUT_S
+        pythons = ["python3", sys.executable]
+        retry_deadline_s = time.monotonic() + ssh_hosts.OVERLOAD_RETRY_TIMEOUT_S
         while True:
             with tempfile.TemporaryFile() as stderr_file:
                 ssh = self._start_python(pythons[0], len(program), stderr_file.fileno())

@@ -17,7 +17,8 @@ class ProgressCounter:
     def __init__(self, run_directory: Path, resume_step: int) -> None:
         metrics = read_records(run_directory / "metrics.jsonl", Metric)
         self._earlier_metrics = takewhile(lambda metric: metric.step <= resume_step, metrics)
-        self._resume_step, self._samples_before_resume = resume_step, 0
+        self._resume_step = resume_step
+        self._samples_before_resume = 0
         self._progress_since_resume: TrainingProgress | None = None
 
     def add_record(self, record: Record) -> None:

@@ -56,7 +56,8 @@ class ScaleHostsListener:
     """Accepts one request, and stops training for it. ``new_job`` is then the job to continue with."""
 
     def __init__(self, job: Job, agent_directory: Path, *, has_ssh_access: bool) -> None:
-        self._job, self._has_ssh_access = job, has_ssh_access
+        self._job = job
+        self._has_ssh_access = has_ssh_access
         self.new_job: Job | None = None
         self._socket: ControlSocket | None = None
         with suppress(OSError, HostError):  # the launcher warns if the file system has no sockets

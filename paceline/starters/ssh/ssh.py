@@ -58,8 +58,11 @@ class SshClusterRunner:
         self, job: Job, resume: LoadedCheckpoint | None, snapshot: FileSnapshot, *, files: list[str], data: list[str]
     ) -> None:
         """``files``: the script and its modules. ``data``: other files and directories that the script may read."""
-        self._file_snapshot, self._source_files, self._data_paths = snapshot, files, data
-        self._job, self._resume_checkpoint = job, resume
+        self._file_snapshot = snapshot
+        self._source_files = files
+        self._data_paths = data
+        self._job = job
+        self._resume_checkpoint = resume
         self._run_directory = None if resume is None else resume.path.parent.parent
         self._local_host_names = ssh_hosts.local_names_and_addresses()
         self._exit_stack = ExitStack()
@@ -76,7 +79,8 @@ class SshClusterRunner:
         return ["localhost", *(name for name in names if name not in self._local_host_names)]
 
     def _describe_requirements(self, address: str, port: int) -> HostRequirements:
-        data_paths, weights = self._data_paths, self._job.begin_with
+        data_paths = self._data_paths
+        weights = self._job.begin_with
         if weights is not None and self._host_name_by_rank[0] not in self._local_host_names:
             data_paths = [*data_paths, os.path.abspath(weights)]  # worker 0 reads the initial weights
         return HostRequirements(self._source_files, data_paths, address, port)
@@ -95,7 +99,8 @@ class SshClusterRunner:
 
     def open(self, log: Callable[[str], None]) -> None:
         """Checks what each host has, and reserves the proxies' ports. Raises ConfigError, HostError."""
-        job, self._log = self._job, log
+        job = self._job
+        self._log = log
         ssh_hosts.check_hosts_fit_layout(job, self._local_host_names)
         advertised = detect_local_address(job.interface) if job.interface else None
         remote_hosts = self._host_names[1:]
@@ -125,10 +130,8 @@ class SshClusterRunner:
                 reason,
             )
         self._setup_by_host |= dict.fromkeys(self._local_host_names, HostPythonAndPaths(local_report))
-        self._coordinator_address, self._reserved_port_sockets = (
-            advertised.address,
-            reserve_proxy_ports(advertised.address, job),
-        )
+        self._coordinator_address = advertised.address
+        self._reserved_port_sockets = reserve_proxy_ports(advertised.address, job)
         for sock in self._reserved_port_sockets:
             self._exit_stack.callback(sock.close)
         self._agent_port_socket = open_listening_socket(advertised.address, job.port)
@@ -146,7 +149,8 @@ class SshClusterRunner:
 
     def run(self, job: Job, program: Script, *, watch: Callable[[Record], None], argv: Sequence[str]) -> Summary:
         """Runs the job until it ends. Raises CoordinatorSteppedDownError if another machine has taken over the run."""
-        self._job, notice = job, ""
+        self._job = job
+        notice = ""
         while True:
             try:
                 return self._run_on_current_hosts(program, watch, argv, notice)
@@ -163,7 +167,8 @@ class SshClusterRunner:
                 self.open(self._log)
             except PacelineError as error:
                 self.close()
-                self._job, warning = previous_job, format_warning(error.what, why=error.why, fix=error.fix) + "\n"
+                warning = format_warning(error.what, why=error.why, fix=error.fix) + "\n"
+                self._job = previous_job
                 self.open(self._log)
         except KeyboardInterrupt:
             raise Interrupted("stopped while the run was moving to other machines") from None
@@ -206,7 +211,8 @@ class SshClusterRunner:
     def _build_agent_config(self, job: Job, program: Script, argv: Sequence[str]) -> AgentConfig:
         if job.begin_with is not None:  # a relative path is also valid in a host's copy of the working directory
             job = replace(job, begin_with=os.path.relpath(job.begin_with))
-        directory = self._run_directory = self._run_directory or create_run_directory(job)
+        directory = self._run_directory or create_run_directory(job)
+        self._run_directory = directory
         hosts = [
             RunHostDescription(
                 display_name=self._coordinator_address if name == "localhost" and len(self._host_names) > 1 else name,

@@ -67,8 +67,10 @@ class SshCoordinator:
 
         Raises the run's error, CoordinatorSteppedDownError or HostsChangedError.
         """
-        config, job = self.config, decode_job(self.config.encoded_job)
-        local_host, summaries = config.hosts[config.host_index], list[Summary]()
+        config = self.config
+        job = decode_job(self.config.encoded_job)
+        local_host = config.hosts[config.host_index]
+        summaries = list[Summary]()
         agents = AgentManager(config, self.agent_channel, self.start_agent_fn, self.available_hosts)
         scale_listener = ScaleHostsListener(
             job, agent_directory(config.run_directory, config.host_index), has_ssh_access=agents.has_ssh_access

@@ -224,7 +224,8 @@ def logout_kill_warning(host: str) -> str:
 def check_cpu_and_glibc_compatible(host: str, processor: str, libc: str, needed_libc: str) -> None:
     """Raises ConfigError if a host cannot run this machine's Python, which needs glibc ``needed_libc`` or newer."""
     local_processor = platform.machine()
-    what, why = "", "Python and its packages are copied from this machine"
+    what = ""
+    why = "Python and its packages are copied from this machine"
     if processor != local_processor:
         what = f"{host} has a different CPU ({processor}) than this machine ({local_processor})"
     elif not libc:

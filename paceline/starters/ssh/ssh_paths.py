@@ -81,7 +81,9 @@ def probe_and_sync_hosts(
     hosts: Sequence[str], requirements: HostRequirements, local_report: HostReport, log: Callable[[str], None]
 ) -> dict[str, HostPythonAndPaths]:
     """Asks each host what it has, and copies to it what it lacks. Raises ConfigError, HostError."""
-    directory, setups, warnings = os.getcwd(), dict[str, HostPythonAndPaths](), list[str]()
+    directory = os.getcwd()
+    setups = dict[str, HostPythonAndPaths]()
+    warnings = list[str]()
     with ThreadPoolExecutor(max(len(hosts), 1)) as threads, FileSyncProgress(log) as progress:
         reports = dict(
             zip(
@@ -173,7 +175,8 @@ def fetch_host_report(host: str, python: Sequence[str], requirements: HostRequir
 
 def _run_over_ssh(host: str, command: str, stdin_data: bytes) -> subprocess.CompletedProcess[bytes]:
     """Runs a command on a host, with ``stdin_data`` as its input. Raises ConfigError, HostError."""
-    start_s, variables = time.monotonic(), os.environ | ssh_hosts.NO_PASSWORD_PROMPT_ENV
+    start_s = time.monotonic()
+    variables = os.environ | ssh_hosts.NO_PASSWORD_PROMPT_ENV
     try:
         while True:
             remaining_s = start_s + _REPORT_TIMEOUT_S - time.monotonic()

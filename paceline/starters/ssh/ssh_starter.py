@@ -60,11 +60,16 @@ class SshStarter:
         available_hosts: Collection[int],
         reserved_port_sockets: Sequence[socket.socket],
     ) -> None:
-        self._config, self._agents, self._scale_listener = config, agents, scale_listener
-        self._host_by_rank, self._available_hosts = host_by_rank, available_hosts
-        self._requested_job, self._reserved_port_sockets = decode_job(config.encoded_job), reserved_port_sockets
+        self._config = config
+        self._agents = agents
+        self._scale_listener = scale_listener
+        self._host_by_rank = host_by_rank
+        self._available_hosts = available_hosts
+        self._requested_job = decode_job(config.encoded_job)
+        self._reserved_port_sockets = reserved_port_sockets
         self._launcher: LauncherClient | None = None  # None until training has started for the first time
-        self._attempts, self._exit_stack = count(1), ExitStack()
+        self._attempts = count(1)
+        self._exit_stack = ExitStack()
         self._last_sent_progress: TrainingProgress | None = None
 
     @property
@@ -78,7 +83,8 @@ class SshStarter:
         self._host_by_rank, num_ranks = order_ranks_by_availability(
             self._host_by_rank, self._available_hosts, config.min_workers * self._requested_job.stages
         )
-        job = self._job = self._fit_job_to_hosts(num_ranks // self._requested_job.stages)
+        job = self._fit_job_to_hosts(num_ranks // self._requested_job.stages)
+        self._job = job
         self._due_time_s_by_process = dict[ProcessId, float]()  # processes to start
         self._process_by_attempt = dict[int, ProcessId]()  # only the newest attempt of each process
         # rank that is not in the run -> earliest time at which it may join
@@ -109,7 +115,8 @@ class SshStarter:
     def _wait_for_surviving_hosts(self, launcher: LauncherClient) -> Collection[int]:
         """Waits a moment, since a process's loss may be noticed before that of its machine. Pipeline stages then wait
         for all their machines. Raises WorkersLost if one does not return, Interrupted if the run is stopped."""
-        agents, start_s = self._agents, time.monotonic()
+        agents = self._agents
+        start_s = time.monotonic()
         needed_hosts = set(self._host_by_rank) if self._job.stages > 1 else set()
         has_lost_host = False
         while True:
@@ -127,7 +134,8 @@ class SshStarter:
 
     def _fit_job_to_hosts(self, num_workers: int) -> Job:
         """Chooses the servers' hosts too. After a takeover by a machine with workers, servers share that machine."""
-        config, job = self._config, self._requested_job
+        config = self._config
+        job = self._requested_job
         worker_hosts = set(config.host_by_rank) if job.servers_apart else set()
         self._server_hosts = choose_server_hosts(
             config.host_index, self._available_hosts, worker_hosts, job.server_hosts
@@ -193,7 +201,9 @@ class SshStarter:
                 self._agents.send(StartWorker(self._host_of(process), attempt, self._make_task(process)))
 
     def _make_task(self, process: ProcessId) -> RemoteProcessTask:
-        config, job, host_index = self._config, self._job, self._host_of(process)
+        config = self._config
+        job = self._job
+        host_index = self._host_of(process)
         host = config.hosts[host_index]
         num_processes = self._host_by_rank.count(host_index) or len(
             job.servers_on(self._server_hosts.index(host_index))
@@ -209,7 +219,8 @@ class SshStarter:
         return msgspec.structs.replace(task, local_rank=local_rank, is_standby=is_standby)
 
     def on_start_failure(self, ended: ProcessEnded) -> PacelineError | None:
-        process, host = ended.process, self._host_of(ended.process)
+        process = ended.process
+        host = self._host_of(ended.process)
         output = ended.last_output or f"none; exit code {ended.exit_code}"
         error = never_connected_error(str(process), self._agents.host_name(host), output)
         if self._agents.has_ssh_access or host == self._config.host_index or process.role == "server":
@@ -229,7 +240,8 @@ class SshStarter:
         """Ends this attempt if a machine with servers or stages is lost. Their links would notice that only later."""
         hosts = self._host_by_rank if self._job.stages > 1 else self._server_hosts[1:]
         if not self._has_reported_lost_parameters and (lost := [*filter(self._agents.is_lost, hosts)]):
-            self._has_reported_lost_parameters, name = True, self._agents.host_name(lost[0])
+            name = self._agents.host_name(lost[0])
+            self._has_reported_lost_parameters = True
             if self._job.stages > 1:
                 fix = "check that machine; --reconnect-timeout S waits longer for it"
                 launcher.fail_run(WorkersLost(f"the layers on {name} are lost", why="it does not answer", fix=fix))
@@ -238,7 +250,8 @@ class SshStarter:
 
     def _update_worker_membership(self, launcher: LauncherClient) -> None:
         """Removes the workers of lost machines if enough are left, and adds them again when their machine is back."""
-        agents, now_s = self._agents, time.monotonic()
+        agents = self._agents
+        now_s = time.monotonic()
         if self._config.min_workers == self._requested_job.workers:
             return
         present = agents.connected_hosts

@@ -33,7 +33,8 @@ class StandbyWorkerHandle:
     """
 
     def __init__(self, directory: Path, starter: WorkerStarter) -> None:
-        self._checkpoint_directory, self._worker_starter = directory / _LAST_STEP_DIRECTORY, starter
+        self._checkpoint_directory = directory / _LAST_STEP_DIRECTORY
+        self._worker_starter = starter
         # The worker's rank, and the socket to its newest process.
         self._rank_and_socket: tuple[int, socket.socket] | None = None
 

@@ -37,7 +37,8 @@ class ProcessTracker:
     itself."""
 
     def __init__(self, on_exit: Callable[[WorkerExited], None]) -> None:
-        self._on_exit, self._process_by_rank = on_exit, dict[int, TrackedProcess]()
+        self._on_exit = on_exit
+        self._process_by_rank = dict[int, TrackedProcess]()
 
     def __contains__(self, rank: int) -> bool:
         return rank in self._process_by_rank
@@ -73,7 +74,8 @@ class WorkerStarter:
     """Starts this machine's workers, and sends them the agent's notices."""
 
     def __init__(self, forkserver: AgentForkserver) -> None:
-        self._forkserver, self._notice_sockets = forkserver, list[socket.socket]()
+        self._forkserver = forkserver
+        self._notice_sockets = list[socket.socket]()
 
     def start(self, task: RemoteProcessTask, *descriptors: int) -> ForkedProcess:
         """``descriptors``: for the worker that saves the last step in a takeover, its socket to the agent."""

@@ -26,7 +26,8 @@ def main(command: Sequence[str]) -> int:
     name = os.environ["PET_MASTER_ADDR"]
     torchrun = subprocess.Popen(command)
     signal.signal(signal.SIGTERM, lambda signum, frame: torchrun.terminate())
-    seen_addresses, deadline_s = set[str](), math.inf
+    seen_addresses = set[str]()
+    deadline_s = math.inf
     while time.monotonic() < deadline_s:
         addresses = _resolve_addresses(name)
         if seen_addresses and addresses - seen_addresses:

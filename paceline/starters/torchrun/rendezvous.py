@@ -66,7 +66,8 @@ def _report_store_key(generation: int, rank: int) -> str:
 
 
 def _wait_for_rank_report(store: Any, generation: int, rank: int) -> RankHostAndKeyReport:
-    start_s, has_warned = time.monotonic(), False
+    start_s = time.monotonic()
+    has_warned = False
     while not store.check([_report_store_key(generation, rank)]):
         waited_s = time.monotonic() - start_s
         if waited_s > JOIN_TIMEOUT_S:

@@ -125,7 +125,9 @@ def _connect_in_assigned_role(
     does."""
     from torch.distributed.distributed_c10d import PrefixStore
 
-    job, hosts, workers = coordinator.job_id, coordinator.host_by_rank, coordinator.worker_ranks
+    job = coordinator.job_id
+    hosts = coordinator.host_by_rank
+    workers = coordinator.worker_ranks
     key = user_key or (read_job_key(coordinator.key_file) if coordinator.key_file else None)
     if rank.rank >= len(hosts):
         raise HostError(
@@ -135,11 +137,9 @@ def _connect_in_assigned_role(
         )
     if (server := coordinator.server_index_by_rank.get(rank.rank)) is not None:
         run_remote_server(server, job, (coordinator.listen_address, coordinator.server_ports[server]), key)
-    run_store, topology, stage_config = (
-        PrefixStore(f"coordinator/{coordinator.generation}/notes", store),
-        Topology(),
-        None,
-    )
+    run_store = PrefixStore(f"coordinator/{coordinator.generation}/notes", store)
+    topology = Topology()
+    stage_config = None
     if coordinator.num_stages > 1:
         worker_rank, stage = divmod(rank.rank, coordinator.num_stages)
         host = stage_host_address(is_one_host=rank.is_single_host)
@@ -188,7 +188,8 @@ def _connect_in_assigned_role(
 def _warn_if_files_differ(coordinator: TorchrunCoordinatorHandle, worker: RemoteWorker | AdoptedWorker) -> None:
     """Warns if this worker's files differ from those with which rank 0 has started the run, or if they change later."""
     local_files = replace(torchrun_coordinator.local_file_snapshot(), taken_ns=coordinator.file_snapshot.taken_ns)
-    directory, worker_name = Path(coordinator.run_directory), f"worker {worker.rank}"
+    directory = Path(coordinator.run_directory)
+    worker_name = f"worker {worker.rank}"
     edited = diff_file_snapshots(coordinator.file_snapshot, local_files, directory).edited
     names = [name for name in edited if name.endswith(PROGRAM_SUFFIXES) or worker.job.data != "own"]
     is_first_local_rank = "TORCHELASTIC_RUN_ID" not in os.environ or os.environ.get("LOCAL_RANK") == "0"
@@ -238,7 +239,8 @@ def _connect_to_store(run_id: str, timeout_s: float = rendezvous.JOIN_TIMEOUT_S)
     serves. Its values survive restarts."""
     from torch.distributed.distributed_c10d import PrefixStore
 
-    master_address, world_size = f"{os.environ['MASTER_ADDR']}:{os.environ['MASTER_PORT']}", os.environ["WORLD_SIZE"]
+    master_address = f"{os.environ['MASTER_ADDR']}:{os.environ['MASTER_PORT']}"
+    world_size = os.environ["WORLD_SIZE"]
     store_future: Future[Any] = Future()
     # connects in a thread, since torch's blocking call would ignore Ctrl-C
     threading.Thread(target=_rendezvous_in_thread, args=(store_future, timeout_s), daemon=True).start()

@@ -286,9 +286,14 @@ def wait_for_coordinator(
     ``start_replication`` is called once per coordinator, with its address for checkpoint copies. The time in which the
     coordinator fetches a checkpoint does not count against ``timeout_s``.
     """
-    reported_generation = incarnation = 0  # the coordinator for which this rank has reported
-    latest, has_warned, start_s = -1, False, time.monotonic()
-    replicating_generations, fetch_count = set[int](), 0
+    # the coordinator for which this rank has reported
+    reported_generation = 0
+    incarnation = 0
+    latest = -1
+    has_warned = False
+    start_s = time.monotonic()
+    replicating_generations = set[int]()
+    fetch_count = 0
 
     def poll_replication_address(generation: int) -> None:
         if generation not in replicating_generations and store.check([_replication_address_store_key(generation)]):
@@ -301,7 +306,8 @@ def wait_for_coordinator(
         try:
             coordinator = read_latest_coordinator(store)
             if (generation := 0 if coordinator is None else coordinator.generation) != latest:
-                latest, incarnation = generation, register_and_count_restarts(store, generation, rank)
+                incarnation = register_and_count_restarts(store, generation, rank)
+                latest = generation
             if coordinator is not None and _should_connect_to_coordinator(
                 rank, coordinator, incarnation, is_new=latest == reported_generation
             ):
@@ -354,7 +360,8 @@ def start_coordinator(
 ) -> TorchrunCoordinatorHandle:
     """Waits for all ranks, starts the coordinator, and publishes its address. Before it raises HostError or
     ConfigError, it tells the other ranks why."""
-    generation, hosts = next_coordinator_generation(store), [local_report.host_id] * rank.world_size
+    generation = next_coordinator_generation(store)
+    hosts = [local_report.host_id] * rank.world_size
     try:
         if not rank.is_single_host:
             hosts = rendezvous.gather_rank_hosts(store, generation, rank.world_size, local_report)
@@ -387,7 +394,8 @@ def _spawn_coordinator_process(
     if not insecure and not has_key:
         # All ranks are on this host. Only this user can read the key file. Torch's store answers anyone, so it gets
         # only the file's name.
-        environment[KEY_FILE_ENV_VAR] = key_file = str(Path(tempfile.mkdtemp(prefix="paceline-")) / "job.key")
+        key_file = str(Path(tempfile.mkdtemp(prefix="paceline-")) / "job.key")
+        environment[KEY_FILE_ENV_VAR] = key_file
         create_job_key_file(key_file)
     readable, writable = os.pipe()
     config = CoordinatorConfig(

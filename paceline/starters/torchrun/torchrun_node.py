@@ -57,13 +57,16 @@ class ReplicaNode:
     """Answers the coordinator at ``address`` in a new thread, until the coordinator closes the link or is lost."""
 
     def __init__(self, rank: int, address: ReplicationAddress, key: JobKey | None, location: LocalRunPaths) -> None:
-        self._coordinator_address, self._run_location, self._creator_pid = address, location, os.getpid()
+        self._coordinator_address = address
+        self._run_location = location
+        self._creator_pid = os.getpid()
         self._new_link_queue = SimpleQueue[RunTransferLink]()
         self._link_settings = run_transfer.transfer_link_settings(rank, address.job_id, key, self._new_link_queue.put)
         # The saved run that this node has reported to the coordinator.
         self._latest_reported_saved_run: SavedRunDescription | None = None
         self._coordinator_link: RunTransferLink | None = None
-        self._is_handling_request = self._is_exiting = False
+        self._is_handling_request = False
+        self._is_exiting = False
         self._thread = threading.Thread(target=self._serve_coordinator_requests, name="paceline-copies", daemon=True)
         self._thread.start()
 
@@ -73,7 +76,8 @@ class ReplicaNode:
         have exited."""
         if os.getpid() != self._creator_pid:
             return  # a child process that the script has forked
-        self._is_exiting, deadline_s = True, time.monotonic() + _LAST_COPY_TIMEOUT_S
+        self._is_exiting = True
+        deadline_s = time.monotonic() + _LAST_COPY_TIMEOUT_S
         with suppress(KeyboardInterrupt):
             while self._coordinator_link is not None and time.monotonic() < deadline_s:
                 self._thread.join(_POLL_INTERVAL_S)
@@ -86,7 +90,8 @@ class ReplicaNode:
                 connect(self._link_settings, (self._coordinator_address.host, self._coordinator_address.port))
             except (HostError, RuntimeError):  # RuntimeError: Python exits, and starts no more threads
                 return  # gives up silently: if the coordinator is alive, it warns that this node is missing
-            link = self._coordinator_link = self._new_link_queue.get()
+            link = self._new_link_queue.get()
+            self._coordinator_link = link
             try:
                 while True:
                     self._handle_next_request(link)

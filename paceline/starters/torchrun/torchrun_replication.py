@@ -47,11 +47,9 @@ class ReplicaNodeLinks:
     """The links to ``num_nodes`` other nodes. Listens at ``port``, or at a free port if that is 0 or in use."""
 
     def __init__(self, job: str, host: str, port: int, key: JobKey | None, num_nodes: int) -> None:
-        self._num_expected_nodes, self._links_changed_condition, self._link_by_rank = (
-            num_nodes,
-            threading.Condition(),
-            dict[int, RunTransferLink](),
-        )
+        self._num_expected_nodes = num_nodes
+        self._links_changed_condition = threading.Condition()
+        self._link_by_rank = dict[int, RunTransferLink]()
         settings = run_transfer.transfer_link_settings(0, job, key, self._register_node_link)
         try:
             self._listener = Listener(settings, host, port if port < 2**16 else 0)
@@ -145,13 +143,17 @@ class CheckpointReplicator:
     warning, and never ends the run. ``log``: tells the user of the first copy to a node."""
 
     def __init__(self, nodes: ReplicaNodeLinks, directory: Path, log: Callable[[str], None], *, is_new: bool) -> None:
-        self._replica_node_links, self._run_directory, self._log = nodes, directory.resolve(), log
+        self._replica_node_links = nodes
+        self._run_directory = directory.resolve()
+        self._log = log
         self._shared_directory_probe_file = self._run_directory / f"{_MARKER_FILE_PREFIX}{secrets.token_hex(8)}"
         # the last copy: the link to the receiving node, and the checkpoint's name
         self._last_copied_link_and_checkpoint: tuple[RunTransferLink, str | None] | None = None
         self._has_had_checkpoint = not is_new  # True once the run has had a checkpoint
-        self._has_warned_of_copy_failure = self._is_directory_shared = False
-        self._stop_requested, self._throttle = threading.Event(), TransferThrottle(COPY_TIME_FRACTION)
+        self._has_warned_of_copy_failure = False
+        self._is_directory_shared = False
+        self._stop_requested = threading.Event()
+        self._throttle = TransferThrottle(COPY_TIME_FRACTION)
         with suppress(OSError):  # ignores a full disk, on which no checkpoint can be written either
             for stale_marker in self._run_directory.glob(f"{_MARKER_FILE_PREFIX}*"):
                 stale_marker.unlink()
@@ -175,7 +177,8 @@ class CheckpointReplicator:
             self._is_directory_shared = any(
                 map(self._probe_shared_directory, self._replica_node_links.connected_links()[:1])
             )
-        pause_s, is_last = 0.0, False
+        pause_s = 0.0
+        is_last = False
         while not (self._is_directory_shared or is_last):
             self._stop_requested.wait(pause_s)
             latest_seen = self._checkpoint_names()[-1:]
@@ -235,7 +238,8 @@ class CheckpointReplicator:
             self._log(
                 f"the node of rank {link.link.peer.rank} has a copy of step {saved_runs.parse_checkpoint_step(latest)}"
             )
-        self._last_copied_link_and_checkpoint, self._has_warned_of_copy_failure = (link, latest), False
+        self._last_copied_link_and_checkpoint = (link, latest)
+        self._has_warned_of_copy_failure = False
 
     def _probe_shared_directory(self, link: RunTransferLink) -> bool:
         link.send(ProbeSharedDirectory(self._run_directory.name, self._shared_directory_probe_file.name))

@@ -31,7 +31,8 @@ def detect_column_gap_pattern(text_sample: str) -> str:
 
 def convert_gaps_to_tabs(text: bytes, gap: str, source: str) -> bytes:
     """Replaces each ``gap`` by a tab. Raises ConfigError if rows differ in their number of cells."""
-    lines, num_columns = text.decode("utf-8-sig", "replace").split("\n"), 0
+    lines = text.decode("utf-8-sig", "replace").split("\n")
+    num_columns = 0
     for index, line in enumerate(lines):
         if _NON_DATA_LINE_PATTERN.fullmatch(line):
             lines[index] = "".join(line.split()) if "#" not in line else " ".join(line.split())

@@ -84,10 +84,8 @@ class CsvSource:
     def check_row_lengths(self) -> int:
         """Raises ConfigError if a row has more fields than the header. Additional empty fields are allowed: returns
         their number."""
-        rows, num_extra_fields = (
-            csv.reader(io.StringIO(self.text.decode(errors="replace"), newline=""), delimiter=self.sep),
-            0,
-        )
+        rows = csv.reader(io.StringIO(self.text.decode(errors="replace"), newline=""), delimiter=self.sep)
+        num_extra_fields = 0
         for row in islice(rows, self.num_rows_above_header + 1, None):
             if any(row[len(self.column_names) :]):
                 has = f"has {len(row)} fields, and the header has {len(self.column_names)}"
@@ -101,7 +99,8 @@ def reread_missing_cells(source: CsvSource, frame: Any, names: list[str], *, ski
     missing value in these columns."""
     if b'"' in source.text:  # a quoted cell may span lines, so rows cannot be picked by line number
         return source.read_columns_as_text(names, skip_rows=skip_rows)
-    positions, lines = frame.index[frame[names].isna().any(axis=1)], source.text.splitlines(keepends=True)
+    positions = frame.index[frame[names].isna().any(axis=1)]
+    lines = source.text.splitlines(keepends=True)
     selected_lines = b"".join(lines[source.num_rows_above_header + 1 + position] for position in positions)
     return (
         replace(source, text=selected_lines, num_rows_above_header=-1)
@@ -116,7 +115,8 @@ def read_cleaned_frame(source: CsvSource, decimal: str, notices: list[str]) -> A
     ``decimal``: the decimal mark, "" if unknown. If rows of units, totals or notes are left out, a warning is appended
     to ``notices``.
     """
-    frame, empty = source.read(), np.array([], np.int64)
+    frame = source.read()
+    empty = np.array([], np.int64)
     if len(frame) and frame.isna().all(axis=1).any():
         cells = source.read(dtype=str, na_filter=False)  # reads NA as text, to find only the rows that are empty
         empty = np.flatnonzero((cells == "").all(axis=1))

@@ -41,7 +41,8 @@ def find_ambiguous_decimal_columns(sep: str, rows: list[list[str]], decimal: str
         decimal in cell and _CLEAR_DECIMAL_PATTERN.fullmatch(cell) and not _CLOCK_TIME_PATTERN.fullmatch(cell)
         for cell in cells
     )
-    ambiguous, guessed = [], []
+    ambiguous = []
+    guessed = []
     for index, column in enumerate(columns):
         marks_in_column = {match[1] for cell in column if (match := _AMBIGUOUS_NUMBER_PATTERN.fullmatch(cell))}
         if not marks_in_column or any(map(_CLEAR_DECIMAL_PATTERN.fullmatch, column)):

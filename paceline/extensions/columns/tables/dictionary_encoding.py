@@ -39,15 +39,19 @@ class Distinct:
         present = [value for value in plain if value is not None]
         values: list[Any]
         if all(isinstance(value, int) and -(2**63) <= value < 2**63 for value in present):
-            kind, values = "integers", [int(value) for value in present]  # converts True to 1
+            kind = "integers"
+            values = [int(value) for value in present]  # converts True to 1
         elif all(isinstance(value, int | float) for value in present) and any(
             isinstance(value, float) for value in present
         ):
-            kind, values = "fractions", [float(value) for value in present]
+            kind = "fractions"
+            values = [float(value) for value in present]
         elif all(isinstance(value, date) for value in present):
-            kind, values = "times", to_epoch_microseconds(present)
+            kind = "times"
+            values = to_epoch_microseconds(present)
         else:
-            kind, values = "text", [_key_value_to_text(value, name) for value in present]
+            kind = "text"
+            values = [_key_value_to_text(value, name) for value in present]
         remaining = iter(values)
         return cls(kind, *_deduplicate_values([None if value is None else next(remaining) for value in plain], codes))
 

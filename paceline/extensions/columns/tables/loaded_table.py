@@ -53,10 +53,14 @@ class Table:
         typed: Collection[str] = (),  # columns whose type the user has chosen
         dayfirst: bool | None = None,  # whether 01/02/2024 is in February; None if unknown
     ) -> None:
-        self._frame, self._source, self._decimal, self._first_line = frame, source, decimal, first_line
+        self._frame = frame
+        self._source = source
+        self._decimal = decimal
+        self._first_line = first_line
         self._unread: dict[str, str] = frame.attrs.get("unread", {})  # skipped column's name -> its unsupported type
         self._unclear = frame.attrs.get("unclear", [])
-        self._kept, self._dayfirst = set(typed), dayfirst
+        self._kept = set(typed)
+        self._dayfirst = dayfirst
         self._columns: dict[str, NDArray[Any]] = {}
         self.names: list[str] = [str(name) for name in frame] + list(self._unread)
 
@@ -95,7 +99,8 @@ class Table:
 
     def floats(self, name: str) -> NDArray[np.float64]:
         """Returns a column of numbers as float64. Raises ConfigError if a cell is not a number."""
-        column, column_name = self[name], self._require_column_name(name)
+        column = self[name]
+        column_name = self._require_column_name(name)
         if column.dtype.kind in "iuf":
             return column.astype(np.float64)
         if column.dtype.kind == "M":

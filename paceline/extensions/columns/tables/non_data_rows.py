@@ -43,20 +43,16 @@ def find_non_data_rows(frame: Any, empty_rows: NDArray[np.int64], decimal: str) 
     unknown.
     """
     rows = frame.drop(index=empty_rows) if len(empty_rows) else frame
-    first_rows, last_rows = (
-        _frame_to_text_rows(rows.iloc[:_NUM_SAMPLED_ROWS]),
-        _frame_to_text_rows(rows.iloc[-_NUM_SAMPLED_ROWS:]),
-    )
+    first_rows = _frame_to_text_rows(rows.iloc[:_NUM_SAMPLED_ROWS])
+    last_rows = _frame_to_text_rows(rows.iloc[-_NUM_SAMPLED_ROWS:])
     numeric_columns = {
         index for index, cells in enumerate(zip(*first_rows, strict=True)) if is_mostly_numeric_column(cells)
     }
     comments = _find_comment_rows(rows, numeric_columns)
     if comments:
         rows = rows.drop(index=list(comments))
-        first_rows, last_rows = (
-            _frame_to_text_rows(rows.iloc[:_NUM_SAMPLED_ROWS]),
-            _frame_to_text_rows(rows.iloc[-_NUM_SAMPLED_ROWS:]),
-        )
+        first_rows = _frame_to_text_rows(rows.iloc[:_NUM_SAMPLED_ROWS])
+        last_rows = _frame_to_text_rows(rows.iloc[-_NUM_SAMPLED_ROWS:])
     unit_rows: dict[int, str] = {}
     for row, next_row, position in zip(first_rows, first_rows[1:], rows.index, strict=False):
         if not _is_units_row(row, next_row, numeric_columns):
@@ -166,7 +162,8 @@ def _mask_rows_equal_to_group_sum(values: NDArray[np.float64], positions: NDArra
     """Returns for each row in ``positions`` whether it has the sums of the rows since the one before. Its other numbers
     must repeat the row above, as a group's number does. All False if only groups of one row match."""
     sums = np.vstack([np.zeros(values.shape[1]), np.nancumsum(values, axis=0)])
-    starts, row_values = np.append(0, positions[:-1] + 1), values[positions]
+    starts = np.append(0, positions[:-1] + 1)
+    row_values = values[positions]
     is_sum = np.isclose(sums[positions] - sums[starts], row_values, rtol=1e-3) & (row_values != 0)
     is_group_sum = is_sum.any(axis=1) & (is_sum | np.isnan(row_values) | (row_values == values[positions - 1])).all(
         axis=1
@@ -198,7 +195,8 @@ def _find_footnote_rows(
     }  # indices of the columns in which data cells, too, begin like a footnote ("*", "Source:")
     footnote_rows: dict[int, str] = {}
     for index in range(len(last_rows) - 1, 0, -1):
-        row, position = last_rows[index], int(positions[index])
+        row = last_rows[index]
+        position = int(positions[index])
         above = [gap for gap in gaps if gap < position]
         has_gap = bool(above) and not _has_numeric_cells(
             last_rows[int(np.searchsorted(positions, above[-1])) : index + 1], numeric_columns

@@ -87,14 +87,17 @@ def _read_table_file(path: Path, table: str, options: dict[str, Any], notices: l
         return Table(read_parquet(path), path.name)
     file = read_as_csv_text(path, magic_bytes, table, options.pop("encoding", ""))
     notices += [file.notice] if file.notice else []
-    text, sep = file.text, file.sep or options.pop("sep", "")
-    is_detected, text_sample = not sep, text[: 2**22].decode("utf-8-sig", "ignore")
+    text = file.text
+    sep = file.sep or options.pop("sep", "")
+    is_detected = not sep
+    text_sample = text[: 2**22].decode("utf-8-sig", "ignore")
     if (
         gap := detect_column_gap_pattern(text_sample)
         if is_detected
         else WHITESPACE_SEPARATOR * (sep == WHITESPACE_SEPARATOR)
     ):
-        text, sep = convert_gaps_to_tabs(text, gap, path.name), "\t"
+        text = convert_gaps_to_tabs(text, gap, path.name)
+        sep = "\t"
         text_sample = text[: 2**22].decode("utf-8", "ignore")
     sep = sep or detect_separator(text_sample)
     rows = parse_first_rows(text_sample, sep)
@@ -104,8 +107,10 @@ def _read_table_file(path: Path, table: str, options: dict[str, Any], notices: l
     possible_warnings = [header_resembles_data_warning(rows, header_index, path.name)]
     if is_detected and len(names) == 1:
         possible_warnings.append(unsplit_columns_warning(rows[header_index:], path.name))
-    dayfirst, decimal = options.pop("dayfirst", None), _pop_decimal_option(options)
-    ambiguous, guessed = list[str](), list[str]()
+    dayfirst = options.pop("dayfirst", None)
+    decimal = _pop_decimal_option(options)
+    ambiguous = list[str]()
+    guessed = list[str]()
     if not decimal:
         decimal, decimal_warning = detect_decimal_mark(sep, [] if file.sep else rows)
         possible_warnings.append(decimal_warning and f"{path.name}: {decimal_warning}")

@@ -45,10 +45,8 @@ def find_header(rows: list[list[str]], source: str) -> tuple[int, list[str]]:
     filled = [header_index for row in rows for header_index, cell in enumerate(row, 1) if cell.strip()]
     rows = [row[: max(filled)] if any(map(str.strip, row)) else [] for row in rows]  # drops trailing empty fields
     num_columns = max(multimode(map(len, filter(None, rows))), default=0)  # the usual number of fields in a row
-    header_index, has_row_names = (
-        max(range(len(rows)), key=lambda header_index: sum(map(bool, rows[header_index])), default=0),
-        False,
-    )
+    header_index = max(range(len(rows)), key=lambda header_index: sum(map(bool, rows[header_index])), default=0)
+    has_row_names = False
     for index, row in enumerate(rows):
         next_row = next(filter(None, rows[index + 1 :]), [])
         num_names, num_next_cells = (sum(map(bool, map(str.strip, cells))) for cells in (row, next_row))
@@ -61,7 +59,8 @@ def find_header(rows: list[list[str]], source: str) -> tuple[int, list[str]]:
         if row and row[0].startswith("#") and not has_data:
             continue  # skips a comment line above the header, even if it has as many fields as the header
         if is_r_header or (row and len(row) >= num_columns and has_enough_names):  # this row is the header
-            header_index, has_row_names = index, is_r_header
+            header_index = index
+            has_row_names = is_r_header
             break
     header_index = _header_index_after_metadata(rows, header_index)
     if not re.search(r"^,|[^\W\d]", ",".join(rows[header_index] if num_columns else [])) or _resembles_data(
@@ -76,10 +75,8 @@ def find_header(rows: list[list[str]], source: str) -> tuple[int, list[str]]:
 def header_resembles_data_warning(rows: list[list[str]], header_index: int, source: str) -> str:
     """Returns a warning if the header, row ``header_index``, looks like data: it has a number or a date above each
     column of these. Else returns "". Years and evenly spaced numbers are usual names."""
-    header, below = (
-        [cell.strip() for cell in rows[header_index]],
-        [row for row in rows[header_index + 1 :] if len(row) == len(rows[header_index])],
-    )
+    header = [cell.strip() for cell in rows[header_index]]
+    below = [row for row in rows[header_index + 1 :] if len(row) == len(rows[header_index])]
     columns = zip(header, zip(*below, strict=True), strict=False)
     names = [name for name, cells in columns if is_mostly_numeric_column([cell.strip() for cell in cells])]
     if not names or not header[0] or not all(map(NUMERIC_CELL_PATTERN.fullmatch, names)):

@@ -29,7 +29,8 @@ def detect_encoding(data: bytes, source: str) -> str:
     if data.startswith((b"\xff\xfe", b"\xfe\xff")):
         return "utf-16"  # spreadsheet programs call this encoding "Unicode text"
     # Counts zero bytes, which only UTF-16 text has.
-    num_even_zeros, num_odd_zeros = data[:4096:2].count(0), data[1:4096:2].count(0)
+    num_even_zeros = data[:4096:2].count(0)
+    num_odd_zeros = data[1:4096:2].count(0)
     if max(num_even_zeros, num_odd_zeros) > len(data[:4096]) // 50 + 8 * min(num_even_zeros, num_odd_zeros):
         return "utf-16-be" if num_even_zeros > num_odd_zeros else "utf-16-le"
     try:

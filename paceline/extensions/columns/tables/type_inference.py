@@ -33,7 +33,8 @@ _DATE_FORMATS += ["%d %b %Y", "%d %B %Y", "%d-%b-%Y", "%b %d, %Y", "%B %d, %Y"]
 _CLOCK_FORMATS = [" %H:%M", " %H:%M:%S", " %H:%M:%S.%f", " %I:%M %p", " %I:%M:%S %p"]
 _TIME_FORMATS = ["", *(hour + zone for hour in _CLOCK_FORMATS for zone in ("", "%z"))]
 # The range of datetime.
-_MIN_DATETIME, _MAX_DATETIME = np.datetime64("0001-01-01"), np.datetime64("9999-12-31T23:59:59.999999")
+_MIN_DATETIME = np.datetime64("0001-01-01")
+_MAX_DATETIME = np.datetime64("9999-12-31T23:59:59.999999")
 _MAX_FUTURE_YEARS = 10  # two-digit years are accepted from 2000 up to 10 years from now; others are ambiguous
 
 
@@ -42,7 +43,9 @@ class AmbiguousValueError(ValueError):
 
     def __init__(self, text: str, why: str, fix: str) -> None:
         super().__init__(text)
-        self.text, self.why, self.fix = text, why, fix
+        self.text = text
+        self.why = why
+        self.fix = fix
 
 
 def parse_numbers_losslessly(texts: Sequence[str], decimal: str, *, has_missing: bool) -> NDArray[Any] | None:
@@ -169,7 +172,8 @@ def _remove_digit_grouping(lines: str) -> str:
     """Removes spaces and apostrophes that separate thousands (12 345 becomes 12345), and converts full-width digits to
     ASCII. Leaves 640 480 as it is, since it may be two numbers, unless another cell of the column shows that spaces
     separate thousands."""
-    lines, separators = lines.translate(_FULLWIDTH_TO_ASCII), "\u00a0\u202f'\u2019"
+    lines = lines.translate(_FULLWIDTH_TO_ASCII)
+    separators = "\u00a0\u202f'\u2019"
     if re.search(r"^[+-]?(\d\d?( \d{3})+([.,]\d*)?|\d{3}( \d{3})+[.,]\d+)$", lines, re.MULTILINE):
         separators += " "
     return re.sub(rf"(?<=\d)[{separators}](?=\d{{3}}(?!\d))", "", lines)

@@ -47,12 +47,10 @@ class EmbeddingClient:
     def __init__(
         self, addresses: Sequence[EmbeddingServerAddress], key: bytes, servers_lost: threading.Event | None = None
     ) -> None:
-        self._addresses, self._auth_key, self._servers_lost_event, self._owner_pid = (
-            addresses,
-            key,
-            servers_lost,
-            os.getpid(),
-        )
+        self._addresses = addresses
+        self._auth_key = key
+        self._servers_lost_event = servers_lost
+        self._owner_pid = os.getpid()
         self._socket_by_server = dict[int, socket.socket]()
         # Servers whose last answer must be read before the next request.
         self._servers_with_unread_response = set[int]()
@@ -89,7 +87,8 @@ class EmbeddingClient:
 
     def _local_commands(self, commands: Mapping[int, EmbeddingCommand | None]) -> dict[int, RowCommand]:
         if self._owner_pid != os.getpid():
-            self._owner_pid, self.local_handlers = os.getpid(), {}
+            self._owner_pid = os.getpid()
+            self.local_handlers = {}
             self.close()
         return {
             server: command
@@ -109,10 +108,8 @@ class EmbeddingClient:
         )[server]
 
         def iter_chunks() -> Iterator[RecordArray]:
-            command, remaining_bytes = (
-                {server: embedding_messages.ReadSnapshotChunk(table)},
-                info.num_rows * info.record_bytes,
-            )
+            command = {server: embedding_messages.ReadSnapshotChunk(table)}
+            remaining_bytes = info.num_rows * info.record_bytes
             while records := self.send_request_per_server(command, embedding_messages.SnapshotChunk)[server].records:
                 remaining_bytes -= len(records)
                 if remaining_bytes < 0 or len(records) % info.record_bytes:
@@ -180,14 +177,16 @@ class EmbeddingClient:
             self._servers_with_unread_response.discard(server)
 
     def _receive_with_retries(self, server: int, request: bytes, response_type: type[T], is_sent: bool) -> T:
-        start_s, num_retries = time.monotonic(), 0
+        start_s = time.monotonic()
+        num_retries = 0
         while True:
             try:
                 if not is_sent:
                     self._send(server, request)
                 return _decode_response(server, self._receive(server), response_type)
             except OSError as error:
-                is_sent, num_retries = False, num_retries + 1
+                is_sent = False
+                num_retries += 1
                 if self._servers_lost_event is not None and self._servers_lost_event.is_set():
                     raise HostError("no checkpoint is saved, since embedding servers are lost") from None
                 if num_retries > _MIN_RETRIES and time.monotonic() > start_s + _RETRY_TIMEOUT_S:

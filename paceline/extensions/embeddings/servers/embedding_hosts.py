@@ -36,12 +36,14 @@ class EmbeddingHostMonitor(EmbeddingServerHandle):
     def __init__(
         self, resume: Path | None, report: Callable[[messages.UserNotice | messages.ProcessFailed], None]
     ) -> None:
-        self._resume_checkpoint_path, self._report_to_launcher = resume, report
+        self._resume_checkpoint_path = resume
+        self._report_to_launcher = report
         self._cluster_info: EmbeddingClusterInfo | None = None
         # Queue of tables to restore: (table number, name, optimizer index). None stops the thread.
         self._tables_to_restore = SimpleQueue[tuple[int, str, int] | None]()
         self._supervisor_sockets = dict[threading.Thread, socket.socket]()
-        self._is_closed, self._servers_lost_event = False, threading.Event()
+        self._is_closed = False
+        self._servers_lost_event = threading.Event()
         self._row_file_chain = RowFileChain()
         self._saved_rows: CheckpointRows | None = None
         self._num_saved_optimizers = 0

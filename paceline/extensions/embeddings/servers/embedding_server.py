@@ -42,8 +42,11 @@ class EmbeddingServer:
     """Server ``server_id``. Any thread may call ``handle_request``."""
 
     def __init__(self, server_id: int, files: ServerFiles) -> None:
-        self._server_id, self._files, self._lock = server_id, files, threading.Lock()
-        self._registry_path, self._registry = Path(os.fsdecode(files.path), "tables"), _Registry()
+        self._server_id = server_id
+        self._files = files
+        self._lock = threading.Lock()
+        self._registry_path = Path(os.fsdecode(files.path), "tables")
+        self._registry = _Registry()
         if self._registry_path.exists():
             self._registry = msgspec.msgpack.decode(self._registry_path.read_bytes(), type=_Registry)
         self._rows = SharedRows(server_id, files)
@@ -75,7 +78,8 @@ class EmbeddingServer:
     def _dispatch_request(
         self, request: embedding_messages.EmbeddingRequest, open_snapshots: SnapshotsByTable
     ) -> embedding_messages.EmbeddingResponse:
-        command, steps = request.command, request.recent_steps
+        command = request.command
+        steps = request.recent_steps
         if command is None or isinstance(command, RowCommand):
             return self._rows.handle(command, steps)
         if isinstance(command, embedding_messages.ReadSnapshotChunk):
@@ -131,7 +135,8 @@ class EmbeddingServer:
         if self._registry.state_by_table.get(command.table_id) == embedding_messages.TABLE_FILLED:
             return
         records = np.frombuffer(command.records, np.uint8).reshape(-1, command.record_bytes)
-        ids, stripped = records[:, :8].copy().view(np.int64)[:, 0], strip_admission_counters(command.encoded_metadata)
+        ids = records[:, :8].copy().view(np.int64)[:, 0]
+        stripped = strip_admission_counters(command.encoded_metadata)
         order, slices = lookup_kernels.route_ids(ids, group.num_servers, group.num_partitions)
         parts = slices[self._server_id * group.num_partitions :]
         with self._rows.all_partitions(group.group_id, {}) as stores:
@@ -167,9 +172,8 @@ class EmbeddingServer:
     def _take_checkpoint_snapshots(
         self, command: embedding_messages.TakeSnapshots, steps: StepsByOptimizer
     ) -> embedding_messages.SnapshotSize:
-        snapshots = self._snapshots_by_checkpoint[command.checkpoint_id] = self._take_snapshots(
-            command.table_ids, steps
-        )
+        snapshots = self._take_snapshots(command.table_ids, steps)
+        self._snapshots_by_checkpoint[command.checkpoint_id] = snapshots
         if len(self._snapshots_by_checkpoint) > _MAX_PENDING_CHECKPOINTS:
             del self._snapshots_by_checkpoint[min(self._snapshots_by_checkpoint)]
         return embedding_messages.SnapshotSize(
@@ -179,7 +183,8 @@ class EmbeddingServer:
     def _open_snapshot(
         self, command: embedding_messages.OpenSnapshot, steps: StepsByOptimizer, open_snapshots: SnapshotsByTable
     ) -> embedding_messages.SnapshotInfo:
-        table, checkpoint = command.table_id, command.checkpoint_id
+        table = command.table_id
+        checkpoint = command.checkpoint_id
         if checkpoint is None:
             open_snapshots[table] = self._take_snapshots([table], steps)[table], None
         elif table not in open_snapshots or open_snapshots[table][1] != checkpoint:

@@ -21,8 +21,10 @@ class GradientBuffers:
     gradient counts only if it is stored again. Nor is one read while it is written (``protocol/applied_steps.py``)."""
 
     def __init__(self, directory: RowDirectory) -> None:
-        self._directory, self._files = directory, dict[BufferKey, MappedFile]()
-        self._encoder, self._encoded = msgspec.msgpack.Encoder(), bytearray()
+        self._directory = directory
+        self._files = dict[BufferKey, MappedFile]()
+        self._encoder = msgspec.msgpack.Encoder()
+        self._encoded = bytearray()
 
     def put(self, command: StoreGradients) -> None:
         """Raises HostError."""

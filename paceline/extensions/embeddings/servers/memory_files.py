@@ -24,8 +24,10 @@ class MemoryFileHolder:
     """Answers the requests of ``RowDirectory`` for files below ``directory``, at the socket ``address``."""
 
     def __init__(self, directory: Path) -> None:
-        self._directory, self._fd_by_path = directory, dict[Path, int]()
-        self.address, self.listener = b"\0paceline-rows-" + os.urandom(12).hex().encode(), socket.socket(socket.AF_UNIX)
+        self._directory = directory
+        self._fd_by_path = dict[Path, int]()
+        self.address = b"\0paceline-rows-" + os.urandom(12).hex().encode()
+        self.listener = socket.socket(socket.AF_UNIX)
         self.listener.bind(self.address)
         self.listener.listen(socket.SOMAXCONN)
 
@@ -34,7 +36,8 @@ class MemoryFileHolder:
         with suppress(OSError), self.listener.accept()[0] as sock:
             sock.settimeout(_REQUEST_TIMEOUT_S)
             check_peer_uid(sock)
-            name, code = os.fsdecode(bytes(receive_frame(sock, _MAX_PATH_BYTES))), 0
+            name = os.fsdecode(bytes(receive_frame(sock, _MAX_PATH_BYTES)))
+            code = 0
             try:
                 self._create(Path(name)) if name else self._close_deleted()
             except OSError as error:
@@ -53,7 +56,8 @@ class MemoryFileHolder:
         if not path.is_symlink():
             if path in self._fd_by_path:
                 os.close(self._fd_by_path.pop(path))
-            fd = self._fd_by_path[path] = memfd_create("paceline-rows")
+            fd = memfd_create("paceline-rows")
+            self._fd_by_path[path] = fd
             raise_open_file_limit_if_near(fd)
             path.symlink_to(f"/proc/{os.getpid()}/fd/{fd}")
 

@@ -39,7 +39,8 @@ class GroupKeys:
     def __init__(self, group: TableGroup, tables: Array, ids: Array, num_servers: int, num_partitions: int) -> None:
         self.group = group
         self._order, self._slices = lookup_kernels.route_ids(ids, num_servers, num_partitions)
-        tables, ids = tables.take(self._order), ids.take(self._order)
+        tables = tables.take(self._order)
+        ids = ids.take(self._order)
         keys = by_server([encode_keys(tables[part], ids[part]) for part in self._slices], num_partitions)
         self.queries = [embedding_messages.RowQuery(group.group_id, server_keys) for server_keys in keys]
 
@@ -64,14 +65,17 @@ class _ExpectedLookups:
 
     def __init__(self, group: TableGroup, lookups: Sequence[tuple[int, Array]], servers: tuple[int, int]) -> None:
         sizes = [ids.size for _, ids in lookups]
-        ids, starts = np.concatenate([ids for _, ids in lookups], axis=None), np.cumsum([0, *sizes])
+        ids = np.concatenate([ids for _, ids in lookups], axis=None)
+        starts = np.cumsum([0, *sizes])
         # The lookup's number stands in for the table's, so that each lookup gets its own distinct ids.
         firsts, inverse = lookup_kernels.unique_keys(np.arange(len(sizes), dtype=np.uint8).repeat(sizes), ids)
-        unique_starts, unique_ids = firsts.searchsorted(starts), ids.take(firsts)
+        unique_starts = firsts.searchsorted(starts)
+        unique_ids = ids.take(firsts)
         self._unique_sizes = np.diff(unique_starts).tolist()
         tables = np.array([table for table, _ in lookups], np.uint8).repeat(self._unique_sizes)
         self.keys = GroupKeys(group, tables, unique_ids, *servers)
-        counts, self._lookups_by_table = np.bincount(inverse), dict[int, list[_ExpectedLookup]]()
+        counts = np.bincount(inverse)
+        self._lookups_by_table = dict[int, list[_ExpectedLookup]]()
         inverse -= unique_starts[:-1].repeat(sizes)
         bounds = zip(lookups, pairwise(starts.tolist()), pairwise(unique_starts.tolist()), strict=True)
         for number, ((table, _), (start, stop), (first, last)) in enumerate(bounds):
@@ -80,7 +84,8 @@ class _ExpectedLookups:
 
     def split_rows(self) -> None:
         """Call it after the rows of ``keys`` were read."""
-        self._rows, is_rare = self.keys.rows.split_with_sizes(self._unique_sizes), self.keys.is_rare
+        self._rows = self.keys.rows.split_with_sizes(self._unique_sizes)
+        is_rare = self.keys.is_rare
         self._is_rare = [None] * len(self._rows) if is_rare is None else is_rare.split_with_sizes(self._unique_sizes)
 
     def find(self, table: int, ids: Tensor) -> Lookup | None:
@@ -94,17 +99,20 @@ class _ExpectedLookups:
     def read(self, table: int, ids: Tensor) -> tuple[Tensor, Tensor | None] | None:
         """Like ``RowSource.read``, if one expected lookup has all these ids, as after a transposition."""
         for number, _, (unique_ids, _, _) in self._lookups_by_table.get(table, ()):
-            both, num_known = np.concatenate([unique_ids, ids.numpy()]), len(unique_ids)
+            both = np.concatenate([unique_ids, ids.numpy()])
+            num_known = len(unique_ids)
             firsts, inverse = lookup_kernels.unique_keys(np.zeros(len(both), np.uint8), both)
             if len(firsts) == num_known:
-                positions, is_rare = torch.from_numpy(inverse[num_known:]), self._is_rare[number]
+                positions = torch.from_numpy(inverse[num_known:])
+                is_rare = self._is_rare[number]
                 return self._rows[number][positions], None if is_rare is None else is_rare[positions]
         return None
 
 
 class _BatchPlan:
     def __init__(self, lookups_by_group: dict[int, _ExpectedLookups]) -> None:
-        self.lookups_by_group, self.is_prefetched = lookups_by_group, False
+        self.lookups_by_group = lookups_by_group
+        self.is_prefetched = False
         self.read_at_steps: object = None  # the optimizers' steps when the rows were read
         self.used_tables = set[int]()
 
@@ -113,7 +121,9 @@ class RemoteRowReader:
     """Reads the rows of all tables. ``refresh_recent_steps`` puts the latest optimizer steps in ``client``."""
 
     def __init__(self, client: EmbeddingClient, num_partitions: int, refresh_recent_steps: Callable[[], None]) -> None:
-        self.client, self.num_partitions, self.refresh_recent_steps = client, num_partitions, refresh_recent_steps
+        self.client = client
+        self.num_partitions = num_partitions
+        self.refresh_recent_steps = refresh_recent_steps
         self.groups = list[TableGroup]()
         self.warnings = dict[int, set[RowWarning]]()  # table -> what the servers have warned of
         self._group_and_index_by_table = dict[int, tuple[TableGroup, int]]()
@@ -128,18 +138,21 @@ class RemoteRowReader:
 
     def prefetch(self, batch: Any, lookups: Sequence[tuple[int, Array]]) -> None:
         """Prepares these lookups, each a table's number and ids, which the script will probably make with ``batch``."""
-        by_group, servers = dict[int, list[tuple[int, Array]]](), (len(self.client), self.num_partitions)
+        by_group = dict[int, list[tuple[int, Array]]]()
+        servers = (len(self.client), self.num_partitions)
         for table, ids in lookups:
             group, index = self._group_and_index_by_table[table]
             by_group.setdefault(group.group_id, []).append((index, ids))
-        plan = self._plan_by_batch[id(batch)] = _BatchPlan(
+        plan = _BatchPlan(
             # A key has one byte for its lookup's number. Further lookups make requests of their own.
             {group: _ExpectedLookups(self.groups[group], by_group[group][:256], servers) for group in by_group}
         )
+        self._plan_by_batch[id(batch)] = plan
         if len(self._plan_by_batch) > _MAX_PLANNED_BATCHES:
             del self._plan_by_batch[next(iter(self._plan_by_batch))]
         if by_group and self._servers_with_rows_on_disk:
-            all_keys, plan.is_prefetched = [expected.keys for expected in plan.lookups_by_group.values()], True
+            all_keys = [expected.keys for expected in plan.lookups_by_group.values()]
+            plan.is_prefetched = True
             self.client.send_without_waiting(
                 {
                     server: embedding_messages.PrefetchRows([keys.queries[server] for keys in all_keys])
@@ -148,10 +161,12 @@ class RemoteRowReader:
             )
 
     def select_prefetch_for_batch(self, batch: Any) -> None:
-        self._plan, self.has_mispredicted = self._plan_by_batch.pop(id(batch), _BatchPlan({})), False
+        self._plan = self._plan_by_batch.pop(id(batch), _BatchPlan({}))
+        self.has_mispredicted = False
 
     def look_up(self, table: int, ids: Tensor) -> Lookup:
-        plan, (group, index) = self._plan, self._group_and_index_by_table[table]
+        plan = self._plan
+        group, index = self._group_and_index_by_table[table]
         if (expected := plan.lookups_by_group.get(group.group_id)) is None:
             return read_lookup(ids, lambda unique_ids: self.read(table, unique_ids))
         if table in plan.used_tables:  # perhaps in a later pass through the model, after steps of other workers
@@ -167,7 +182,8 @@ class RemoteRowReader:
         )
 
     def read(self, table: int, ids: Tensor) -> tuple[Tensor, Tensor | None]:
-        (group, index), self.has_mispredicted = self._group_and_index_by_table[table], True
+        group, index = self._group_and_index_by_table[table]
+        self.has_mispredicted = True
         tables = np.full(len(ids), index, np.uint8)
         keys = GroupKeys(group, tables, ids.contiguous().numpy(), len(self.client), self.num_partitions)
         self._fetch([keys], is_prefetched=False)
@@ -197,7 +213,9 @@ class RemoteRows:
     """The ``RowSource`` of an embedding whose rows are on the servers."""
 
     def __init__(self, reader: RemoteRowReader, table: int, spec: TableSpec) -> None:
-        self._reader, self._table_id, self.spec = reader, table, spec
+        self._reader = reader
+        self._table_id = table
+        self.spec = spec
         self._warning_deduplicator = WarningDeduplicator()
 
     def __len__(self) -> int:

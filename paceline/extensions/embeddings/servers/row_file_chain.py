@@ -42,7 +42,8 @@ class RowFileChain:
 
     def __init__(self) -> None:
         # The files of the last checkpoint that is known to be saved, and of the one after it, which may have failed.
-        self._saved, self._attempted = list[_RowFile](), list[_RowFile]()
+        self._saved = list[_RowFile]()
+        self._attempted = list[_RowFile]()
         self._file_numbers = count(1)
 
     def next_files(

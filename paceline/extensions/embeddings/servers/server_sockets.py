@@ -28,7 +28,8 @@ def listen(address: str) -> tuple[EmbeddingServerAddress, list[socket.socket]]:
     """Opens a listening Unix socket, and a socket at ``address`` for other hosts unless it is empty. Pass them to
     ``accept_connection``. Raises HostError.
     """
-    name, unix_socket = b"\0paceline-rows-" + os.urandom(12).hex().encode(), socket.socket(socket.AF_UNIX)
+    name = b"\0paceline-rows-" + os.urandom(12).hex().encode()
+    unix_socket = socket.socket(socket.AF_UNIX)
     unix_socket.bind(name)
     unix_socket.listen(socket.SOMAXCONN)
     if not address:

@@ -41,7 +41,9 @@ StepsByOptimizer = Mapping[int, RecentSteps]
 
 class _Partition:
     def __init__(self, number: int, lock_fd: int, budget: MemoryBudget) -> None:
-        self.number, self._lock_fd, self.budget = number, lock_fd, budget
+        self.number = number
+        self._lock_fd = lock_fd
+        self.budget = budget
         self.stores = dict[int, RowStore]()  # by group
         self._thread_lock = threading.Lock()
 
@@ -63,9 +65,11 @@ class SharedRows:
     """
 
     def __init__(self, server_id: int, files: ServerFiles, first_partition: int = 0) -> None:
-        self._server_id, self._first_partition = server_id, first_partition
+        self._server_id = server_id
+        self._first_partition = first_partition
         self._directory = RowDirectory(Path(os.fsdecode(files.path)), files.supervisor_socket)
-        self._lock_file, self._gradients = self._directory.open_in_memory("locks"), GradientBuffers(self._directory)
+        self._lock_file = self._directory.open_in_memory("locks")
+        self._gradients = GradientBuffers(self._directory)
         self._gradients_lock = threading.Lock()
         self._partitions = list[_Partition]()  # beginning with ``first_partition``
         self.groups = dict[int, OpenGroup]()
@@ -75,7 +79,8 @@ class SharedRows:
     def open_group(self, group: OpenGroup) -> None:
         """Opens the group's stores, and creates them if needed. The first group decides on partitions and memory."""
         if not self._partitions:
-            count, shares = group.num_partitions, group.num_partitions * group.num_servers_on_host
+            count = group.num_partitions
+            shares = group.num_partitions * group.num_servers_on_host
             self._partitions = [
                 _Partition(number % count, self._lock_file.fd, MemoryBudget(group.memory_limit_bytes, shares))
                 for number in range(self._first_partition, self._first_partition + count)
@@ -129,17 +134,20 @@ class SharedRows:
         self, command: embedding_messages.ReadRows, recent_steps: StepsByOptimizer
     ) -> embedding_messages.ReadRowsResponse:
         pieces = [dict[int, embedding_messages.RowValues]() for _ in command.queries]
-        warnings, has_spilled = [], False
+        warnings = []
+        has_spilled = False
         for partition in self._partitions:
             with self._up_to_date(partition, recent_steps, fcntl.LOCK_SH):
                 for query, query_pieces in zip(command.queries, pieces, strict=True):
-                    store, keys = self._store(partition, query.group_id), self._keys(query, partition)
+                    store = self._store(partition, query.group_id)
+                    keys = self._keys(query, partition)
                     if not command.is_prefetched:
                         store.files.read_ahead(*keys)
                     values, is_missing = store.read(*keys)
                     rare_mask = is_missing.data if store.files.admission_counters.size else b""
                     query_pieces[partition.number] = embedding_messages.RowValues(tensor_to_bytes(values), rare_mask)
-                    table_ids, state = self.groups[query.group_id].table_ids, store.files.state
+                    table_ids = self.groups[query.group_id].table_ids
+                    state = store.files.state
                     warnings += [(table_ids[table], warning) for table, warning in state.warnings]
                     has_spilled |= state.has_spilled
         results = [[query_pieces[number] for number in sorted(query_pieces)] for query_pieces in pieces]
@@ -229,14 +237,17 @@ class SharedRows:
         partition: _Partition,
         stored: Sequence[tuple[StoreGradients, embedding_messages.GroupGradient, float]],
     ) -> RowGradient:
-        dtype, width, gradients = DTYPES_BY_NAME[group.specs[0].dtype], group.specs[0].embedding_dim, []
+        dtype = DTYPES_BY_NAME[group.specs[0].dtype]
+        width = group.specs[0].embedding_dim
+        gradients = []
         for _, gradient, _ in stored:
             self._check_partitioned(gradient.pieces)
             gradients.append(decode_gradient(gradient.pieces[partition.number], len(group.specs), dtype, width))
         return average_gradients(gradients, [weight for _, _, weight in stored])
 
     def _averaged_gradient_norm(self, command: embedding_messages.GetRowGradientNorm) -> float | None:
-        optimizer, norms = command.optimizer_index, []
+        optimizer = command.optimizer_index
+        norms = []
         with self._gradients_lock:
             versions = [self._gradients.version((optimizer, rank, command.slot)) for rank in command.worker_weights]
         request = versions, msgspec.msgpack.encode(command)

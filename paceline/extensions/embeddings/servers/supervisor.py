@@ -77,7 +77,8 @@ def main() -> NoReturn:
 
 class ServerSupervisor:
     def __init__(self, config: SupervisorConfig) -> None:
-        self._config, self._supervisor_listeners = config, [socket.socket(fileno=fd) for fd in config.supervisor_fds]
+        self._config = config
+        self._supervisor_listeners = [socket.socket(fileno=fd) for fd in config.supervisor_fds]
         self._server_listeners = {
             server_id: [socket.socket(fileno=fd) for fd in fds] for server_id, fds in config.server_fds.items()
         }
@@ -120,10 +121,8 @@ class ServerSupervisor:
             shutil.rmtree(self._rows_directory, ignore_errors=True)
 
     def _accept_launcher_connection(self) -> socket.socket | None:
-        deadline_s, listeners = (
-            time.monotonic() + _LAUNCHER_TIMEOUT_S,
-            {sock.fileno(): sock for sock in self._supervisor_listeners},
-        )
+        deadline_s = time.monotonic() + _LAUNCHER_TIMEOUT_S
+        listeners = {sock.fileno(): sock for sock in self._supervisor_listeners}
         while (remaining_s := deadline_s - time.monotonic()) > 0:
             for ready in wait_readable([*listeners], remaining_s):
                 with suppress(OSError):
@@ -171,7 +170,8 @@ def run_server(server_id: int, files: ServerFiles, listeners: Sequence[socket.so
     """Runs embedding server ``server_id`` in this process, with one thread per connection."""
     from paceline.extensions.embeddings.servers.embedding_server import EmbeddingServer
 
-    server, handshake_slots = EmbeddingServer(server_id, files), threading.Semaphore(_MAX_PENDING_HANDSHAKES)
+    server = EmbeddingServer(server_id, files)
+    handshake_slots = threading.Semaphore(_MAX_PENDING_HANDSHAKES)
     by_descriptor: Mapping[int, socket.socket] = {sock.fileno(): sock for sock in listeners}
     while True:
         for ready in wait_readable([*by_descriptor]):

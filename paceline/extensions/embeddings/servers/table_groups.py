@@ -47,11 +47,16 @@ def split_gradient(
     order, slices = lookup_kernels.route_ids(ids, num_servers, num_partitions)
     with_values = order if len(values) == len(ids) else order[order < len(values)]  # in a piece, these come first
     value_bytes = tensor_to_bytes(lookup_kernels.gather_rows(values, with_values, with_values.shape))
-    tables, ids, counts = tables.take(order), ids.take(order), counts.astype(np.uint32).take(order)
-    pieces, start, row_bytes = [], 0, values.shape[1] * values.itemsize
+    tables = tables.take(order)
+    ids = ids.take(order)
+    counts = counts.astype(np.uint32).take(order)
+    pieces = []
+    start = 0
+    row_bytes = values.shape[1] * values.itemsize
     for part in slices:
         stop = start + row_bytes * int(order[part].searchsorted(len(values)))
-        keys, piece_counts = encode_keys(tables[part], ids[part]), counts[part].view(np.uint8).data
+        keys = encode_keys(tables[part], ids[part])
+        piece_counts = counts[part].view(np.uint8).data
         pieces.append(GradientPiece(keys, piece_counts, value_bytes[start:stop]))
         start = stop
     return by_server(pieces, num_partitions), not math.isfinite(values.sum())

@@ -67,7 +67,8 @@ class _OptimizerTables(clipping.ServerSideParameters):
     is_optimizer_state_replaced: bool = False
 
     def before_grad_norm(self) -> None:
-        self.is_norm_requested, self.norm_weight_by_worker = True, None
+        self.is_norm_requested = True
+        self.norm_weight_by_worker = None
 
     @property
     def parameters(self) -> list[Any]:
@@ -81,10 +82,14 @@ class WorkerEmbeddingTables(Extension):
 
     def __init__(self, worker: Worker, address: str) -> None:
         check_job_supports_embeddings(worker.job)
-        self._worker, self._runtime, self._host_address, self._owner_pid = worker, worker.runtime, address, os.getpid()
+        self._worker = worker
+        self._runtime = worker.runtime
+        self._host_address = address
+        self._owner_pid = os.getpid()
         self._tables_by_optimizer = dict[int, _OptimizerTables]()
         self._tables = list[_ServerBackedTable]()
-        self._id_predictor, self._num_restarts = BatchIdPredictor(), 0
+        self._id_predictor = BatchIdPredictor()
+        self._num_restarts = 0
         self._row_reader: RemoteRowReader | None = None
         self._shared_rows = dict[int, SharedRows]()  # of the servers on this host
         worker.runtime.script_state.snapshot_embeddings = self._take_checkpoint_snapshots
@@ -93,7 +98,8 @@ class WorkerEmbeddingTables(Extension):
     # --- run.wrap ---
 
     def after_wrap_loader(self, loader: BatchSharder) -> None:
-        loader.batch_hook, loader.prefetch_hook = self.on_batch, self.prefetch
+        loader.batch_hook = self.on_batch
+        loader.prefetch_hook = self.prefetch
 
     def prepare_optimizer(
         self, optimizer: optim.Optimizer, index: int, models: Sequence[nn.Module]
@@ -119,7 +125,8 @@ class WorkerEmbeddingTables(Extension):
         """Moves the embeddings of wrapped optimizer ``index`` to the servers. Blocks until the servers have all rows,
         from the checkpoint or else from the first worker. Raises ConfigError, HostError.
         """
-        reader, optimizer_tables = self._connect_to_servers(), _OptimizerTables(index, optimizer)
+        reader = self._connect_to_servers()
+        optimizer_tables = _OptimizerTables(index, optimizer)
         self._num_restarts = self._runtime.embedding_calls.register_embedding_optimizer(index)
         names = unique_parameter_names(optimizers.parameter_set(optimizer), models)
         for table_id, active_rows in enumerate(trainable_active_rows(optimizer), len(self._tables)):
@@ -131,7 +138,8 @@ class WorkerEmbeddingTables(Extension):
                     table_id, name, active_rows, RemoteRows(reader, table_id, active_rows.row_source.spec)
                 )
             )
-        self._tables_by_optimizer[index], self._tables = optimizer_tables, self._tables + optimizer_tables.tables
+        self._tables_by_optimizer[index] = optimizer_tables
+        self._tables = self._tables + optimizer_tables.tables
         self._refresh_recent_steps()
         param_groups = _param_group_indices(optimizer)
         optimizer_tables.groups = divide_into_groups(
@@ -147,10 +155,8 @@ class WorkerEmbeddingTables(Extension):
         self._report_tables_to_launcher()
         for table in optimizer_tables.tables:
             self._upload_or_await_initial_rows(table, reader.client)
-            table.active_rows.row_source, table.active_rows.lookup_callback = (
-                table.remote_rows,
-                partial(self._id_predictor.learn_id_location, table.table_id),
-            )
+            table.active_rows.row_source = table.remote_rows
+            table.active_rows.lookup_callback = partial(self._id_predictor.learn_id_location, table.table_id)
             table.active_rows.save_callback = self._record_rows_saved_by_script
         if self._worker.rank == 0 and not self._num_restarts:
             table_names = ", ".join(table.name.removesuffix(".weight") for table in optimizer_tables.tables[:3])
@@ -166,7 +172,8 @@ class WorkerEmbeddingTables(Extension):
         """Creates the group on all servers, and opens its files on this host."""
         assert self._row_reader is not None
         addresses = embedding_messages.server_addresses(self._server_addresses_per_host)
-        hosts, tables = [address.host_id for address in addresses], [self._tables[table] for table in group.table_ids]
+        hosts = [address.host_id for address in addresses]
+        tables = [self._tables[table] for table in group.table_ids]
         commands = {
             server: embedding_messages.OpenGroup(
                 group.group_id,
@@ -292,7 +299,8 @@ class WorkerEmbeddingTables(Extension):
 
     def _add_recent_steps(self, index: int, new: RecentSteps) -> None:
         """Replaces the client's ``recent_steps`` if there is news, which makes the next lookup read its rows anew."""
-        client, job = self._client, self._worker.job
+        client = self._client
+        job = self._worker.job
         if (old := client.recent_steps.get(index)) is None or new.latest_step > old.latest_step:
             merged = (old or RecentSteps()).merge_newer(new, 1 if job.pace.is_synchronous else job.worker_limit)
             client.recent_steps = {**client.recent_steps, index: merged}
@@ -332,7 +340,8 @@ class WorkerEmbeddingTables(Extension):
         assert self._row_reader is not None
         _check_nothing_loaded_after_wrap(optimizer_tables)
         self._refresh_recent_steps()
-        optimizer, not_finite = optimizer_tables.optimizer, list[str]()
+        optimizer = optimizer_tables.optimizer
+        not_finite = list[str]()
         by_server = [dict[int, embedding_messages.GroupGradient]() for _ in range(len(self._client))]
         param_groups = _param_group_indices(optimizer)
         for group in () if skip_gradient else optimizer_tables.groups:
@@ -403,23 +412,22 @@ class WorkerEmbeddingTables(Extension):
             and optimizer_tables.is_norm_requested
             and self._runtime.join_run_unless_replaying()
         ):
-            optimizer_tables.num_norm_requests_in_step, optimizer_tables.norm_weight_by_worker = (
-                optimizer_tables.num_norm_requests_in_step + 1,
-                {},
-            )
+            optimizer_tables.num_norm_requests_in_step += 1
+            optimizer_tables.norm_weight_by_worker = {}
             self._push_gradients(optimizer_tables, 1 + optimizer_tables.num_norm_requests_in_step % 2)
 
     def after_grad_norm(self, index: int) -> None:
         if (
             optimizer_tables := self._tables_by_optimizer.get(index)
         ) is not None and optimizer_tables.is_norm_requested:
-            optimizer_tables.is_norm_requested, optimizer_tables.norm_weight_by_worker = (
-                False,
-                None if optimizer_tables.norm_weight_by_worker is None else dict(self._runtime.gradient_weight_by_rank),
+            optimizer_tables.is_norm_requested = False
+            optimizer_tables.norm_weight_by_worker = (
+                None if optimizer_tables.norm_weight_by_worker is None else dict(self._runtime.gradient_weight_by_rank)
             )
 
     def averaged_gradient_norm(self, dist_optimizer: _OptimizerTables, param_mask: bytes, norm_type: float) -> float:
-        optimizer_tables, dense = dist_optimizer, self._worker.dist_optimizers[dist_optimizer.index]
+        optimizer_tables = dist_optimizer
+        dense = self._worker.dist_optimizers[dist_optimizer.index]
         # Not sent yet, because the script clips no dense parameter of this optimizer.
         if optimizer_tables.is_norm_requested:
             self._worker.averaged_gradient_norm(dense, bytes(len(dense.parameters)), norm_type)

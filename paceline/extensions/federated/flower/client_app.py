@@ -58,7 +58,8 @@ def evaluate(message: Message, context: Context) -> Message:
 
 def run_from_server_weights(message: Message, context: Context, directory: str, options: list[str]) -> dict[str, Any]:
     """Runs the script, starting with the server's weights. Returns the run's summary."""
-    weights_path, server_weights = Path(directory, "begin.safetensors"), message.content["arrays"].to_torch_state_dict()
+    weights_path = Path(directory, "begin.safetensors")
+    server_weights = message.content["arrays"].to_torch_state_dict()
     save_file({name: tensor.contiguous() for name, tensor in server_weights.items()}, weights_path)
     options = [f"--init-weights={weights_path}", f"--run-dir={directory}", *options]
     options += shlex.split(str(context.run_config["options"]))

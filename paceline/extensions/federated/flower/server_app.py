@@ -48,7 +48,8 @@ def main(grid: Grid, context: Context) -> None:
                 save_weights(arrays, initial_arrays, output_path.with_stem(f"{output_path.stem}-{round_number}"))
         return evaluate_on_server(settings, arrays, round_number) if settings["evaluate-on-server"] else None
 
-    num_rounds, timeout_s = int(settings["rounds"]), float(settings["round-timeout-s"])
+    num_rounds = int(settings["rounds"])
+    timeout_s = float(settings["round-timeout-s"])
     if not selected_strategy.start(grid, initial_arrays, num_rounds, timeout=timeout_s, evaluate_fn=after_round).arrays:
         raise RuntimeError("no round has succeeded, so there are no trained weights; the clients' output says why")
     print(f"The trained weights are in {output_path}", flush=True)

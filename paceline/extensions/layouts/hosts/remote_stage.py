@@ -68,7 +68,8 @@ class RemoteStage(PipelineStage):
     ) -> None:
         layers = build_layers(model, plan.layers)
         stage_parameters = [layer_parameters(layers[start:stop]) for start, stop in pairwise(plan.layer_boundaries[1:])]
-        local_parameters, first = stage_parameters[stage_index - 1], sum(map(len, stage_parameters[: stage_index - 1]))
+        local_parameters = stage_parameters[stage_index - 1]
+        first = sum(map(len, stage_parameters[: stage_index - 1]))
         # This stage's index range among the parameters of all stages.
         self._param_range = slice(first, first + len(local_parameters))
         local_layers = layers[plan.layer_boundaries[stage_index] : plan.layer_boundaries[stage_index + 1]]
@@ -176,7 +177,8 @@ class RemoteStage(PipelineStage):
         )
 
     def _read_optimizer_state(self, name: str) -> tuple[TensorHeader, list[Tensor]]:
-        parameter, tensors = self._local_tensors_by_name[name], TensorsByKey()
+        parameter = self._local_tensors_by_name[name]
+        tensors = TensorsByKey()
         optimizer = self._find_parameter_optimizer(parameter)
         document = pack({} if optimizer is None else dict(optimizer.state.get(parameter, {})), tensors, "")
         copies = [tensor.clone() for tensor in tensors.values()]

@@ -43,7 +43,8 @@ class RemoteStagesClient:
             stage_commands.StageLayerPlan([layer.recorded_call for layer in layers], list(bounds)),
         )
         remote_ids = {id(tensor) for layer in layers[bounds[1] :] for tensor in _parameters_and_buffers(layer.module)}
-        parameters, buffers = dict(model.named_parameters()), dict(model.named_buffers())
+        parameters = dict(model.named_parameters())
+        buffers = dict(model.named_buffers())
         self.parameters = layer_parameters(layers[bounds[1] :])
         self._captured_values_snapshot = CapturedValuesSnapshot(layers[bounds[1] :])
         self._buffer_names = set(buffers)

@@ -19,7 +19,8 @@ from paceline.network.tensor_channel import TensorHeader
 from paceline.network.tensor_commands import GradientNormRequest, encode_argument, weighted_mean_gradients
 
 # Message types: new parameters, and the acknowledgement that they have arrived.
-_PARAMETERS_MESSAGE, _ACK_MESSAGE = "values", "taken"
+_PARAMETERS_MESSAGE = "values"
+_ACK_MESSAGE = "taken"
 _REQUEST_TYPES: dict[str, Any] = {COMPUTE_GRAD_NORM: GradientNormRequest, OPTIMIZER_STEP: StageStep}
 StageRequest: TypeAlias = "GradientNormRequest | StageStep"
 GradientList: TypeAlias = "list[Tensor | None]"  # a gradient for each parameter; None if the worker has none
@@ -36,12 +37,10 @@ class PrimaryStageReplica:
         # Callback that does an optimizer step with the averaged gradients, or returns their norm.
         step_or_compute_norm: Callable[[StageRequest, GradientList], float],
     ) -> None:
-        self._channel_by_rank, self._parameters, self._param_range, self._step_or_compute_norm = (
-            channels,
-            parameters,
-            param_range,
-            step_or_compute_norm,
-        )
+        self._channel_by_rank = channels
+        self._parameters = parameters
+        self._param_range = param_range
+        self._step_or_compute_norm = step_or_compute_norm
         self._received_gradients_by_rank: dict[int, GradientList] = {}
 
     @property
@@ -109,7 +108,9 @@ class SecondaryStageReplica:
     server."""
 
     def __init__(self, channel: Any, parameters: Sequence[Tensor]) -> None:
-        self.channels, self._primary_channel, self._parameters = [channel], channel, parameters
+        self.channels = [channel]
+        self._primary_channel = channel
+        self._parameters = parameters
         self._has_initial_parameters = False
 
     def sync_initial_parameters(self) -> None:

@@ -14,7 +14,10 @@ from dataclasses import dataclass
 from paceline.network.remote_tensor_channel import Address, ChannelConnector, RemoteTensorChannel
 from paceline.protocol.hosts.link_session import InvalidMessageError, PeerIdentity
 
-_PREV_ROLE, _NEXT_ROLE, _REPLICA_ROLE = "before", "after", "sibling"  # roles of a process that connects to a stage
+# roles of a process that connects to a stage
+_PREV_ROLE = "before"
+_NEXT_ROLE = "after"
+_REPLICA_ROLE = "sibling"
 
 
 @dataclass(frozen=True)
@@ -31,12 +34,10 @@ class StageListener:
     """Listens at ``address`` for the processes that connect to this stage."""
 
     def __init__(self, connector: ChannelConnector, stage: int, host: str, num_workers: int = 1) -> None:
-        self._connector, self._stage_index, self._prev_channel, self._next_channel = (
-            connector,
-            stage,
-            RemoteTensorChannel(),
-            RemoteTensorChannel(),
-        )
+        self._connector = connector
+        self._stage_index = stage
+        self._prev_channel = RemoteTensorChannel()
+        self._next_channel = RemoteTensorChannel()
         self._replica_channels = (
             {} if connector.rank else {worker: RemoteTensorChannel() for worker in range(1, num_workers)}
         )

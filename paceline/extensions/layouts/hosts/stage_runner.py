@@ -106,11 +106,9 @@ class MultiHostPipeline(_WrappedObjectRecorder, Extension):
 
         super().__init__()
         addresses = _wait_for_stage_addresses(stage_config, stage_config.worker_rank, range(1, stage_config.num_stages))
-        self._stage_config, self._first_and_last_channels = (
-            stage_config,
-            connect_to_stages(
-                ChannelConnector(stage_config.worker_rank, stage_config.job_id, stage_config.job_key), addresses
-            ),
+        self._stage_config = stage_config
+        self._first_and_last_channels = connect_to_stages(
+            ChannelConnector(stage_config.worker_rank, stage_config.job_id, stage_config.job_key), addresses
         )
         for channel in self._first_and_last_channels:
             atexit.register(channel.close)  # closing the connections also ends the stages
@@ -118,7 +116,8 @@ class MultiHostPipeline(_WrappedObjectRecorder, Extension):
         self._stages_client: RemoteStagesClient | None = None
 
     def attach(self, worker: StageOwnerWorker, notify_user: Callable[[str], None]) -> None:
-        self._worker, self._notify_user = worker, notify_user
+        self._worker = worker
+        self._notify_user = notify_user
 
     def before_wrap(self, objects: Sequence[Any]) -> None:
         """Spreads the largest model in ``objects`` over the stages at its first batch."""
@@ -158,7 +157,8 @@ class MultiHostPipeline(_WrappedObjectRecorder, Extension):
         """Calls ``decide`` in worker 0, and returns its result in all workers. Raises ConfigError if this fails."""
         from paceline.extensions.layouts.layer_tracing import LayerChain
 
-        store, chain = self._stage_config.store, None
+        store = self._stage_config.store
+        chain = None
         if self._stage_config.worker_rank == 0:
             try:
                 chain = decide()
@@ -201,7 +201,9 @@ class _StageClippingAdapter:
     """Includes the stages' gradients in ``clip_grad_norm_``."""
 
     def __init__(self, stages: RemoteStagesClient, worker: StageOwnerWorker) -> None:
-        self._stages, self._worker, self.parameters = stages, worker, stages.parameters
+        self._stages = stages
+        self._worker = worker
+        self.parameters = stages.parameters
         self.dist_optimizers = [self]
 
     def averaged_gradient_norm(self, dist_optimizer: Any, param_mask: bytes, norm_type: float) -> float:
