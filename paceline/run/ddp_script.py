@@ -13,8 +13,9 @@ from paceline.config import Job
 from paceline.core.data.seeds import seed_all
 from paceline.core.process import process_context as contexts
 from paceline.core.process.process_context import ProcessContext
+from paceline.core.restart import script_files
+from paceline.core.restart.replay_output import StdoutSilencer
 from paceline.core.steps.call_site import report_call_site_on_wakeup
-from paceline.core.variables import script_files
 from paceline.core.worker.file_write_tracker import make_torch_save_atomic
 from paceline.core.worker.local_runtime import LocalRuntime
 from paceline.core.worker.runtime import WorkerRuntime
@@ -24,7 +25,6 @@ from paceline.extensions.ddp.gradient_reads import warn_on_gradient_read
 from paceline.extensions.ddp.libraries import adapt_libraries
 from paceline.extensions.ddp.process_group import RecordedProcessGroup, install_process_group
 from paceline.extensions.ddp.torch_hooks import hook_backward, live_optimizers
-from paceline.run.replay_output import StdoutSilencer
 from paceline.run.wrapping import WrappedOptimizer
 
 _REPLAY_NOTICE = "the script repeats its last steps; what it prints there is left out"

@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Any, cast
 
 from paceline.config import Job, check_option_names, translate_old_options
 from paceline.core.checkpoint import schedulers
-from paceline.core.epochs.script_variables import ScriptVariables
 from paceline.core.process import process_context as contexts
 from paceline.core.process.process_context import ProcessContext
-from paceline.core.variables import script_files
-from paceline.core.variables.restore_report import RestoreReport
-from paceline.core.variables.write_protection import WriteProtection
+from paceline.core.restart import script_files
+from paceline.core.restart.restore_report import RestoreReport
+from paceline.core.restart.script_variables import ScriptVariables
+from paceline.core.restart.write_protection import WriteProtection
 from paceline.core.worker.file_write_tracker import install_file_write_guards, make_torch_save_atomic
 from paceline.core.worker.worker import Worker
 from paceline.errors import UsageError

@@ -33,6 +33,7 @@ from paceline.core.params.flat_layout import is_active_rows_weight, is_remote
 from paceline.core.params.optimizers import inner_optimizers
 from paceline.core.process.process_context import ProcessContext
 from paceline.core.process.sandboxed_run import is_sandboxed
+from paceline.core.restart.replay_output import PostTrainingSilencer, StdoutSilencer
 from paceline.core.steps.call_site import report_call_site_on_wakeup, script_call_site
 from paceline.core.steps.model_hooks import observe_model
 from paceline.core.worker.local_runtime import LocalRuntime
@@ -45,7 +46,6 @@ from paceline.paces import Pace, Sync
 from paceline.run import scheduler_patch, weight_files
 from paceline.run.extension_registry import ExtensionRegistry
 from paceline.run.gather import ObjectCollectives
-from paceline.run.replay_output import PostTrainingSilencer, StdoutSilencer
 from paceline.run.store import Store
 from paceline.run.sum_and_mean import all_reduce_mean, all_reduce_sum
 from paceline.run.wrapping import WrappedOptimizer

@@ -19,11 +19,11 @@ from pathlib import Path
 from paceline.config import Job
 from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
 from paceline.core.checkpoint.checkpoints import CheckpointStore
-from paceline.core.epochs import epoch_hashes, reduce_history
 from paceline.core.launcher.run_local import run_local
 from paceline.core.launcher.scale_handler import format_count_with_noun
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.file_snapshot import FileSnapshot
+from paceline.core.restart import epoch_hashes, reduce_history
 from paceline.errors import Interrupted, PacelineError, WorkersLost
 from paceline.events import Record, Started, Summary
 from paceline.protocol.hosts.restart_policy import RestartPolicy

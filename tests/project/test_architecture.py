@@ -33,8 +33,8 @@ LAYER_OF = {directory: index for index, layer in enumerate(LAYERS) for directory
 SUBDIRECTORIES = {
     "protocol": [".", "hosts"],
     "core": [
-        *("params", "data", "memory", "process", "variables", "exchange"),
-        *("checkpoint", "steps", "epochs", "advice", "worker", "launcher"),
+        *("params", "data", "memory", "process", "interpreter", "variables", "exchange"),
+        *("checkpoint", "steps", "positions", "restart", "epochs", "advice", "worker", "launcher"),
     ],
     "hosts": ["codecs", "links", "allreduce", "servers", "remote", "proxy"],
     "extensions": ["embeddings columns layouts federated first_step ddp"],

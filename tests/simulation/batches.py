@@ -19,9 +19,9 @@ from unittest.mock import patch
 import torch
 
 from paceline.core.epochs.batch_gradients import BatchGradients
-from paceline.core.epochs.data_position import make_epoch_id
 from paceline.core.exchange.average_buffers import BufferAverager
 from paceline.core.memory import run_state as run_state_module
+from paceline.core.positions.data_position import make_epoch_id
 from paceline.protocol import audit
 from paceline.protocol.batch_claims import MAX_MISMATCHES, BatchClaim, BatchClaims, claim_table_num_words
 from paceline.protocol.messages import UserNotice

@@ -14,7 +14,6 @@ from typing import Any
 from paceline.core.data import lease_table
 from paceline.core.data.lease_table import _EPOCH, _FIRST_UNSTARTED, _RING_END, LeaseTable
 from paceline.core.data.lease_table import words_needed as lease_table_words
-from paceline.core.epochs.leases import WorkerLeases
 from paceline.core.memory.atomics import FixedLengthWords
 from paceline.core.memory.journal import UndoJournal
 from paceline.core.memory.optimizer_memory import OptimizerMemory
@@ -22,6 +21,7 @@ from paceline.core.memory.run_state import COLLECTIVES_LOADER_ID, RunState, arra
 from paceline.core.memory.sharding_state import NUM_STORED_EPOCHS, ShardingState
 from paceline.core.memory.worker_slot import WorkerSlot
 from paceline.core.params.undo_buffer import HEADER_WORDS, UndoBuffer
+from paceline.core.positions.leases import WorkerLeases
 from paceline.protocol import update_log
 from paceline.protocol.sync_steps import EXITED
 from tests.simulation.scheduler import Scheduler, Task

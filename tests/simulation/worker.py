@@ -25,8 +25,6 @@ from paceline.core.data import lease_table
 from paceline.core.data.batch_sharder import shard_stream_with_sample_counts
 from paceline.core.data.data_shard import DataShard
 from paceline.core.data.loader_iterator import LeaseSource, WorkerLoader
-from paceline.core.epochs import fast_forward, state_transfer
-from paceline.core.epochs.data_position import load_trained_batches
 from paceline.core.exchange import dist_optimizer as exchange_module
 from paceline.core.exchange import parameter_server, process_group_optimizer
 from paceline.core.exchange.dist_optimizer import DistOptimizer
@@ -36,7 +34,9 @@ from paceline.core.exchange.shards import ShardCache
 from paceline.core.memory import run_state as run_state_module
 from paceline.core.memory.run_state import COLLECTIVES_LOADER_ID
 from paceline.core.params.undo_buffer import UndoBuffer
+from paceline.core.positions.data_position import load_trained_batches
 from paceline.core.process.process_context import ProcessContext
+from paceline.core.restart import fast_forward, state_transfer
 from paceline.core.steps.termination import WorkerExit
 from paceline.core.worker import local_runtime
 from paceline.core.worker.local_runtime import LocalRuntime

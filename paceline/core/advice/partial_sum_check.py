@@ -17,8 +17,8 @@ from typing import Any
 from paceline.core.data.batch_sharder import BatchSharder
 from paceline.core.data.loader_iterator import length_or_none
 from paceline.core.data.loader_wrapper import WrappedLoader
+from paceline.core.interpreter.stack_frames import frame_locals, is_user_code
 from paceline.core.process.source_loops import RunningLoop, code_statements, contains_line, enclosing_user_loops
-from paceline.core.variables.stack_frames import frame_locals, is_user_code
 from paceline.errors import format_warning
 
 # Functions and methods whose result is still a sum over this worker's batches, if their argument is one.

@@ -19,7 +19,7 @@ import torch
 
 from paceline.core.data.data_summary import checksum_of_row, column_checksums, find_dataset_columns
 from paceline.core.data.loader_wrapper import is_data_loader
-from paceline.core.variables.stack_frames import user_scopes_on_stack
+from paceline.core.interpreter.stack_frames import user_scopes_on_stack
 from paceline.protocol.data_changes import RowChecksums
 
 _TIME_BUDGET_S = 3.0  # the check ends once it has computed this long in all

@@ -1,7 +1,7 @@
 """Encodes the state that a replacement otherwise copies from another worker, for a run that has only one worker.
 
 That is the models' buffers, what the script has passed to ``run.keep``, and schedulers such as ``ReduceLROnPlateau``.
-Numbers in ``run.keep`` and schedulers that only count steps have a newer record (``epochs/script_counters.py``).
+Numbers in ``run.keep`` and schedulers that only count steps have a newer record (``restart/script_counters.py``).
 """
 
 from __future__ import annotations

@@ -17,10 +17,10 @@ from zlib import crc32
 import torch
 from msgspec import msgpack
 
-from paceline.core.epochs.data_position import epoch_from_epoch_id, loader_from_epoch_id
 from paceline.core.exchange.average_buffers import BufferAverager
 from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.core.exchange.shards import SKIP_GRADIENT_WEIGHT
+from paceline.core.positions.data_position import epoch_from_epoch_id, loader_from_epoch_id
 from paceline.core.process.process_context import ProcessContext
 from paceline.core.steps import determinism_errors
 from paceline.protocol import audit, messages

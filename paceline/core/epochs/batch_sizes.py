@@ -9,7 +9,7 @@ from torch import nn
 
 from paceline.core.data.load_balancing import BatchCostEstimator, BatchSizeChanges, BatchSizesFn, BatchSizeTable
 from paceline.core.data.load_balancing import WorkerBatchSizes as BatchSizes
-from paceline.core.epochs.data_position import loader_from_epoch_id, make_epoch_id
+from paceline.core.positions.data_position import loader_from_epoch_id, make_epoch_id
 from paceline.core.process.process_context import ProcessContext
 from paceline.errors import format_warning
 from paceline.protocol import messages

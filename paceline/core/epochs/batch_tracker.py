@@ -7,15 +7,15 @@ from typing import Any
 
 from paceline.core.data.consumed_batches import TrainedBatches
 from paceline.core.epochs.batch_sizes import BatchSizeBalancer
-from paceline.core.epochs.data_position import make_epoch_id, num_steps_in_epoch
 from paceline.core.epochs.epoch_barrier import EpochBarrier
 from paceline.core.epochs.epoch_sharding import EpochSharding
-from paceline.core.epochs.leases import WorkerLeases
 from paceline.core.epochs.membership import Membership
-from paceline.core.epochs.stream_logs import StreamLog
 from paceline.core.epochs.unsynced_epochs import UnsyncedEpochs
 from paceline.core.epochs.worker_components import WorkerComponents
 from paceline.core.memory.run_state import COLLECTIVES_LOADER_ID
+from paceline.core.positions.data_position import make_epoch_id, num_steps_in_epoch
+from paceline.core.positions.leases import WorkerLeases
+from paceline.core.positions.stream_logs import StreamLog
 from paceline.errors import ConfigError
 from paceline.protocol import messages
 from paceline.protocol.batch_claims import BatchClaim

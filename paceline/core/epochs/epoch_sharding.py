@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Container
 
-from paceline.core.epochs.data_position import make_epoch_id
+from paceline.core.positions.data_position import make_epoch_id
 from paceline.core.process.process_context import ProcessContext
 from paceline.protocol.sharding import ShardAssignment, ShardingHistory, can_shard_epoch
 from paceline.protocol.sync_steps import EXITED

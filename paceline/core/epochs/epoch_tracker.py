@@ -10,17 +10,17 @@ from __future__ import annotations
 
 import threading
 
-from paceline.core.epochs import reduce_history
 from paceline.core.epochs.batch_tracker import BatchTracker
-from paceline.core.epochs.data_position import make_epoch_id, num_trained_batches
 from paceline.core.epochs.epoch_barrier import EpochBarrier
-from paceline.core.epochs.epoch_hashes import EpochParameterHashes
 from paceline.core.epochs.membership import Membership
 from paceline.core.epochs.unsynced_epochs import MAX_EMPTY_EPOCHS, LoaderLoop
 from paceline.core.epochs.worker_components import WorkerComponents
+from paceline.core.interpreter.stack_frames import current_loop_reads_items
+from paceline.core.positions.data_position import make_epoch_id, num_trained_batches
+from paceline.core.restart import reduce_history
+from paceline.core.restart.epoch_hashes import EpochParameterHashes
 from paceline.core.steps.call_site import script_call_site
 from paceline.core.steps.worker_progress import ShardEvaluationRecord
-from paceline.core.variables.stack_frames import current_loop_reads_items
 from paceline.errors import ConfigError, format_warning
 from paceline.protocol import messages
 from paceline.protocol.sync_steps import UNSYNCED

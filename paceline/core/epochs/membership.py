@@ -13,9 +13,9 @@ from functools import partial
 from paceline.core.checkpoint.checkpoint_tensors import ResumeCheckpoint, SavedWorkerState
 from paceline.core.epochs.batch_gradients import BatchGradients
 from paceline.core.epochs.epoch_barrier import EpochBarrier
-from paceline.core.epochs.state_transfer import ScriptStateTransfer
 from paceline.core.epochs.worker_components import WorkerComponents
 from paceline.core.exchange.synchronizer import Synchronizer
+from paceline.core.restart.state_transfer import ScriptStateTransfer
 from paceline.core.steps import determinism_errors
 from paceline.core.steps.termination import WorkerExit
 from paceline.errors import format_warning

@@ -20,12 +20,12 @@ from paceline.core.data.indexed_batches import BatchClaimSource
 from paceline.core.data.loader_iterator import BatchRetryBuffer, LeaseSource, LoopRestorer
 from paceline.core.data.prefetch_tracker import PrefetchTracker
 from paceline.core.epochs.leased_schedules import LeasedSchedules, LeaseProgress
-from paceline.core.epochs.script_variables import ScriptVariables
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
+from paceline.core.interpreter.epoch_loop import count_remaining_epochs
+from paceline.core.interpreter.stack_frames import is_in_next_without_stop_handler
 from paceline.core.process.script_signals import call_deferred_handlers
+from paceline.core.restart.script_variables import ScriptVariables
 from paceline.core.steps.sample_weights import gradient_versions
-from paceline.core.variables.epoch_loop import count_remaining_epochs
-from paceline.core.variables.stack_frames import is_in_next_without_stop_handler
 from paceline.protocol.loop_calls import LoopCalls
 from paceline.protocol.sharding import ShardAssignment
 from paceline.protocol.stream_log import ShardClaimed, StreamLogEntry, StreamOpened

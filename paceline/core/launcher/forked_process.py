@@ -38,7 +38,7 @@ from paceline.core.process.process_context import ProcessContext
 from paceline.core.process.script_signals import SigtermHandler, patch_signal_to_defer_handlers
 from paceline.core.process.snapshot_reads import install_snapshot_reads
 from paceline.core.process.user_traceback import format_user_traceback
-from paceline.core.variables.script_files import install_file_tracker
+from paceline.core.restart.script_files import install_file_tracker
 from paceline.core.worker.file_write_tracker import install_file_write_guards
 from paceline.core.worker.local_runtime import LocalRuntime
 from paceline.core.worker.script_errors import explain_failure

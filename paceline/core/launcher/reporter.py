@@ -22,11 +22,11 @@ from paceline import config_file, errors, events
 from paceline.config import Job
 from paceline.config_conflicts import balance_conflict
 from paceline.core.advice.straggler_report import straggler_advice
-from paceline.core.epochs import reduce_history
 from paceline.core.launcher.recorder import RunRecorder
 from paceline.core.launcher.resume_progress import last_recorded_step, restarted_epoch_warning
 from paceline.core.launcher.run_files import replace_or_overwrite
 from paceline.core.process.process_config import ProcessConfig
+from paceline.core.restart import reduce_history
 from paceline.core.steps.metrics import MetricsMerger
 from paceline.protocol import messages
 from paceline.protocol.gradient_trend import find_unstable_layer

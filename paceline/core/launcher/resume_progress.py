@@ -9,9 +9,9 @@ from typing import Any
 from paceline.config import Job
 from paceline.core.checkpoint import safetensors
 from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
-from paceline.core.epochs.data_position import has_same_sharding, make_epoch_id, saved_batch_counts
-from paceline.core.epochs.stream_logs import has_epoch_begun
 from paceline.core.memory.run_state import RunState
+from paceline.core.positions.data_position import has_same_sharding, make_epoch_id, saved_batch_counts
+from paceline.core.positions.stream_logs import has_epoch_begun
 from paceline.core.variables import variable_files
 from paceline.errors import format_warning
 from paceline.protocol.stream_log import READ_BY_SHARD, READ_WHOLE

@@ -26,8 +26,6 @@ from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.checkpoint.saved_scalings import load_initial_feature_scalings
 from paceline.core.checkpoint.sync_mode_conversion import convert_step_counts
-from paceline.core.epochs import stream_logs
-from paceline.core.epochs.data_position import load_trained_batches
 from paceline.core.launcher import resume_progress
 from paceline.core.launcher.interrupts import InterruptCounter
 from paceline.core.launcher.job_control import forward_ctrl_z
@@ -39,6 +37,8 @@ from paceline.core.launcher.run_files import replace_or_overwrite, write_errors_
 from paceline.core.launcher.spare_forkserver import take_spare_forkserver
 from paceline.core.memory.channel import Channel
 from paceline.core.memory.run_state import RunState
+from paceline.core.positions import stream_logs
+from paceline.core.positions.data_position import load_trained_batches
 from paceline.core.process.entrypoint import (
     EMBEDDINGS_DIRECTORY,
     GROUP_FILE_PREFIX,

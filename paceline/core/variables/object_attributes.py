@@ -13,8 +13,8 @@ import torch
 from torch import nn
 from torch.utils.data import ConcatDataset, DataLoader, Subset
 
+from paceline.core.interpreter.stack_frames import UNSET, cell_value, is_user_code
 from paceline.core.process.user_traceback import defining_module_name, is_user_module
-from paceline.core.variables.stack_frames import UNSET, cell_value, is_user_code
 
 _PLAIN_ATTRIBUTE_CLASSES = (SimpleNamespace, argparse.Namespace, UserDict, nn.Module, torch.amp.GradScaler)
 _DATASET_WRAPPERS = (DataLoader, Subset, ConcatDataset)

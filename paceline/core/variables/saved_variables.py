@@ -11,7 +11,7 @@ from functools import cache
 
 import msgspec
 
-from paceline.core.variables.stack_frames import VariableScope
+from paceline.core.interpreter.stack_frames import VariableScope
 from paceline.core.variables.variable_changes import VariableChange
 
 _MAX_TIME_FRACTION = 0.008  # of the time; half of it may go to snapshots within epochs
@@ -19,7 +19,7 @@ _INITIAL_BUDGET_S = 0.25  # lets the first snapshots be taken
 
 
 class EpochStart(msgspec.Struct, frozen=True, array_like=True):
-    """What a restarted script needs in order to skip the epochs before a snapshot (``epochs/epoch_skipping.py``)."""
+    """What a restarted script needs in order to skip the epochs before a snapshot (``restart/epoch_skipping.py``)."""
 
     structure_checksum: int
     reduce_history_bytes: int  # size of the stored ``run.sum`` results when the snapshot's loop began

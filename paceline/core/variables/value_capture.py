@@ -23,14 +23,14 @@ from msgspec.structs import replace
 from torch import optim
 from torch.utils.data import Dataset, Sampler
 
+from paceline.core.interpreter.iterator_positions import COUNTING_ITERATOR_TYPES, iterator_position
+from paceline.core.interpreter.stack_frames import frame_locals, is_user_code
 from paceline.core.process.user_traceback import defining_module_name, is_user_module
 from paceline.core.variables import value_nodes
 from paceline.core.variables.checksums import SCALAR_TYPES, as_byte_array, is_plain_dense, sampled_checksum
-from paceline.core.variables.iterator_positions import COUNTING_ITERATOR_TYPES, iterator_position
 from paceline.core.variables.object_attributes import is_captured_library, state_attributes
 from paceline.core.variables.pandas_tables import encode_pandas, is_pandas_type, pandas_checksum
 from paceline.core.variables.rng_states import RNG_TYPES, get_rng_state
-from paceline.core.variables.stack_frames import frame_locals, is_user_code
 from paceline.core.variables.value_nodes import DescribedValue, ValueNode
 
 _MAX_COPIED_BYTES = 1 << 13  # a summary copies tensors up to this size, which includes a generator's state

@@ -18,12 +18,12 @@ import numpy as np
 import torch
 from torch import nn
 
+from paceline.core.interpreter.iterator_positions import COUNTING_ITERATOR_TYPES, set_iterator_position
+from paceline.core.interpreter.stack_frames import UNSET, VariableScope
 from paceline.core.variables import value_nodes
-from paceline.core.variables.iterator_positions import COUNTING_ITERATOR_TYPES, set_iterator_position
 from paceline.core.variables.object_attributes import can_create_instance, set_attribute, state_attributes
 from paceline.core.variables.pandas_tables import decode_pandas
 from paceline.core.variables.rng_states import RNG_TYPES, create_rng, set_rng_state
-from paceline.core.variables.stack_frames import UNSET, VariableScope
 from paceline.core.variables.value_capture import CONTAINER_TYPES, ValueCapture, qualified_type_name
 from paceline.core.variables.value_nodes import DescribedValue, ValueNode, VariablePath
 

@@ -12,9 +12,9 @@ import msgspec
 import numpy as np
 import torch
 
+from paceline.core.interpreter.stack_frames import VariableScope, imported_module_scopes, user_scopes_on_stack
 from paceline.core.variables import value_nodes
 from paceline.core.variables.checksums import SCALAR_TYPES
-from paceline.core.variables.stack_frames import VariableScope, imported_module_scopes, user_scopes_on_stack
 from paceline.core.variables.value_capture import CONTAINER_TYPES, SizeLimitError, ValueCapture
 from paceline.core.variables.value_nodes import MISSING, DescribedValue, Scalar, ValueNode, VariablePath
 from paceline.core.variables.value_restorer import TOO_LARGE_REASON, ValueRestorer

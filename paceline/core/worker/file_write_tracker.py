@@ -23,7 +23,7 @@ import torch
 
 from paceline.core.memory.channel import ChannelClosedError
 from paceline.core.process.process_context import ProcessContext
-from paceline.core.variables.created_directories import DIRECTORY_LIST_FILE
+from paceline.core.restart.created_directories import DIRECTORY_LIST_FILE
 from paceline.protocol import messages
 
 _MAX_REPORTED_PATHS = 100

@@ -18,9 +18,6 @@ from paceline.core.checkpoint.checkpoint_tensors import ResumeCheckpoint
 from paceline.core.checkpoint.script_state import ScriptState
 from paceline.core.data.batch_sharder import loader_batch_size
 from paceline.core.data.fingerprint import fingerprint_of_loader
-from paceline.core.epochs.epoch_hashes import params_fingerprint
-from paceline.core.epochs.leases import WorkerLeases
-from paceline.core.epochs.leases import size_bytes as leases_bytes
 from paceline.core.exchange import average_buffers as buffers
 from paceline.core.exchange.average_buffers import BufferAverager
 from paceline.core.exchange.dist_optimizer import DistOptimizer
@@ -28,7 +25,10 @@ from paceline.core.exchange.process_group_optimizer import ProcessGroupOptimizer
 from paceline.core.exchange.store_optimizer import StoreOptimizer
 from paceline.core.memory.reduce_buffer import ReduceValues
 from paceline.core.params.flat_layout import build_layout
+from paceline.core.positions.leases import WorkerLeases
+from paceline.core.positions.leases import size_bytes as leases_bytes
 from paceline.core.process.process_context import ProcessContext
+from paceline.core.restart.epoch_hashes import params_fingerprint
 from paceline.core.steps import determinism_errors, primary_optimizer
 from paceline.core.steps.call_site import describe_blocking_call
 from paceline.core.steps.collectives import Collectives, FetchRemoteValuesCallback

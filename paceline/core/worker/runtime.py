@@ -20,9 +20,9 @@ from paceline.core.advice.unwrapped_check import UnwrappedCheck
 from paceline.core.checkpoint.script_state import ScriptState
 from paceline.core.data.data_shard import DataShard
 from paceline.core.epochs.script_loops import LoopState
-from paceline.core.epochs.stored_variables import VariableSnapshotCalls
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.memory.reduce_buffer import ReduceValues
+from paceline.core.restart.stored_variables import VariableSnapshotCalls
 from paceline.core.steps.termination import FinalWeightsWriter
 from paceline.core.worker.embedding_runtime import EmbeddingCalls
 from paceline.core.worker.lockstep_runtime import LockstepCalls

@@ -11,7 +11,6 @@ from paceline.core.advice.nonfinite_loss_check import NonfiniteLossCheck
 from paceline.core.advice.unwrapped_check import UnwrappedCheck
 from paceline.core.checkpoint.script_state import ScriptState
 from paceline.core.data.data_shard import DataShard
-from paceline.core.epochs import data_position
 from paceline.core.epochs.batch_gradients import BatchGradients
 from paceline.core.epochs.epoch_barrier import EpochBarrier
 from paceline.core.epochs.epoch_tracker import EpochTracker
@@ -19,6 +18,7 @@ from paceline.core.epochs.membership import Membership
 from paceline.core.epochs.worker_components import WorkerComponents
 from paceline.core.exchange.shards import SKIP_GRADIENT_WEIGHT
 from paceline.core.exchange.synchronizer import ACTION_CONTINUE, ACTION_SAVE, ACTION_STOP, PushMetadata, StepResult
+from paceline.core.positions import data_position
 from paceline.core.process.process_context import ProcessContext
 from paceline.core.steps.collectives import Collectives
 from paceline.core.steps.metrics import GRAD_NORM_METRIC_PREFIX

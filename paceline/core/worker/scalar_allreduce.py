@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-from paceline.core.epochs.reduce_history import ReduceHistory
 from paceline.core.memory import reduce_buffer
 from paceline.core.memory.reduce_buffer import MAX_REDUCE_BYTES, ReduceBuffer, ReduceValues
+from paceline.core.restart.reduce_history import ReduceHistory
 from paceline.core.steps.termination import WorkerExit
 from paceline.core.worker.runtime_steps import RuntimeSteps
 from paceline.errors import ConfigError, format_warning

@@ -18,12 +18,12 @@ from torch import Tensor, nn, optim
 
 from paceline.core.advice.grad_after_step_check import GradAfterStepCheck
 from paceline.core.data.sample_count import count_samples
-from paceline.core.epochs.epoch_hashes import params_fingerprint
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.params.optimizers import inner_optimizers, parameter_set
-from paceline.core.variables.restore_report import RestoreReport
+from paceline.core.restart.epoch_hashes import params_fingerprint
+from paceline.core.restart.restore_report import RestoreReport
+from paceline.core.restart.script_files import ScriptFileTracker
 from paceline.core.variables.saved_variables import SnapshotTimeBudget
-from paceline.core.variables.script_files import ScriptFileTracker
 from paceline.core.worker.runtime import WorkerRuntime
 from paceline.core.worker.worker import Worker
 from paceline.errors import ConfigError, format_names, format_warning

@@ -14,9 +14,9 @@ from typing import Any
 import msgspec
 
 from paceline.core.process.user_traceback import is_user_file
-from paceline.core.variables.created_directories import is_cache_path
-from paceline.core.variables.log_files import is_called_by_script, regular_file_size
-from paceline.core.variables.script_files import ScriptFileTracker
+from paceline.core.restart.created_directories import is_cache_path
+from paceline.core.restart.log_files import is_called_by_script, regular_file_size
+from paceline.core.restart.script_files import ScriptFileTracker
 
 _CLOCK_SLACK_S = 0.02  # file times come from a clock that advances in ticks
 _MAX_REPEATED_BYTES = 1 << 20

@@ -9,17 +9,17 @@ from dataclasses import dataclass, field
 from types import FrameType, GeneratorType
 from typing import Any
 
-from paceline.core.process.user_traceback import defining_module_name
-from paceline.core.variables.checksums import sampled_checksum
-from paceline.core.variables.iterator_positions import COUNTING_ITERATOR_TYPES, iterator_position, nested_iterators
-from paceline.core.variables.object_attributes import can_capture_attributes, is_captured_library, state_attributes
-from paceline.core.variables.stack_frames import (
+from paceline.core.interpreter.iterator_positions import COUNTING_ITERATOR_TYPES, iterator_position, nested_iterators
+from paceline.core.interpreter.stack_frames import (
     CAN_READ_STACK,
     VariableScope,
     is_user_code,
     loop_iterators,
     user_scopes_on_stack,
 )
+from paceline.core.process.user_traceback import defining_module_name
+from paceline.core.variables.checksums import sampled_checksum
+from paceline.core.variables.object_attributes import can_capture_attributes, is_captured_library, state_attributes
 from paceline.extensions.ddp.loader_positions import TrackedBatches
 
 _RANGE_ITERATOR: type = type(iter(range(0)))

@@ -22,14 +22,14 @@ from torch import nn
 
 from paceline.core.checkpoint.schedulers import find_schedulers
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
+from paceline.core.interpreter.bytecode import analyze_liveness, innermost_loop_head
+from paceline.core.interpreter.loop_positions import LoopPositions, loop_positions, restore_loop_positions
+from paceline.core.interpreter.stack_frames import VariableScope, user_scopes_on_stack
 from paceline.core.process.user_traceback import defining_module_name
+from paceline.core.restart.restore_report import RestoreReport, format_variable_path
 from paceline.core.variables import value_nodes
-from paceline.core.variables.bytecode import analyze_liveness, innermost_loop_head
-from paceline.core.variables.loop_positions import LoopPositions, loop_positions, restore_loop_positions
 from paceline.core.variables.object_attributes import is_captured_library, state_attributes
-from paceline.core.variables.restore_report import RestoreReport, format_variable_path
 from paceline.core.variables.rng_states import global_rng_states, global_rngs, set_rng_state
-from paceline.core.variables.stack_frames import VariableScope, user_scopes_on_stack
 from paceline.core.variables.value_capture import ValueCapture
 from paceline.core.variables.value_nodes import DescribedValue, ValueNode, VariablePath
 from paceline.core.variables.variable_changes import (

@@ -10,7 +10,7 @@ from torch import nn
 
 from paceline.core.advice.first_step_notice import should_check_first_step
 from paceline.core.data.batch_sharder import BatchSharder
-from paceline.core.epochs.stored_variables import RESUMED
+from paceline.core.restart.stored_variables import RESUMED
 from paceline.core.worker.extension import Extension
 from paceline.core.worker.local_runtime import LocalRuntime
 from paceline.core.worker.worker import Worker

@@ -22,9 +22,9 @@ from torch import nn
 from paceline.core.data.batch_sharder import BatchSharder
 from paceline.core.data.fingerprint import fingerprint_of_batch
 from paceline.core.data.seeds import seed_all
+from paceline.core.interpreter.stack_frames import user_scopes_on_stack
 from paceline.core.process.run_in_fork import CRASH_REASON, ScriptFork, forked_script_copy
 from paceline.core.variables.object_attributes import state_attributes
-from paceline.core.variables.stack_frames import user_scopes_on_stack
 from paceline.core.worker.local_runtime import LocalRuntime
 from paceline.core.worker.worker import Worker
 from paceline.extensions.first_step.first_step_check import RECHECK_EPOCHS, FirstStepCheck

@@ -10,7 +10,7 @@ from contextlib import suppress
 
 import msgspec
 
-from paceline.core.epochs import reduce_history
+from paceline.core.restart import reduce_history
 from paceline.core.worker.local_runtime import LocalRuntime
 from paceline.protocol.hosts import mirror_messages
 

@@ -25,7 +25,6 @@ from paceline.core.data.batch_sharder import loader_batch_size
 from paceline.core.data.consumed_batches import TrainedBatches
 from paceline.core.data.data_shard import DataShard
 from paceline.core.data.fingerprint import fingerprint_of_loader
-from paceline.core.epochs.epoch_hashes import params_fingerprint
 from paceline.core.exchange.optimizer_spec import build_optimizer_spec
 from paceline.core.exchange.synchronizer import ACTION_CONTINUE, PushMetadata
 from paceline.core.memory.reduce_buffer import ReduceValues
@@ -34,6 +33,7 @@ from paceline.core.params.flat_layout import build_layout, checksum, trainable_p
 from paceline.core.params.optimizers import parameter_set
 from paceline.core.process import table_scalings
 from paceline.core.process.process_config import decode_job
+from paceline.core.restart.epoch_hashes import params_fingerprint
 from paceline.core.steps import determinism_errors
 from paceline.core.steps.termination import FinalWeightsWriter
 from paceline.core.worker.scalar_allreduce import ReduceRequest

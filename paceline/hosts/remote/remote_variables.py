@@ -10,7 +10,7 @@ from paceline.hosts.remote.rpc_client import RpcClient
 
 
 class RemoteVariableCalls:
-    """Implements ``VariableSnapshotCalls`` (``core/epochs/stored_variables.py``)."""
+    """Implements ``VariableSnapshotCalls`` (``core/restart/stored_variables.py``)."""
 
     def __init__(self, rpc_client: RpcClient, restart: str) -> None:
         self._channel = rpc_client.channel

@@ -24,10 +24,10 @@ from paceline.core.checkpoint import checkpoint_tensors
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.checkpoint.safetensors import RawTensor
 from paceline.core.checkpoint.script_state import ScriptState, get_random_states
-from paceline.core.epochs import reduce_history
 from paceline.core.params.flat_layout import dtype_name
 from paceline.core.params.packing import TensorsByKey, pack
 from paceline.core.process.file_snapshot import SNAPSHOT_DOCUMENT, FileSnapshot
+from paceline.core.restart import reduce_history
 from paceline.errors import ConfigError, HostError
 from paceline.hosts.allreduce.mirror import Mirror
 from paceline.hosts.links.worker_link import STOPPED_EXIT_CODE, ProxyChannel

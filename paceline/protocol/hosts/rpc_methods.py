@@ -254,7 +254,7 @@ class ProxyCalls(ProxyNotifications, Protocol):
 
     def report_servers(self, payload: bytes) -> None: ...
 
-    # --- the script's variables: see ``VariableSnapshotCalls`` (``core/epochs/stored_variables.py``). A snapshot is
+    # --- the script's variables: see ``VariableSnapshotCalls`` (``core/restart/stored_variables.py``). A snapshot is
     # sent as a tensor before the call or its answer ---
 
     def save_variables(self, loader: NonNegativeInt) -> None: ...

@@ -24,8 +24,8 @@ import msgspec
 from paceline.core.checkpoint.checkpoint_format import step_from_checkpoint_path
 from paceline.core.checkpoint.checkpoint_reader import embedding_file_hashes
 from paceline.core.checkpoint.checkpoints import CheckpointStore, fsync_path, link_or_copy
-from paceline.core.epochs import epoch_hashes, reduce_history
 from paceline.core.launcher.run_files import replace_file_atomically
+from paceline.core.restart import epoch_hashes, reduce_history
 from paceline.errors import ConfigError, PacelineError
 from paceline.network.link import Link, LinkEndedError, LinkEvent, PeerMessage
 from paceline.protocol.hosts.link_session import InvalidMessageError

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from paceline.core.checkpoint.checkpoint_format import step_from_checkpoint_path
 from paceline.core.checkpoint.checkpoints import CheckpointStore
-from paceline.core.epochs import reduce_history
+from paceline.core.restart import reduce_history
 from paceline.errors import PacelineError
 from paceline.starters.actor_task import RemoteProcessTask
 from paceline.starters.ssh.agent_forkserver import ForkedProcess

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from paceline.config import Job
 from paceline.core.data.consumed_batches import TrainedBatches
 from paceline.core.data.sample_assignment import batch_bounds, owner_ranks
-from paceline.core.epochs.data_position import has_same_sharding, load_trained_batches
+from paceline.core.positions.data_position import has_same_sharding, load_trained_batches
 from paceline.errors import ConfigError
 from paceline.paces import Async
 from paceline.protocol.sharding import ALL_BATCHES

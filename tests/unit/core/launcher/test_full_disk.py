@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from paceline.core.epochs import reduce_history
-from paceline.core.epochs.reduce_history import ReduceHistory
 from paceline.core.launcher.forked_process import DiskFullTolerantLogFile
 from paceline.core.launcher.run_files import RetryingLineWriter
 from paceline.core.memory.reduce_buffer import ReduceValues
+from paceline.core.restart import reduce_history
+from paceline.core.restart.reduce_history import ReduceHistory
 
 
 @contextmanager

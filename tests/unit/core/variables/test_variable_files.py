@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from paceline.core.epochs.data_position import make_epoch_id
+from paceline.core.positions.data_position import make_epoch_id
 from paceline.core.variables import variable_files
 from paceline.core.variables.variable_files import (
     MISSED_UNKNOWN,

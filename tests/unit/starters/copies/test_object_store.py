@@ -24,8 +24,8 @@ from paceline.cli.main import run_command_line
 from paceline.config import Job
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.checkpoint.safetensors import RawTensor
-from paceline.core.epochs import epoch_hashes, reduce_history
 from paceline.core.process.entrypoint import Script
+from paceline.core.restart import epoch_hashes, reduce_history
 from paceline.core.variables import variable_files
 from paceline.errors import ConfigError, HostError
 from paceline.events import Notice, RunInfo, Started, Summary

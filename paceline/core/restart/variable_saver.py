@@ -11,10 +11,10 @@ import msgspec
 
 from paceline.core.checkpoint.script_state import ScriptState
 from paceline.core.checkpoint.single_worker_state import SingleWorkerState
-from paceline.core.epochs.stored_variables import VariableSnapshotCalls
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
-from paceline.core.variables.log_files import LogFileTracker
-from paceline.core.variables.loop_positions import loop_positions
+from paceline.core.interpreter.loop_positions import loop_positions
+from paceline.core.restart.log_files import LogFileTracker
+from paceline.core.restart.stored_variables import VariableSnapshotCalls
 from paceline.core.variables.rng_states import global_rng_states
 from paceline.core.variables.saved_variables import EpochStart, SavedVariables, SnapshotTimeBudget, source_checksum
 from paceline.core.variables.value_capture import ValueCapture

@@ -12,8 +12,8 @@ import pytest
 import safetensors.torch
 import torch
 
-from paceline.core.variables.restore_report import RestoreReport
-from paceline.core.variables.script_files import ScriptFileTracker
+from paceline.core.restart.restore_report import RestoreReport
+from paceline.core.restart.script_files import ScriptFileTracker
 
 REPLACED = {
     os: ("truncate", "remove", "unlink", "rename", "replace", "link", "symlink", "mkdir", "rmdir"),

@@ -17,23 +17,23 @@ import torch
 
 from paceline.config import Job
 from paceline.core.checkpoint.script_state import ScriptState
-from paceline.core.epochs.epoch_skipping import EpochSkipper
-from paceline.core.epochs.peer_variables import PeerVariables, load_snapshot
-from paceline.core.epochs.stored_variables import REPLACED, RESUMED, VariableSnapshotCalls
-from paceline.core.epochs.variable_restorer import OUTDATED_SNAPSHOT_REASON, VariableRestorer
-from paceline.core.epochs.variable_saver import OutermostLoaderLoop, VariableSaver
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
-from paceline.core.variables.log_files import LogFileTracker, regular_file_size
-from paceline.core.variables.loop_positions import is_fetching_in_for_loop
-from paceline.core.variables.restore_report import (
+from paceline.core.interpreter.loop_positions import is_fetching_in_for_loop
+from paceline.core.interpreter.stack_frames import is_in_next_without_stop_handler, user_scopes_on_stack
+from paceline.core.restart.epoch_skipping import EpochSkipper
+from paceline.core.restart.log_files import LogFileTracker, regular_file_size
+from paceline.core.restart.peer_variables import PeerVariables, load_snapshot
+from paceline.core.restart.restore_report import (
     ALL_VARIABLES_LABEL,
     RestoreReport,
     changed_variable_names,
     format_variable_path,
 )
+from paceline.core.restart.stored_variables import REPLACED, RESUMED, VariableSnapshotCalls
+from paceline.core.restart.variable_restorer import OUTDATED_SNAPSHOT_REASON, VariableRestorer
+from paceline.core.restart.variable_saver import OutermostLoaderLoop, VariableSaver
 from paceline.core.variables.rng_states import global_rng_states
 from paceline.core.variables.saved_variables import SavedVariables
-from paceline.core.variables.stack_frames import is_in_next_without_stop_handler, user_scopes_on_stack
 from paceline.core.variables.variable_changes import DescribedVariables, diff_variables
 from paceline.protocol import messages
 from paceline.protocol.loop_calls import LoopCalls

@@ -15,8 +15,7 @@ from functools import cache
 from types import CellType, CodeType, FrameType, FunctionType, ModuleType
 from typing import Any
 
-from paceline.core.process.user_traceback import defining_module_name, is_paceline_file, is_user_file, is_user_module
-from paceline.core.variables.bytecode import (
+from paceline.core.interpreter.bytecode import (
     Liveness,
     analyze_liveness,
     catches_stop_iteration,
@@ -24,6 +23,7 @@ from paceline.core.variables.bytecode import (
     is_next_without_default,
     loop_ignores_items,
 )
+from paceline.core.process.user_traceback import defining_module_name, is_paceline_file, is_user_file, is_user_module
 
 _POINTER_BYTES = ctypes.sizeof(ctypes.c_void_p)
 CAN_READ_STACK = sys.implementation.name == "cpython" and sys.version_info < (3, 15)

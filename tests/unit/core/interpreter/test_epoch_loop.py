@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from paceline.core.variables.epoch_loop import count_remaining_epochs
+from paceline.core.interpreter.epoch_loop import count_remaining_epochs
 from paceline.system.spawn import PACKAGE_DIRECTORY
 
 # Stands for a wrapped loader, so it is compiled as a file of paceline.

@@ -12,9 +12,9 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from paceline.core.checkpoint.checkpoint_tensors import ResumeCheckpoint
-from paceline.core.epochs.data_position import epoch_from_epoch_id, loader_from_epoch_id
 from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.core.memory.run_state import COLLECTIVES_LOADER_ID
+from paceline.core.positions.data_position import epoch_from_epoch_id, loader_from_epoch_id
 from paceline.core.process.process_context import ProcessContext
 from paceline.protocol.sync_steps import EXITED
 

@@ -6,17 +6,17 @@ from contextlib import suppress
 
 import msgspec
 
-from paceline.core.epochs.stored_variables import VariableSnapshotCalls
-from paceline.core.epochs.variable_saver import OutermostLoaderLoop
-from paceline.core.variables import value_nodes
-from paceline.core.variables.loop_positions import (
+from paceline.core.interpreter.loop_positions import (
     find_per_epoch_variables,
     for_loop_target_variables,
     restore_loop_positions,
 )
-from paceline.core.variables.restore_report import ALL_VARIABLES_LABEL, RestoreReport, changed_variable_names
+from paceline.core.interpreter.stack_frames import user_scopes_on_stack
+from paceline.core.restart.restore_report import ALL_VARIABLES_LABEL, RestoreReport, changed_variable_names
+from paceline.core.restart.stored_variables import VariableSnapshotCalls
+from paceline.core.restart.variable_saver import OutermostLoaderLoop
+from paceline.core.variables import value_nodes
 from paceline.core.variables.saved_variables import SavedVariables
-from paceline.core.variables.stack_frames import user_scopes_on_stack
 from paceline.core.variables.variable_changes import VariableTracker
 from paceline.errors import format_names
 

@@ -10,7 +10,7 @@ from functools import wraps
 from pathlib import Path
 from typing import Any
 
-from paceline.core.variables.log_files import is_called_by_script
+from paceline.core.restart.log_files import is_called_by_script
 
 DIRECTORY_LIST_FILE = "made-folders"  # in the run's directory; each path ends with a zero byte
 _TEMPORARY_PREFIXES = ("tmp", "pymp-", "torchinductor")  # how libraries' names in the temporary directory begin

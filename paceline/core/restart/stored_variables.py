@@ -10,17 +10,17 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Protocol
 
-from paceline.core.epochs.data_position import (
+from paceline.core.positions.data_position import (
     epoch_from_epoch_id,
     loader_from_epoch_id,
     make_epoch_id,
     trained_batches_state,
 )
-from paceline.core.epochs.fast_forward import FastForward
-from paceline.core.epochs.leases import WorkerLeases
-from paceline.core.epochs.reconciler import DeadWorkerReconciler
-from paceline.core.epochs.script_counters import epochs_finished_at_last_batch
+from paceline.core.positions.leases import WorkerLeases
 from paceline.core.process.process_context import ProcessContext
+from paceline.core.restart.fast_forward import FastForward
+from paceline.core.restart.reconciler import DeadWorkerReconciler
+from paceline.core.restart.script_counters import epochs_finished_at_last_batch
 from paceline.core.steps.worker_progress import WorkerProgress
 from paceline.core.variables import variable_files
 from paceline.core.variables.variable_files import SnapshotHeader

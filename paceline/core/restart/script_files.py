@@ -8,11 +8,11 @@ from pathlib import Path
 import msgspec
 
 from paceline.core.process.process_context import ProcessContext
+from paceline.core.restart.created_directories import CreatedDirectories
+from paceline.core.restart.log_files import LogFileTracker
+from paceline.core.restart.write_protection import WriteProtection
 from paceline.core.variables import variable_files
-from paceline.core.variables.created_directories import CreatedDirectories
-from paceline.core.variables.log_files import LogFileTracker
 from paceline.core.variables.saved_variables import SavedVariables
-from paceline.core.variables.write_protection import WriteProtection
 
 
 class ScriptFileTracker:

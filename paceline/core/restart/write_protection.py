@@ -20,9 +20,9 @@ from typing import IO, Any
 import safetensors.torch
 import torch
 
-from paceline.core.variables.created_directories import CreatedDirectories, is_cache_path
-from paceline.core.variables.log_files import LogFileTracker, is_called_by_script
-from paceline.core.variables.restore_report import RestoreReport
+from paceline.core.restart.created_directories import CreatedDirectories, is_cache_path
+from paceline.core.restart.log_files import LogFileTracker, is_called_by_script
+from paceline.core.restart.restore_report import RestoreReport
 
 NEW_FILE_REASON = (
     "recreated by the restarted script, so results of finished epochs are missing there, or from dummy batches"

@@ -12,8 +12,8 @@ from paceline.config import Job
 from paceline.core.data.consumed_batches import TrainedBatches
 from paceline.core.data.data_shard import DataShard, trained_counts_since_resume
 from paceline.core.data.load_balancing import BatchSizeChanges
-from paceline.core.epochs.leases import WorkerLeases
-from paceline.core.epochs.stream_logs import read_log_text
+from paceline.core.positions.leases import WorkerLeases
+from paceline.core.positions.stream_logs import read_log_text
 from paceline.core.process.process_context import ProcessContext
 from paceline.errors import ConfigError
 from paceline.protocol.sharding import ALL_BATCHES, ShardingHistory

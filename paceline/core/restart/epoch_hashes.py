@@ -13,7 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from paceline.core.epochs import reduce_history
+from paceline.core.restart import reduce_history
 
 if TYPE_CHECKING:
     import torch

@@ -5,9 +5,9 @@ from __future__ import annotations
 import inspect
 from typing import Any
 
-from paceline.core.variables.iterator_positions import nested_iterators
-from paceline.core.variables.loop_positions import is_fetching_in_for_loop
-from paceline.core.variables.stack_frames import loop_iterators, user_scopes_on_stack
+from paceline.core.interpreter.iterator_positions import nested_iterators
+from paceline.core.interpreter.loop_positions import is_fetching_in_for_loop
+from paceline.core.interpreter.stack_frames import loop_iterators, user_scopes_on_stack
 
 _RANGE_ITERATOR: Any = type(iter(range(0)))
 _MAX_EPOCHS = 100_000  # a longer range stands for "until the script breaks"

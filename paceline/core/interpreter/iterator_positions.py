@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from types import GeneratorType
 from typing import Any
 
+from paceline.core.interpreter.stack_frames import is_user_code, loop_iterators
 from paceline.core.process.user_traceback import is_paceline_file
-from paceline.core.variables.stack_frames import is_user_code, loop_iterators
 
 _RANGE_ITERATOR: type = type(iter(range(0)))
 COUNTING_ITERATOR_TYPES = (

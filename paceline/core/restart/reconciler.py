@@ -8,14 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from paceline.core.epochs.data_position import (
+from paceline.core.exchange.dist_optimizer import DistOptimizer
+from paceline.core.positions.data_position import (
     epoch_from_epoch_id,
     loader_from_epoch_id,
     make_epoch_id,
     num_trained_batches,
 )
-from paceline.core.epochs.leases import WorkerLeases
-from paceline.core.exchange.dist_optimizer import DistOptimizer
+from paceline.core.positions.leases import WorkerLeases
 from paceline.core.process.process_context import ProcessContext
 from paceline.protocol.sharding import ALL_BATCHES, is_at_end_of_shard, needs_reshard
 from paceline.protocol.sync_steps import EXITED, RESTARTING, Waiting, epoch_slot, is_epoch_drained

@@ -1,4 +1,4 @@
-"""Claims about which passes a new worker replays, and in which it joins the others (core/epochs/fast_forward.py)."""
+"""Claims about which passes a new worker replays, and in which it joins the others (core/restart/fast_forward.py)."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from paceline.config import Job
-from paceline.core.epochs.fast_forward import FastForward
 from paceline.core.memory.channel import Channel
 from paceline.core.memory.process_lock import InterProcessLock
 from paceline.core.memory.run_state import RunState
 from paceline.core.process.process_context import ProcessContext
+from paceline.core.restart.fast_forward import FastForward
 from paceline.system import segment
 
 TRAIN, EVALUATE = 0, 1

@@ -14,13 +14,13 @@ from typing import Any
 from paceline.core.checkpoint.script_state import ScriptState
 from paceline.core.checkpoint.single_worker_state import SingleWorkerState
 from paceline.core.data.batch_copies import try_copy_batch
-from paceline.core.epochs.variable_saver import OutermostLoaderLoop
+from paceline.core.interpreter.loop_positions import library_name_running_loop, restore_loop_positions
+from paceline.core.interpreter.stack_frames import user_scopes_on_stack
+from paceline.core.restart.restore_report import RestoreReport, changed_variable_names, format_variable_path
+from paceline.core.restart.variable_saver import OutermostLoaderLoop
 from paceline.core.variables import value_nodes
-from paceline.core.variables.loop_positions import library_name_running_loop, restore_loop_positions
-from paceline.core.variables.restore_report import RestoreReport, changed_variable_names, format_variable_path
 from paceline.core.variables.rng_states import global_rngs, set_rng_state
 from paceline.core.variables.saved_variables import SavedVariables, source_checksum
-from paceline.core.variables.stack_frames import user_scopes_on_stack
 from paceline.core.variables.value_nodes import DescribedValue, ValueNode, VariablePath
 from paceline.core.variables.variable_changes import DescribedVariables, VariableChange, VariableTracker, diff_variables
 

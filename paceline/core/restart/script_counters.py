@@ -15,13 +15,13 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from paceline.core.checkpoint.schedulers import SchedulerReplayer, replayable_schedulers
 from paceline.core.checkpoint.script_state import ScriptState
-from paceline.core.epochs.data_position import num_trained_batches
-from paceline.core.epochs.fast_forward import FastForward
 from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.core.memory.run_state import RunState
 from paceline.core.memory.worker_records import MAX_RECORD_BYTES
 from paceline.core.params import optimizers
+from paceline.core.positions.data_position import num_trained_batches
 from paceline.core.process.process_context import ProcessContext
+from paceline.core.restart.fast_forward import FastForward
 from paceline.core.steps.worker_progress import WorkerProgress
 
 CounterValue = bool | int | float | None  # None: the script has not computed the value yet, such as its best loss

@@ -6,8 +6,8 @@ import itertools
 
 import pytest
 
-from paceline.core.variables.loop_positions import find_per_epoch_variables, loop_positions, restore_loop_positions
-from paceline.core.variables.stack_frames import user_scopes_on_stack
+from paceline.core.interpreter.loop_positions import find_per_epoch_variables, loop_positions, restore_loop_positions
+from paceline.core.interpreter.stack_frames import user_scopes_on_stack
 
 PROGRESS_BAR = {}
 exec(compile("def bar(items):\n for item in items:\n  yield item", "/site-packages/bar.py", "exec"), PROGRESS_BAR)

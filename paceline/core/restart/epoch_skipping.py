@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from contextlib import suppress
 
+from paceline.core.interpreter.iterator_positions import iterator_position, set_iterator_position
+from paceline.core.interpreter.loop_positions import find_epoch_counters
 from paceline.core.variables import value_nodes
-from paceline.core.variables.iterator_positions import iterator_position, set_iterator_position
-from paceline.core.variables.loop_positions import find_epoch_counters
 from paceline.core.variables.saved_variables import EpochStart, SavedVariables
 from paceline.core.variables.script_structure import structure_checksum
 from paceline.core.variables.variable_changes import VariablesView, VariableTracker

@@ -5,7 +5,7 @@ import io
 
 import pytest
 
-from paceline.core.variables.log_files import LogFileTracker
+from paceline.core.restart.log_files import LogFileTracker
 
 
 def test_unfinished_file_object_does_not_hide_an_open_log(tmp_path, monkeypatch: pytest.MonkeyPatch) -> None:

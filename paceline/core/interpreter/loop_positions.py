@@ -9,7 +9,7 @@ from operator import length_hint
 from types import GeneratorType
 from typing import Any, TypeAlias
 
-from paceline.core.variables.bytecode import (
+from paceline.core.interpreter.bytecode import (
     ForLoop,
     analyze_liveness,
     enclosing_loops,
@@ -17,13 +17,13 @@ from paceline.core.variables.bytecode import (
     loop_target_names,
     num_values_beneath_result,
 )
-from paceline.core.variables.iterator_positions import (
+from paceline.core.interpreter.iterator_positions import (
     COUNTING_ITERATOR_TYPES,
     iterator_position,
     nested_iterators,
     set_iterator_position,
 )
-from paceline.core.variables.stack_frames import CAN_READ_STACK, VariableScope, loop_iterators
+from paceline.core.interpreter.stack_frames import CAN_READ_STACK, VariableScope, loop_iterators
 
 # Scope -> for each of its loops, outermost first, the position of each iterator that counts.
 LoopPositions: TypeAlias = dict[str, list[list[int]]]

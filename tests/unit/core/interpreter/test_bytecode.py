@@ -4,7 +4,7 @@ import dis
 
 import pytest
 
-from paceline.core.variables.bytecode import analyze_liveness
+from paceline.core.interpreter.bytecode import analyze_liveness
 
 SCRIPT = """
 total = 0
