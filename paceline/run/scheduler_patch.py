@@ -14,6 +14,7 @@ from torch import nn, optim
 from torch.optim.lr_scheduler import LRScheduler, OneCycleLR
 from torch.optim.swa_utils import AveragedModel
 
+from paceline.core.patches import patch_list
 from paceline.core.worker.worker import Worker
 from paceline.run.pickling import hide_patches_from_pickle, without_patched_methods
 
@@ -59,7 +60,7 @@ def skip_lr_and_ema_on_accumulation(worker: Worker) -> None:
     for scheduler in worker.runtime.script_state.find_schedulers(worker.dist_optimizers):
         patch_scheduler_step(scheduler, worker)
     _worker_by_model.update(dict.fromkeys(worker.script_loops.models, ref(worker)))
-    AveragedModel.update_parameters = _update_average_if_stepped  # type: ignore[method-assign]
+    patch_list.AVERAGED_MODEL.replace("update_parameters", _update_average_if_stepped)
 
 
 def _update_average_if_stepped(self: AveragedModel, model: nn.Module) -> None:
@@ -79,7 +80,7 @@ def make_one_cycle_lr_hold_last_rate(optimizer: optim.Optimizer) -> None:
         if self.optimizer not in _wrapped_optimizers or not _is_schedule_exhausted(self):
             LRScheduler.step(self, *args, **kwargs)
 
-    OneCycleLR.step = step  # type: ignore[assignment, method-assign]
+    patch_list.ONE_CYCLE_END.replace("step", step)
 
 
 def _is_schedule_exhausted(scheduler: LRScheduler) -> bool:

@@ -20,6 +20,7 @@ from typing import NoReturn, Protocol
 from paceline.core.launcher.interrupts import InterruptCounter
 from paceline.core.memory.channel import ChannelClosedError
 from paceline.core.memory.run_state import RunAbortedError
+from paceline.core.patches import patch_list
 from paceline.core.process import lazy_dynamo
 from paceline.core.process.loader_processes import shield_loaders_from_sigterm
 from paceline.core.process.user_traceback import format_user_traceback
@@ -132,7 +133,8 @@ class WorkerExitHandler:
         allocator.retain_freed_memory(os.environ)
         lazy_dynamo.defer_dynamo_import()
         shield_loaders_from_sigterm()
-        self._original_excepthook, sys.excepthook = sys.excepthook, self._report_uncaught_exception
+        self._original_excepthook = sys.excepthook
+        patch_list.REPORTED_EXCEPTION.replace("excepthook", self._report_uncaught_exception)
         atexit.register(self._finish_worker_at_exit)
         if threading.current_thread() is not threading.main_thread():
             return

@@ -33,7 +33,7 @@ LAYER_OF = {directory: index for index, layer in enumerate(LAYERS) for directory
 SUBDIRECTORIES = {
     "protocol": [".", "hosts"],
     "core": [
-        *("params", "data", "memory", "process", "interpreter", "variables", "exchange"),
+        *("patches", "params", "data", "memory", "process", "interpreter", "variables", "exchange"),
         *("checkpoint", "steps", "positions", "restart", "epochs", "advice", "worker", "launcher"),
     ],
     "hosts": ["codecs", "links", "allreduce", "servers", "remote", "proxy"],

@@ -11,6 +11,7 @@ from rich.console import Console as Screen
 from rich.text import Text
 
 from paceline.cli.commands.doctor_checks import CheckResult, NetworkProbe, check_ports_of_hosts, run_host_checks
+from paceline.cli.commands.doctor_patches import print_patches
 from paceline.cli.parsing.options import Flags, int_option, runs_root_directory
 from paceline.cli.terminal.output import create_screen, print_json
 from paceline.errors import HostError, UsageError
@@ -22,6 +23,8 @@ _STYLE_BY_STATE = {"ok": "green", "advice": "yellow", "trouble": "red"}
 
 
 def run_doctor(arguments: Sequence[str], flags: Flags) -> int:
+    if "patches" in flags:
+        return print_patches(flags)
     is_listening = "listen" in flags
     peer = flags.get("peer")
     insecure = "insecure" in flags

@@ -59,6 +59,7 @@ DOCTOR_OPTIONS = {
     "--port N": "port to check, or to listen on [default: 29777 with --listen]",
     "--interface WHICH": "network to check: interface name, address or subnet",
     "--insecure": "connect without encryption and authentication",
+    "--patches": "list the functions of Python, PyTorch and other libraries that paceline replaces",
 }
 SLURM_OPTIONS = {
     "--nodes N": "number of machines that share the workers equally [default: 1]",

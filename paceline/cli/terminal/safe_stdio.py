@@ -7,6 +7,8 @@ import io
 import os
 import sys
 
+from paceline.core.patches import patch_list
+
 # Write errors after a pipe's reader exits (`| head`) or the terminal closes.
 _CLOSED_STREAM_ERRNOS = (errno.EPIPE, errno.EIO)
 
@@ -45,7 +47,7 @@ def reopen_closed_std_streams() -> None:
     os.close(devnull_fd)
     for name, fd in (("stdout", 1), ("stderr", 2)):
         if getattr(sys, name) is None:
-            setattr(sys, name, os.fdopen(fd, "w", closefd=False))
+            patch_list.COMMAND_OUTPUT.replace(name, os.fdopen(fd, "w", closefd=False))
 
 
 def ignore_stdio_write_errors() -> None:
@@ -56,4 +58,4 @@ def ignore_stdio_write_errors() -> None:
         if isinstance(stream, io.TextIOWrapper):
             file = os.fdopen(stream.fileno(), "wb", closefd=False)
             wrapped = ErrorTolerantStream(file, stream.encoding, stream.errors, line_buffering=stream.line_buffering)
-            setattr(sys, name, wrapped)
+            patch_list.COMMAND_OUTPUT.replace(name, wrapped)

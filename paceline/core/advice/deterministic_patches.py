@@ -8,14 +8,15 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from torch import nn
-from torch.nn.utils import prune
 from torch.optim import swa_utils
 
 from paceline.core.data.seeds import temporary_seed
-from paceline.core.steps.clipping import wrapped_function_closure_cell
+from paceline.core.patches import patch_list
+from paceline.core.patches.patch import undecorated
 
 
 class _PruningCounter(threading.local):
@@ -23,31 +24,25 @@ class _PruningCounter(threading.local):
 
 
 _pruning_counter = _PruningCounter()
-_update_bn_cell = wrapped_function_closure_cell(swa_utils.update_bn)
-_original_update_bn = _update_bn_cell.cell_contents
+_original_update_bn = undecorated(swa_utils.update_bn)
 
 
 def patch_pruning_and_update_bn(seed: int) -> None:
     """Makes random pruning draw its masks from ``seed``, and ``update_bn`` read the whole loader instead of a worker's
     shard."""
     _pruning_counter.num_masks_drawn = 0
-    for pruning_class in (prune.RandomUnstructured, prune.RandomStructured):
-        original = getattr(pruning_class.compute_mask, "original", pruning_class.compute_mask)
-        pruning_class.compute_mask = _with_seeded_rng(original, seed)  # type: ignore[method-assign]
+    for name in ("RandomUnstructured.compute_mask", "RandomStructured.compute_mask"):
+        patch_list.SHARED_RANDOMNESS.wrap(name, partial(_compute_seeded_mask, seed))
 
     def update_bn(loader: Any, model: nn.Module, device: Any = None) -> None:
         full_loader = getattr(getattr(loader, "_paceline", None), "original_loader", None)
         with temporary_seed(seed):
             _original_update_bn(loader if full_loader is None else full_loader, model, device)
 
-    _update_bn_cell.cell_contents = update_bn
+    patch_list.SHARED_RANDOMNESS.replace_undecorated("update_bn", update_bn)
 
 
-def _with_seeded_rng(original: Callable[..., Any], seed: int) -> Callable[..., Any]:
-    def compute_mask(self: Any, t: Any, default_mask: Any) -> Any:
-        _pruning_counter.num_masks_drawn += 1
-        with temporary_seed((seed + 1_000_003 * _pruning_counter.num_masks_drawn) % 2**63):
-            return original(self, t, default_mask)
-
-    compute_mask.original = original  # type: ignore[attr-defined]
-    return compute_mask
+def _compute_seeded_mask(seed: int, compute_mask: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    _pruning_counter.num_masks_drawn += 1
+    with temporary_seed((seed + 1_000_003 * _pruning_counter.num_masks_drawn) % 2**63):
+        return compute_mask(*args, **kwargs)

@@ -16,6 +16,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from paceline.core.patches import patch_list
 from paceline.errors import format_warning
 
 _GRAD_READ_WARNING = format_warning(
@@ -51,7 +52,9 @@ class GradAfterStepCheck:
             if _active_check is not self:
                 _active_check = self
                 self._thread_id = threading.get_ident()
-                nn.Parameter.grad = property(_get_grad, _set_grad, _original_grad_property.__delete__)  # type: ignore[assignment]
+                patch_list.GRADIENT_READS_AFTER_STEP.replace(
+                    "grad", property(_get_grad, _set_grad, _original_grad_property.__delete__)
+                )
             self.is_recording_grad_reads = True
 
     def is_called_from_script(self) -> bool:
@@ -84,7 +87,7 @@ class GradAfterStepCheck:
                 self._is_enabled = False
                 if _active_check is self:
                     _active_check = None
-                    del nn.Parameter.grad
+                    patch_list.GRADIENT_READS_AFTER_STEP.restore("grad")
             self._gradients_read_by_script.clear()
         self._stepped_parameters.clear()
 

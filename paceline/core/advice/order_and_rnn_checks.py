@@ -9,8 +9,8 @@ from typing import Any, TypeVar
 import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.module import register_module_forward_hook
 
+from paceline.core.patches import patch_list
 from paceline.errors import format_warning
 
 T = TypeVar("T")
@@ -79,7 +79,7 @@ def warn_on_carried_rnn_state(
 
     if layers:
         # A global hook, since a hook on the layer itself would be copied and saved with the model.
-        handle = register_module_forward_hook(on_forward)
+        handle = patch_list.CARRIED_RNN_STATE.register("register_module_forward_hook", on_forward)
 
 
 def _tensors_by_address(state: Any) -> dict[int, Tensor]:

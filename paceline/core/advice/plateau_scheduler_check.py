@@ -9,6 +9,7 @@ from weakref import WeakKeyDictionary
 
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
+from paceline.core.patches import patch_list
 from paceline.core.process.process_context import ProcessContext
 from paceline.core.steps.call_site import script_call_site
 from paceline.protocol.messages import PlateauLearningRateSet
@@ -41,4 +42,4 @@ def patch_plateau_to_report_lrs(context: ProcessContext, worker: TrainingStatus)
             lr = float(self.optimizer.param_groups[0]["lr"])
             context.channel.send(PlateauLearningRateSet(call_site ^ scheduler_ids[self], self.last_epoch, lr, line))
 
-    ReduceLROnPlateau.step = step  # type: ignore[method-assign]
+    patch_list.PLATEAU_RATES.replace("step", step)

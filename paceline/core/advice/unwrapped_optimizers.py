@@ -9,10 +9,10 @@ from typing import Any
 from weakref import WeakKeyDictionary, ref
 
 from torch import nn, optim
-from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from paceline.core.params import sparse_kernels
 from paceline.core.params.optimizers import inner_optimizers
+from paceline.core.patches import patch_list
 from paceline.core.process.file_snapshot import FileSnapshot
 from paceline.protocol.coordinator import NEVER_WRAPPED_WARNING
 
@@ -82,4 +82,4 @@ def _record_step_in_all_finders(optimizer: optim.Optimizer, *_: Any) -> None:
 # Register the hook once, at import: adding it later could change torch's hook list while another thread iterates over
 # it in a step.
 sparse_kernels.internal_optimizer_hooks.add(_record_step_in_all_finders)
-register_optimizer_step_post_hook(_record_step_in_all_finders)
+patch_list.UNWRAPPED_OPTIMIZERS.register("register_optimizer_step_post_hook", _record_step_in_all_finders)

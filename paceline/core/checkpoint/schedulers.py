@@ -20,6 +20,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from paceline.core.params.optimizers import get_hyperparameters, inner_optimizers, lists_to_tuples, load_hyperparameters
 from paceline.core.params.packing import TensorsByKey, pack, unpack
+from paceline.core.patches import patch_list
 from paceline.errors import ConfigError
 
 
@@ -41,7 +42,7 @@ def _create_and_register_scheduler(scheduler_class: type[LRScheduler], *_: Any, 
     return scheduler
 
 
-LRScheduler.__new__ = _create_and_register_scheduler  # type: ignore[method-assign, assignment]
+patch_list.LISTED_SCHEDULERS.replace("__new__", _create_and_register_scheduler)
 
 
 def register_existing_schedulers() -> None:

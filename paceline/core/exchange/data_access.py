@@ -11,6 +11,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import nn
 
+from paceline.core.patches import patch_list
+
 _original_data_property: Any = torch.Tensor.data
 _num_accesses = 0
 # Name of a flag on a gradient tensor: True once its ``.data`` was accessed.
@@ -20,7 +22,7 @@ _DATA_ACCESSED_ATTRIBUTE = "_paceline_data_is_used"
 def count_parameter_data_accesses() -> None:
     """Begins to count how often ``data`` of any ``nn.Parameter`` is read or assigned."""
     if "data" not in vars(nn.Parameter):
-        nn.Parameter.data = property(_get_parameter_data, _set_parameter_data)  # type: ignore[assignment]
+        patch_list.PARAMETER_DATA.replace("data", property(_get_parameter_data, _set_parameter_data))
 
 
 def num_data_accesses() -> int:
@@ -31,7 +33,7 @@ def num_data_accesses() -> int:
 def track_gradient_data_access(gradient: torch.Tensor) -> None:
     """Starts to record whether ``gradient.data`` is read or assigned."""
     if vars(torch.Tensor).get("data") is not _gradient_data_property:
-        torch.Tensor.data = _gradient_data_property  # type: ignore[assignment]
+        patch_list.GRADIENT_DATA.replace("data", _gradient_data_property)
     setattr(gradient, _DATA_ACCESSED_ATTRIBUTE, False)
 
 

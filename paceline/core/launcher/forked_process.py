@@ -29,6 +29,7 @@ from paceline.core.exchange.parameter_server import run_parameter_server
 from paceline.core.launcher.emergency_checkpoint import checkpoint_after_error
 from paceline.core.memory.channel import Channel, ChannelClosedError
 from paceline.core.memory.run_state import RunAbortedError
+from paceline.core.patches import patch_list
 from paceline.core.process import main_module, table_scalings
 from paceline.core.process import process_context as contexts
 from paceline.core.process.gpu_assignment import assign_gpu
@@ -179,7 +180,7 @@ def _exit_child_forked_by_script(error: BaseException | None) -> NoReturn:
             sys.stderr.write(f"{code}\n")
         children = {child for child in multiprocessing.process._children if child._parent_pid == os.getpid()}  # type: ignore[attr-defined]
         # Keep only this fork's own children, or its exit handlers would end the worker's child processes.
-        multiprocessing.process._children = children  # type: ignore[attr-defined]
+        patch_list.FORKED_CHILDREN.replace("_children", children)
         run_exit_handlers()
         sys.stdout.flush()
     finally:
@@ -205,7 +206,7 @@ def _make_os_exit_notify_launcher(context: ProcessContext) -> None:
                 report_script_error_exit(context, status) if status else _report_script_finished(context)
         original_exit(status)
 
-    os._exit = report_and_exit
+    patch_list.REPORTED_EXIT.replace("_exit", report_and_exit)
 
 
 def use_worker_sys_path(config: ProcessConfig) -> None:
@@ -323,4 +324,4 @@ def _redirect_output_to_log(log_fd: int) -> None:
         old = getattr(sys, name)
         raw = DiskFullTolerantLogFile(descriptor, "w", closefd=False)
         new = io.TextIOWrapper(io.BufferedWriter(raw), old.encoding, old.errors, line_buffering=True)
-        setattr(sys, name, new)
+        patch_list.OUTPUT_TO_LOG.replace(name, new)

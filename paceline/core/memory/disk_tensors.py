@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import os
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
+from paceline.core.patches import patch_list
 from paceline.system.segment import reserve_and_map_file
 
 _MIN_FILE_BYTES = 1 << 20  # smaller tensors stay in memory
@@ -48,18 +49,17 @@ def move_to_file_if_large(tensor: Tensor) -> Tensor:
 @contextmanager
 def file_backed_parameters() -> Iterator[None]:
     """Within the ``with`` block, moves each large parameter to a file when a module registers the parameter."""
-    original = nn.Module.register_parameter
 
-    def register(self: nn.Module, name: str, param: nn.Parameter | None) -> None:
-        original(self, name, param)
+    def register(original: Callable[..., None], module: nn.Module, name: str, param: nn.Parameter | None) -> None:
+        original(module, name, param)
         if param is None or hasattr(param, _IN_FILE_ATTRIBUTE) or param.device.type != "cpu":
             return
         if param.nbytes >= _MIN_FILE_BYTES and param.is_contiguous():
             _original_data_property.__set__(param, move_to_file_if_large(param.detach()))
             setattr(param, _IN_FILE_ATTRIBUTE, True)  # modules with tied weights register a parameter twice
 
-    nn.Module.register_parameter = register  # type: ignore[method-assign]
+    patch_list.PARAMETERS_IN_FILES.wrap("register_parameter", register)
     try:
         yield
     finally:
-        nn.Module.register_parameter = original  # type: ignore[method-assign]
+        patch_list.PARAMETERS_IN_FILES.unwrap("register_parameter")

@@ -20,6 +20,7 @@ import psutil
 from torch.utils.data._utils import signal_handling
 from torch.utils.data.dataloader import DataLoader, _MultiProcessingDataLoaderIter
 
+from paceline.core.patches import patch_list
 from paceline.system.system_calls import pidfd_open
 
 _POLL_INTERVAL_S = 0.2
@@ -39,7 +40,7 @@ def shield_loaders_from_sigterm() -> None:
         for process in iterator._workers:
             process._popen.terminate = partial(_kill_loader_process, weakref.ref(iterator), process._popen)
 
-    _MultiProcessingDataLoaderIter.__init__ = shielded_init  # type: ignore[assignment, method-assign]
+    patch_list.SHIELDED_LOADERS.replace("__init__", shielded_init)
 
 
 def _init_loader_process(user_init_fn: Callable[[int], None] | None, parent_pid: int, worker_id: int) -> None:

@@ -18,13 +18,14 @@ from pathlib import Path
 from pkgutil import get_importer
 from types import ModuleType
 
+from paceline.core.patches import patch_list
 from paceline.core.process.entrypoint import MODULE_FLAG
 
 
 def run_as_main(script: str, args: Sequence[str]) -> None:
     """Does what ``python script args...`` does; ``script`` may be ``-m``, a directory or an archive."""
     sys.path.insert(0, script_import_directory(script))
-    sys.argv = [script, *args[script == MODULE_FLAG :]]
+    patch_list.SCRIPT_ARGUMENTS.replace("argv", [script, *args[script == MODULE_FLAG :]])
     main = ModuleType("__main__")
     sys.modules["__main__"] = main
     vars(main)["__builtins__"] = builtins

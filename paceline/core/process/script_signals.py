@@ -13,6 +13,7 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any
 
+from paceline.core.patches import patch_list
 from paceline.system.spawn import PACKAGE_DIRECTORY
 
 # Signals that SLURM can send shortly before it kills a job. Windows has neither.
@@ -66,8 +67,8 @@ def patch_signal_to_defer_handlers() -> None:
     def patched_getsignal(signalnum: int) -> Any:
         return _script_handlers.get(signalnum) or _hide_sigterm_handler(get_handler(signalnum))
 
-    signal.signal = patched_signal
-    signal.getsignal = patched_getsignal
+    patch_list.DEFERRED_SIGNALS.replace("signal", patched_signal)
+    patch_list.DEFERRED_SIGNALS.replace("getsignal", patched_getsignal)
 
 
 def _hide_sigterm_handler(handler: Any) -> Any:

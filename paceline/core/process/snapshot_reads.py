@@ -13,7 +13,6 @@ Paths stay as they are. ``open`` is replaced only in a process that starts with 
 
 from __future__ import annotations
 
-import builtins
 import io
 import linecache
 import os
@@ -22,7 +21,6 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from functools import wraps
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from importlib.util import decode_source, spec_from_file_location
 from pathlib import Path
@@ -30,6 +28,7 @@ from types import ModuleType
 from typing import Any
 
 from paceline.core.memory.channel import ChannelClosedError
+from paceline.core.patches import patch_list
 from paceline.core.process.file_snapshot import PROGRAM_SUFFIXES, WRITTEN_MARKER, FileSnapshot, hash_file
 from paceline.core.process.referenced_files import MAX_FILE_BYTES, MAX_TOTAL_BYTES
 from paceline.core.process.user_traceback import is_user_file
@@ -122,8 +121,9 @@ class SnapshotFileHooks:
     def install(self) -> None:
         self._patch_imports()
         if self._paths_differing_at_start:
-            self._patch_open()
-        sys.addaudithook(self._make_audit_hook())
+            patch_list.SNAPSHOT_READS.wrap("open", self._open_snapshot)
+            patch_list.SNAPSHOT_READS.wrap("stat", self._stat_snapshot)
+        patch_list.SNAPSHOT_IMPORTS.register("addaudithook", self._make_audit_hook())
 
     # --- which version ---
 
@@ -202,10 +202,10 @@ class SnapshotFileHooks:
                 open_code(path) if (content := self._snapshot_source_if_changed(path)) is None else io.BytesIO(content)
             )
 
-        SourceFileLoader.path_stats = patched_path_stats  # type: ignore[method-assign,assignment]
-        SourceFileLoader.get_data = patched_get_data  # type: ignore[method-assign,assignment]
-        io.open_code = patched_open_code
-        sys.meta_path.insert(sys.meta_path.index(PathFinder), self)
+        patch_list.SNAPSHOT_IMPORTS.replace("path_stats", patched_path_stats)
+        patch_list.SNAPSHOT_IMPORTS.replace("get_data", patched_get_data)
+        patch_list.SNAPSHOT_IMPORTS.replace("open_code", patched_open_code)
+        patch_list.SNAPSHOT_IMPORTS.register("meta_path.insert", sys.meta_path.index(PathFinder), self)
 
     def _snapshot_source_if_changed(self, file: str) -> bytes | None:
         """Returns ``_snapshot_content_if_changed`` of a module, and puts it into ``linecache`` for tracebacks."""
@@ -244,39 +244,31 @@ class SnapshotFileHooks:
 
     # --- other files ---
 
-    def _patch_open(self) -> None:
-        original_open = builtins.open
+    def _open_snapshot(
+        self, original: Callable[..., Any], file: Any, mode: str = "r", *args: Any, **kwargs: Any
+    ) -> Any:
+        content = self._snapshot_content_if_changed(file) if {*mode} <= {*"rbt"} else None
+        if content is None:
+            return original(file, mode, *args, **kwargs)
+        opened = original(_create_memory_file(content), mode, *args, **kwargs)
+        buffer: Any = getattr(opened, "buffer", opened)
+        getattr(buffer, "raw", buffer).name = os.fspath(file)
+        return opened
 
-        @wraps(original_open)
-        def snapshot_open(file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
-            content = self._snapshot_content_if_changed(file) if {*mode} <= {*"rbt"} else None
-            if content is None:
-                return original_open(file, mode, *args, **kwargs)
-            opened = original_open(_create_memory_file(content), mode, *args, **kwargs)
-            buffer: Any = getattr(opened, "buffer", opened)
-            getattr(buffer, "raw", buffer).name = os.fspath(file)
-            return opened
-
-        def snapshot_stat(path: Any, **kwargs: Any) -> os.stat_result:
-            """Makes missing modules and settings files exist. Not others: a script may wait until a lock is gone."""
-            try:
-                return _original_stat(path, **kwargs)
-            except FileNotFoundError:
-                tracked_path = None if kwargs.get("dir_fd") else self._resolve_if_tracked(path)
-                if (
-                    tracked_path is None
-                    or not tracked_path.endswith(PROGRAM_SUFFIXES)
-                    or (content := self._snapshot_content(tracked_path)) is None
-                ):
-                    raise
-            with original_open(_create_memory_file(content), "rb") as file:
-                return os.fstat(file.fileno())
-
-        builtins.open = snapshot_open
-        io.open = snapshot_open
-        for functions in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
-            functions.add(snapshot_stat)
-        os.stat = snapshot_stat
+    def _stat_snapshot(self, original: Callable[..., os.stat_result], path: Any, **kwargs: Any) -> os.stat_result:
+        """Makes missing modules and settings files exist. Not others: a script may wait until a lock is gone."""
+        try:
+            return original(path, **kwargs)
+        except FileNotFoundError:
+            tracked_path = None if kwargs.get("dir_fd") else self._resolve_if_tracked(path)
+            if (
+                tracked_path is None
+                or not tracked_path.endswith(PROGRAM_SUFFIXES)
+                or (content := self._snapshot_content(tracked_path)) is None
+            ):
+                raise
+        with io.FileIO(_create_memory_file(content)) as file:
+            return os.fstat(file.fileno())
 
     def _make_audit_hook(self) -> Callable[[str, tuple[Any, ...]], None]:
         def audit_hook(event: str, args: tuple[Any, ...]) -> None:

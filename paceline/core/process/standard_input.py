@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import io
 import os
-import sys
 from collections.abc import Callable
 from contextlib import suppress
 
+from paceline.core.patches import patch_list
 from paceline.system.system_calls import memfd_create, wait_readable
 
 with suppress(ImportError):  # Windows has neither, and must get as far as the error that says it cannot start workers
@@ -50,11 +50,8 @@ class SharedStdin:
             _patch_terminal_size()
         os.dup2(empty_fd, 0)
         os.close(empty_fd)
-        sys.stdin = io.TextIOWrapper(
-            io.BufferedReader(
-                _SharedStdinReader(self._stdin_fd, self._input_history_fd, rank, is_interrupted, on_waiting)
-            )
-        )
+        reader = _SharedStdinReader(self._stdin_fd, self._input_history_fd, rank, is_interrupted, on_waiting)
+        patch_list.SHARED_INPUT.replace("stdin", io.TextIOWrapper(io.BufferedReader(reader)))
 
 
 def _open_dummy_terminal(stdin_fd: int) -> int:
@@ -73,7 +70,7 @@ def _patch_terminal_size() -> None:
     def get_terminal_size(fd: int = 1, /) -> os.terminal_size:
         return original_get_size(0 if fd in (1, 2) else fd)
 
-    os.get_terminal_size = get_terminal_size
+    patch_list.SHARED_INPUT.replace("get_terminal_size", get_terminal_size)
 
 
 class _SharedStdinReader(io.RawIOBase):

@@ -1,4 +1,4 @@
-"""Prints the traceback of a user's script as ``python script.py`` would."""
+"""Tells the user's code from paceline's, and prints a script's traceback as ``python script.py`` would."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from pathlib import Path
 from traceback import TracebackException
 from types import FunctionType
 
+from paceline.core.patches import patch
 from paceline.system.spawn import PACKAGE_DIRECTORY
 
 _PACKAGE_DIRECTORY = f"{PACKAGE_DIRECTORY}{os.sep}"
@@ -22,6 +23,7 @@ def format_user_traceback(error: BaseException) -> str:
     trace = TracebackException.from_exception(error)
     if len(trace.stack) > 1 and trace.stack[0].filename == "<string>" and is_paceline_file(trace.stack[1].filename):
         del trace.stack[0]  # the ``python -c`` that starts a worker on another host
+    trace.stack[:] = [frame for frame in trace.stack if frame.filename != patch.__file__]
     files = [frame.filename for frame in trace.stack]
     user_indices = [index for index, file in enumerate(files) if is_user_file(file)]
     non_paceline_indices = [index for index, file in enumerate(files) if not is_paceline_file(file)]
@@ -39,6 +41,18 @@ def format_user_error_location(error: BaseException) -> str:
     frames = traceback.extract_tb(error.__traceback__)
     frame = next((frame for frame in reversed(frames) if is_user_file(frame.filename)), frames[-1])
     return f"line {frame.lineno} of {Path(frame.filename).name}"
+
+
+def is_called_by_script() -> bool:
+    """False if paceline itself has called a patched function, also through ``pathlib`` or ``shutil``.
+
+    Call this directly from the patch's wrapper, or from an audit hook.
+    """
+    for frame in patch.iter_callers(sys._getframe(1).f_back):
+        file = frame.f_code.co_filename
+        if not file.startswith(("<frozen", _STDLIB_DIRECTORY)) or f"-packages{os.sep}" in file:
+            return not is_paceline_file(file)
+    return True
 
 
 def is_paceline_file(file: str) -> bool:

@@ -5,12 +5,13 @@ from __future__ import annotations
 import io
 import os
 import tempfile
+from collections.abc import Callable
 from contextlib import suppress
-from functools import wraps
 from pathlib import Path
 from typing import Any
 
-from paceline.core.restart.log_files import is_called_by_script
+from paceline.core.patches import patch_list
+from paceline.core.process.user_traceback import is_called_by_script
 
 DIRECTORY_LIST_FILE = "made-folders"  # in the run's directory; each path ends with a zero byte
 _TEMPORARY_PREFIXES = ("tmp", "pymp-", "torchinductor")  # how libraries' names in the temporary directory begin
@@ -27,15 +28,14 @@ class CreatedDirectories:
             self.created_before_restart = set(
                 map(os.fsdecode, Path(self._list_file_path).read_bytes().split(b"\0")[:-1])
             )
-        mkdir = os.mkdir
+        patch_list.RECORDED_DIRECTORIES.wrap("mkdir", self._mkdir_and_record)
 
-        @wraps(mkdir)
-        def mkdir_and_record(path: Any, mode: int = 0o777, *, dir_fd: int | None = None) -> None:
-            mkdir(path, mode, dir_fd=dir_fd)
-            if dir_fd is None and is_called_by_script():
-                self._record_directory(os.path.realpath(os.fsdecode(path)))
-
-        os.mkdir = mkdir_and_record
+    def _mkdir_and_record(
+        self, mkdir: Callable[..., None], path: Any, mode: int = 0o777, *, dir_fd: int | None = None
+    ) -> None:
+        mkdir(path, mode, dir_fd=dir_fd)
+        if dir_fd is None and is_called_by_script():
+            self._record_directory(os.path.realpath(os.fsdecode(path)))
 
     def try_claim_for_this_run(self, directory: str) -> bool:
         """True if an existing directory is this run's. Without a list, as in a new run's directory, every one is."""

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterable
-from typing import Any, TextIO, cast
+from typing import Any
 
+from paceline.core.patches import patch_list
 from paceline.core.process.source_loops import RunningLoop, enclosing_user_loops
 
 _AFTER_END_NOTICE = "what the script prints in its remaining epochs is left out"
@@ -30,7 +31,7 @@ class StdoutSilencer:
         self._notify_user = notify_user
         self._notice = notice
         self._has_notified_user = False
-        sys.stdout = cast("TextIO", self)
+        patch_list.SILENCED_OUTPUT.replace("stdout", self)
 
     def write(self, text: str) -> int:
         if not self._is_silenced():

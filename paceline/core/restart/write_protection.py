@@ -14,14 +14,13 @@ import tempfile
 import time
 from collections.abc import Callable, Collection
 from contextlib import suppress
-from functools import wraps
+from functools import partial
 from typing import IO, Any
 
-import safetensors.torch
-import torch
-
+from paceline.core.patches import patch_list
+from paceline.core.process.user_traceback import is_called_by_script
 from paceline.core.restart.created_directories import CreatedDirectories, is_cache_path
-from paceline.core.restart.log_files import LogFileTracker, is_called_by_script
+from paceline.core.restart.log_files import LogFileTracker
 from paceline.core.restart.restore_report import RestoreReport
 
 NEW_FILE_REASON = (
@@ -56,18 +55,17 @@ class WriteProtection:
             if self._is_protected_from_removal(os.path.realpath(path)):
                 _redirect_file(file, self._open_scratch_file())
         files.redirect_write_hook = lambda path: None if self._may_write(path) else self._open_scratch_file()
-        torch.save = self._wrap_with_guard(torch.save, self._guarded_torch_save)  # noqa: TID251  the script's own
-        module: Any = safetensors.torch
-        module.serialize_file = self._wrap_with_guard(module.serialize_file, self._guarded_torch_save)
-        os.truncate = self._wrap_with_guard(os.truncate, self._guarded_truncate)
-        os.remove = self._wrap_with_guard(os.unlink, self._guarded_unlink)
-        os.unlink = os.remove
-        os.rename = self._wrap_with_guard(os.rename, self._guarded_rename)
-        os.replace = self._wrap_with_guard(os.replace, self._guarded_rename)
-        os.link = self._wrap_with_guard(os.link, self._guarded_link)
-        os.symlink = self._wrap_with_guard(os.symlink, self._guarded_link)
-        os.mkdir = self._wrap_with_guard(os.mkdir, self._guarded_mkdir)
-        os.rmdir = self._wrap_with_guard(os.rmdir, self._guarded_rmdir)
+        for guard, names in (
+            (self._guarded_torch_save, ["save", "serialize_file"]),
+            (self._guarded_truncate, ["truncate"]),
+            (self._guarded_unlink, ["remove", "unlink"]),
+            (self._guarded_rename, ["rename", "replace"]),
+            (self._guarded_link, ["link", "symlink"]),
+            (self._guarded_mkdir, ["mkdir"]),
+            (self._guarded_rmdir, ["rmdir"]),
+        ):
+            for name in names:
+                patch_list.WRITE_PROTECTION.wrap(name, partial(self._guard_if_active, guard))
 
     def update_and_check_active(self) -> bool:
         """Returns True while files are protected. Afterwards the script's open files continue at their ends."""
@@ -133,14 +131,12 @@ class WriteProtection:
 
     # --- what the script calls; each method gets the original function first ---
 
-    def _wrap_with_guard(self, function: Callable[..., Any], guard: Callable[..., Any]) -> Any:
-        @wraps(function)
-        def guarded(*args: Any, **kwargs: Any) -> Any:
-            if self.update_and_check_active() and is_called_by_script():
-                return guard(function, *args, **kwargs)
-            return function(*args, **kwargs)
-
-        return guarded
+    def _guard_if_active(
+        self, guard: Callable[..., Any], function: Callable[..., Any], /, *args: Any, **kwargs: Any
+    ) -> Any:
+        if self.update_and_check_active() and is_called_by_script():
+            return guard(function, *args, **kwargs)
+        return function(*args, **kwargs)
 
     def _guarded_torch_save(self, save: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
         if self._may_write(args[1] if len(args) > 1 else kwargs.get("f", kwargs.get("filename"))):

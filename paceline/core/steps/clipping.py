@@ -23,6 +23,8 @@ import torch
 from torch.nn.utils import clip_grad
 
 from paceline.core.params.flat_layout import is_active_rows_weight, is_remote
+from paceline.core.patches import patch_list
+from paceline.core.patches.patch import undecorated
 from paceline.errors import ConfigError
 
 Tensors = torch.Tensor | Iterable[torch.Tensor]
@@ -59,30 +61,16 @@ _thread_id_by_worker: weakref.WeakKeyDictionary[ClippingWorker, int] = weakref.W
 _worker_registry_lock = threading.Lock()
 
 
-def wrapped_function_closure_cell(wrapper: Any) -> types.CellType:
-    """Returns the closure cell that holds the original of a function that torch has decorated with ``no_grad``.
-
-    Patching the cell also affects scripts that have already imported the function. Torch 2.6 to 2.14 use this
-    decorator.
-    """
-    cell: types.CellType = wrapper.__closure__[wrapper.__code__.co_freevars.index("func")]
-    return cell
-
-
-def _clip_function_closure_cell(name: str) -> types.CellType:
-    return wrapped_function_closure_cell(getattr(clip_grad, name))
-
-
-_original_total_norm = _clip_function_closure_cell("_get_total_norm").cell_contents
-_original_clip_grads = _clip_function_closure_cell("_clip_grads_with_norm_").cell_contents
+_original_total_norm = undecorated(clip_grad._get_total_norm)
+_original_clip_grads = undecorated(clip_grad._clip_grads_with_norm_)
 
 
 def patch_clipping(worker: ClippingWorker) -> None:
     with _worker_registry_lock:
         _thread_id_by_worker[worker] = threading.get_ident()
-    _clip_function_closure_cell("_get_total_norm").cell_contents = _get_total_norm
-    _clip_function_closure_cell("_clip_grads_with_norm_").cell_contents = _clip_grads_with_norm_
-    _clip_function_closure_cell("clip_grad_norm_").cell_contents = _clip_grad_norm_
+    patch_list.CLIPPING.replace_undecorated("_get_total_norm", _get_total_norm)
+    patch_list.CLIPPING.replace_undecorated("_clip_grads_with_norm_", _clip_grads_with_norm_)
+    patch_list.CLIPPING.replace_undecorated("clip_grad_norm_", _clip_grad_norm_)
 
 
 def _clip_grad_norm_(

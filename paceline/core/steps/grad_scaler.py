@@ -12,6 +12,8 @@ from typing import Any, Protocol
 from torch import optim
 from torch.amp.grad_scaler import GradScaler
 
+from paceline.core.patches import patch_list
+
 
 class SteppingWorker(Protocol):
     def step_optimizer(self, index: int, *, skip_gradient: bool) -> object: ...
@@ -29,7 +31,7 @@ def patch_grad_scaler(optimizer: optim.Optimizer, worker: SteppingWorker, index:
     _wrapped_optimizers[optimizer] = weakref.ref(worker), index
     # The scaler must unscale gradients before they are averaged. Fused optimizers would do so later, in their kernel.
     optimizer._step_supports_amp_scaling = False  # type: ignore[attr-defined]
-    GradScaler._maybe_opt_step = _step_or_skip  # type: ignore[method-assign, assignment]
+    patch_list.SKIPPED_STEPS.replace("_maybe_opt_step", _step_or_skip)
 
 
 def _step_or_skip(

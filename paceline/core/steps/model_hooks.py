@@ -11,6 +11,7 @@ from typing import Any, Protocol
 
 from torch import nn
 
+from paceline.core.patches import patch_list
 from paceline.core.steps.sample_weights import ZeroGradTracker
 
 
@@ -34,8 +35,8 @@ def observe_model(model: nn.Module, observer: ModelObserver) -> None:
     """Notifies ``observer`` when the script calls the model's ``zero_grad``, or loads weights into the model, alone or
     as part of a larger model."""
     _observers_by_model.setdefault(model, weakref.WeakSet()).add(observer)
-    nn.Module.zero_grad = _zero_grad  # type: ignore[method-assign, assignment]
-    nn.Module.load_state_dict = _load_state_dict  # type: ignore[method-assign, assignment]
+    patch_list.OBSERVED_MODELS.replace("zero_grad", _zero_grad)
+    patch_list.OBSERVED_MODELS.replace("load_state_dict", _load_state_dict)
 
 
 def _zero_grad(model: nn.Module, set_to_none: bool = True) -> None:

@@ -9,19 +9,16 @@ from __future__ import annotations
 
 import os
 import shutil
-import sys
 import tempfile
 import threading
 import zipfile
 from collections.abc import Callable
 from contextlib import suppress
-from functools import wraps
 from pathlib import Path
 from typing import Any
 
-import torch
-
 from paceline.core.memory.channel import ChannelClosedError
+from paceline.core.patches import patch_list
 from paceline.core.process.process_context import ProcessContext
 from paceline.core.restart.created_directories import DIRECTORY_LIST_FILE
 from paceline.protocol import messages
@@ -37,7 +34,7 @@ def install_file_write_guards(context: ProcessContext) -> None:
         return
     tracker = FileWriteTracker(context)
     make_torch_save_atomic(tracker.report_torch_save)
-    sys.addaudithook(tracker.on_audit_event)
+    patch_list.REPORTED_WRITES.register("addaudithook", tracker.on_audit_event)
 
 
 class FileWriteTracker:
@@ -94,10 +91,8 @@ class FileWriteTracker:
 def make_torch_save_atomic(on_save: Callable[[str, str], None] = lambda path, temp_path: None) -> None:
     """Makes ``torch.save`` replace files atomically in this process. A worker that is killed while saving leaves a
     hidden directory beside the file."""
-    save = torch.save  # noqa: TID251  # the script's own
 
-    @wraps(save)
-    def save_atomically(obj: object, f: Any, *args: Any, **kwargs: Any) -> None:
+    def save_atomically(save: Callable[..., None], obj: object, f: Any, *args: Any, **kwargs: Any) -> None:
         path = os.path.realpath(f) if isinstance(f, str | os.PathLike) else ""
         directory = _make_sibling_temp_dir(path) if path else None
         if directory is None:
@@ -114,7 +109,7 @@ def make_torch_save_atomic(on_save: Callable[[str, str], None] = lambda path, te
         finally:
             shutil.rmtree(directory, ignore_errors=True)
 
-    torch.save = save_atomically  # noqa: TID251
+    patch_list.ATOMIC_SAVE.wrap("save", save_atomically)
 
 
 def _make_sibling_temp_dir(path: str) -> str | None:

@@ -14,9 +14,9 @@ import msgspec
 import torch
 from torch import Tensor, nn
 from torch.distributed.utils import _to_kwargs
-from torch.nn.parallel import DistributedDataParallel
 
 from paceline.core.data.sample_count import iter_leaves
+from paceline.core.patches import patch_list
 from paceline.core.variables.checksums import sampled_checksum
 from paceline.extensions.ddp.refusals import refuse, refusing_function
 from paceline.extensions.ddp.replay_log import ReplayLog, tensor_from_bytes, tensor_to_bytes
@@ -126,17 +126,19 @@ def patch_distributed_data_parallel(trainer: ModelTrainer) -> None:
         outside_compilation(after_forward, self, output)
         return output
 
-    patched: Any = DistributedDataParallel
-    patched.__init__ = init
-    patched.forward = forward
-    patched.__getstate__ = _getstate
-    patched.__setstate__ = _setstate
-    patched._get_ddp_logging_data = lambda _: {}
-    patched._set_static_graph = _do_nothing
-    patched.register_comm_hook = refusing_function("DDP's register_comm_hook")
-    patched._register_builtin_comm_hook = patched.register_comm_hook
-    patched.join = refusing_function("DDP's join for uneven inputs")
-    patched.join_hook = patched.join
+    for name, method in {
+        "__init__": init,
+        "forward": forward,
+        "__getstate__": _getstate,
+        "__setstate__": _setstate,
+        "_get_ddp_logging_data": lambda _: {},
+        "_set_static_graph": _do_nothing,
+        "register_comm_hook": refusing_function("DDP's register_comm_hook"),
+        "_register_builtin_comm_hook": refusing_function("DDP's register_comm_hook"),
+        "join": refusing_function("DDP's join for uneven inputs"),
+        "join_hook": refusing_function("DDP's join for uneven inputs"),
+    }.items():
+        patch_list.DATA_PARALLEL.replace(name, method)
 
 
 def outside_compilation(function: Callable[..., Any], *args: Any) -> Any:

@@ -13,6 +13,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from paceline.core.patches import patch_list
 from paceline.core.process.user_traceback import is_paceline_file
 from paceline.errors import format_warning
 
@@ -29,11 +30,13 @@ def warn_on_gradient_read(warn: Callable[[str], None], is_shared: Callable[[nn.P
         frame = sys._getframe(1)
         is_read = gradient is not None and _is_read(frame.f_code, frame.f_lineno, frame.f_globals.get("__name__"))
         if is_read and is_shared(parameter):
-            del nn.Parameter.grad
+            patch_list.GRADIENT_READS_BEFORE_STEP.restore("grad")
             warn(_format_warning(f"{Path(frame.f_code.co_filename).name}:{frame.f_lineno}"))
         return gradient
 
-    nn.Parameter.grad = property(get_grad, _original_grad.__set__, _original_grad.__delete__)  # type: ignore[assignment]
+    patch_list.GRADIENT_READS_BEFORE_STEP.replace(
+        "grad", property(get_grad, _original_grad.__set__, _original_grad.__delete__)
+    )
 
 
 @cache

@@ -19,6 +19,8 @@ from typing import Any, Protocol
 
 import torch
 
+from paceline.core.patches import patch_list
+from paceline.core.patches.patch import Patch
 from paceline.core.variables import value_nodes
 from paceline.core.variables.object_attributes import capture_library_state
 from paceline.core.variables.value_nodes import ValueNode
@@ -72,12 +74,12 @@ def is_library_machinery(value: ValueNode) -> bool:
 
 def adapt_libraries(hooks: LibraryHooks) -> None:
     capture_library_state(_STATEFUL_MODULES, excluded=_PROGRESS_BAR_MODULES)
-    torch.multiprocessing.spawn = _refuse_spawn  # type: ignore[attr-defined]
-    torch.multiprocessing.start_processes = _refuse_spawn  # type: ignore[attr-defined]
+    patch_list.REFUSED_STRATEGIES.replace("spawn", _refuse_spawn)
+    patch_list.REFUSED_STRATEGIES.replace("start_processes", _refuse_spawn)
     adapters: dict[str, Callable[[Any], None]] = {
         "torch.distributed.fsdp": _refuse_fsdp,
         "torch.distributed.optim": _refuse_zero,
-        "deepspeed": lambda module: setattr(module, "initialize", refusing_function("DeepSpeed")),
+        "deepspeed": lambda _: patch_list.REFUSED_STRATEGIES.replace("initialize", refusing_function("DeepSpeed")),
         "accelerate.accelerator": _adapt_accelerator,
         "transformers.training_args": _adapt_training_arguments,
         "transformers.trainer": partial(_adapt_trainer, hooks),
@@ -86,7 +88,7 @@ def adapt_libraries(hooks: LibraryHooks) -> None:
     }
     for name in adapters.keys() & sys.modules.keys():
         adapters.pop(name)(sys.modules[name])
-    sys.meta_path.insert(0, _AfterImportFinder(adapters))
+    patch_list.LIBRARY_IMPORTS.register("meta_path.insert", 0, _AfterImportFinder(adapters))
 
 
 class _AfterImportFinder(MetaPathFinder):
@@ -113,16 +115,16 @@ class _AfterImportFinder(MetaPathFinder):
         return spec
 
 
-def _call_before(owner: type, name: str, callback: Callable[[Any, dict[str, Any]], None]) -> None:
+def _call_before(patch: Patch, name: str, callback: Callable[[Any, dict[str, Any]], None]) -> None:
     """Makes a method first call ``callback`` with its object and its keyword arguments, which that may change."""
-    original = getattr(owner, name)
+    original = patch.current(name)
 
     @wraps(original)
     def method(self: Any, *args: Any, **kwargs: Any) -> Any:
         callback(self, kwargs)
         return original(self, *args, **kwargs)
 
-    setattr(owner, name, method)
+    patch.replace(name, method)
 
 
 # --- torch ---
@@ -134,35 +136,39 @@ def _refuse_spawn(*_: Any, **__: Any) -> None:
 
 
 def _refuse_fsdp(module: Any) -> None:
-    module.FullyShardedDataParallel.__init__ = refusing_function("FSDP")
+    patch_list.REFUSED_STRATEGIES.replace("FullyShardedDataParallel.__init__", refusing_function("FSDP"))
     if hasattr(module, "fully_shard"):
-        module.fully_shard = wraps(module.fully_shard)(refusing_function("FSDP (fully_shard)"))
+        patch_list.REFUSED_STRATEGIES.replace(
+            "fully_shard", wraps(module.fully_shard)(refusing_function("FSDP (fully_shard)"))
+        )
 
 
-def _refuse_zero(module: Any) -> None:
-    module.ZeroRedundancyOptimizer.__init__ = refusing_function("ZeroRedundancyOptimizer")
+def _refuse_zero(_: Any) -> None:
+    patch_list.REFUSED_STRATEGIES.replace(
+        "ZeroRedundancyOptimizer.__init__", refusing_function("ZeroRedundancyOptimizer")
+    )
 
 
 # --- Hugging Face ---
 
 
-def _adapt_accelerator(module: Any) -> None:
+def _adapt_accelerator(_: Any) -> None:
     def check(_: Any, options: dict[str, Any]) -> None:
         for name, prefix in (("DeepSpeed", "deepspeed"), ("FSDP", "fsdp"), ("Megatron-LM", "megatron_lm")):
             is_chosen = os.environ.get(f"ACCELERATE_USE_{prefix.upper()}", "").lower() == "true"
             if is_chosen or options.get(f"{prefix}_plugin"):
                 refuse(name)
 
-    _call_before(module.Accelerator, "__init__", check)
+    _call_before(patch_list.REFUSED_STRATEGIES, "Accelerator.__init__", check)
 
 
-def _adapt_training_arguments(module: Any) -> None:
+def _adapt_training_arguments(_: Any) -> None:
     def check(arguments: Any, _: Any) -> None:
         if arguments.deepspeed or arguments.fsdp:
             refuse("DeepSpeed" if arguments.deepspeed else "FSDP")
         arguments.use_cpu = arguments.use_cpu or not torch.accelerator.is_available()  # else it trains without DDP
 
-    _call_before(module.TrainingArguments, "__post_init__", check)
+    _call_before(patch_list.TRANSFORMERS, "TrainingArguments.__post_init__", check)
 
 
 def _adapt_trainer(hooks: LibraryHooks, module: Any) -> None:
@@ -188,8 +194,8 @@ def _adapt_trainer(hooks: LibraryHooks, module: Any) -> None:
         if progress.training_bar is not None:
             progress.current_step = progress.training_bar.n
 
-    module.DEFAULT_CALLBACKS.append(SyncAndLogCallback)
-    _call_before(module.ProgressCallback, "on_step_end", align_step_count_with_bar)
+    patch_list.TRANSFORMERS.register("DEFAULT_CALLBACKS.append", SyncAndLogCallback)
+    _call_before(patch_list.TRANSFORMERS, "ProgressCallback.on_step_end", align_step_count_with_bar)
 
 
 def _scalar_metrics_without_timings(metrics: Mapping[str, Any]) -> dict[str, float]:
@@ -207,21 +213,22 @@ def _scalar_metrics_without_timings(metrics: Mapping[str, Any]) -> dict[str, flo
 
 def _adapt_lightning(hooks: LibraryHooks, package: Any) -> None:
     strategy = import_module(f"{package.__name__}.strategies").DDPStrategy
-    _call_before(package.Trainer, "__init__", partial(_choose_ddp, strategy))
+    strategy_name = f"{package.__name__}.strategies.DDPStrategy"
+    _call_before(patch_list.LIGHTNING, f"{package.__name__}.Trainer.__init__", partial(_choose_ddp, strategy))
 
     def on_train_start(*_: Any) -> None:
         hooks.wrap_new_optimizers()  # the first forward pass comes too late: it runs within ``optimizer.step``
         hooks.has_true_outputs = False  # ``training_step`` uses the outputs of its layers
 
-    _call_before(strategy, "on_train_start", on_train_start)
+    _call_before(patch_list.LIGHTNING, f"{strategy_name}.on_train_start", on_train_start)
     for name in ("on_validation_start", "on_train_end"):
-        _call_before(strategy, name, lambda *_: hooks.average_local_steps())
+        _call_before(patch_list.LIGHTNING, f"{strategy_name}.{name}", lambda *_: hooks.average_local_steps())
 
     def on_validation_end(self: Any, _: Any) -> None:
         if not (trainer := self.lightning_module.trainer).sanity_checking:
             hooks.log_evaluation(_scalar_metrics_without_timings(trainer.callback_metrics))
 
-    _call_before(strategy, "on_validation_end", on_validation_end)
+    _call_before(patch_list.LIGHTNING, f"{strategy_name}.on_validation_end", on_validation_end)
     _remember_log_versions(hooks, package)
     original_log = package.LightningModule.log
 
@@ -241,13 +248,13 @@ def _adapt_lightning(hooks: LibraryHooks, package: Any) -> None:
         exists = original_exists(self, filepath, trainer)
         return bool(exists and not trainer.strategy.broadcast(hooks.is_from_uncounted_steps(filepath)))
 
-    package.LightningModule.log = log
-    checkpointer.file_exists = file_exists
+    patch_list.LIGHTNING.replace(f"{package.__name__}.LightningModule.log", log)
+    patch_list.LIGHTNING.replace(f"{package.__name__}.callbacks.ModelCheckpoint.file_exists", file_exists)
 
 
 def _adapt_fabric(hooks: LibraryHooks, package: Any) -> None:
     strategy = import_module(f"{package.__name__}.strategies").DDPStrategy
-    _call_before(package.Fabric, "__init__", partial(_choose_ddp, strategy))
+    _call_before(patch_list.LIGHTNING, f"{package.__name__}.Fabric.__init__", partial(_choose_ddp, strategy))
     _remember_log_versions(hooks, package)
 
 
@@ -281,10 +288,10 @@ def _choose_ddp(strategy_class: type, _: Any, options: dict[str, Any]) -> None:
 def _remember_log_versions(hooks: LibraryHooks, package: Any) -> None:
     """Keeps a restarted script in its directory ``version_N``."""
     loggers = import_module(f"{package.__name__}.loggers")
-    for logger in (getattr(loggers, name) for name in ("CSVLogger", "TensorBoardLogger")):
-        if original := vars(logger).get("_get_next_version"):
+    for name in ("CSVLogger", "TensorBoardLogger"):
+        if original := vars(getattr(loggers, name)).get("_get_next_version"):
 
             def next_version(self: Any, original: Callable[[Any], int] = original) -> int:
                 return int(hooks.log.remember("a logger's version", lambda: b"%d" % original(self)))
 
-            logger._get_next_version = next_version
+            patch_list.LIGHTNING.replace(f"{loggers.__name__}.{name}._get_next_version", next_version)

@@ -19,6 +19,7 @@ import msgspec
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
+from paceline.core.patches import patch_list
 from paceline.core.variables.checksums import sampled_checksum
 from paceline.core.variables.rng_states import RNG_TYPES, get_rng_state, global_rngs, set_rng_state
 
@@ -199,8 +200,8 @@ class LoaderTracker:
             original_init(loader, *args, **kwargs)
             self._all_loaders.add(loader)
 
-        DataLoader.__iter__ = iterate  # type: ignore[method-assign, assignment]
-        DataLoader.__init__ = init  # type: ignore[method-assign, assignment]
+        patch_list.LOADER_POSITIONS.replace("__iter__", iterate)
+        patch_list.LOADER_POSITIONS.replace("__init__", init)
 
     def evaluation_loaders(self) -> list[DataLoader[Any]]:
         """Returns the loaders that have given no batch while gradients were enabled."""

@@ -12,6 +12,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch._C._distributed_c10d import HashStore, _create_work_from_future  # type: ignore[attr-defined]
 
+from paceline.core.patches import patch_list
 from paceline.extensions.ddp.refusals import refuse, refusing_function
 from paceline.extensions.ddp.replay_log import ReplayLog, tensor_from_bytes, tensor_to_bytes
 
@@ -152,7 +153,7 @@ def install_process_group(make_group: Callable[[], RecordedProcessGroup], log: R
     """Makes ``init_process_group`` and ``new_group`` use this backend, whichever the script names."""
     c10d: Any = dist.distributed_c10d
     group = make_group()
-    dist.Backend.register_backend(BACKEND, lambda *_: make_group(), devices=["cpu", "cuda"])
+    patch_list.PROCESS_GROUP.register("register_backend", BACKEND, lambda *_: make_group(), devices=["cpu", "cuda"])
     original_init = c10d.init_process_group
     original_broadcast = c10d.broadcast_object_list
 
@@ -189,12 +190,11 @@ def install_process_group(make_group: Callable[[], RecordedProcessGroup], log: R
     def monitored_barrier(*_: Any, **__: Any) -> None:
         dist.barrier()
 
-    for module in (dist, c10d):
-        for function in (init_process_group, new_group, broadcast_object_list, monitored_barrier):
-            setattr(module, function.__name__, function)
+    for function in (init_process_group, new_group, broadcast_object_list, monitored_barrier):
+        patch_list.PROCESS_GROUP.replace(function.__name__, function)
     if insecure:
-        c10d._object_to_tensor = _refuse_objects
-        c10d._tensor_to_object = _refuse_objects
+        patch_list.REFUSED_OBJECTS.replace("_object_to_tensor", _refuse_objects)
+        patch_list.REFUSED_OBJECTS.replace("_tensor_to_object", _refuse_objects)
 
 
 def _refuse_objects(*_: Any) -> None:

@@ -5,17 +5,17 @@ from __future__ import annotations
 import errno
 import os
 import stat
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from functools import wraps
+from functools import partial
 from typing import Any
 
 import msgspec
 
-from paceline.core.process.user_traceback import is_user_file
+from paceline.core.patches import patch_list
+from paceline.core.process.user_traceback import is_called_by_script, is_user_file
 from paceline.core.restart.created_directories import is_cache_path
-from paceline.core.restart.log_files import is_called_by_script, regular_file_size
+from paceline.core.restart.log_files import regular_file_size
 from paceline.core.restart.script_files import ScriptFileTracker
 
 _CLOCK_SLACK_S = 0.02  # file times come from a clock that advances in ticks
@@ -48,31 +48,23 @@ class NewFileHider:
         self.lookups = FileLookups()
         self._start_s = start_s
         self._is_active = True
-        self._stat = os.stat
-        self._listdir = os.listdir
-        self._scandir = os.scandir
-        for function in (self._hiding_stat, self._hiding_listdir, self._hiding_scandir):
-            original = getattr(os, function.__name__.removeprefix("_hiding_"))
-            setattr(os, original.__name__, self._patch(original, function))
         self._created_paths = set[str]()  # by this process
-        sys.addaudithook(self._hide_from_open)
+        patch_list.HIDDEN_FILES.wrap("stat", partial(self._hide_from_script, self._hiding_stat))
+        patch_list.HIDDEN_FILES.wrap("listdir", partial(self._hide_from_script, self._hiding_listdir))
+        patch_list.HIDDEN_FILES.wrap("scandir", partial(self._hide_from_script, self._hiding_scandir))
+        patch_list.HIDDEN_FILES.register("addaudithook", self._hide_from_open)
 
     def stop(self) -> None:
         self._is_active = False
-        os.stat = self._stat
-        os.listdir = self._listdir
-        os.scandir = self._scandir
+        for name in ("stat", "listdir", "scandir"):
+            patch_list.HIDDEN_FILES.unwrap(name)
 
-    def _patch(self, original: Callable[..., Any], hiding: Callable[..., Any]) -> Callable[..., Any]:
-        @wraps(original)
-        def patched(path: Any = ".", *args: Any, **kwargs: Any) -> Any:
-            is_hiding = self._is_active and isinstance(path, str | os.PathLike) and not kwargs.get("dir_fd")
-            return (hiding if is_hiding and is_called_by_script(depth=2) else original)(path, *args, **kwargs)
-
-        for supported in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
-            if original in supported:
-                supported.add(patched)
-        return patched
+    def _hide_from_script(
+        self, hiding: Callable[..., Any], original: Callable[..., Any], path: Any = ".", **kwargs: Any
+    ) -> Any:
+        """Calls by paceline, also those of ``hiding``, go to the original."""
+        is_hiding = isinstance(path, str | os.PathLike) and not kwargs.get("dir_fd") and is_called_by_script()
+        return (hiding if is_hiding else original)(path, **kwargs)
 
     def _is_new(self, path: str) -> bool:
         """A directory is new if it has only new files."""
@@ -80,16 +72,16 @@ class NewFileHider:
         if self._first_lookups is None or path in self._created_paths or not self._first_lookups.was_missing(path):
             return False
         try:
-            status = self._stat(path)
+            status = os.stat(path)
             if status.st_mtime < self._start_s or not stat.S_ISDIR(status.st_mode):
                 return status.st_mtime >= self._start_s
-            return all(self._is_new(os.path.join(path, name)) for name in self._listdir(path))
+            return all(self._is_new(os.path.join(path, name)) for name in os.listdir(path))
         except OSError:
             return False
 
     def _stat_and_record(self, path: Any, **options: Any) -> os.stat_result:
         try:
-            return self._stat(path, **options)
+            return os.stat(path, **options)
         except FileNotFoundError:
             if (
                 _is_recorded(path := os.path.abspath(os.fsdecode(path)))
@@ -112,10 +104,10 @@ class NewFileHider:
     def _hide_from_open(self, event: str, args: tuple[Any, ...]) -> None:
         if not (self._is_active and event == "open" and isinstance(args[0], str) and isinstance(args[1], str)):
             return
-        if not (_is_recorded(path := os.path.abspath(args[0])) and is_called_by_script(depth=2)):
+        if not (_is_recorded(path := os.path.abspath(args[0])) and is_called_by_script()):
             return
         try:
-            is_file = stat.S_ISREG((self._stat_and_record if args[1] == "r" else self._stat)(path).st_mode)
+            is_file = stat.S_ISREG((self._stat_and_record if args[1] == "r" else os.stat)(path).st_mode)
         except OSError:
             self._created_paths.update([path] * (args[1] != "r"))
             return
@@ -124,12 +116,12 @@ class NewFileHider:
 
     def _hiding_listdir(self, path: Any) -> list[str]:
         self._stat_and_record(path)
-        self._record_listing(path, names := self._listdir(path))
+        self._record_listing(path, names := os.listdir(path))
         return [name for name in names if not self._is_new(os.path.join(path, name))]
 
     def _hiding_scandir(self, path: Any) -> _DirectoryEntries:
         self._stat_and_record(path)
-        with self._scandir(path) as scan:
+        with os.scandir(path) as scan:
             entries = list(scan)
         self._record_listing(path, [entry.name for entry in entries])
         return _DirectoryEntries(iter([entry for entry in entries if not self._is_new(entry.path)]))

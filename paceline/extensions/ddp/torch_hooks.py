@@ -13,10 +13,10 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn, optim
 from torch.amp.grad_scaler import GradScaler
-from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from paceline.core.params import sparse_kernels
 from paceline.core.params.optimizers import inner_optimizers
+from paceline.core.patches import patch_list
 
 
 class OptimizerRegistry:
@@ -38,9 +38,9 @@ class OptimizerRegistry:
             if self._unwrapped and optimizer in self.unwrapped() and inner_optimizers(optimizer) == [optimizer]:
                 on_unwrapped_step(optimizer)
 
-        optim.Optimizer.__new__ = create  # type: ignore[method-assign, assignment]
+        patch_list.LISTED_OPTIMIZERS.replace("__new__", create)
         sparse_kernels.internal_optimizer_hooks.add(before_step)
-        register_optimizer_step_pre_hook(before_step)
+        patch_list.LISTED_OPTIMIZERS.register("register_optimizer_step_pre_hook", before_step)
 
     def unwrapped(self) -> list[optim.Optimizer]:
         """Forgets wrappers of other optimizers, and paceline's own, which step plain tensors."""
@@ -95,9 +95,9 @@ def hook_backward(before_backward: Callable[[Tensor, float], None]) -> None:
             dist.all_reduce(found_inf, dist.ReduceOp.MAX)
         return found_by_device
 
-    Tensor.backward = backward  # type: ignore[method-assign, assignment]
-    GradScaler.scale = scale  # type: ignore[method-assign, assignment]
-    GradScaler._unscale_grads_ = unscale  # type: ignore[method-assign, assignment]
+    patch_list.OBSERVED_BACKWARD.replace("backward", backward)
+    patch_list.OBSERVED_BACKWARD.replace("scale", scale)
+    patch_list.OBSERVED_BACKWARD.replace("_unscale_grads_", unscale)
 
 
 class EvaluationDetector:
@@ -123,8 +123,8 @@ class EvaluationDetector:
             self.has_evaluated = self.has_evaluated or module in models or not models
             return original_state_dict(module, *args, **kwargs)
 
-        nn.Module.train = train  # type: ignore[method-assign, assignment]
-        nn.Module.state_dict = state_dict  # type: ignore[method-assign, assignment]
+        patch_list.OBSERVED_EVALUATIONS.replace("train", train)
+        patch_list.OBSERVED_EVALUATIONS.replace("state_dict", state_dict)
 
     def resume(self) -> None:
         """Called after a step. Observes calls through the attribute that copies and pickles of a module omit."""

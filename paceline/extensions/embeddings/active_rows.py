@@ -13,11 +13,11 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor, optim
-from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 from torch.utils.hooks import unserializable_hook
 
 from paceline.core.params import sparse_kernels
 from paceline.core.params.flat_layout import ACTIVE_ROWS_ATTRIBUTE
+from paceline.core.patches import patch_list
 from paceline.errors import ConfigError
 from paceline.extensions.embeddings import lookup_kernels
 from paceline.extensions.embeddings.guarded_weight import DATA_ATTRIBUTE, GRAD_ATTRIBUTE
@@ -61,8 +61,12 @@ class ActiveRows:
             )
             _step_hook_handles.extend(
                 [
-                    register_optimizer_step_pre_hook(_hide_row_gradients_before_step),
-                    register_optimizer_step_post_hook(_update_stored_rows_after_step),
+                    patch_list.EMBEDDING_STEPS.register(
+                        "register_optimizer_step_pre_hook", _hide_row_gradients_before_step
+                    ),
+                    patch_list.EMBEDDING_STEPS.register(
+                        "register_optimizer_step_post_hook", _update_stored_rows_after_step
+                    ),
                 ]
             )
 

@@ -11,15 +11,13 @@ import os
 import socket
 import stat
 import sys
-import tempfile
 import traceback
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, NoReturn
 
-from torch.utils.data import _utils
-
+from paceline.core.patches import patch_list
 from paceline.core.process.run_in_fork import ScriptFork, exit_fork_with_reason
 from paceline.extensions.first_step.unshare_resources import (
     is_reopenable,
@@ -49,10 +47,11 @@ def isolate_fork(fork: ScriptFork, *, allow_writes: bool, uses_embedding_servers
     except OSError as error:
         exit_fork_with_reason(f"{ISOLATION_FAILED_REASON}: {error.strerror}")
     # Otherwise a DataLoader iterator that is dropped in this fork would stop the real worker's loader processes.
-    _utils.python_exit_status = True
+    patch_list.ISOLATED_COPY.replace("python_exit_status", True)
     atexit.register(_exit_fork_at_script_end)  # runs first, so the script's own exit handlers do not run
-    sys.addaudithook(
-        partial(_exit_on_external_side_effect, may_start_programs=not uses_embedding_servers and forbid_tcp())
+    patch_list.ISOLATED_COPY.register(
+        "addaudithook",
+        partial(_exit_on_external_side_effect, may_start_programs=not uses_embedding_servers and forbid_tcp()),
     )
 
 
@@ -80,7 +79,7 @@ def _disconnect_inherited_fds(keep_fd: int) -> None:
 
 def _isolate_file_writes(directory: str, *, allow_writes: bool) -> None:
     os.environ["TMPDIR"] = directory
-    tempfile.tempdir = directory
+    patch_list.ISOLATED_COPY.replace("tempdir", directory)
     if not allow_writes:
         with suppress(OSError):  # without Landlock, overlays protect the files
             restrict_writes([directory, "/dev", "/proc"])

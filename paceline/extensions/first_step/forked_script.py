@@ -27,6 +27,7 @@ from paceline.core.data.seeds import seed_all
 from paceline.core.memory.reduce_buffer import ReduceValues
 from paceline.core.params.flat_layout import is_active_rows_weight
 from paceline.core.params.sparse_gradients import sparse_parameter_ids
+from paceline.core.patches import patch_list
 from paceline.core.process import lazy_dynamo
 from paceline.core.process.constant_rng import ConstantRandomMode
 from paceline.core.process.run_in_fork import exit_fork_with_reason
@@ -330,10 +331,9 @@ def _disable_amp_and_compile(before_backward: Any) -> None:
     """Turns off features that would hide a gradient difference or take long: mixed precision, ``torch.compile`` and
     DataLoader processes. Calls ``before_backward`` with the loss before each backward pass.
     """
-    backward = torch.autograd.backward
     original_init = torch.amp.autocast_mode.autocast.__init__
 
-    def observed_backward(tensors: Any, *args: Any, **kwargs: Any) -> None:
+    def observed_backward(backward: Callable[..., None], tensors: Any, *args: Any, **kwargs: Any) -> None:
         before_backward(tensors)
         backward(tensors, *args, **kwargs)
 
@@ -341,9 +341,9 @@ def _disable_amp_and_compile(before_backward: Any) -> None:
         original_init(self, *args, **kwargs)
         self._enabled = False
 
-    torch.autograd.backward = observed_backward
-    torch.amp.autocast_mode.autocast.__init__ = init_disabled  # type: ignore[method-assign]
-    dataloader._MultiProcessingDataLoaderIter.__next__ = _fetch_batch_in_this_process  # type: ignore[method-assign, assignment]
+    patch_list.OBSERVED_FIRST_STEP.wrap("backward", observed_backward)
+    patch_list.OBSERVED_FIRST_STEP.replace("__init__", init_disabled)
+    patch_list.OBSERVED_FIRST_STEP.replace("__next__", _fetch_batch_in_this_process)
     if lazy_dynamo.is_dynamo_imported():
         torch.compiler.set_stance("force_eager")
 

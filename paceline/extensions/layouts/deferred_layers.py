@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from torch.utils import _pytree as pytree
 
 from paceline.core.params.packing import pack
+from paceline.core.patches import patch_list
 from paceline.extensions.layouts.layer_calls import (
     LayerCall,
     PipelineLayer,
@@ -77,7 +78,7 @@ def patch_autograd_function() -> None:
     """Patches ``torch.autograd.Function.apply`` for the whole process, so that it replaces placeholder arguments by the
     real layer outputs. Custom functions bypass ``__torch_function__``, and would otherwise see empty tensors."""
     if torch.autograd.Function.apply.__module__ != __name__:
-        torch.autograd.Function.apply = _wrap_function_apply(vars(torch.autograd.Function)["apply"])  # type: ignore[method-assign]
+        patch_list.DEFERRED_LAYERS.replace("apply", _wrap_function_apply(vars(torch.autograd.Function)["apply"]))
 
 
 def _wrap_function_apply(original: Any) -> Any:

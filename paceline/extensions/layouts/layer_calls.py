@@ -20,6 +20,7 @@ from torch.utils.checkpoint import checkpoint, set_checkpoint_early_stop
 
 from paceline.core.params.flat_layout import DTYPES_BY_NAME
 from paceline.core.params.packing import unpack
+from paceline.core.patches import patch_list
 from paceline.core.process import lazy_dynamo
 
 
@@ -153,9 +154,11 @@ def _backport_top_saved_hooks(autograd: Any) -> None:
         pop()
         entered.hooks = entered.hooks and entered.hooks[1]
 
-    autograd._push_saved_tensors_default_hooks = enter
-    autograd._pop_saved_tensors_default_hooks = leave
-    autograd._top_saved_tensors_default_hooks = lambda _: (getattr(entered, "hooks", None) or (None,))[0]
+    patch_list.SAVED_TENSOR_HOOKS.replace("_push_saved_tensors_default_hooks", enter)
+    patch_list.SAVED_TENSOR_HOOKS.replace("_pop_saved_tensors_default_hooks", leave)
+    patch_list.SAVED_TENSOR_HOOKS.replace(
+        "_top_saved_tensors_default_hooks", lambda _: (getattr(entered, "hooks", None) or (None,))[0]
+    )
 
 
 if not hasattr(torch._C._autograd, "_top_saved_tensors_default_hooks"):
@@ -165,7 +168,7 @@ if not hasattr(torch._C._autograd, "_top_saved_tensors_default_hooks"):
 def patch_reentrant_checkpointing() -> None:
     """Patches ``checkpoint(use_reentrant=True)`` for the rest of this process, so that it works with pipelined
     layers."""
-    torch.utils.checkpoint.CheckpointFunction = _NonReentrantCheckpoint  # type: ignore[assignment,misc]
+    patch_list.DEFERRED_LAYERS.replace("CheckpointFunction", _NonReentrantCheckpoint)
 
 
 def suspend_activation_checkpointing() -> AbstractContextManager[Any]:

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor, nn
 from torch._subclasses import FakeTensorMode
 
+from paceline.core.patches import patch_list
 from paceline.errors import ConfigError
 from paceline.extensions.layouts.layer_calls import LayerCall, run_layers
 from paceline.extensions.layouts.layer_tracing import propose_layer_chain
@@ -48,10 +49,10 @@ class MemoryEstimator:
     def fake_parameters_mode(self) -> Iterator[None]:
         """Makes all new parameters fake tensors, and raises BackwardBegins when the first backward pass begins."""
         mode = FakeTensorMode(allow_non_fake_inputs=True)
-        register = nn.Module.register_parameter
-        backward = torch.autograd.backward
 
-        def register_fake(module: nn.Module, name: str, parameter: nn.Parameter | None) -> None:
+        def register_fake(
+            register: Callable[..., None], module: nn.Module, name: str, parameter: nn.Parameter | None
+        ) -> None:
             register(module, name, parameter)
             if type(parameter) is nn.Parameter:
                 self.has_fake_parameters = True
@@ -61,14 +62,14 @@ class MemoryEstimator:
             self.measure_activations()
             raise StopAtBackward
 
-        nn.Module.register_parameter = register_fake  # type: ignore[assignment]
-        torch.autograd.backward = stop
+        patch_list.FAKE_PARAMETERS.wrap("register_parameter", register_fake)
+        patch_list.FAKE_PARAMETERS.wrap("backward", stop)
         try:
             with self._track_saved_tensors(0):
                 yield
         finally:
-            nn.Module.register_parameter = register  # type: ignore[method-assign]
-            torch.autograd.backward = backward
+            patch_list.FAKE_PARAMETERS.unwrap("register_parameter")
+            patch_list.FAKE_PARAMETERS.unwrap("backward")
             for model, _ in self._pipelined_models:
                 remove_call_overrides(model)
 

@@ -1,0 +1,1 @@
+"""All changes that paceline makes to the code of Python, PyTorch and other libraries."""

@@ -1,0 +1,194 @@
+"""Replaces functions of other libraries. No other file of the package does so.
+
+``patch_list.py`` declares each ``Patch``. The file that needs a patch installs it, with its own replacement.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import threading
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from functools import partial, update_wrapper
+from pkgutil import resolve_name
+from types import BuiltinFunctionType, CellType, FrameType
+from typing import Any, ClassVar
+
+_INHERITED = object()  # stands for the original of an attribute that a class has from its base
+
+
+class Patch:
+    """A change of foreign code. ``targets`` have the form ``module:attribute``, such as ``torch.nn:Module.train``.
+
+    The methods take the end of a target as ``name``, such as ``train``. All targets that end so get the same object.
+    """
+
+    all: ClassVar[list[Patch]] = []  # in the order of their declaration
+
+    def __init__(self, *targets: str, when: str, why: str) -> None:
+        self.targets = targets
+        self.when = when
+        self.why = why
+        self.order = len(Patch.all)
+        self._originals: dict[str, Any] = {}
+        Patch.all.append(self)
+
+    def current(self, name: str) -> Any:
+        """Returns the value that a target has now."""
+        return resolve_name(self._find_targets(name)[0])
+
+    def replace(self, name: str, replacement: object) -> None:
+        """Assigns to a target. A function that another patch changes too needs ``wrap``, which keeps both in order."""
+        for target in self._find_targets(name):
+            owner, attribute = resolve_target(target)
+            assert not callable(replacement) or sum(target in patch.targets for patch in Patch.all) == 1, target
+            self._originals.setdefault(target, vars(owner).get(attribute, _INHERITED))
+            setattr(owner, attribute, replacement)
+
+    def restore(self, name: str) -> None:
+        """Undoes ``replace``."""
+        for target in self._find_targets(name):
+            owner, attribute = resolve_target(target)
+            if (original := self._originals.pop(target)) is _INHERITED:
+                delattr(owner, attribute)
+            else:
+                setattr(owner, attribute, original)
+
+    def replace_undecorated(self, name: str, replacement: Callable[..., Any]) -> None:
+        """Replaces a function inside its ``no_grad`` decorator, and so also for scripts that have imported it."""
+        for target in self._find_targets(name):
+            _decorated_function_cell(resolve_name(target)).cell_contents = replacement
+
+    def wrap(self, name: str, wrapper: Callable[..., Any]) -> None:
+        """Makes calls of a function go to ``wrapper(original, *args, **kwargs)``.
+
+        A patch that is declared later wraps one that is declared earlier, whichever is installed first. Wrappers that
+        other libraries have installed stay. Installing a patch again exchanges its wrapper.
+        """
+        with _lock:
+            targets = self._find_targets(name)
+            layers = _installed_layers(targets[0])
+            if own := next((layer for layer in layers if layer.patch is self), None):
+                own.wrapper = wrapper
+                return
+            position = sum(layer.patch.order < self.order for layer in layers)
+            outer = layers[position] if position < len(layers) else None
+            layer = _Layer(self, wrapper, outer.original if outer else resolve_name(targets[0]))
+            layer.function = _make_patched_function(layer, targets[0])
+            layers.insert(position, layer)
+            _link(outer, targets, layer.function)
+
+    def unwrap(self, name: str) -> None:
+        """Undoes ``wrap``. If another library has wrapped the patched function since, that only forwards its calls."""
+        with _lock:
+            targets = self._find_targets(name)
+            layers = _installed_layers(targets[0])
+            for layer, outer in itertools.zip_longest(layers, layers[1:]):
+                if layer.patch is self:
+                    layer.wrapper = None
+                    if layer.function is (outer.original if outer else resolve_name(targets[0])):
+                        layers.remove(layer)
+                        _link(outer, targets, layer.original)
+                    return
+
+    def register(self, name: str, *args: Any, **kwargs: Any) -> Any:
+        """Calls a target that adds a hook for the whole process, such as ``sys.addaudithook``."""
+        (target,) = self._find_targets(name)
+        return resolve_name(target)(*args, **kwargs)
+
+    def _find_targets(self, name: str) -> list[str]:
+        targets = [target for target in self.targets if f".{target}".replace(":", ".").endswith(f".{name}")]
+        assert targets, f"{name} is none of {self.targets}"
+        return targets
+
+
+def resolve_target(target: str) -> tuple[Any, str]:
+    """Returns the module or class that has a target, and the target's name in it. Imports the module."""
+    module, _, path = target.partition(":")
+    owner, _, attribute = path.rpartition(".")
+    return resolve_name(f"{module}:{owner}"), attribute
+
+
+def undecorated(function: Callable[..., Any]) -> Any:
+    """Returns the function that torch has decorated with ``no_grad``."""
+    return _decorated_function_cell(function).cell_contents
+
+
+def _decorated_function_cell(decorated: Any) -> CellType:
+    cell: CellType = decorated.__closure__[decorated.__code__.co_freevars.index("func")]  # torch 2.6 to 2.14
+    return cell
+
+
+def iter_callers(frame: FrameType | None) -> Iterator[FrameType]:
+    """Yields a frame and its callers, without the frames of patches that have only passed a call on."""
+    is_in_wrapper = False
+    while frame is not None:
+        if frame.f_code.co_filename == __file__:
+            is_in_wrapper = frame.f_code.co_name == "call_original"
+        elif not is_in_wrapper:
+            yield frame
+        frame = frame.f_back
+
+
+@dataclass(eq=False)
+class _Layer:
+    """One patch of one function. ``function`` calls ``wrapper``, which calls ``original``."""
+
+    patch: Patch
+    wrapper: Callable[..., Any] | None
+    original: Callable[..., Any]
+    function: Any = None
+
+
+_layers_by_target: dict[str, list[_Layer]] = {}  # the innermost first
+_lock = threading.RLock()
+
+
+def _installed_layers(target: str) -> list[_Layer]:
+    """Forgets the layers that other code has removed by putting an earlier function back, as ``mock.patch`` does."""
+    layers = _layers_by_target.setdefault(target, [])
+    originals = [layer.original for layer in layers]
+    if (current := resolve_name(target)) in originals:
+        del layers[originals.index(current) :]
+    return layers
+
+
+def _link(outer: _Layer | None, targets: list[str], function: Callable[..., Any]) -> None:
+    """Makes the outer layer call ``function``. Without one, ``function`` becomes the targets' value."""
+    if outer is not None:
+        outer.original = function
+    else:
+        for target in targets:
+            setattr(*resolve_target(target), function)
+
+
+def _make_patched_function(layer: _Layer, target: str) -> Callable[..., Any]:
+    def call_original(*args: Any, **kwargs: Any) -> Any:
+        return layer.original(*args, **kwargs)
+
+    def patched(*args: Any, **kwargs: Any) -> Any:
+        if (wrapper := layer.wrapper) is None:
+            return layer.original(*args, **kwargs)
+        return wrapper(call_original, *args, **kwargs)
+
+    if not isinstance(layer.original, BuiltinFunctionType | _PatchedBuiltin):
+        return update_wrapper(patched, layer.original)
+    function = update_wrapper(_PatchedBuiltin(patched), layer.original)
+    function.__module__ = target.partition(":")[0]
+    for supported in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
+        if layer.original in supported:
+            supported.add(function)
+    return function
+
+
+class _PatchedBuiltin(partial[Any]):
+    """Like a built-in function, this does not become a method in a class, and is sent to other processes by name."""
+
+    __name__: str
+
+    def __get__(self, *_: Any) -> _PatchedBuiltin:
+        return self
+
+    def __reduce__(self) -> str:
+        return self.__name__

@@ -1,0 +1,331 @@
+"""Lists each patch with its targets, when it is installed, and why. ``paceline doctor --patches`` prints this list.
+
+The order matters where two patches change one function: the later one gets the call first, and may pass it on to the
+earlier one. A *worker* runs the user's script. An *unchanged script* is one that is written for torchrun.
+"""
+
+from paceline.core.patches.patch import Patch
+
+_STEP_PRE_HOOK = "torch.optim.optimizer:register_optimizer_step_pre_hook"
+_STEP_POST_HOOK = "torch.optim.optimizer:register_optimizer_step_post_hook"
+_LOADER_ITERATOR = "torch.utils.data.dataloader:_MultiProcessingDataLoaderIter"
+_IN_LOCAL_WORKERS = "in each worker that the launcher forks"
+_IN_UNCHANGED_SCRIPTS = "in each worker of an unchanged script"
+_IN_FIRST_STEP_CHECK = "in the forked copy of a worker that checks the first step"
+
+
+def _in_each(modules: str, attributes: str) -> list[str]:
+    return [f"{module}:{attribute}" for module in modules.split() for attribute in attributes.split()]
+
+
+# --- the process ---
+
+COMMAND_OUTPUT = Patch(
+    *_in_each("sys", "stdout stderr"),
+    when="in the command's own process and the coordinator",
+    why="training survives a closed pipe or terminal",
+)
+OUTPUT_TO_LOG = Patch(
+    *_in_each("sys", "stdout stderr"),
+    when="in each process that the launcher forks",
+    why="the output goes to the process's log, and a full disk does not end the run",
+)
+SILENCED_OUTPUT = Patch(
+    "sys:stdout",
+    when="if a restarted script replays steps, or a script's loop continues after training has ended",
+    why="losses of steps that train nothing are not printed",
+)
+SHARED_INPUT = Patch(
+    "sys:stdin",
+    "os:get_terminal_size",
+    when="in each process that the launcher forks; the size only if the input is a terminal",
+    why="all workers read the same input, and progress bars fit the user's terminal",
+)
+SCRIPT_ARGUMENTS = Patch(
+    "sys:argv",
+    when="in each process in which paceline starts the script",
+    why="the script gets its own arguments, as from python",
+)
+DEFERRED_SIGNALS = Patch(
+    *_in_each("signal", "signal getsignal"),
+    when=_IN_LOCAL_WORKERS,
+    why="the script's handlers of SIGUSR1 and SIGUSR2 run between steps, since they may end the script",
+)
+REPORTED_EXIT = Patch(
+    "os:_exit",
+    when=_IN_LOCAL_WORKERS,
+    why="the launcher does not take the script's exit for a crash",
+)
+REPORTED_EXCEPTION = Patch(
+    "sys:excepthook",
+    when="in each worker that SSH, Ray or torchrun starts",
+    why="the coordinator shows the script's error, and ends the run",
+)
+FORKED_CHILDREN = Patch(
+    "multiprocessing.process:_children",
+    when="when a process that the script has forked reaches the script's end",
+    why="its exit handlers do not end the worker's child processes",
+)
+SHIELDED_LOADERS = Patch(
+    f"{_LOADER_ITERATOR}.__init__",
+    when="in each worker",
+    why="loader processes outlive a SIGTERM to the whole job, so that the workers can finish their step",
+)
+
+# --- files ---
+
+SNAPSHOT_IMPORTS = Patch(
+    *_in_each("importlib.machinery", "SourceFileLoader.get_data SourceFileLoader.path_stats"),
+    "io:open_code",
+    "sys:meta_path.insert",
+    "sys:addaudithook",
+    when="in each worker, server and pipeline stage of a script",
+    why="modules are imported as they were when the run started, and reading a changed file gives a warning",
+)
+SNAPSHOT_READS = Patch(
+    *_in_each("builtins io", "open"),
+    "os:stat",
+    when="in a process that starts after a file of the script has changed, or on a host where one differs",
+    why="settings files are read as they were when the run started",
+)
+ATOMIC_SAVE = Patch(
+    "torch:save",
+    when="in each worker that the launcher forks, unless the run is limited to one; in all of an unchanged script",
+    why="workers that save to one file do not damage it",
+)
+REPORTED_WRITES = Patch(
+    "sys:addaudithook",
+    when="in each worker that the launcher forks, unless the run is limited to one or the script is unchanged",
+    why="the launcher warns if several workers write one file",
+)
+TRACKED_LOGS = Patch(
+    *_in_each("builtins io", "open"),
+    when="in each worker",
+    why="the script's logs are flushed with each checkpoint, and a restarted script does not empty them",
+)
+RECORDED_DIRECTORIES = Patch(
+    "os:mkdir",
+    when="in each worker",
+    why="a restarted script can tell its own directories from those of other runs",
+)
+WRITE_PROTECTION = Patch(
+    "torch:save",
+    "safetensors.torch:serialize_file",
+    *_in_each("os", "truncate remove unlink rename replace link symlink mkdir rmdir"),
+    when="in a restarted worker; it acts until the script has caught up",
+    why="the script does not overwrite or delete what the run has written",
+)
+HIDDEN_FILES = Patch(
+    *_in_each("os", "stat listdir scandir"),
+    "sys:addaudithook",
+    when=f"{_IN_UNCHANGED_SCRIPTS}, until its first step",
+    why="a restarted script does not find its own checkpoints, and so begins as it did the first time",
+)
+
+# --- steps ---
+
+CLIPPING = Patch(
+    *_in_each("torch.nn.utils.clip_grad", "clip_grad_norm_ _get_total_norm _clip_grads_with_norm_"),
+    when="in each worker, pipeline stage and party",
+    why="gradients are clipped by the norm of their average over all workers",
+)
+OBSERVED_MODELS = Patch(
+    *_in_each("torch.nn", "Module.zero_grad Module.load_state_dict"),
+    when="when a model is passed to run.wrap",
+    why="the worker notices cleared gradients and loaded weights, without hooks that would be saved with the model",
+)
+PARAMETER_DATA = Patch(
+    "torch.nn:Parameter.data",
+    when="when an optimizer is wrapped",
+    why="the worker notices writes through .data, and else need not compare all parameters in each step",
+)
+GRADIENT_DATA = Patch(
+    "torch:Tensor.data",
+    when="when a gradient is sent before optimizer.step(): during backward, or for its norm on a GPU",
+    why="a gradient that the script then changes through .data is sent again",
+)
+SKIPPED_STEPS = Patch(
+    "torch.amp.grad_scaler:GradScaler._maybe_opt_step",
+    when="when an optimizer is wrapped",
+    why="a worker whose gradient has overflowed still takes part in the step",
+)
+LISTED_SCHEDULERS = Patch(
+    "torch.optim.lr_scheduler:LRScheduler.__new__",
+    when="in each process that loads paceline's worker, as paceline.init() does",
+    why="checkpoints include schedulers that the script has not passed to run.wrap",
+)
+ONE_CYCLE_END = Patch(
+    "torch.optim.lr_scheduler:OneCycleLR.step",
+    when="when an optimizer is wrapped",
+    why="a worker that takes more steps than the schedule has keeps the last learning rate",
+)
+AVERAGED_MODEL = Patch(
+    "torch.optim.swa_utils:AveragedModel.update_parameters",
+    when="when optimizer.step() first only accumulates a gradient, as with --batches-per-step",
+    why="the average skips calls of optimizer.step() that only accumulate a gradient",
+)
+SHARED_RANDOMNESS = Patch(
+    *_in_each("torch.nn.utils.prune", "RandomUnstructured.compute_mask RandomStructured.compute_mask"),
+    "torch.optim.swa_utils:update_bn",
+    when="at the first run.wrap",
+    why="all workers prune the same weights, and compute batch norm's statistics from the whole loader",
+)
+EMBEDDING_STEPS = Patch(
+    _STEP_PRE_HOOK,
+    _STEP_POST_HOOK,
+    when="when the first paceline.Embedding or EmbeddingBag is made",
+    why="optimizer.step() updates the rows that were looked up",
+)
+
+# --- warnings ---
+
+GRADIENT_READS_AFTER_STEP = Patch(
+    "torch.nn:Parameter.grad",
+    when="in worker 0 of several, from its first step until the warning; never in an unchanged script",
+    why="a warning if the script reads p.grad after a step, where it is not the average",
+)
+PLATEAU_RATES = Patch(
+    "torch.optim.lr_scheduler:ReduceLROnPlateau.step",
+    when=f"{_IN_LOCAL_WORKERS}, at the first run.wrap",
+    why="a warning if the workers arrive at different learning rates",
+)
+UNWRAPPED_OPTIMIZERS = Patch(
+    _STEP_POST_HOOK,
+    when="in each process that loads paceline's worker, as paceline.init() does",
+    why="a warning if an optimizer that was not passed to run.wrap takes steps",
+)
+CARRIED_RNN_STATE = Patch(
+    "torch.nn.modules.module:register_module_forward_hook",
+    when="for the first batches of a wrapped model with an RNN, if workers take batches in turn",
+    why="a warning if the RNN carries its state from one batch to the next",
+)
+ISOLATED_COPY = Patch(
+    "tempfile:tempdir",
+    "torch.utils.data._utils:python_exit_status",
+    "sys:addaudithook",
+    when=_IN_FIRST_STEP_CHECK,
+    why="the copy leaves the worker's files and loader processes alone, and ends before it acts on anything outside",
+)
+OBSERVED_FIRST_STEP = Patch(
+    "torch.autograd:backward",
+    "torch.amp.autocast_mode:autocast.__init__",
+    f"{_LOADER_ITERATOR}.__next__",
+    when=_IN_FIRST_STEP_CHECK,
+    why="the copy reports its loss, computes in full precision, and loads its own batches",
+)
+
+# --- pipelines ---
+
+DEFERRED_LAYERS = Patch(
+    "torch.autograd:Function.apply",
+    "torch.utils.checkpoint:CheckpointFunction",
+    when="with --layout",
+    why="custom functions and activation checkpointing get the outputs of layers that other processes compute",
+)
+SAVED_TENSOR_HOOKS = Patch(
+    *_in_each("torch._C", "_autograd._push_saved_tensors_default_hooks _autograd._pop_saved_tensors_default_hooks"),
+    "torch._C:_autograd._top_saved_tensors_default_hooks",
+    when="in each process that loads paceline's pipelines, with torch 2.6",
+    why="a pipeline must know whether it runs inside checkpoint(), which torch tells from 2.7 on",
+)
+PARAMETERS_IN_FILES = Patch(
+    "torch.nn:Module.register_parameter",
+    when="in a pipeline stage on another host, while the script builds its model",
+    why="large parameters go to files, since the whole model may not fit into the host's memory",
+)
+FAKE_PARAMETERS = Patch(
+    "torch.nn:Module.register_parameter",
+    "torch.autograd:backward",
+    when="in a dry run that estimates memory",
+    why="parameters take no memory, and the script ends at its first backward pass",
+)
+
+# --- unchanged scripts ---
+
+PROCESS_GROUP = Patch(
+    "torch.distributed:Backend.register_backend",
+    *_in_each(
+        "torch.distributed torch.distributed.distributed_c10d",
+        "init_process_group new_group broadcast_object_list monitored_barrier",
+    ),
+    when=_IN_UNCHANGED_SCRIPTS,
+    why="collectives use paceline's backend, whichever the script names, so that a replacement can replay them",
+)
+REFUSED_OBJECTS = Patch(
+    *_in_each("torch.distributed.distributed_c10d", "_object_to_tensor _tensor_to_object"),
+    when=f"{_IN_UNCHANGED_SCRIPTS}, with --insecure",
+    why="torch would unpickle objects that anybody on the network could send",
+)
+DATA_PARALLEL = Patch(
+    *(
+        f"torch.nn.parallel:DistributedDataParallel.{method}"
+        for method in (
+            *("__init__", "forward", "__getstate__", "__setstate__", "_get_ddp_logging_data", "_set_static_graph"),
+            *("register_comm_hook", "_register_builtin_comm_hook", "join", "join_hook"),
+        )
+    ),
+    when=_IN_UNCHANGED_SCRIPTS,
+    why="gradients are averaged in optimizer.step(), not in backward; hooks for communication and join are refused",
+)
+LISTED_OPTIMIZERS = Patch(
+    "torch.optim:Optimizer.__new__",
+    _STEP_PRE_HOOK,
+    when=_IN_UNCHANGED_SCRIPTS,
+    why="the worker wraps the script's optimizers, of which torch keeps no list",
+)
+OBSERVED_BACKWARD = Patch(
+    "torch:Tensor.backward",
+    *_in_each("torch.amp.grad_scaler", "GradScaler.scale GradScaler._unscale_grads_"),
+    when=_IN_UNCHANGED_SCRIPTS,
+    why="the loss is recorded for a replay, and an overflow on one rank counts on all",
+)
+OBSERVED_EVALUATIONS = Patch(
+    *_in_each("torch.nn", "Module.train Module.state_dict"),
+    when=_IN_UNCHANGED_SCRIPTS,
+    why="a snapshot follows an evaluation or a save, so that a replay need not repeat it",
+)
+LOADER_POSITIONS = Patch(
+    *_in_each("torch.utils.data", "DataLoader.__init__ DataLoader.__iter__"),
+    when=_IN_UNCHANGED_SCRIPTS,
+    why="a restarted script skips to its position in the epoch",
+)
+GRADIENT_READS_BEFORE_STEP = Patch(
+    "torch.nn:Parameter.grad",
+    when="in rank 0 of several of an unchanged script that averages gradients, until the warning",
+    why="a warning if the script reads p.grad, which is not the average as under torchrun",
+)
+LIBRARY_IMPORTS = Patch(
+    "sys:meta_path.insert",
+    when=_IN_UNCHANGED_SCRIPTS,
+    why="the following patches are installed when the script imports their libraries",
+)
+REFUSED_STRATEGIES = Patch(
+    *_in_each("torch.multiprocessing", "spawn start_processes"),
+    *_in_each("torch.distributed.fsdp", "FullyShardedDataParallel.__init__ fully_shard"),
+    "torch.distributed.optim:ZeroRedundancyOptimizer.__init__",
+    "deepspeed:initialize",
+    "accelerate.accelerator:Accelerator.__init__",
+    when=_IN_UNCHANGED_SCRIPTS,
+    why="sharded models and ranks that the script starts itself are refused by name",
+)
+TRANSFORMERS = Patch(
+    "transformers.training_args:TrainingArguments.__post_init__",
+    *_in_each("transformers.trainer", "DEFAULT_CALLBACKS.append ProgressCallback.on_step_end"),
+    when=f"{_IN_UNCHANGED_SCRIPTS} that imports transformers",
+    why="the Trainer uses DDP on CPUs too, reports its evaluations, and ends a period of local:H before it saves",
+)
+LIGHTNING = Patch(
+    *_in_each(
+        "lightning.pytorch pytorch_lightning",
+        "Trainer.__init__ LightningModule.log callbacks.ModelCheckpoint.file_exists "
+        "strategies.DDPStrategy.on_train_start strategies.DDPStrategy.on_train_end "
+        "strategies.DDPStrategy.on_validation_start strategies.DDPStrategy.on_validation_end",
+    ),
+    *_in_each("lightning.fabric lightning_fabric", "Fabric.__init__"),
+    *_in_each(
+        "lightning.pytorch pytorch_lightning lightning.fabric lightning_fabric",
+        "loggers.CSVLogger._get_next_version loggers.TensorBoardLogger._get_next_version",
+    ),
+    when=f"{_IN_UNCHANGED_SCRIPTS} that imports Lightning or Fabric",
+    why='strategy="auto" means DDP, and a replay gets the logged values and the file names of the first time',
+)
