@@ -2,26 +2,25 @@
 
 from __future__ import annotations
 
-import builtins
-import io
 import os
 import re
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-import safetensors.torch
 import torch
 
+from paceline.core.patches import patch_list
 from paceline.core.restart.restore_report import RestoreReport
 from paceline.core.restart.script_files import ScriptFileTracker
+from paceline.core.worker.file_write_tracker import make_torch_save_atomic
 
-REPLACED = {
-    os: ("truncate", "remove", "unlink", "rename", "replace", "link", "symlink", "mkdir", "rmdir"),
-    builtins: ("open",),
-    io: ("open",),
-    torch: ("save",),
-    safetensors.torch: ("serialize_file",),
-}
+PATCHES = (
+    patch_list.TRACKED_LOGS,
+    patch_list.RECORDED_DIRECTORIES,
+    patch_list.WRITE_PROTECTION,
+    patch_list.ATOMIC_SAVE,
+)
 IMPORTS = "import os, shutil, tempfile, numpy as np, torch, safetensors.torch\nfrom pathlib import Path\n"
 FILES = """
 os.mkdir("model")
@@ -37,18 +36,19 @@ def run_script(tmp_path, monkeypatch):
     (tmp_path / "work").mkdir()
     monkeypatch.chdir(tmp_path / "work")
 
-    def run(script, *, is_restarted=True):
+    def run(script, *, is_restarted=True, before_protection=lambda: None):
         for path in Path().rglob("*"):
             os.utime(path, (1, 1), follow_symlinks=False)
-        with monkeypatch.context() as patch:
-            for module, names in REPLACED.items():
-                for name in names:
-                    patch.setattr(module, name, getattr(module, name))
+        with ExitStack() as stack:
+            for patch in PATCHES:
+                for target in patch.targets:
+                    stack.callback(patch.unwrap, target.partition(":")[2])
             files, report, variables = (
                 ScriptFileTracker(tmp_path),
                 RestoreReport(),
                 {"repeats": False, "is_behind": True},
             )
+            before_protection()
             if is_restarted:
                 writes = files.start_write_protection(None)
                 writes.is_active, writes.is_replaying = lambda: variables["is_behind"], lambda: variables["repeats"]
@@ -135,3 +135,16 @@ with open(f"exp{number}/log.txt", "a") as log:
     run_script(script, is_restarted=False)
     run_script(script)
     assert contents() == {"exp0": False, "exp1": False, "exp1/log.txt": (False, b"line line ")}
+
+
+@pytest.mark.parametrize("is_atomic_first", [True, False])
+def test_atomic_save_does_not_bypass_protection(run_script, is_atomic_first) -> None:
+    torch.save("best", "best.pt")  # noqa: TID251
+    before = contents()
+    if is_atomic_first:
+        run_script("torch.save(0, 'best.pt')", before_protection=make_torch_save_atomic)
+    else:
+        run_script(
+            f"from {make_torch_save_atomic.__module__} import *; make_torch_save_atomic(); torch.save(0, 'best.pt')"
+        )
+    assert contents() == before

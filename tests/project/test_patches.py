@@ -1,0 +1,119 @@
+"""Only ``core/patches/`` changes foreign code, and its list is true.
+
+These tests read the source. ``tests/process/test_installed_patches.py`` looks at running workers.
+"""
+
+import ast
+import re
+from collections.abc import Iterator
+from importlib.util import find_spec
+
+import pytest
+import torch
+
+from paceline.core.patches import patch_list
+from paceline.core.patches.patch import Patch, resolve_target
+from tests.support.paths import ROOT
+
+PACKAGE = ROOT / "paceline"
+PATCHES = {name: patch for name, patch in vars(patch_list).items() if isinstance(patch, Patch)}
+# Containers that Python provides for programs to fill.
+SETTINGS = ("os.environ[", "sys.path[", "sys.modules['__main__']", "linecache.cache[")
+GLOBAL_HOOKS = re.compile(
+    r"addaudithook|settrace|setprofile|(meta_path|path_hooks)\.\w+|register_(optimizer_step|module)_\w*hook|register_backend"
+)
+SLOW_LIBRARIES = ("accelerate", "deepspeed", "lightning", "pytorch_lightning", "transformers")
+# Target -> the first version of torch that has it.
+NEWER_TARGETS = {"torch._C:_autograd._top_saved_tensors_default_hooks": "2.7"}
+
+
+def root_name(node: ast.expr) -> str | None:
+    """Returns ``torch`` for ``torch.nn.Module``, ``vars(torch)["save"]`` and ``getattr(torch, name)``."""
+    match node:
+        case ast.Attribute(value=inner) | ast.Subscript(value=inner):
+            return root_name(inner)
+        case ast.Call(func=ast.Name(id="vars" | "getattr"), args=[inner, *_]):
+            return root_name(inner)
+    return getattr(node, "id", None)
+
+
+def foreign_names(nodes: list[ast.AST]) -> set[str]:
+    """Returns the names that are imported from other packages, and those that are assigned such a name."""
+    names = set()
+    for node in nodes:
+        if isinstance(node, ast.Import | ast.ImportFrom) and not getattr(node, "level", 0):
+            imported = (alias for alias in node.names if not getattr(node, "module", alias.name).startswith("paceline"))
+            names |= {alias.asname or alias.name.partition(".")[0] for alias in imported}
+    for node in nodes:
+        match node:
+            case ast.Assign(targets=[ast.Name(id=name)], value=value) | ast.AnnAssign(ast.Name(id=name), value=value):
+                if isinstance(value, ast.Name | ast.Attribute) and root_name(value) in names:
+                    names.add(name)
+    return names
+
+
+def foreign_changes(source: str) -> Iterator[str]:
+    nodes = list(ast.walk(ast.parse(source)))
+    foreign = foreign_names(nodes)
+    for node in nodes:
+        match node:
+            case ast.Attribute(ctx=ast.Store() | ast.Del()) | ast.Subscript(ctx=ast.Store() | ast.Del()):
+                text = ast.unparse(node)
+                if text.endswith(".cell_contents") or (root_name(node) in foreign and not text.startswith(SETTINGS)):
+                    yield text
+            case ast.Call(func=ast.Name(id="setattr" | "delattr"), args=[owner, *_]) if root_name(owner) in foreign:
+                yield ast.unparse(node)
+            case ast.Call(func=function) if root_name(function) in foreign:
+                if GLOBAL_HOOKS.search(ast.unparse(function)):
+                    yield ast.unparse(node)
+
+
+@pytest.fixture(scope="module")
+def sources() -> dict[str, str]:
+    paths = (path for path in PACKAGE.rglob("*.py") if path.parent != PACKAGE / "core" / "patches")
+    return {str(path.relative_to(PACKAGE)): path.read_text(encoding="utf-8") for path in paths}
+
+
+def test_no_other_file_changes_foreign_code(sources: dict[str, str]) -> None:
+    assert [f"{file}: {change}" for file, source in sources.items() for change in foreign_changes(source)] == []
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "import torch\ntorch.save = f",
+        "from torch import nn\ndel nn.Parameter.grad",
+        "import os as system\nsetattr(system, name, f)",
+        "import torch\nvars(torch)['save'] = f",
+        "import safetensors.torch\nmodule: Any = safetensors.torch\nmodule.serialize_file = f",
+        "import sys\nsys.modules['torch'] = f",
+        "import sys\nsys.addaudithook(f)",
+        "import sys\nsys.meta_path.insert(0, f)",
+        "from torch.optim.optimizer import register_optimizer_step_pre_hook\nregister_optimizer_step_pre_hook(f)",
+        "f.__closure__[0].cell_contents = g",
+    ],
+)
+def test_each_form_of_patching_is_found(source: str) -> None:
+    assert len(list(foreign_changes(source))) == 1
+
+
+def test_each_patch_is_listed_and_used(sources: dict[str, str]) -> None:
+    assert list(PATCHES.values()) == Patch.all
+    assert {name for source in sources.values() for name in re.findall(r"patch_list\.([A-Z_]+)", source)} == {*PATCHES}
+
+
+def targets_by_library() -> Iterator[object]:
+    targets = sorted({target for patch in PATCHES.values() for target in patch.targets})
+    yield pytest.param("torch", [target for target in targets if not target.startswith(SLOW_LIBRARIES)], id="torch")
+    for library in SLOW_LIBRARIES:
+        own = [target for target in targets if target.startswith(library)]
+        yield pytest.param(library, own, id=library, marks=pytest.mark.slow)
+
+
+@pytest.mark.filterwarnings("ignore")  # of the libraries' imports
+@pytest.mark.parametrize(("library", "targets"), list(targets_by_library()))
+def test_each_target_exists(library: str, targets: list[str]) -> None:
+    if find_spec(library) is None:
+        pytest.skip(f"{library} is not installed")
+    expected = [target for target in targets if torch.__version__ >= NEWER_TARGETS.get(target, "2")]
+    assert [target for target in expected if not hasattr(*resolve_target(target))] == []
