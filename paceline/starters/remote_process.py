@@ -21,7 +21,6 @@ from paceline.core.launcher.interrupts import InterruptCounter
 from paceline.core.memory.channel import ChannelClosedError
 from paceline.core.memory.run_state import RunAbortedError
 from paceline.core.patches import patch_list
-from paceline.core.process import lazy_dynamo
 from paceline.core.process.loader_processes import shield_loaders_from_sigterm
 from paceline.core.process.user_traceback import format_user_traceback
 from paceline.errors import HostError, PacelineError
@@ -131,7 +130,6 @@ class WorkerExitHandler:
 
     def install(self) -> None:
         allocator.retain_freed_memory(os.environ)
-        lazy_dynamo.defer_dynamo_import()
         shield_loaders_from_sigterm()
         self._original_excepthook = sys.excepthook
         patch_list.REPORTED_EXCEPTION.replace("excepthook", self._report_uncaught_exception)

@@ -14,7 +14,6 @@ import signal
 import socket
 
 from paceline.core.memory.channel import Channel, ChannelClosedError
-from paceline.core.process import lazy_dynamo
 from paceline.core.process.sandboxed_run import enter_sandbox
 from paceline.core.process.script_signals import PREEMPTION_SIGNALS
 from paceline.core.process.standard_input import SharedStdin
@@ -73,7 +72,6 @@ def preload_modules() -> dict[str, str]:
 
     from paceline import __version__
 
-    lazy_dynamo.defer_dynamo_import()
     importlib.import_module("paceline.run.initialization")  # imported here once, not by each worker
 
     # An optimizer's first step imports more torch modules. Take one step here, so that forked processes inherit them.

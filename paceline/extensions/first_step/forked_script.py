@@ -10,6 +10,7 @@ import gc
 import os
 import random
 import signal
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -28,7 +29,6 @@ from paceline.core.memory.reduce_buffer import ReduceValues
 from paceline.core.params.flat_layout import is_active_rows_weight
 from paceline.core.params.sparse_gradients import sparse_parameter_ids
 from paceline.core.patches import patch_list
-from paceline.core.process import lazy_dynamo
 from paceline.core.process.constant_rng import ConstantRandomMode
 from paceline.core.process.run_in_fork import exit_fork_with_reason
 from paceline.core.worker.local_runtime import LocalRuntime
@@ -344,7 +344,7 @@ def _disable_amp_and_compile(before_backward: Any) -> None:
     patch_list.OBSERVED_FIRST_STEP.wrap("backward", observed_backward)
     patch_list.OBSERVED_FIRST_STEP.replace("__init__", init_disabled)
     patch_list.OBSERVED_FIRST_STEP.replace("__next__", _fetch_batch_in_this_process)
-    if lazy_dynamo.is_dynamo_imported():
+    if "torch._dynamo" in sys.modules:
         torch.compiler.set_stance("force_eager")
 
 

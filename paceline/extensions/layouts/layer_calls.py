@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import operator
+import sys
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -21,7 +22,6 @@ from torch.utils.checkpoint import checkpoint, set_checkpoint_early_stop
 from paceline.core.params.flat_layout import DTYPES_BY_NAME
 from paceline.core.params.packing import unpack
 from paceline.core.patches import patch_list
-from paceline.core.process import lazy_dynamo
 
 
 class LayerCall(msgspec.Struct, frozen=True):
@@ -260,4 +260,4 @@ def is_compiled(module: nn.Module) -> bool:
 
 def force_eager_mode() -> AbstractContextManager[Any]:
     """Returns a context that disables ``torch.compile``, so that Python sees the call of each layer."""
-    return torch.compiler.set_stance("force_eager") if lazy_dynamo.is_dynamo_imported() else nullcontext()
+    return torch.compiler.set_stance("force_eager") if "torch._dynamo" in sys.modules else nullcontext()

@@ -35,6 +35,7 @@ from paceline.system.system_calls import libc
 from tests.support.processes import forked_program
 
 _PRELOADED = (
+    "torch._dynamo",  # every optimizer imports it
     "paceline.cli.main",
     "paceline.cli.run_command",
     "paceline.run.initialization",
@@ -231,9 +232,7 @@ def main(descriptor: int, parent: int) -> NoReturn:
 
 def _preload() -> None:
     gc.disable()
-    from paceline.core.process import lazy_dynamo
 
-    lazy_dynamo.defer_dynamo_import()
     for name in _PRELOADED:
         importlib.import_module(name)
     gc.freeze()

@@ -27,7 +27,6 @@ from urllib.parse import quote
 
 import msgspec
 
-from paceline.core.process import lazy_dynamo
 from paceline.core.process.script_signals import PREEMPTION_SIGNALS
 from paceline.extensions.embeddings.servers import server_sockets
 from paceline.extensions.embeddings.servers.embedding_messages import ServerFiles
@@ -88,7 +87,6 @@ class ServerSupervisor:
 
     def run(self) -> None:
         """Blocks until the run has ended, and its files are deleted."""
-        lazy_dynamo.defer_dynamo_import()
         from paceline.core.memory.disk_tensors import disk_temp_directory
         from paceline.extensions.embeddings.servers import embedding_server  # noqa: F401  imports torch once, for all servers
 
