@@ -22,6 +22,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.paths import ROOT
+from tests.support.syntax_trees import package_trees
 
 PACKAGE = ROOT / "paceline"
 
@@ -77,7 +78,7 @@ def source_files(root: Path) -> Iterator[tuple[str, ast.Module]]:
     """Yields the relative path and the syntax tree of each file that the rules apply to."""
     for path in sorted(root.rglob("*.py")):
         if not (file := path.relative_to(root).as_posix()).startswith(EXEMPT):
-            yield file, ast.parse(path.read_text(encoding="utf-8"))
+            yield file, package_trees()[file] if root == PACKAGE else ast.parse(path.read_text(encoding="utf-8"))
 
 
 def imported_names(file: str, tree: ast.Module) -> set[str]:
@@ -208,7 +209,7 @@ def test_file_names_are_unique() -> None:
 
 
 def test_class_names_are_unique() -> None:
-    trees = (ast.parse(path.read_text(encoding="utf-8")) for path in PACKAGE.rglob("*.py"))
+    trees = package_trees().values()
     names = Counter(node.name for tree in trees for node in ast.walk(tree) if isinstance(node, ast.ClassDef))
     assert [name for name, count in names.items() if count > 1] == []
 

@@ -9,6 +9,7 @@ from functools import cache
 import pytest
 
 from tests.support import readme
+from tests.support.syntax_trees import package_trees
 
 _TABLE = re.compile(r"^\| (?:The message contains|消息) \|.*\n\|[-|]+\|\n((?:\|.*\n)+)", re.MULTILINE)
 
@@ -26,8 +27,8 @@ QUOTED, QUOTED_IN_CHINESE = quoted_messages("troubleshooting.md"), quoted_messag
 def source_strings() -> list[str]:
     """Every string in the package's source, with ``...`` for what is filled in."""
     found = []
-    for path in sorted((readme.ROOT / "paceline").rglob("*.py")):
-        nodes = list(ast.walk(ast.parse(path.read_text(encoding="utf-8"))))
+    for tree in package_trees().values():
+        nodes = list(ast.walk(tree))
         docstrings = {id(node.value) for node in nodes if isinstance(node, ast.Expr)}
         for node in nodes:
             if isinstance(node, ast.JoinedStr):
