@@ -64,7 +64,7 @@ class RemoteTensorChannel:
 
     def send(self, header: TensorHeader, tensors: Sequence[Tensor] = ()) -> None:
         """Sends a message with tensors. Blocks while too much data is unacknowledged. Do not change the tensors before
-        the peer has answered. Raises Closed if the link has ended."""
+        the peer has answered. Raises ChannelClosedError if the link has ended."""
         self._link_attached_event.wait()  # waits until ``attach_link`` has set ``self._link``
         assert self._link is not None
         tensors = [tensor.detach().contiguous() for tensor in tensors]
@@ -83,7 +83,7 @@ class RemoteTensorChannel:
             raise ChannelClosedError from None
 
     def receive(self) -> tuple[TensorHeader, list[Tensor]]:
-        """Waits for the next message and its tensors. Raises Closed if the other process has ended."""
+        """Waits for the next message and its tensors. Raises ChannelClosedError if the other process has ended."""
         while True:
             try:
                 os.eventfd_read(self._message_ready_eventfd)

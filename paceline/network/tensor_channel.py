@@ -93,7 +93,7 @@ class TensorChannel:
         )
 
     def send(self, header: TensorHeader, tensors: Sequence[Tensor] = ()) -> None:
-        """Sends tensors without waiting until the other process reads them. Raises Closed."""
+        """Sends tensors without waiting until the other process reads them. Raises ChannelClosedError."""
         if header.microbatch == 0:
             self._send_buffer.used_bytes = 0  # overwrites the previous batch, which the other process has read
         tensor_specs = tuple(
@@ -105,7 +105,8 @@ class TensorChannel:
             raise ChannelClosedError from None
 
     def receive(self) -> tuple[TensorHeader, list[Tensor]]:
-        """Waits for the next tensors and their description. Raises Closed if the other process has ended."""
+        """Waits for the next tensors and their description. Raises ChannelClosedError if the other process has
+        ended."""
         try:
             data = self._socket.recv(_MAX_HEADER_BYTES)
         except OSError:

@@ -2,7 +2,8 @@
 
 A case is a conversation: who says what, with which payload. What is said goes the way that it goes behind a link's
 frame: decoded, its payload put where it belongs, heard; and what came with it is taken. A bad peer is refused in words
-(FrameError, InvalidMessage; ConfigError where an answer is owed), and nothing is made that is larger than it may claim.
+(FrameError, InvalidMessageError; ConfigError where an answer is owed), and nothing is made that is larger than it may
+claim.
 """
 
 from __future__ import annotations

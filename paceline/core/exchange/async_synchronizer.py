@@ -77,7 +77,7 @@ class AsyncSynchronizer(Synchronizer):
         """Sends the gradient that this worker has written to shared memory, and waits for the new parameters.
 
         At ``--pace quorum``, waits until K workers, or all with data, have sent a gradient. At ``bounded``, waits while
-        this worker is too many steps ahead. Raises Aborted if the run is stopped.
+        this worker is too many steps ahead. Raises RunAbortedError if the run is stopped.
         """
         memory = self._memory
         rank = self._rank

@@ -56,7 +56,7 @@ class GradientPusher:
 
     def fetch_from_servers(self, *, parameters: bool, state: bool) -> None:
         """Copies values from parameter servers on other hosts to this host's memory. Call it under the run's lock,
-        while no process updates the parameters. Raises Aborted."""
+        while no process updates the parameters. Raises RunAbortedError."""
 
     def write_gradient(self, *, skip_gradient: bool, is_local_step: bool) -> tuple[bool, float | None]:
         """Copies the gradient to shared memory, except in a local step or if it must not be applied

@@ -128,7 +128,7 @@ def run_parameter_server(
 ) -> None:
     """Runs a parameter server until the launcher ends the run or the server is no longer needed.
 
-    Raises Aborted if the run is stopped, ConfigError for an unknown optimizer class.
+    Raises RunAbortedError if the run is stopped, ConfigError for an unknown optimizer class.
     """
     run_state = context.run_state
     channel = context.channel

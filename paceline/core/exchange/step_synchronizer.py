@@ -98,7 +98,7 @@ class StepSynchronizer(Synchronizer):
     def push_and_wait(self, push: PushMetadata) -> StepResult:
         """Sends the gradient that this worker has written to shared memory, and waits for the parameter update.
 
-        Every worker that has data must call it. Raises Aborted if the run is stopped.
+        Every worker that has data must call it. Raises RunAbortedError if the run is stopped.
         """
         run_state = self._run_state
         memory = self._memory

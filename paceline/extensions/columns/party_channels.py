@@ -132,7 +132,7 @@ class LocalSocketChannel:
 
     def send(self, header: TensorHeader, tensors: Sequence[Tensor] = ()) -> None:
         """Blocks until the kernel has accepted all bytes. Also receives in the meantime, since two processes that only
-        send would block each other. Raises Closed."""
+        send would block each other. Raises ChannelClosedError."""
         tensor_specs = tuple((str(t.dtype).removeprefix("torch."), tuple(t.shape), 0) for t in tensors)
         encoded_header = msgspec.msgpack.encode(msgspec.structs.replace(header, tensor_specs=tensor_specs))
         buffers = [
@@ -153,7 +153,7 @@ class LocalSocketChannel:
                 buffers[0] = buffers[0][sent_bytes:]
 
     def receive(self) -> tuple[TensorHeader, list[Tensor]]:
-        """Blocks until a message has arrived. Raises Closed if the other process has ended."""
+        """Blocks until a message has arrived. Raises ChannelClosedError if the other process has ended."""
         self._receive_available()
         while not self._received_messages:
             if self._is_eof:

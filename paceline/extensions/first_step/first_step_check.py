@@ -320,7 +320,7 @@ class FirstStepCheck:
 
     def _compare_gradients(self, make_batch: MakeBatchFn) -> FirstStepResult:
         """Forks copies that compute the gradients of a batch and of its halves, and compares these gradients. In each
-        copy, raises _CopyStarted instead of returning.
+        copy, raises _ResumeScriptInFork instead of returning.
         """
         has_batch_norm = any(isinstance(layer, BATCH_NORM_CLASS) for model in self._models for layer in model.modules())
         job = self._worker.job
@@ -528,7 +528,7 @@ def _sketch_gradients_in_fork(
     selection: SampleSelection, *, freeze_batch_norm: bool = False, second_step: SampleSelection | None = None
 ) -> GradientSketch | None:
     """Forks a copy of this process in which the script continues with ``selection`` of its batch. Returns the gradients
-    that the copy has computed, or None if it took no optimizer step. Raises _CopyStarted in the copy.
+    that the copy has computed, or None if it took no optimizer step. Raises _ResumeScriptInFork in the copy.
     """
     pid, pipe = fork_with_pipe()
     if not pid:

@@ -113,8 +113,8 @@ def run_with_deferred_layers(
     A layer call that does not fit the expected sequence runs immediately.
 
     ``recompute`` recomputes intermediate outputs that ``compute`` did not keep, if the model turns out to need them. If
-    ``recompute`` is None, raises LayerCannotMove unless the model calls the layers in order and passes each output only
-    to the next layer.
+    ``recompute`` is None, raises LayerNotDeferrableError unless the model calls the layers in order and passes each
+    output only to the next layer.
     """
     with _LayerCallRecorder(layers, compute, recompute) as recorder:
         output = materialize_placeholders(run())
@@ -223,8 +223,8 @@ class _LayerCallRecorder:
         self, layer_index: int, sequence: _DeferredLayerCalls, x: Tensor, arguments: Any
     ) -> LayerCall | None:
         """Records a layer call in a serializable form. Returns None if the layer's arguments, hooks or parameters have
-        changed since the layers were chosen. Raises LayerCannotMove if the call cannot be deferred and there is no
-        fallback."""
+        changed since the layers were chosen. Raises LayerNotDeferrableError if the call cannot be deferred and there is
+        no fallback."""
         traced_call = self._layers[layer_index].recorded_call
         num_inputs = len(sequence.inputs)
         if not self._layers[layer_index].has_same_params_and_no_hooks():

@@ -33,8 +33,8 @@ def choose_verified_layers(
     previous_chain: LayerChain | None = None,
 ) -> LayerChain:
     """Returns the layers to spread over pipeline stages. Runs a trial batch in forked copies of this process, to check
-    that the pipelined model computes the same as the original. Raises ConfigError, or CopyFailed if the model fails in
-    a trial.
+    that the pipelined model computes the same as the original. Raises ConfigError, or ForkFailedError if the model
+    fails in a trial.
 
     ``propose``: returns candidate layers that contain no module of the given classes. ``observe``: runs the batch with
     the given layers pipelined, or unpipelined if None; its second argument is True for float64. ``run_isolated``: runs

@@ -46,7 +46,7 @@ class MemoryEstimator:
 
     @contextmanager
     def fake_parameters_mode(self) -> Iterator[None]:
-        """Makes all new parameters fake tensors, and raises BackwardBegins when the first backward pass begins."""
+        """Makes all new parameters fake tensors, and raises StopAtBackward when the first backward pass begins."""
         mode = FakeTensorMode(allow_non_fake_inputs=True)
         register = nn.Module.register_parameter
         backward = torch.autograd.backward

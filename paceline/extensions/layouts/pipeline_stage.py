@@ -64,7 +64,7 @@ class PipelineStage:
         self._grad_versions_before_backward: list[int] = []
 
     def serve(self) -> None:
-        """Computes micro-batches until the worker ends. Then raises Closed."""
+        """Computes micro-batches until the worker ends. Then raises ChannelClosedError."""
         for parameter in self._layer_assignment.parameters:
             remove_post_accumulate_hooks(parameter)
         while True:

@@ -23,8 +23,8 @@ T = TypeVar("T")
 
 
 def run_and_restore_state(model: nn.Module, work: Callable[[], T]) -> T:
-    """Runs ``work``, undoes its changes to ``model`` and the RNGs, and returns its result. Raises CopyFailed, or the
-    ConfigError that ``work`` raised.
+    """Runs ``work``, undoes its changes to ``model`` and the RNGs, and returns its result. Raises ForkFailedError, or
+    the ConfigError that ``work`` raised.
 
     Restores the model's tensors and gradients, and all attributes, lists, dicts and sets that its code can reach.
     Assignments to global variables are not undone.

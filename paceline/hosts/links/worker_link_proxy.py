@@ -43,8 +43,8 @@ _MessageT = TypeVar("_MessageT", remote_messages.RpcRequest, remote_messages.Wor
 
 
 def poll_link_event(inbox: TensorInbox, run_state: RunState) -> LinkEvent | None:
-    """Returns the next event, or None if none arrives within _POLL_INTERVAL_S. Raises Aborted if the run is being
-    stopped."""
+    """Returns the next event, or None if none arrives within _POLL_INTERVAL_S. Raises RunAbortedError if the run is
+    being stopped."""
     try:
         return inbox.events.get(timeout=_POLL_INTERVAL_S)
     except queue.Empty:
@@ -147,12 +147,12 @@ class WorkerConnection:
                 raise self.kill_and_make_lost_error("another process has taken its place")
 
     def receive_request(self) -> remote_messages.RpcRequest:
-        """Waits for the worker's next call. Raises Aborted."""
+        """Waits for the worker's next call. Raises RunAbortedError."""
         return self._receive_message(remote_messages.RpcRequest)
 
     def call_worker(self, request: ProxyRequest) -> remote_messages.WorkerResponse:
-        """Sends a request to the worker, whose script is blocked in a call, and returns the reply. Raises Aborted, or
-        the worker's ConfigError."""
+        """Sends a request to the worker, whose script is blocked in a call, and returns the reply. Raises
+        RunAbortedError, or the worker's ConfigError."""
         with self.raise_on_disconnect():
             self.link.send(request)
         response = self._receive_message(remote_messages.WorkerResponse)

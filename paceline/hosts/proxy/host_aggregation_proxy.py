@@ -85,7 +85,7 @@ class AggregatingPusher:
         copy.
 
         After sending, the caller calls ``mark_parameters_arrived``. Blocks while another proxy sends older parameters.
-        Raises Aborted.
+        Raises RunAbortedError.
         """
         counters = self._memory.host_param_version
         latest = host_aggregation_rules.parameter_version(step, num_loads)
@@ -115,7 +115,7 @@ class AggregatingPusher:
         """Contributes this worker's gradient to step ``step``.
 
         If ``norm_id`` is given, it is the number of a request for the gradient norm, and the gradient is used only for
-        that norm. Raises Aborted, WorkersLost, ConfigError.
+        that norm. Raises RunAbortedError, WorkersLost, ConfigError.
         """
         memory = self._memory
         run_state = self._run_state

@@ -88,7 +88,7 @@ def serve_remote_worker(
     """Answers the calls of worker ``context.rank`` until its script has ended.
 
     ``on_runtime_created``: a callback that gets the object that executes the calls. ``send_descriptors``: sends the
-    run's file descriptors to a worker on this host. Raises WorkersLost, HostError, Aborted.
+    run's file descriptors to a worker on this host. Raises WorkersLost, HostError, RunAbortedError.
     """
     inbox = TensorInbox()
     rank = context.rank
@@ -116,7 +116,8 @@ def serve_remote_worker(
 
 def _try_adopt_worker(context: ProcessContext, channel: WorkerConnection, send_descriptors: SendDescriptors) -> bool:
     """Lets a worker on this host use shared memory without this proxy, and waits until the worker ends. Returns False
-    if the worker needs the proxy. Raises WorkersLost, Aborted, and SystemExit if the script has raised an exception."""
+    if the worker needs the proxy. Raises WorkersLost, RunAbortedError, and SystemExit if the script has raised
+    an exception."""
     call = channel.receive_request().call
     if not call.is_call_to(RpcMethods.register):
         raise HostError(f"worker {context.rank} called {type(call).__name__} before settle")

@@ -159,7 +159,7 @@ class AdoptedWorker:
         return contexts.current_worker or LocalRuntime(self.context)
 
     def notify_user(self, text: str) -> None:
-        """Shows the user a message. Raises Closed."""
+        """Shows the user a message. Raises ChannelClosedError."""
         self.context.channel.send(messages.UserNotice(text))
 
     def log_output(self, data: bytes) -> None:

@@ -76,7 +76,7 @@ def run_colocated_server(context: ProcessContext) -> None:
 
 def proxy_remote_server(context: ProcessContext, endpoints: ProxyEndpoints, report_fd: int, key: JobKey | None) -> None:
     """Runs the proxy of remote server ``context.rank`` until the run is over. ``report_fd``: a file descriptor, to tell
-    the process that starts servers whether the server has connected. Raises ServerLost, HostError, Aborted."""
+    the process that starts servers whether the server has connected. Raises ServerLost, HostError, RunAbortedError."""
     rank = context.rank
     address = _address_file(context.directory, rank)
     if address.exists():

@@ -367,7 +367,7 @@ class ReplicaReceiver:
     def handle_message(self, message: object) -> None:
         """Handles one message of the sender.
 
-        Raises InvalidMessage for a wrong name or size, OSError or PacelineError if the copy cannot be written.
+        Raises InvalidMessageError for a wrong name or size, OSError or PacelineError if the copy cannot be written.
         """
         match message:
             case ReplicatedFileChunk(is_checkpoint_file=True):

@@ -116,7 +116,7 @@ class NodeLostError(HostError):
 
 
 class RunTransferLink:
-    """A connection that copies a run's files between nodes. Not thread-safe. All methods may raise NodeLost."""
+    """A connection that copies a run's files between nodes. Not thread-safe. All methods may raise NodeLostError."""
 
     def __init__(self, link: Link) -> None:
         self.link = link
@@ -205,7 +205,7 @@ def transfer_link_settings(
 def send_run(link: RunTransferLink, directory: Path, checkpoint: str | None) -> None:
     """Sends a run with one of its checkpoints, and returns when the receiver has stored it. The run may be training.
 
-    Raises NodeLost, the receiver's error, or ConfigError if the checkpoint cannot be read.
+    Raises NodeLostError, the receiver's error, or ConfigError if the checkpoint cannot be read.
     """
     step = parse_checkpoint_step(checkpoint) if checkpoint else None
     start_time_ns = 0
@@ -244,7 +244,7 @@ def receive_run(
 ) -> Path:
     """Receives the run that the peer has announced, and returns its directory. Calls ``on_progress`` for each message.
 
-    Raises NodeLost, the sender's error, or the errors of ``store_received_run``. The sender is told of these too.
+    Raises NodeLostError, the sender's error, or the errors of ``store_received_run``. The sender is told of these too.
     """
 
     def iter_messages() -> Iterator[ReplicationMessage]:

@@ -101,7 +101,7 @@ class VariableSnapshotReceiver:
         self._current_rank_and_size: tuple[int, int] | None = None  # rank and size of the file that is arriving
 
     def handle_message(self, message: VariableSnapshotChunk | RanksWithVariableSnapshots) -> None:
-        """Raises InvalidMessage for a wrong offset or content, OSError if the file cannot be written."""
+        """Raises InvalidMessageError for a wrong offset or content, OSError if the file cannot be written."""
         if isinstance(message, RanksWithVariableSnapshots):
             for rank in {*_ranks_with_snapshots(self._directory)} - {*message.ranks}:
                 variable_files.remove_snapshot(variable_files.snapshot_path(self._directory, rank))
