@@ -29,7 +29,7 @@ class ProtocolVersionError(Exception):
 
 def encode(handshake: Handshake) -> bytes:
     body = _encoder.encode(handshake)
-    assert len(body) <= MAX_BYTES, "a greeting is short"
+    assert len(body) <= MAX_BYTES, "the handshake is longer than MAX_BYTES"
     header = _PREAMBLE.pack(MAGIC, VERSION, 0, len(body), 0)[:-4]
     return header + zlib.crc32(body, zlib.crc32(header)).to_bytes(4, "little") + body
 

@@ -28,7 +28,7 @@ def check_state_request_answered(joiner: int, run_state: RunStateView, collectiv
             and not has_request
             and run_state.wait_state[worker] != collectives_loader + 1
         ):
-            return Waiting(run_state.any_rank, f"nobody has told worker {joiner} what scripts keep")
+            return Waiting(run_state.any_rank, f"no worker has sent the script's state to worker {joiner}")
     # Compare the counters again: a worker may have answered the request, and then ended, during the loop.
     return run_state.state_responses[joiner] == run_state.state_requests[joiner]
 

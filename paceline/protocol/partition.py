@@ -42,8 +42,8 @@ def partition(
     ``alignments`` is given, parameter i is cut only at multiples of ``alignments[i]``, which moves a cut by at most
     half of that.
     """
-    assert num_shards >= 1, "no parts to cut into"
-    assert not any(alignment % ALIGN for alignment in alignments), "a grain that is no multiple of ALIGN"
+    assert num_shards >= 1, "num_shards must be at least 1"
+    assert not any(alignment % ALIGN for alignment in alignments), "alignments must be multiples of ALIGN"
     shards: list[list[ParamSlice]] = [[] for _ in range(num_shards)]
     num_units = sum(padded_size(size) for size in sizes) // ALIGN
     ends = [num_units * (shard_index + 1) // num_shards * ALIGN for shard_index in range(num_shards)]
@@ -82,7 +82,7 @@ def split_into_blocks(
     """Divides the parameters into ``num_shards`` equal shards, and each shard into blocks of at most ``max_block_size``
     values. Returns the blocks. Parameters in ``sparse_params`` (with sparse gradients) are cut only between shards.
     With ``keep_whole``, each parameter is one block."""
-    assert max_block_size >= ALIGN, "blocks of less than a line"
+    assert max_block_size >= ALIGN, "max_block_size must be at least ALIGN"
     if keep_whole:
         return tuple(ParamSlice(param, 0, padded_size(size)) for param, size in enumerate(sizes) if size)
     blocks = []

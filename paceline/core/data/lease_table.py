@@ -216,7 +216,7 @@ class LeaseTable:
             *self._unstolen_leases(worker, first, words[start + _RING_END]),
             *([guaranteed - 1 << 2] if guaranteed else ()),
         ):
-            assert words[_NUM_RELEASED] < self._max_workers * RING_SIZE, "more batches came back than there is room for"
+            assert words[_NUM_RELEASED] < self._max_workers * RING_SIZE, "too many batches were released"
             words[_HEADER_WORDS + words[_NUM_RELEASED]] = lease
             words[_NUM_RELEASED] += 1
         words[start + _RING_END] = first
@@ -239,7 +239,7 @@ class LeaseTable:
         position = words[start + _RING_END]
         if position - words[start + _FIRST_UNCOMMITTED] >= RING_SIZE:
             assert words[start + _FIRST_UNCOMMITTED] < words[start + _FIRST_UNSTARTED], (
-                "more batches drawn ahead than the ring has room for"
+                "more batches were prefetched than the ring buffer holds"
             )
             self.commit(worker, words[start + _FIRST_UNCOMMITTED] + 1)
         words[start + 4 + position % RING_SIZE] = lease

@@ -128,7 +128,7 @@ def _fork_process(
         forked_process.main(
             request.role, request.rank, request.setup, (child_socket.detach(), *descriptors), forkserver_pid, stdin
         )
-        raise AssertionError("a forked process came back")
+        raise AssertionError("a forked process returned instead of exiting")
     children[pid] = (request.role, request.rank)
     channel.send(messages.ProcessForked(request.role, request.rank, pid), (launcher_socket.fileno(),))
     child_socket.close()

@@ -36,14 +36,14 @@ def encode_batch(batch: Any) -> bytes:
 def decode_batch(data: bytes | bytearray) -> Any:
     """Returns the batch, with copies of its tensors. Raises ValueError for bytes that ``encode_batch`` did not make."""
     if len(data) < _HEADER_LENGTH.size or len(data) < _HEADER_LENGTH.size + _HEADER_LENGTH.unpack_from(data)[0]:
-        raise ValueError("an encoded batch is cut off within its head")
+        raise ValueError("an encoded batch is cut off within its header")
     start = _HEADER_LENGTH.size + _HEADER_LENGTH.unpack_from(data)[0]
     try:
         structure, tensor_specs = msgspec.msgpack.decode(
             memoryview(data)[_HEADER_LENGTH.size : start], type=tuple[Any, list[tuple[str, tuple[int, ...]]]]
         )
     except (msgspec.DecodeError, TypeError) as error:  # TypeError: msgspec 0.19 got a mapping with unhashable keys
-        raise ValueError(f"an encoded batch has no head: {error}") from None
+        raise ValueError(f"an encoded batch has an invalid header: {error}") from None
     tensors = []
     for name, shape in tensor_specs:
         dtype = DTYPES_BY_NAME.get(name)

@@ -114,7 +114,7 @@ class Channel:
 def _read_long_message(header: messages.OversizedMessageStub, descriptors: tuple[int, ...]) -> messages.AnyMessage:
     """Reads a long message from the memfd in ``descriptors[0]``, and closes the memfd."""
     if not descriptors or header.size_bytes > 2 * MAX_BODY_BYTES:
-        raise FrameError(f"a letter of {header.size_bytes} bytes, with {len(descriptors)} descriptors")
+        raise FrameError(f"invalid long message: {header.size_bytes} bytes, {len(descriptors)} file descriptors")
     try:
         frame = os.pread(descriptors[0], header.size_bytes, 0)
     finally:

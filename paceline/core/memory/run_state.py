@@ -199,7 +199,7 @@ class RunState(TrackedRunState):
 
     def __init__(self, memory: segment.MappedMemory) -> None:
         words = atomic_view(memoryview(memory).cast("Q"))
-        assert words[0] == MAGIC, "not a board"
+        assert words[0] == MAGIC, "this shared memory does not hold a run state"
         self._memory = memory
         self._bind_memory(words, memoryview(memory).cast("d"), segment.mapped_address(memory), words[1], words[2])
         # usable CPU cores; ``wait_until`` spins only if there is a core for every process, so 0 disables spinning

@@ -250,7 +250,7 @@ class WorkerSlot(GradientSlot):
 
     def write_hyperparameters(self, data: bytes) -> None:
         capacity = len(self._hyperparameter_buffer)
-        assert len(data) <= capacity, f"settings of {len(data)} bytes in room for {capacity}"
+        assert len(data) <= capacity, f"hyperparameters of {len(data)} bytes; the limit is {capacity}"
         self._hyperparameter_buffer[: len(data)] = data
         self._words[_HYPERPARAMETERS + 1] = len(data)
         self._words[_HYPERPARAMETERS] += 1

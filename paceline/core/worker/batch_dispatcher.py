@@ -91,7 +91,7 @@ class BatchDispatcher:
             )
             rank = int.from_bytes(connection.recv(4, socket.MSG_WAITALL), "little")
             assert user == os.getuid(), "another user asks for batches"
-            assert rank in leases, "batches are asked for by no worker"
+            assert rank in leases, "a process that is not a worker asks for batches"
             args = (connection, rank, leases[rank])
             thread = threading.Thread(target=self._serve_worker, args=args, name=f"batches for {rank}", daemon=True)
             self._threads.append(thread)

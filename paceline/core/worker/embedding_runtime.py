@@ -75,7 +75,7 @@ class EmbeddingRuntime(EmbeddingCalls):
 
     def register_embedding_optimizer(self, index: int) -> int:
         if index >= len(self._dist_optimizers):
-            raise ConfigError(f"worker {self._context.rank} named exchange {index}, which does not exist")
+            raise ConfigError(f"worker {self._context.rank} referred to optimizer {index}, which does not exist")
         self.reported_step_by_optimizer.setdefault(index, 0)
         return self._context.run_state.num_deaths[self._context.rank]
 

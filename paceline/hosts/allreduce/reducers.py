@@ -277,7 +277,7 @@ class InterHostAllReduce:
             size_bytes or is_local
         ):
             raise InvalidMessageError(
-                f"worker {sender} sent a {type(message).__name__} of part {message.sub_bucket} without values"
+                f"worker {sender} sent a {type(message).__name__} of sub-bucket {message.sub_bucket} without values"
             )
         if isinstance(message, reduce_scatter.AveragedShard):
             self._dense_buffers.decode_received_average(sender, message.sub_bucket)
@@ -287,7 +287,7 @@ class InterHostAllReduce:
                 case reduce_scatter.SparseRowsFragment(step=step, sub_bucket=sub_bucket):
                     if sub_bucket not in self._sparse_gathers:
                         raise InvalidMessageError(
-                            f"worker {sender} sent rows of part {sub_bucket}, which is not sparse"
+                            f"worker {sender} sent rows of sub-bucket {sub_bucket}, which is not sparse"
                         )
                     if not is_local:
                         self._sparse_gathers[sub_bucket].validate_and_record_fragment(sender, message, size_bytes)
@@ -308,7 +308,7 @@ class InterHostAllReduce:
             buffer = self.get_buffer(sender, inline.message, len(inline.payload))
             if buffer is None:
                 description = f"{len(inline.payload)} bytes of a {type(inline.message).__name__}"
-                raise InvalidMessageError(f"worker {sender} has enclosed {description}, which are not expected")
+                raise InvalidMessageError(f"worker {sender} sent {description} inline, which are not expected")
             buffer[:] = inline.payload
         self.on_message(sender, inline.message, len(inline.payload))
 

@@ -103,7 +103,7 @@ class SparseAllGather:
         row_indices, values = self._index_and_value_views(
             self._buffer_by_host_and_parity[sender, fragment.step % 2], count
         )
-        incomplete_error = InvalidMessageError(f"of {abs(count)} rows only some have come, or in no order")
+        incomplete_error = InvalidMessageError(f"{abs(count)} rows arrived incomplete or out of order")
         if not is_next or stop < row_indices.nbytes:
             raise incomplete_error
         if (

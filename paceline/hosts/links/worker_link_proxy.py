@@ -110,7 +110,7 @@ def send_run_end_on_error(context: ProcessContext, link: Link) -> Iterator[None]
         raise
     except BaseException as error:
         is_stopped = isinstance(error, RunAbortedError | ChannelClosedError)
-        reason = str(error) if is_stopped else f"the process that stands for this {context.role} failed: {error}"
+        reason = str(error) if is_stopped else f"the proxy of this {context.role} failed: {error}"
         with suppress(LinkEndedError, TimeoutError):
             link.send(
                 remote_messages.RunEnded(read_stop_reason(context.channel, reason)), timeout_s=_STOP_REASON_TIMEOUT_S

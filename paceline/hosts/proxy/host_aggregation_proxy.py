@@ -175,7 +175,7 @@ class AggregatingPusher:
         if result is True and self._rank != self._averaging_root_rank and not self._is_in_pushed_average(step, norm_id):
             return Waiting(
                 self._averaging_root_rank,
-                f"worker {self._averaging_root_rank} has not sent what its host brings to step {step}",
+                f"worker {self._averaging_root_rank} has not sent its host's gradients for step {step}",
             )
         return result
 

@@ -68,7 +68,7 @@ def wrap_remote_optimizer(
         else description.replaced_optimizer_index
     )
     if index > len(runtime.dist_optimizers):
-        raise ConfigError(f"worker {runtime.rank} wants to replace exchange {index}, which does not exist")
+        raise ConfigError(f"worker {runtime.rank} wants to replace optimizer {index}, which does not exist")
     optimizer, names, sparse_param_ids = rebuild_optimizer(description)
     if not description.parameters:  # the worker's optimizer trains only embeddings that are stored on servers
         add_embedding_placeholder(optimizer)

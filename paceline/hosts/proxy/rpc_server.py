@@ -320,7 +320,7 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
 
     def _get_optimizer(self, index: int) -> ProxyOptimizer:
         if index not in self._proxy_optimizer_by_index:
-            raise ConfigError(f"worker {self._context.rank} named exchange {index}, which does not exist")
+            raise ConfigError(f"worker {self._context.rank} referred to optimizer {index}, which does not exist")
         return self._proxy_optimizer_by_index[index]
 
     def _get_store(self, index: int) -> ProxyStore:

@@ -190,7 +190,7 @@ class RemoteOptimizer(RemoteGradientSender):
 
     def pull_from_servers(self, command: remote_messages.WaitForServers) -> None:
         if self.server_push_pull is None:
-            raise HostError(f"exchange {self.index} must get parameters from remote servers, but there are none")
+            raise HostError(f"optimizer {self.index} must get parameters from remote servers, but there are none")
         with self._channel.exit_on_disconnect():
             self.server_push_pull.pull_parameters(command, lambda param: self.replica.shared_parameters[param])
 

@@ -251,7 +251,9 @@ class RpcClient:
 
     def _get_optimizer(self, index: int) -> RemoteOptimizer:
         if not 0 <= index < len(self.dist_optimizers):
-            raise HostError(f"the coordinator named exchange {index}; this worker has {len(self.dist_optimizers)}")
+            raise HostError(
+                f"the coordinator referred to optimizer {index}; this worker has {len(self.dist_optimizers)}"
+            )
         return self.dist_optimizers[index]
 
     def _copy_from_inbox(self, tensors: Sequence[torch.Tensor], name: str) -> None:

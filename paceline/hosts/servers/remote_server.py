@@ -151,7 +151,7 @@ class RemoteServer:
         class cannot be imported."""
         if message.dist_optimizer != len(self._server_optimizer_by_index):
             count = len(self._server_optimizer_by_index)
-            raise HostError(f"the coordinator sent new exchange {message.dist_optimizer}; this server has {count}")
+            raise HostError(f"the coordinator sent new optimizer {message.dist_optimizer}; this server has {count}")
         dist_optimizer = ServerOptimizer(
             message.dist_optimizer, spec_checks.decode_optimizer_spec(message.spec), self._server_index, message.codec
         )
@@ -252,7 +252,7 @@ class RemoteServer:
             case server_protocol.FetchParamsOrState(dist_optimizer=index, fetch_id=version):
                 dist_optimizer = self._get_optimizer(index)
                 if dist_optimizer.num_checkpoints_loaded < 0:
-                    raise HostError(f"the coordinator asked for exchange {index} before it sent the values")
+                    raise HostError(f"the coordinator asked for optimizer {index} before it sent the parameters")
                 parameters, state = server_protocol.decode_fetch_id(version)
                 for param_range in dist_optimizer.param_range_by_shard.values():
                     if parameters:
@@ -282,7 +282,7 @@ class RemoteServer:
         dist_optimizer = self._server_optimizer_by_index.get(index)
         if dist_optimizer is None:
             raise HostError(
-                f"the coordinator named exchange {index}; this server has {len(self._server_optimizer_by_index)}"
+                f"the coordinator referred to optimizer {index}; this server has {len(self._server_optimizer_by_index)}"
             )
         return dist_optimizer
 

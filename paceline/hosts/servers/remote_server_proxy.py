@@ -187,7 +187,7 @@ class _ServerProxy:
             ):
                 if completion.dist_optimizer not in self._remote_shard_by_optimizer:
                     raise InvalidMessageError(
-                        f"the server reported exchange {completion.dist_optimizer}, which it does not have"
+                        f"the server reported optimizer {completion.dist_optimizer}, which it does not have"
                     )
                 self._remote_shard_by_optimizer[completion.dist_optimizer].publish_completed_request(completion)
             case PeerMessage(message=server_protocol.EmbeddingServerAddresses(encoded=addresses)):

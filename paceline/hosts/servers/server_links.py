@@ -130,7 +130,7 @@ class ServerLinks:
                         )
                         > _MAX_TRACKED_ENTRIES
                     ):
-                        raise InvalidMessageError(f"{link.peer} sent more parts than there are")
+                        raise InvalidMessageError(f"{link.peer} sent more shards or parameters than there are")
                     if update.changed_sparse_param_indices:
                         self._pending_sparse_updates.append((link.peer.rank, update))
                     self._state_changed_condition.notify_all()

@@ -35,14 +35,14 @@ class ServerOptimizer:
 
     def __init__(self, index: int, spec: OptimizerSpec, server: int, codec: str) -> None:
         if codec not in CODECS:
-            raise ConfigError(f"exchange {index} has unknown codec {codec!r}; it must be one of {', '.join(CODECS)}")
+            raise ConfigError(f"optimizer {index} has unknown codec {codec!r}; it must be one of {', '.join(CODECS)}")
         self._codec = make_codec(codec)
         # (worker, part) -> decodes its gradients of this part.
         self._compressors: dict[tuple[int, int], CoordinatorCompressor] = {}
         if server >= spec.max_servers:
-            raise ConfigError(f"exchange {index} has {spec.max_servers} servers, and this is server {server}")
+            raise ConfigError(f"optimizer {index} has {spec.max_servers} servers, and this is server {server}")
         if not spec.track_row_versions:
-            raise ConfigError(f"exchange {index} does not record which rows have changed")
+            raise ConfigError(f"optimizer {index} does not record which rows have changed")
         self.index = index
         self.spec = spec
         self._server_index = server
@@ -151,7 +151,7 @@ class ServerOptimizer:
 
     def _check_command(self, problem: str | None, settings: bytes) -> None:
         if problem is None and self.num_checkpoints_loaded < 0:
-            problem = f"it has not sent the values of exchange {self.index}"
+            problem = f"it has not sent the parameters of optimizer {self.index}"
         if problem is not None:
             raise HostError(f"the coordinator sent server {self._server_index} an invalid step: {problem}")
         if settings and (groups := len(optimizers.decode_hyperparameters(settings))) != self._num_param_groups:

@@ -241,7 +241,7 @@ def validate_hello(hello: Hello) -> str | None:
     if len(hello.session_id) != SESSION_ID_BYTES:
         return f"a session has {len(hello.session_id)} bytes; it must have {SESSION_ID_BYTES}"
     if hello.direction not in (0, 1):
-        return f"lane {hello.direction}; it must be 0 or 1"
+        return f"direction {hello.direction}; it must be 0 or 1"
     values = (hello.attempt, hello.received_seq, hello.peer.rank, hello.peer.incarnation)
     if any(not 0 <= value < MAX_WIRE_INT for value in values):
         return f"a number that is out of range, one of {values}"

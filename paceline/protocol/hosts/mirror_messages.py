@@ -68,7 +68,7 @@ def validate_apply_step(command: ApplyStep, num_workers: int, num_parameters: in
         if mask and len(mask) != num_parameters:
             return f"worker {rank} has pushed {len(mask)} gradients for {num_parameters} parameters"
     if len(command.hyperparameters) > settings_bytes:
-        return f"settings of {len(command.hyperparameters)} bytes in room for {settings_bytes}"
+        return f"hyperparameters of {len(command.hyperparameters)} bytes; the limit is {settings_bytes}"
     return None
 
 

@@ -175,7 +175,7 @@ class ReduceScatterTracker:
         latest = max(self._latest_step_by_host[sender], step)
         self._latest_step_by_host[sender] = latest
         if step < latest - _MAX_STEP_LAG:
-            raise InvalidMessageError(f"worker {sender} has spoken of step {latest}, and now speaks of step {step}")
+            raise InvalidMessageError(f"worker {sender} sent a message for step {step} after one for step {latest}")
 
     def on_gradients_sent(self, sender: int, step: int) -> None:
         self._check_step_lag(sender, step)

@@ -202,7 +202,7 @@ def validate_sync_step(message: ApplySyncStep, sizes: OptimizerSizes, last_appli
     step."""
     command = message.command
     if sizes.num_async_shards:
-        return f"step {command.step} of an exchange that is stepped as entries of the log come"
+        return f"synchronous step {command.step} of an optimizer that is stepped asynchronously"
     if command.step <= last_applied[SYNC_SHARD]:
         return f"step {command.step} behind step {last_applied[SYNC_SHARD]}"
     for worker, weight, clip_coef, _ in command.contributors:
@@ -215,11 +215,11 @@ def validate_async_step(message: ApplyAsyncStep, sizes: OptimizerSizes, last_app
     """Returns why a server cannot apply this asynchronous step, or None. ``last_applied``: shard -> its last log
     entry."""
     if not sizes.num_async_shards:
-        return f"entry {message.log_entry_index} of an exchange that is stepped synchronously"
+        return f"asynchronous update {message.log_entry_index} of an optimizer that is stepped synchronously"
     if message.shard not in last_applied:
-        return f"an entry to part {message.shard}; here are parts {sorted(last_applied)} of {sizes.num_async_shards}"
+        return f"an update to shard {message.shard}; this server has {sorted(last_applied)} of {sizes.num_async_shards}"
     if message.log_entry_index <= last_applied[message.shard]:
-        return f"entry {message.log_entry_index} to part {message.shard}, behind entry {last_applied[message.shard]}"
+        return f"update {message.log_entry_index} to shard {message.shard}, after update {last_applied[message.shard]}"
     contributors = [contributor[0] for contributor in message.contributors]
     for label, ranks in (("push of", contributors), ("copy for", message.recipients)):
         if len(set(ranks)) < len(ranks) or max(ranks, default=0) >= sizes.num_workers:
@@ -234,5 +234,5 @@ def validate_async_step(message: ApplyAsyncStep, sizes: OptimizerSizes, last_app
                 f"{len(mask)} gradients of worker {worker} for {sizes.num_parameters} parameters, with weight {weight}"
             )
     if len(message.hyperparameters) > sizes.max_hyperparameter_bytes:
-        return f"settings of {len(message.hyperparameters)} bytes in room for {sizes.max_hyperparameter_bytes}"
+        return f"hyperparameters of {len(message.hyperparameters)} bytes; the limit is {sizes.max_hyperparameter_bytes}"
     return None

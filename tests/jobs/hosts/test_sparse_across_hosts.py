@@ -396,7 +396,7 @@ def test_incomplete_rows_are_rejected(pieces: list[tuple[reduce_scatter.SparseRo
     *before, (last, size_bytes) = pieces
     for header, size in before:
         parts.validate_and_record_fragment(1, header, size)
-    with pytest.raises(InvalidMessageError, match="only some have come"):
+    with pytest.raises(InvalidMessageError, match="incomplete or out of order"):
         parts.validate_and_record_fragment(1, last, size_bytes)
 
 

@@ -53,7 +53,7 @@ def encode_conversation(sender: int, message: reduce_scatter.ReducerMessage, pay
         (reduce_scatter.SparseRowsFragment(0, 1, 0, 2, 0, True), b"", "not sparse"),
         (reduce_scatter.SparseRowsFragment(0, 1, 1, 5, 0, True), b"", "received 5 rows of a table with 4"),
         (reduce_scatter.SparseRowsFragment(0, 1, 1, -(2**61), 0, True), b"", "of a table with 4"),
-        (reduce_scatter.SparseRowsFragment(0, 1, 1, 2, 0, True), b"", "only some have come"),
+        (reduce_scatter.SparseRowsFragment(0, 1, 1, 2, 0, True), b"", "incomplete or out of order"),
         (reduce_scatter.SparseRowsFragment(0, 1, 1, 2, 2**61, True), bytes(8), "nobody expects"),
         (
             reduce_scatter.SparseRowsFragment(0, 1, 1, -1, 0, True),
@@ -223,7 +223,7 @@ def test_settings_with_wrong_group_count_are_refused() -> None:
         ([(2, 1.0, 1.0, b"")], b"", "workers [2] of 2"),
         ([(0, 1.0, 1.0, b""), (0, 1.0, 1.0, b"")], b"", "workers [0, 0] of 2"),
         ([(0, 1.0, 1.0, b"\1")], b"", "1 gradients for 3"),
-        ([(0, 1.0, 1.0, b"\1\1\1")], bytes(9), "9 bytes in room for 8"),
+        ([(0, 1.0, 1.0, b"\1\1\1")], bytes(9), "9 bytes; the limit is 8"),
     ],
 )
 def test_mirror_refuses_invalid_step(sources: Any, settings: bytes, why: str) -> None:
@@ -252,7 +252,7 @@ ABSURD: dict[str, Callable[[RpcMethods], Any]] = {
     "received a request for a lease, but loader 1 has none": lambda proxy: proxy.start_lease(1),
     "received a request for a lease, but loader 2 has none": lambda proxy: proxy.cancel_last_lease(2),
     "received a request for loader 3 before its epoch has begun": lambda proxy: proxy.needs_dummy_batch(3),
-    "named exchange 4, which does not exist": lambda proxy: proxy.get_optimizer_state(4),
+    "referred to optimizer 4, which does not exist": lambda proxy: proxy.get_optimizer_state(4),
     "named store 5": lambda proxy: proxy.pull_store(5, 0),
     "received 9 gradients": lambda proxy: proxy.step_optimizer(0, False, PushedGradientsInfo(b"\1" * 9), b"", b""),
     "received a request for the norm of 3 parameters": lambda proxy: proxy.grad_norm(
@@ -343,7 +343,7 @@ def test_proxy_refuses_invalid_notifications(note: Callable[[Notifications], Non
         return str(refused.value)
 
     (result,) = run_job(body, workers=1, elsewhere=True)
-    assert re.search("request for loader|named exchange|has begun", result)
+    assert re.search("request for loader|referred to optimizer|has begun", result)
 
 
 @pytest.mark.parametrize(

@@ -56,7 +56,7 @@ class StageListener:
         if peer.role == _REPLICA_ROLE and peer.rank in self._replica_channels:
             return self._replica_channels[peer.rank]
         if peer.role not in (_PREV_ROLE, _NEXT_ROLE):
-            raise InvalidMessageError(f"{peer} has no place at this stage")
+            raise InvalidMessageError(f"{peer} is neither a neighbor nor a replica of this stage")
         return self._prev_channel if peer.role == _PREV_ROLE else self._next_channel
 
 

@@ -309,7 +309,7 @@ def test_settings_round_trip_with_new_version(slot_views: tuple[WorkerSlot, Work
 
 
 def test_oversized_settings_are_rejected(slot_views: tuple[WorkerSlot, WorkerSlot]) -> None:
-    with pytest.raises(AssertionError, match="settings of 65 bytes in room for 64"):
+    with pytest.raises(AssertionError, match="hyperparameters of 65 bytes; the limit is 64"):
         slot_views[0].write_hyperparameters(bytes(65))
 
 

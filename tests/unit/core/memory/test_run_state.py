@@ -131,7 +131,7 @@ def test_writes_are_visible_to_all_views() -> None:
 
 def test_foreign_memory_is_rejected() -> None:
     fd = segment.create("test", 100_000)
-    with pytest.raises(AssertionError, match="not a board"):
+    with pytest.raises(AssertionError, match="does not hold a run state"):
         RunState(segment.attach(fd))
     os.close(fd)
 

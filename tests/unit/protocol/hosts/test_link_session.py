@@ -187,7 +187,7 @@ def hello(**changes: Any) -> Hello:
     ("changes", "says"),
     [
         ({"session_id": b"short"}, "a session has 5 bytes; it must have 16"),
-        ({"direction": 2}, "lane 2; it must be 0 or 1"),
+        ({"direction": 2}, "direction 2; it must be 0 or 1"),
         ({"received_seq": -1}, "out of range"),
         ({"attempt": 2**63}, "out of range"),
         ({"peer": PeerIdentity(-1, "exchange")}, "out of range"),

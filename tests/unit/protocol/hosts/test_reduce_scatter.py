@@ -185,7 +185,7 @@ def test_skipped_step_is_detected_from_later_messages() -> None:
         for number in (4, 5, 4, 700):  # a step or an epoch ahead
             deliver(gathering, number)
         deliver(gathering, 2**61)
-        with pytest.raises(InvalidMessageError, match=f"worker 1 has spoken of step {2**61}, and now speaks of step 5"):
+        with pytest.raises(InvalidMessageError, match=f"worker 1 sent a message for step 5 after one for step {2**61}"):
             deliver(gathering, 5)
 
 
