@@ -1,4 +1,4 @@
-"""Frees the package's syntax trees after the tests of this directory: they would slow every garbage collection."""
+"""Frees the package's syntax trees after the tests of this directory, because they take much memory."""
 
 from __future__ import annotations
 

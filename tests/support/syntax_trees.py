@@ -16,11 +16,13 @@ def package_trees() -> dict[str, ast.Module]:
     package = ROOT / "paceline"
     paths = sorted(package.rglob("*.py"))
     assert paths
+    gc.collect()  # garbage of earlier tests would never be freed once it is frozen
     was_enabled = gc.isenabled()
     gc.disable()  # the trees have no cycles, and searching them for cycles takes longer than parsing
     try:
         return {path.relative_to(package).as_posix(): ast.parse(path.read_bytes()) for path in paths}
     finally:
+        gc.freeze()  # later collections skip the trees too; reference counting still frees them
         if was_enabled:
             gc.enable()
 
