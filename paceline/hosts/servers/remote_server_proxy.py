@@ -76,7 +76,7 @@ def run_colocated_server(context: ProcessContext) -> None:
 
 def proxy_remote_server(context: ProcessContext, endpoints: ProxyEndpoints, report_fd: int, key: JobKey | None) -> None:
     """Runs the proxy of remote server ``context.rank`` until the run is over. ``report_fd``: a file descriptor, to tell
-    the process that starts servers whether the server has connected. Raises ServerLost, HostError, Aborted."""
+    the process that starts servers whether the server has connected. Raises ServerLost, HostError, RunAbortedError."""
     rank = context.rank
     address = _address_file(context.directory, rank)
     if address.exists():
@@ -187,7 +187,7 @@ class _ServerProxy:
             ):
                 if completion.dist_optimizer not in self._remote_shard_by_optimizer:
                     raise InvalidMessageError(
-                        f"the server reported exchange {completion.dist_optimizer}, which it does not have"
+                        f"the server reported optimizer {completion.dist_optimizer}, which it does not have"
                     )
                 self._remote_shard_by_optimizer[completion.dist_optimizer].publish_completed_request(completion)
             case PeerMessage(message=server_protocol.EmbeddingServerAddresses(encoded=addresses)):
