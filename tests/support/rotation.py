@@ -1,7 +1,8 @@
-"""Decides which tests `make test` and CI take at this commit, where they cannot afford all.
+"""Decides which tests `make test` and CI take for this code, where they cannot afford all.
 
-Both take a window of a shuffled list, and the commit's hash sets where the window starts. So every test has its turn,
-and one commit always gets the same ones. `make long` runs all that `make test` leaves out.
+Both take a window of a shuffled list, and the committed content of paceline/ sets where the window starts. So every
+test has its turn, but a merge, a rebase or a change of the manual selects the tests that the change has passed.
+`make long` runs all that `make test` leaves out.
 """
 
 from __future__ import annotations
@@ -17,23 +18,23 @@ import pytest
 from tests.support.paths import ROOT
 
 VARIABLE = "TEST_ROTATION"
-TEST_SHARE = 1 / 8  # of the cases of a test that is ``loader_with_sampler``, or that trains a whole run
+TEST_SHARE = 1 / 8  # of the cases of a test that is ``sampled``, or that trains a whole run
 CI_SAMPLED_SHARE = 1 / 4
 CI_LONG_SHARE = 1 / 40
 _WHOLE_RUNS = ("tests/jobs/", "tests/process/")
 
 
 def rotation() -> int:
-    """Returns the number in TEST_ROTATION, or else one made of the commit's hash. 0 without git."""
+    """Returns the number in TEST_ROTATION, or else one made of git's hash of the package. 0 without git."""
     if value := os.environ.get(VARIABLE):
         if not value.isdecimal():
             raise pytest.UsageError(f"{VARIABLE} must be a number, not {value!r}")
         return int(value)
     try:
-        commit = subprocess.run(["git", "rev-parse", "HEAD"], cwd=ROOT, capture_output=True, text=True, check=True)
+        tree = subprocess.run(["git", "rev-parse", "HEAD:paceline"], cwd=ROOT, capture_output=True, check=True)
     except (OSError, subprocess.CalledProcessError):
         return 0
-    return int(commit.stdout[:5], 16)
+    return int(tree.stdout[:5], 16)
 
 
 def window(names: Sequence[str], share: float, start: int) -> set[str]:
