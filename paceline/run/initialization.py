@@ -14,9 +14,8 @@ from paceline.core.checkpoint import schedulers
 from paceline.core.process import process_context as contexts
 from paceline.core.process.process_context import ProcessContext
 from paceline.core.restart import script_files
-from paceline.core.restart.restore_report import RestoreReport
+from paceline.core.restart.script_restart import protect_files_until_caught_up
 from paceline.core.restart.script_variables import ScriptVariables
-from paceline.core.restart.write_protection import WriteProtection
 from paceline.core.worker.file_write_tracker import install_file_write_guards, make_torch_save_atomic
 from paceline.core.worker.worker import Worker
 from paceline.errors import UsageError
@@ -124,40 +123,13 @@ def _set_up_restart_support(worker: Worker) -> None:
     loops = worker.script_loops
     files = script_files.current_tracker or script_files.ScriptFileTracker(runtime.directory)
     if runtime.job.save_variables:
-        loops.script_variables = ScriptVariables(
-            runtime, files.logs, loops.discard_gradients, lambda: loops.after_fast_forward_callback()
-        )
+        loops.script_variables = ScriptVariables(runtime, loops, files.logs)
     loops.before_loop_callback = files.logs.flush
     runtime.script_state.before_checkpoint_callback = loops.before_loop_callback
     if runtime.variable_calls.restart_reason or files.write_protection is not None:
-        saved = None if loops.script_variables is None else loops.script_variables.snapshot_to_restore
-        _protect_files_during_replay(files.start_write_protection(saved), worker)
-
-
-def _protect_files_during_replay(writes: WriteProtection, worker: Worker) -> None:
-    runtime = worker.runtime
-    loops = worker.script_loops
-    variables = worker.script_loops.script_variables
-
-    def is_replaying() -> bool:
-        if variables is not None and variables.snapshot_to_restore is not None:
-            return True  # the replaced process has run all the code before the loop of its snapshot
-        is_restored = variables is not None and variables.is_restored
-        return runtime.is_replaying or not (is_restored or (loops.has_trained and not loops.is_on_dummy_batch))
-
-    def follow_and_warn() -> None:
-        if not writes.update_and_check_active():
-            loops.after_fast_forward_callback = writes.update_and_check_active
-            report = RestoreReport()
-            writes.report_new_files(report)
-            if text := report.pop_warning(f"the script of worker {runtime.rank}"):
-                runtime.show_notice(text)
-
-    writes.is_active = lambda: bool(runtime.variable_calls.restart_reason) and is_replaying()
-    writes.is_replaying = lambda: loops.has_trained or loops.is_on_dummy_batch
-    loops.after_fast_forward_callback = follow_and_warn if variables is None else writes.update_and_check_active
-    if variables is not None:
-        variables.before_warning_callback = writes.report_new_files
+        restart = None if loops.script_variables is None else loops.script_variables.restart
+        saved = None if restart is None else restart.snapshot_to_restore
+        protect_files_until_caught_up(files.start_write_protection(saved), runtime, loops, restart)
 
 
 class PipelineStageRun(Run):

@@ -24,6 +24,7 @@ from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.interpreter.epoch_loop import count_remaining_epochs
 from paceline.core.interpreter.stack_frames import is_in_next_without_stop_handler
 from paceline.core.process.script_signals import call_deferred_handlers
+from paceline.core.restart.restart_states import ReplayState
 from paceline.core.restart.script_variables import ScriptVariables
 from paceline.core.steps.sample_weights import gradient_versions
 from paceline.protocol.loop_calls import LoopCalls
@@ -133,7 +134,11 @@ class ScriptLoopTracker:
     @property
     def is_replaying_batches(self) -> bool:
         """True while a restarted script replays the batches after its snapshot, up to an evaluation after the last."""
-        return self.script_variables is not None and self.script_variables.is_replay_output_muted
+        return self._replay_state is ReplayState.MUTED
+
+    @property
+    def _replay_state(self) -> ReplayState:
+        return ReplayState.OFF if self.script_variables is None else self.script_variables.restart.states.replay
 
     def current_epoch(self, loader: int) -> int:
         return self._loop_state.epoch(loader)
@@ -191,7 +196,7 @@ class ScriptLoopTracker:
 
     def variable_restorer(self, loader: int) -> LoopRestorer | None:
         return (
-            self.script_variables.restorer
+            self.script_variables.restart.restorer
             if self.script_variables is not None and self.script_variables.is_outer_loader(loader)
             else None
         )
@@ -351,7 +356,7 @@ class ScriptLoopTracker:
         if is_dummy and consume:
             self._optimizers_on_dummy_batch.remove(index)
             self._dist_optimizers[index].clear_gradients()
-        return is_dummy or (self.script_variables is not None and self.script_variables.is_replaying)
+        return is_dummy or self._replay_state is not ReplayState.OFF
 
     def end_open_loops(self) -> None:
         """Ends the loops that are still open. Called when the script has ended."""

@@ -1,1 +1,1 @@
-"""Brings a script that starts again to where the run is: after a death, a resume, a failover, or in a new worker."""
+"""Brings a script that starts again to where the run is. ``script_restart.py`` gives the stages in order."""

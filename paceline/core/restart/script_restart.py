@@ -1,0 +1,356 @@
+"""Takes a script that starts again from its first line to its first real step. The code is in the order of events.
+
+A script starts again in place of a dead worker (REPLACED; ``reconciler.py`` cleans up first), in a worker that is added
+to a running job (ADDED), or in all workers after ``paceline resume`` or a failover (RESUMED). Then:
+
+1. Its top runs, but cannot change the run's files (``script_files.py``, ``write_protection.py``).
+2. ``paceline.init`` loads the last snapshot of its variables (``stored_variables.py``).
+3. It repeats each finished epoch with one dummy batch (``fast_forward.py``), with the recorded sums
+   (``reduce_history.py``) and without output (``replay_output.py``). It may skip some (``epoch_skipping.py``,
+   ``epoch_hashes.py``).
+4. In the first unfinished epoch the worker joins the others (``epochs/membership.py``). Schedulers and ``run.keep``
+   come from the checkpoint, or from its own record and another worker (``script_counters.py``, ``state_transfer.py``).
+5. In the loop of its snapshot it gets its variables back (``variable_restorer.py``). That is before stage 4 if the
+   snapshot is from a finished epoch.
+6. It replays the batches that it had trained on after the snapshot, with steps that have no effect.
+7. ``before_first_real_batch``: it has caught up. Without a snapshot it copies another worker's variables
+   (``peer_variables.py``). One warning names what may still differ (``restore_report.py``).
+
+With ``--save-variables 0`` there is no ``ScriptRestart``, and stages 2 and 5 to 7 are left out. A script for torchrun
+has no wrapped loader: it replays recorded steps instead (``extensions/ddp/ddp_worker.py``, docs/design/ddp-scripts.md).
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from typing import Protocol
+
+from paceline.config import Job
+from paceline.core.checkpoint.script_state import ScriptState
+from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
+from paceline.core.interpreter.stack_frames import is_in_next_without_stop_handler
+from paceline.core.restart.epoch_skipping import EpochSkipper
+from paceline.core.restart.log_files import regular_file_size
+from paceline.core.restart.peer_variables import PeerVariables, load_snapshot
+from paceline.core.restart.restart_states import CatchUpState, ReplayState, RestartEvent, RestartStates, SnapshotState
+from paceline.core.restart.restore_report import (
+    ALL_VARIABLES_LABEL,
+    RestoreReport,
+    changed_variable_names,
+    format_variable_path,
+)
+from paceline.core.restart.stored_variables import REPLACED, RESUMED, VariableSnapshotCalls
+from paceline.core.restart.variable_restorer import OUTDATED_SNAPSHOT_REASON, VariableRestorer
+from paceline.core.restart.variable_saver import OutermostLoaderLoop, VariableSaver
+from paceline.core.restart.write_protection import WriteProtection
+from paceline.core.variables.saved_variables import SavedVariables
+from paceline.core.variables.variable_changes import DescribedVariables, diff_variables
+from paceline.protocol import messages
+from paceline.protocol.loop_calls import LoopCalls
+
+
+class RunConnection(Protocol):
+    """What a restart needs of a worker's connection to the run (``core/worker/runtime.py``)."""
+
+    rank: int
+    job: Job
+    script_state: ScriptState
+
+    @property
+    def dist_optimizers(self) -> Sequence[DistOptimizerBase]: ...
+
+    @property
+    def variable_calls(self) -> VariableSnapshotCalls: ...
+
+    @property
+    def loop_calls(self) -> LoopCalls: ...
+
+    @property
+    def is_main(self) -> bool: ...
+
+    @property
+    def is_replaying(self) -> bool: ...
+
+    @property
+    def finished(self) -> bool: ...
+
+    @property
+    def step_number(self) -> int: ...
+
+    @property
+    def num_workers(self) -> int: ...
+
+    def show_notice(self, text: str, kind: str = "alarm") -> None: ...
+
+
+class ScriptLoops(Protocol):
+    """What a restart needs of ``ScriptLoopTracker`` (``core/epochs/script_loops.py``)."""
+
+    has_trained: bool
+    after_fast_forward_callback: Callable[[], object]
+
+    @property
+    def is_on_dummy_batch(self) -> bool: ...
+
+    def discard_gradients(self) -> None: ...
+
+
+# --- stage 1: the top of the script ---
+
+
+def protect_files_until_caught_up(
+    writes: WriteProtection, runtime: RunConnection, loops: ScriptLoops, restart: ScriptRestart | None
+) -> None:
+    def is_replaying() -> bool:
+        if restart is not None and restart.snapshot_to_restore is not None:
+            return True  # the replaced process has run all the code before the loop of its snapshot
+        is_restored = restart is not None and restart.is_restored
+        return runtime.is_replaying or not (is_restored or (loops.has_trained and not loops.is_on_dummy_batch))
+
+    def follow_and_warn() -> None:
+        if not writes.update_and_check_active():
+            loops.after_fast_forward_callback = writes.update_and_check_active
+            report = RestoreReport()
+            writes.report_new_files(report)
+            if text := report.pop_warning(f"the script of worker {runtime.rank}"):
+                runtime.show_notice(text)
+
+    writes.is_active = lambda: bool(runtime.variable_calls.restart_reason) and is_replaying()
+    writes.is_replaying = lambda: loops.has_trained or loops.is_on_dummy_batch
+    loops.after_fast_forward_callback = follow_and_warn if restart is None else writes.update_and_check_active
+    if restart is not None:
+        restart.before_warning_callback = writes.report_new_files
+
+
+class ScriptRestart:
+    """Gives a restarted script its variables back. ``ScriptVariables`` follows the script's loops, and calls the
+    methods. In a script that was not restarted, the states begin where those of a restart end."""
+
+    # --- stage 2: paceline.init ---
+
+    def __init__(self, runtime: RunConnection, loops: ScriptLoops, saver: VariableSaver) -> None:
+        self._runtime = runtime
+        self._loops = loops
+        self._saver = saver
+        self._variable_calls = runtime.variable_calls
+        self._reason = runtime.variable_calls.restart_reason
+        self._report = RestoreReport()
+        self._peer_variables = PeerVariables(self._variable_calls, saver.variables, self._report)
+        # Set while the snapshot is PENDING or RESTORED.
+        self._snapshot = load_snapshot(self._variable_calls, runtime.rank) if self._reason else None
+        self.states = RestartStates(is_restarted=bool(self._reason), has_snapshot=self._snapshot is not None)
+        self.restorer: VariableRestorer | None = None  # set during the loop of the snapshot
+        self.before_warning_callback: Callable[[RestoreReport], None] = lambda _: None  # may add to the warning
+        self._undo_replay: Callable[[], None] = lambda: None
+        self._values_before_first_step: DescribedVariables = {}
+        self._was_main_worker = runtime.rank == 0
+        self._has_warned_of_nested_loader = False
+        if (saved := self._snapshot) is not None:
+            self._inherit_log_files(saved)
+            has_kept_state = self._reason == REPLACED and saved.kept_state is not None
+            runtime.script_state.is_saved_in_variable_snapshot = has_kept_state
+
+    def _inherit_log_files(self, saved: SavedVariables) -> None:
+        self._saver.training_start_s = saved.training_start_s
+        self._saver.log_files.inherit_log_paths(list(saved.log_sizes))
+        for path, size_bytes in saved.log_sizes.items():
+            if (now_bytes := regular_file_size(path) or 0) != size_bytes:
+                extra_lines_text = "has lines from after the last snapshot, which the script may write again"
+                reason = extra_lines_text if now_bytes > size_bytes else "has lost earlier lines"
+                self._report.add_unrestored([os.path.relpath(path)], reason, suggests_keep=False)
+
+    @property
+    def snapshot_to_restore(self) -> SavedVariables | None:
+        return self._snapshot if self.states.snapshot is SnapshotState.PENDING else None
+
+    # --- stage 3: finished epochs. ``EpochTracker`` repeats them, and joins the other workers (stage 4) ---
+
+    def skip_epochs_if_safe(self, skipper: EpochSkipper, loader: int) -> None:
+        saved = self.snapshot_to_restore
+        if saved is not None and self._reason == RESUMED and (skipped := skipper.try_skip_to_snapshot(loader, saved)):
+            text = f"worker {self._runtime.rank} skips the finished epochs {skipped.start + 1:,} to {skipped.stop:,}"
+            limit = "; what they changed outside of the script's variables, such as torch.backends, is not restored"
+            self._runtime.show_notice(text + limit, "resume" if self._runtime.rank else "machine")
+
+    def is_first_batch_peek(self, loop_id: tuple[int, int, int]) -> bool:
+        """True if the script calls ``next(iter(loader))`` before the loop of its snapshot, in the same epoch."""
+        loader, epoch, _ = loop_id
+        saved = self.snapshot_to_restore
+        return saved is not None and loop_id < saved.loop_id < (loader, epoch + 1) and is_in_next_without_stop_handler()
+
+    def begin_other_loop(self, loop: OutermostLoaderLoop, skip: int, *, has_stepped: bool, will_train: bool) -> None:
+        """Called for an outermost loop that is neither that of the snapshot nor a peek. The loader leaves out ``skip``
+        batches. ``has_stepped``: True if the script has stepped in an earlier loop."""
+        saved = self.snapshot_to_restore
+        is_real = loop.is_real_training
+        if saved is not None and is_real and loop.loader == saved.loop_id[0] and loop.key > saved.loop_id:
+            self.drop_pending_snapshot()
+        if self._reason == REPLACED and is_real and not (has_stepped or loop.epoch or skip):
+            self.states.advance(RestartEvent.TRAINING_BEGUN_FROM_SCRATCH)  # the replaced process had not trained
+        has_later_batches = will_train and (skip or not is_real)
+        if self.states.snapshot is SnapshotState.RESTORED and has_later_batches and not self._runtime.finished:
+            self._mark_snapshot_outdated()
+
+    # --- stage 5: the loop of the snapshot ---
+
+    def start_restore(self, saved: SavedVariables, loop: OutermostLoaderLoop, rereadable: int) -> int:
+        """Returns how many batches the loader must read again, at most ``rereadable``."""
+        missed = self._variable_calls.num_batches_since_snapshot()
+        self.states.advance(RestartEvent.SNAPSHOT_LOOP_REACHED)
+        is_outdated = False
+        if saved.is_loop_finished and not loop.is_real_training and missed is None:
+            missed = 0
+        elif missed is None or (missed and saved.is_loop_finished):
+            self._mark_snapshot_outdated()
+            is_outdated = True
+            missed = 0
+        rereads = loop.is_real_training and missed <= rereadable
+        restorer = VariableRestorer(
+            saved,
+            loop,
+            self._saver.variables,
+            self._runtime.script_state,
+            self._report,
+            missed=missed,
+            rereads=rereads,
+            muted=lambda: self._enter_muted_replay(keeps_random=not rereads),
+        )
+        self.restorer = restorer
+        # Else the run's own states are the right ones.
+        if not (self._runtime.job.batches_per_step or is_outdated):
+            restorer.initial_rng_states = self._saver.initial_rng_states
+            if loop.is_real_training and not saved.num_batches:
+                # The run's state comes first: the snapshot has older generators.
+                self._runtime.loop_calls.before_first_fetch()
+        if self._runtime.script_state.is_saved_in_variable_snapshot:
+            restorer.kept_state = self._saver.kept_state
+        restorer.restore_or_record_at_start()
+        return missed if rereads else 0
+
+    @property
+    def is_restored(self) -> bool:
+        """True from the moment at which the script gets its variables back, until its next snapshot."""
+        return self.states.snapshot is SnapshotState.RESTORED and (self.restorer is None or self.restorer.is_restored)
+
+    def _mark_snapshot_outdated(self) -> None:
+        self.states.advance(RestartEvent.SNAPSHOT_OUTDATED)
+        self._report_snapshot_variables(OUTDATED_SNAPSHOT_REASON)
+
+    def drop_pending_snapshot(self) -> None:
+        self._report_snapshot_variables("saved in a loop that the script has not come to")
+        self.states.advance(RestartEvent.SNAPSHOT_LOOP_MISSED)
+        self._snapshot = None
+        self.flush_warnings()
+
+    def _report_snapshot_variables(self, reason: str) -> None:
+        assert self._snapshot is not None
+        self._report.add_unrestored(changed_variable_names(self._snapshot.changes), reason)
+        if self._runtime.script_state.is_saved_in_variable_snapshot:
+            self._report.add_unrestored(self._saver.kept_state.component_names(), reason)
+
+    # --- stage 6: the batches after the snapshot ---
+
+    def _enter_muted_replay(self, *, keeps_random: bool) -> ExitStack:
+        """Mutes the script. Closing the result undoes what it has done to schedulers, buffers and ``run.keep``."""
+        self._loops.after_fast_forward_callback()
+        with ExitStack() as stack:
+            stack.callback(self._loops.discard_gradients)
+            self._undo_replay = stack.enter_context(
+                self._runtime.script_state.restore_state_on_exit(self._runtime.dist_optimizers, with_rng=keeps_random)
+            )
+            self._advance_replay(RestartEvent.REPLAY_BEGUN)
+            stack.callback(self._advance_replay, RestartEvent.REPLAY_ENDED)
+            return stack.pop_all()
+
+    def _advance_replay(self, event: RestartEvent) -> None:
+        self.states.advance(event)
+        self._variable_calls.set_replay_muted(self.states.replay is ReplayState.MUTED)
+
+    def unmute_after_last_replay(self, loop: OutermostLoaderLoop) -> None:
+        """After the last replayed step, the weights are those that an evaluation there is meant to see, so it runs in
+        full."""
+        if (
+            self.states.replay is ReplayState.MUTED
+            and self.restorer is not None
+            and not self.restorer.num_batches_to_replay
+            and loop.batch_count_at_last_step == loop.num_batches
+            and loop.is_real_training
+            and not self._runtime.job.batches_per_step
+        ):
+            self._undo_replay()  # such as the statistics of batch norm
+            self._advance_replay(RestartEvent.LAST_STEP_REPLAYED)
+
+    def end_loop(self, *, exited_early: bool) -> None:
+        restorer, self.restorer = self.restorer, None
+        if restorer is not None:
+            restorer.finish_restore_at_loop_end(exited_early=exited_early)
+            self.flush_warnings()
+
+    # --- stage 7: the first real step ---
+
+    @property
+    def awaits_first_real_batch(self) -> bool:
+        return self.states.catch_up in (CatchUpState.BEHIND, CatchUpState.OUTDATED)
+
+    def before_first_real_batch(self, loop: OutermostLoaderLoop) -> None:
+        """Called once, when the script has caught up: the batch of its first real step is read, but not yet yielded."""
+        if self.states.snapshot is SnapshotState.MISSING:
+            if copied := self._peer_variables.copy_from_peer(loop.loader):
+                self._runtime.show_notice(f"note: worker {self._runtime.rank} is new, and has copied {copied}", "note")
+        elif self._runtime.rank == 0 and self._reason == RESUMED:
+            self._peer_variables.report_lost_accumulators(loop, self._runtime.job.workers)
+        self.states.advance(RestartEvent.FIRST_REAL_BATCH_READ)
+        if self.states.catch_up is CatchUpState.FIRST_STEP:
+            self._values_before_first_step = self._saver.variables.current_view().describe_live_variables(in_body=True)
+        else:
+            self.flush_warnings()
+
+    def warn_of_outdated_variables(self) -> None:
+        """Names the variables that the first real step has changed, since they lack batches too."""
+        values = self._saver.variables.current_view().describe_live_variables(in_body=True)
+        changed = diff_variables(self._values_before_first_step, values)
+        self._report.add_unrestored([format_variable_path(path) for path, _, _ in changed], OUTDATED_SNAPSHOT_REASON)
+        self._values_before_first_step = {}
+        self.states.advance(RestartEvent.FIRST_STEP_ENDED)
+        self.flush_warnings()
+
+    def warn_of_step_without_loader(self) -> None:
+        self.states.advance(RestartEvent.STEPPED_WITHOUT_LOADER)
+        reason = "they start over, as its main thread loops over no wrapped loader; only run.step continues"
+        self._report.add_unrestored([ALL_VARIABLES_LABEL], reason, suggests_keep=False)
+        self.flush_warnings()
+
+    def warn_of_nested_loader(self, loader: int) -> None:
+        if not self._has_warned_of_nested_loader and self._reason and self._runtime.step_number:
+            reason = "a loader that is read within another one's epoch begins anew"
+            self._report.add_unrestored([f"the batches of loader {loader}"], reason, suggests_keep=False)
+            self._has_warned_of_nested_loader = True
+            self.flush_warnings()
+
+    def flush_warnings(self) -> None:
+        self.before_warning_callback(self._report)
+        # All workers of a resumed run tend to have the same warning.
+        is_resumed = self._reason == RESUMED
+        subject = "the resumed script" if is_resumed else f"the script of worker {self._runtime.rank}"
+        if text := self._report.pop_warning(subject):
+            self._runtime.show_notice(text, messages.SHOW_ONCE if is_resumed else "alarm")
+
+    # --- afterwards: snapshots of this process ---
+
+    @property
+    def can_save_snapshot(self) -> bool:
+        """False while the script still lacks values that it will get back."""
+        restorer = self.restorer
+        is_restoring = restorer is not None and (restorer.num_batches_to_replay or not restorer.is_restored)
+        return not is_restoring and self.states.snapshot not in (SnapshotState.PENDING, SnapshotState.MISSING)
+
+    def save_snapshot(self, loop: OutermostLoaderLoop) -> None:
+        if self._runtime.is_main and not self._was_main_worker:
+            self._was_main_worker = True
+            self._peer_variables.inherit_from_worker_0()
+            self.flush_warnings()
+        self._saver.save_snapshot(loop, self._runtime.step_number)
+        self.states.advance(RestartEvent.SNAPSHOT_SAVED)
+        self._snapshot = None
