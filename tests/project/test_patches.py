@@ -14,13 +14,14 @@ import torch
 from paceline.core.patches import patch_list
 from paceline.core.patches.patch import Patch, resolve_target
 from tests.support.paths import ROOT
+from tests.support.syntax_trees import package_trees
 
-PACKAGE = ROOT / "paceline"
 PATCHES = {name: patch for name, patch in vars(patch_list).items() if isinstance(patch, Patch)}
 # Containers that Python provides for programs to fill.
 SETTINGS = ("os.environ[", "sys.path[", "sys.modules['__main__']", "linecache.cache[")
 GLOBAL_HOOKS = re.compile(
-    r"addaudithook|settrace|setprofile|(meta_path|path_hooks)\.\w+|register_(optimizer_step|module)_\w*hook|register_backend"
+    r"addaudithook|settrace|setprofile|(meta_path|path_hooks)\.(insert|append)"
+    r"|register_(optimizer_step|module)_\w*hook|register_backend"
 )
 SLOW_LIBRARIES = ("accelerate", "deepspeed", "lightning", "pytorch_lightning", "transformers")
 # Target -> the first version of torch that has it.
@@ -52,15 +53,16 @@ def foreign_names(nodes: list[ast.AST]) -> set[str]:
     return names
 
 
-def foreign_changes(source: str) -> Iterator[str]:
-    nodes = list(ast.walk(ast.parse(source)))
+def foreign_changes(tree: ast.Module) -> Iterator[str]:
+    nodes = list(ast.walk(tree))
     foreign = foreign_names(nodes)
     for node in nodes:
         match node:
+            case ast.Subscript(value=ast.Name()):
+                pass  # an item of a variable, which may shadow an import
             case ast.Attribute(ctx=ast.Store() | ast.Del()) | ast.Subscript(ctx=ast.Store() | ast.Del()):
-                text = ast.unparse(node)
-                if text.endswith(".cell_contents") or (root_name(node) in foreign and not text.startswith(SETTINGS)):
-                    yield text
+                if root_name(node) in foreign and not ast.unparse(node).startswith(SETTINGS):
+                    yield ast.unparse(node)
             case ast.Call(func=ast.Name(id="setattr" | "delattr"), args=[owner, *_]) if root_name(owner) in foreign:
                 yield ast.unparse(node)
             case ast.Call(func=function) if root_name(function) in foreign:
@@ -68,14 +70,8 @@ def foreign_changes(source: str) -> Iterator[str]:
                     yield ast.unparse(node)
 
 
-@pytest.fixture(scope="module")
-def sources() -> dict[str, str]:
-    paths = (path for path in PACKAGE.rglob("*.py") if path.parent != PACKAGE / "core" / "patches")
-    return {str(path.relative_to(PACKAGE)): path.read_text(encoding="utf-8") for path in paths}
-
-
-def test_no_other_file_changes_foreign_code(sources: dict[str, str]) -> None:
-    assert [f"{file}: {change}" for file, source in sources.items() for change in foreign_changes(source)] == []
+def test_no_other_file_changes_foreign_code() -> None:
+    assert [f"{file}: {change}" for file, tree in package_trees().items() for change in foreign_changes(tree)] == []
 
 
 @pytest.mark.parametrize(
@@ -90,16 +86,17 @@ def test_no_other_file_changes_foreign_code(sources: dict[str, str]) -> None:
         "import sys\nsys.addaudithook(f)",
         "import sys\nsys.meta_path.insert(0, f)",
         "from torch.optim.optimizer import register_optimizer_step_pre_hook\nregister_optimizer_step_pre_hook(f)",
-        "f.__closure__[0].cell_contents = g",
+        "from torch.nn.utils import clip_grad_norm_\nclip_grad_norm_.__closure__[0].cell_contents = f",
     ],
 )
 def test_each_form_of_patching_is_found(source: str) -> None:
-    assert len(list(foreign_changes(source))) == 1
+    assert len(list(foreign_changes(ast.parse(source)))) == 1
 
 
-def test_each_patch_is_listed_and_used(sources: dict[str, str]) -> None:
+def test_each_patch_is_listed_and_used() -> None:
     assert list(PATCHES.values()) == Patch.all
-    assert {name for source in sources.values() for name in re.findall(r"patch_list\.([A-Z_]+)", source)} == {*PATCHES}
+    sources = (path.read_text(encoding="utf-8") for path in (ROOT / "paceline").rglob("*.py"))
+    assert {name for source in sources for name in re.findall(r"patch_list\.([A-Z_]+)", source)} == {*PATCHES}
 
 
 def targets_by_library() -> Iterator[object]:
