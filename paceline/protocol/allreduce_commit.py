@@ -8,6 +8,8 @@ dies, the collective may fail on some of the others and succeed on the rest. So 
   3. It has failed when any member has published FAILED, or died without DONE. Then one member, under the run's lock,
      withdraws the gradients of dead members from the step, and counts the failure. All form new process groups and
      try again.
+  4. If a dead member had requested a gradient norm in the step, its batches are released only after the step. A worker
+     that took one earlier would join the step, and request a norm that the others already have.
 
 "All are DONE" and "one will never be" exclude each other and stay true, so all members draw the same conclusion. A
 member that dies after DONE does no harm: the others have the average, with its gradient.
@@ -78,6 +80,15 @@ def has_succeeded(attempt: AllReduceAttempt, stages: IntColumn, is_lost: Callabl
             return False
         waiting = waiting or Waiting(worker, f"worker {worker} has not averaged the gradients")
     return waiting or True
+
+
+def withdraw_norm_request(norm_request: int, step: int) -> int:
+    """Returns the last norm request of a dead worker after its withdrawal from step ``step``, which continues.
+
+    The result is below the IDs of the step's norms, so the worker takes part in none. If the worker had requested one,
+    the result still belongs to the step, so its batches are not released before the step is over (rule 4).
+    """
+    return min(norm_request, step * NORM_IDS_PER_STEP)
 
 
 def are_latest_params_lost(

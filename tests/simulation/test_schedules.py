@@ -96,6 +96,7 @@ def test_steps_apply_right_batch_gradients_under_any_schedule(first: int) -> Non
         ("log", 453),
         ("rounds", 374),
         ("log", 681),
+        ("groups", 3822),
         *(("batches", seed) for seed in (47, 275, 642, 722, 1126, 3736)),
     ],
 )

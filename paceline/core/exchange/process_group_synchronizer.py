@@ -30,6 +30,7 @@ from paceline.protocol.allreduce_commit import (
     check_can_form_group,
     has_succeeded,
     step_allreduce_id,
+    withdraw_norm_request,
 )
 from paceline.protocol.overlap_rules import (
     ExpectedStep,
@@ -317,7 +318,7 @@ class ProcessGroupSynchronizer(StepSynchronizer):
         memory = self._memory
         if memory.last_pushed_step[worker] >= step:
             memory.last_pushed_step[worker] = memory.worker_slots[worker].withdraw_gradient(step)
-        memory.last_norm_request[worker] = min(memory.last_norm_request[worker], step * NORM_IDS_PER_STEP - 1)
+        memory.last_norm_request[worker] = withdraw_norm_request(memory.last_norm_request[worker], step)
 
     def _poll_step_finished(self, step: int) -> bool | AbandonedStep | Waiting:
         """Returns True as soon as any worker has recorded that the gradients of step ``step`` are averaged."""
@@ -326,9 +327,12 @@ class ProcessGroupSynchronizer(StepSynchronizer):
     def _recover_dead_workers_step(self, step: int, contributors: tuple[int, ...]) -> None:
         """Cancels a step whose workers have all died, since their gradients are lost. Call it under the run's lock."""
         is_lost = self._lost_worker_predicate(step)
+        norm_requests = self._memory.last_norm_request
         for worker in range(self._run_state.rank_limit):
             if is_lost(worker):
                 self._withdraw_gradient(worker, step)
+                # The step no longer counts as begun.
+                norm_requests[worker] = min(norm_requests[worker], step * NORM_IDS_PER_STEP - 1)
         # Count a failure, so that the retry of this step differs from this attempt.
         self._memory.device_sync_counters[0] += 1
 

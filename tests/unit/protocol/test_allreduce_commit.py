@@ -11,8 +11,10 @@ from paceline.protocol.allreduce_commit import (
     check_can_form_group,
     has_succeeded,
     step_allreduce_id,
+    withdraw_norm_request,
 )
-from paceline.protocol.sync_steps import NORM_IDS_PER_STEP, Waiting
+from paceline.protocol.sync_steps import NEVER_STEP, NORM_IDS_PER_STEP, WaitDone, Waiting, find_contributors
+from tests.support.list_run_state import run_state
 
 FIRST = AllReduceAttempt(step_allreduce_id(3), 0, (0, 1))
 SECOND = AllReduceAttempt(step_allreduce_id(3), 1, (0, 1))
@@ -59,6 +61,20 @@ def test_group_forms_when_all_are_ready_and_alive() -> None:
 
 def test_norms_are_ordered_between_consecutive_pushes() -> None:
     assert step_allreduce_id(2) < 3 * NORM_IDS_PER_STEP + 1 < 4 * NORM_IDS_PER_STEP - 1 < step_allreduce_id(3)
+
+
+def test_step_with_norm_completes_before_dead_members_batches_are_released() -> None:
+    """Worker 0 has the norm and has pushed step 3. Worker 1 has died after the norm, and is not excluded yet."""
+    norm = 3 * NORM_IDS_PER_STEP + 1
+    requests = [norm, withdraw_norm_request(norm, 3)]
+    first_steps = [0, NEVER_STEP]
+    assert find_contributors(3, [3, 2], run_state("00", "00"), first_steps, requests) == WaitDone((0,))
+    assert find_contributors(norm, requests, run_state("00", "00"), first_steps, requests, 3) == WaitDone((0,))
+
+
+def test_step_without_norm_waits_until_dead_members_batches_are_released() -> None:
+    requests = [0, withdraw_norm_request(0, 3)]
+    assert isinstance(find_contributors(3, [3, 2], run_state("00", "00"), [0, NEVER_STEP], requests), Waiting)
 
 
 def test_parameters_are_lost_without_live_holder() -> None:
