@@ -291,11 +291,19 @@ class ScriptLoopTracker:
 
     def _has_no_gradient_yet(self, loader: int) -> bool:
         """True if the script is in training mode, but has computed no gradient in its loop over ``loader``."""
-        is_untouched = (
+        return self._has_same_gradients(loader) and self._in_training_mode_by_loader[loader]
+
+    def _has_same_gradients(self, loader: int) -> bool:
+        """True if the script has neither stepped nor changed a gradient in its loop over ``loader``."""
+        return (
             loader not in self._loaders_stepped_in_last_loop
             and self._gradient_change_count() == self._grad_version_at_loop_start[loader]
         )
-        return is_untouched and self._in_training_mode_by_loader[loader]
+
+    def _is_within_real_batch(self) -> bool:
+        """True if a loop in training mode is open, and has given the script a batch that is not a dummy batch."""
+        open_loaders = self._active_loaders & self._loaders_with_batch
+        return any(self._in_training_mode_by_loader[loader] for loader in open_loaders)
 
     def _close_loop(self, loader: int, *, exited_early: bool) -> int:
         """Ends a loop over ``loader``, and returns the version counter of the gradients. If the loop has changed no
@@ -304,9 +312,11 @@ class ScriptLoopTracker:
         self._active_loaders.discard(loader)
         self.leased_schedules.end_loop(loader)
         had_dummy = self.has_dummy_batch or (not self._last_batch_is_real and self._last_loader == loader)
+        # After an evaluation within a real training batch, the gradients and the next step belong to that batch.
+        is_inner_evaluation = had_dummy and self._is_within_real_batch() and self._has_same_gradients(loader)
         if (
             had_dummy
-            and not exited_early
+            and not (exited_early or is_inner_evaluation)
             and (loader in self._prefetching_loaders or self._has_no_gradient_yet(loader))
         ):
             self._optimizers_on_dummy_batch = set(range(len(self._dist_optimizers)))
@@ -318,7 +328,8 @@ class ScriptLoopTracker:
             self._step_claims.end_epoch()
         if self.has_dummy_batch:
             self.has_dummy_batch = False
-            self.discard_gradients()
+            if not is_inner_evaluation:
+                self.discard_gradients()
         version = self._gradient_change_count()
         if version == self._grad_version_at_loop_start[loader]:
             self._unapplied_batches_by_loader[loader].drop_if_untrained()
