@@ -20,7 +20,7 @@ from unittest.mock import patch
 import msgspec
 
 from paceline.config import Job
-from paceline.core.checkpoint import worker_checkpointer
+from paceline.core.checkpoint import checkpoint_schedule, worker_checkpointer
 from paceline.core.data import lease_table
 from paceline.core.data.batch_sharder import shard_stream_with_sample_counts
 from paceline.core.data.data_shard import DataShard
@@ -702,6 +702,8 @@ def simulated_backend(host: Host, claims: Invariants, ring: int) -> Iterator[Non
     """The kernel and the tensors are the simulation's, until the block is left; rings of leases are so long."""
     with (
         patch.object(run_state_module, "futex", Futexes(host)),
+        # A schedule that is paused for a minute would otherwise save an automatic checkpoint.
+        patch.object(checkpoint_schedule, "time", SimpleNamespace(monotonic=lambda: 0.0)),
         patch.object(state_transfer, "checkpoint_tensors", Snapshots),
         patch.object(worker_checkpointer, "checkpoint_tensors", Snapshots),
         patch.object(fast_forward, "ResumeCheckpoint", lambda *_: Resumed(host.resumed)),
