@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import signal
 import sys
 import tempfile
@@ -20,7 +21,8 @@ import time
 from collections import Counter
 from pathlib import Path
 
-from tests.support.processes import hashes, kills
+from tests.support.paths import ROOT
+from tests.support.processes import fork_server, hashes, kills
 from tests.support.processes.runner import Runner
 
 CONFIGS = (
@@ -43,6 +45,8 @@ def main() -> int:
     parser.add_argument("--pace", help="only ways that begin so")
     parser.add_argument("--first", type=int, default=0, help="the seed of the first job with --batches-per-step")
     given = parser.parse_args()
+    os.environ.update(OMP_NUM_THREADS="1", PYTHONPATH=str(ROOT))
+    fork_server.install()  # else importing torch takes most of each job
     bad = 0
     for way in CONFIGS:
         if given.pace is not None and not way.startswith(f"--pace {given.pace}"):
