@@ -69,10 +69,10 @@ test: $(READY) ## run the tests
 ci: $(LIBRARIES) ## the tests that CI runs after test: SSH, torchrun, Ray, other libraries, and a rotating part of long
 	@$(PYTEST) -m ci $(ARGS)
 
-long: $(LIBRARIES) ## all tests that test leaves out, then groups and elsewhere: three hours on two cores
+long: $(LIBRARIES) ## all tests that test leaves out, then groups, elsewhere and newest: three hours on two cores
 	@$(INSTALL) -qq -e '.[test-trackers]'
 	@$(PYTEST) -m long $(ARGS)
-	@$(if $(ARGS),,$(MAKE) --no-print-directory groups elsewhere)
+	@$(if $(ARGS),,$(MAKE) --no-print-directory groups elsewhere newest)
 
 # A second environment that sees the packages of .venv, and has newer ones in front of them.
 NEWEST := .cache/newest

@@ -136,7 +136,7 @@ def test_lost_server_machine_loses_no_sample(machines: Machines, lost: int, coor
     machines.finish()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_scale_adds_and_removes_machines_without_losing_steps(machines: Machines) -> None:
     running = start_counting(machines, "--hosts", f"localhost,{SECOND}")
     machines.await_steps(0, 1)

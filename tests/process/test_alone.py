@@ -133,7 +133,7 @@ def test_standalone_script_is_bit_exact_with_plain_pytorch(runner: Runner) -> No
 
 
 @pytest.mark.no_fork_server
-@pytest.mark.slow
+@pytest.mark.long
 def test_standalone_needs_no_linux_and_no_run_directory(runner: Runner) -> None:
     ended = runner.python(
         str(runner.write("train.py", WITHOUT_LINUX + SCRIPT + LOOKING + EMBEDDING)), "ours.safetensors"

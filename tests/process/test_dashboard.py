@@ -94,6 +94,7 @@ def test_saved_page_shows_real_run_with_death_and_released_run(runner: Runner, b
 
 
 @needs_plotly
+@pytest.mark.long
 def test_page_follows_new_steps_and_shows_nan_as_gap(runner: Runner, browser: Any, run: Path) -> None:
     browser.get(f"http://localhost:{serve(runner, '--port', '0')[1]}/")
     assert wait_for(browser, "chart('loss')?.[0].y") == [1, 0.5]

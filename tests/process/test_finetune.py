@@ -30,7 +30,7 @@ def make_tiny_model(directory: Path) -> None:
     model.save_pretrained(directory)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_two_workers_train_same_adapter_as_single_worker(runner: Runner) -> None:
     make_tiny_model(runner.cwd / "tiny")
     runner.write("notes.txt", "Pack my box with five dozen liquor jugs. " * 100)

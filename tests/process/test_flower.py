@@ -105,6 +105,7 @@ def sgd_on_all_data(
         pytest.param(0, 1, {"clipping-norm": 1e9, "options": "--workers=1"}, id="differential privacy with noise 0"),
     ],
 )
+@pytest.mark.sampled
 def test_full_batch_client_steps_match_sgd_on_all_data(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, more: int, rounds: int, settings: dict[str, Any]
 ) -> None:
@@ -123,6 +124,7 @@ def test_full_batch_client_steps_match_sgd_on_all_data(
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.long
 def test_tls_federation_survives_lost_client(tmp_path: Path) -> None:
     """During the round, client 1 ends its own SuperNode. So the weights are those of client 0, which then evaluates."""
     lost = """\
@@ -147,6 +149,7 @@ if os.environ["PARTITION"] == "1":
     assert [float(text) for text in found[-2:]] == pytest.approx([error, error])
 
 
+@pytest.mark.long
 def test_epsilon_matches_accountant(tmp_path: Path) -> None:
     dp_accounting = pytest.importorskip("dp_accounting")
     app, config = export_app(tmp_path, clipping_norm=1.0, noise=2.0)

@@ -14,6 +14,7 @@ RECIPES = ROOT / "tests" / "support" / "wrapping_recipes"
 
 
 @pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("name", "library"), [("wrapped_trainer.py", "transformers"), ("wrapped_lightning.py", "lightning")]
 )

@@ -42,7 +42,7 @@ for x, y in loader:
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_trains_without_functions_missing_in_conda_python(runner: Runner) -> None:
     runner.write("sitecustomize.py", AS_IN_CONDA)
     found = f"{runner.cwd}:{ROOT}"

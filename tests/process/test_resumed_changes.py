@@ -128,6 +128,7 @@ for trial, rate in enumerate(rates.split()):
 
 
 @pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("change", "message"),
     [

@@ -115,7 +115,7 @@ def test_n_workers_match_single_process_on_whole_batch(
     assert sorted(roles) == sorted(wanted)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_run_records_metadata_and_saved_config_reruns(runner: Runner) -> None:
     own = ["--shuffle", "--workers", "9", "--steps=1", "--json", "--", "a b", "", "-h", "--seed"]
     runner.write("train.py", TRAIN)

@@ -81,7 +81,7 @@ def test_resume_continues_in_the_open_shards(runner: Runner, first: str, second:
     assert discarded_reads_per_epoch(runner.cwd) < 0.15  # the open shards of three workers and a replacement
 
 
-@slow
+@pytest.mark.long
 def test_resume_without_saved_variables_replays_nothing(runner: Runner) -> None:
     assert paceline(runner, "run --workers 2 --save-variables 0", STOP="0:50").code != 0
     assert_each_sample_once(paceline(runner, "resume"))
@@ -106,7 +106,7 @@ def test_scale_loses_no_sample(runner: Runner, pace: str, before: int, after: in
     assert discarded_reads_per_epoch(runner.cwd) < 0.05
 
 
-@slow
+@pytest.mark.long
 def test_resume_with_another_number_of_shards_is_refused(runner: Runner) -> None:
     paceline(runner, "run --workers 2", STOP="0:25")
     ended = paceline(runner, "resume", SHARDS="151")

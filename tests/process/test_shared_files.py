@@ -48,7 +48,7 @@ for numbers in loader:
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_run_files_follow_umask(runner: Runner) -> None:
     """So a colleague of the same group can resume the run."""
     before = os.umask(0o002)

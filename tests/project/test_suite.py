@@ -8,7 +8,7 @@ import re
 import pytest
 
 from tests.support.paths import ROOT
-from tests.support.rotation import CI_LONG_SHARE, CI_SAMPLED_SHARE, TEST_SHARE, window
+from tests.support.rotation import CI_LONG_SHARE, TEST_SHARE, window
 
 TESTS = ROOT / "tests"
 _IMPORT_OF_A_TEST = re.compile(r"^ *(?:from|import) tests\b.*\b(?:test_\w+|conftest)\b.*", re.MULTILINE)
@@ -31,7 +31,7 @@ def test_support_code_and_tests_are_in_separate_directories() -> None:
     assert [path for path in others if "released" not in path.parts] == []  # but for the scripts of stored runs
 
 
-@pytest.mark.parametrize("share", [TEST_SHARE, CI_SAMPLED_SHARE, CI_LONG_SHARE])
+@pytest.mark.parametrize("share", [TEST_SHARE, CI_LONG_SHARE])
 @pytest.mark.parametrize("count", [1, 2, 9, 100])
 def test_rotation_selects_every_case_equally_often(count: int, share: float) -> None:
     names = [f"case {number}" for number in range(count)]

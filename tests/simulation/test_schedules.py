@@ -54,15 +54,15 @@ def test_invariants_hold_under_any_schedule(first: int) -> None:
         run(WORLDS[seed % len(WORLDS)], seed)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("first", [0, pytest.param(BLOCK, marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("first", [0, BLOCK])
 def test_invariants_hold_with_process_groups(first: int) -> None:
     for seed in range(first, first + BLOCK):
         run(GROUPS, seed)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("first", [0, *(pytest.param(n * 2 * BLOCK, marks=pytest.mark.long) for n in range(1, 5))])
+@pytest.mark.long
+@pytest.mark.parametrize("first", range(0, 10 * BLOCK, 2 * BLOCK))
 def test_steps_apply_right_batch_gradients_under_any_schedule(first: int) -> None:
     met = sum((run(BATCHES, seed).met for seed in range(first, first + 2 * BLOCK)), Counter[str]())
     for what in ("replaced", "killed under the lock", "given up", "added", "leaves", "resumed", "named", "disputed"):
@@ -120,6 +120,7 @@ def test_schedules_cover_rare_events() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "name",
     [

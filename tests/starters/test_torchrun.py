@@ -311,7 +311,7 @@ def test_resume_is_bit_exact(runner: Runner) -> None:
     assert final_values(resumed) == expected
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_restarted_ranks_report_edited_files(runner: Runner) -> None:
     write_project(runner)
     ended = torchrun(runner, "--max-restarts", "1", "train.py").end()
@@ -319,7 +319,7 @@ def test_restarted_ranks_report_edited_files(runner: Runner) -> None:
     assert output.count("has another version of train.py, src/common.py, settings.json than rank 0 had") == 1, output
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_resume_last_requires_same_arguments(runner: Runner) -> None:
     write_project(runner)
     variables = {"PACELINE_RESUME": "last", "PACELINE_CHECKPOINT_EVERY": "5"}

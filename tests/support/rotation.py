@@ -19,9 +19,10 @@ from tests.support.paths import ROOT
 
 VARIABLE = "TEST_ROTATION"
 TEST_SHARE = 1 / 8  # of the cases of a test that is ``sampled``, or that trains a whole run
-CI_SAMPLED_SHARE = 1 / 4
-CI_LONG_SHARE = 1 / 40
+CI_LONG_SHARE = 1 / 100
 _WHOLE_RUNS = ("tests/jobs/", "tests/process/")
+# The long tests of these directories take minutes each, and depend on the timeouts of sshd, Ray, SLURM and torchrun.
+_NOT_ROTATING = ("tests/hosts/", "tests/starters/")
 
 
 def rotation() -> int:
@@ -45,8 +46,9 @@ def window(names: Sequence[str], share: float, start: int) -> set[str]:
 
 def mark(items: Sequence[pytest.Item], start: int) -> None:
     """Marks each test case that `make test` does not run as ``long``, and also as ``ci`` if `make ci` runs it."""
-    rotating = [item.nodeid for item in items if _is_long(item) and not item.get_closest_marker("downloads")]
-    in_test, in_ci = set[str](), window(rotating, CI_LONG_SHARE, start)
+    long = [item.nodeid for item in items if _is_long(item) and not item.get_closest_marker("downloads")]
+    in_test = set[str]()
+    in_ci = window([name for name in long if not name.startswith(_NOT_ROTATING)], CI_LONG_SHARE, start)
     tests: dict[str, list[pytest.Item]] = {}
     for item in items:
         if not _is_long(item):
@@ -71,7 +73,7 @@ def _is_long(item: pytest.Item) -> bool:
 def _shares(item: pytest.Item) -> tuple[float, float]:
     """Returns the shares of a test's cases that `make test` runs, and that CI runs with those."""
     is_sampled = item.get_closest_marker("sampled") is not None
-    ci_share = CI_SAMPLED_SHARE if is_sampled else 1
+    ci_share = TEST_SHARE if is_sampled else 1
     if item.get_closest_marker("slow"):
         return 0, ci_share
     return (TEST_SHARE if is_sampled or item.nodeid.startswith(_WHOLE_RUNS) else 1), ci_share

@@ -38,7 +38,7 @@ def first_day(runner: Runner, optimizer: str, *options: str) -> Path:
     return directory
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_second_day_matches_one_run_with_other_workers(runner: Runner) -> None:
     first = first_day(runner, "Adagrad", "--workers", "2", "--servers", "2", "--checkpoint-every", "5")
     checkpoint = CheckpointStore(first).load()

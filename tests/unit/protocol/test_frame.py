@@ -159,7 +159,7 @@ VALUES = st.recursive(
 )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @settings(max_examples=125)
 @given(st.integers(-1, 15), st.lists(VALUES, max_size=6))
 def test_foreign_msgpack_in_valid_frame_is_refused_or_decoded(tag: int, fields: list[Any]) -> None:

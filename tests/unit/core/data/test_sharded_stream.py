@@ -116,7 +116,7 @@ def test_reading_leaves_the_random_numbers_of_the_script_alone() -> None:
     assert (random.getstate(), torch.get_rng_state().tolist()) == before
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_memory_does_not_grow_with_the_shards() -> None:
     class Blocks(Stream):
         def shard(self, num_shards, index):

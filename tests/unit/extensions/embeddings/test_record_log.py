@@ -38,7 +38,7 @@ def test_spilled_store_equals_store_in_memory(spec, is_compiled, monkeypatch: py
     assert live_row_bytes(tight) == live_row_bytes(roomy)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("is_zipf", [True, False], ids=["zipf", "uniform"])
 def test_table_beyond_memory_writes_at_most_twice_the_changes(is_zipf: bool) -> None:
     num_rows, random = 400_000, np.random.default_rng(0)

@@ -142,6 +142,7 @@ def test_killed_step_is_applied_exactly_once(tmp_path: Path, spec: TableSpec, pr
 
 
 @pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("memory_bytes", [1, 2**40], ids=["spilled", "after a snapshot"])
 def test_killed_step_that_moves_and_compacts_records_is_applied_once(tmp_path: Path, memory_bytes: int) -> None:
     def prepare(store: OneTable) -> None:

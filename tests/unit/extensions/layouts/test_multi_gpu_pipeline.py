@@ -31,6 +31,7 @@ TWO_DEVICES = f"{DEVICE}:0", f"{DEVICE}:1"
 
 
 @pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("devices", [CPUS, ("cpu",) * 3, TWO_DEVICES], ids=str)
 def test_transformer_trains_as_on_one_device(devices: Sequence[str]) -> None:
     torch.manual_seed(0)
@@ -189,6 +190,7 @@ def train(device: str) -> Any:
 
 
 @pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize(("pace", "workers"), [(Sync(), 1), (Sync(), 2), (Local(2), 2)], ids=str)
 @pytest.mark.local_workers  # remote ones get no devices for stages from tests/support/jobs/driver.py
 def test_device_run_matches_cpu_run(pace: Pace, workers: int, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -223,7 +223,7 @@ def test_upload_cut_at_any_write_leaves_last_checkpoint(faulty: str, run: Path, 
     assert read_files(fetch_run(faulty, tmp_path / "whole")[0]) == read_files(run)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_memory_does_not_grow_with_checkpoint(run: Path, tmp_path: Path) -> None:
     address, checkpoint = f"file://{tmp_path}/store", save(run, 5, 10 * BLOCK_BYTES)
     tracemalloc.start()
