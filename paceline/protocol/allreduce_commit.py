@@ -10,6 +10,8 @@ dies, the collective may fail on some of the others and succeed on the rest. So 
      try again.
   4. If a dead member had requested a gradient norm in the step, its batches are released only after the step. A worker
      that took one earlier would join the step, and request a norm that the others already have.
+  5. If all members have died, the step is cancelled and taken again. Their stages in it are erased: a replacement
+     would otherwise seem to be past the step's first all-reduce.
 
 "All are DONE" and "one will never be" exclude each other and stay true, so all members draw the same conclusion. A
 member that dies after DONE does no harm: the others have the average, with its gradient.
@@ -89,6 +91,12 @@ def withdraw_norm_request(norm_request: int, step: int) -> int:
     the result still belongs to the step, so its batches are not released before the step is over (rule 4).
     """
     return min(norm_request, step * NORM_IDS_PER_STEP)
+
+
+def erase_stage(stage: int, step: int) -> int:
+    """Returns a dead worker's encoded stage after step ``step`` is cancelled (rule 5). A stage in that step becomes one
+    before all its attempts, and after those of earlier steps."""
+    return min(stage, AllReduceAttempt(step_allreduce_id(step - 1) + 1, 0, ()).encode_stage(0))
 
 
 def are_latest_params_lost(

@@ -105,6 +105,12 @@ def test_regression_seeds_hold(world: str, seed: int) -> None:
     run(world, seed)
 
 
+def test_cancelled_step_is_repeated_without_failed_all_reduces(capsys: pytest.CaptureFixture[str]) -> None:
+    """Both workers of a step die in its second norm. One replacement is slow to begin the first norm again."""
+    run(GROUPS, 16754)
+    assert "could not average gradients" not in capsys.readouterr().err
+
+
 @pytest.mark.long
 def test_schedules_cover_rare_events() -> None:
     """Kills in all states, several at once, of joining workers; workers given up; rounds without some; all paces."""

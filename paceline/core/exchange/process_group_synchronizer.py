@@ -28,6 +28,7 @@ from paceline.protocol.allreduce_commit import (
     AllReduceAttempt,
     are_latest_params_lost,
     check_can_form_group,
+    erase_stage,
     has_succeeded,
     step_allreduce_id,
     withdraw_norm_request,
@@ -327,12 +328,16 @@ class ProcessGroupSynchronizer(StepSynchronizer):
     def _recover_dead_workers_step(self, step: int, contributors: tuple[int, ...]) -> None:
         """Cancels a step whose workers have all died, since their gradients are lost. Call it under the run's lock."""
         is_lost = self._lost_worker_predicate(step)
+        lost_workers = [worker for worker in range(self._run_state.rank_limit) if is_lost(worker)]
+        stages = self._memory.all_reduce_status
         norm_requests = self._memory.last_norm_request
-        for worker in range(self._run_state.rank_limit):
-            if is_lost(worker):
-                self._withdraw_gradient(worker, step)
-                # The step no longer counts as begun.
-                norm_requests[worker] = min(norm_requests[worker], step * NORM_IDS_PER_STEP - 1)
+        # Erase the stages first: if this process is killed, another one cancels the step only while it counts as begun.
+        for worker in lost_workers:
+            stages[worker] = erase_stage(stages[worker], step)
+        for worker in lost_workers:
+            self._withdraw_gradient(worker, step)
+            # The step no longer counts as begun.
+            norm_requests[worker] = min(norm_requests[worker], step * NORM_IDS_PER_STEP - 1)
         # Count a failure, so that the retry of this step differs from this attempt.
         self._memory.device_sync_counters[0] += 1
 

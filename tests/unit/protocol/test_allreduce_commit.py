@@ -9,6 +9,7 @@ from paceline.protocol.allreduce_commit import (
     AllReduceAttempt,
     are_latest_params_lost,
     check_can_form_group,
+    erase_stage,
     has_succeeded,
     step_allreduce_id,
     withdraw_norm_request,
@@ -75,6 +76,19 @@ def test_step_with_norm_completes_before_dead_members_batches_are_released() -> 
 def test_step_without_norm_waits_until_dead_members_batches_are_released() -> None:
     requests = [0, withdraw_norm_request(0, 3)]
     assert isinstance(find_contributors(3, [3, 2], run_state("00", "00"), [0, NEVER_STEP], requests), Waiting)
+
+
+def test_repeated_step_waits_for_replacement_of_member_that_was_further() -> None:
+    norm = AllReduceAttempt(3 * NORM_IDS_PER_STEP + 1, 1, (0, 1))
+    erased = erase_stage(FIRST.encode_stage(DONE), 3)
+    assert isinstance(check_can_form_group(norm, [norm.encode_stage(READY), erased], nobody), Waiting)
+    assert isinstance(has_succeeded(norm, [norm.encode_stage(DONE), erased], nobody), Waiting)
+
+
+def test_cancelled_step_keeps_outcome_of_previous_step() -> None:
+    done = FIRST.encode_stage(DONE)
+    assert has_succeeded(FIRST, [done, erase_stage(NEXT.encode_stage(READY), 4)], nobody) is True
+    assert has_succeeded(FIRST, [done, erase_stage(FIRST.encode_stage(FAILED), 4)], nobody) is False
 
 
 def test_parameters_are_lost_without_live_holder() -> None:
