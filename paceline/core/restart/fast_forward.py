@@ -77,6 +77,14 @@ class FastForward:
         return self.has_epochs_to_replay or (self.is_replaying and not self.is_added_worker)
 
     @property
+    def may_have_caught_up(self) -> bool:
+        """True if an added worker has no epoch left to replay in which the run has trained.
+
+        Its script may never replay the other epochs: they may be evaluations without a batch that only worker 0 makes.
+        """
+        return self.is_added_worker and not any(map(self._is_training_loader, self._epochs_to_replay_by_loader))
+
+    @property
     def has_latest_parameters(self) -> bool:
         """True if no other worker has trained on while this one has caught up."""
         return self.resume_checkpoint is not None or not self.active_peer_ranks

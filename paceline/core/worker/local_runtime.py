@@ -308,7 +308,10 @@ class LocalRuntime(RuntimeSteps):
             )
             dist_optimizer.load_broadcaster.revert_load(is_optimizer_state=is_optimizer_state)
             return
-        if self.fast_forward.is_replaying_param_changes:
+        if self.fast_forward.is_replaying_param_changes and not (
+            self.fast_forward.may_have_caught_up
+            and dist_optimizer.load_broadcaster.may_be_first_to_load(is_optimizer_state=is_optimizer_state)
+        ):
             dist_optimizer.load_broadcaster.count_replayed_load(is_optimizer_state=is_optimizer_state)
             return
         if self.fast_forward.last_replayed_loader is not None and dist_optimizer.load_broadcaster.may_be_first_to_load(

@@ -14,6 +14,7 @@ from paceline.core.memory.process_lock import InterProcessLock
 from paceline.core.memory.run_state import RunState
 from paceline.core.process.process_context import ProcessContext
 from paceline.core.restart.fast_forward import FastForward
+from paceline.protocol.sync_steps import EXITED
 from paceline.system import segment
 
 TRAIN, EVALUATE = 0, 1
@@ -112,3 +113,19 @@ def test_joined_worker_replays_nothing(context: ProcessContext) -> None:
     fast_forward = FastForward(context, [], is_joiner=True)
     fast_forward.has_joined = True
     assert not fast_forward.has_epochs_to_replay
+
+
+@pytest.mark.parametrize("trained", [False, True])
+def test_added_worker_may_have_caught_up_unless_training_epochs_are_left(
+    context: ProcessContext, trained: bool
+) -> None:
+    """Worker 0 has finished an epoch, and then an evaluation without a batch, which no other script makes."""
+    run_state = context.run_state
+    run_state.worker_state[JOINER] = EXITED
+    record_finished_epochs(run_state, TRAIN, 1, trained=trained)
+    run_state.finished_epochs(EVALUATE)[0] = 1
+    fast_forward = FastForward(context, [], is_joiner=True)
+    assert fast_forward.may_have_caught_up is not trained
+    replay_epochs(fast_forward, TRAIN)
+    assert fast_forward.has_epochs_to_replay
+    assert fast_forward.may_have_caught_up
