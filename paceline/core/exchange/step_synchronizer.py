@@ -269,14 +269,15 @@ class StepSynchronizer(Synchronizer):
             if self._latest_started_step() >= first:
                 continue
             outcome = run_state.wait_until(
-                lambda first=first: self._latest_started_step() < first - 1 or self._poll_step_finished(first - 1)  # type: ignore[misc]
+                lambda first=first: self._latest_started_step() >= first - 1 and self._poll_step_finished(first - 1)  # type: ignore[misc]
             )
             if isinstance(outcome, AbandonedStep):
                 with self._lock:
                     self.finish_dead_workers_step()
                 run_state.notify(rank)
-            elif self._latest_started_step() >= first - 1:
-                return  # otherwise step ``first - 1`` was undone, since all its workers died: join again
+            # Step ``first - 1`` is cancelled if all its workers die. Then join again, even if it has begun anew.
+            elif outcome and self._latest_started_step() >= first - 1:
+                return
 
     def _poll_servers_done(self, step: int) -> WaitDone | Waiting:
         """Returns ``Waiting`` until the parameter servers have completed synchronous step ``step``.
