@@ -42,7 +42,7 @@ def train(run: Any, evaluates: str, leaving_rank: int | None) -> torch.Tensor:
 
 
 @pytest.mark.parametrize("evaluates", ["before backward", "before the step", "after the step"])
-def test_leaving_worker_trains_on_its_shard_around_an_evaluation(evaluates: str) -> None:
+def test_inner_evaluation_does_not_skip_step_of_leaving_worker(evaluates: str) -> None:
     expected, _ = run_job(lambda run: train(run, evaluates, None))
     weight, _ = run_job(lambda run: train(run, evaluates, 1))
     torch.testing.assert_close(weight, expected, rtol=0, atol=1e-12)
