@@ -210,7 +210,7 @@ def test_prefetch_beyond_capacity_asserts() -> None:
     lease_table.start_epoch(0, 0, [0])
     for ordinal in range(RING_SIZE):
         lease_table.acquire(0, None, ordinal)
-    with pytest.raises(AssertionError, match="ahead"):
+    with pytest.raises(AssertionError, match="ring buffer"):
         lease_table.acquire(0, None, RING_SIZE)
 
 
@@ -288,7 +288,7 @@ def test_all_leases_in_rings_can_be_released() -> None:
     lease_table.release(0, include_started=False)
     assert lease_table.num_released_batches == RING_SIZE
     assert lease_table.acquire(0, None, RING_SIZE) == RING_SIZE  # a stream that is past what came back
-    with pytest.raises(AssertionError, match="room"):
+    with pytest.raises(AssertionError, match="too many batches"):
         lease_table.release(0, include_started=False)
 
 
