@@ -105,9 +105,9 @@ format: $(READY) ## let ruff mend what it can
 	@$(BIN)/ruff check --fix
 	@$(BIN)/ruff format
 
-simulate: $(READY) ## N simulated schedules of faults (10000)
+simulate: $(READY) ## N simulated schedules of faults (10000), and ELECTIONS of the leader election (N)
 	@$(BIN)/python -m tests.simulation $(or $(N),10000) $(ARGS)
-	@$(BIN)/python -m tests.simulation.machines $(or $(N),10000)
+	@$(BIN)/python -m tests.simulation.machines $(or $(ELECTIONS),$(N),10000)
 
 # The tests of what `sync` promises.
 OF_SYNC = sync clipping accumulation parameter_edits several_models frozen script_features \

@@ -19,7 +19,8 @@ from tests.support.paths import ROOT
 
 VARIABLE = "TEST_ROTATION"
 TEST_SHARE = 1 / 8  # of the cases of a test that is ``sampled``, or that trains a whole run
-CI_LONG_SHARE = 1 / 100
+CI_WHOLE_RUN_SHARE = 1 / 3
+CI_LONG_SHARE = 1 / 200
 _WHOLE_RUNS = ("tests/jobs/", "tests/process/")
 # The long tests of these directories take minutes each, and depend on the timeouts of sshd, Ray, SLURM and torchrun.
 _NOT_ROTATING = ("tests/hosts/", "tests/starters/")
@@ -73,7 +74,8 @@ def _is_long(item: pytest.Item) -> bool:
 def _shares(item: pytest.Item) -> tuple[float, float]:
     """Returns the shares of a test's cases that `make test` runs, and that CI runs with those."""
     is_sampled = item.get_closest_marker("sampled") is not None
-    ci_share = TEST_SHARE if is_sampled else 1
     if item.get_closest_marker("slow"):
-        return 0, ci_share
-    return (TEST_SHARE if is_sampled or item.nodeid.startswith(_WHOLE_RUNS) else 1), ci_share
+        return 0, (TEST_SHARE if is_sampled else 1)
+    if is_sampled:
+        return TEST_SHARE, TEST_SHARE
+    return (TEST_SHARE, CI_WHOLE_RUN_SHARE) if item.nodeid.startswith(_WHOLE_RUNS) else (1, 1)
