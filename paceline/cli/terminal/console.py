@@ -29,7 +29,8 @@ from paceline.cli.terminal.progress import ProgressLineData, RunProgress
 from paceline.cli.terminal.worker_table import format_bar, format_worker_table
 from paceline.config import Job
 from paceline.config_ddp_scripts import DDP_SCRIPT_LABELS
-from paceline.errors import format_names
+from paceline.core.interpreter.stack_frames import CAN_READ_STACK
+from paceline.errors import format_names, format_warning
 from paceline.events import (
     Epoch,
     LongWait,
@@ -59,6 +60,12 @@ ERASE_LINE = "\r\x1b[2K\x1b[0m"  # go to the start of the line, erase it, reset 
 # Kinds of events that are not printed: they are routine, or the run's header or final error already reports them.
 SILENT_NOTICE_KINDS = {"join", "leave", "resume", "failed", "died"}
 ALWAYS_SHOWN_PREFIXES = ("warning: ", "first step not compared: ")  # lines that begin so are printed even with --quiet
+_UNREADABLE_LOOPS_WARNING = format_warning(
+    "with this Python, a replaced or resumed worker does not get the numbers of its `for` loops back",
+    why="paceline reads them only in CPython 3.11 to 3.14. The `i` of `enumerate(loader)` begins at 0 again, and a "
+    "script for torchrun repeats all its steps",
+    fix="use Python 3.14 or older",
+)
 
 
 class Console:
@@ -147,6 +154,8 @@ class Console:
                 self._silent_hosts = ()
                 if record.directory != self.run_directory:
                     self.log(f"run {formatting.format_path_relative_to_cwd(Path(record.directory))}")
+                    if not CAN_READ_STACK and self._job.save_variables:
+                        self.log(_UNREADABLE_LOOPS_WARNING)
                 self.run_directory = record.directory
             case Wrapped():
                 line = (

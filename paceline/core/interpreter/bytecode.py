@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from functools import cache
 from itertools import takewhile
 from types import CodeType
+from typing import TypeAlias
 
 _EXIT_OPS = ("RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE")
 _UNCONDITIONAL_JUMP_OPS = ("JUMP_FORWARD", "JUMP_BACKWARD", "JUMP_BACKWARD_NO_INTERRUPT")
@@ -29,6 +30,9 @@ class Liveness:
 class ForLoop:
     for_iter_offset: int  # of the instruction that takes the next item
     iterator_stack_slot: int  # where the interpreter's value stack has the iterator
+
+
+_StackState: TypeAlias = tuple[tuple[ForLoop, ...], int]  # the open loops, and the number of values on the stack
 
 
 @cache
@@ -73,33 +77,42 @@ def num_values_beneath_result(code: CodeType, offset: int) -> int:
     )
 
 
+def are_stack_slots_known(code: CodeType) -> bool:
+    """True if all paths to an instruction give one stack depth, within the stack that the compiler has reserved. If
+    not, this module misreads an opcode, and the slots of ``enclosing_loops`` may hold anything."""
+    return _trace_stack(code)[1]
+
+
+def _loops_and_stack_depth(code: CodeType, offset: int) -> _StackState:
+    return _trace_stack(code)[0].get(_control_flow_graph(code).instruction_index(offset), ((), 0))
+
+
 @cache
-def _loops_and_stack_depth(code: CodeType, offset: int) -> tuple[tuple[ForLoop, ...], int]:
+def _trace_stack(code: CodeType) -> tuple[dict[int, _StackState], bool]:
+    """Returns the state before each instruction that can be reached, and ``are_stack_slots_known``."""
     graph = _control_flow_graph(code)
     start = next(index for index, instruction in enumerate(graph.instructions) if instruction.opname == "RESUME")
-    loops_at: dict[int, tuple[tuple[ForLoop, ...], int]] = {}
+    states: dict[int, _StackState] = {}
+    is_consistent = True
     pending: list[tuple[int, int, tuple[ForLoop, ...]]] = [(start, 0, ())]  # (instruction, stack depth, open loops)
     while pending:
         index, depth, loops = pending.pop()
-        if index in loops_at:
+        if index in states:
+            is_consistent &= depth == states[index][1]
             continue
         instruction = graph.instructions[index]
         loops = tuple(loop for loop in loops if loop.iterator_stack_slot < depth)
         if instruction.opname == "FOR_ITER":
             loops += (ForLoop(instruction.offset, depth - 1),)
-        loops_at[index] = loops, depth
+        is_consistent &= len(loops) <= depth <= code.co_stacksize
+        states[index] = loops, depth
         for target, is_jump in graph.non_exception_successors(index):
             pending.append((target, depth + dis.stack_effect(instruction.opcode, instruction.arg, jump=is_jump), loops))
         if (handler := graph.exception_handlers.get(index)) is not None:
             target, handler_depth, num_pushed = handler
-            pending.append(
-                (
-                    target,
-                    handler_depth + num_pushed,
-                    tuple(loop for loop in loops if loop.iterator_stack_slot < handler_depth),
-                )
-            )
-    return loops_at.get(graph.instruction_index(offset), ((), 0))
+            outer_loops = tuple(loop for loop in loops if loop.iterator_stack_slot < handler_depth)
+            pending.append((target, handler_depth + num_pushed, outer_loops))
+    return states, is_consistent
 
 
 def innermost_loop_head(code: CodeType, offset: int) -> int | None:
@@ -197,7 +210,8 @@ class _ControlFlowGraph:
     def non_exception_successors(self, index: int) -> Iterator[tuple[int, bool]]:
         """Yields each instruction that can follow without an exception, and whether it is reached by a jump."""
         instruction = self.instructions[index]
-        if instruction.opcode in dis.hasjrel:
+        # Since Python 3.14, END_ASYNC_FOR has a target, which only ``sys.monitoring`` uses.
+        if instruction.opcode in dis.hasjrel and instruction.opname != "END_ASYNC_FOR":
             yield self.instruction_index(instruction.argval), True
         if instruction.opname not in _EXIT_OPS + _UNCONDITIONAL_JUMP_OPS and index + 1 < len(self.instructions):
             yield index + 1, False

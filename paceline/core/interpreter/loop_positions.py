@@ -23,7 +23,7 @@ from paceline.core.interpreter.iterator_positions import (
     nested_iterators,
     set_iterator_position,
 )
-from paceline.core.interpreter.stack_frames import CAN_READ_STACK, VariableScope, loop_iterators
+from paceline.core.interpreter.stack_frames import VariableScope, can_read_loops, loop_iterators
 
 # Scope -> for each of its loops, outermost first, the position of each iterator that counts.
 LoopPositions: TypeAlias = dict[str, list[list[int]]]
@@ -56,7 +56,8 @@ def restore_loop_positions(
             )
             if not is_moved or (is_within_epoch and is_late and _is_fetching_item(scope, loop)):
                 failed_loops.append(_format_loop(scope, loop))
-    return failed_loops if CAN_READ_STACK or not is_within_epoch else ["each for loop"]
+    is_readable = all(scope.frame is None or can_read_loops(scope.frame) for scope in scopes.values())
+    return failed_loops if is_readable or not is_within_epoch else ["each for loop"]
 
 
 def find_per_epoch_variables(

@@ -18,6 +18,7 @@ from typing import Any
 from paceline.core.interpreter.bytecode import (
     Liveness,
     analyze_liveness,
+    are_stack_slots_known,
     catches_stop_iteration,
     enclosing_loops,
     is_next_without_default,
@@ -163,10 +164,14 @@ def frame_locals(frame: FrameType) -> dict[str, Any]:
     return variables
 
 
+def can_read_loops(frame: FrameType) -> bool:
+    return CAN_READ_STACK and are_stack_slots_known(frame.f_code)
+
+
 def loop_iterators(frame: FrameType) -> list[Any]:
-    """Returns the iterators of the ``for`` loops that a frame is in, outermost first. Do not call it while the frame
-    leaves a loop, which frees the iterator."""
-    if not CAN_READ_STACK or frame.f_lasti < 0:
+    """Returns the iterators of the ``for`` loops that a frame is in, outermost first; none unless ``can_read_loops``.
+    Do not call it while the frame leaves a loop, which frees the iterator."""
+    if not can_read_loops(frame) or frame.f_lasti < 0:
         return []
     first = len(_local_names(frame.f_code))
     return _read_frame_slots(

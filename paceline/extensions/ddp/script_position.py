@@ -11,8 +11,8 @@ from typing import Any
 
 from paceline.core.interpreter.iterator_positions import COUNTING_ITERATOR_TYPES, iterator_position, nested_iterators
 from paceline.core.interpreter.stack_frames import (
-    CAN_READ_STACK,
     VariableScope,
+    can_read_loops,
     is_user_code,
     loop_iterators,
     user_scopes_on_stack,
@@ -46,7 +46,7 @@ class ScriptPosition:
 
 
 def find_script_position() -> ScriptPosition:
-    position = ScriptPosition(immovable_iterators=[] if CAN_READ_STACK else ["each loop, in this version of Python"])
+    position = ScriptPosition()
     user_scopes = user_scopes_on_stack()
     position.scopes = {name: VariableScope(scope.module_globals, scope.frame) for name, scope in user_scopes.items()}
     for scope in user_scopes.values():
@@ -59,6 +59,8 @@ def find_script_position() -> ScriptPosition:
         visited += 1
         if scope.frame is not None:
             position.signature.append((name, scope.frame.f_lasti))
+            if not can_read_loops(scope.frame):
+                position.immovable_iterators.append("each loop, in this version of Python")
             for iterator in loop_iterators(scope.frame):
                 _add_iterator(position, iterator)
         for generator in _generators_in(scope):

@@ -1,10 +1,13 @@
-"""Which variables a script will not read again, from the head of its loop on."""
+"""Which variables a script will not read again, and where the interpreter keeps the iterators of its loops."""
 
+import asyncio
 import dis
+import sys
 
 import pytest
 
-from paceline.core.interpreter.bytecode import analyze_liveness
+from paceline.core.interpreter.bytecode import analyze_liveness, are_stack_slots_known
+from paceline.core.interpreter.stack_frames import CAN_READ_STACK, loop_iterators
 
 SCRIPT = """
 total = 0
@@ -24,3 +27,28 @@ def test_variables_are_dead_unless_builtin_may_read_them(ending: str, dead: set[
     code = compile(SCRIPT.format(ending=ending), "train.py", "exec")
     head = next(each.offset for each in dis.get_instructions(code) if each.opname == "FOR_ITER")
     assert analyze_liveness(code, head).dead_variables == dead
+
+
+@pytest.mark.skipif(not CAN_READ_STACK, reason="the loops of this Python are not read")
+def test_iterator_is_found_within_async_for() -> None:
+    steps = iter(range(1))
+
+    async def items():
+        yield 1
+
+    async def main():
+        async for _ in items():
+            for _ in steps:
+                found = loop_iterators(sys._getframe())
+        return found
+
+    assert asyncio.run(main()) == [steps]
+
+
+def test_slots_are_unknown_if_beyond_the_stack_or_different_by_path() -> None:
+    code = compile("for x in items:\n    if x:\n        print(x)", "train.py", "exec")
+    pop = next(each.offset for each in dis.get_instructions(code) if each.opname == "POP_TOP")
+    without_pop = code.co_code[:pop] + bytes([dis.opmap["NOP"]]) + code.co_code[pop + 1 :]
+    assert are_stack_slots_known(code)
+    assert not are_stack_slots_known(code.replace(co_stacksize=0, co_name="unequal"))
+    assert not are_stack_slots_known(code.replace(co_code=without_pop, co_stacksize=99))
