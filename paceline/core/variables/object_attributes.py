@@ -10,7 +10,8 @@ from types import FunctionType, MemberDescriptorType, MethodType, SimpleNamespac
 from typing import Any
 
 import torch
-from torch import nn
+from torch import nn, optim
+from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import ConcatDataset, DataLoader, Subset
 
 from paceline.core.interpreter.stack_frames import UNSET, cell_value, is_user_code
@@ -38,7 +39,7 @@ def is_captured_library(module: str) -> bool:
 
 def state_attributes(value: Any) -> dict[str, Any] | None:
     """Returns the attributes of the user's object or class, or the variables that a function has captured. Returns
-    None for an object of a library, unless it is a module of a network or only holds attributes."""
+    None for an object of a library, unless it has a ``state_dict`` or only holds attributes."""
     value_type: type = type(value)
     if value_type is FunctionType:
         if not (value.__closure__ and is_user_code(value.__code__)):
@@ -58,7 +59,7 @@ def state_attributes(value: Any) -> dict[str, Any] | None:
         }
     if issubclass(value_type, _DATASET_WRAPPERS) and not is_captured_library(defining_module_name(value_type)):
         return {name: vars(value)[name] for name in ("dataset", "datasets", "collate_fn") if name in vars(value)}
-    if not can_capture_attributes(value_type):  # type: ignore[arg-type]
+    if not (can_capture_attributes(value_type) or _has_state_dict(value_type)):  # type: ignore[arg-type]
         return None
     attributes = dict(vars(value)) if value_type.__dictoffset__ else {}
     if issubclass(value_type, torch.amp.GradScaler):
@@ -95,8 +96,20 @@ def can_capture_attributes(value_type: type) -> bool:
     )
 
 
+@cache
+def _has_state_dict(value_type: type) -> bool:
+    """True for the class of an EMA, a metric or the like. Not for an optimizer, whose state has tensors as keys.
+
+    Its attributes are saved, not its ``state_dict()``, which may copy every tensor or wait for other workers.
+    """
+    has_methods = all(hasattr(value_type, name) for name in ("state_dict", "load_state_dict"))
+    return has_methods and not issubclass(value_type, optim.Optimizer)
+
+
 def can_create_instance(value_type: type) -> bool:
-    """False for most objects of a captured library: they need parts that a snapshot leaves out."""
+    """False for most objects of libraries: they need parts that a snapshot leaves out."""
+    if issubclass(value_type, DistributedDataParallel):
+        return False
     is_library = is_captured_library(defining_module_name(value_type))
     return can_capture_attributes(value_type) and (not is_library or dataclasses.is_dataclass(value_type))
 

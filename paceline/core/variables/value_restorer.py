@@ -204,9 +204,11 @@ class ValueRestorer:
         return current
 
     def _would_overwrite_model(self, node: ValueNode, current: Any) -> bool:
+        """True if ``current`` is a wrapped model, and ``node`` describes a copy, which has parameters of its own. A
+        module that only refers back to the model, as ``DistributedDataParallel`` does in a trainer, is no copy."""
         wrapped = set(map(id, self._capture.model_tensors))
         is_wrapped = isinstance(current, nn.Module) and not wrapped.isdisjoint(map(id, current.parameters()))
-        return is_wrapped and not value_nodes.contains_kind(node, value_nodes.MODEL_TENSOR)
+        return is_wrapped and _has_parameter(node) and not value_nodes.contains_kind(node, value_nodes.MODEL_TENSOR)
 
     def _new_instance(self, kind: type) -> Any:
         if issubclass(kind, nn.Module):  # the script has copied a module, as by ``best = copy.deepcopy(model)``
@@ -259,6 +261,12 @@ class ValueRestorer:
     def _classes_by_name(self) -> dict[str, Any]:
         seen = (value if isinstance(value, type) else type(value) for value in self._capture.values_by_id.values())
         return {qualified_type_name(kind): kind for kind in (*seen, *CONTAINER_TYPES, *RNG_TYPES)}
+
+
+def _has_parameter(node: DescribedValue) -> bool:
+    return isinstance(node, ValueNode) and (
+        node.type_name == qualified_type_name(nn.Parameter) or any(map(_has_parameter, node.items))
+    )
 
 
 def _new_empty_container(kind: Any, node: ValueNode) -> Any:

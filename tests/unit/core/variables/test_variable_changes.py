@@ -146,6 +146,17 @@ RESTORED = {
         "if n == 0: state = model.state_dict()",
         "state['0.weight'].data_ptr() == model[0].weight.data_ptr()",
     ),
+    "new wrapper that the model refers to, as through a trainer": (
+        "model.holders = []",
+        "model.holders = [nn.Sequential(model)]",
+        "model.holders[0][0] is model",
+    ),
+    "a library's object with a state_dict": (
+        "methods = {'__module__': 'torch.ema', 'state_dict': vars, 'load_state_dict': vars}\n"
+        "a = type('Average', (), methods)(); a.steps = 0; a.shadow = [torch.zeros(3)]",
+        "a.steps += 1; a.shadow[0] += n",
+        "a.steps, a.shadow",
+    ),
     "attribute of the model": ("model.steps = 0", "model.steps += 1", "model.steps"),
     "generators": (
         "all = random.Random(0), np.random.default_rng(0), np.random.RandomState(0), torch.Generator().manual_seed(0)\n"
