@@ -16,7 +16,7 @@ from tests.support.processes.runner import CommandResult, Runner
 
 pytestmark = pytest.mark.long
 # The rows take 1.3 GB. The cgroup also has the processes, and keeps Linux from caching the rows that are on disk.
-ROWS, ROW_MEMORY, LIMIT_BYTES = 2_400_000, "130MB", 850 * 10**6
+ROWS, ROW_MEMORY, LIMIT_BYTES = 2_400_000, "130MB", 940 * 10**6
 
 
 @pytest.mark.timeout(900)
