@@ -100,6 +100,10 @@ class LoopCalls(LoopNotifications, Protocol):
         """Returns the size in bytes of the run's stored ``run.sum`` results, and how many collective calls such as
         ``run.wrap`` the script has made."""
 
+    def skip_first_epochs(self, loader: NonNegativeInt, count: NonNegativeInt) -> NonNegativeInt:
+        """Counts the first ``count`` epochs as replayed, as far as they are finished and all over this loader. Returns
+        how many epochs over it count as replayed now."""
+
     def skip_finished_epochs(
         self, loader: NonNegativeInt, start: NonNegativeInt, stop: NonNegativeInt, reduce_history_bytes: NonNegativeInt
     ) -> bool:

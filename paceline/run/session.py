@@ -361,10 +361,10 @@ class Run:
         unsent = {
             id(tensor): (name, tensor) for name, tensor in tensors if id(tensor) not in self._already_broadcast_tensors
         }
-        if unsent:
-            self.worker.runtime_for_collective.broadcast(list(unsent.values()))
-            self._already_broadcast_tensors |= {key: tensor for key, (_, tensor) in unsent.items()}
         new_buffers = [(name, buffer) for name, buffer in model.named_buffers() if id(buffer) in unsent]
+        if unsent:
+            self.worker.runtime_for_collective.broadcast(list(unsent.values()), num_buffers=len(new_buffers))
+            self._already_broadcast_tensors |= {key: tensor for key, (_, tensor) in unsent.items()}
         self.worker.runtime.script_state.register_model_buffers(ModelBuffers(model, new_buffers))
         if new_buffers and (self.worker.job.worker_limit > 1 or self.worker.job.batches_per_step):
             buffers = BuffersWithCopyMask(model, new_buffers)

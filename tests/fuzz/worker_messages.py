@@ -182,6 +182,7 @@ def _calls() -> list[Any]:
     proxy.needs_dummy_batch(0)
     proxy.count_finished_calls()
     proxy.skip_finished_epochs(0, 2, 20, 64)
+    proxy.skip_first_epochs(0, 2)
     proxy.leave_allreduce(0)
     proxy.is_host_healthy(0)
     proxy.push_store(0, {0: 1}, settings)

@@ -182,7 +182,7 @@ either_kind = pytest.mark.parametrize(
 @either_kind
 @pytest.mark.parametrize("elsewhere", [False, True])
 @pytest.mark.parametrize("ranks", [(0,), (0, 1)], ids=["worker 0", "all"])
-@pytest.mark.parametrize("inner", ["evaluation", "training mode", "one batch"])
+@pytest.mark.parametrize("inner", ["training mode", "one batch"])
 def test_nested_loop_is_rejected_with_leases(
     inner: str, ranks: tuple[int, ...], elsewhere: bool, make_recorder: Callable[[], Any]
 ) -> None:
@@ -192,12 +192,37 @@ def test_nested_loop_is_rejected_with_leases(
         for (batch,) in loader:
             weight.step(batch)
             if run.rank in ranks:
-                with torch.set_grad_enabled(inner != "evaluation"):
-                    for _ in itertools.islice(loader, 1 if inner == "one batch" else None):
-                        pass
+                for _ in itertools.islice(loader, 1 if inner == "one batch" else None):
+                    pass
 
     with pytest.raises(ConfigError, match="again inside that loader's own epoch"):
         run_job(body, pace=parse_pace("bounded:2"), elsewhere=elsewhere)
+
+
+@either_kind
+@every_pace
+@pytest.mark.parametrize("elsewhere", [False, True])
+@pytest.mark.parametrize("limit", [None, 2])
+def test_evaluation_on_training_loader_leaves_its_epoch_alone(
+    limit: int | None, elsewhere: bool, pace: Pace, make_recorder: Callable[[], Any]
+) -> None:
+    def body(run: Any) -> tuple[list[list[float]], list[int]]:
+        weight = Weight()
+        weight.optimizer, loader = run.wrap(weight.optimizer, make_recorder())
+        trained, evaluated = [], []
+        for _ in range(2):
+            trained.append([])
+            for (batch,) in loader:
+                weight.step(batch)
+                trained[-1] += batch.tolist()
+                with torch.no_grad():
+                    evaluated.append(sum(1 for _ in itertools.islice(loader, limit)))
+        return trained, evaluated
+
+    (first, first_evaluated), (second, second_evaluated) = run_job(body, pace=pace, elsewhere=elsewhere)
+    everything = [number for (batch,) in make_recorder() for number in batch.tolist()]
+    assert [sorted(first[epoch] + second[epoch]) for epoch in range(2)] == [everything] * 2
+    assert {*first_evaluated, *second_evaluated} == {limit or len(everything) // 4}
 
 
 @either_kind

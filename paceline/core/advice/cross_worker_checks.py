@@ -209,7 +209,9 @@ class CrossWorkerChecks:
 
     def remember_dead_worker_files(self, rank: int) -> None:
         """Remembers which files a dead worker created: its replacement runs the script again, and may fail on them."""
-        if rank in self._final_epoch_by_rank:  # its script has ended, so it is not replaced, and its checksums are final
+        if (
+            rank in self._final_epoch_by_rank
+        ):  # its script has ended, so it is not replaced, and its checksums are final
             return
         self._last_checksums_by_rank.pop(rank, None)  # it may miss saves that the others make
         self._creator_by_path = {

@@ -26,6 +26,7 @@ from paceline.core.data.batch_sharder import loader_batch_size
 from paceline.core.data.data_summary import summarize_loader
 from paceline.core.data.loader_iterator import length_or_none
 from paceline.core.params.optimizers import parameter_set
+from paceline.core.restart.refusals import allow_changes_hint
 from paceline.errors import ConfigError, format_warning
 from paceline.protocol.data_changes import DataSummary, compare_data_summaries
 
@@ -96,10 +97,7 @@ class ResumeSetupChecker:
         self._kept_objects = kept_objects
         self._was_loader_evaluated = has_evaluated
         self._saved_setup_record = _decode_setup_record(saved)
-        is_torchrun = job.engine == "torchrun"
-        self._allow_changes_hint = (
-            "PACELINE_ALLOW_CHANGES=1" if is_torchrun else f"paceline resume --allow-changes {run_name}"
-        )
+        self._allow_changes_hint = allow_changes_hint(job, run_name)
         self._tracked_optimizers: list[_TrackedOptimizer] = []
         self._loader_summaries: list[Any] = []  # each loader's DataSummary, in plain types, or None
         self._num_loaders_before_training = 0  # how many loaders were wrapped before training began

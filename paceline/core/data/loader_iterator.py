@@ -6,6 +6,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Generator, Iterator, Sized
 from functools import partial
+from itertools import islice
 from typing import Any, Protocol
 
 import torch
@@ -32,6 +33,10 @@ class LoaderHooks(Protocol):
         """Called when the script begins to iterate over a loader of this ``length``. Returns False if the loop gets
         only one dummy batch: training is over, or a restarted script is skipping finished epochs.
         """
+
+    def start_inner_evaluation(self, loader: int) -> bool | None:
+        """Called before ``start_loop`` while a loop over this loader is open. Returns None unless the new loop is an
+        evaluation within a training epoch; else True if it needs all batches, and False if one dummy batch will do."""
 
     def current_epoch(self, loader: int) -> int:
         """Returns the number of finished epochs, the same for all workers at the same line of the script."""
@@ -210,6 +215,7 @@ class WorkerLoader(ABC):
     # returns batches that replace the loader's.
     loop_override_hook: Callable[[Any], Iterator[Any] | None] | None = None
     before_epoch: Callable[[], None] | None = None  # hook called before each loop that may compute gradients
+    make_second_reader: Callable[[], WorkerLoader] | None = None  # None if the data cannot be read twice at a time
 
     def __init__(self, loader_id: int, epoch_tracker: LoaderHooks) -> None:
         self._loader_id = loader_id
@@ -291,6 +297,15 @@ class WorkerLoader(ABC):
             return
         loader_id = self._loader_id
         epoch_tracker = self._epoch_tracker
+        if (
+            self._is_iterating
+            and self.make_second_reader is not None
+            and (is_whole := epoch_tracker.start_inner_evaluation(loader_id)) is not None
+        ):
+            reader = self.make_second_reader()
+            reader._is_dummy_loop = True  # its batches are in no log and no position, so the open epoch is undisturbed
+            yield from islice((batch for batch, _ in reader.iter_shard(None)), None if is_whole else 1)
+            return
         prefetch_tracker = self._epoch_tracker.prefetch_tracker
         self._is_iterating = False
         loop_id = self._num_loops_started + 1
@@ -453,7 +468,8 @@ def _nested_loop_error(loader: int) -> ConfigError:
     return ConfigError(
         f"the script iterates over data loader {loader} again inside that loader's own epoch",
         why="with --assign lease, the default at bounded and async, a worker reserves batches for one loop at a time",
-        fix="give the inner loop a loader of its own: second = run.wrap(DataLoader(dataset, batch_size=32))",
+        fix="evaluate within torch.no_grad(); or give the inner loop a loader of its own: "
+        "second = run.wrap(DataLoader(dataset, batch_size=32))",
     )
 
 

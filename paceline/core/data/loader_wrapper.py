@@ -53,6 +53,8 @@ def wrap_loader(
         else ShardedStream(loader, loader_id, data_shard, epoch_tracker, sample_counter, shards)
     )
     sharder.original_loader = loader
+    if not hasattr(loader, "__next__"):
+        sharder.make_second_reader = partial(make_sharder, loader, loader_id, data_shard, epoch_tracker, sample_counter)
     if not is_data_loader(loader):
         return (_WrappedIterator if hasattr(loader, "__next__") else _WrappedIterable)(sharder, loader)
     attributes = vars(sharder.shard_loader if isinstance(sharder, SampleSharder) else copy_loader(loader))

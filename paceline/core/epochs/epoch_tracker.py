@@ -9,6 +9,7 @@ calls.
 from __future__ import annotations
 
 import threading
+from collections.abc import Sequence
 
 from paceline.core.epochs.batch_tracker import BatchTracker
 from paceline.core.epochs.epoch_barrier import EpochBarrier
@@ -94,20 +95,28 @@ class EpochTracker(BatchTracker):
             self._epoch_hashes.find_epoch_by_param_hash(fingerprint) if fingerprint else None
         ) or self._script_checkpoint_position
         self._has_loaded_optimizer_state |= has_optimizer_state
-        if self._script_checkpoint_position is None or not self._has_loaded_optimizer_state:
-            return
-        (loaders, self.skipped_sum_history_bytes), self._script_checkpoint_position = (
-            self._script_checkpoint_position,
-            None,
-        )
+        position = self._script_checkpoint_position
+        if position is not None and self._has_loaded_optimizer_state and not self._skip_epochs(*position):
+            self._warn_of_script_checkpoint(
+                "this checkpoint is newer than the run's own", "remove it, and resume again"
+            )
+
+    def skip_first_epochs(self, loader: int, count: int) -> int:
+        position = self._epoch_hashes.describe_first_epochs(count)
+        if position is not None and set(position[0]) == {loader} and self._fast_forward.last_replayed_loader is None:
+            self._skip_epochs(*position)
+        return self._fast_forward.num_replayed_epochs(loader)
+
+    def _skip_epochs(self, loaders: Sequence[int], reduce_history_bytes: int) -> bool:
+        """Counts one epoch over each of ``loaders`` as replayed. Returns False if the run has finished fewer."""
+        self._script_checkpoint_position = None
+        self.skipped_sum_history_bytes = reduce_history_bytes
         for loader in loaders:
             if not self._fast_forward.has_epochs_to_replay:
-                self._warn_of_script_checkpoint(
-                    "this checkpoint is newer than the run's own", "remove it, and resume again"
-                )
-                break
+                return False
             self._fast_forward.start_replay(loader, is_training=True)
             self._end_replayed_epoch(loader)
+        return True
 
     def count_finished_calls(self) -> tuple[int, int]:
         return reduce_history.file_size_bytes(self._context.directory), self._collectives.last_collective_id
@@ -116,11 +125,7 @@ class EpochTracker(BatchTracker):
         has_sums = reduce_history_bytes <= reduce_history.file_size_bytes(self._context.directory)
         if self.active_loaders or not has_sums or not self._fast_forward.can_skip_epochs(loader, start, stop):
             return False
-        self.skipped_sum_history_bytes = reduce_history_bytes
-        for _ in range(start, stop):
-            self._fast_forward.start_replay(loader, is_training=True)
-            self._end_replayed_epoch(loader)
-        return True
+        return self._skip_epochs([loader] * (stop - start), reduce_history_bytes)
 
     def _warn_of_script_checkpoint(self, what: str, fix: str) -> None:
         text = format_warning(

@@ -24,6 +24,7 @@ from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.interpreter.epoch_loop import count_remaining_epochs
 from paceline.core.interpreter.stack_frames import is_in_next_without_stop_handler
 from paceline.core.process.script_signals import call_deferred_handlers
+from paceline.core.restart.initial_weights import InitialWeights
 from paceline.core.restart.restart_states import ReplayState
 from paceline.core.restart.script_variables import ScriptVariables
 from paceline.core.steps.sample_weights import gradient_versions
@@ -93,7 +94,8 @@ class ScriptLoopTracker:
         self._in_training_mode_by_loader: dict[int, bool] = {}  # loader -> True if its last loop began in training mode
         self.models: list[nn.Module] = []
         self.script_variables: ScriptVariables | None = None  # None if the script's variables are not saved
-        # Called when a restarted script may have done so.
+        self.initial_weights = InitialWeights()
+        # Called when a restarted script may have caught up.
         self.after_fast_forward_callback: Callable[[], object] = lambda: None
         self.before_loop_callback: Callable[[], None] = lambda: None
         self.has_trained = False  # True once the script has stepped, or finished a loop in training mode
@@ -152,11 +154,23 @@ class ScriptLoopTracker:
     def batch_retry_buffer(self, loader: int) -> BatchRetryBuffer | None:
         return self._unapplied_batches_by_loader[loader] if self._loop_state.may_drop_gradients else None
 
+    @property
+    def _is_training_mode(self) -> bool:
+        return torch.is_grad_enabled() and (not self.models or any(model.training for model in self.models))
+
+    def start_inner_evaluation(self, loader: int) -> bool | None:
+        if self._is_training_mode or not self._in_training_mode_by_loader[loader]:
+            return None
+        if self.script_variables is not None:
+            self.script_variables.before_inner_evaluation()
+        return self.finished or not (self.is_on_dummy_batch or self.is_replaying_batches)
+
     def start_loop(self, loader: int, length: int | None) -> bool:
         self.has_iterated_loader = True
         self.before_loop_callback()
         self._optimizers_on_dummy_batch = set()
-        is_training = torch.is_grad_enabled() and (not self.models or any(model.training for model in self.models))
+        is_training = self._is_training_mode
+        self.initial_weights.discard() if is_training else self.initial_weights.hide()
         version = self._gradient_change_count()
         self._grad_version_at_loop_start[loader] = version
         if self.script_variables is not None:
@@ -292,6 +306,8 @@ class ScriptLoopTracker:
         finally:
             if self.script_variables is not None:
                 self.script_variables.forget_finished_loop(loader)
+        if not self._active_loaders:
+            self.initial_weights.show()
         self.after_fast_forward_callback()
 
     def _has_no_gradient_yet(self, loader: int) -> bool:
@@ -345,6 +361,7 @@ class ScriptLoopTracker:
     def before_step(self) -> None:
         """Called before each optimizer step. Reports the batches that the script has prefetched for later steps."""
         call_deferred_handlers()  # runs deferred signal handlers, in case the script has no wrapped loader to do so
+        self.initial_weights.discard()
         self._loaders_stepped_in_last_loop |= {self._last_loader} & self._active_loaders
         if not self._last_batch_is_real:
             self._gradient_change_count()  # notices a dummy batch's gradients before the script clears them
@@ -371,6 +388,7 @@ class ScriptLoopTracker:
 
     def end_open_loops(self) -> None:
         """Ends the loops that are still open. Called when the script has ended."""
+        self.initial_weights.discard()
         self.prefetch_tracker.end_deferred_epochs()
         if self.script_variables is not None:
             self.script_variables.finish()

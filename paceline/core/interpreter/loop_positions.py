@@ -41,6 +41,18 @@ def loop_positions(scopes: Mapping[str, VariableScope]) -> LoopPositions:
     }
 
 
+def outer_loop_positions(scopes: Mapping[str, VariableScope]) -> list[int]:
+    """Returns the start of ``loop_positions``, flattened: without the loop that waits for its next item."""
+    return [
+        iterator_position(iterator)
+        for scope in scopes.values()
+        for loop, iterators in _loops_with_iterators(scope)
+        if not _is_fetching_item(scope, loop)
+        for iterator in iterators
+        if type(iterator) in COUNTING_ITERATOR_TYPES
+    ]
+
+
 def restore_loop_positions(
     scopes: Mapping[str, VariableScope], saved: LoopPositions, *, is_within_epoch: bool
 ) -> list[str]:

@@ -53,11 +53,18 @@ class EpochParameterHashes:
 
         Returns the loader of each epoch up to that one, and the size in bytes of the stored ``run.sum`` results then.
         """
+        count = max((epoch for epoch, row in enumerate(self._read(), 1) if row[0] == fingerprint), default=0)
+        return self.describe_first_epochs(count)
+
+    def describe_first_epochs(self, count: int) -> tuple[list[int], int] | None:
+        """Returns the same as ``find_epoch_by_param_hash``, for at most ``count`` epochs."""
+        rows = self._read()[:count]
+        return ([loader for _, loader, _ in rows], rows[-1][2]) if rows else None
+
+    def _read(self) -> list[tuple[int, int, int]]:
         path = self._directory / FILE_NAME
         data = path.read_bytes() if path.exists() else b""
-        rows = list(_RECORD_STRUCT.iter_unpack(data[: len(data) // _RECORD_STRUCT.size * _RECORD_STRUCT.size]))
-        last = max((epoch for epoch, row in enumerate(rows) if row[0] == fingerprint), default=None)
-        return None if last is None else ([loader for _, loader, _ in rows[: last + 1]], rows[last][2])
+        return list(_RECORD_STRUCT.iter_unpack(data[: len(data) // _RECORD_STRUCT.size * _RECORD_STRUCT.size]))
 
 
 def params_fingerprint(parameters: Sequence[torch.Tensor]) -> int:

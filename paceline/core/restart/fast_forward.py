@@ -105,6 +105,13 @@ class FastForward:
             and not (self.has_epochs_to_replay or self._is_resumed_mid_epoch())
         )
 
+    @property
+    def is_before_checkpoint(self) -> bool:
+        """True while a resumed script has not come to the epoch of its checkpoint."""
+        return self.resume_checkpoint is not None and (
+            self.has_epochs_to_replay or (not self.has_joined and self._is_resumed_mid_epoch())
+        )
+
     def _is_resumed_mid_epoch(self) -> bool:
         return self.resume_checkpoint is not None and any(
             map(_is_saved_mid_epoch, self.resume_checkpoint.training_state["loaders"])

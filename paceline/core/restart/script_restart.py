@@ -4,10 +4,11 @@ A script starts again in place of a dead worker (REPLACED; ``reconciler.py`` cle
 to a running job (ADDED), or in all workers after ``paceline resume`` or a failover (RESUMED). Then:
 
 1. Its top runs, but cannot change the run's files (``script_files.py``, ``write_protection.py``).
-2. ``paceline.init`` loads the last snapshot of its variables (``stored_variables.py``).
+2. ``paceline.init`` loads the last snapshot of its variables (``stored_variables.py``). After ``run.wrap`` its model
+   still has the initial weights (``initial_weights.py``).
 3. It repeats each finished epoch with one dummy batch (``fast_forward.py``), with the recorded sums
    (``reduce_history.py``) and without output (``replay_output.py``). It may skip some (``epoch_skipping.py``,
-   ``epoch_hashes.py``).
+   ``own_checkpoints.py``).
 4. In the first unfinished epoch the worker joins the others (``epochs/membership.py``). Schedulers and ``run.keep``
    come from the checkpoint, or from its own record and another worker (``script_counters.py``, ``state_transfer.py``).
 5. In the loop of its snapshot it gets its variables back (``variable_restorer.py``). That is before stage 4 if the
@@ -25,6 +26,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from pathlib import Path
 from typing import Protocol
 
 from paceline.config import Job
@@ -33,7 +35,9 @@ from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.interpreter.stack_frames import is_in_next_without_stop_handler
 from paceline.core.restart.epoch_skipping import EpochSkipper
 from paceline.core.restart.log_files import regular_file_size
+from paceline.core.restart.own_checkpoints import count_skipped_epochs, describe_current_loop
 from paceline.core.restart.peer_variables import PeerVariables, load_snapshot
+from paceline.core.restart.refusals import refuse_or_warn
 from paceline.core.restart.restart_states import CatchUpState, ReplayState, RestartEvent, RestartStates, SnapshotState
 from paceline.core.restart.restore_report import (
     ALL_VARIABLES_LABEL,
@@ -47,6 +51,7 @@ from paceline.core.restart.variable_saver import OutermostLoaderLoop, VariableSa
 from paceline.core.restart.write_protection import WriteProtection
 from paceline.core.variables.saved_variables import SavedVariables
 from paceline.core.variables.variable_changes import DescribedVariables, diff_variables
+from paceline.errors import format_warning
 from paceline.protocol import messages
 from paceline.protocol.loop_calls import LoopCalls
 
@@ -56,6 +61,7 @@ class RunConnection(Protocol):
 
     rank: int
     job: Job
+    directory: Path
     script_state: ScriptState
 
     @property
@@ -165,7 +171,41 @@ class ScriptRestart:
     def snapshot_to_restore(self) -> SavedVariables | None:
         return self._snapshot if self.states.snapshot is SnapshotState.PENDING else None
 
+    @property
+    def will_loop_over_loader(self) -> bool:
+        """True if a snapshot shows that the script has a loop over a wrapped loader ahead."""
+        if self.states.snapshot is SnapshotState.MISSING and self._runtime.rank:
+            return bool(self._variable_calls.load_variables(0))
+        return self.snapshot_to_restore is not None
+
     # --- stage 3: finished epochs. ``EpochTracker`` repeats them, and joins the other workers (stage 4) ---
+
+    def before_first_epoch(self, loader: int) -> None:
+        """Called before each loop over ``loader`` until the script has stepped in one. Raises ConfigError if a resumed
+        script begins at an epoch that the run cannot continue from."""
+        now = describe_current_loop()
+        latest = self._saver.first_epoch_by_loader.get(loader)
+        if latest is not None and latest.call_stack_checksum == now.call_stack_checksum:
+            return
+        self._saver.first_epoch_by_loader[loader] = now
+        saved = self.snapshot_to_restore
+        first = saved.first_epoch if saved is not None and saved.loop_id[0] == loader else None
+        if saved is None or first is None or first.call_stack_checksum != now.call_stack_checksum:
+            return
+        self._saver.first_epoch_by_loader[loader] = first
+        count = count_skipped_epochs(
+            first.outer_loop_positions, now.outer_loop_positions, saved.loop_positions, saved.loop_id[1]
+        )
+        if count == 0:
+            return
+        num_replayed = self._runtime.loop_calls.skip_first_epochs(loader, count or 0)
+        if num_replayed != count and (count or not num_replayed):
+            what = "begins its loop over epochs at a later number than at its first start, so epochs would be left out"
+            why = "it may have loaded a checkpoint of its own that does not fit the run's position"
+            if self._reason == RESUMED:
+                refuse_or_warn(self._runtime, f"the resumed script {what}", why=why, fix="remove that checkpoint")
+            else:
+                self._runtime.show_notice(format_warning(f"the script of worker {self._runtime.rank} {what}", why=why))
 
     def skip_epochs_if_safe(self, skipper: EpochSkipper, loader: int) -> None:
         saved = self.snapshot_to_restore

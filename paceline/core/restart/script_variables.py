@@ -67,6 +67,8 @@ class ScriptVariables:
     def record_starting_loop(self, loader: int, get_epoch: Callable[[int], int]) -> None:
         """Called before the run begins a loop, which may save a checkpoint."""
         self.unmute_after_last_replay()
+        if self._outer_loop is None and loader not in self._last_step_epoch_by_loader and torch.is_grad_enabled():
+            self.restart.before_first_epoch(loader)
         if self._outer_loop is None and loader in self._last_step_epoch_by_loader and torch.is_grad_enabled():
             self._starting_loop_args = loader, get_epoch
         if self._epoch_skipper is not None and self._outer_loop is None and torch.is_grad_enabled():
@@ -106,6 +108,11 @@ class ScriptVariables:
         if will_train:
             self._save_snapshot_if_allowed(loop)
         return skip
+
+    def before_inner_evaluation(self) -> None:
+        """Called in place of the two methods above for an evaluation on the training loader, within its epoch."""
+        self.unmute_after_last_replay()
+        self._should_save_soon = True
 
     def _is_outermost(self, loader: int, *, is_for_loop: bool) -> bool:
         """False for a loop without gradients, or within another loop. A ``next(iterator)`` outside the training loop,

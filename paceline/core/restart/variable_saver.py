@@ -16,7 +16,13 @@ from paceline.core.interpreter.loop_positions import loop_positions
 from paceline.core.restart.log_files import LogFileTracker
 from paceline.core.restart.stored_variables import VariableSnapshotCalls
 from paceline.core.variables.rng_states import global_rng_states
-from paceline.core.variables.saved_variables import EpochStart, SavedVariables, SnapshotTimeBudget, source_checksum
+from paceline.core.variables.saved_variables import (
+    EpochStart,
+    FirstEpoch,
+    SavedVariables,
+    SnapshotTimeBudget,
+    source_checksum,
+)
 from paceline.core.variables.value_capture import ValueCapture
 from paceline.core.variables.variable_changes import VariablesView, VariableTracker
 from paceline.errors import format_warning
@@ -68,6 +74,7 @@ class VariableSaver:
         self.kept_state = SingleWorkerState(script_state, dist_optimizers, limit_bytes)
         self.is_only_worker: Callable[[], bool] = lambda: False  # True if no other worker could hand over that state
         self.describe_epoch_start: Callable[[VariablesView], EpochStart | None] = lambda _: None
+        self.first_epoch_by_loader: dict[int, FirstEpoch] = {}
         self._has_warned_of_read_error = False
 
     def _new_value_capture(self) -> ValueCapture:
@@ -125,6 +132,7 @@ class VariableSaver:
                 training_start_s=self.training_start_s,
                 kept_state=self.kept_state.encode_components() if self.is_only_worker() else None,
                 epoch_start=self.describe_epoch_start(captured),
+                first_epoch=self.first_epoch_by_loader.get(loop.loader),
             )
             return msgspec.msgpack.encode(saved)
         except Exception as error:  # noqa: BLE001  of the script's own objects, or another thread has changed one

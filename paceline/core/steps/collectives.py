@@ -149,6 +149,8 @@ class Collectives:
         tensors: Sequence[tuple[str, torch.Tensor]],
         checksums: list[int] | None = None,
         fetch: FetchRemoteValuesCallback | None = None,
+        *,
+        num_buffers: int = 0,
     ) -> list[int]:
         """Broadcasts worker 0's values into these tensors, in place. Blocks until all workers have called it.
 
@@ -156,7 +158,7 @@ class Collectives:
         first, and copy only tensors that differ on some worker. Returns the indices of the copied tensors.
 
         For a worker on another host, pass the ``checksums`` of its values; ``tensors`` are then just buffers, which
-        ``fetch`` fills.
+        ``fetch`` fills. The last ``num_buffers`` tensors may differ in a restarted worker, which gets them as it joins.
         """
         layout = build_layout((name, 0, tensor) for name, tensor in tensors)
         local_header = _BroadcastHeader(
@@ -184,7 +186,8 @@ class Collectives:
                 flags[index] = 1
         self.barrier()  # wait until all workers have marked the tensors that they need
         requested = [index for index in range(len(tensors)) if flags[index]]
-        if any(is_different and not flags[index] for index, is_different in enumerate(differs)):
+        compared = differs[: len(tensors) - num_buffers]
+        if any(is_different and not flags[index] for index, is_different in enumerate(compared)):
             raise ConfigError(
                 f"worker {self._rank} joined the run later and built a model with other values than the other workers",
                 fix="call torch.manual_seed(0) before building the model, or load its values from a file",

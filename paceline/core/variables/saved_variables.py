@@ -26,6 +26,13 @@ class EpochStart(msgspec.Struct, frozen=True, array_like=True):
     num_collectives: int  # how many calls such as ``run.wrap`` and ``run.barrier`` the script had made by then
 
 
+class FirstEpoch(msgspec.Struct, frozen=True, array_like=True):
+    """Where a script stood when its first epoch over a loader began (``restart/own_checkpoints.py``)."""
+
+    call_stack_checksum: int
+    outer_loop_positions: list[int]
+
+
 class SavedVariables(msgspec.Struct, frozen=True):
     # The loader, its finished epochs, and how many loops over it this epoch had before.
     loop_id: tuple[int, int, int] = msgspec.field(name="loop")
@@ -42,6 +49,9 @@ class SavedVariables(msgspec.Struct, frozen=True):
     # Only in a run with one worker; see ``checkpoint/single_worker_state.py``.
     kept_state: dict[str, bytes] | None = None
     epoch_start: EpochStart | None = None  # only with ``--hosts``
+    first_epoch: FirstEpoch | None = None  # of the loader; None in snapshots of earlier versions
+    # Variable -> checksum of the tensors and arrays that it had when training began.
+    initial_checksums: dict[str, int] = {}
 
 
 class SnapshotTimeBudget:

@@ -29,6 +29,7 @@ from paceline.core.positions.leases import WorkerLeases
 from paceline.core.positions.leases import size_bytes as leases_bytes
 from paceline.core.process.process_context import ProcessContext
 from paceline.core.restart.epoch_hashes import params_fingerprint
+from paceline.core.restart.refusals import refuse_or_warn
 from paceline.core.steps import determinism_errors, primary_optimizer
 from paceline.core.steps.call_site import describe_blocking_call
 from paceline.core.steps.collectives import Collectives, FetchRemoteValuesCallback
@@ -37,18 +38,11 @@ from paceline.core.worker.embedding_runtime import EmbeddingRuntime
 from paceline.core.worker.lockstep_runtime import LockstepRuntime
 from paceline.core.worker.runtime_steps import RuntimeSteps
 from paceline.core.worker.scalar_allreduce import ReduceRequest, ScalarReducer
-from paceline.errors import format_warning
 from paceline.paces import Async
 from paceline.protocol import messages
 from paceline.protocol.lockstep import RankGoneError
 from paceline.protocol.sync_steps import EXITED
 from paceline.protocol.update_log import LogEntry
-
-_ENDED_EARLY_WARNING = format_warning(
-    "the script has ended while it repeated finished epochs, so the resumed run has trained nothing",
-    why="it gets one batch in each of these epochs, and has perhaps stopped early by that batch's loss",
-    fix="loss = run.mean(loss)   # returns the earlier results while epochs are repeated",
-)
 
 
 class LocalRuntime(RuntimeSteps):
@@ -197,8 +191,8 @@ class LocalRuntime(RuntimeSteps):
         memory, _ = self.collectives.allocate_shared("buffers", b"", size, f"{len(tensors)} buffers", regions)
         averaged.append(BufferAverager(memory, table, tensors, self.rank, members))
 
-    def broadcast(self, tensors: Sequence[tuple[str, torch.Tensor]]) -> None:
-        self.collectives.broadcast(tensors)
+    def broadcast(self, tensors: Sequence[tuple[str, torch.Tensor]], *, num_buffers: int = 0) -> None:
+        self.collectives.broadcast(tensors, num_buffers=num_buffers)
 
     def barrier(self) -> None:
         self.collectives.barrier()
@@ -336,11 +330,18 @@ class LocalRuntime(RuntimeSteps):
         self.progress.send_metrics()
 
     def finish(self) -> None:
-        is_resumed = self.fast_forward.resume_checkpoint is not None and not (
-            self.finished or self._run_state.is_interrupted
-        )
-        if is_resumed and self.rank == 0 and self.fast_forward.has_epochs_to_replay:
-            self._channel.send(messages.UserNotice(_ENDED_EARLY_WARNING))
+        if (
+            self.rank == 0
+            and self.fast_forward.is_before_checkpoint
+            and not (self.finished or self._run_state.is_interrupted)
+        ):
+            refuse_or_warn(
+                self,
+                "the resumed script has ended before it came to the checkpoint's position, and has trained nothing",
+                why="it has fewer epochs than before: it may skip some after loading a checkpoint of its own, or stop "
+                "early by the loss of the one batch that a repeated epoch has",
+                fix="remove the script's own checkpoint; or decide when to stop by loss = run.mean(loss)",
+            )
         self._warn_of_unwrapped(at_end=True)
         for dist_optimizer in self.dist_optimizers:
             dist_optimizer.load_broadcaster.broadcast_pending_load()

@@ -137,8 +137,8 @@ class WorkerRuntime(Protocol):
     def add_loader(self, loader: Any, num_shards: int) -> int:
         """Registers a loader and returns its number."""
 
-    def broadcast(self, tensors: Sequence[tuple[str, torch.Tensor]]) -> None:
-        """Sets these tensors to worker 0's values, in place."""
+    def broadcast(self, tensors: Sequence[tuple[str, torch.Tensor]], *, num_buffers: int = 0) -> None:
+        """Sets these tensors to worker 0's values, in place. The last ``num_buffers`` are buffers of a model."""
 
     def barrier(self) -> None: ...
 

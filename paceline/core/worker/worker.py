@@ -21,10 +21,13 @@ from paceline.core.data.shard_sources import ShardSource
 from paceline.core.epochs.batch_sizes import have_batch_norm
 from paceline.core.epochs.leased_schedules import LeasedSchedules
 from paceline.core.epochs.script_loops import ScriptLoopTracker
+from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.memory.reduce_buffer import ReduceValues
+from paceline.core.params.optimizers import parameter_set
 from paceline.core.steps import clipping
 from paceline.core.steps.sample_weights import ZeroGradTracker
+from paceline.core.variables.checksums import is_plain_dense
 from paceline.core.worker.extension import Extension
 from paceline.core.worker.runtime import WorkerRuntime
 from paceline.core.worker.scalar_allreduce import ReduceRequest
@@ -94,12 +97,31 @@ class Worker:
                 extension.on_optimizer_rewrap(replaces, optimizer)
         else:
             self.resume_setup_checker.add_optimizer(optimizer)
+        initial_values = self._copy_initial_values(optimizer, sparse_param_ids)
+        self.script_loops.initial_weights.hide()
         dist_optimizer = self.runtime_for_collective.register_optimizer(
             optimizer, names, sparse_param_ids, replaces=replaces
         )
+        # A remote worker's parameters may be views of memory that the workers of its host share.
+        is_trained = isinstance(dist_optimizer, DistOptimizer) and dist_optimizer.step > 0
+        self.script_loops.initial_weights.add(initial_values if is_trained else ())
         if self.job.pace.averages_gradients:
             clipping.patch_clipping(self)  # makes torch clip by the norm of the averaged gradient
         return dist_optimizer
+
+    def _copy_initial_values(
+        self, optimizer: optim.Optimizer, sparse_param_ids: set[int]
+    ) -> list[tuple[nn.Parameter, Tensor]]:
+        """In a restarted script, copies the dense parameters that no wrapped optimizer has yet."""
+        variables = self.script_loops.script_variables
+        if variables is None or self.job.stages > 1 or not variables.restart.will_loop_over_loader:
+            return []
+        excluded_ids = sparse_param_ids.union(*(map(id, wrapped.parameters) for wrapped in self.dist_optimizers))
+        return [
+            (parameter, parameter.detach().to("cpu", copy=True))
+            for parameter in parameter_set(optimizer)
+            if id(parameter) not in excluded_ids and parameter.requires_grad and is_plain_dense(parameter)
+        ]
 
     def wrap_loader(self, loader: Any, count: CountSamplesFn | None) -> Any:
         """Returns a loader that yields this worker's shard of the batches. All workers must call this together with
@@ -245,12 +267,14 @@ class Worker:
             self._step_claims is not None and not self._step_claims.can_all_reduce()
         ):
             return reduce_request.local_values
-        return self.runtime.all_reduce_sum(reduce_request)
+        with self.script_loops.initial_weights.hidden():  # the worker may join the run, and pull its parameters
+            return self.runtime.all_reduce_sum(reduce_request)
 
     # --- what the script loads ---
 
     def before_load(self, parameters: Iterable[nn.Parameter]) -> None:
         for index in self._owning_optimizer_indices(parameters):
+            self.script_loops.initial_weights.discard()
             self.runtime.before_load(index)
 
     def after_load(self, parameters: Iterable[nn.Parameter]) -> None:

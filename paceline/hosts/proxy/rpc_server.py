@@ -328,14 +328,14 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
             raise ConfigError(f"worker {self._context.rank} named store {index}; it has {len(self._stores)}")
         return self._stores[index]
 
-    def broadcast(self, layout: bytes, checksums: list[int]) -> list[int]:
+    def broadcast(self, layout: bytes, checksums: list[int], num_buffers: int = 0) -> list[int]:
         entries = decode_layout(layout).entries
         if len(checksums) != len(entries):
             raise ConfigError(f"received {len(checksums)} checksums for {len(entries)} tensors")
         tensors = make_zero_tensors(entries)
         named = [(entry.name, tensor) for entry, tensor in zip(entries, tensors, strict=True)]
         fetch = partial(fetch_initial_values, self._channel, tensors)
-        copied = self._runtime.collectives.broadcast(named, checksums, fetch)
+        copied = self._runtime.collectives.broadcast(named, checksums, fetch, num_buffers=num_buffers)
         for position, index in enumerate(copied):
             send_tensor(self._channel.link, f"copied/{position}", tensors[index])
         return copied

@@ -211,11 +211,11 @@ class RemoteRuntime(RpcClient):
         self.loop_state.add_loader(index, loader)
         return index
 
-    def broadcast(self, tensors: Sequence[tuple[str, torch.Tensor]]) -> None:
+    def broadcast(self, tensors: Sequence[tuple[str, torch.Tensor]], *, num_buffers: int = 0) -> None:
         layout = build_layout((name, 0, tensor) for name, tensor in tensors)
         values = [tensor for _, tensor in tensors]
         self._initial_values_sender = lambda: self._send_initial_values(values)
-        copied = set(self.proxy.broadcast(msgspec.msgpack.encode(layout), [checksum(value) for value in values]))
+        copied = set(self.proxy.broadcast(msgspec.msgpack.encode(layout), [*map(checksum, values)], num_buffers))
         self._copy_from_inbox([value for param_index, value in enumerate(values) if param_index in copied], "copied")
 
     def _send_initial_values(self, values: Sequence[torch.Tensor], optimizer: optim.Optimizer | None = None) -> Any:

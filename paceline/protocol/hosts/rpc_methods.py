@@ -224,9 +224,12 @@ class ProxyCalls(ProxyNotifications, Protocol):
 
     # --- other tensors ---
 
-    def broadcast(self, layout: bytes, checksums: list[NonNegativeInt]) -> list[NonNegativeInt]:
+    def broadcast(
+        self, layout: bytes, checksums: list[NonNegativeInt], num_buffers: NonNegativeInt = 0
+    ) -> list[NonNegativeInt]:
         """Broadcasts worker 0's values of the tensors in ``layout`` that differ between workers, and returns their
-        indices. ``checksums``: a checksum of each tensor on the calling worker."""
+        indices. ``checksums``: a checksum of each tensor on the calling worker. The last ``num_buffers`` tensors are
+        buffers of a model."""
 
     def wrap_buffers(self, layout: bytes) -> None:
         """From now on, averages the buffers in ``layout`` over all workers at the end of every epoch. The worker sends

@@ -1,0 +1,54 @@
+"""Lets the setup code of a restarted script see the weights that it saw the first time.
+
+``run.wrap`` gives a restarted worker the run's trained weights. A copy that the script makes afterwards, such as the
+reference model of a KL penalty, must have the initial ones. So the parameters hold these until the script trains.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+
+import torch
+from torch import nn
+
+
+class InitialWeights:
+    """Exchanges values in place, since the script may keep views of its parameters, as of a ``state_dict()``."""
+
+    def __init__(self) -> None:
+        self._stored: list[tuple[nn.Parameter, torch.Tensor]] = []  # each parameter, and the values that it lacks now
+        self._are_shown = False
+
+    def add(self, parameters_and_initial_values: Iterable[tuple[nn.Parameter, torch.Tensor]]) -> None:
+        self.hide()
+        self._stored += parameters_and_initial_values
+        self.show()
+
+    def show(self) -> None:
+        if not self._are_shown:
+            self._exchange()
+
+    def hide(self) -> None:
+        """Puts the run's values back into the parameters."""
+        if self._are_shown:
+            self._exchange()
+
+    @contextmanager
+    def hidden(self) -> Iterator[None]:
+        were_shown = self._are_shown
+        self.hide()
+        yield
+        if were_shown:
+            self.show()
+
+    def discard(self) -> None:
+        self.hide()
+        self._stored = []
+
+    def _exchange(self) -> None:
+        self._are_shown = not self._are_shown
+        for index, (parameter, values) in enumerate(self._stored):
+            self._stored[index] = parameter, parameter.detach().to("cpu", copy=True)
+            with torch.no_grad():
+                parameter.copy_(values)

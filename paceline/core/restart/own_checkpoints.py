@@ -1,0 +1,41 @@
+"""Notices that a restarted script begins its loop over epochs at a later number, as after loading its own checkpoint.
+
+Such a script does not repeat the epochs before that number, so the run must count them as repeated. A script whose
+epochs are no ``for`` loop is recognized by the parameters that it loads (``epoch_hashes.py``).
+"""
+
+from __future__ import annotations
+
+import inspect
+import zlib
+from collections.abc import Sequence
+
+from paceline.core.interpreter.loop_positions import LoopPositions, is_fetching_in_for_loop, outer_loop_positions
+from paceline.core.interpreter.stack_frames import user_scopes_on_stack
+from paceline.core.variables.saved_variables import FirstEpoch
+
+
+def describe_current_loop() -> FirstEpoch:
+    """Leaves out the loops around a ``next`` or a generator: they count steps, and may begin at ``run.step``."""
+    scopes = user_scopes_on_stack()
+    frames = {name: scope.frame for name, scope in scopes.items() if scope.frame is not None}
+    call_stack = [(name, frame.f_lineno) for name, frame in frames.items()]
+    has_generator = any(frame.f_code.co_flags & inspect.CO_GENERATOR for frame in frames.values())
+    positions = outer_loop_positions(scopes) if is_fetching_in_for_loop(scopes) and not has_generator else []
+    return FirstEpoch(zlib.crc32(repr(call_stack).encode()), positions)
+
+
+def count_skipped_epochs(
+    first: Sequence[int], now: Sequence[int], saved: LoopPositions, saved_epoch: int
+) -> int | None:
+    """Returns how many epochs the restarted script leaves out; None if it leaves some out, but the number is unknown.
+
+    ``first`` and ``now``: the positions of the loops around the first epoch, in the first and in the restarted script.
+    ``saved``: the positions in epoch ``saved_epoch``, which show whether these loops count epochs.
+    """
+    later = [position for loops in saved.values() for loop in loops for position in loop]
+    moved = {(new - old, last - old) for old, new, last in zip(first, now, later, strict=False) if new > old}
+    if not moved:
+        return 0
+    (num_skipped, num_counted), *others = moved
+    return num_skipped if num_counted == saved_epoch and not others else None

@@ -1,0 +1,139 @@
+"""A restarted script that copies its model or loads its own checkpoint ends like an uninterrupted one, or stops."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.processes.resumes import resume_run
+from tests.support.processes.runner import CommandResult, Runner
+
+SCRIPT = """
+import copy, os, signal
+import torch
+from torch.utils.data import DataLoader, TensorDataset
+import paceline
+
+def die_once(step):
+    if "KILL" in os.environ and (run.step, run.rank) == (step, 1) and not os.path.exists("died"):
+        os.close(os.open("died", os.O_CREAT))
+        os.kill(os.getpid(), signal.SIGKILL)
+
+def loss_of(x):
+    return (model(x) - x.sum(1, keepdim=True)).square().mean()
+
+torch.manual_seed(0)
+data = TensorDataset(torch.randn(32, 2))
+model = torch.nn.Sequential(torch.nn.Linear(2, 2), {layer}, torch.nn.Linear(2, 1))
+optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
+first, initial = 0, model[0].weight.tolist()
+{before_wrap}
+run = paceline.init()
+model, optimizer, loader = run.wrap(model, optimizer, DataLoader(data, batch_size=4))
+{after_wrap}
+history = []
+for epoch in range(first, {epochs}):
+    for (x,) in loader:
+        optimizer.zero_grad()
+        ({loss}).backward()
+        die_once(10)
+        optimizer.step()
+        {after_step}
+    history.append(run.sum(epoch))
+    {after_epoch}
+print({result})
+"""
+DEFAULTS = {
+    **dict.fromkeys(("before_wrap", "after_wrap", "after_step", "after_epoch"), "pass"),
+    "layer": "torch.nn.Tanh()",
+    "epochs": "5",
+    "loss": "loss_of(x)",
+    "result": "run.step, history, model[0].weight.tolist()",
+}
+OWN_CHECKPOINT = {
+    "layer": "torch.nn.BatchNorm1d(2)",
+    "before_wrap": "if os.path.exists('own.pt'): weights, first = torch.load('own.pt'); model.load_state_dict(weights)",
+    "after_epoch": "if run.is_main and not run.finished: torch.save((model.state_dict(), epoch + 1), 'own.pt')",
+}
+REFERENCE_MODEL = {
+    "after_wrap": "reference = copy.deepcopy(model).requires_grad_(False)\n"
+    "views = model.state_dict()\n"
+    "if run.is_main: torch.save(views, 'initial.pt')",
+    "loss": "loss_of(x) + (model(x) - reference(x)).square().mean()",
+}
+COPY_AFTER_EVALUATION = REFERENCE_MODEL | {
+    "after_wrap": "with torch.no_grad(): run.sum(sum(loss_of(x) for (x,) in run.wrap(DataLoader(data, 8))))\n"
+    + REFERENCE_MODEL["after_wrap"]
+}
+INNER_EVALUATION = {
+    "after_wrap": "evaluate = torch.no_grad()(lambda: sum(len(x) for (x,) in loader))",
+    "after_step": "if run.step % 2 == 0: history.append(evaluate())",
+}
+
+
+def script(**parts: str) -> str:
+    return SCRIPT.format(**DEFAULTS | parts)
+
+
+def last_line(ended: CommandResult, rank: int = 0) -> str:
+    assert ended.code == 0, ended.err
+    return ended.log(rank).splitlines()[-1]
+
+
+def stop_in_third_epoch(runner: Runner, text: str) -> CommandResult:
+    ended = runner.run(text, "--checkpoint-every", "10", "--steps", "10")
+    assert ended.code == 0, ended.err
+    return ended
+
+
+@pytest.mark.slow
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+    "parts",
+    [OWN_CHECKPOINT, REFERENCE_MODEL, COPY_AFTER_EVALUATION, INNER_EVALUATION],
+    ids=["own checkpoint", "reference model", "copy after an evaluation", "evaluation on the training loader"],
+)
+def test_resume_is_bit_exact_and_silent(parts: dict[str, str], runner: Runner) -> None:
+    expected = last_line(runner.run(script(**parts)))
+    (runner.cwd / "own.pt").unlink(missing_ok=True)
+    ended = resume_run(runner, stop_in_third_epoch(runner, script(**parts)), "--steps", "99")
+    assert last_line(ended) == expected
+    assert "warning" not in ended.err
+
+
+@pytest.mark.slow
+@pytest.mark.sampled
+@pytest.mark.parametrize("pace", ["sync", "async", "local:2"])
+def test_replacement_copies_initial_weights_and_keeps_live_views(pace: str, runner: Runner) -> None:
+    states = "reference.state_dict(), torch.load('initial.pt'), views"
+    same = f"[state['0.weight'].tolist() == initial for state in ({states})]"
+    text = script(**REFERENCE_MODEL, result=same).replace("== (step, 1)", ">= (step, 1) and run.rank")
+    ended = runner.start_run(text, "--pace", pace, "--assign", "round_robin", KILL="1").end()
+    assert (last_line(ended, 1), (runner.cwd / "died").exists()) == ("[True, True, False]", True)
+
+
+@pytest.mark.slow
+@pytest.mark.sampled
+@pytest.mark.parametrize("parts", [OWN_CHECKPOINT, INNER_EVALUATION], ids=["own checkpoint", "inner evaluation"])
+def test_replacement_trains_each_sample_once(parts: dict[str, str], runner: Runner) -> None:
+    ended = runner.start_run(script(**parts, result="epoch"), KILL="1").end()
+    assert (last_line(ended, 1), ended.summary["samples"], (runner.cwd / "died").exists()) == ("4", 5 * 32, True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("parts", "sentence"),
+    [
+        ({"epochs": "1 if os.path.exists('own') else 5"}, "has trained nothing"),
+        ({"before_wrap": "first = 4 * os.path.exists('own')"}, "epochs would be left out"),
+    ],
+    ids=["too few epochs", "newer checkpoint"],
+)
+def test_resume_that_would_leave_out_epochs_keeps_its_checkpoint(
+    parts: dict[str, str], sentence: str, runner: Runner
+) -> None:
+    stopped = stop_in_third_epoch(runner, script(**parts))
+    runner.write("own", "")
+    refused = resume_run(runner, stopped, "--steps", "99")
+    assert (refused.code != 0, sentence in refused.err, "--allow-changes" in refused.err) == (True, True, True)
+    (runner.cwd / "own").unlink()
+    assert last_line(resume_run(runner, stopped, "--steps", "99")).startswith("20 [0, 2, 4, 6, 8]")
