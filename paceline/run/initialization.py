@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from paceline.config import Job, check_option_names, translate_old_options
 from paceline.core.checkpoint import schedulers
+from paceline.core.interpreter.loop_counters import read_loop_counters
 from paceline.core.process import process_context as contexts
 from paceline.core.process.process_context import ProcessContext
 from paceline.core.restart import script_files
@@ -124,6 +125,10 @@ def _set_up_restart_support(worker: Worker) -> None:
     files = script_files.current_tracker or script_files.ScriptFileTracker(runtime.directory)
     if runtime.job.save_variables:
         loops.script_variables = ScriptVariables(runtime, loops, files.logs)
+    if runtime.job.save_variables and runtime.job.pace.is_synchronous:  # else a worker may be ahead of its checkpoint
+        worker.resume_setup_checker.read_loop_counters = lambda: (
+            read_loop_counters(runtime.step_number) if loops.has_iterated_loader else {}
+        )
     loops.before_loop_callback = files.logs.flush
     runtime.script_state.before_checkpoint_callback = loops.before_loop_callback
     if runtime.variable_calls.restart_reason or files.write_protection is not None:

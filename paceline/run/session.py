@@ -391,7 +391,8 @@ class Run:
         """Runs before each iteration over a wrapped loader. May fork a copy of this process to check that distributed
         training is correct. Returns the batches to train on in that copy, and None in the worker itself."""
         assert self.worker is not None
-        self.worker.resume_setup_checker.record_hyperparams_before_loop()
+        if not self.worker.script_loops.is_evaluating_within_loop:  # there the script may have set a step's rate
+            self.worker.resume_setup_checker.record_hyperparams_before_loop()
         self._per_rank_seeder.reseed()
         self._post_training_silencer.before_epoch(has_training_ended=self.finished)
         is_divided = self.worker.runtime.num_workers > 1 and self.worker.job.data != "own"

@@ -120,6 +120,73 @@ def test_replacement_trains_each_sample_once(parts: dict[str, str], runner: Runn
 
 
 @pytest.mark.slow
+def test_restart_names_by_what_a_variable_feeds(runner: Runner) -> None:
+    setup = """
+import time
+target = torch.full((1,), os.getpid() * 1e-9)
+shown = target + 1
+elapsed = torch.zeros(1) + time.perf_counter()
+"""
+    text = script(after_wrap=setup, loss="loss_of(x + target)", result="shown, time.perf_counter() - elapsed")
+    ended = resume_run(runner, stop_in_third_epoch(runner, text), "--steps", "99")
+    assert "warning: the resumed script may differ from an uninterrupted run in `target`\n" in ended.err
+    assert "note: the resumed script may print other values of `shown` than an uninterrupted run\n" in ended.err
+    assert "elapsed" not in ended.err
+
+
+BY_ITERATION = """
+import os
+import torch
+from torch.utils.data import DataLoader, TensorDataset
+import paceline
+
+model = torch.nn.Linear(1, 1)
+data = TensorDataset(torch.rand(400, 1))
+run = paceline.init()
+model, optimizer = run.wrap(model, torch.optim.SGD(model.parameters(), lr=0.01))
+first, second, tests = run.wrap(*(DataLoader(data, size) for size in (4, 40, 100)))
+
+def step():
+    if run.step == 14 and not os.path.exists("resumed"):
+        raise SystemExit
+    optimizer.step()
+"""
+FETCHING_AHEAD = """
+batches, iteration = iter(first), 0
+(x,) = next(batches)
+while iteration < 20:
+    if iteration % 8 == 0:
+        with torch.no_grad():
+            model(next(iter(tests))[0])
+    model(x).mean().backward()
+    (x,) = next(batches)
+    step()
+    iteration += 1
+print(run.step)
+"""
+TWO_LOADERS = """
+for epoch in range(4):
+    iterators = iter(second), iter(first)
+    for _ in range(5):
+        sum(model(next(iterator)[0]).mean() for iterator in iterators).backward()
+        step()
+print(run.step)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("loop", [FETCHING_AHEAD, TWO_LOADERS], ids=["fetching ahead", "two loaders"])
+def test_loop_by_iterations_takes_its_steps_or_is_refused(loop: str, runner: Runner) -> None:
+    stopped = runner.run(BY_ITERATION + loop, "--checkpoint-every", "12")
+    runner.write("resumed", "")
+    ended = resume_run(runner, stopped)
+    if loop is TWO_LOADERS:
+        assert (ended.code, "would repeat a part of its training" in ended.err) == (3, True), ended.err
+    else:
+        assert (last_line(ended), "has changed since" in ended.err) == ("20", False), ended.err
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("parts", "sentence"),
     [

@@ -25,6 +25,7 @@ from paceline.core.checkpoint import schedulers
 from paceline.core.data.batch_sharder import loader_batch_size
 from paceline.core.data.data_summary import summarize_loader
 from paceline.core.data.loader_iterator import length_or_none
+from paceline.core.interpreter.loop_counters import find_lower_counter, read_loop_counters
 from paceline.core.params.optimizers import parameter_set
 from paceline.core.restart.refusals import allow_changes_hint
 from paceline.errors import ConfigError, format_warning
@@ -49,6 +50,7 @@ class SetupRecord(msgspec.Struct):
     lenient_loaders: list[int] = msgspec.field(default=[], name="lenient")
     # The numbers that decide how many steps an epoch has.
     epoch_length_factors: list[int] = msgspec.field(default=[], name="epoch_shape")
+    loop_counters: dict[str, int] = {}  # see ``interpreter/loop_counters.py``
 
 
 @dataclass
@@ -111,8 +113,9 @@ class ResumeSetupChecker:
         self._resume_refusal_error: ConfigError | None = None
         self._shown_messages: set[str] = set()
         self.has_read_run_step = False  # True once the script has read ``run.step``, from which it may compute a rate
+        self.read_loop_counters: Callable[[], dict[str, int]] = dict  # returns those for a checkpoint
 
-    def state_dict(self) -> dict[str, Any]:
+    def state_dict(self, *, is_checkpoint: bool = False) -> dict[str, Any]:
         """Returns a ``SetupRecord`` in plain types."""
         loaders = range(len(self._loader_summaries))
         lenient = [
@@ -123,6 +126,7 @@ class ResumeSetupChecker:
         initial = [tracked.initial_hyperparameters for tracked in self._tracked_optimizers]
         shape = self._old_epoch_length_factors or self._epoch_length_factors
         record = SetupRecord(self._rank, self._job.workers, self._script_source_hash, initial, [], lenient, shape)
+        record.loop_counters = self.read_loop_counters() if is_checkpoint else {}
         return dict(msgspec.to_builtins(record), loaders=list(self._loader_summaries))
 
     # --- what the script does ---
@@ -187,6 +191,22 @@ class ResumeSetupChecker:
             (restored, text), tracked.deferred_warning = tracked.deferred_warning, None
             if restored == hyper.param_group_values(tracked.optimizer):
                 self._notify_once(text)
+
+    def before_real_step(self) -> None:
+        """Called before each step that counts. Refuses the first one if the script is not yet where it was."""
+        saved = self._saved_setup_record
+        if not saved.loop_counters:
+            return
+        counters, saved.loop_counters = saved.loop_counters, {}
+        now = read_loop_counters()
+        if saved.rank == self._rank and (key := find_lower_counter(counters, now)) is not None:
+            self._refuse_resume(
+                f"the resumed script would repeat a part of its training: {key.partition(':')[2]} is "
+                f"{counters[key] - now[key]:,} behind the checkpoint",
+                why="counters may not be restored in a loop that fetches ahead, or reads two loaders by next()",
+                fix="start a new run whose training loop is `for batch in loader`",
+                from_any_rank=True,
+            )
 
     def _detect_training_start(self) -> None:
         """Finds optimizers that train without a step yet: with gradient accumulation, a repeated epoch has none."""

@@ -127,7 +127,7 @@ class ScriptState:
                 pack(dist_optimizer.local_state(), tensors, f"own.{i}")
                 for i, dist_optimizer in enumerate(dist_optimizers)
             ],
-            "setup": None if self.setup_checker is None else self.setup_checker.state_dict(),
+            "setup": None if self.setup_checker is None else self.setup_checker.state_dict(is_checkpoint=with_rng),
             "scalings": table_scalings.fitted_scalings,
             "buffers": [pack(buffer, tensors, f"buffers.{i}") for i, buffer in enumerate(buffers)],
         }

@@ -158,6 +158,10 @@ class ScriptLoopTracker:
     def _is_training_mode(self) -> bool:
         return torch.is_grad_enabled() and (not self.models or any(model.training for model in self.models))
 
+    @property
+    def is_evaluating_within_loop(self) -> bool:
+        return bool(self._active_loaders) and not self._is_training_mode
+
     def start_inner_evaluation(self, loader: int) -> bool | None:
         if self._is_training_mode or not self._in_training_mode_by_loader[loader]:
             return None
@@ -194,8 +198,6 @@ class ScriptLoopTracker:
         self._last_batch_is_real = is_real
         self._active_loaders.add(loader)
         if self.script_variables is not None:
-            if not self.has_trained:
-                self.script_variables.reset_initial_values()  # what the script sets before it trains, it sets again
             rereads = not (self._is_leased_by_loader[loader] or self._loop_state.may_drop_gradients)
             self._batches_to_skip_by_loader[loader] = self.script_variables.begin_loop(
                 loader,

@@ -13,12 +13,12 @@ from typing import Any
 from paceline.core.interpreter.stack_frames import is_user_code, loop_iterators
 from paceline.core.process.user_traceback import is_paceline_file
 
-_RANGE_ITERATOR: type = type(iter(range(0)))
+RANGE_ITERATOR: type = type(iter(range(0)))
 COUNTING_ITERATOR_TYPES = (
     enumerate,
     itertools.islice,
     itertools.count,
-    _RANGE_ITERATOR,
+    RANGE_ITERATOR,
     type(iter([0])),
     type(iter((0,))),
 )
@@ -62,7 +62,7 @@ def iterator_position(counter: Any) -> int:
     _, arguments, *index = counter.__reduce__()
     if type(counter) is enumerate:
         return int(arguments[1])
-    if type(counter) is _RANGE_ITERATOR:
+    if type(counter) is RANGE_ITERATOR:
         remaining = arguments[0][index[0] or 0 :]
         return remaining.start * (1 if remaining.step > 0 else -1)  # type: ignore[no-any-return]
     return int(index[0]) if index else EXHAUSTED_POSITION
@@ -83,7 +83,7 @@ def set_iterator_position(counter: Any, target: int) -> bool:
             fields[_ISLICE_COUNT] = target
         return fields is not None
     if current < target:
-        remaining: Any = counter.__reduce__()[1][0] if type(counter) is _RANGE_ITERATOR else range(0)
+        remaining: Any = counter.__reduce__()[1][0] if type(counter) is RANGE_ITERATOR else range(0)
         step = abs(remaining.step)
         deque(itertools.islice(counter, (target - current) // step), maxlen=0)
     return current <= target

@@ -19,6 +19,7 @@ from paceline.core.interpreter.bytecode import (
 )
 from paceline.core.interpreter.iterator_positions import (
     COUNTING_ITERATOR_TYPES,
+    RANGE_ITERATOR,
     iterator_position,
     nested_iterators,
     set_iterator_position,
@@ -53,6 +54,18 @@ def outer_loop_positions(scopes: Mapping[str, VariableScope]) -> list[int]:
     ]
 
 
+def range_loop_positions(scope: VariableScope) -> dict[int, int]:
+    """Returns the position of each loop over a ``range`` or an ``itertools.count``, by its line. Also through
+    ``enumerate`` and tqdm, but not ``zip``, which may have a loader too."""
+    return {
+        _line_of_loop(scope, loop): iterator_position(iterator)
+        for loop, iterators in _loops_with_iterators(scope)
+        for iterator in iterators
+        if type(iterator) in (RANGE_ITERATOR, itertools.count)
+        and not (_is_fetching_item(scope, loop) or zip in map(type, iterators))
+    }
+
+
 def restore_loop_positions(
     scopes: Mapping[str, VariableScope], saved: LoopPositions, *, is_within_epoch: bool
 ) -> list[str]:
@@ -67,7 +80,7 @@ def restore_loop_positions(
                 type(counter) not in _COUNT_ONLY_TYPES for counter in counters
             )
             if not is_moved or (is_within_epoch and is_late and _is_fetching_item(scope, loop)):
-                failed_loops.append(_format_loop(scope, loop))
+                failed_loops.append(f"the for loop in line {_line_of_loop(scope, loop)}")
     is_readable = all(scope.frame is None or can_read_loops(scope.frame) for scope in scopes.values())
     return failed_loops if is_readable or not is_within_epoch else ["each for loop"]
 
@@ -177,7 +190,8 @@ def _is_fetching_item(scope: VariableScope, loop: ForLoop) -> bool:
     )
 
 
-def _format_loop(scope: VariableScope, loop: ForLoop) -> str:
+def _line_of_loop(scope: VariableScope, loop: ForLoop) -> int:
     assert scope.frame is not None
-    line = next(line for start, stop, line in scope.frame.f_code.co_lines() if start <= loop.for_iter_offset < stop)
-    return f"the for loop in line {line}"
+    return next(
+        line or 0 for start, stop, line in scope.frame.f_code.co_lines() if start <= loop.for_iter_offset < stop
+    )

@@ -1,15 +1,34 @@
-"""Collects what a restarted script does not get back exactly, for one warning."""
+"""Collects what a restarted script does not get back exactly, for one message.
+
+What may change the training gets a warning, what is only printed gets a note of one line, and a timer gets nothing.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+import ast
+import linecache
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any
 
+import torch
+from torch import nn
+
+from paceline.core.interpreter.loop_positions import for_loop_target_variables
+from paceline.core.interpreter.stack_frames import VariableScope, imported_module_scopes, user_scopes_on_stack
 from paceline.core.variables import value_restorer
 from paceline.core.variables.value_nodes import VariablePath
 from paceline.core.variables.variable_changes import VariableChange
+from paceline.core.variables.variable_uses import VariableUse, VariableUses
 from paceline.errors import format_names, format_warning
 
 ALL_VARIABLES_LABEL = "all its variables"
+
+
+class VariableName(str):
+    """A variable's name, perhaps with one attribute: ``ema.shadow``. Other names in a report are plain texts."""
+
+    __slots__ = ()
 
 
 class RestoreReport:
@@ -17,40 +36,74 @@ class RestoreReport:
 
     def __init__(self) -> None:
         self._names_by_reason: dict[str, dict[str, None]] = {}  # reason -> names, in order
-        self._names_to_suggest_for_keep: list[str] = []
+        self._names_to_suggest_for_keep = set[str]()
 
     def add_unrestored(self, names: Iterable[str], reason: str, *, suggests_keep: bool = True) -> None:
         """Records why these variables may differ. ``suggests_keep``: the warning advises ``run.keep`` for them."""
         for name in names:
             self._names_by_reason.setdefault(reason, {})[name] = None
-            self._names_to_suggest_for_keep += [name] * (suggests_keep and " " not in name)
+            if suggests_keep and isinstance(name, VariableName):
+                self._names_to_suggest_for_keep.add(name)
 
     def add_failures(self, failures: Mapping[VariablePath, str]) -> None:
         for path, reason in failures.items():
             self.add_unrestored([format_variable_path(path)], reason)
 
-    def pop_warning(self, subject: str) -> str:
-        """Returns the warning and forgets its content; "" if nothing was added."""
-        by_reason, suggestions, self._names_by_reason, self._names_to_suggest_for_keep = (
-            self._names_by_reason,
-            self._names_to_suggest_for_keep,
-            {},
-            [],
-        )
+    def pop_message(self, subject: str, wrapped_models: Sequence[nn.Module] = ()) -> str:
+        """Returns the warning and the note, and forgets their content; "" if there is nothing to say."""
+        by_reason, self._names_by_reason = self._names_by_reason, {}
+        suggestions, self._names_to_suggest_for_keep = self._names_to_suggest_for_keep, set()
         if not by_reason:
             return ""
-        names = [name for reason_names in by_reason.values() for name in reason_names]
-        why = "; ".join(f"{format_names(reason_names)}: {reason}" for reason, reason_names in by_reason.items())
-        fixes = ["a higher --save-variables"] if value_restorer.TOO_LARGE_REASON in by_reason else []
-        if suggestions:
-            holder = suggestions[0].removeprefix("self.").partition(".")[0]
-            name = suggestions[0].rpartition(".")[2]
-            fixes.append(
-                f"before the loop, run.keep({holder}) if it has a state_dict, else kept = run.keep({name}=...)"
-            )
-        quoted = format_names([name if " " in name else f"`{name}`" for name in names])
-        what = f"{subject} may differ from an uninterrupted run in {quoted}"
-        return format_warning(what, why=why, fix="; or ".join(fixes))
+        scopes = user_scopes_on_stack()
+        use_by_name = _classify_names((name for names in by_reason.values() for name in names), scopes)
+        lines = []
+        if serious := [name for name, use in use_by_name.items() if use is VariableUse.TRAINING]:
+            groups = {reason: [name for name in names if name in serious] for reason, names in by_reason.items()}
+            why = "; ".join(f"{format_names(names)}: {reason}" for reason, names in groups.items() if names)
+            keeps = (_format_keep_call(name, scopes, wrapped_models) for name in serious if name in suggestions)
+            fixes = ["a higher --save-variables"] if groups.get(value_restorer.TOO_LARGE_REASON) else []
+            fixes += [*filter(None, keeps)][:1]
+            what = f"{subject} may differ from an uninterrupted run in {_quote_names(serious)}"
+            lines.append(format_warning(what, why=why, fix="; or ".join(fixes)))
+        if printed := [name for name, use in use_by_name.items() if use is VariableUse.OUTPUT]:
+            lines.append(f"note: {subject} may print other values of {_quote_names(printed)} than an uninterrupted run")
+        return "\n".join(lines)
+
+
+def _classify_names(names: Iterable[str], scopes: Mapping[str, VariableScope]) -> dict[str, VariableUse]:
+    use_by_name = dict.fromkeys(names, VariableUse.TRAINING)
+    # Without the sources, or with errors of the script's own objects, all may change the training.
+    with suppress(Exception):
+        all_scopes = (*scopes.values(), *imported_module_scopes(scopes).values())
+        files = {scope.module_globals["__file__"] for scope in all_scopes if scope.module_globals is not None}
+        uses = VariableUses(ast.parse("".join(linecache.getlines(file))) for file in files)
+        use_by_name |= {
+            name: uses.classify(name.partition(".")[0]) for name in use_by_name if type(name) is VariableName
+        }
+    return use_by_name
+
+
+def _format_keep_call(name: str, scopes: Mapping[str, VariableScope], wrapped_models: Sequence[nn.Module]) -> str:
+    """Returns advice whose code works if it is pasted; "" if ``run.keep`` cannot take the variable."""
+    variable, _, attribute = name.partition(".")
+    values = (each[variable] for scope in reversed([*scopes.values()]) if variable in (each := scope.read_variables()))
+    value: Any = next(values, None)
+    if variable == "self":
+        value = getattr(value, "__dict__", {}).get(attribute)
+        variable = name
+    if hasattr(type(value), "state_dict") and hasattr(type(value), "load_state_dict"):
+        modules = value.modules() if isinstance(value, nn.Module) else ()
+        is_wrapped = any(model is module for module in modules for model in wrapped_models)
+        return "" if is_wrapped else f"before the loop: run.keep({variable})"
+    is_loop_target = any(variable == target for _, target in for_loop_target_variables(scopes))
+    if variable.isidentifier() and not is_loop_target and type(value) in (int, float, torch.Tensor):
+        return f"before the loop: kept = run.keep({variable}={variable}), and use kept.{variable} from there on"
+    return ""
+
+
+def _quote_names(names: Iterable[str]) -> str:
+    return format_names([name if " " in name else f"`{name}`" for name in names])
 
 
 def changed_variable_names(changes: Iterable[VariableChange]) -> list[str]:
@@ -60,4 +113,4 @@ def changed_variable_names(changes: Iterable[VariableChange]) -> list[str]:
 def format_variable_path(path: VariablePath) -> str:
     """Returns the variable's name, with the first attribute or key if that is a public name."""
     is_public = len(path) > 2 and isinstance(path[2], str) and path[2].isidentifier() and path[2][0] != "_"
-    return f"{path[1]}.{path[2]}" if is_public else str(path[1])
+    return VariableName(f"{path[1]}.{path[2]}" if is_public else path[1])

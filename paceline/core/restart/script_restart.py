@@ -15,7 +15,8 @@ to a running job (ADDED), or in all workers after ``paceline resume`` or a failo
    snapshot is from a finished epoch.
 6. It replays the batches that it had trained on after the snapshot, with steps that have no effect.
 7. ``before_first_real_batch``: it has caught up. Without a snapshot it copies another worker's variables
-   (``peer_variables.py``). One warning names what may still differ (``restore_report.py``).
+   (``peer_variables.py``). One message names what may still differ (``restore_report.py``). At the step, a resume is
+   refused if the script's loops are behind (``interpreter/loop_counters.py``, ``refusals.py``).
 
 With ``--save-variables 0`` there is no ``ScriptRestart``, and stages 2 and 5 to 7 are left out. A script for torchrun
 has no wrapped loader: it replays recorded steps instead (``extensions/ddp/ddp_worker.py``, docs/design/ddp-scripts.md).
@@ -120,7 +121,7 @@ def protect_files_until_caught_up(
             loops.after_fast_forward_callback = writes.update_and_check_active
             report = RestoreReport()
             writes.report_new_files(report)
-            if text := report.pop_warning(f"the script of worker {runtime.rank}"):
+            if text := report.pop_message(f"the script of worker {runtime.rank}"):
                 runtime.show_notice(text)
 
     writes.is_active = lambda: bool(runtime.variable_calls.restart_reason) and is_replaying()
@@ -374,7 +375,7 @@ class ScriptRestart:
         # All workers of a resumed run tend to have the same warning.
         is_resumed = self._reason == RESUMED
         subject = "the resumed script" if is_resumed else f"the script of worker {self._runtime.rank}"
-        if text := self._report.pop_warning(subject):
+        if text := self._report.pop_message(subject, self._runtime.script_state.models):
             self._runtime.show_notice(text, messages.SHOW_ONCE if is_resumed else "alarm")
 
     # --- afterwards: snapshots of this process ---

@@ -27,6 +27,7 @@ class ScriptVariables:
 
     def __init__(self, runtime: RunConnection, loops: ScriptLoops, logs: LogFileTracker) -> None:
         self._runtime = runtime
+        self._loops = loops
         self._variable_calls = runtime.variable_calls
         self._saver = VariableSaver(
             self._variable_calls,
@@ -59,11 +60,6 @@ class ScriptVariables:
 
     # --- the script's loops ---
 
-    def reset_initial_values(self) -> None:
-        """Makes the next loop the one from which changes count."""
-        self._variable_tracker.clear_initial_values()
-        self._saver.initial_rng_states = global_rng_states()
-
     def record_starting_loop(self, loader: int, get_epoch: Callable[[int], int]) -> None:
         """Called before the run begins a loop, which may save a checkpoint."""
         self.unmute_after_last_replay()
@@ -86,6 +82,9 @@ class ScriptVariables:
             self._should_save_soon = True  # an evaluation within an epoch often changes what matters most
             return skip
         self._nested_loaders.discard(loader)
+        if not self._loops.has_trained:  # what the script sets before it trains, it sets again
+            self._variable_tracker.clear_initial_values()
+            self._saver.initial_rng_states = global_rng_states()
         epoch = epoch if is_real else self._variable_calls.current_epoch(loader)
         loop = OutermostLoaderLoop(loader, epoch, self._loop_count_by_loader_epoch[loader, epoch], is_real, is_for_loop)
         self._outer_loop = loop

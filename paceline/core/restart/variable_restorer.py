@@ -25,6 +25,7 @@ from paceline.core.variables.value_nodes import DescribedValue, ValueNode, Varia
 from paceline.core.variables.variable_changes import DescribedVariables, VariableChange, VariableTracker, diff_variables
 
 OUTDATED_SNAPSHOT_REASON = "restored from another batch than the one at which training continues"
+_OTHER_SETUP_REASON = "made with other values than at the first start, as from other random numbers, files or weights"
 
 
 class VariableRestorer:
@@ -98,10 +99,15 @@ class VariableRestorer:
                 set_rng_state(generator, state or initial)
 
     def _applicable_changes(self) -> list[VariableChange]:
-        """Leaves out the changes that the user has overruled by editing the script."""
+        """Leaves out the changes that the user has overruled by editing the script. If it is not edited, names the
+        tensors that never changed, and yet differ."""
         saved = self._snapshot
         scopes = user_scopes_on_stack()
         if saved.source_checksum == source_checksum(scopes.values()):
+            changed = {change.path[:2] for change in saved.changes}
+            others = self._variable_tracker.find_other_initial_tensors(saved.initial_checksums)
+            names = [format_variable_path(key) for key in others if key not in changed]
+            self._restore_report.add_unrestored(names, _OTHER_SETUP_REASON, suggests_keep=False)
             return saved.changes
         applicable = []
         new_in_keep = self._script_state.kept_values.state_dict().keys() - {*saved.kept_names}

@@ -133,6 +133,7 @@ class VariableSaver:
                 kept_state=self.kept_state.encode_components() if self.is_only_worker() else None,
                 epoch_start=self.describe_epoch_start(captured),
                 first_epoch=self.first_epoch_by_loader.get(loop.loader),
+                initial_checksums=self.variables.initial_checksums,
             )
             return msgspec.msgpack.encode(saved)
         except Exception as error:  # noqa: BLE001  of the script's own objects, or another thread has changed one

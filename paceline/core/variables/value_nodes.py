@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Iterator, Sequence
 from typing import Any, TypeAlias
 
@@ -123,6 +124,15 @@ def _checksum_may_hide_change(before: DescribedValue, now: DescribedValue) -> bo
     if now.checksum is not None:
         return now.kind != OPAQUE and (before.object_id, before.version) != (now.object_id, now.version)
     return any(map(_checksum_may_hide_change, before.items, now.items))
+
+
+def tensor_checksum(value: DescribedValue) -> int:
+    """Returns a checksum of the tensors and arrays in a value, the same in every process; 0 if it has none."""
+    if not isinstance(value, ValueNode):
+        return 0
+    if value.kind in (TENSOR, ARRAY):
+        return zlib.crc32(value.data) if value.checksum is None else value.checksum
+    return sum(map(tensor_checksum, value.items)) % 2**32
 
 
 def paths_overlap(path: VariablePath, other: VariablePath) -> bool:

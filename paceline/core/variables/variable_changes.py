@@ -72,6 +72,7 @@ class VariableTracker:
 
     def clear_initial_values(self) -> None:
         self._initial_values: DescribedVariables = {}
+        self.initial_checksums: dict[str, int] = {}  # "scope variable" -> its ``tensor_checksum``, if it has tensors
         self._seen_scope_names = set[str]()
         self._imported_module_scopes = dict[str, VariableScope]()
         # Those that ``_initial_values`` describes.
@@ -83,7 +84,10 @@ class VariableTracker:
         if not self._seen_scope_names.issuperset(scopes):
             self._imported_module_scopes |= imported_module_scopes(scopes)
             view = self.current_view()
-            self._initial_values |= view.describe_all(view.scopes.keys() - self._seen_scope_names)
+            described = view.describe_all(view.scopes.keys() - self._seen_scope_names)
+            self._initial_values |= described
+            checksums = {" ".join(key): value_nodes.tensor_checksum(value) for key, value in described.items()}
+            self.initial_checksums |= {key: checksum for key, checksum in checksums.items() if checksum}
             self._seen_scope_names |= view.scopes.keys()
             values = view.value_capture.values_by_id.items()
             self._initial_tensors_by_id.update(
@@ -177,6 +181,15 @@ class VariableTracker:
             else:
                 restorer.record_failure_if_different(change.path, change.value, TOO_LARGE_REASON)
         return failures | restorer.failure_reason_by_path
+
+    def find_other_initial_tensors(self, checksums: Mapping[str, int]) -> list[tuple[str, str]]:
+        """Returns the variables that the script will read again, and that began with other tensors or arrays than in
+        the process whose ``initial_checksums`` these are."""
+        differing = {
+            key for key, checksum in self.initial_checksums.items() if checksums.get(key, checksum) != checksum
+        }
+        live = self.current_view().describe_live_variables() if differing else ()
+        return [key for key in live if " ".join(key) in differing]
 
     def initial_value(self, path: VariablePath) -> DescribedValue:
         value = self._initial_values.get((str(path[0]), str(path[1])), MISSING)

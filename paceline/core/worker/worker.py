@@ -208,6 +208,7 @@ class Worker:
             return False
         # This step trains on a real batch, so forget any dummy batch that another loader has yielded.
         self.script_loops.has_dummy_batch = False
+        self.resume_setup_checker.before_real_step()
         if self.before_first_step_callback is not None:
             self.before_first_step_callback()
             self.before_first_step_callback = None

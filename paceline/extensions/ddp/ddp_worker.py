@@ -345,7 +345,7 @@ class DdpWorker(Worker):
         """Called with each snapshot, which includes the first step after a replay, and at the script's end."""
         if self._line_remover is not None:
             self._line_remover.remove_lines()
-        if text := self._restore_report.pop_warning(f"the script of worker {self.rank}"):
+        if text := self._restore_report.pop_message(f"the script of worker {self.rank}"):
             self.runtime.show_notice(text)
 
     def is_from_uncounted_steps(self, path: str) -> bool:

@@ -9,7 +9,12 @@ from dataclasses import dataclass, field
 from types import FrameType, GeneratorType
 from typing import Any
 
-from paceline.core.interpreter.iterator_positions import COUNTING_ITERATOR_TYPES, iterator_position, nested_iterators
+from paceline.core.interpreter.iterator_positions import (
+    COUNTING_ITERATOR_TYPES,
+    RANGE_ITERATOR,
+    iterator_position,
+    nested_iterators,
+)
 from paceline.core.interpreter.stack_frames import (
     VariableScope,
     can_read_loops,
@@ -22,7 +27,6 @@ from paceline.core.variables.checksums import sampled_checksum
 from paceline.core.variables.object_attributes import can_capture_attributes, is_captured_library, state_attributes
 from paceline.extensions.ddp.loader_positions import TrackedBatches
 
-_RANGE_ITERATOR: type = type(iter(range(0)))
 # These have no position of their own, or one that can be set to any number.
 _FREE_ITERATOR_TYPES = (TrackedBatches, enumerate, itertools.islice, zip, map, filter)
 
@@ -128,6 +132,6 @@ def _remaining_items(counter: Any) -> Any:
     if type(counter) is itertools.count:
         return None
     items = counter.__reduce__()[1][0]
-    if type(counter) is _RANGE_ITERATOR:
+    if type(counter) is RANGE_ITERATOR:
         return items.stop, items.step
     return len(items), sampled_checksum(items) if counter.__length_hint__() else None

@@ -287,8 +287,9 @@ def parse_result(output: str) -> dict[str, Any]:
 
 
 def names_in_warnings(warnings: str) -> set[str]:
-    """Returns the variables and files that warnings name as not restored exactly."""
+    """Returns the variables and files that warnings and notes name as not restored exactly."""
     reasons = re.findall(r"may differ from an uninterrupted run in .*\nwhy: +(.*)", warnings)
+    reasons += re.findall(r"may print other values of (.*) than an uninterrupted run", warnings)
     return set(
         re.findall(
             r"\w+(?:\.csv)?", " ".join(part.partition(":")[0] for reason in reasons for part in reason.split("; "))

@@ -55,7 +55,7 @@ def run_script(tmp_path, monkeypatch):
             exec(IMPORTS + script, variables)
             if is_restarted:
                 writes.report_new_files(report)
-        return set(re.findall(r"[\w./]+", report.pop_warning("").partition("\n")[0].partition(" run in ")[2]))
+        return set(re.findall(r"[\w./]+", report.pop_message("").partition("\n")[0].partition(" run in ")[2]))
 
     return run
 

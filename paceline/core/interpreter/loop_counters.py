@@ -1,0 +1,69 @@
+"""Reads the numbers that show how far a script has come: those of its ``range`` loops, and of its ``while`` loop.
+
+A checkpoint records them. If a resumed script has lower ones at its first step, it would train a part a second time.
+"""
+
+from __future__ import annotations
+
+import ast
+import linecache
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import cache
+
+from paceline.core.interpreter.loop_positions import range_loop_positions
+from paceline.core.interpreter.stack_frames import user_scopes_on_stack
+
+
+def read_loop_counters(step: int | None = None) -> dict[str, int]:
+    """Returns the counters from the outermost loop to the first ``while`` loop. A key has the lines of the callers, a
+    colon, and words for a message. With ``step``, leaves out the variables that do not count the run's steps."""
+    counters = {}
+    callers = ""
+    for scope in user_scopes_on_stack().values():
+        if (frame := scope.frame) is None:
+            continue
+        loop = _outermost_while(frame.f_code.co_filename, frame.f_code.co_firstlineno, frame.f_lineno)
+        for line, position in range_loop_positions(scope).items():
+            if loop is None or line < loop.lineno:
+                counters[f"{callers}:the for loop in line {line}"] = position
+        if loop is not None:
+            variables = frame.f_globals | scope.read_variables()
+            for name in _names_that_end_loop(loop):
+                value = variables.get(name)
+                if type(value) is int and (step is None or (step > 2 and abs(value - step) <= 1)):
+                    counters[f"{callers}:`{name}`"] = value
+            break
+        callers += f"{frame.f_lineno} "
+    return counters
+
+
+def find_lower_counter(saved: Mapping[str, int], now: Mapping[str, int]) -> str | None:
+    """Returns the key that puts ``now`` before ``saved``. An inner loop may begin anew once an outer one has moved."""
+    key = next((key for key in saved if saved[key] != now.get(key)), None)
+    return key if key is not None and key in now and now[key] < saved[key] else None
+
+
+@cache
+def _outermost_while(file: str, first_line: int, line: int) -> ast.While | None:
+    return next(
+        (loop for loop in _while_loops(file) if first_line <= loop.lineno <= line <= (loop.end_lineno or 0)), None
+    )
+
+
+@cache
+def _while_loops(file: str) -> list[ast.While]:
+    """Outer loops come before inner ones."""
+    with suppress(SyntaxError, ValueError, RecursionError):  # the file was edited, or is a notebook's cell
+        return [node for node in ast.walk(ast.parse("".join(linecache.getlines(file)))) if isinstance(node, ast.While)]
+    return []
+
+
+@cache
+def _names_that_end_loop(loop: ast.While) -> list[str]:
+    exits = (
+        node.test
+        for node in ast.walk(loop)
+        if isinstance(node, ast.If) and any(isinstance(statement, ast.Break | ast.Return) for statement in node.body)
+    )
+    return sorted({node.id for test in (loop.test, *exits) for node in ast.walk(test) if isinstance(node, ast.Name)})

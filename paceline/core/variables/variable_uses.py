@@ -1,0 +1,143 @@
+"""Finds the variables of a script that are only printed or logged, and so cannot change its training.
+
+It follows each name through assignments and returns in the source. A use that is not listed here counts as training.
+Variables of one name in different functions count as one.
+"""
+
+from __future__ import annotations
+
+import ast
+from collections import defaultdict
+from collections.abc import Iterable
+from enum import Enum
+
+# Functions and methods that only compute from their arguments, or write them out.
+_READING_CALLS = frozenset(
+    ("abs", "float", "format", "int", "len", "list", "max", "min", "round", "str", "sum", "sorted", "range", "array",
+     "cat", "cpu", "detach", "exp", "item", "items", "join", "mean", "median", "numpy", "sqrt", "stack", "std",
+     "tensor", "tolist", "values", "print", "debug", "info", "log", "add_scalar", "add_scalars", "set_description",
+     "set_postfix", "write", "writerow", "plot")
+)  # fmt: skip
+_COLLECTING_METHODS = frozenset(("append", "extend", "update", "reset", "clear"))  # these change only their object
+_CLOCKS = frozenset(("time", "perf_counter", "monotonic", "process_time"))
+_INTROSPECTION_BUILTINS = frozenset(("locals", "globals", "eval", "exec"))
+_LITERALS = (ast.Constant, ast.List, ast.Dict, ast.Set, ast.ListComp, ast.DictComp, ast.BinOp, ast.UnaryOp)
+_EXPRESSION_PARTS = (
+    *_LITERALS, ast.Attribute, ast.Subscript, ast.Slice, ast.Tuple, ast.Starred, ast.keyword, ast.JoinedStr,
+    ast.FormattedValue,
+)  # fmt: skip
+_CLOCK = "a clock"  # in place of a name: where times come from
+_TRAINING = "the training"  # in place of a name: where all other uses lead
+
+
+class VariableUse(Enum):
+    TRAINING = "may change the training or a saved model"
+    OUTPUT = "is only printed or logged"
+    TIMER = "is only printed or logged, and comes from a clock"
+
+
+class VariableUses:
+    def __init__(self, modules: Iterable[ast.Module]) -> None:
+        self._parents = {
+            child: node for tree in modules for node in ast.walk(tree) for child in ast.iter_child_nodes(node)
+        }
+        names = [node for node in self._parents if isinstance(node, ast.Name)]
+        self._read_names = {node.id for node in names if isinstance(node.ctx, ast.Load)}
+        self._assigned_names = {node.id for node in names if isinstance(node.ctx, ast.Store)}
+        # A change in place of these may change another variable's value, such as a parameter or a learning rate.
+        self._alias_names = {node.arg for node in self._parents if isinstance(node, ast.arg)} | {
+            node.id for node in names if isinstance(node.ctx, ast.Store) and not self._gets_new_value(node)
+        }
+        self._flows = defaultdict[str, set[str]](set)  # name -> the names whose values it changes
+        for node in names:
+            if isinstance(node.ctx, ast.Load):
+                self._flows[node.id] |= self._follow(node)
+        for call in self._parents:
+            if isinstance(call, ast.Call) and _called_name(call) in _CLOCKS and not call.args:
+                self._flows[_CLOCK] |= self._follow(call) - {_TRAINING}
+        for node in self._parents:
+            if isinstance(node, ast.AugAssign) and isinstance(node.target, ast.Name):
+                self._flows[node.target.id].add(self._changed_in_place(node.target))
+            elif isinstance(node, ast.For) and isinstance(node.target, ast.Name):  # its number tells how many are left
+                self._flows[node.target.id].add(_TRAINING)
+
+    def classify(self, name: str) -> VariableUse:
+        is_known = name in self._assigned_names and _INTROSPECTION_BUILTINS.isdisjoint(self._read_names)
+        if not is_known or _TRAINING in self._reachable_from(name):
+            return VariableUse.TRAINING
+        return VariableUse.TIMER if self._is_timer(name) else VariableUse.OUTPUT
+
+    def _is_timer(self, name: str) -> bool:
+        """True if a clock is read into this variable, or into one that is assigned to it. Not through a function's
+        result, which may have a loss beside a time."""
+        direct = self._flows[_CLOCK] & self._assigned_names
+        return name in direct or any(name in self._flows[source] for source in direct)
+
+    def _reachable_from(self, name: str) -> set[str]:
+        reached = set[str]()
+        pending = [name]
+        while pending:
+            new = self._flows[pending.pop()] - reached
+            reached |= new
+            pending += new
+        return reached
+
+    def _follow(self, node: ast.AST) -> set[str]:
+        """Returns the names to which the value of this expression goes."""
+        parent = self._parents[node]
+        match parent:
+            case ast.Expr():
+                return set()
+            case ast.Assign(targets=targets) if node in targets:  # the holder of an item or attribute that is set
+                return {self._changed_in_place(node)} if isinstance(node, ast.expr) else {_TRAINING}
+            case ast.Assign(targets=targets):
+                return set[str]().union(*map(self._assigned_by, targets))
+            case ast.AugAssign(target=target):
+                return {self._changed_in_place(target)}
+            case ast.Return():
+                return {self._enclosing_function_name(parent)}
+            case ast.Call(func=ast.Attribute(value=owner, attr=method)) if method in _COLLECTING_METHODS:
+                return {self._changed_in_place(owner)} | self._follow(parent)
+            case ast.Call() if _called_name(parent) in _READING_CALLS:
+                return self._follow(parent)
+            case ast.Call(func=ast.Name(id=function)) if node is parent.func and function not in self._assigned_names:
+                return self._follow(parent)  # the result of a function
+        return self._follow(parent) if isinstance(parent, _EXPRESSION_PARTS) else {_TRAINING}
+
+    def _assigned_by(self, target: ast.expr) -> set[str]:
+        if isinstance(target, ast.Tuple | ast.List):
+            return set[str]().union(*map(self._assigned_by, target.elts))
+        return {target.id if isinstance(target, ast.Name) else self._changed_in_place(target)}
+
+    def _changed_in_place(self, target: ast.expr) -> str:
+        while isinstance(target, ast.Attribute | ast.Subscript):
+            target = target.value
+        name = target.id if isinstance(target, ast.Name) else ""
+        return name if name in self._assigned_names and name not in self._alias_names else _TRAINING
+
+    def _enclosing_function_name(self, node: ast.AST) -> str:
+        """A method, or a function that is never named, is called by a library."""
+        while not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+            node = self._parents[node]
+        is_named = node.name in self._read_names and not isinstance(self._parents[node], ast.ClassDef)
+        return node.name if is_named else _TRAINING
+
+    def _gets_new_value(self, target: ast.expr) -> bool:
+        """True if the target of this assignment gets a value that no other variable has."""
+        parent = self._parents[target]
+        position = None
+        if isinstance(parent, ast.Tuple):
+            position = parent.elts.index(target)
+            parent = self._parents[parent]
+        if not isinstance(parent, ast.Assign | ast.AnnAssign):
+            return isinstance(parent, ast.AugAssign)
+        value = parent.value
+        if position is not None:
+            value = value.elts[position] if isinstance(value, ast.Tuple) and position < len(value.elts) else None
+        if isinstance(value, ast.Call):  # of a class, a clock or the like; a function may return a part of the model
+            return (name := _called_name(value))[:1].isupper() or name in (*_CLOCKS, "deque", "defaultdict", "zeros")
+        return isinstance(value, _LITERALS)
+
+
+def _called_name(call: ast.Call) -> str:
+    return call.func.attr if isinstance(call.func, ast.Attribute) else getattr(call.func, "id", "")
