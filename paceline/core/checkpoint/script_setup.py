@@ -22,12 +22,12 @@ from torch.utils.data import DataLoader
 from paceline.config import Job
 from paceline.core.checkpoint import hyper_parameters as hyper
 from paceline.core.checkpoint import schedulers
+from paceline.core.checkpoint.refusals import allow_changes_hint
 from paceline.core.data.batch_sharder import loader_batch_size
 from paceline.core.data.data_summary import summarize_loader
 from paceline.core.data.loader_iterator import length_or_none
 from paceline.core.interpreter.loop_counters import find_lower_counter, read_loop_counters
 from paceline.core.params.optimizers import parameter_set
-from paceline.core.restart.refusals import allow_changes_hint
 from paceline.errors import ConfigError, format_warning
 from paceline.protocol.data_changes import DataSummary, compare_data_summaries
 

@@ -10,17 +10,16 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 
 import torch
-from torch import nn
 
 
 class InitialWeights:
     """Exchanges values in place, since the script may keep views of its parameters, as of a ``state_dict()``."""
 
     def __init__(self) -> None:
-        self._stored: list[tuple[nn.Parameter, torch.Tensor]] = []  # each parameter, and the values that it lacks now
+        self._stored: list[tuple[torch.Tensor, torch.Tensor]] = []  # each parameter, and the values that it lacks now
         self._are_shown = False
 
-    def add(self, parameters_and_initial_values: Iterable[tuple[nn.Parameter, torch.Tensor]]) -> None:
+    def add(self, parameters_and_initial_values: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> None:
         self.hide()
         self._stored += parameters_and_initial_values
         self.show()

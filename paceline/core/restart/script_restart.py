@@ -16,7 +16,7 @@ to a running job (ADDED), or in all workers after ``paceline resume`` or a failo
 6. It replays the batches that it had trained on after the snapshot, with steps that have no effect.
 7. ``before_first_real_batch``: it has caught up. Without a snapshot it copies another worker's variables
    (``peer_variables.py``). One message names what may still differ (``restore_report.py``). At the step, a resume is
-   refused if the script's loops are behind (``interpreter/loop_counters.py``, ``refusals.py``).
+   refused if the script's loops are behind (``interpreter/loop_counters.py``, ``checkpoint/refusals.py``).
 
 With ``--save-variables 0`` there is no ``ScriptRestart``, and stages 2 and 5 to 7 are left out. A script for torchrun
 has no wrapped loader: it replays recorded steps instead (``extensions/ddp/ddp_worker.py``, docs/design/ddp-scripts.md).
@@ -31,6 +31,7 @@ from pathlib import Path
 from typing import Protocol
 
 from paceline.config import Job
+from paceline.core.checkpoint.refusals import refuse_or_warn
 from paceline.core.checkpoint.script_state import ScriptState
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.interpreter.stack_frames import is_in_next_without_stop_handler
@@ -38,7 +39,6 @@ from paceline.core.restart.epoch_skipping import EpochSkipper
 from paceline.core.restart.log_files import regular_file_size
 from paceline.core.restart.own_checkpoints import count_skipped_epochs, describe_current_loop
 from paceline.core.restart.peer_variables import PeerVariables, load_snapshot
-from paceline.core.restart.refusals import refuse_or_warn
 from paceline.core.restart.restart_states import CatchUpState, ReplayState, RestartEvent, RestartStates, SnapshotState
 from paceline.core.restart.restore_report import (
     ALL_VARIABLES_LABEL,

@@ -108,10 +108,9 @@ def _has_state_dict(value_type: type) -> bool:
 
 def can_create_instance(value_type: type) -> bool:
     """False for most objects of libraries: they need parts that a snapshot leaves out."""
-    if issubclass(value_type, DistributedDataParallel):
-        return False
     is_library = is_captured_library(defining_module_name(value_type))
-    return can_capture_attributes(value_type) and (not is_library or dataclasses.is_dataclass(value_type))
+    is_creatable = can_capture_attributes(value_type) and (not is_library or dataclasses.is_dataclass(value_type))
+    return is_creatable and not issubclass(value_type, DistributedDataParallel)
 
 
 @cache

@@ -49,17 +49,16 @@ class VariableUses:
             node.id for node in names if isinstance(node.ctx, ast.Store) and not self._gets_new_value(node)
         }
         self._flows = defaultdict[str, set[str]](set)  # name -> the names whose values it changes
-        for node in names:
-            if isinstance(node.ctx, ast.Load):
-                self._flows[node.id] |= self._follow(node)
-        for call in self._parents:
-            if isinstance(call, ast.Call) and _called_name(call) in _CLOCKS and not call.args:
-                self._flows[_CLOCK] |= self._follow(call) - {_TRAINING}
-        for node in self._parents:
-            if isinstance(node, ast.AugAssign) and isinstance(node.target, ast.Name):
-                self._flows[node.target.id].add(self._changed_in_place(node.target))
-            elif isinstance(node, ast.For) and isinstance(node.target, ast.Name):  # its number tells how many are left
-                self._flows[node.target.id].add(_TRAINING)
+        for expression in self._parents:
+            match expression:
+                case ast.Name(id=name, ctx=ast.Load()):
+                    self._flows[name] |= self._follow(expression)
+                case ast.Call(args=[]) if _called_name(expression) in _CLOCKS:
+                    self._flows[_CLOCK] |= self._follow(expression) - {_TRAINING}
+                case ast.AugAssign(target=ast.Name(id=name) as target):
+                    self._flows[name].add(self._changed_in_place(target))
+                case ast.For(target=ast.Name(id=name)):  # its number decides how many iterations are left
+                    self._flows[name].add(_TRAINING)
 
     def classify(self, name: str) -> VariableUse:
         is_known = name in self._assigned_names and _INTROSPECTION_BUILTINS.isdisjoint(self._read_names)

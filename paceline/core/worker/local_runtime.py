@@ -15,6 +15,7 @@ from torch import optim
 
 from paceline.core.advice.weight_load_check import WeightLoadCheck
 from paceline.core.checkpoint.checkpoint_tensors import ResumeCheckpoint
+from paceline.core.checkpoint.refusals import refuse_or_warn
 from paceline.core.checkpoint.script_state import ScriptState
 from paceline.core.data.batch_sharder import loader_batch_size
 from paceline.core.data.fingerprint import fingerprint_of_loader
@@ -29,7 +30,6 @@ from paceline.core.positions.leases import WorkerLeases
 from paceline.core.positions.leases import size_bytes as leases_bytes
 from paceline.core.process.process_context import ProcessContext
 from paceline.core.restart.epoch_hashes import params_fingerprint
-from paceline.core.restart.refusals import refuse_or_warn
 from paceline.core.steps import determinism_errors, primary_optimizer
 from paceline.core.steps.call_site import describe_blocking_call
 from paceline.core.steps.collectives import Collectives, FetchRemoteValuesCallback

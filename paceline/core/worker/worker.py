@@ -111,7 +111,7 @@ class Worker:
 
     def _copy_initial_values(
         self, optimizer: optim.Optimizer, sparse_param_ids: set[int]
-    ) -> list[tuple[nn.Parameter, Tensor]]:
+    ) -> list[tuple[Tensor, Tensor]]:
         """In a restarted script, copies the dense parameters that no wrapped optimizer has yet."""
         variables = self.script_loops.script_variables
         if variables is None or self.job.stages > 1 or not variables.restart.will_loop_over_loader:

@@ -78,7 +78,7 @@ class IsolatedRuntime(LocalRuntime):
 
     def barrier(self) -> None: ...
 
-    def broadcast(self, tensors: Sequence[tuple[str, torch.Tensor]]) -> NoReturn:
+    def broadcast(self, tensors: Sequence[tuple[str, torch.Tensor]], *, num_buffers: int = 0) -> NoReturn:
         _exit_on_collective()
 
     def log(self, loss: float | None, values: dict[str, float]) -> None: ...
