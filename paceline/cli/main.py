@@ -23,7 +23,7 @@ from paceline.errors import Interrupted, PacelineError, UsageError
 
 _HELP_FLAGS = ("-h", "--help", "--help-all")
 # Commands that train; with --json, they print a JSON result even after an error
-_TRAINING_COMMANDS = ("run", "resume", "demo", "plan", "lr-find", "compare")
+_TRAINING_COMMANDS = ("run", "resume", "demo", "plan", "lr-find", "compare", "check")
 
 
 def main(tokens: Sequence[str] | None = None) -> NoReturn:

@@ -203,7 +203,7 @@ def test_nested_loop_is_rejected_with_leases(
 @every_pace
 @pytest.mark.parametrize("elsewhere", [False, True])
 @pytest.mark.parametrize("limit", [None, 2])
-def test_evaluation_on_training_loader_leaves_its_epoch_alone(
+def test_evaluation_on_training_loader_does_not_disturb_epoch(
     limit: int | None, elsewhere: bool, pace: Pace, make_recorder: Callable[[], Any]
 ) -> None:
     def body(run: Any) -> tuple[list[list[float]], list[int]]:

@@ -120,7 +120,7 @@ def test_replacement_trains_each_sample_once(parts: dict[str, str], runner: Runn
 
 
 @pytest.mark.slow
-def test_restart_names_by_what_a_variable_feeds(runner: Runner) -> None:
+def test_warning_note_or_nothing_depends_on_use_of_variable(runner: Runner) -> None:
     setup = """
 import time
 target = torch.full((1,), os.getpid() * 1e-9)
@@ -176,7 +176,7 @@ print(run.step)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("loop", [FETCHING_AHEAD, TWO_LOADERS], ids=["fetching ahead", "two loaders"])
-def test_loop_by_iterations_takes_its_steps_or_is_refused(loop: str, runner: Runner) -> None:
+def test_loop_by_iterations_takes_right_steps_or_is_refused(loop: str, runner: Runner) -> None:
     stopped = runner.run(BY_ITERATION + loop, "--checkpoint-every", "12")
     runner.write("resumed", "")
     ended = resume_run(runner, stopped)
@@ -195,7 +195,7 @@ def test_loop_by_iterations_takes_its_steps_or_is_refused(loop: str, runner: Run
     ],
     ids=["too few epochs", "newer checkpoint"],
 )
-def test_resume_that_would_leave_out_epochs_keeps_its_checkpoint(
+def test_resume_that_would_leave_out_epochs_keeps_checkpoint(
     parts: dict[str, str], sentence: str, runner: Runner
 ) -> None:
     stopped = stop_in_third_epoch(runner, script(**parts))

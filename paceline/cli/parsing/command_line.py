@@ -48,7 +48,17 @@ OPTION_ALIASES = {  # option of torchrun, accelerate or mpirun -> paceline's opt
 FORMER_FLAGS = {"--" + field.replace("_", "-"): option_to_flag(field) for field in OPTION_NAMES}
 _FORMER_COMMANDS = {"rows": "embeddings"}
 # Commands whose first argument is a script or the name of a demo. All later arguments belong to the script.
-_COMMANDS_WITH_SCRIPT = ("run", "demo", "plan", "lr-find", "compare", "export slurm", "export k8s", "export flower")
+_COMMANDS_WITH_SCRIPT = (
+    "run",
+    "demo",
+    "plan",
+    "lr-find",
+    "compare",
+    "check",
+    "export slurm",
+    "export k8s",
+    "export flower",
+)
 # Options of paceline that users may also write after the script's name. This is safe because scripts rarely define
 # options with these names; the exception is --workers, which some scripts use for their DataLoader.
 FLAGS_ALLOWED_AFTER_SCRIPT = {

@@ -237,6 +237,24 @@ Examples:
         required_args=("SCRIPT",),
         flags_in_short_help=("--pace", "--workers", "--seeds", "--epochs", "--steps", "--json"),
     ),
+    "check": Command(
+        "paceline.cli.planning.check:run_check",
+        "Check that a script trains the same after Ctrl-C or a kill.",
+        "[OPTIONS] SCRIPT [ARGS]",
+        SCRIPT_ARGUMENTS,
+        merge_option_tables(JOB_OPTIONS, {"Output": JSON_OPTION}),
+        """\
+Trains SCRIPT for a few seconds, or for --steps: undisturbed, with Ctrl-C and a
+resume, and with a killed worker. Compares weights, variables and written files,
+and exits with 1 if they differ. As with paceline plan, your files stay as they
+are.
+
+Examples:
+  paceline check train.py
+  paceline check --steps 500 train.py --lr 0.05""",
+        required_args=("SCRIPT",),
+        flags_in_short_help=("--workers", "--steps", "--json"),
+    ),
     "scale": Command(
         "paceline.cli.commands.scale:scale_run",
         "Add or remove workers, parameter servers or machines during a run.",
@@ -451,7 +469,7 @@ COMMAND_GROUPS = {
     "Several machines": ("attach", "stop", "key", "export"),
     "Several data owners": ("join",),
     "Large embeddings": ("embeddings",),
-    "Checks and settings": ("doctor", "config", "completion"),
+    "Checks and settings": ("check", "doctor", "config", "completion"),
 }
 
 

@@ -22,7 +22,7 @@ from torch.utils.data import DataLoader
 from paceline.config import Job
 from paceline.core.checkpoint import hyper_parameters as hyper
 from paceline.core.checkpoint import schedulers
-from paceline.core.checkpoint.refusals import allow_changes_hint
+from paceline.core.checkpoint.resume_refusal import allow_changes_hint
 from paceline.core.data.batch_sharder import loader_batch_size
 from paceline.core.data.data_summary import summarize_loader
 from paceline.core.data.loader_iterator import length_or_none

@@ -16,7 +16,7 @@ to a running job (ADDED), or in all workers after ``paceline resume`` or a failo
 6. It replays the batches that it had trained on after the snapshot, with steps that have no effect.
 7. ``before_first_real_batch``: it has caught up. Without a snapshot it copies another worker's variables
    (``peer_variables.py``). One message names what may still differ (``restore_report.py``). At the step, a resume is
-   refused if the script's loops are behind (``interpreter/loop_counters.py``, ``checkpoint/refusals.py``).
+   refused if the script's loops are behind (``interpreter/loop_counters.py``, ``checkpoint/resume_refusal.py``).
 
 With ``--save-variables 0`` there is no ``ScriptRestart``, and stages 2 and 5 to 7 are left out. A script for torchrun
 has no wrapped loader: it replays recorded steps instead (``extensions/ddp/ddp_worker.py``, docs/design/ddp-scripts.md).
@@ -31,7 +31,7 @@ from pathlib import Path
 from typing import Protocol
 
 from paceline.config import Job
-from paceline.core.checkpoint.refusals import refuse_or_warn
+from paceline.core.checkpoint.resume_refusal import refuse_or_warn
 from paceline.core.checkpoint.script_state import ScriptState
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.interpreter.stack_frames import is_in_next_without_stop_handler

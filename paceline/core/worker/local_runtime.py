@@ -15,7 +15,7 @@ from torch import optim
 
 from paceline.core.advice.weight_load_check import WeightLoadCheck
 from paceline.core.checkpoint.checkpoint_tensors import ResumeCheckpoint
-from paceline.core.checkpoint.refusals import refuse_or_warn
+from paceline.core.checkpoint.resume_refusal import refuse_or_warn
 from paceline.core.checkpoint.script_state import ScriptState
 from paceline.core.data.batch_sharder import loader_batch_size
 from paceline.core.data.fingerprint import fingerprint_of_loader

@@ -29,6 +29,7 @@ from paceline.core.steps import clipping
 from paceline.core.steps.sample_weights import ZeroGradTracker
 from paceline.core.variables.checksums import is_plain_dense
 from paceline.core.worker.extension import Extension
+from paceline.core.worker.restart_probe import probes_of_paceline_check
 from paceline.core.worker.runtime import WorkerRuntime
 from paceline.core.worker.scalar_allreduce import ReduceRequest
 from paceline.core.worker.step_claims import StepBatchClaims
@@ -55,7 +56,7 @@ class Worker:
         self.zero_grad_tracker = ZeroGradTracker(
             self.dist_optimizers, runtime.on_zero_grad, self._run_checks_before_zero_grad
         )
-        self.extensions: list[Extension] = []
+        self.extensions: list[Extension] = probes_of_paceline_check(runtime)
         has_peers = self.job.workers > 1
         self._grad_after_step_check = GradAfterStepCheck(runtime.show_notice, enabled=self.rank == 0 and has_peers)
         self._duplicate_gradient_check = DuplicateGradientCheck(runtime.report_gradient_fingerprint, enabled=has_peers)

@@ -63,7 +63,7 @@ def without_times(stream: io.StringIO) -> list[str]:
 
 
 @pytest.mark.parametrize("can_read_stack", [True, False])
-def test_first_lines_say_if_python_hides_loops(can_read_stack: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_first_lines_warn_if_loops_cannot_be_read(can_read_stack: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("paceline.cli.terminal.console.CAN_READ_STACK", can_read_stack)
     console, stream = plain_console()
     console(Started("runs/a", []))

@@ -134,7 +134,7 @@ def test_directory_error_names_creating_worker(warnings: str) -> None:
 
 
 @pytest.mark.parametrize("has_finished", [True, False])
-def test_saves_of_exited_worker_are_compared_if_its_script_finished(has_finished: bool) -> None:
+def test_saves_of_exited_worker_are_compared_if_script_finished(has_finished: bool) -> None:
     checks = CrossWorkerChecks()
     checks.warning_for_message(0, TorchFileSaved("best.pt", 10))
     if has_finished:

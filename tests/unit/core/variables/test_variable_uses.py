@@ -54,5 +54,5 @@ FOR_TRAINING = [
         *((source, VariableUse.TRAINING) for source in FOR_TRAINING),
     ],
 )
-def test_variable_is_classified_by_where_its_value_goes(source: str, expected: VariableUse) -> None:
+def test_variable_is_classified_by_data_flow(source: str, expected: VariableUse) -> None:
     assert VariableUses([ast.parse(source)]).classify("x") is expected

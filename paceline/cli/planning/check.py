@@ -1,0 +1,98 @@
+"""``paceline check`` trains a script undisturbed, with Ctrl-C and a resume, and with a kill, and compares the results.
+
+Each trial is a process in a sandbox of its own (``check_trial.py``), whose workers have a ``RestartProbe``.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
+
+from paceline.cli.commands.run import create_console, require_local_engine
+from paceline.cli.parsing.options import Flags, resolve_output_flags
+from paceline.cli.parsing.script import resolve_new_run
+from paceline.cli.planning.check_trial import run_trial
+from paceline.cli.terminal.formatting import count_with_plural_noun
+from paceline.cli.terminal.output import print_json
+from paceline.config import Job
+from paceline.core.process.entrypoint import Script
+from paceline.core.process.sandboxed_run import describe_sandbox
+from paceline.errors import Interrupted, ScriptError, UsageError
+from paceline.protocol.restart_check import Trial, TrialResult, Verdict, compare_trials
+
+TRAINING_S = 4.0  # of each trial, without --steps
+_MIN_STEPS = 3  # one before the fault, the fault's, and one to compare
+
+
+def run_check(arguments: Sequence[str], flags: Flags) -> int:
+    """Returns 0 if all trials agree, else 1."""
+    show = resolve_output_flags(flags, os.environ)
+    settings, program = resolve_new_run(arguments, flags)
+    job = settings.to_job(program.name)
+    require_local_engine(job, "paceline check")
+    if not job.pace.is_synchronous:
+        why = "its results depend on timing, so no two runs are equal"
+        raise UsageError(f"paceline check does not work with --pace {job.pace}", why=why, options={"pace": "sync"})
+    console = create_console(job, show)
+    console.log(f"checking {program.name} with {count_with_plural_noun(job.workers, 'worker')}; {describe_sandbox()}")
+    max_steps = job.steps
+    job = replace(job, steps=None, copy_to=None, track=None, check_first_step="off")
+    steps, is_whole = _count_steps(job, program, max_steps)
+    fault_step = 2 * steps // 3
+    # The other workers train on while one is replaced, unless the script is for torchrun. That changes the weights.
+    kill_job = job if job.is_ddp_script else replace(job, workers=1, min_workers=None, max_workers=None)
+    # One worker needs more steps for the whole script. The limit ends a restarted script that would never end.
+    trial = partial(Trial, compared_step=steps, exit_step=2 * job.workers * steps + 2 if is_whole else steps)
+    console.log(f"{'steps':19}{steps:,}{', the whole script' * is_whole}; each fault comes in step {fault_step:,}")
+    baselines: dict[int, list[TrialResult]] = {}
+    verdicts = {}
+    for label, case_job, fault in (("Ctrl-C and resume", job, "interrupt"), ("killed worker", kill_job, "kill")):
+        verdict = _compare_with_baselines(
+            run_trial(case_job, program, partial(trial, fault=fault, fault_step=fault_step)),
+            baselines.setdefault(case_job.workers, []),
+            partial(run_trial, case_job, program, trial),
+            has_exact_buffers=fault == "interrupt" or job.is_ddp_script,
+        )
+        console.log(f"{label:19}{verdict.text}{' (with 1 worker)' * (case_job.workers < job.workers)}")
+        verdicts[fault] = verdict
+    if show.json:
+        print_json({"steps": steps, **{fault: {"agrees": v.agrees, "text": v.text} for fault, v in verdicts.items()}})
+    return 0 if all(verdict.agrees for verdict in verdicts.values()) else 1
+
+
+def _count_steps(job: Job, program: Script, max_steps: int | None) -> tuple[int, bool]:
+    """Returns how many steps the trials compare, and True if the script ends after them."""
+    limit = {"fault_step": max_steps} if max_steps else {"fault_after_s": TRAINING_S}
+    result = run_trial(job, program, partial(Trial, fault="interrupt", **limit), resumes=False)
+    if result.exit_code != Interrupted.exit_code:
+        _require_success(result)
+    is_whole = result.exit_code == 0
+    if (is_whole or max_steps) and result.steps < _MIN_STEPS:
+        fix = "train longer; a script calls run.wrap(model, optimizer, loader), unless it is for torchrun"
+        raise UsageError(f"paceline check needs {_MIN_STEPS} steps, and the script has taken {result.steps}", fix=fix)
+    return max(result.steps, _MIN_STEPS), is_whole
+
+
+def _compare_with_baselines(
+    result: TrialResult,
+    baselines: list[TrialResult],
+    run_baseline: Callable[[], TrialResult],
+    *,
+    has_exact_buffers: bool,
+) -> Verdict:
+    """Adds to ``baselines`` as needed: a second one shows what differs in any two runs, such as times."""
+    while True:
+        if baselines:
+            verdict = compare_trials(result, baselines, has_exact_buffers=has_exact_buffers)
+            if verdict.agrees or result.exit_code or len(baselines) > 1:
+                return verdict
+        baselines.append(_require_success(run_baseline()))
+
+
+def _require_success(result: TrialResult) -> TrialResult:
+    if result.exit_code:
+        what = f"the script fails without any fault: {result.error or f'exit code {result.exit_code}'}"
+        raise ScriptError(what, fix="paceline run with the same arguments shows the whole error")
+    return result

@@ -1,0 +1,92 @@
+"""Runs one trial of ``paceline check``: a run, and perhaps its resume in the same sandbox."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+import msgspec
+
+from paceline.config import Job
+from paceline.config_file import dump_config
+from paceline.core.process.entrypoint import Script
+from paceline.core.process.sandboxed_run import enter_sandbox, hide_sandbox_from_script, sandboxed
+from paceline.errors import HostError, Interrupted
+from paceline.protocol.restart_check import STATE_FILE, TRIAL_ENV_VAR, ScriptChecksums, Trial, TrialResult
+from paceline.system.spawn import python_call_command
+
+_CONFIG_FILE = "config.toml"
+_RESULT_FILE = "result.json"
+_NAMING_LINE = re.compile(r"may differ from an uninterrupted run in (.*)|may print other values of (.*) than")
+
+
+def run_trial(job: Job, program: Script, make_trial: Callable[[str], Trial], *, resumes: bool = True) -> TrialResult:
+    """``make_trial`` gets the directory for results. Raises HostError."""
+    with sandboxed() as directory:
+        config = dump_config(replace(job, run_dir=directory / "runs"), str(program.path), program.args)
+        (directory / _CONFIG_FILE).write_text(config, encoding="utf-8")
+        # The config has the options of these variables already, and has changed some.
+        environment = {name: value for name, value in os.environ.items() if not name.startswith("PACELINE_")}
+        environment[TRIAL_ENV_VAR] = msgspec.json.encode(make_trial(str(directory))).decode()
+        command = python_call_command(__name__, "train_in_sandbox", int(resumes))
+        ended = subprocess.run(command, env=environment, stdin=subprocess.DEVNULL, capture_output=True, check=False)
+        if ended.returncode:
+            reason = ended.stderr.decode(errors="replace").strip().rpartition("\n")[2]
+            raise HostError("a trial of paceline check could not be run", why=reason)
+        return msgspec.json.decode((directory / _RESULT_FILE).read_bytes(), type=TrialResult)
+
+
+def train_in_sandbox(resumes: int) -> None:
+    """The main function of a trial's process."""
+    directory = Path(msgspec.json.decode(os.environ[TRIAL_ENV_VAR], type=Trial).directory)
+    enter_sandbox()
+    hide_sandbox_from_script()
+    signal.signal(signal.SIGINT, lambda *_: sys.exit(1))  # the user's Ctrl-C must not be taken for the trial's
+    start_s = time.time()
+    ended = _run_paceline("run", "--json", "--config", str(directory / _CONFIG_FILE))
+    if resumes and ended.returncode == Interrupted.exit_code:
+        ended = _run_paceline("resume", "--json", "--run-dir", str(directory / "runs"))
+    summary = {}
+    with suppress(ValueError):
+        summary = json.loads(ended.stdout.rstrip().rpartition("\n")[2])
+    lists = ["".join(match).split(" and ")[0] for match in _NAMING_LINE.findall(ended.stderr)]
+    state_path = directory / STATE_FILE
+    result = TrialResult(
+        exit_code=ended.returncode,
+        error=summary.get("error") or "",
+        steps=summary.get("steps") or 0,
+        named=[*dict.fromkeys(name.strip("`") for names in lists for name in names.split(", "))],
+        state=msgspec.json.decode(state_path.read_bytes(), type=ScriptChecksums) if state_path.exists() else None,
+        files=_hash_files_written_since(start_s),
+    )
+    (directory / _RESULT_FILE).write_bytes(msgspec.json.encode(result))
+
+
+def _run_paceline(*arguments: str) -> subprocess.CompletedProcess[str]:
+    command = [*python_call_command("paceline.cli.main", "main"), *arguments]
+    return subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
+
+
+def _hash_files_written_since(start_s: float) -> dict[str, str]:
+    """Looks below the current directory, but not into hidden directories and caches."""
+    hashes = {}
+    for parent, directories, names in os.walk("."):
+        directories[:] = sorted(name for name in directories if not name.startswith((".", "__pycache__")))
+        for path in (Path(parent, name) for name in sorted(names)):
+            with suppress(OSError):
+                if path.is_file() and path.stat().st_ctime >= start_s:
+                    with path.open("rb") as file:
+                        hashes[os.fsencode(path).decode(errors="replace")] = hashlib.file_digest(
+                            file, "sha256"
+                        ).hexdigest()
+    return hashes

@@ -1,0 +1,104 @@
+"""A worker's part of ``paceline check``: injects the trial's fault, and records the script's state at one step."""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+import zlib
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
+
+from paceline.core.interpreter.stack_frames import user_scopes_on_stack
+from paceline.core.params.flat_layout import checksum
+from paceline.core.process import process_context
+from paceline.core.variables import value_nodes
+from paceline.core.variables.checksums import is_plain_dense
+from paceline.core.variables.object_attributes import is_captured_library
+from paceline.core.variables.value_capture import ValueCapture
+from paceline.core.variables.value_nodes import DescribedValue, ValueNode
+from paceline.core.variables.variable_changes import VariablesView
+from paceline.core.worker.extension import Extension
+from paceline.core.worker.runtime import WorkerRuntime
+from paceline.protocol import messages
+from paceline.protocol.restart_check import STATE_FILE, TRIAL_ENV_VAR, ScriptChecksums, Trial
+
+_UNCOMPARED_KINDS = (value_nodes.IGNORED, value_nodes.OPAQUE, value_nodes.CYCLE, value_nodes.MODEL_TENSOR)
+_MAX_PATH_LENGTH = 4
+
+
+def probes_of_paceline_check(runtime: WorkerRuntime) -> list[Extension]:
+    """Returns none outside of that command."""
+    text = os.environ.get(TRIAL_ENV_VAR)
+    return [RestartProbe(runtime, msgspec.json.decode(text, type=Trial))] if text else []
+
+
+class RestartProbe(Extension):
+    def __init__(self, runtime: WorkerRuntime, trial: Trial) -> None:
+        self._runtime = runtime
+        self._trial = trial
+        self._first_step_s = 0.0
+
+    def send_gradients(self, index: int, *, skip_gradient: bool) -> None:
+        trial = self._trial
+        step = self._runtime.step_number + 1
+        self._first_step_s = self._first_step_s or time.monotonic()
+        is_time_over = 0 < trial.fault_after_s < time.monotonic() - self._first_step_s
+        if self._runtime.rank == 0:
+            if trial.fault and (0 < trial.fault_step <= step or is_time_over) and self._claim_file("fault"):
+                self._inject_fault()
+            if 0 < trial.compared_step <= step and (path := self._claim_file(STATE_FILE)):
+                path.write_bytes(msgspec.json.encode(self._read_checksums()))
+        if 0 < trial.exit_step <= step:
+            raise SystemExit(0)
+
+    def _claim_file(self, name: str) -> Path | None:
+        """Creates a file; returns None if this worker, or one that it replaces, has done so before."""
+        path = Path(self._trial.directory, name)
+        if path.exists():
+            return None
+        path.touch()
+        return path
+
+    def _inject_fault(self) -> None:
+        context = process_context.current_context
+        assert context is not None
+        if self._trial.fault == "kill":
+            os.kill(os.getpid(), signal.SIGKILL)
+        context.channel.send(messages.Interrupt(1))
+        while not (context.run_state.is_interrupted or context.run_state.is_aborting):
+            time.sleep(0.001)
+
+    def _read_checksums(self) -> ScriptChecksums:
+        models = self._runtime.script_state.models
+        trained = [parameter for optimizer in self._runtime.dist_optimizers for parameter in optimizer.parameters]
+        names = {id(parameter): name for model in models for name, parameter in model.named_parameters()}
+        buffers = [
+            (f"{index}: {name}", buffer) for index, model in enumerate(models) for name, buffer in model.named_buffers()
+        ]
+        view = VariablesView(
+            user_scopes_on_stack(), ValueCapture([*trained, *(buffer for _, buffer in buffers)], set())
+        )
+        variables = dict[str, int]()
+        for (_, name), value in view.describe_live_variables().items():
+            for path, leaf_checksum in _leaf_checksums((name,), value):
+                variables[path] = variables.get(path, 0) + leaf_checksum  # functions may have variables of one name
+        return ScriptChecksums(
+            {f"{index}: {names.get(id(p), '')}": checksum(p) for index, p in enumerate(trained) if is_plain_dense(p)},
+            {name: checksum(buffer) for name, buffer in buffers if is_plain_dense(buffer)},
+            variables,
+        )
+
+
+def _leaf_checksums(path: tuple[str, ...], value: DescribedValue) -> Iterator[tuple[str, int]]:
+    """Leaves out the objects of libraries that a snapshot follows: their private attributes change with a restart."""
+    name = ".".join(path[:_MAX_PATH_LENGTH])
+    if not isinstance(value, ValueNode):
+        yield name, zlib.crc32(ascii(value).encode())
+    elif value.kind not in _UNCOMPARED_KINDS and not is_captured_library(value.type_name):
+        yield name, zlib.crc32(ascii((value.details, value.checksum)).encode(), zlib.crc32(value.data))
+        for key, item in value_nodes.children_by_key(value).items():
+            # The order of a set differs between processes.
+            yield from _leaf_checksums(path if value.type_name.endswith("set") else (*path, str(key)), item)

@@ -1,0 +1,78 @@
+"""Defines the trials of ``paceline check``, and decides whether a trial with a fault agrees with an undisturbed one."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Literal
+
+import msgspec
+
+TRIAL_ENV_VAR = "_PACELINE_CHECK"  # holds a ``Trial`` as JSON
+STATE_FILE = "state.json"
+
+
+class Trial(msgspec.Struct, frozen=True):
+    """What the workers of one trial do. Steps count from 1; 0 stands for never."""
+
+    directory: str  # for results
+    fault: Literal["", "interrupt", "kill"] = ""  # hits worker 0, once
+    fault_step: int = 0
+    fault_after_s: float = 0.0  # of training, if that comes before ``fault_step``; 0 for no limit
+    compared_step: int = 0  # worker 0 writes its ``ScriptChecksums`` before this step's update
+    exit_step: int = 0
+
+
+class ScriptChecksums(msgspec.Struct):
+    parameters: dict[str, int] = {}
+    buffers: dict[str, int] = {}
+    variables: dict[str, int] = {}  # "name" or "name.attribute.key" -> checksum
+
+
+class TrialResult(msgspec.Struct):
+    exit_code: int
+    error: str
+    steps: int
+    named: list[str]  # the variables and files that warnings or notes have named as not restored exactly
+    state: ScriptChecksums | None  # None if the script has not come to the compared step
+    files: dict[str, str]  # path -> hash, for each file that the script has written
+
+
+class Verdict(msgspec.Struct, frozen=True):
+    agrees: bool
+    text: str
+
+
+def compare_trials(trial: TrialResult, baselines: Sequence[TrialResult], *, has_exact_buffers: bool) -> Verdict:
+    """Names the first difference. Leaves out what the run has named itself, and what differs between ``baselines``."""
+    states = [baseline.state for baseline in baselines if baseline.state is not None]
+    if trial.exit_code:
+        return Verdict(False, f"fails: {trial.error or f'exit code {trial.exit_code}'}")
+    if trial.steps != baselines[0].steps:
+        return Verdict(False, f"differs: it ends after {trial.steps:,} steps, not {baselines[0].steps:,}")
+    if trial.state is None or len(states) < len(baselines):
+        return Verdict(False, "cannot be compared: worker 0 has no batch in the last step; try other --steps")
+    if any(state.parameters != states[0].parameters for state in states):
+        return Verdict(False, "cannot be compared: two undisturbed runs have different weights")
+    variables = _differing_keys(trial.state.variables, [state.variables for state in states])
+    named_roots = {name.partition(".")[0] for name in trial.named}
+    named = sorted({name.partition(".")[0] for name in variables} & named_roots)
+    files = _differing_keys(trial.files, [baseline.files for baseline in baselines])
+    differences = {
+        "variable": [name for name in variables if name.partition(".")[0] not in named],
+        "parameter": _differing_keys(trial.state.parameters, [state.parameters for state in states]),
+        "buffer": _differing_keys(trial.state.buffers, [state.buffers for state in states]) * has_exact_buffers,
+        "file": [] if trial.named else files,  # a file may have what a named variable had
+    }
+    for kind, names in differences.items():
+        if names:
+            return Verdict(False, f"differs in the {kind} {names[0]}")
+    if accepted := [*named, *files]:
+        return Verdict(
+            True, f"same weights; other {', '.join(accepted)}, but the run has named {', '.join(trial.named)}"
+        )
+    return Verdict(True, "same weights, variables and files")
+
+
+def _differing_keys(values: Mapping[str, object], baselines: Sequence[Mapping[str, object]]) -> list[str]:
+    stable = {key: value for key, value in baselines[0].items() if all(other.get(key) == value for other in baselines)}
+    return [key for key, value in stable.items() if values.get(key) != value]
