@@ -124,6 +124,7 @@ class Run:
         if self.worker is None:
             return 0
         self.worker.resume_setup_checker.has_read_run_step = True
+        self.worker.script_loops.initial_weights.discard()  # by this number, the script may leave out a finished loop
         return self.worker.runtime.step_number
 
     @property

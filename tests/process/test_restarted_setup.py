@@ -119,6 +119,14 @@ def test_replacement_trains_each_sample_once(parts: dict[str, str], runner: Runn
     assert (last_line(ended, 1), ended.summary["samples"], (runner.cwd / "died").exists()) == ("4", 5 * 32, True)
 
 
+@pytest.mark.long
+@pytest.mark.parametrize(("epochs", "options"), [("0", ["--allow-changes"]), ("0 if run.step else 5", [])])
+def test_script_that_leaves_out_training_gets_trained_weights(epochs: str, options: list[str], runner: Runner) -> None:
+    stopped = stop_in_third_epoch(runner, script())
+    runner.write("train.py", script(epochs=epochs, result="'trained', model[0].weight.tolist() != initial"))
+    assert "trained True" in resume_run(runner, stopped, "--steps", "99", *options).log(0)
+
+
 @pytest.mark.slow
 def test_warning_note_or_nothing_depends_on_use_of_variable(runner: Runner) -> None:
     setup = """

@@ -174,7 +174,9 @@ class ScriptLoopTracker:
         self.before_loop_callback()
         self._optimizers_on_dummy_batch = set()
         is_training = self._is_training_mode
-        self.initial_weights.discard() if is_training else self.initial_weights.hide()
+        self.initial_weights.hide()
+        if is_training:
+            self.initial_weights.discard()
         version = self._gradient_change_count()
         self._grad_version_at_loop_start[loader] = version
         if self.script_variables is not None:

@@ -174,7 +174,10 @@ class ScriptRestart:
 
     @property
     def will_loop_over_loader(self) -> bool:
-        """True if a snapshot shows that the script has a loop over a wrapped loader ahead."""
+        """True if a snapshot shows that the script has a loop over a wrapped loader ahead. With
+        ``--allow-changes`` the user may have removed that loop, to save the trained model."""
+        if self._runtime.job.allow_changes:
+            return False
         if self.states.snapshot is SnapshotState.MISSING and self._runtime.rank:
             return bool(self._variable_calls.load_variables(0))
         return self.snapshot_to_restore is not None
