@@ -132,7 +132,7 @@ def test_warning_note_or_nothing_depends_on_use_of_variable(runner: Runner) -> N
     setup = """
 import time
 target = torch.full((1,), os.getpid() * 1e-9)
-shown = target + 1
+shown = target * 2
 elapsed = torch.zeros(1) + time.perf_counter()
 """
     text = script(after_wrap=setup, loss="loss_of(x + target)", result="shown, time.perf_counter() - elapsed")

@@ -590,4 +590,4 @@ def test_resumed_script_stopping_on_local_loss_gets_explanation(decides: str, ru
     first = runner.run(STOPPING, "--checkpoint-every", "22", "--steps", "22", args=[decides])
     ended = resume_run(runner, first, "--steps", "99")
     assert ended.summary["steps"] == (32 if decides == "mean" else 22)
-    assert ("has ended while it repeated finished epochs" in ended.err) == (decides == "alone")
+    assert (ended.code, "has trained nothing" in ended.err) == ((3, True) if decides == "alone" else (0, False))

@@ -104,9 +104,8 @@ class VariableRestorer:
         saved = self._snapshot
         scopes = user_scopes_on_stack()
         if saved.source_checksum == source_checksum(scopes.values()):
-            changed = {change.path[:2] for change in saved.changes}
-            others = self._variable_tracker.find_other_initial_tensors(saved.initial_checksums)
-            names = [format_variable_path(key) for key in others if key not in changed]
+            others = self._variable_tracker.find_other_initial_tensors(saved.initial_checksums, saved.changes)
+            names = [format_variable_path(key) for key in others]
             self._restore_report.add_unrestored(names, _OTHER_SETUP_REASON, suggests_keep=False)
             return saved.changes
         applicable = []

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import argparse
 import dataclasses
-from collections import UserDict
+from collections import UserDict, deque
 from functools import cache
-from types import FunctionType, MemberDescriptorType, MethodType, SimpleNamespace
+from types import FunctionType, MemberDescriptorType, MethodType, NoneType, SimpleNamespace
 from typing import Any
 
+import numpy as np
 import torch
 from torch import nn, optim
 from torch.nn.parallel import DistributedDataParallel
@@ -18,6 +19,10 @@ from paceline.core.interpreter.stack_frames import UNSET, cell_value, is_user_co
 from paceline.core.process.user_traceback import defining_module_name, is_user_module
 
 _PLAIN_ATTRIBUTE_CLASSES = (SimpleNamespace, argparse.Namespace, UserDict, nn.Module, torch.amp.GradScaler)
+_DATA_CLASSES = (
+    NoneType, int, float, str, list, tuple, dict, set, deque, type, FunctionType, np.ndarray, np.generic,
+    torch.Tensor, torch.device, torch.dtype, nn.Module,
+)  # fmt: skip
 _DATASET_WRAPPERS = (DataLoader, Subset, ConcatDataset)
 # Every module has these for its hooks and its mode.
 _NN_MODULE_INTERNALS = frozenset(vars(nn.Module())) - {"_parameters", "_buffers", "_modules"}
@@ -59,7 +64,7 @@ def state_attributes(value: Any) -> dict[str, Any] | None:
         }
     if issubclass(value_type, _DATASET_WRAPPERS) and not is_captured_library(defining_module_name(value_type)):
         return {name: vars(value)[name] for name in ("dataset", "datasets", "collate_fn") if name in vars(value)}
-    if not (can_capture_attributes(value_type) or _has_state_dict(value_type)):  # type: ignore[arg-type]
+    if not (can_capture_attributes(value_type) or (_has_state_dict(value_type) and _holds_only_data(value))):  # type: ignore[arg-type]
         return None
     attributes = dict(vars(value)) if value_type.__dictoffset__ else {}
     if issubclass(value_type, torch.amp.GradScaler):
@@ -103,7 +108,13 @@ def _has_state_dict(value_type: type) -> bool:
     Its attributes are saved, not its ``state_dict()``, which may copy every tensor or wait for other workers.
     """
     has_methods = all(hasattr(value_type, name) for name in ("state_dict", "load_state_dict"))
-    return has_methods and not issubclass(value_type, optim.Optimizer)
+    is_excluded = defining_module_name(value_type).startswith(_excluded_prefixes)
+    return has_methods and not (is_excluded or issubclass(value_type, optim.Optimizer))
+
+
+def _holds_only_data(value: Any) -> bool:
+    """False for an object such as a trainer's progress bar, whose numbers must fit an object that is not restored."""
+    return all(isinstance(attribute, _DATA_CLASSES) for attribute in getattr(value, "__dict__", {}).values())
 
 
 def can_create_instance(value_type: type) -> bool:

@@ -126,13 +126,18 @@ def _checksum_may_hide_change(before: DescribedValue, now: DescribedValue) -> bo
     return any(map(_checksum_may_hide_change, before.items, now.items))
 
 
+def tensor_nodes(value: DescribedValue) -> Iterator[ValueNode]:
+    """Yields the tensors and arrays in a value."""
+    if isinstance(value, ValueNode):
+        if value.kind in (TENSOR, ARRAY):
+            yield value
+        for item in value.items:
+            yield from tensor_nodes(item)
+
+
 def tensor_checksum(value: DescribedValue) -> int:
-    """Returns a checksum of the tensors and arrays in a value, the same in every process; 0 if it has none."""
-    if not isinstance(value, ValueNode):
-        return 0
-    if value.kind in (TENSOR, ARRAY):
-        return zlib.crc32(value.data) if value.checksum is None else value.checksum
-    return sum(map(tensor_checksum, value.items)) % 2**32
+    """Returns a checksum of ``tensor_nodes``, the same in every process; 0 if there are none."""
+    return sum(node.checksum or zlib.crc32(node.data) for node in tensor_nodes(value)) % 2**32
 
 
 def paths_overlap(path: VariablePath, other: VariablePath) -> bool:

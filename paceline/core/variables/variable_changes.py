@@ -182,14 +182,21 @@ class VariableTracker:
                 restorer.record_failure_if_different(change.path, change.value, TOO_LARGE_REASON)
         return failures | restorer.failure_reason_by_path
 
-    def find_other_initial_tensors(self, checksums: Mapping[str, int]) -> list[tuple[str, str]]:
+    def find_other_initial_tensors(
+        self, checksums: Mapping[str, int], changes: Iterable[VariableChange]
+    ) -> list[tuple[str, str]]:
         """Returns the variables that the script will read again, and that began with other tensors or arrays than in
-        the process whose ``initial_checksums`` these are."""
-        differing = {
-            key for key, checksum in self.initial_checksums.items() if checksums.get(key, checksum) != checksum
-        }
-        live = self.current_view().describe_live_variables() if differing else ()
-        return [key for key in live if " ".join(key) in differing]
+        the process whose ``initial_checksums`` these are. Leaves out those that ``changes`` restores by any name."""
+        differing = {key for key, value in self.initial_checksums.items() if checksums.get(key, value) != value}
+        if not differing:
+            return []
+
+        def tensor_ids(path: VariablePath) -> set[int]:
+            return {node.object_id for node in value_nodes.tensor_nodes(self.initial_value(path))}
+
+        restored_ids = set[int]().union(*map(tensor_ids, {change.path[:2] for change in changes}))
+        live = self.current_view().describe_live_variables()
+        return [key for key in live if " ".join(key) in differing and restored_ids.isdisjoint(tensor_ids(key))]
 
     def initial_value(self, path: VariablePath) -> DescribedValue:
         value = self._initial_values.get((str(path[0]), str(path[1])), MISSING)

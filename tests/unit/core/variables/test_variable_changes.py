@@ -152,7 +152,7 @@ RESTORED = {
         "model.holders[0][0] is model",
     ),
     "a library's object with a state_dict": (
-        "methods = {'__module__': 'torch.ema', 'state_dict': vars, 'load_state_dict': vars}\n"
+        "methods = {'__module__': 'torch.optim', 'state_dict': vars, 'load_state_dict': vars}\n"
         "a = type('Average', (), methods)(); a.steps = 0; a.shadow = [torch.zeros(3)]",
         "a.steps += 1; a.shadow[0] += n",
         "a.steps, a.shadow",
@@ -183,6 +183,12 @@ def test_restart_restores_variables(case, in_function, tmp_path, monkeypatch):
         ("a = queue.Queue()", "a.put(n)", value_restorer.NOT_SAVED_REASON),
         ("a = (number for number in range(9))", "next(a)", value_restorer.NOT_SAVED_REASON),
         ("a = None", "if n == 0: a = nn.Conv1d(1, 1, 1)", value_restorer.NOT_CREATED_REASON),
+        (
+            "a = type('Bar', (), {'__module__': 'torch.optim', 'state_dict': vars, 'load_state_dict': vars})()\n"
+            "a.task, a.screen = 0, queue.Queue()",
+            "a.task += n",
+            value_restorer.NOT_SAVED_REASON,
+        ),
         ("a = torch.zeros(1 << 19)", "a += 1", value_restorer.TOO_LARGE_REASON),
     ],
 )
