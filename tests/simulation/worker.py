@@ -603,6 +603,9 @@ class Resumed:
     def __init__(self, state: dict[str, Any]) -> None:
         self.training_state = state
 
+    def has_worker_state(self, rank: int) -> bool:
+        return False
+
     def worker_state(self, rank: int, dist_optimizers: Any) -> None:
         return None
 

@@ -174,6 +174,9 @@ class ResumeCheckpoint:
         self._saved_pace = parse_pace(self.training_state["pace"])
         self._current_pace = pace
 
+    def has_worker_state(self, rank: int) -> bool:
+        return f"worker-{rank}" in self._checkpoint.json_documents
+
     def worker_state(self, rank: int, dist_optimizers: Sequence[DistOptimizer]) -> SavedWorkerState | None:
         """Returns the state that worker ``rank`` has saved, and True. If the checkpoint has no state of this rank,
         returns another worker's state, and False. Returns None if no worker has saved any."""

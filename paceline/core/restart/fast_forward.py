@@ -107,10 +107,13 @@ class FastForward:
 
     @property
     def is_before_checkpoint(self) -> bool:
-        """True while a resumed script has not come to the epoch of its checkpoint."""
-        return self.resume_checkpoint is not None and (
-            self.has_epochs_to_replay or (not self.has_joined and self._is_resumed_mid_epoch())
-        )
+        """True while a resumed script has not come to the epoch in which its rank had saved the checkpoint. False for a
+        rank whose script had ended by then, while others trained on."""
+        resumed = self.resume_checkpoint
+        if resumed is None or self.has_joined or not resumed.has_worker_state(self._rank):
+            return False
+        own_batches = (state["done"][self._rank : self._rank + 1] for state in resumed.training_state["loaders"])
+        return self.has_epochs_to_replay or any(map(any, own_batches))
 
     def _is_resumed_mid_epoch(self) -> bool:
         return self.resume_checkpoint is not None and any(

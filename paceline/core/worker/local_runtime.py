@@ -330,11 +330,7 @@ class LocalRuntime(RuntimeSteps):
         self.progress.send_metrics()
 
     def finish(self) -> None:
-        if (
-            self.rank == 0
-            and self.fast_forward.is_before_checkpoint
-            and not (self.finished or self._run_state.is_interrupted)
-        ):
+        if self.fast_forward.is_before_checkpoint and not (self.finished or self._run_state.is_interrupted):
             refuse_or_warn(
                 self,
                 "the resumed script has ended before it came to the checkpoint's position, and has trained nothing",
