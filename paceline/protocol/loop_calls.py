@@ -69,6 +69,19 @@ class LoopCalls(LoopNotifications, Protocol):
         to a gradient.
         """
 
+    def find_second_loaders(self, loaders: list[NonNegativeInt]) -> list[NonNegativeInt]:
+        """Called before a step on batches of several open loops. Returns those of ``loaders`` whose epochs do not count
+        as the run's."""
+
+    def continue_second_loader(
+        self,
+        loader: NonNegativeInt,
+        counted_epoch: NonNegativeInt,
+        is_open: bool,
+    ) -> None:
+        """Restores the count of such a loader's epochs after a restart. ``is_open``: also begins a loop over it, in
+        place of ``begin_loop``."""
+
     def wait_for_more_batches(self, loader: NonNegativeInt) -> bool:
         """Waits at the end of this worker's shard of an epoch. Returns whether it must read batches that other workers
         have not finished."""
@@ -107,5 +120,5 @@ class LoopCalls(LoopNotifications, Protocol):
     def skip_finished_epochs(
         self, loader: NonNegativeInt, start: NonNegativeInt, stop: NonNegativeInt, reduce_history_bytes: NonNegativeInt
     ) -> bool:
-        """In a resumed run, counts the epochs ``[start, stop)`` as replayed, and skips so many bytes of ``run.sum``
+        """Counts the epochs ``[start, stop)`` as replayed, and skips so many bytes of ``run.sum``
         results. Returns False, and does nothing, unless these are the next epochs to replay."""

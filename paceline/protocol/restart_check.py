@@ -26,6 +26,7 @@ class ScriptChecksums(msgspec.Struct):
     parameters: dict[str, int] = {}
     buffers: dict[str, int] = {}
     variables: dict[str, int] = {}  # "name" or "name.attribute.key" -> checksum
+    derived_names: dict[str, list[str]] = {}  # variable -> those that the script computes from it
 
 
 class TrialResult(msgspec.Struct):
@@ -55,7 +56,8 @@ def compare_trials(trial: TrialResult, baselines: Sequence[TrialResult], *, has_
         return Verdict(False, "cannot be compared: two undisturbed runs have different weights")
     variables = _differing_keys(trial.state.variables, [state.variables for state in states])
     named_roots = {name.partition(".")[0] for name in trial.named}
-    named = sorted({name.partition(".")[0] for name in variables} & named_roots)
+    derived = {name for root in named_roots for name in trial.state.derived_names.get(root, ())}
+    named = sorted({name.partition(".")[0] for name in variables} & (named_roots | derived))
     files = _differing_keys(trial.files, [baseline.files for baseline in baselines])
     differences = {
         "variable": [name for name in variables if name.partition(".")[0] not in named],
@@ -63,9 +65,10 @@ def compare_trials(trial: TrialResult, baselines: Sequence[TrialResult], *, has_
         "buffer": _differing_keys(trial.state.buffers, [state.buffers for state in states]) * has_exact_buffers,
         "file": [] if trial.named else files,  # a file may have what a named variable had
     }
+    warned = f"; the run has named {', '.join(trial.named)}" if trial.named else ""
     for kind, names in differences.items():
         if names:
-            return Verdict(False, f"differs in the {kind} {names[0]}")
+            return Verdict(False, f"differs in the {kind} {names[0]}{warned}")
     if accepted := [*named, *files]:
         return Verdict(
             True, f"same weights; other {', '.join(accepted)}, but the run has named {', '.join(trial.named)}"

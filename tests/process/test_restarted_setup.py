@@ -119,6 +119,17 @@ def test_replacement_trains_each_sample_once(parts: dict[str, str], runner: Runn
     assert (last_line(ended, 1), ended.summary["samples"], (runner.cwd / "died").exists()) == ("4", 5 * 32, True)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
+def test_replayed_batches_leave_saved_files_alone(runner: Runner) -> None:
+    save = "torch.save(model[0].weight.tolist(), f'{epoch}-{int(x.sum() * 1e4)}.pt')"
+    text = script(after_step=save, epochs="2", result="[torch.load(f) for f in sorted(os.listdir()) if '.pt' in f]")
+    text = text.replace("(step, 1)", "(step + 4, 0)")
+    expected = last_line(runner.run(text, "--workers", "1"))
+    assert last_line(runner.start_run(text, "--workers", "1", KILL="1").end()) == expected
+    assert (runner.cwd / "died").exists()
+
+
 @pytest.mark.long
 @pytest.mark.parametrize(("epochs", "options"), [("0", ["--allow-changes"]), ("0 if run.step else 5", [])])
 def test_script_that_leaves_out_training_gets_trained_weights(epochs: str, options: list[str], runner: Runner) -> None:
@@ -140,58 +151,6 @@ elapsed = torch.zeros(1) + time.perf_counter()
     assert "warning: the resumed script may differ from an uninterrupted run in `target`\n" in ended.err
     assert "note: the resumed script may print other values of `shown` than an uninterrupted run\n" in ended.err
     assert "elapsed" not in ended.err
-
-
-BY_ITERATION = """
-import os
-import torch
-from torch.utils.data import DataLoader, TensorDataset
-import paceline
-
-model = torch.nn.Linear(1, 1)
-data = TensorDataset(torch.rand(400, 1))
-run = paceline.init()
-model, optimizer = run.wrap(model, torch.optim.SGD(model.parameters(), lr=0.01))
-first, second, tests = run.wrap(*(DataLoader(data, size) for size in (4, 40, 100)))
-
-def step():
-    if run.step == 14 and not os.path.exists("resumed"):
-        raise SystemExit
-    optimizer.step()
-"""
-FETCHING_AHEAD = """
-batches, iteration = iter(first), 0
-(x,) = next(batches)
-while iteration < 20:
-    if iteration % 8 == 0:
-        with torch.no_grad():
-            model(next(iter(tests))[0])
-    model(x).mean().backward()
-    (x,) = next(batches)
-    step()
-    iteration += 1
-print(run.step)
-"""
-TWO_LOADERS = """
-for epoch in range(4):
-    iterators = iter(second), iter(first)
-    for _ in range(5):
-        sum(model(next(iterator)[0]).mean() for iterator in iterators).backward()
-        step()
-print(run.step)
-"""
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("loop", [FETCHING_AHEAD, TWO_LOADERS], ids=["fetching ahead", "two loaders"])
-def test_loop_by_iterations_takes_right_steps_or_is_refused(loop: str, runner: Runner) -> None:
-    stopped = runner.run(BY_ITERATION + loop, "--checkpoint-every", "12")
-    runner.write("resumed", "")
-    ended = resume_run(runner, stopped)
-    if loop is TWO_LOADERS:
-        assert (ended.code, "would repeat a part of its training" in ended.err) == (3, True), ended.err
-    else:
-        assert (last_line(ended), "has changed since" in ended.err) == ("20", False), ended.err
 
 
 @pytest.mark.slow

@@ -311,7 +311,7 @@ def _print_result(console: Console, extras: ExtraResultOutput, next_command: str
 
 def _interrupted_error_with_resume(failure: PacelineError, console: Console, job: Job) -> Interrupted:
     """Returns the last message after a Ctrl-C or signal, with the command that continues the run."""
-    cause = failure.what.removeprefix("stopped").removesuffix(" by Ctrl-C")
+    cause = failure.what.removeprefix("stopped").removesuffix(" by Ctrl-C") * failure.what.startswith("stopped")
     if console.run_directory is None:
         return Interrupted(f"Stopped{cause}.")
     if command := resume_command(Path(console.run_directory), job.engine):

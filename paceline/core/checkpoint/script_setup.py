@@ -203,7 +203,7 @@ class ResumeSetupChecker:
             self._refuse_resume(
                 f"the resumed script would repeat a part of its training: {key.partition(':')[2]} is "
                 f"{counters[key] - now[key]:,} behind the checkpoint",
-                why="counters may not be restored in a loop that fetches ahead, or reads two loaders by next()",
+                why="counters are not restored in every loop, such as one whose generator reads batches ahead",
                 fix="start a new run whose training loop is `for batch in loader`",
                 from_any_rank=True,
             )

@@ -36,6 +36,7 @@ class SingleWorkerState:
         self._script_state = script_state
         self._dist_optimizers = dist_optimizers
         self._max_bytes = max_bytes
+        self.has_all_schedulers = False  # True if no record of their step counts restores the simple ones
 
     def encode_components(self) -> dict[str, bytes]:
         state = {}
@@ -82,11 +83,13 @@ class SingleWorkerState:
             if not (value is None or type(value) in (bool, int, float)):
                 components.append((name, {name: value}, script_state.kept_values.load_state_dict))
         with_history = script_state.stateful_objects(self._dist_optimizers)
+        if self.has_all_schedulers:
+            with_history += [each for each in all_schedulers if not any(each is other for other in with_history)]
         components += [
             (f"the {type(owner).__name__}", _state_dict_without_step_patch(owner), owner.load_state_dict)
             for owner in with_history
         ]
-        if all_schedulers and not schedulers.replayable_schedulers(all_schedulers):
+        if self.has_all_schedulers or (all_schedulers and not schedulers.replayable_schedulers(all_schedulers)):
             components += [
                 (_SETTINGS_LABEL, owner.hyperparameters, owner.load_hyperparameters) for owner in self._dist_optimizers
             ]

@@ -12,7 +12,6 @@ from dataclasses import replace
 from itertools import islice
 from typing import Any, TypeAlias, TypeVar
 
-import torch
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
 from paceline.core.data.batch_copies import may_reuse_buffers
@@ -39,8 +38,6 @@ class BatchSharder(WorkerLoader):
         super().__init__(loader_id, epoch_tracker)
         self._data_shard = data_shard
         self.sample_counter = sample_counter
-        # The RNG that seeds the DataLoader's worker processes; None: torch's global RNG.
-        self.worker_seed_generator: torch.Generator | None = None
         # The script's own loader, which yields all workers' batches. None if this worker cannot read it.
         self.original_loader: Any = None
         self.was_len_called = False  # True once the script has called ``len()`` on the wrapped loader

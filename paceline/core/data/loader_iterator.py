@@ -38,6 +38,17 @@ class LoaderHooks(Protocol):
         """Called before ``start_loop`` while a loop over this loader is open. Returns None unless the new loop is an
         evaluation within a training epoch; else True if it needs all batches, and False if one dummy batch will do."""
 
+    def iter_second_loader_until_restored(
+        self, loader: int, read_batches: Callable[[int], Iterator[CountedBatch]]
+    ) -> Generator[Any, None, bool]:
+        """Called before ``start_loop``. Yields what a restarted script gets of a loader that it reads beside its main
+        one, until its position is restored. Returns True if the loop has ended by then."""
+        yield from ()
+        return False
+
+    def is_second_loader(self, loader: int) -> bool:
+        """True if the script reads this loader beside a main one, whose loop is open. Training ends in that loop."""
+
     def current_epoch(self, loader: int) -> int:
         """Returns the number of finished epochs, the same for all workers at the same line of the script."""
 
@@ -117,6 +128,7 @@ class LoopRestorer(Protocol):
     """Restores a restarted script's variables before its first batch of a loop."""
 
     num_batches_before_restart: int  # how many batches the script got before the restart, as far as its variables show
+    num_prefetched: int  # how many batches the script is known to read ahead
 
     def restore_variables(self) -> None:
         """May be called once the epoch's order is drawn, so that the data set reads with its restored state."""
@@ -124,6 +136,9 @@ class LoopRestorer(Protocol):
     def replay_batches(self, batch: Any, *, is_dummy: bool) -> Generator[Any, None, bool]:
         """Yields the batches that the script must replay before it gets ``batch``. Returns True if that was one of
         them."""
+
+    def after_batch(self) -> None:
+        """Called when the script asks for the batch after one that counts."""
 
 
 class LeaseSource(Protocol):
@@ -215,6 +230,7 @@ class WorkerLoader(ABC):
     # returns batches that replace the loader's.
     loop_override_hook: Callable[[Any], Iterator[Any] | None] | None = None
     before_epoch: Callable[[], None] | None = None  # hook called before each loop that may compute gradients
+    worker_seed_generator: torch.Generator | None = None  # seeds the DataLoader's processes; None: torch's global RNG
     make_second_reader: Callable[[], WorkerLoader] | None = None  # None if the data cannot be read twice at a time
 
     def __init__(self, loader_id: int, epoch_tracker: LoaderHooks) -> None:
@@ -230,6 +246,10 @@ class WorkerLoader(ABC):
         self._lease_source: LeaseSource | None = None
         self._batches_to_retry: Sized = ()  # batches to repeat, since their gradient was not applied
         self._was_prefetch_hook_called = False  # True if ``prefetch_hook`` was already called with the next batch
+
+    @property
+    def loader_id(self) -> int:
+        return self._loader_id
 
     @abstractmethod
     def iter_shard(self, leases: LeaseSource | None, skip: int = 0, /) -> Iterator[CountedBatch]:
@@ -297,15 +317,12 @@ class WorkerLoader(ABC):
             return
         loader_id = self._loader_id
         epoch_tracker = self._epoch_tracker
-        if (
-            self._is_iterating
-            and self.make_second_reader is not None
-            and (is_whole := epoch_tracker.start_inner_evaluation(loader_id)) is not None
-        ):
-            reader = self.make_second_reader()
-            reader._is_dummy_loop = True  # its batches are in no log and no position, so the open epoch is undisturbed
-            yield from islice((batch for batch, _ in reader.iter_shard(None)), None if is_whole else 1)
-            return
+        if self.make_second_reader is not None:
+            if self._is_iterating and (is_whole := epoch_tracker.start_inner_evaluation(loader_id)) is not None:
+                yield from islice((batch for batch, _ in self._read_uncounted(0)), None if is_whole else 1)
+                return
+            if (yield from epoch_tracker.iter_second_loader_until_restored(loader_id, self._read_uncounted)):
+                return
         prefetch_tracker = self._epoch_tracker.prefetch_tracker
         self._is_iterating = False
         loop_id = self._num_loops_started + 1
@@ -325,7 +342,7 @@ class WorkerLoader(ABC):
         if training and (pending := epoch_tracker.batch_retry_buffer(loader_id)) is not None:
             items = self._iter_with_retries(items, pending)
         elif training:  # detect prefetching, unless batches are kept for retries, which would look the same
-            prefetch_tracker.start_prefetch_detection(loader_id)
+            prefetch_tracker.start_prefetch_detection(loader_id, 0 if restorer is None else restorer.num_prefetched)
         try:
             for batch, samples in items:
                 if restorer is not None and (yield from restorer.replay_batches(batch, is_dummy=not training)):
@@ -339,8 +356,10 @@ class WorkerLoader(ABC):
                     break
                 self._num_yielded += 1
                 yield batch
+                if restorer is not None:
+                    restorer.after_batch()
                 epoch_tracker.on_step_boundary(loader_id)
-                if epoch_tracker.finished and not was_finished:
+                if epoch_tracker.finished and not (was_finished or epoch_tracker.is_second_loader(loader_id)):
                     break
                 if leases is not None and self._num_loops_started != loop_id:
                     raise _nested_loop_error(loader_id)
@@ -365,6 +384,13 @@ class WorkerLoader(ABC):
             )
         else:
             epoch_tracker.end_loop(loader_id)
+
+    def _read_uncounted(self, skip: int) -> Iterator[CountedBatch]:
+        """Reads batches that are in no log and no position, so that an open epoch is undisturbed."""
+        assert self.make_second_reader is not None
+        reader = self.make_second_reader()
+        reader._is_dummy_loop = True
+        return reader.iter_shard(None, skip)
 
     def _iter_dummy_batches(self, batch: Any) -> Iterator[Any]:
         """Yields a dummy batch: once, or for an epoch's usual length if the script counts on that."""
@@ -400,11 +426,13 @@ class WorkerLoader(ABC):
             skipped = 0 if leases is not None else epoch_tracker.num_batches_to_skip(loader_id)
             self._num_fetched = skipped
             prefetch_hook = self.prefetch_hook if self._may_prefetch else None
-            for item in (
-                self.iter_shard(leases, skipped)
-                if prefetch_hook is None
-                else self._iter_with_prefetch(leases, skipped, prefetch_hook)
-            ):
+            if skipped and epoch_tracker.is_second_loader(loader_id):
+                items = self._continue_shard(skipped)
+            elif prefetch_hook is None:
+                items = self.iter_shard(leases, skipped)
+            else:
+                items = self._iter_with_prefetch(leases, skipped, prefetch_hook)
+            for item in items:
                 epoch_tracker.on_batch_fetched(loader_id)
                 self._num_fetched += 1
                 yield item
@@ -415,6 +443,16 @@ class WorkerLoader(ABC):
                 leases is not None or not epoch_tracker.prefetch_tracker.num_prefetched(loader_id)
             )
             has_more = may_wait and epoch_tracker.wait_for_more_batches(loader_id)
+
+    def _continue_shard(self, skip: int) -> Iterator[CountedBatch]:
+        """Opens the loader again after the random generators were restored. It must draw no seed from these."""
+        generator = self.worker_seed_generator
+        self.worker_seed_generator = torch.Generator()
+        self.worker_seed_generator.set_state(torch.get_rng_state())
+        try:
+            yield from self.iter_shard(None, skip)
+        finally:
+            self.worker_seed_generator = generator
 
     def _iter_with_prefetch(
         self, leases: LeaseSource | None, skip: int, prefetch_hook: Callable[[Any], None]

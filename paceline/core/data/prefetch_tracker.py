@@ -72,15 +72,18 @@ class PrefetchTracker:
         ] = {}  # loader -> batches that the script has read, and will train on later
         # Exhausted loader -> (the batch that the script trains on, a function to call with the next batch's size).
         self._drain_state_by_loader: dict[int, tuple[_WeakBatchRef, Callable[[int], None]]] = {}
+        self._num_to_queue_by_loader: dict[int, int] = {}  # how many of the next batches are read ahead
         self._deferred_epoch_end_callbacks: list[Callable[[], None]] = []
         # Source lines from which the script has called ``run.sum`` in this epoch.
         self._sum_call_sites: set[int] = set()
 
-    def start_prefetch_detection(self, loader: int) -> None:
+    def start_prefetch_detection(self, loader: int, num_known: int = 0) -> None:
+        """``num_known``: how many batches a restarted script is known to read ahead."""
         self.end_deferred_epochs()
         self._sum_call_sites.clear()
         self._prefetched_batches_by_loader.pop(loader, None)
-        if torch.is_grad_enabled():
+        self._num_to_queue_by_loader[loader] = num_known
+        if torch.is_grad_enabled() and not num_known:
             self._pre_gradient_batches_by_loader[loader] = []
             self._grad_version_at_epoch_start = self._get_gradient_version()
 
@@ -88,6 +91,10 @@ class PrefetchTracker:
         """Records that the script has read a batch. Returns the size of the batch that it now trains on, which is an
         earlier one if it prefetches.
         """
+        if self._num_to_queue_by_loader.get(loader):
+            self._num_to_queue_by_loader[loader] -= 1
+            self._prefetched_batches_by_loader.setdefault(loader, deque()).append(_WeakBatchRef(batch, samples))
+            return 0
         if prefetched := self._prefetched_batches_by_loader.get(loader):
             prefetched.append(_WeakBatchRef(batch, samples))
             return prefetched.popleft().num_samples

@@ -275,10 +275,23 @@ class BatchTracker:
             self._context.notify_waiters()
         return loader in self._unsynced_epochs.cycled_short_loaders
 
+    def find_second_loaders(self, loaders: list[int]) -> list[int]:
+        loaders = [loader for loader in loaders if loader in self.active_loaders]
+        for loader in loaders * (len(loaders) - 1):  # each call finds one at most
+            self._is_cycled_short_loader(loader)
+        cycled = self._unsynced_epochs.cycled_short_loaders
+        self._training_loader = next((loader for loader in loaders if loader not in cycled), self._training_loader)
+        return [loader for loader in loaders if loader in cycled]
+
     def on_batch(self, loader: int, samples: int) -> None:
-        if self._latest_loop_by_loader[loader].in_training_mode:
-            self._script_counters.write_counter_record(self._data_position_by_loader[loader])
-        self._fast_forward.clear_restore_callback()
+        if loader not in self._unsynced_epochs.cycled_short_loaders:
+            if self._latest_loop_by_loader[loader].in_training_mode:
+                epoch_id, count = self._data_position_by_loader[loader]
+                count -= self._num_prefetched_by_loader.get(loader, 0)
+                self._script_counters.write_counter_record((epoch_id, max(count, 1)))
+            self._fast_forward.clear_restore_callback()
+        elif self._fast_forward.are_steps_ignored:
+            return
         self._progress.start_batch(loader, samples)
         self._latest_loop_by_loader[loader].batch_count_at_last_batch = self._progress.num_batches_read
 
@@ -309,6 +322,8 @@ class BatchTracker:
         self.has_waited_for_peers = False
         latest = self._latest_loop_by_loader[loader]
         sharding = self._epoch_sharding.num_reshards(loader)
+        if loader in self._unsynced_epochs.cycled_short_loaders:
+            return False
         if latest.in_training_mode and not self._fast_forward.is_restore_pending:
             self._script_counters.write_counter_record()
         is_trained = (

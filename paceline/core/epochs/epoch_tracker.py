@@ -166,7 +166,10 @@ class EpochTracker(BatchTracker):
         self.has_iterated_loader = True
         self.finish_loops_left_by_break()
         self.count_trained_peeks_as_epochs(loader)
-        self._termination.raise_if_interrupted()
+        # Checkpoints and Ctrl-C wait for the main loader, where the script's variables are saved.
+        is_second = is_training and loader in self._unsynced_epochs.cycled_short_loaders
+        if not is_second:
+            self._termination.raise_if_interrupted()
         progress = self._progress
         resumes = self._fast_forward.resume_checkpoint is not None
         joins = is_training and not self._fast_forward.has_joined
@@ -194,6 +197,8 @@ class EpochTracker(BatchTracker):
             self._training_loader,
         )
         self._unsynced_epochs.add_loop(loader, loop)
+        if is_second and self._training_loader in self.active_loaders - {loader}:
+            self._unsynced_epochs.cycled_short_loaders.add(loader)
         if (
             self._unsynced_epochs.empty_epoch_streak_by_loader[loader] > MAX_EMPTY_EPOCHS
             and not self._termination.finished
@@ -209,7 +214,7 @@ class EpochTracker(BatchTracker):
             progress.finished_epoch_and_samples = None
         else:
             self._start_shard(loader, length, should_report=resumes or not joins)
-        if is_training:  # no checkpoint is saved between an epoch and its evaluation
+        if is_training and not is_second:  # no checkpoint is saved between an epoch and its evaluation
             self._checkpointer.save_if_due()
         if self._data_position_by_loader.get(loader, (0, 0))[1] == 0:
             # Restore the schedulers now. If the epoch is partly done, the loader does that after skipping batches.
@@ -221,6 +226,25 @@ class EpochTracker(BatchTracker):
             self._num_batches_to_skip(loader),
             self._batches_per_step_loader == loader or (is_training and self._start_leased_epoch(loader)),
         )
+
+    def continue_second_loader(self, loader: int, counted_epoch: int, is_open: bool) -> None:
+        self.finish_loops_left_by_break()
+        progress = self._progress
+        loop = LoaderLoop(
+            -2,  # below any length, so that the main loader stays the longer one
+            True,
+            progress.num_batches_read,
+            progress.num_worker_steps,
+            self._grad_version,
+            self._training_loader,
+        )
+        self._unsynced_epochs.latest_loop_by_loader[loader] = loop
+        self._unsynced_epochs.cycled_short_loaders.add(loader)
+        self._unsynced_epochs.restore_epoch(loader, counted_epoch)
+        if is_open:
+            progress.samples_at_epoch_start[loader] = progress.num_samples
+            self._data_position_by_loader[loader] = (make_epoch_id(loader, counted_epoch), 0)
+            self.active_loaders.add(loader)
 
     def _replay_or_join(self, loader: int, *, is_training: bool) -> bool:
         """Returns True if this loop repeats an epoch or evaluation that the run has already finished. Once none is left
@@ -316,8 +340,9 @@ class EpochTracker(BatchTracker):
         self._finish_batches_per_step_loop(loader)
         if self._termination.has_left_run or self._end_replayed_epoch(loader):
             return
-        self._undo_dummy_batch()
-        self._termination.raise_if_interrupted()
+        if loader not in self._unsynced_epochs.cycled_short_loaders:
+            self._undo_dummy_batch()
+            self._termination.raise_if_interrupted()
         latest = self._latest_loop_by_loader[loader]
         progress = self._progress
         if self._finish_epoch(loader, grad_version):
@@ -424,6 +449,7 @@ class EpochTracker(BatchTracker):
         if trained:
             self._script_counters.save_hyperparams_after_replay()
             self._progress.num_finished_epochs += 1
+            self._unsynced_epochs.reset_counts(self._progress.num_finished_epochs)
             self._epoch_barrier.training_loaders.add(loader)
             if self._fast_forward.has_latest_parameters and not self._fast_forward.has_epochs_to_replay:
                 self._fast_forward.discard_script_param_changes()

@@ -10,8 +10,9 @@ proxy, and gets the same calls as messages.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Sequence
-from typing import Protocol
+from collections.abc import Callable, Generator, Sequence
+from contextlib import ExitStack
+from typing import Any, Protocol
 
 import torch
 from torch import nn
@@ -27,7 +28,9 @@ from paceline.core.process.script_signals import call_deferred_handlers
 from paceline.core.restart.initial_weights import InitialWeights
 from paceline.core.restart.restart_states import ReplayState
 from paceline.core.restart.script_variables import ScriptVariables
+from paceline.core.restart.second_loaders import ReadBatchesFn
 from paceline.core.steps.sample_weights import gradient_versions
+from paceline.core.variables.saved_variables import SecondLoaderPosition
 from paceline.protocol.loop_calls import LoopCalls
 from paceline.protocol.sharding import ShardAssignment
 from paceline.protocol.stream_log import ShardClaimed, StreamLogEntry, StreamOpened
@@ -117,6 +120,7 @@ class ScriptLoopTracker:
         self._prefetching_loaders = set[int]()
         self._batches_to_skip_by_loader: dict[int, int] = {}
         self._is_leased_by_loader: dict[int, bool] = {}
+        self.epoch_override_by_loader: dict[int, int] = {}  # of second loaders that a restarted script continues
         self._unapplied_batches_by_loader: defaultdict[int, BatchRetryBuffer] = defaultdict(BatchRetryBuffer)
         self._num_prefetched_by_loader: dict[int, int] = {}  # loader -> number of batches read ahead, as last reported
         # Loader -> version counter of the gradients when its loop began.
@@ -143,6 +147,9 @@ class ScriptLoopTracker:
         return ReplayState.OFF if self.script_variables is None else self.script_variables.restart.states.replay
 
     def current_epoch(self, loader: int) -> int:
+        return self.epoch_override_by_loader.get(loader, self.counted_epoch(loader))
+
+    def counted_epoch(self, loader: int) -> int:
         return self._loop_state.epoch(loader)
 
     def shard_assignment(self, loader: int) -> ShardAssignment | None:
@@ -169,7 +176,44 @@ class ScriptLoopTracker:
             self.script_variables.before_inner_evaluation()
         return self.finished or not (self.is_on_dummy_batch or self.is_replaying_batches)
 
+    def is_second_loader(self, loader: int) -> bool:
+        return self.script_variables is not None and self.script_variables.is_second_loader(loader)
+
+    def iter_second_loader_until_restored(self, loader: int, read_batches: ReadBatchesFn) -> Generator[Any, None, bool]:
+        if self.script_variables is None or not self._is_training_mode:
+            return False
+        self.script_variables.roles.rereadable_loaders.add(loader)
+        restorer = self.script_variables.restart.second_loaders
+        if restorer.is_pending(loader):
+            self.initial_weights.discard()
+            if (yield from restorer.iter_until_restored(loader, read_batches)):
+                return True
+        if self.is_replaying_batches and self.is_second_loader(loader):
+            restorer.begin_loop_in_replay(loader, self.counted_epoch(loader))
+        return False
+
+    def continue_second_loader(self, position: SecondLoaderPosition, samples: int) -> None:
+        """``samples``: of the batch that the script has for its next step."""
+        assert self.script_variables is not None
+        loader = position.loader
+        self._loop_calls.continue_second_loader(loader, position.counted_epoch, position.num_batches is not None)
+        if position.num_batches is None:
+            return
+        self.epoch_override_by_loader[loader] = position.epoch
+        self._batches_to_skip_by_loader[loader] = position.num_batches
+        self._grad_version_at_loop_start[loader] = self._gradient_change_count()
+        self._is_leased_by_loader[loader] = False
+        self._in_training_mode_by_loader[loader] = True
+        self._loaders_with_batch.add(loader)
+        self._active_loaders.add(loader)
+        self.script_variables.continue_second_loader(position)
+        if samples:
+            self._loop_calls.on_batch(loader, samples)
+
     def start_loop(self, loader: int, length: int | None) -> bool:
+        if self.script_variables is not None and self.script_variables.restart.second_loaders.pop_continued(loader):
+            return True
+        self.epoch_override_by_loader.pop(loader, None)
         self.has_iterated_loader = True
         self.before_loop_callback()
         self._optimizers_on_dummy_batch = set()
@@ -185,9 +229,10 @@ class ScriptLoopTracker:
         if is_training:
             self.leased_schedules.before_loop(loader, length)
         num_remaining_epochs = count_remaining_epochs() if is_training else None
-        is_real, self._batches_to_skip_by_loader[loader], self._is_leased_by_loader[loader] = (
-            self._loop_calls.begin_loop(loader, length, is_training and not is_peek, version, num_remaining_epochs)
-        )
+        with self._keep_graph_valid():
+            is_real, self._batches_to_skip_by_loader[loader], self._is_leased_by_loader[loader] = (
+                self._loop_calls.begin_loop(loader, length, is_training and not is_peek, version, num_remaining_epochs)
+            )
         self.leased_schedules.after_loop_start(loader, is_leased=self._is_leased_by_loader[loader])
         # If this worker has just joined the run, it has cleared a dummy batch's gradients.
         self._ignore_gradient_change()
@@ -211,6 +256,15 @@ class ScriptLoopTracker:
             )
         self.after_fast_forward_callback()
         return is_real
+
+    def _keep_graph_valid(self) -> ExitStack:
+        """Lets a restarted script finish its backward pass, although the run's values are copied into its parameters.
+        torch has no public way to do so; this context takes one tensor from 2.6 to 2.13."""
+        stack = ExitStack()
+        if self.script_variables is not None and self.script_variables.restart.may_be_within_step:
+            for parameter in (parameter for each in self._dist_optimizers for parameter in each.parameters):
+                stack.enter_context(torch.autograd.grad_mode._unsafe_preserve_version_counter(parameter))
+        return stack
 
     def variable_restorer(self, loader: int) -> LoopRestorer | None:
         return (
@@ -272,6 +326,8 @@ class ScriptLoopTracker:
         self._loop_calls.on_batch(loader, samples)
 
     def on_step_boundary(self, loader: int) -> None:
+        if self.is_second_loader(loader):
+            return
         call_deferred_handlers()
         if self.script_variables is not None and (self._step_claims is None or self._step_claims.stepped):
             self.script_variables.save_snapshot_if_due(loader)
@@ -306,7 +362,8 @@ class ScriptLoopTracker:
         if self.script_variables is not None:
             self.script_variables.end_loop(loader, exited_early=exited_early)
         try:
-            report(loader, self._close_loop(loader, exited_early=exited_early))
+            with self._keep_graph_valid():
+                report(loader, self._close_loop(loader, exited_early=exited_early))
         finally:
             if self.script_variables is not None:
                 self.script_variables.forget_finished_loop(loader)
@@ -335,6 +392,7 @@ class ScriptLoopTracker:
         gradient, its batches are not queued to be read again.
         """
         self._active_loaders.discard(loader)
+        self.epoch_override_by_loader.pop(loader, None)
         self.leased_schedules.end_loop(loader)
         had_dummy = self.has_dummy_batch or (not self._last_batch_is_real and self._last_loader == loader)
         # After an evaluation within a real training batch, the gradients and the next step belong to that batch.
@@ -377,10 +435,19 @@ class ScriptLoopTracker:
                 self._num_prefetched_by_loader[loader] = num_prefetched
                 self._loop_calls.report_prefetched_batches(loader, num_prefetched)
         if self.script_variables is not None:
-            self.script_variables.before_step(prefetches=any(self._num_prefetched_by_loader.values()))
+            self.script_variables.before_step(self._num_prefetched_by_loader)
         if not self.has_trained:
             self.has_trained = True
             self.after_fast_forward_callback()
+
+    def before_clipping(self) -> None:
+        self.prefetch_tracker.detect_prefetch()
+        if self.script_variables is not None:
+            self.script_variables.loaderless_loop.before_gradient_use()
+
+    def after_step(self) -> None:
+        if self.script_variables is not None:
+            self.script_variables.loaderless_loop.after_step(is_checkpoint_due=self._loop_state.is_checkpoint_due)
 
     def should_skip_step(self, index: int, *, consume: bool = False) -> bool:
         """True if the next step of optimizer ``index`` is on a replayed batch, or on a prefetched dummy batch."""

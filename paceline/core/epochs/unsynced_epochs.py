@@ -52,6 +52,11 @@ class UnsyncedEpochs:
             | (self._epochs_at_last_barrier << 12) + self._epoch_count_by_loader[loader] & _UNSYNCED_EPOCH_BASE - 1
         )
 
+    def restore_epoch(self, loader: int, epoch: int) -> None:
+        """``epoch``: a result of ``next_unsynced_epoch``, or the number of an epoch of all workers."""
+        if epoch >= _UNSYNCED_EPOCH_BASE:
+            self._epoch_count_by_loader[loader] = epoch - _UNSYNCED_EPOCH_BASE - (self._epochs_at_last_barrier << 12)
+
     def add_loop(self, loader: int, loop: LoaderLoop) -> None:
         previous = self.latest_loop_by_loader.get(loader)
         is_empty_repeat = (
@@ -67,8 +72,8 @@ class UnsyncedEpochs:
 
     def detect_cycled_short_loader(self, loader: int, active_loaders: Collection[int]) -> int | None:
         """Detects a short loader that the script restarts while it iterates over a longer one. Adds it to
-        ``self.beside`` and returns its number; returns None if there is no new one. Of two equally long loaders, the
-        one that was wrapped first counts as longer.
+        ``cycled_short_loaders`` and returns its number; returns None if there is no new one. Of two equally long
+        loaders, the one that was wrapped first counts as longer.
         """
         loop = self.latest_loop_by_loader[loader]
         for index in active_loaders:

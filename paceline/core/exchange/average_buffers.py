@@ -72,8 +72,7 @@ class ModelBuffers(Sequence[tuple[str, torch.Tensor]]):
         """Copies ``value`` into the buffer, or assigns a new tensor if the shapes differ."""
         name, buffer = self[index]
         if buffer.shape == value.shape:
-            with torch.no_grad():
-                buffer.copy_(value)
+            buffer.data.copy_(value)  # see ``average``
         else:
             setattr(*self._find_buffer_owner(name), value.to(buffer))
 
@@ -175,7 +174,8 @@ class BufferAverager:
             return
         unaveraged = self._unaveraged_buffer_indices(slots)
         with torch.no_grad():
-            for index, (_, tensor) in enumerate(self._named_buffers):
+            for index, (_, buffer) in enumerate(self._named_buffers):
+                tensor = buffer.data  # an epoch may end between forward and backward, which checks the buffer's version
                 values = [self._buffer_views_by_slot[slot][index] for slot in slots]
                 if index in unaveraged or all(is_bitwise_equal(values[0], value) for value in values[1:]):
                     tensor.copy_(values[0])  # a buffer that is equal on all workers, or a queue, is not averaged

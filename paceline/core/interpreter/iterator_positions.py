@@ -37,7 +37,7 @@ def nested_iterators(iterator: Any) -> Iterator[Any]:
     elif type(iterator) in _ADAPTER_TYPES:
         for referent in gc.get_referents(iterator):
             for inner in referent if type(referent) is tuple else (referent,):
-                if type(inner) in (*COUNTING_ITERATOR_TYPES, *_ADAPTER_TYPES, GeneratorType):
+                if type(inner) in (*COUNTING_ITERATOR_TYPES, *_ADAPTER_TYPES, GeneratorType, itertools.cycle):
                     yield from nested_iterators(inner)
     elif type(iterator) is GeneratorType and iterator.gi_frame and _is_suspended_in_library(iterator):
         for inner in (
@@ -87,6 +87,24 @@ def set_iterator_position(counter: Any, target: int) -> bool:
         step = abs(remaining.step)
         deque(itertools.islice(counter, (target - current) // step), maxlen=0)
     return current <= target
+
+
+def rewind_iterator(counter: Any, target: int) -> None:
+    """Moves the iterator of a ``range``, list or tuple back to the position ``target``. Leaves any other as it is."""
+    count = iterator_position(counter) - target
+    if count <= 0 or type(counter) not in COUNTING_ITERATOR_TYPES[3:]:
+        return
+    _, arguments, *index = counter.__reduce__()
+    if type(counter) is RANGE_ITERATOR:
+        count //= abs(arguments[0].step)
+    if index and index[0] is not None:
+        counter.__setstate__(max(index[0] - count, 0))
+    elif type(counter) is RANGE_ITERATOR:  # since Python 3.12 it has only the remaining range
+        remaining = arguments[0]
+        fields = (ctypes.c_long * 3).from_address(id(counter) + object.__basicsize__)
+        if list(fields) == [remaining.start, remaining.step, len(remaining)]:
+            fields[0] -= count * remaining.step
+            fields[2] += count
 
 
 def _islice_fields(counter: Any) -> ctypes.Array[ctypes.c_ssize_t] | None:

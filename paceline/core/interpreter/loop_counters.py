@@ -1,4 +1,4 @@
-"""Reads the numbers that show how far a script has come: those of its ``range`` loops, and of its ``while`` loop.
+"""Reads the numbers that show how far a script has come: those of its ``for`` loops, and of its ``while`` loop.
 
 A checkpoint records them. If a resumed script has lower ones at its first step, it would train a part a second time.
 """
@@ -11,20 +11,22 @@ from collections.abc import Mapping
 from contextlib import suppress
 from functools import cache
 
-from paceline.core.interpreter.loop_positions import range_loop_positions
+from paceline.core.interpreter.loop_positions import counting_loop_positions
 from paceline.core.interpreter.stack_frames import user_scopes_on_stack
 
 
 def read_loop_counters(step: int | None = None) -> dict[str, int]:
     """Returns the counters from the outermost loop to the first ``while`` loop. A key has the lines of the callers, a
     colon, and words for a message. With ``step``, leaves out the variables that do not count the run's steps."""
-    counters = {}
+    counters = dict[str, int]()
     callers = ""
     for scope in user_scopes_on_stack().values():
         if (frame := scope.frame) is None:
             continue
         loop = _outermost_while(frame.f_code.co_filename, frame.f_code.co_firstlineno, frame.f_lineno)
-        for line, position in range_loop_positions(scope).items():
+        for line, position in counting_loop_positions(scope).items():
+            if position is None:  # the loops within it may have begun anew
+                return counters
             if loop is None or line < loop.lineno:
                 counters[f"{callers}:the for loop in line {line}"] = position
         if loop is not None:
@@ -44,26 +46,40 @@ def find_lower_counter(saved: Mapping[str, int], now: Mapping[str, int]) -> str 
     return key if key is not None and key in now and now[key] < saved[key] else None
 
 
+def find_exit_variables() -> set[str]:
+    """Returns the names in the conditions under which the script leaves one of its open ``for`` loops."""
+    frames = (scope.frame for scope in user_scopes_on_stack().values() if scope.frame is not None)
+    return {
+        name
+        for frame in frames
+        for loop in _loops(frame.f_code.co_filename)
+        if isinstance(loop, ast.For)
+        and frame.f_code.co_firstlineno <= loop.lineno < frame.f_lineno <= (loop.end_lineno or 0)
+        for name in _names_that_end_loop(loop)
+    }
+
+
 @cache
 def _outermost_while(file: str, first_line: int, line: int) -> ast.While | None:
-    return next(
-        (loop for loop in _while_loops(file) if first_line <= loop.lineno <= line <= (loop.end_lineno or 0)), None
-    )
+    loops = (loop for loop in _loops(file) if isinstance(loop, ast.While))
+    return next((loop for loop in loops if first_line <= loop.lineno <= line <= (loop.end_lineno or 0)), None)
 
 
 @cache
-def _while_loops(file: str) -> list[ast.While]:
+def _loops(file: str) -> list[ast.While | ast.For]:
     """Outer loops come before inner ones."""
     with suppress(SyntaxError, ValueError, RecursionError):  # the file was edited, or is a notebook's cell
-        return [node for node in ast.walk(ast.parse("".join(linecache.getlines(file)))) if isinstance(node, ast.While)]
+        nodes = ast.walk(ast.parse("".join(linecache.getlines(file))))
+        return [node for node in nodes if isinstance(node, ast.While | ast.For)]
     return []
 
 
 @cache
-def _names_that_end_loop(loop: ast.While) -> list[str]:
+def _names_that_end_loop(loop: ast.While | ast.For) -> list[str]:
     exits = (
         node.test
         for node in ast.walk(loop)
         if isinstance(node, ast.If) and any(isinstance(statement, ast.Break | ast.Return) for statement in node.body)
     )
-    return sorted({node.id for test in (loop.test, *exits) for node in ast.walk(test) if isinstance(node, ast.Name)})
+    tests = (loop.test, *exits) if isinstance(loop, ast.While) else exits
+    return sorted({node.id for test in tests for node in ast.walk(test) if isinstance(node, ast.Name)})

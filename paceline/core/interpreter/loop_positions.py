@@ -13,15 +13,16 @@ from paceline.core.interpreter.bytecode import (
     ForLoop,
     analyze_liveness,
     enclosing_loops,
+    innermost_loop_head,
     instruction_start_offset,
     loop_target_names,
     num_values_beneath_result,
 )
 from paceline.core.interpreter.iterator_positions import (
     COUNTING_ITERATOR_TYPES,
-    RANGE_ITERATOR,
     iterator_position,
     nested_iterators,
+    rewind_iterator,
     set_iterator_position,
 )
 from paceline.core.interpreter.stack_frames import VariableScope, can_read_loops, loop_iterators
@@ -54,16 +55,15 @@ def outer_loop_positions(scopes: Mapping[str, VariableScope]) -> list[int]:
     ]
 
 
-def range_loop_positions(scope: VariableScope) -> dict[int, int]:
-    """Returns the position of each loop over a ``range`` or an ``itertools.count``, by its line. Also through
-    ``enumerate`` and tqdm, but not ``zip``, which may have a loader too."""
-    return {
-        _line_of_loop(scope, loop): iterator_position(iterator)
-        for loop, iterators in _loops_with_iterators(scope)
-        for iterator in iterators
-        if type(iterator) in (RANGE_ITERATOR, itertools.count)
-        and not (_is_fetching_item(scope, loop) or zip in map(type, iterators))
-    }
+def counting_loop_positions(scope: VariableScope) -> dict[int, int | None]:
+    """Returns the position of each loop by its line, outermost first. Returns None for a loop that may take batches, or
+    does not count: all but those over a ``range``, a list or ``itertools.count``, also in ``enumerate`` or tqdm."""
+    positions = {}
+    for loop, iterators in _loops_with_iterators(scope):
+        sources = [each for each in iterators if type(each) in COUNTING_ITERATOR_TYPES[2:]]
+        is_counted = sources and not (_is_fetching_item(scope, loop) or zip in map(type, iterators))
+        positions[_line_of_loop(scope, loop)] = iterator_position(sources[-1]) if is_counted else None
+    return positions
 
 
 def restore_loop_positions(
@@ -74,6 +74,8 @@ def restore_loop_positions(
     for name, scope in scopes.items():
         for (loop, iterators), targets in zip(_loops_with_iterators(scope), saved.get(name, ()), strict=False):
             counters = [iterator for iterator in iterators if type(iterator) in COUNTING_ITERATOR_TYPES]
+            for counter, target in zip(counters, targets, strict=False):
+                rewind_iterator(counter, target)  # an inner loop may be further than in the snapshot's step
             is_moved = len(counters) == len(targets) and all([*map(set_iterator_position, counters, targets)])
             # ``zip`` has taken its number for this batch already.
             is_late = zip in map(type, iterators) and any(
@@ -83,6 +85,14 @@ def restore_loop_positions(
                 failed_loops.append(f"the for loop in line {_line_of_loop(scope, loop)}")
     is_readable = all(scope.frame is None or can_read_loops(scope.frame) for scope in scopes.values())
     return failed_loops if is_readable or not is_within_epoch else ["each for loop"]
+
+
+def are_loops_movable(scopes: Mapping[str, VariableScope]) -> bool:
+    """True if each open ``for`` loop takes its items from a ``range``, a list or the like."""
+    loops = [iterators for scope in scopes.values() for _, iterators in _loops_with_iterators(scope)]
+    sources = (set(map(type, iterators)) - {*_COUNT_ONLY_TYPES, GeneratorType} for iterators in loops)
+    is_readable = all(scope.frame is None or can_read_loops(scope.frame) for scope in scopes.values())
+    return is_readable and all(kinds and kinds.issubset(COUNTING_ITERATOR_TYPES) for kinds in sources)
 
 
 def find_per_epoch_variables(
@@ -152,6 +162,15 @@ def for_loop_target_variables(scopes: Mapping[str, VariableScope]) -> set[tuple[
         for loop in enclosing_loops(frame.f_code, frame.f_lasti)
         for target in loop_target_names(frame.f_code, loop)
     }
+
+
+def find_per_step_variables(scopes: Mapping[str, VariableScope]) -> set[tuple[str, str]]:
+    """Returns the (scope, name) of the variables that the innermost loop sets anew in each iteration."""
+    for name, scope in reversed([*scopes.items()]):
+        frame = scope.frame
+        if frame is not None and (head := innermost_loop_head(frame.f_code, frame.f_lasti)) is not None:
+            return {(name, variable) for variable in analyze_liveness(frame.f_code, head).dead_in_loop_body}
+    return set()
 
 
 def is_fetching_in_for_loop(scopes: Mapping[str, VariableScope]) -> bool:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import ctypes
 import inspect
 import sys
+import zlib
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import cache
@@ -80,6 +81,12 @@ def user_scopes_on_stack() -> dict[str, VariableScope]:
             name += "'"
         scopes[name] = VariableScope(None, frame, library_frames)
     return scopes
+
+
+def call_stack_checksum() -> int:
+    """Returns a number for the lines at which the user's running functions stand."""
+    lines = [(name, scope.frame.f_lineno) for name, scope in user_scopes_on_stack().items() if scope.frame is not None]
+    return zlib.crc32(repr(lines).encode())
 
 
 def is_in_next_without_stop_handler() -> bool:

@@ -1,4 +1,5 @@
-"""Lets the script of a resumed ``--hosts`` run skip finished epochs, so that a failover takes no longer as a run grows.
+"""Lets a restarted script skip finished epochs: with ``--hosts``, so that a failover takes no longer as a run grows,
+and where repeating them would mislead its early stopping, since its evaluations all see the latest weights.
 
 A restarted script repeats each finished epoch with one batch (``fast_forward.py``), which also repeats what no snapshot
 restores, such as freezing a layer in epoch 5. Once the script has the structure that it had at its snapshot, its loop
@@ -10,6 +11,7 @@ from __future__ import annotations
 from contextlib import suppress
 
 from paceline.core.interpreter.iterator_positions import iterator_position, set_iterator_position
+from paceline.core.interpreter.loop_counters import find_exit_variables
 from paceline.core.interpreter.loop_positions import find_epoch_counters
 from paceline.core.variables import value_nodes
 from paceline.core.variables.saved_variables import EpochStart, SavedVariables
@@ -21,14 +23,19 @@ _MIN_SKIPPED_EPOCHS = 8  # fewer are repeated quickly enough
 
 
 class EpochSkipper:
-    def __init__(self, loop_calls: LoopCalls, variables: VariableTracker) -> None:
+    def __init__(self, loop_calls: LoopCalls, variables: VariableTracker, *, saves_time: bool) -> None:
+        self._saves_time = saves_time
+        self._may_stop_early = False
         self._loop_calls = loop_calls
         self._variable_tracker = variables
         self._call_counts: tuple[int, int] | None = None  # the result of ``count_finished_calls`` before this loop
         self._last_loader_and_epoch = -1, -1
 
     def before_outermost_loop(self) -> None:
-        self._call_counts = self._loop_calls.count_finished_calls()
+        has_exit = bool(find_exit_variables() - {"run"})
+        self._call_counts = self._loop_calls.count_finished_calls() if has_exit or self._saves_time else None
+        # The results of ``run.sum`` are recorded, so a script that has any is taken to decide by them.
+        self._may_stop_early = has_exit and self._call_counts is not None and not self._call_counts[0]
 
     def record_outermost_loop(self, loader: int, epoch: int) -> None:
         self._last_loader_and_epoch = loader, epoch
@@ -36,17 +43,18 @@ class EpochSkipper:
     def describe_epoch_start(self, view: VariablesView) -> EpochStart | None:
         """Returns what a snapshot needs, so that a restarted script can skip the epochs before it."""
         with suppress(Exception):  # of the script's own objects
-            if self._call_counts is not None:
+            if self._call_counts is not None and (self._saves_time or self._may_stop_early):
                 return EpochStart(structure_checksum(view), *self._call_counts)
         return None
 
-    def try_skip_to_snapshot(self, loader: int, saved: SavedVariables) -> range:
+    def try_skip_to_snapshot(self, loader: int, saved: SavedVariables, *, is_resumed: bool) -> range:
         """Called before a loop over ``loader`` begins. Makes that the loop of the snapshot if that is safe, and returns
         the skipped epochs, counted from 0."""
         last_loader, last_epoch = self._last_loader_and_epoch
         skipped = range(last_epoch + 1, saved.loop_id[1])
-        # Tries after 2, 4, 8, ... epochs, since a comparison may cost more than an epoch with one batch.
-        is_due = skipped.start > 1 and skipped.start.bit_count() == 1 and len(skipped) >= _MIN_SKIPPED_EPOCHS
+        is_worth_it = self._saves_time and is_resumed and skipped.start > 1 and len(skipped) >= _MIN_SKIPPED_EPOCHS
+        # Tries after 1, 2, 4, ... epochs, since a comparison may cost more than an epoch with one batch.
+        is_due = skipped and skipped.start.bit_count() == 1 and (is_worth_it or self._may_stop_early)
         if not is_due or saved.epoch_start is None or saved.loop_id != (last_loader, skipped.stop, 0):
             return range(0)
         if loader != last_loader or any(

@@ -249,11 +249,10 @@ class FastForward:
         return self._replayed_epochs_by_loader.get(loader, 0)
 
     def can_skip_epochs(self, loader: int, start: int, stop: int) -> bool:
-        """True if a resumed script has the epochs ``[start, stop)`` over ``loader`` to replay next, and no others."""
+        """True if a restarted script has the epochs ``[start, stop)`` over ``loader`` to replay next, and no others."""
         remaining = self._epochs_to_replay_by_loader
         return (
-            self.resume_checkpoint is not None
-            and not self.has_joined
+            not (self.has_joined or self.is_added_worker)
             and [other for other in remaining if not self._is_evaluation_loader(other)] == [loader]
             and self._were_epochs_for_training(loader)
             and self.num_replayed_epochs(loader) == start < stop <= start + remaining[loader]

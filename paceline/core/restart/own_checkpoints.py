@@ -7,22 +7,21 @@ epochs are no ``for`` loop is recognized by the parameters that it loads (``epoc
 from __future__ import annotations
 
 import inspect
-import zlib
 from collections.abc import Sequence
 
 from paceline.core.interpreter.loop_positions import LoopPositions, is_fetching_in_for_loop, outer_loop_positions
-from paceline.core.interpreter.stack_frames import user_scopes_on_stack
+from paceline.core.interpreter.stack_frames import call_stack_checksum, user_scopes_on_stack
 from paceline.core.variables.saved_variables import FirstEpoch
 
 
 def describe_current_loop() -> FirstEpoch:
-    """Leaves out the loops around a ``next`` or a generator: they count steps, and may begin at ``run.step``."""
+    """Returns the script's lines, and the positions of the loops around its ``for`` over a loader. Returns no positions
+    around a ``next`` or a generator: those loops count steps, and may begin at ``run.step``."""
     scopes = user_scopes_on_stack()
-    frames = {name: scope.frame for name, scope in scopes.items() if scope.frame is not None}
-    call_stack = [(name, frame.f_lineno) for name, frame in frames.items()]
-    has_generator = any(frame.f_code.co_flags & inspect.CO_GENERATOR for frame in frames.values())
+    frames = [scope.frame for scope in scopes.values() if scope.frame is not None]
+    has_generator = any(frame.f_code.co_flags & inspect.CO_GENERATOR for frame in frames)
     positions = outer_loop_positions(scopes) if is_fetching_in_for_loop(scopes) and not has_generator else []
-    return FirstEpoch(zlib.crc32(repr(call_stack).encode()), positions)
+    return FirstEpoch(call_stack_checksum(), positions)
 
 
 def count_skipped_epochs(

@@ -5,8 +5,6 @@ What may change the training gets a warning, what is only printed gets a note of
 
 from __future__ import annotations
 
-import ast
-import linecache
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
@@ -15,11 +13,11 @@ import torch
 from torch import nn
 
 from paceline.core.interpreter.loop_positions import for_loop_target_variables
-from paceline.core.interpreter.stack_frames import VariableScope, imported_module_scopes, user_scopes_on_stack
+from paceline.core.interpreter.stack_frames import VariableScope, user_scopes_on_stack
 from paceline.core.variables import value_restorer
 from paceline.core.variables.value_nodes import VariablePath
 from paceline.core.variables.variable_changes import VariableChange
-from paceline.core.variables.variable_uses import VariableUse, VariableUses
+from paceline.core.variables.variable_uses import VariableUse, VariableUses, parse_user_sources
 from paceline.errors import format_names, format_warning
 
 ALL_VARIABLES_LABEL = "all its variables"
@@ -75,9 +73,7 @@ def _classify_names(names: Iterable[str], scopes: Mapping[str, VariableScope]) -
     use_by_name = dict.fromkeys(names, VariableUse.TRAINING)
     # Without the sources, or with errors of the script's own objects, all may change the training.
     with suppress(Exception):
-        all_scopes = (*scopes.values(), *imported_module_scopes(scopes).values())
-        files = {scope.module_globals["__file__"] for scope in all_scopes if scope.module_globals is not None}
-        uses = VariableUses(ast.parse("".join(linecache.getlines(file))) for file in files)
+        uses = VariableUses(parse_user_sources(scopes))
         use_by_name |= {
             name: uses.classify(name.partition(".")[0]) for name in use_by_name if type(name) is VariableName
         }

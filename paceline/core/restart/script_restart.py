@@ -28,7 +28,7 @@ import os
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 from paceline.config import Job
 from paceline.core.checkpoint.resume_refusal import refuse_or_warn
@@ -39,6 +39,7 @@ from paceline.core.restart.epoch_skipping import EpochSkipper
 from paceline.core.restart.log_files import regular_file_size
 from paceline.core.restart.own_checkpoints import count_skipped_epochs, describe_current_loop
 from paceline.core.restart.peer_variables import PeerVariables, load_snapshot
+from paceline.core.restart.read_ahead import ReadAheadRestorer
 from paceline.core.restart.restart_states import CatchUpState, ReplayState, RestartEvent, RestartStates, SnapshotState
 from paceline.core.restart.restore_report import (
     ALL_VARIABLES_LABEL,
@@ -46,6 +47,7 @@ from paceline.core.restart.restore_report import (
     changed_variable_names,
     format_variable_path,
 )
+from paceline.core.restart.second_loaders import SecondLoaderLoops, SecondLoaderRestorer
 from paceline.core.restart.stored_variables import REPLACED, RESUMED, VariableSnapshotCalls
 from paceline.core.restart.variable_restorer import OUTDATED_SNAPSHOT_REASON, VariableRestorer
 from paceline.core.restart.variable_saver import OutermostLoaderLoop, VariableSaver
@@ -55,6 +57,11 @@ from paceline.core.variables.variable_changes import DescribedVariables, diff_va
 from paceline.errors import format_warning
 from paceline.protocol import messages
 from paceline.protocol.loop_calls import LoopCalls
+
+RestorerT = TypeVar("RestorerT", bound=VariableRestorer)
+NOT_REACHED_REASON = "saved in a loop that the script has not come to"
+CYCLE_REASON = "itertools.cycle repeats the batches that it has seen, and a restarted script does not read all again"
+CYCLE_FIX = "in place of itertools.cycle(loader), use (batch for _ in itertools.count() for batch in loader)"
 
 
 class RunConnection(Protocol):
@@ -89,10 +96,12 @@ class RunConnection(Protocol):
     @property
     def num_workers(self) -> int: ...
 
+    def join_run_unless_replaying(self) -> bool: ...
+
     def show_notice(self, text: str, kind: str = "alarm") -> None: ...
 
 
-class ScriptLoops(Protocol):
+class ScriptLoops(SecondLoaderLoops, Protocol):
     """What a restart needs of ``ScriptLoopTracker`` (``core/epochs/script_loops.py``)."""
 
     has_trained: bool
@@ -102,6 +111,8 @@ class ScriptLoops(Protocol):
     def is_on_dummy_batch(self) -> bool: ...
 
     def discard_gradients(self) -> None: ...
+
+    def counted_epoch(self, loader: int) -> int: ...
 
 
 # --- stage 1: the top of the script ---
@@ -128,6 +139,7 @@ def protect_files_until_caught_up(
     writes.is_replaying = lambda: loops.has_trained or loops.is_on_dummy_batch
     loops.after_fast_forward_callback = follow_and_warn if restart is None else writes.update_and_check_active
     if restart is not None:
+        writes.is_replaying_batches = lambda: restart.has_steps_to_replay
         restart.before_warning_callback = writes.report_new_files
 
 
@@ -154,6 +166,7 @@ class ScriptRestart:
         self._values_before_first_step: DescribedVariables = {}
         self._was_main_worker = runtime.rank == 0
         self._has_warned_of_nested_loader = False
+        self.second_loaders = SecondLoaderRestorer(self._snapshot.second_loaders if self._snapshot else (), loops)
         if (saved := self._snapshot) is not None:
             self._inherit_log_files(saved)
             has_kept_state = self._reason == REPLACED and saved.kept_state is not None
@@ -181,6 +194,12 @@ class ScriptRestart:
         if self.states.snapshot is SnapshotState.MISSING and self._runtime.rank:
             return bool(self._variable_calls.load_variables(0))
         return self.snapshot_to_restore is not None
+
+    @property
+    def may_be_within_step(self) -> bool:
+        """True if the script may be between forward and backward when it joins the run."""
+        saved = self._snapshot
+        return self.awaits_first_real_batch and saved is not None and bool(saved.read_ahead or saved.second_loaders)
 
     # --- stage 3: finished epochs. ``EpochTracker`` repeats them, and joins the other workers (stage 4) ---
 
@@ -213,7 +232,9 @@ class ScriptRestart:
 
     def skip_epochs_if_safe(self, skipper: EpochSkipper, loader: int) -> None:
         saved = self.snapshot_to_restore
-        if saved is not None and self._reason == RESUMED and (skipped := skipper.try_skip_to_snapshot(loader, saved)):
+        if saved is not None and (
+            skipped := skipper.try_skip_to_snapshot(loader, saved, is_resumed=self._reason == RESUMED)
+        ):
             text = f"worker {self._runtime.rank} skips the finished epochs {skipped.start + 1:,} to {skipped.stop:,}"
             limit = "; what they changed outside of the script's variables, such as torch.backends, is not restored"
             self._runtime.show_notice(text + limit, "resume" if self._runtime.rank else "machine")
@@ -242,7 +263,6 @@ class ScriptRestart:
     def start_restore(self, saved: SavedVariables, loop: OutermostLoaderLoop, rereadable: int) -> int:
         """Returns how many batches the loader must read again, at most ``rereadable``."""
         missed = self._variable_calls.num_batches_since_snapshot()
-        self.states.advance(RestartEvent.SNAPSHOT_LOOP_REACHED)
         is_outdated = False
         if saved.is_loop_finished and not loop.is_real_training and missed is None:
             missed = 0
@@ -250,28 +270,55 @@ class ScriptRestart:
             self._mark_snapshot_outdated()
             is_outdated = True
             missed = 0
-        rereads = loop.is_real_training and missed <= rereadable
-        restorer = VariableRestorer(
+        ahead = None if is_outdated else saved.read_ahead
+        num_of_last_epoch = max(ahead.num_batches - saved.num_batches, 0) if ahead else 0
+        missed += num_of_last_epoch
+        if num_of_last_epoch:
+            self._report.add_unrestored(["one step"], "its batch was read ahead in the last epoch, so another is used")
+        rereads = loop.is_real_training and missed <= rereadable and not num_of_last_epoch
+        self._report_cached_loaders(saved)
+        if loop.is_real_training and not (saved.num_batches or self._runtime.job.batches_per_step or is_outdated):
+            self._runtime.loop_calls.before_first_fetch()  # the run's state first: the snapshot has older generators
+        self.start_restorer(ReadAheadRestorer if ahead else VariableRestorer, saved, loop, missed, rereads=rereads)
+        return missed if rereads else 0
+
+    def start_restorer(
+        self, kind: type[RestorerT], saved: SavedVariables, loop: OutermostLoaderLoop, missed: int, *, rereads: bool
+    ) -> RestorerT:
+        self.states.advance(RestartEvent.SNAPSHOT_LOOP_REACHED)
+        script_state = self._runtime.script_state
+        restorer = kind(
             saved,
             loop,
             self._saver.variables,
-            self._runtime.script_state,
+            script_state,
             self._report,
+            self._runtime.dist_optimizers,
             missed=missed,
             rereads=rereads,
-            muted=lambda: self._enter_muted_replay(keeps_random=not rereads),
+            muted=lambda: self._enter_muted_replay(saved, keeps_random=not rereads),
         )
         self.restorer = restorer
+        restorer.has_trained = self._loops.has_trained
+        restorer.is_resumed = self._reason == RESUMED
+        restorer.after_restore_callback = self.second_loaders.restore
         # Else the run's own states are the right ones.
-        if not (self._runtime.job.batches_per_step or is_outdated):
+        if not (self._runtime.job.batches_per_step or self.states.catch_up is CatchUpState.OUTDATED):
             restorer.initial_rng_states = self._saver.initial_rng_states
-            if loop.is_real_training and not saved.num_batches:
-                # The run's state comes first: the snapshot has older generators.
-                self._runtime.loop_calls.before_first_fetch()
-        if self._runtime.script_state.is_saved_in_variable_snapshot:
+        if script_state.is_saved_in_variable_snapshot:
             restorer.kept_state = self._saver.kept_state
+            restorer.kept_state.has_all_schedulers = saved.step is not None
         restorer.restore_or_record_at_start()
-        return missed if rereads else 0
+        return restorer
+
+    def _report_cached_loaders(self, saved: SavedVariables) -> None:
+        for loader in saved.cached_loaders if self._runtime.step_number else ():
+            if loader == saved.loop_id[0] and self._reason == RESUMED:
+                what = f"the resumed script would train on only a part of loader {loader}"
+                refuse_or_warn(self._runtime, what, why=CYCLE_REASON, fix=CYCLE_FIX)
+            else:
+                reason = CYCLE_REASON if loader == saved.loop_id[0] else "itertools.cycle begins anew"
+                self._report.add_unrestored([f"the batches of loader {loader}"], reason)
 
     @property
     def is_restored(self) -> bool:
@@ -280,15 +327,18 @@ class ScriptRestart:
 
     def _mark_snapshot_outdated(self) -> None:
         self.states.advance(RestartEvent.SNAPSHOT_OUTDATED)
-        self._report_snapshot_variables(OUTDATED_SNAPSHOT_REASON)
+        self.report_snapshot_variables(OUTDATED_SNAPSHOT_REASON)
 
-    def drop_pending_snapshot(self) -> None:
-        self._report_snapshot_variables("saved in a loop that the script has not come to")
+    def drop_pending_snapshot(self, reason: str | None = NOT_REACHED_REASON) -> None:
+        if reason is not None:
+            self.report_snapshot_variables(reason)
         self.states.advance(RestartEvent.SNAPSHOT_LOOP_MISSED)
         self._snapshot = None
+        for loader in self.second_loaders.give_up():
+            self.warn_of_nested_loader(loader)
         self.flush_warnings()
 
-    def _report_snapshot_variables(self, reason: str) -> None:
+    def report_snapshot_variables(self, reason: str) -> None:
         assert self._snapshot is not None
         self._report.add_unrestored(changed_variable_names(self._snapshot.changes), reason)
         if self._runtime.script_state.is_saved_in_variable_snapshot:
@@ -296,35 +346,43 @@ class ScriptRestart:
 
     # --- stage 6: the batches after the snapshot ---
 
-    def _enter_muted_replay(self, *, keeps_random: bool) -> ExitStack:
+    def _enter_muted_replay(self, saved: SavedVariables, *, keeps_random: bool) -> ExitStack:
         """Mutes the script. Closing the result undoes what it has done to schedulers, buffers and ``run.keep``."""
         self._loops.after_fast_forward_callback()
+        script_state = self._runtime.script_state
         with ExitStack() as stack:
-            stack.callback(self._loops.discard_gradients)
-            self._undo_replay = stack.enter_context(
-                self._runtime.script_state.restore_state_on_exit(self._runtime.dist_optimizers, with_rng=keeps_random)
-            )
-            self._advance_replay(RestartEvent.REPLAY_BEGUN)
-            stack.callback(self._advance_replay, RestartEvent.REPLAY_ENDED)
+            if saved.read_ahead is None and saved.step is None:  # else it ends within the first real step
+                stack.callback(self._loops.discard_gradients)
+            if saved.step is None or not script_state.is_saved_in_variable_snapshot:
+                self._undo_replay = stack.enter_context(
+                    script_state.restore_state_on_exit(self._runtime.dist_optimizers, with_rng=keeps_random)
+                )
+            self.advance_replay(RestartEvent.REPLAY_BEGUN)
+            stack.callback(self.advance_replay, RestartEvent.REPLAY_ENDED)
             return stack.pop_all()
 
-    def _advance_replay(self, event: RestartEvent) -> None:
+    def advance_replay(self, event: RestartEvent) -> None:
         self.states.advance(event)
         self._variable_calls.set_replay_muted(self.states.replay is ReplayState.MUTED)
+
+    @property
+    def has_steps_to_replay(self) -> bool:
+        restorer = self.restorer
+        if restorer is None or self.states.replay is not ReplayState.MUTED:
+            return restorer is not None and restorer.num_batches_to_replay > 0
+        return not restorer.has_replayed_last_step
 
     def unmute_after_last_replay(self, loop: OutermostLoaderLoop) -> None:
         """After the last replayed step, the weights are those that an evaluation there is meant to see, so it runs in
         full."""
         if (
             self.states.replay is ReplayState.MUTED
-            and self.restorer is not None
-            and not self.restorer.num_batches_to_replay
-            and loop.batch_count_at_last_step == loop.num_batches
+            and not self.has_steps_to_replay
             and loop.is_real_training
             and not self._runtime.job.batches_per_step
         ):
             self._undo_replay()  # such as the statistics of batch norm
-            self._advance_replay(RestartEvent.LAST_STEP_REPLAYED)
+            self.advance_replay(RestartEvent.LAST_STEP_REPLAYED)
 
     def end_loop(self, *, exited_early: bool) -> None:
         restorer, self.restorer = self.restorer, None
@@ -386,8 +444,7 @@ class ScriptRestart:
     @property
     def can_save_snapshot(self) -> bool:
         """False while the script still lacks values that it will get back."""
-        restorer = self.restorer
-        is_restoring = restorer is not None and (restorer.num_batches_to_replay or not restorer.is_restored)
+        is_restoring = self.restorer is not None and not self.restorer.is_finished
         return not is_restoring and self.states.snapshot not in (SnapshotState.PENDING, SnapshotState.MISSING)
 
     def save_snapshot(self, loop: OutermostLoaderLoop) -> None:

@@ -8,18 +8,21 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 import torch
 
 from paceline.core.interpreter.loop_positions import is_fetching_in_for_loop
 from paceline.core.interpreter.stack_frames import user_scopes_on_stack
 from paceline.core.restart.epoch_skipping import EpochSkipper
+from paceline.core.restart.loader_roles import LoaderRoles
+from paceline.core.restart.loaderless_loops import LoaderlessLoop
 from paceline.core.restart.log_files import LogFileTracker
-from paceline.core.restart.restart_states import CatchUpState, SnapshotState
+from paceline.core.restart.restart_states import CatchUpState, ReplayState, SnapshotState
 from paceline.core.restart.script_restart import RunConnection, ScriptLoops, ScriptRestart
 from paceline.core.restart.variable_saver import OutermostLoaderLoop, VariableSaver
 from paceline.core.variables.rng_states import global_rng_states
+from paceline.core.variables.saved_variables import SecondLoaderPosition
 
 
 class ScriptVariables:
@@ -40,6 +43,9 @@ class ScriptVariables:
         self._variable_tracker = self._saver.variables
         self._thread_id = threading.get_ident()
         self.restart = ScriptRestart(runtime, loops, self._saver)
+        self.roles = LoaderRoles(runtime, self.restart, loops.counted_epoch)
+        self._saver.loaders = self.roles
+        self.loaderless_loop = LoaderlessLoop(runtime, self._saver, self.restart)
         self._nested_loaders = set[int]()  # loaders whose latest loop is within ``_outer_loop``, or has no gradients
         self._outer_loop: OutermostLoaderLoop | None = None
         self._loop_count_by_loader_epoch = Counter[tuple[int, int]]()
@@ -48,12 +54,12 @@ class ScriptVariables:
         self._loaders_without_steps = set[int]()  # loaders over which the script has looped without a step
         # The arguments of ``record_starting_loop``.
         self._starting_loop_args: tuple[int, Callable[[int], int]] | None = None
-        self._does_script_prefetch = False
         self._should_save_soon = False
-        self._has_forbidden_replay = False
         self._epoch_skipper: EpochSkipper | None = None
-        if runtime.job.engine == "ssh" and not (runtime.job.batches_per_step or runtime.job.is_ddp_script):
-            self._epoch_skipper = EpochSkipper(runtime.loop_calls, self._variable_tracker)
+        if not (runtime.job.batches_per_step or runtime.job.is_ddp_script):
+            self._epoch_skipper = EpochSkipper(
+                runtime.loop_calls, self._variable_tracker, saves_time=runtime.job.engine == "ssh"
+            )
             self._saver.describe_epoch_start = self._epoch_skipper.describe_epoch_start
         runtime.script_state.take_variable_snapshot = self._snapshot_for_checkpoint
         self._saver.is_only_worker = lambda: runtime.num_workers == 1 and not runtime.job.batches_per_step
@@ -62,6 +68,7 @@ class ScriptVariables:
 
     def record_starting_loop(self, loader: int, get_epoch: Callable[[int], int]) -> None:
         """Called before the run begins a loop, which may save a checkpoint."""
+        self.loaderless_loop.stop()
         self.unmute_after_last_replay()
         if self._outer_loop is None and loader not in self._last_step_epoch_by_loader and torch.is_grad_enabled():
             self.restart.before_first_epoch(loader)
@@ -77,6 +84,11 @@ class ScriptVariables:
         True if the loader would give the same batches as before a restart."""
         is_for_loop = is_fetching_in_for_loop(user_scopes_on_stack())
         self._starting_loop_args = None
+        epoch = epoch if is_real else self._variable_calls.current_epoch(loader)
+        loop = OutermostLoaderLoop(loader, epoch, self._loop_count_by_loader_epoch[loader, epoch], is_real, is_for_loop)
+        self.roles.open_loop_by_loader.pop(loader, None)
+        if is_training and threading.get_ident() == self._thread_id:
+            self.roles.begin_loop(loop, has_stepped=loader in self._last_step_epoch_by_loader)
         if not self._is_outermost(loader, is_for_loop=is_for_loop and is_training):
             self._nested_loaders.add(loader)
             self._should_save_soon = True  # an evaluation within an epoch often changes what matters most
@@ -85,16 +97,11 @@ class ScriptVariables:
         if not self._loops.has_trained:  # what the script sets before it trains, it sets again
             self._variable_tracker.clear_initial_values()
             self._saver.initial_rng_states = global_rng_states()
-        epoch = epoch if is_real else self._variable_calls.current_epoch(loader)
-        loop = OutermostLoaderLoop(loader, epoch, self._loop_count_by_loader_epoch[loader, epoch], is_real, is_for_loop)
         self._outer_loop = loop
         self._loop_count_by_loader_epoch[loader, epoch] += 1
         if self._epoch_skipper is not None and is_training:
             self._epoch_skipper.record_outermost_loop(loader, epoch)
-        try:
-            self._variable_tracker.record_initial_values()
-        except Exception as error:  # noqa: BLE001  of the script's own objects
-            self._saver.warn_of_error(error)
+        self._saver.record_initial_values()
         will_train = loader in self._last_step_epoch_by_loader or (
             is_training and loader not in self._loaders_without_steps
         )
@@ -106,17 +113,34 @@ class ScriptVariables:
         self.restart.begin_other_loop(loop, skip, has_stepped=has_stepped, will_train=will_train)
         if will_train:
             self._save_snapshot_if_allowed(loop)
+            self._should_save_soon |= loader in self.roles.read_ahead_by_loader  # the last epoch's batch is in flight
         return skip
 
+    def continue_second_loader(self, position: SecondLoaderPosition) -> None:
+        """Called in place of ``begin_loop``, when a restarted script gets its variables back."""
+        loop = OutermostLoaderLoop(position.loader, position.epoch, 0, is_real_training=True)
+        loop.num_batches = position.num_batches or 0
+        self.roles.open_loop_by_loader[position.loader] = loop
+        self._nested_loaders.add(position.loader)
+        if position.is_read_first:
+            self.roles.record_batch(position.loader)
+
+    def is_second_loader(self, loader: int) -> bool:
+        return loader in self.roles.second_loaders and self._outer_loop is not None
+
     def before_inner_evaluation(self) -> None:
-        """Called in place of the two methods above for an evaluation on the training loader, within its epoch."""
+        """Called in place of ``begin_loop`` for an evaluation on the training loader, within its epoch."""
         self.unmute_after_last_replay()
         self._should_save_soon = True
 
     def _is_outermost(self, loader: int, *, is_for_loop: bool) -> bool:
         """False for a loop without gradients, or within another loop. A ``next(iterator)`` outside the training loop,
         whose iterator stays open, is not such another loop."""
-        if not torch.is_grad_enabled() or threading.get_ident() != self._thread_id:
+        if (
+            not torch.is_grad_enabled()
+            or threading.get_ident() != self._thread_id
+            or loader in self.roles.second_loaders
+        ):
             return False
         other = self._outer_loop
         return (
@@ -156,12 +180,13 @@ class ScriptVariables:
 
     def record_batch_start(self, loader: int) -> None:
         """Called before the script gets a batch that counts."""
-        if (loop := self._outer_loop) is None:
-            return
-        if not self.is_outer_loader(loader):
-            if torch.is_grad_enabled() and any(model.training for model in self._runtime.script_state.models):
-                self.restart.warn_of_nested_loader(loader)
-                self._forbid_replay()
+        is_outer = self.is_outer_loader(loader)
+        if is_outer or (torch.is_grad_enabled() and any(model.training for model in self._runtime.script_state.models)):
+            self.roles.record_batch(loader)
+        if (loop := self._outer_loop) is None or not is_outer:
+            if (nested := self.roles.open_loop_by_loader.get(loader)) is not None:
+                nested.num_batches += 1
+                nested.is_waiting_for_batch = False
             return
         if (
             self.restart.awaits_first_real_batch
@@ -172,10 +197,24 @@ class ScriptVariables:
         loop.num_batches += 1
         loop.is_waiting_for_batch = False
 
-    def before_step(self, *, prefetches: bool) -> None:
-        if prefetches and not self._does_script_prefetch:
-            self._does_script_prefetch = True
-            self._forbid_replay()
+    def before_step(self, num_prefetched_by_loader: Mapping[int, int]) -> None:
+        self.loaderless_loop.before_step()
+        if self.loaderless_loop.is_active:
+            return
+        roles = self.roles
+        roles.forget_second_loaders_if_alone(has_main_loop=self._outer_loop is not None)
+        restorer = self.restart.restorer if self.restart.states.replay is not ReplayState.OFF else None
+        if restorer is not None:
+            restorer.before_replayed_step()
+        main = roles.find_main_loop(self._outer_loop if restorer is None else None)
+        if main is not None and roles.is_snapshot_outdated:
+            roles.is_snapshot_outdated = False
+            self._should_save_soon = True
+            self._outer_loop = main
+            self._nested_loaders = (self._nested_loaders | roles.second_loaders) - {main.loader}
+            self._loop_count_by_loader_epoch[main.loader, main.epoch] = main.loop_index_in_epoch + 1
+            self._saver.record_initial_values()
+        roles.record_prefetching(num_prefetched_by_loader)
         if (loop := self._outer_loop) is not None:
             loop.batch_count_at_last_step = loop.num_batches
             self._last_step_epoch_by_loader[loop.loader] = loop.epoch
@@ -185,11 +224,6 @@ class ScriptVariables:
             self.restart.awaits_first_real_batch and not self._loop_count_by_loader_epoch and self._runtime.step_number
         ):
             self.restart.warn_of_step_without_loader()
-
-    def _forbid_replay(self) -> None:
-        if not self._has_forbidden_replay:
-            self._has_forbidden_replay = True
-            self._variable_calls.forbid_replay()
 
     def save_snapshot_if_due(self, loader: int) -> None:
         if (loop := self._outer_loop) is None or not self.is_outer_loader(loader):
@@ -203,16 +237,18 @@ class ScriptVariables:
             or self._must_save_snapshot
             or (budget.may_be_due and budget.is_due(self._runtime.step_number))
         )
-        if is_due and not self._does_script_prefetch and self._saver.is_between_steps(loop):
+        if is_due and not self.roles.has_unknown_prefetcher and self._saver.is_between_steps(loop):
             self._save_snapshot_if_allowed(loop)
 
     def end_loop(self, loader: int, *, exited_early: bool) -> None:
         """``exited_early``: the script has left its loop by ``break`` or an exception."""
+        self.roles.open_loop_by_loader.pop(loader, None)
         if (loop := self._outer_loop) is None or not self.is_outer_loader(loader):
             return
         self.restart.end_loop(exited_early=exited_early)
         loop.is_finished = not exited_early
-        if exited_early or self._does_script_prefetch:  # the script no longer stands at the loop's head
+        # The script no longer stands at the loop's head.
+        if exited_early or self.roles.has_unknown_prefetcher or loader in self.roles.read_ahead_by_loader:
             self._outer_loop = None
         elif loader in self._last_step_epoch_by_loader:
             self._save_snapshot_if_allowed(loop)
@@ -227,6 +263,7 @@ class ScriptVariables:
 
     def finish(self) -> None:
         """Called when the script has ended."""
+        self.loaderless_loop.end_replay()
         if self.restart.snapshot_to_restore is not None and not self._runtime.finished:
             self.restart.drop_pending_snapshot()
         self.restart.flush_warnings()
@@ -252,6 +289,8 @@ class ScriptVariables:
 
     def _snapshot_for_checkpoint(self) -> tuple[int, bytes] | None:
         """Returns the loader of the loop and a snapshot; None if the last stored snapshot must do."""
+        if self.loaderless_loop.is_active:
+            return (0, snapshot) if (snapshot := self.loaderless_loop.snapshot_for_checkpoint()) else None
         # A remote worker does not know yet that an epoch with a ``break`` is over.
         if self._starting_loop_args is not None:
             loader, get_epoch = self._starting_loop_args
@@ -260,7 +299,7 @@ class ScriptVariables:
                 loader, epoch, self._loop_count_by_loader_epoch[loader, epoch], is_real_training=True
             )
             is_consistent = True
-        elif self._outer_loop is not None and not self._does_script_prefetch:
+        elif self._outer_loop is not None and not self.roles.has_unknown_prefetcher:
             loop = self._outer_loop
             is_consistent = (
                 loop.is_finished and loop.loader in self._last_step_epoch_by_loader

@@ -61,6 +61,10 @@ class VariableSnapshotCalls(Protocol):
     def forbid_replay(self) -> None:
         """Called when the script reads ahead or from several loaders: a replay would use up batches that count."""
 
+    def allow_replay(self, loader: int, num_ahead: int) -> None:
+        """Undoes that for later snapshots, which describe how the script reads. It reads ``num_ahead`` batches of this
+        loader ahead, which count as batches since the snapshot."""
+
     def set_replay_muted(self, is_muted: bool) -> None:
         """While muted, the script replays batches: its steps, sums and logged values do not count."""
 
@@ -96,6 +100,7 @@ class VariableSnapshotStore:
         self._predecessor_snapshot_header: SnapshotHeader | None = None
         self.is_loop_starting = False  # True while a loop begins, before ``positions`` has its epoch
         self._can_replay = True
+        self._num_ahead_by_loader: dict[int, int] = {}
         self._has_warned_of_write_error = False
 
     @property
@@ -114,12 +119,17 @@ class VariableSnapshotStore:
             batches = 0
         if loader in self._leases_by_loader:
             batches = self._leases_by_loader[loader].total_batches_read
+        batches = max(batches - self._num_ahead_by_loader.get(loader, 0), 0)
         return SnapshotHeader(size_bytes, self._progress.step_number, epoch_id, batches, can_replay=self._can_replay)
 
     def forbid_replay(self) -> None:
         self._can_replay = False
         if (stored := variable_files.read_snapshot(self._snapshot_path)) is not None:
             self._write_snapshot(replace(stored[0], can_replay=False), stored[1])
+
+    def allow_replay(self, loader: int, num_ahead: int) -> None:
+        self._can_replay = True
+        self._num_ahead_by_loader[loader] = num_ahead
 
     def _write_snapshot(self, header: SnapshotHeader, snapshot: bytes | memoryview) -> None:
         try:
@@ -152,7 +162,7 @@ class VariableSnapshotStore:
             header = stored[0]
             self._predecessor_snapshot_header = header
             # What came before that loop is finished.
-            if self._run_state.loader_trained[loader_from_epoch_id(header.epoch_id)]:
+            if header.epoch_id and self._run_state.loader_trained[loader_from_epoch_id(header.epoch_id)]:
                 self._fast_forward.record_started_epoch(header.epoch_id)
         return bytes(stored[1])
 

@@ -6,7 +6,7 @@ it counts with each batch is exact. docs/design/variables.md has the reasons.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import ExitStack
 from itertools import zip_longest
 from typing import Any
@@ -14,7 +14,13 @@ from typing import Any
 from paceline.core.checkpoint.script_state import ScriptState
 from paceline.core.checkpoint.single_worker_state import SingleWorkerState
 from paceline.core.data.batch_copies import try_copy_batch
-from paceline.core.interpreter.loop_positions import library_name_running_loop, restore_loop_positions
+from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
+from paceline.core.interpreter.loop_positions import (
+    find_per_step_variables,
+    for_loop_target_variables,
+    library_name_running_loop,
+    restore_loop_positions,
+)
 from paceline.core.interpreter.stack_frames import user_scopes_on_stack
 from paceline.core.restart.restore_report import RestoreReport, changed_variable_names, format_variable_path
 from paceline.core.restart.variable_saver import OutermostLoaderLoop
@@ -22,9 +28,13 @@ from paceline.core.variables import value_nodes
 from paceline.core.variables.rng_states import global_rngs, set_rng_state
 from paceline.core.variables.saved_variables import SavedVariables, source_checksum
 from paceline.core.variables.value_nodes import DescribedValue, ValueNode, VariablePath
+from paceline.core.variables.value_restorer import OTHER_GRAPH_REASON
 from paceline.core.variables.variable_changes import DescribedVariables, VariableChange, VariableTracker, diff_variables
 
 OUTDATED_SNAPSHOT_REASON = "restored from another batch than the one at which training continues"
+_REPEATED_STEP_REASON = (
+    "it was interrupted halfway, and its first half was computed again with other random numbers or values"
+)
 _OTHER_SETUP_REASON = "made with other values than at the first start, as from other random numbers, files or weights"
 
 
@@ -42,6 +52,7 @@ class VariableRestorer:
         variables: VariableTracker,
         script_state: ScriptState,
         report: RestoreReport,
+        dist_optimizers: Sequence[DistOptimizerBase],
         *,
         missed: int,
         rereads: bool,
@@ -52,6 +63,7 @@ class VariableRestorer:
         self._variable_tracker = variables
         self._script_state = script_state
         self._restore_report = report
+        self._dist_optimizers = dist_optimizers
         self._num_batches_since_snapshot = missed
         self.rereads_batches = rereads
         self._enter_muted_replay = muted
@@ -60,6 +72,10 @@ class VariableRestorer:
         # The global generators' states before training; empty if they must stay as they are.
         self.initial_rng_states: list[bytes] = []
         self.kept_state: SingleWorkerState | None = None  # set if that state comes from the snapshot, too
+        self.num_prefetched = 0
+        self.has_trained = False  # True if the script has stepped on a dummy batch
+        self.is_resumed = False  # True if the weights are those of the interruption
+        self.after_restore_callback: Callable[[], None] = lambda: None
         self._are_values_restored = False
         self.is_restored = False
         self._values_before_loader_read: DescribedVariables | None = None
@@ -67,6 +83,22 @@ class VariableRestorer:
         # Set if the script gets a dummy batch with its restored values.
         self._values_before_dummy_batch: DescribedVariables | None = None
         self._mute_context: ExitStack | None = None
+        self._num_replayed_steps = 0
+        self._per_step_variables = set[tuple[str, str]]()
+
+    @property
+    def has_batches_to_mute(self) -> bool:
+        """True if the script will still be muted when it gets its next batch."""
+        return self.num_batches_to_replay > 0
+
+    @property
+    def has_replayed_last_step(self) -> bool:
+        has_stepped = self._loop.batch_count_at_last_step == self._loop.num_batches
+        return self.is_restored and has_stepped and not self.has_batches_to_mute
+
+    @property
+    def is_finished(self) -> bool:
+        return self.is_restored and not self.num_batches_to_replay and self._mute_context is None
 
     def restore_or_record_at_start(self) -> None:
         """Called before the loader reads anything."""
@@ -90,13 +122,21 @@ class VariableRestorer:
                 )
             ]
         self._values_before_loader_read = None
-        self._restore_report.add_failures(
-            variables.apply_changes(self._applicable_changes(), reset_other_changes=True, spared=spared)
+        is_within_step = bool(self._snapshot.read_ahead or self._snapshot.second_loaders)
+        failures = variables.apply_changes(
+            self._applicable_changes(), reset_other_changes=True, spared=spared, keeps_graphs=is_within_step
         )
+        self._restore_report.add_failures({path: why for path, why in failures.items() if why != OTHER_GRAPH_REASON})
+        if OTHER_GRAPH_REASON in failures.values():
+            self._report_repeated_step()
         if self.initial_rng_states:
             states = zip_longest(self._snapshot.rng_states, self.initial_rng_states)
             for generator, (state, initial) in zip(global_rngs(), states, strict=False):
                 set_rng_state(generator, state or initial)
+
+    def _report_repeated_step(self) -> None:
+        if self.is_resumed and not self._num_batches_since_snapshot:
+            self._restore_report.add_unrestored(["one step"], _REPEATED_STEP_REASON)
 
     def _applicable_changes(self) -> list[VariableChange]:
         """Leaves out the changes that the user has overruled by editing the script. If it is not edited, names the
@@ -128,6 +168,7 @@ class VariableRestorer:
     def restore(self, *, can_read_loops: bool = True) -> None:
         self.restore_variables()
         self.is_restored = True
+        self.after_restore_callback()
         if self.kept_state is not None:
             lost = self.kept_state.load(
                 self._snapshot.kept_state or {}, with_settings=not self._num_batches_since_snapshot
@@ -159,16 +200,31 @@ class VariableRestorer:
             )
             return False
         if self._mute_context is None:
-            self._values_before_replay = self._variable_tracker.current_view().describe_live_variables(in_body=True)
-            self._mute_context = self._enter_muted_replay()
-        for _ in range(1 if self.rereads_batches else self.num_batches_to_replay):
+            self._mute()
+        yield from self._iter_batches_to_replay(batch)
+        if not self.num_batches_to_replay:
+            self._unmute_and_report_changes()
+        return is_dummy or self.rereads_batches
+
+    def after_batch(self) -> None:
+        pass
+
+    def before_replayed_step(self) -> None:
+        self._num_replayed_steps += self.is_restored and self._loop.batch_count_at_last_step != self._loop.num_batches
+        if not self._per_step_variables:
+            scopes = user_scopes_on_stack()
+            self._per_step_variables = find_per_step_variables(scopes) | for_loop_target_variables(scopes)
+
+    def _mute(self) -> None:
+        self._values_before_replay = self._variable_tracker.current_view().describe_live_variables(in_body=True)
+        self._mute_context = self._enter_muted_replay()
+
+    def _iter_batches_to_replay(self, batch: Any) -> Iterator[Any]:
+        for _ in range(min(self.num_batches_to_replay, 1) if self.rereads_batches else self.num_batches_to_replay):
             self.num_batches_before_restart += 1
             self._loop.num_batches = self.num_batches_before_restart
             self.num_batches_to_replay -= 1
             yield batch if self.rereads_batches or (copied := try_copy_batch(batch)) is None else copied
-        if not self.num_batches_to_replay:
-            self._unmute_and_report_changes()
-        return is_dummy or self.rereads_batches
 
     def finish_restore_at_loop_end(self, *, exited_early: bool) -> None:
         """Called when the loop ends. ``exited_early``: by ``break`` or an exception."""
@@ -190,32 +246,46 @@ class VariableRestorer:
                 changed_variable_names(self._snapshot.changes), OUTDATED_SNAPSHOT_REASON
             )
 
-    def _unmute_and_report_changes(self) -> None:
+    def unmute(self) -> list[str]:
+        """Returns the names of the only worker's buffers and kept objects that the replay has changed."""
         if self._mute_context is None:
-            return
+            return []
         muted, self._mute_context = self._mute_context, None
         replayed = {} if self.kept_state is None else self.kept_state.encode_components()
         muted.close()
+        if self.kept_state is None:
+            return []
+        names = self.kept_state.changed_component_names(self.kept_state.encode_components(), replayed)
+        self.kept_state.load(replayed, with_settings=False)
+        return names
+
+    def _unmute_and_report_changes(self) -> None:
+        if self._mute_context is not None:
+            names = self.unmute()
+            self._report_changes(self._variable_tracker.current_view().describe_live_variables(in_body=True), names)
+
+    def _report_changes(self, values: DescribedVariables, other_names: list[str]) -> None:
         count = self._num_batches_since_snapshot - self.num_batches_to_replay
-        changed = diff_variables(
-            self._values_before_replay, self._variable_tracker.current_view().describe_live_variables(in_body=True)
-        )
         names = [
-            format_variable_path(path) for path, old, new in changed if not self._is_weight_independent(old, new, count)
+            format_variable_path(path)
+            for path, old, new in diff_variables(self._values_before_replay, values)
+            if path[:2] not in self._per_step_variables and not self._is_weight_independent(old, new, count)
         ]
-        if self.kept_state is not None:
-            names += self.kept_state.changed_component_names(self.kept_state.encode_components(), replayed)
-            self.kept_state.load(replayed, with_settings=False)
         cause = "newer weights" if self.rereads_batches else "newer weights and other data"
         self._restore_report.add_unrestored(
-            names, f"the last batches before the interruption were computed again, with {cause}"
+            names + other_names, f"the last batches before the interruption were computed again, with {cause}"
         )
         self._values_before_replay = {}
 
     def _is_weight_independent(self, old: DescribedValue, new: DescribedValue, count: int) -> bool:
-        """True for a change that cannot depend on the weights: that of a counter of batches, or of a generator."""
+        """True for a change that cannot depend on the weights: that of a counter, or of a generator."""
         if isinstance(new, ValueNode):
             return new.kind == value_nodes.IGNORED or (
                 self.rereads_batches and new.kind in (value_nodes.RNG, value_nodes.COUNTING_ITERATOR)
             )
-        return self.rereads_batches and type(old) is int and type(new) is int and abs(new - old) == count
+        return (
+            self.rereads_batches
+            and type(old) is int
+            and type(new) is int
+            and abs(new - old) in (count, self._num_replayed_steps)
+        )

@@ -6,6 +6,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import Protocol
 
 import msgspec
 
@@ -19,13 +20,18 @@ from paceline.core.variables.rng_states import global_rng_states
 from paceline.core.variables.saved_variables import (
     EpochStart,
     FirstEpoch,
+    ReadAhead,
     SavedVariables,
+    SecondLoaderPosition,
     SnapshotTimeBudget,
+    StepPosition,
     source_checksum,
 )
 from paceline.core.variables.value_capture import ValueCapture
 from paceline.core.variables.variable_changes import VariablesView, VariableTracker
 from paceline.errors import format_warning
+
+NO_LOADER = -1
 
 
 @dataclass
@@ -46,6 +52,16 @@ class OutermostLoaderLoop:
     @property
     def key(self) -> tuple[int, int, int]:
         return self.loader, self.epoch, self.loop_index_in_epoch
+
+
+class LoaderDescriber(Protocol):
+    """What a snapshot needs of ``LoaderRoles`` (``loader_roles.py``)."""
+
+    def find_cached_loaders(self, view: VariablesView) -> list[int]: ...
+
+    def describe_second_loaders(self) -> list[SecondLoaderPosition]: ...
+
+    def describe_read_ahead(self, loader: int) -> ReadAhead | None: ...
 
 
 class VariableSaver:
@@ -75,6 +91,8 @@ class VariableSaver:
         self.is_only_worker: Callable[[], bool] = lambda: False  # True if no other worker could hand over that state
         self.describe_epoch_start: Callable[[VariablesView], EpochStart | None] = lambda _: None
         self.first_epoch_by_loader: dict[int, FirstEpoch] = {}
+        self.step: StepPosition | None = None  # set during a snapshot without a loader
+        self.loaders: LoaderDescriber  # set before the first snapshot
         self._has_warned_of_read_error = False
 
     def _new_value_capture(self) -> ValueCapture:
@@ -97,6 +115,12 @@ class VariableSaver:
         )
         return ValueCapture(wrapped, set(map(id, tracked)))
 
+    def record_initial_values(self) -> None:
+        try:
+            self.variables.record_initial_values()
+        except Exception as error:  # noqa: BLE001  of the script's own objects
+            self.warn_of_error(error)
+
     def is_between_steps(self, loop: OutermostLoaderLoop) -> bool:
         """True if every batch that the script has got would count as trained on, should the worker die now."""
         has_local_steps = any(
@@ -111,7 +135,7 @@ class VariableSaver:
         taken_s = time.thread_time()
         sending_s = time.monotonic()
         if snapshot:
-            self._variable_calls.save_variables(loop.loader, snapshot)
+            self._variable_calls.save_variables(max(loop.loader, 0), snapshot)
         self.time_budget.record_snapshot_cost(taken_s - start_s + time.monotonic() - sending_s, step)
 
     def take_snapshot(self, loop: OutermostLoaderLoop) -> bytes:
@@ -119,6 +143,7 @@ class VariableSaver:
         self.training_start_s = self.training_start_s or time.time()
         try:
             captured = self.variables.current_view()
+            self.kept_state.has_all_schedulers = self.step is not None
             saved = SavedVariables(
                 loop_id=loop.key,
                 num_batches=loop.num_batches,
@@ -134,6 +159,10 @@ class VariableSaver:
                 epoch_start=self.describe_epoch_start(captured),
                 first_epoch=self.first_epoch_by_loader.get(loop.loader),
                 initial_checksums=self.variables.initial_checksums,
+                cached_loaders=self.loaders.find_cached_loaders(captured),
+                second_loaders=self.loaders.describe_second_loaders(),
+                step=self.step,
+                read_ahead=self.loaders.describe_read_ahead(loop.loader),
             )
             return msgspec.msgpack.encode(saved)
         except Exception as error:  # noqa: BLE001  of the script's own objects, or another thread has changed one

@@ -40,11 +40,15 @@ class WriteProtection:
     ) -> None:
         self.is_active: Callable[[], bool] = lambda: True
         self.is_replaying: Callable[[], bool] = lambda: False
+        # Files stay protected while the script replays its last batches, but logs may lack the lines of these.
+        self.is_replaying_batches: Callable[[], bool] = lambda: False
         self._log_file_tracker = files
         self._created_directories = directories
         self._training_start_s = start_s - _CLOCK_SLACK_S
         self._restart_time_s = time.time() - _CLOCK_SLACK_S
         self._has_protection_ended = False
+        self._are_logs_protected = True
+        self._log_paths = set(map(os.path.realpath, logs))
         self._pid = os.getpid()
         self._protected_paths = set(map(os.path.realpath, logs))  # grows, as ``shutil.copy2`` changes a file's time
         # Path of a new file -> True if repeated epochs have written it.
@@ -68,16 +72,18 @@ class WriteProtection:
                 patch_list.WRITE_PROTECTION.wrap(name, partial(self._guard_if_active, guard))
 
     def update_and_check_active(self) -> bool:
-        """Returns True while files are protected. Afterwards the script's open files continue at their ends."""
-        # A fork would never catch up.
-        if not self._has_protection_ended and not (self.is_active() and os.getpid() == self._pid):
-            self._has_protection_ended = True
+        """Returns True while files are protected. Once logs are not, the script's open files continue at their ends."""
+        is_own_process = os.getpid() == self._pid  # a fork would never catch up
+        if self._are_logs_protected and not (self.is_active() and is_own_process):
+            self._are_logs_protected = False
             for file, path in self._log_file_tracker.open_files():
                 with suppress(OSError, ValueError):
                     status = os.fstat(file.fileno())
                     if (status.st_dev, status.st_ino) in self._scratch_inodes:
                         access = os.O_RDWR if file.readable() else os.O_WRONLY
                         _redirect_file(file, os.open(path, access | os.O_APPEND | os.O_CREAT, 0o666))
+        if not (self._are_logs_protected or self._has_protection_ended):
+            self._has_protection_ended = not (self.is_replaying_batches() and is_own_process)
         return not self._has_protection_ended
 
     def report_new_files(self, report: RestoreReport) -> None:
@@ -110,6 +116,8 @@ class WriteProtection:
 
     def _may_replace(self, path: str) -> bool:
         """Also records the file if it is new. Other workers may have written a file since the restart."""
+        if not self._are_logs_protected and (path in self._log_paths or not os.path.lexists(path)):
+            return True
         if path in self._is_from_replay_by_new_path or not os.path.lexists(path):
             self._is_from_replay_by_new_path[path] = self.is_replaying()
             return True

@@ -33,6 +33,35 @@ class FirstEpoch(msgspec.Struct, frozen=True, array_like=True):
     outer_loop_positions: list[int]
 
 
+class SecondLoaderPosition(msgspec.Struct, frozen=True, array_like=True):
+    """How far a script has read a loader beside its main one (``restart/second_loaders.py``)."""
+
+    loader: int
+    epoch: int  # seeds the shuffle of its open loop
+    counted_epoch: int  # the run's count for its next shuffle, which begins anew with each epoch of the main loader
+    num_batches: int | None  # None if no loop over it is open
+    is_read_first: bool  # True if the script has a batch of it for the next step
+
+
+class ReadAhead(msgspec.Struct, frozen=True, array_like=True):
+    """See ``restart/read_ahead.py``."""
+
+    num_batches: int  # how many the script has read at each step, for later steps
+    first_call_site: int  # checksum of the lines at which it reads its first batch
+    is_after_backward: bool  # True if it has a gradient for the next step when it reads a batch
+    num_prefetched: int = 0  # how many of these the run leaves out of its position in the data
+    hyperparameters: list[bytes] = []  # of each optimizer; the script may have set them for its next step
+
+
+class StepPosition(msgspec.Struct, frozen=True, array_like=True):
+    """Where a script without a wrapped loader has stepped (``restart/loaderless_loops.py``)."""
+
+    number: int  # of the run's finished steps
+    functions: int  # checksum of the names of the script's running functions
+    lines: int  # checksum of their lines
+    first_loop_positions: dict[str, list[list[int]]]  # at the script's first step
+
+
 class SavedVariables(msgspec.Struct, frozen=True):
     # The loader, its finished epochs, and how many loops over it this epoch had before.
     loop_id: tuple[int, int, int] = msgspec.field(name="loop")
@@ -52,6 +81,10 @@ class SavedVariables(msgspec.Struct, frozen=True):
     first_epoch: FirstEpoch | None = None  # of the loader; None in snapshots of earlier versions
     # Variable -> checksum of the tensors and arrays that it had when training began.
     initial_checksums: dict[str, int] = {}
+    second_loaders: list[SecondLoaderPosition] = []
+    read_ahead: ReadAhead | None = None
+    step: StepPosition | None = None
+    cached_loaders: list[int] = []  # those that the script reads through ``itertools.cycle``
 
 
 class SnapshotTimeBudget:

@@ -10,6 +10,7 @@ import random
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from contextlib import suppress
+from dis import opmap
 from enum import Enum
 from functools import cache, partial
 from itertools import islice
@@ -22,9 +23,10 @@ import torch
 from msgspec.structs import replace
 from torch import optim
 from torch.utils.data import Dataset, Sampler
+from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from paceline.core.interpreter.iterator_positions import COUNTING_ITERATOR_TYPES, iterator_position
-from paceline.core.interpreter.stack_frames import frame_locals, is_user_code
+from paceline.core.interpreter.stack_frames import frame_locals, is_user_code, loop_iterators
 from paceline.core.process.user_traceback import defining_module_name, is_user_module
 from paceline.core.variables import value_nodes
 from paceline.core.variables.checksums import SCALAR_TYPES, as_byte_array, is_plain_dense, sampled_checksum
@@ -312,6 +314,10 @@ def _describe_opaque(value: Any, make_node: partial[ValueNode]) -> ValueNode:
         if value.gi_running or value.gi_frame is None or not is_user_code(value.gi_code):
             return make_node(value_nodes.IGNORED)
         scalars = [local for local in frame_locals(value.gi_frame).values() if type(local) in SCALAR_TYPES]
+        iterators = (*loop_iterators(value.gi_frame), value.gi_yieldfrom)
+        scalars += [each._num_yielded for each in iterators if isinstance(each, _BaseDataLoaderIter)]  # not wrapped
+        if not scalars and value.gi_code.co_code[::2].count(opmap["YIELD_VALUE"]) == 1:
+            return make_node(value_nodes.IGNORED)  # it only passes items on, as from a wrapped loader
         return make_node(value_nodes.OPAQUE, checksum=sampled_checksum([value.gi_frame.f_lineno, *scalars]))
     if type(value) in COUNTING_ITERATOR_TYPES:
         return make_node(value_nodes.OPAQUE, checksum=iterator_position(value))

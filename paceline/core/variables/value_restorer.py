@@ -31,14 +31,19 @@ _DEFAULTDICT_FACTORIES = {kind.__name__: kind for kind in (list, dict, set, int,
 NOT_SAVED_REASON = "cannot be saved as plain data"
 NOT_CREATED_REASON = "is an object that the restarted script has not made"
 MISMATCH_REASON = "does not fit what the script has now"
+OTHER_GRAPH_REASON = "was computed again, with another result"
 TOO_LARGE_REASON = "is larger than --save-variables allows"
 
 
 class ValueRestorer:
     """Writes values into ``scopes``. ``capture`` has described their present values. ``failure_reason_by_path`` gets
-    the reason for each path whose value could not be restored, or not all of it."""
+    the reason for each path whose value could not be restored, or not all of it. ``keeps_graphs``: True in the middle
+    of a step, where a tensor such as the loss must keep its autograd graph."""
 
-    def __init__(self, scopes: Mapping[str, VariableScope], capture: ValueCapture) -> None:
+    def __init__(
+        self, scopes: Mapping[str, VariableScope], capture: ValueCapture, *, keeps_graphs: bool = False
+    ) -> None:
+        self._keeps_graphs = keeps_graphs
         self._scopes = scopes
         self._capture = capture
         # By ``ValueNode.object_id``, so that two names of one value stay so.
@@ -119,6 +124,8 @@ class ValueRestorer:
                     if qualified_type_name(type(tensor)) == node.type_name
                     else tensor.detach()
                 )
+            case value_nodes.TENSOR if self._keeps_graphs and is_reusable and current.grad_fn is not None:
+                return self._overwrite_graph_output(self._build_tensor(node, None), current)
             case value_nodes.TENSOR | value_nodes.ARRAY:
                 return self._build_tensor(node, current if is_reusable and node.is_changed_in_place else None)
             case value_nodes.PANDAS_TABLE:
@@ -169,6 +176,14 @@ class ValueRestorer:
         current.data = (
             current.data.copy_(tensor) if (current.shape, current.dtype) == (tensor.shape, tensor.dtype) else tensor
         )
+        return current
+
+    def _overwrite_graph_output(self, saved: torch.Tensor, current: torch.Tensor) -> torch.Tensor:
+        self._overwritten_ids.add(id(current))
+        if not torch.equal(saved, current):
+            self.failure_reason_by_path[self._current_variable_path] = OTHER_GRAPH_REASON
+            if (saved.shape, saved.dtype) == (current.shape, current.dtype):
+                current.data = saved
         return current
 
     def _build_pandas(self, node: ValueNode, current: Any) -> Any:

@@ -150,7 +150,12 @@ class VariableTracker:
         )
 
     def apply_changes(
-        self, changes: Sequence[VariableChange], *, reset_other_changes: bool, spared: Sequence[VariablePath] = ()
+        self,
+        changes: Sequence[VariableChange],
+        *,
+        reset_other_changes: bool,
+        spared: Sequence[VariablePath] = (),
+        keeps_graphs: bool = False,
     ) -> dict[VariablePath, str]:
         """Changes the script's variables. Returns the reason for each path that differs from ``changes`` afterwards.
 
@@ -170,7 +175,7 @@ class VariableTracker:
             for path, reason in restorer.failure_reason_by_path.items()
             if reason == TOO_LARGE_REASON
         }
-        restorer = ValueRestorer(view.scopes, view.value_capture)
+        restorer = ValueRestorer(view.scopes, view.value_capture, keeps_graphs=keeps_graphs)
         for change in changes:
             if any(value_nodes.paths_overlap(change.path, spared_path) for spared_path in spared):
                 restorer.record_failure_if_different(

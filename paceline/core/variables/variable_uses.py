@@ -7,16 +7,19 @@ Variables of one name in different functions count as one.
 from __future__ import annotations
 
 import ast
+import linecache
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from enum import Enum
+
+from paceline.core.interpreter.stack_frames import VariableScope, imported_module_scopes
 
 # Functions and methods that only compute from their arguments, or write them out.
 _READING_CALLS = frozenset(
     ("abs", "float", "format", "int", "len", "list", "max", "min", "round", "str", "sum", "sorted", "range", "array",
-     "cat", "cpu", "detach", "exp", "item", "items", "join", "mean", "median", "numpy", "sqrt", "stack", "std",
-     "tensor", "tolist", "values", "print", "debug", "info", "log", "add_scalar", "add_scalars", "set_description",
-     "set_postfix", "write", "writerow", "plot")
+     "average", "cat", "cpu", "detach", "exp", "item", "items", "join", "mean", "median", "numpy", "sqrt", "stack",
+     "std", "tensor", "tolist", "values", "print", "debug", "info", "log", "add_scalar", "add_scalars",
+     "set_description", "set_postfix", "write", "writerow", "plot")
 )  # fmt: skip
 _COLLECTING_METHODS = frozenset(("append", "extend", "update", "reset", "clear"))  # these change only their object
 _CLOCKS = frozenset(("time", "perf_counter", "monotonic", "process_time"))
@@ -34,6 +37,34 @@ class VariableUse(Enum):
     TRAINING = "may change the training or a saved model"
     OUTPUT = "is only printed or logged"
     TIMER = "is only printed or logged, and comes from a clock"
+
+
+def parse_user_sources(scopes: Mapping[str, VariableScope]) -> list[ast.Module]:
+    """Returns the modules of ``scopes``, and the user's modules that these import. Raises SyntaxError."""
+    all_scopes = (*scopes.values(), *imported_module_scopes(scopes).values())
+    files = {scope.module_globals["__file__"] for scope in all_scopes if scope.module_globals is not None}
+    return [ast.parse("".join(linecache.getlines(file))) for file in files]
+
+
+def find_derived_names(modules: Iterable[ast.Module]) -> dict[str, set[str]]:
+    """Returns for each name those that statements compute from it, also in several steps. A function's name stands for
+    its result."""
+    derived = defaultdict[str, set[str]](set)
+    for node in (node for module in modules for node in ast.walk(module)):
+        flows: list[tuple[ast.AST, set[str]]] = []
+        match node:
+            case ast.Assign(targets=targets, value=value):
+                flows = [(value, _names_in(target)) for target in targets]
+            case ast.AugAssign(target=target, value=value):
+                flows = [(value, _names_in(target))]
+            case ast.Call(func=ast.Attribute(value=owner, attr=method), args=args) if method in _COLLECTING_METHODS:
+                flows = [(argument, _names_in(owner)) for argument in args]
+            case ast.FunctionDef(name=name):
+                flows = [(each, {name}) for each in ast.walk(node) if isinstance(each, ast.Return)]
+        for source, names in flows:
+            for name in _names_in(source):
+                derived[name] |= names
+    return {name: _reachable(derived, name) for name in list(derived)}
 
 
 class VariableUses:
@@ -62,7 +93,7 @@ class VariableUses:
 
     def classify(self, name: str) -> VariableUse:
         is_known = name in self._assigned_names and _INTROSPECTION_BUILTINS.isdisjoint(self._read_names)
-        if not is_known or _TRAINING in self._reachable_from(name):
+        if not is_known or _TRAINING in _reachable(self._flows, name):
             return VariableUse.TRAINING
         return VariableUse.TIMER if self._is_timer(name) else VariableUse.OUTPUT
 
@@ -71,15 +102,6 @@ class VariableUses:
         result, which may have a loss beside a time."""
         direct = self._flows[_CLOCK] & self._assigned_names
         return name in direct or any(name in self._flows[source] for source in direct)
-
-    def _reachable_from(self, name: str) -> set[str]:
-        reached = set[str]()
-        pending = [name]
-        while pending:
-            new = self._flows[pending.pop()] - reached
-            reached |= new
-            pending += new
-        return reached
 
     def _follow(self, node: ast.AST) -> set[str]:
         """Returns the names to which the value of this expression goes."""
@@ -136,6 +158,20 @@ class VariableUses:
         if isinstance(value, ast.Call):  # of a class, a clock or the like; a function may return a part of the model
             return (name := _called_name(value))[:1].isupper() or name in (*_CLOCKS, "deque", "defaultdict", "zeros")
         return isinstance(value, _LITERALS)
+
+
+def _reachable(flows: Mapping[str, set[str]], name: str) -> set[str]:
+    reached = set[str]()
+    pending = [name]
+    while pending:
+        new = flows.get(pending.pop(), set()) - reached
+        reached |= new
+        pending += new
+    return reached
+
+
+def _names_in(node: ast.AST) -> set[str]:
+    return {each.id for each in ast.walk(node) if isinstance(each, ast.Name)}
 
 
 def _called_name(call: ast.Call) -> str:

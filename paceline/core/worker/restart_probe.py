@@ -6,7 +6,8 @@ import os
 import signal
 import time
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
@@ -20,6 +21,7 @@ from paceline.core.variables.object_attributes import is_captured_library
 from paceline.core.variables.value_capture import ValueCapture
 from paceline.core.variables.value_nodes import DescribedValue, ValueNode
 from paceline.core.variables.variable_changes import VariablesView
+from paceline.core.variables.variable_uses import find_derived_names, parse_user_sources
 from paceline.core.worker.extension import Extension
 from paceline.core.worker.runtime import WorkerRuntime
 from paceline.protocol import messages
@@ -29,30 +31,43 @@ _UNCOMPARED_KINDS = (value_nodes.IGNORED, value_nodes.OPAQUE, value_nodes.CYCLE,
 _MAX_PATH_LENGTH = 4
 
 
-def probes_of_paceline_check(runtime: WorkerRuntime) -> list[Extension]:
+def probes_of_paceline_check(runtime: WorkerRuntime, count_batches: Callable[[], int]) -> list[Extension]:
     """Returns none outside of that command."""
     text = os.environ.get(TRIAL_ENV_VAR)
-    return [RestartProbe(runtime, msgspec.json.decode(text, type=Trial))] if text else []
+    return [RestartProbe(runtime, msgspec.json.decode(text, type=Trial), count_batches)] if text else []
 
 
 class RestartProbe(Extension):
-    def __init__(self, runtime: WorkerRuntime, trial: Trial) -> None:
+    def __init__(self, runtime: WorkerRuntime, trial: Trial, count_batches: Callable[[], int]) -> None:
+        self._count_batches = count_batches
+        self._last_batch_and_optimizer = -1, -1
         self._runtime = runtime
         self._trial = trial
         self._first_step_s = 0.0
 
+    def before_grad_norm(self, index: int) -> None:
+        self._inject_fault_if_due(index)  # the run would count an empty step after a death between clipping and step
+
     def send_gradients(self, index: int, *, skip_gradient: bool) -> None:
-        trial = self._trial
+        self._inject_fault_if_due(index)
         step = self._runtime.step_number + 1
+        is_compared = self._runtime.rank == 0 and 0 < self._trial.compared_step <= step
+        if is_compared and (path := self._claim_file(STATE_FILE)):
+            path.write_bytes(msgspec.json.encode(self._read_checksums()))
+        if 0 < self._trial.exit_step <= step:
+            raise SystemExit(0)
+
+    def _inject_fault_if_due(self, index: int) -> None:
+        trial = self._trial
         self._first_step_s = self._first_step_s or time.monotonic()
         is_time_over = 0 < trial.fault_after_s < time.monotonic() - self._first_step_s
-        if self._runtime.rank == 0:
-            if trial.fault and (0 < trial.fault_step <= step or is_time_over) and self._claim_file("fault"):
-                self._inject_fault()
-            if 0 < trial.compared_step <= step and (path := self._claim_file(STATE_FILE)):
-                path.write_bytes(msgspec.json.encode(self._read_checksums()))
-        if 0 < trial.exit_step <= step:
-            raise SystemExit(0)
+        is_due = trial.fault and (0 < trial.fault_step <= self._runtime.step_number + 1 or is_time_over)
+        # A worker that dies between the steps of two optimizers on one batch does not take the second.
+        batch, first_index = self._last_batch_and_optimizer
+        is_first_on_batch = batch != self._count_batches() or index == first_index
+        self._last_batch_and_optimizer = self._count_batches(), index if is_first_on_batch else first_index
+        if is_due and is_first_on_batch and self._runtime.rank == 0 and self._claim_file("fault"):
+            self._inject_fault()
 
     def _claim_file(self, name: str) -> Path | None:
         """Creates a file; returns None if this worker, or one that it replaces, has done so before."""
@@ -85,15 +100,22 @@ class RestartProbe(Extension):
         for (_, name), value in view.describe_live_variables().items():
             for path, leaf_checksum in _leaf_checksums((name,), value):
                 variables[path] = variables.get(path, 0) + leaf_checksum  # functions may have variables of one name
+        derived = {}
+        with suppress(Exception):  # the sources cannot be read
+            derived = {
+                name: sorted(names) for name, names in find_derived_names(parse_user_sources(view.scopes)).items()
+            }
         return ScriptChecksums(
             {f"{index}: {names.get(id(p), '')}": checksum(p) for index, p in enumerate(trained) if is_plain_dense(p)},
             {name: checksum(buffer) for name, buffer in buffers if is_plain_dense(buffer)},
             variables,
+            derived,
         )
 
 
 def _leaf_checksums(path: tuple[str, ...], value: DescribedValue) -> Iterator[tuple[str, int]]:
-    """Leaves out the objects of libraries that a snapshot follows: their private attributes change with a restart."""
+    """Yields a checksum for each part of a value, by its dotted name. Leaves out objects of libraries such as
+    Lightning, whose private attributes change with a restart."""
     name = ".".join(path[:_MAX_PATH_LENGTH])
     if not isinstance(value, ValueNode):
         yield name, zlib.crc32(ascii(value).encode())

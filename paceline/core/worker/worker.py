@@ -56,7 +56,9 @@ class Worker:
         self.zero_grad_tracker = ZeroGradTracker(
             self.dist_optimizers, runtime.on_zero_grad, self._run_checks_before_zero_grad
         )
-        self.extensions: list[Extension] = probes_of_paceline_check(runtime)
+        self.extensions: list[Extension] = probes_of_paceline_check(
+            runtime, lambda: self.script_loops.num_batches_yielded
+        )
         has_peers = self.job.workers > 1
         self._grad_after_step_check = GradAfterStepCheck(runtime.show_notice, enabled=self.rank == 0 and has_peers)
         self._duplicate_gradient_check = DuplicateGradientCheck(runtime.report_gradient_fingerprint, enabled=has_peers)
@@ -206,6 +208,7 @@ class Worker:
             or not self.runtime.may_step(index)
             or (self._step_claims is not None and self.script_loops.is_on_dummy_batch)
         ):
+            self.script_loops.after_step()
             return False
         # This step trains on a real batch, so forget any dummy batch that another loader has yielded.
         self.script_loops.has_dummy_batch = False
@@ -226,6 +229,7 @@ class Worker:
             extension.after_step(index, self.runtime.gradient_weight_by_rank)
         if not skip_gradient:
             self._grad_after_step_check.watch_gradients(self.dist_optimizers[index].parameters)
+        self.script_loops.after_step()
         return is_applied
 
     def _check_and_clip_gradients(self, index: int) -> None:
@@ -239,7 +243,7 @@ class Worker:
 
     def averaged_gradient_norm(self, dist_optimizer: Any, param_mask: bytes, norm_type: float) -> float:
         """Returns the norm of the averaged gradient. ``param_mask`` has a byte per parameter: 1 to include it."""
-        self.script_loops.prefetch_tracker.detect_prefetch()
+        self.script_loops.before_clipping()
         if self.script_loops.should_skip_step(self.dist_optimizers.index(dist_optimizer)):
             return 1.0
         if self._step_claims is not None:

@@ -75,7 +75,10 @@ class ProxyEpochHandler:
     def handle_loop_call(self, call: RpcCall) -> Any:
         """Validates a call about the script's loop over a data loader, and returns the answer to it."""
         loader: Any = getattr(call, "loader", None)
-        if call.is_call_to(RpcMethods.begin_loop, RpcMethods.report_data_fingerprint, RpcMethods.is_read_by_shard):
+        is_continued = call.is_call_to(RpcMethods.continue_second_loader)
+        if is_continued or call.is_call_to(
+            RpcMethods.begin_loop, RpcMethods.report_data_fingerprint, RpcMethods.is_read_by_shard
+        ):
             self._validate_loader_index(loader)
         elif loader is not None:
             self._require_started_epoch(
@@ -84,9 +87,9 @@ class ProxyEpochHandler:
         if call.is_call_to(RpcMethods.end_loop, RpcMethods.on_loop_break):
             self.model_buffers.receive_buffers()
         result = call.dispatch(self._epoch_tracker)
-        if call.is_call_to(RpcMethods.begin_loop):
+        if call.is_call_to(RpcMethods.begin_loop) or (is_continued and getattr(call, "is_open", False)):
             self._started_loaders.add(loader)
-            if result[0]:
+            if is_continued or result[0]:
                 self._loaders_past_replay.add(loader)
         return result
 
@@ -133,6 +136,9 @@ class ProxyEpochHandler:
 
     def forbid_replay(self) -> None:
         self._runtime.stored_variables.forbid_replay()
+
+    def allow_replay(self, loader: int, num_ahead: int) -> None:
+        self._runtime.stored_variables.allow_replay(self._validate_loader_index(loader), num_ahead)
 
     def set_muted(self, is_muted: bool) -> None:
         self._runtime.stored_variables.set_replay_muted(is_muted)

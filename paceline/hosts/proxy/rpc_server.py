@@ -245,9 +245,9 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
 
     def save_variables(self, loader: int) -> None:
         snapshot = self._channel.inbox.take(VARIABLES_KEY, torch.uint8)
-        self._runtime.stored_variables.save_variables(
-            self._require_started_epoch(loader, self._loaders_past_replay), snapshot.numpy().data
-        )
+        if loader:  # a script without a loader gives 0
+            self._require_started_epoch(loader, self._loaders_past_replay)
+        self._runtime.stored_variables.save_variables(loader, snapshot.numpy().data)
 
     def load_variables(self, rank: int) -> None:
         send_tensor(

@@ -20,6 +20,7 @@ class RemoteVariableCalls:
         self.num_batches_since_snapshot = rpc_client.proxy.num_missed_batches
         self.wait_for_peer_snapshot = rpc_client.proxy.wait_for_peer_snapshot
         self.forbid_replay = rpc_client.notification_stub.forbid_replay
+        self.allow_replay = rpc_client.notification_stub.allow_replay
         self._rpc_client = rpc_client
 
     def set_replay_muted(self, is_muted: bool) -> None:

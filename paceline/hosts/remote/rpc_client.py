@@ -217,7 +217,7 @@ class RpcClient:
             )
         if status.has_averaged_buffers:
             for index, tensors in enumerate(self._model_buffers):
-                self._copy_from_inbox([tensor for _, tensor in tensors], f"averaged/{index}")
+                self._copy_from_inbox([tensor.data for _, tensor in tensors], f"averaged/{index}")
         for index, command in status.mirror_step_by_optimizer.items():
             self._apply_mirror_step(index, command)
         for index, announcement in status.sent_version_by_optimizer.items():

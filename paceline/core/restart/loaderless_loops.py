@@ -1,0 +1,202 @@
+"""Saves and restores the variables of a script without a wrapped loader, which draws a batch for each step itself.
+
+Its snapshot is taken when ``optimizer.step()`` returns. The restarted script's first step has no effect, and returns
+with the variables of the snapshot. It then repeats, muted, the steps that the run has taken since.
+
+That is done only at ``--pace sync``, with one optimizer, and in loops whose numbers can be restored. A script that
+continues by ``range(run.step, n)`` or the values of ``run.keep`` is left to do so.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from paceline.core.checkpoint.resume_refusal import refuse_or_warn
+from paceline.core.interpreter.loop_positions import (
+    LoopPositions,
+    are_loops_movable,
+    loop_positions,
+)
+from paceline.core.interpreter.stack_frames import call_stack_checksum, user_scopes_on_stack
+from paceline.core.restart.restart_states import RestartEvent
+from paceline.core.restart.script_restart import NOT_REACHED_REASON, RunConnection, ScriptRestart
+from paceline.core.restart.stored_variables import RESUMED
+from paceline.core.restart.variable_restorer import VariableRestorer
+from paceline.core.restart.variable_saver import NO_LOADER, OutermostLoaderLoop, VariableSaver
+from paceline.core.variables.rng_states import global_rng_states
+from paceline.core.variables.saved_variables import SavedVariables, StepPosition, source_checksum
+
+
+class StepRestorer(VariableRestorer):
+    def restore_or_record_at_start(self) -> None:
+        self.num_batches_to_replay = 0  # the script draws them itself
+        self._mute_context = self._enter_muted_replay()
+
+    @property
+    def has_no_batch_since_snapshot(self) -> bool:
+        return not self._num_batches_since_snapshot
+
+    def restore_at_step(self) -> None:
+        self.restore()
+        if self.kept_state is not None:
+            self.kept_state.load(self._snapshot.kept_state or {}, with_settings=True)
+        self._values_before_replay = self._variable_tracker.current_view().describe_live_variables()
+        self.before_replayed_step()
+
+    def report_replayed_changes(self) -> None:
+        self._report_changes(self._variable_tracker.current_view().describe_live_variables(), [])
+
+
+class LoaderlessLoop:
+    def __init__(self, runtime: RunConnection, saver: VariableSaver, restart: ScriptRestart) -> None:
+        self._runtime = runtime
+        self._saver = saver
+        self._restart = restart
+        self._loop = OutermostLoaderLoop(NO_LOADER, 0, 0, is_real_training=True)
+        job = runtime.job
+        self.is_active = job.pace.averages_gradients and not (job.is_ddp_script or job.stages > 1)
+        self._has_begun = False
+        self._first_loop_positions: LoopPositions = {}
+        self._has_saved = False
+        self._step_number_before: int | None = None  # set during a step that counts
+        self._num_steps_to_replay = 0
+        self._replay: tuple[StepRestorer, SavedVariables] | None = None
+
+    def stop(self) -> None:
+        """Takes no more snapshots, as once the script begins a loop over a wrapped loader."""
+        if self.is_active and (self._has_saved or self._has_snapshot_to_restore):
+            self._discard_snapshot()
+        self.is_active = False
+        self.end_replay()
+
+    @property
+    def _has_snapshot_to_restore(self) -> bool:
+        return (saved := self._restart.snapshot_to_restore) is not None and saved.step is not None
+
+    def before_gradient_use(self) -> None:
+        """Called before the script clips its gradients, and before each step."""
+        if self.is_active and not self._has_begun:
+            self._has_begun = True
+            self._begin()
+        elif not self._num_steps_to_replay:
+            self.end_replay()
+
+    def end_replay(self) -> None:
+        if self._replay is not None:
+            self._replay[0].unmute()
+            self._replay = None
+            self._restart.end_loop(exited_early=True)
+
+    def _begin(self) -> None:
+        scopes = user_scopes_on_stack()
+        self._first_loop_positions = loop_positions(scopes)
+        saved = self._restart.snapshot_to_restore
+        self._saver.initial_rng_states = [b""] * len(global_rng_states())  # so that a snapshot has them all
+        if (
+            self._runtime.script_state.kept_values.state_dict()
+            or not are_loops_movable(scopes)
+            or (saved is not None and saved.step is not None and self._has_skipped_steps(saved.step))
+        ):
+            self.stop()
+        elif saved is not None and saved.step is not None and self._runtime.join_run_unless_replaying():
+            self._runtime.loop_calls.before_first_fetch()
+            self._num_steps_to_replay = 1 + max(self._runtime.step_number - saved.step.number, 0)
+            restorer = self._restart.start_restorer(
+                StepRestorer, saved, self._loop, self._num_steps_to_replay - 1, rereads=True
+            )
+            self._replay = restorer, saved
+        elif self._restart.awaits_first_real_batch and self._runtime.step_number:
+            self.stop()
+
+    def _has_skipped_steps(self, saved: StepPosition) -> bool:
+        """True if the script's loops begin later than at its first start, as ``range(run.step, n)`` does."""
+        first, now = (
+            [number for loops in positions.values() for loop in loops for number in loop]
+            for positions in (saved.first_loop_positions, self._first_loop_positions)
+        )
+        return now > first
+
+    def before_step(self) -> None:
+        self.before_gradient_use()
+        if not self.is_active:
+            return
+        if len(self._runtime.dist_optimizers) > 1:
+            self.stop()
+            return
+        if not self._has_saved:
+            self._saver.record_initial_values()
+        if self._replay is None:
+            self._step_number_before = self._runtime.step_number
+            return
+        restorer, saved = self._replay
+        if not restorer.is_restored:
+            if not self._is_at_saved_step(saved):
+                self._give_up()
+                return
+            restorer.restore_at_step()
+        self._num_steps_to_replay -= 1
+        if not self._num_steps_to_replay:
+            restorer.report_replayed_changes()
+            self._restart.advance_replay(RestartEvent.LAST_STEP_REPLAYED)
+
+    def _is_at_saved_step(self, saved: SavedVariables) -> bool:
+        assert saved.step is not None
+        scopes = user_scopes_on_stack()
+        is_edited = saved.source_checksum != source_checksum(scopes.values())
+        now = self._describe_step()
+        return now.functions == saved.step.functions and (is_edited or now.lines == saved.step.lines)
+
+    def _give_up(self) -> None:
+        self._restart.report_snapshot_variables(NOT_REACHED_REASON)
+        self._restart.restorer = None
+        self.end_replay()
+        if self._runtime.variable_calls.restart_reason == RESUMED:
+            what = "the resumed script would repeat a part of its training: it first steps at another line"
+            why = "without a wrapped loader, only one training loop is continued"
+            refuse_or_warn(self._runtime, what, why=why, fix="decide by run.step which steps are left")
+        self.is_active = False
+
+    def after_step(self, *, is_checkpoint_due: bool) -> None:
+        """Also called after a step that had no effect."""
+        if self._replay is not None:
+            # A checkpoint has the state of this moment; another worker's is from the start of its next step.
+            if self._replay[0].is_resumed and self._replay[0].has_no_batch_since_snapshot:
+                self.end_replay()
+        elif self.is_active and is_checkpoint_due:
+            self._runtime.loop_calls.on_step_boundary(should_save=True)
+        elif self.is_active and not self._runtime.finished:
+            budget = self._saver.time_budget
+            if not self._has_saved or (budget.may_be_due and budget.is_due(self._runtime.step_number)):
+                with self._describing_step():
+                    self._restart.save_snapshot(self._loop)
+        self._step_number_before = None
+
+    def snapshot_for_checkpoint(self) -> bytes:
+        """Returns empty bytes unless a step has just been taken."""
+        if self._step_number_before is None or self._runtime.step_number <= self._step_number_before:
+            return b""
+        with self._describing_step():
+            return self._saver.take_snapshot(self._loop)
+
+    @contextmanager
+    def _describing_step(self) -> Iterator[None]:
+        self._has_saved = True
+        self._restart.states.advance(RestartEvent.TRAINING_BEGUN_FROM_SCRATCH)
+        self._restart.states.advance(RestartEvent.STEPPED_WITHOUT_LOADER)
+        self._saver.step = self._describe_step()
+        try:
+            yield
+        finally:
+            self._saver.step = None
+
+    def _describe_step(self) -> StepPosition:
+        functions = zlib.crc32(repr([*user_scopes_on_stack()]).encode())
+        return StepPosition(self._runtime.step_number, functions, call_stack_checksum(), self._first_loop_positions)
+
+    def _discard_snapshot(self) -> None:
+        self._runtime.variable_calls.save_variables(0, b"")
+        self._has_saved = False
+        if self._has_snapshot_to_restore:
+            self._restart.drop_pending_snapshot(reason=None)  # the next step warns of all variables

@@ -1,0 +1,128 @@
+"""Detects and restores a script that reads ahead: ``forward(batch); batch = next(batches); backward(); step()``.
+
+Such a script is in the middle of a step when its snapshot is taken. So the loader begins with the batches that were in
+flight, and the variables are restored once the script has read these again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator
+from typing import Any
+
+from paceline.core.interpreter.stack_frames import call_stack_checksum
+from paceline.core.params.optimizers import decode_hyperparameters
+from paceline.core.restart.variable_restorer import VariableRestorer
+from paceline.core.variables.rng_states import global_rng_states
+from paceline.core.variables.saved_variables import ReadAhead
+
+_MAX_BATCHES_IN_TWO_STEPS = 4096
+
+
+class ReadAheadDetector:
+    """Watches the first two steps in a loop. It accepts only a script that reads its first batches before its loop, and
+    then all others at one line."""
+
+    def __init__(self) -> None:
+        self._call_sites: list[int] = []  # of each batch
+        self._batch_counts_at_steps: list[int] = []
+        self._num_before_gradient = 0  # how many batches were read before the first gradient
+
+    @property
+    def has_seen_step(self) -> bool:
+        return bool(self._batch_counts_at_steps)
+
+    def record_batch(self, has_gradient: Callable[[], bool]) -> None:
+        if len(self._batch_counts_at_steps) < 2 and len(self._call_sites) < _MAX_BATCHES_IN_TWO_STEPS:
+            self._call_sites.append(call_stack_checksum())
+            self._num_before_gradient += not (self._batch_counts_at_steps or has_gradient())
+
+    def detect(self) -> ReadAhead | None:
+        """Called before each step. Returns None except at the second."""
+        counts = self._batch_counts_at_steps
+        if len(counts) == 2 or len(self._call_sites) == (counts[-1] if counts else 0):
+            return None
+        counts.append(len(self._call_sites))
+        num_ahead = 2 * counts[0] - counts[-1] if len(counts) == 2 else 0
+        in_loop = set(self._call_sites[num_ahead:])
+        if num_ahead <= 0 or len(in_loop) != 1 or self._call_sites[0] in in_loop:
+            return None
+        return ReadAhead(num_ahead, self._call_sites[0], is_after_backward=self._num_before_gradient <= num_ahead)
+
+
+class ReadAheadRestorer(VariableRestorer):
+    """Mutes the script from its first batch until it has computed the part of its first real step before ``next``."""
+
+    _num_yielded = 0
+    _unmute_after = 0  # a value of ``_num_yielded``
+    _rng_states_at_first_batch: list[bytes] | None = None
+    _settings_at_last_batch: list[Any] | None = None
+
+    @property
+    def _read_ahead(self) -> ReadAhead:
+        assert self._snapshot.read_ahead is not None
+        return self._snapshot.read_ahead
+
+    @property
+    def has_batches_to_mute(self) -> bool:
+        return self._num_yielded + 1 < self._unmute_after
+
+    def restore_or_record_at_start(self) -> None:
+        self.num_prefetched = self._read_ahead.num_prefetched
+        self._unmute_after = self.num_batches_to_replay + self.num_prefetched
+        self._num_batches_since_snapshot = self._unmute_after - self._read_ahead.num_batches
+        self._values_before_loader_read = self._variable_tracker.current_view().describe_live_variables()
+
+    def restore_variables(self) -> None:
+        """Before the script's loop, the half step that follows needs them too. Within the loop they might end it."""
+        if self._num_yielded or not self.has_trained:
+            super().restore_variables()
+
+    def replay_batches(self, batch: Any, *, is_dummy: bool) -> Generator[Any, None, bool]:
+        if not self._num_yielded:
+            self.restore_variables()
+            self._rng_states_at_first_batch = global_rng_states()
+            self._mute_context = self._enter_muted_replay()
+        is_replayed = self.num_batches_to_replay > 0
+        for each in self._iter_batches_to_replay(batch):
+            yield each
+            self.after_batch()
+        return is_replayed and (is_dummy or self.rereads_batches)
+
+    def after_batch(self) -> None:
+        self._num_yielded += 1
+        if self._mute_context is None:
+            return
+        if self._num_yielded == self._read_ahead.num_batches:
+            self._restore_again()
+        elif self._num_yielded >= self._unmute_after:
+            settings = self._read_settings()
+            self._unmute_and_report_changes()
+            if settings != self._settings_at_last_batch:  # the script has set them for its first real step
+                self._load_settings(settings)
+        self._settings_at_last_batch = self._read_settings()
+
+    def _restore_again(self) -> None:
+        assert self._mute_context is not None
+        if self._rng_states_at_first_batch != global_rng_states():
+            self._report_repeated_step()
+        self._mute_context.close()
+        self._mute_context = None
+        if not self._read_ahead.is_after_backward:
+            for dist_optimizer in self._dist_optimizers:
+                dist_optimizer.clear_gradients()  # of a dummy batch
+        self._are_values_restored = False
+        self._values_before_loader_read = None
+        num_replayed = self.num_batches_before_restart
+        self.restore()
+        self.num_batches_before_restart -= self._num_yielded - num_replayed  # the loader counts the others itself
+        if self._num_yielded < self._unmute_after:
+            self._mute()
+        elif not self.is_resumed:  # the run has those of the last step
+            self._load_settings([*map(decode_hyperparameters, self._read_ahead.hyperparameters)])
+
+    def _load_settings(self, settings: list[Any]) -> None:
+        for dist_optimizer, groups in zip(self._dist_optimizers, settings, strict=False):
+            dist_optimizer.load_hyperparameters(groups)
+
+    def _read_settings(self) -> list[Any]:
+        return [dist_optimizer.hyperparameters for dist_optimizer in self._dist_optimizers]

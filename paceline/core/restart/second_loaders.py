@@ -1,0 +1,93 @@
+"""Continues the loaders that a script reads beside its main one, such as the labeled data of semi-supervised training.
+
+The run records only the main loader's position. That of a second loader is in the snapshot of the script's variables.
+Until the script gets these back, it reads its second loaders without telling the run.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Iterator, Sequence
+from typing import Any, Protocol
+
+import torch
+
+from paceline.core.data.batch_copies import try_copy_batch
+from paceline.core.data.loader_iterator import CountedBatch
+from paceline.core.variables.saved_variables import SecondLoaderPosition
+
+ReadBatchesFn = Callable[[int], Iterator[CountedBatch]]  # reads this worker's shard, without so many first batches
+
+
+class SecondLoaderLoops(Protocol):
+    """What this module needs of ``ScriptLoopTracker`` (``core/epochs/script_loops.py``)."""
+
+    epoch_override_by_loader: dict[int, int]
+
+    def continue_second_loader(self, position: SecondLoaderPosition, samples: int) -> None: ...
+
+    def on_loop_break(self, loader: int) -> None: ...
+
+
+class SecondLoaderRestorer:
+    def __init__(self, positions: Sequence[SecondLoaderPosition], loops: SecondLoaderLoops) -> None:
+        self._position_by_loader = {position.loader: position for position in positions}  # those not restored yet
+        self._loops = loops
+        self._samples_held_by_loader: dict[int, int] = {}  # in the batch that the script has for its next step
+        self._continued_loaders = set[int]()  # their loops are open for the run, but the script has not read on yet
+
+    def is_pending(self, loader: int) -> bool:
+        return loader in self._position_by_loader
+
+    def iter_until_restored(self, loader: int, read_batches: ReadBatchesFn) -> Generator[Any, None, bool]:
+        """Returns True if the batches have run out first.
+
+        A script that reads this loader before the main one has a batch of it when it gets its variables back, maybe
+        where no variable leads to it, as within ``zip``. So it gets copies of the batch that it had at the snapshot.
+        """
+        held = self._read_held_batch(self._position_by_loader[loader], read_batches)
+        try:
+            for batch, _ in read_batches(0):
+                yield batch if held is None else held[0] if (copy := try_copy_batch(held[0])) is None else copy
+                if not self.is_pending(loader):
+                    return False
+        except GeneratorExit:
+            if self.pop_continued(loader):
+                self._loops.on_loop_break(loader)
+            raise
+        return True
+
+    def _read_held_batch(self, position: SecondLoaderPosition, read_batches: ReadBatchesFn) -> CountedBatch | None:
+        if not (position.num_batches and position.is_read_first):
+            return None
+        self._loops.epoch_override_by_loader[position.loader] = position.epoch
+        try:
+            with torch.no_grad():  # so its order is not compared with that of the run's current epoch
+                held = next(read_batches(position.num_batches - 1), None)
+        finally:
+            del self._loops.epoch_override_by_loader[position.loader]
+        self._samples_held_by_loader[position.loader] = held[1] if held else 0
+        return held
+
+    def restore(self) -> None:
+        for loader, position in self._position_by_loader.items():
+            self._loops.continue_second_loader(position, self._samples_held_by_loader.get(loader, 0))
+            if position.num_batches is not None:
+                self._continued_loaders.add(loader)
+        self._position_by_loader = {}
+
+    def begin_loop_in_replay(self, loader: int, epoch: int) -> None:
+        """Any other loop that begins while batches are replayed gets only a dummy batch."""
+        if loader not in self._continued_loaders:
+            self._loops.continue_second_loader(SecondLoaderPosition(loader, epoch, epoch, 0, is_read_first=False), 0)
+            self._continued_loaders.add(loader)
+
+    def pop_continued(self, loader: int) -> bool:
+        is_continued = loader in self._continued_loaders
+        self._continued_loaders.discard(loader)
+        return is_continued
+
+    def give_up(self) -> list[int]:
+        """Lets the loaders that are not restored begin anew, and returns them."""
+        loaders = [*self._position_by_loader]
+        self._position_by_loader = {}
+        return loaders
