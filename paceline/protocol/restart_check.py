@@ -20,6 +20,7 @@ class Trial(msgspec.Struct, frozen=True):
     fault_after_s: float = 0.0  # of training, if that comes before ``fault_step``; 0 for no limit
     compared_step: int = 0  # worker 0 writes its ``ScriptChecksums`` before this step's update
     exit_step: int = 0
+    has_no_replay: bool = False  # True: the script's variables are saved after the step before the fault
 
 
 class ScriptChecksums(msgspec.Struct):

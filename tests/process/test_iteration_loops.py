@@ -21,10 +21,11 @@ torch.manual_seed(0)
 model = torch.nn.Sequential(torch.nn.Linear(2, 4), torch.nn.BatchNorm1d(4), torch.nn.Linear(4, 1))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.02, momentum=0.5)
 scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.97)
+data = torch.randn(96, 2)
 run = paceline.init()
 model, optimizer = run.wrap(model, optimizer)
 if "long" in (source := open(__file__).read().rpartition("scheduler.step()")[2]) or "short" in source:
-    loaders = (DataLoader(TensorDataset(torch.randn(n, 2)), 4, shuffle=True) for n in (24, 56, 16))
+    loaders = (DataLoader(TensorDataset(rows), 4, shuffle=True) for rows in data.split([24, 56, 16]))
     short, long, tests = run.wrap(*loaders)
 history = []
 
@@ -193,6 +194,25 @@ for epoch in range(9):
     best, patience = min(best, score), 0 if score < best else patience + 1
     if patience == 2 and epoch < 4:
         break
+""",
+    "a pass without steps, and a mean over the batches": """
+for epoch in range(7):
+    for index, (x,) in enumerate(short):
+        loss_of(x).backward()
+        step()
+    history.append(epoch / index)
+    for (x,) in short:
+        loss_of(x)
+""",
+    "an evaluation on the training loader": """
+for epoch in range(7):
+    for (x,) in short:
+        loss_of(x).backward()
+        step()
+    model.eval()
+    with torch.no_grad():
+        history.append(run.sum(sum(len(x) for (x,) in short)))
+    model.train()
 """,
     "no loader": """
 x, level = torch.randn(4, 2), torch.zeros(1)

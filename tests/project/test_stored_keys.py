@@ -36,7 +36,8 @@ KEYS: dict[Any, str] = {
     InitialHyperparameters: "kind constructed assigned schedulers is_loaded is_finished",
     DataSummary: "samples sampler columns",
     SavedVariables: "loop batches is_loop_over changes positions generators source kept log_sizes training_began_s "
-    "kept_state epoch_start first_epoch initial_checksums second_loaders read_ahead step cached_loaders",
+    "kept_state epoch_start first_epoch initial_checksums second_loaders read_ahead step "
+    "stepless_call_sites cached_loaders",
     EmbeddingManifest: "tables servers size_bytes files",
     Manifest: "format step time files",
     ManifestEntry: "size_bytes sha256",

@@ -49,12 +49,21 @@ def run_check(arguments: Sequence[str], flags: Flags) -> int:
     baselines: dict[int, list[TrialResult]] = {}
     verdicts = {}
     for label, case_job, fault in (("Ctrl-C and resume", job, "interrupt"), ("killed worker", kill_job, "kill")):
-        verdict = _compare_with_baselines(
-            run_trial(case_job, program, partial(trial, fault=fault, fault_step=fault_step)),
-            baselines.setdefault(case_job.workers, []),
-            partial(run_trial, case_job, program, trial),
+        with_fault = partial(trial, fault=fault, fault_step=fault_step)
+        compare = partial(
+            _compare_with_baselines,
+            baselines=baselines.setdefault(case_job.workers, []),
+            run_baseline=partial(run_trial, case_job, program, trial),
             has_exact_buffers=fault == "interrupt" or job.is_ddp_script,
         )
+        verdict = compare(result := run_trial(case_job, program, with_fault))
+        # What the run has named may have changed all the rest, so the rest is compared without that cause.
+        if fault == "kill" and result.named and not (verdict.agrees or result.exit_code or job.is_ddp_script):
+            cause = (
+                f"other results, as the run says: it has computed {', '.join(result.named)} again with newer weights"
+            )
+            verdict = compare(run_trial(case_job, program, partial(with_fault, has_no_replay=True)))
+            verdict = Verdict(True, f"{cause}; without that, {verdict.text}") if verdict.agrees else verdict
         console.log(f"{label:19}{verdict.text}{' (with 1 worker)' * (case_job.workers < job.workers)}")
         verdicts[fault] = verdict
     if show.json:
@@ -77,9 +86,9 @@ def _count_steps(job: Job, program: Script, max_steps: int | None) -> tuple[int,
 
 def _compare_with_baselines(
     result: TrialResult,
+    *,
     baselines: list[TrialResult],
     run_baseline: Callable[[], TrialResult],
-    *,
     has_exact_buffers: bool,
 ) -> Verdict:
     """Adds to ``baselines`` as needed: a second one shows what differs in any two runs, such as times."""

@@ -10,6 +10,7 @@ import signal
 import subprocess
 import sys
 import time
+import zipfile
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
@@ -85,8 +86,19 @@ def _hash_files_written_since(start_s: float) -> dict[str, str]:
         for path in (Path(parent, name) for name in sorted(names)):
             with suppress(OSError):
                 if path.is_file() and path.stat().st_ctime >= start_s:
-                    with path.open("rb") as file:
-                        hashes[os.fsencode(path).decode(errors="replace")] = hashlib.file_digest(
-                            file, "sha256"
-                        ).hexdigest()
+                    hashes[os.fsencode(path).decode(errors="replace")] = _hash_file(path)
     return hashes
+
+
+def _hash_file(path: Path) -> str:
+    """Of a file of ``torch.save``, hashes only the tensors' values: the rest depends on their layout in memory."""
+    with suppress(zipfile.BadZipFile), zipfile.ZipFile(path) as archive:
+        if any(name.endswith("/data.pkl") for name in archive.namelist()):
+            storages = (entry for entry in archive.infolist() if entry.filename.split("/")[-2:-1] == ["data"])
+            digest = hashlib.sha256()
+            for entry in storages:
+                with archive.open(entry) as storage:
+                    digest.update(hashlib.file_digest(storage, "sha256").digest())  # type: ignore[arg-type]
+            return digest.hexdigest()
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()

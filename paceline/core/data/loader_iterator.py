@@ -92,6 +92,9 @@ class LoaderHooks(Protocol):
         """True if the script takes its batches with ``next``, and would fail if a loop ended after one dummy batch.
         ``num_yielded``: how many it has got in this loop."""
 
+    def needs_second_dummy_batch(self) -> bool:
+        """True if the script would divide by 0 after one batch."""
+
     def lease_client(self, loader: int) -> LeaseSource | None:
         """Returns the batch reservations for a training epoch with ``--assign lease``, otherwise None."""
 
@@ -393,9 +396,10 @@ class WorkerLoader(ABC):
         return reader.iter_shard(None, skip)
 
     def _iter_dummy_batches(self, batch: Any) -> Iterator[Any]:
-        """Yields a dummy batch: once, or for an epoch's usual length if the script counts on that."""
-        while self._num_yielded < self._num_dummy_batches - 1 and self._epoch_tracker.needs_full_dummy_epoch(
-            self._loader_id, self._num_yielded
+        """Yields a dummy batch: once or twice, or for an epoch's usual length if the script counts on that."""
+        while self._num_yielded < self._num_dummy_batches - 1 and (
+            self._epoch_tracker.needs_full_dummy_epoch(self._loader_id, self._num_yielded)
+            or (not self._num_yielded and self._epoch_tracker.needs_second_dummy_batch())
         ):
             self._num_yielded += 1
             yield batch if (copied := try_copy_batch(batch)) is None else copied
@@ -407,7 +411,7 @@ class WorkerLoader(ABC):
         self._num_dummy_batches = (
             (length_or_none(self) or 1)
             if is_dummy_loop and self._epoch_tracker.needs_full_dummy_epoch(self._loader_id, 0)
-            else 1
+            else 1 + bool(is_dummy_loop and self._epoch_tracker.needs_second_dummy_batch())
         )
         self._is_iterating = True
         self._is_dummy_loop = is_dummy_loop

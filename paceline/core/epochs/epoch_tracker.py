@@ -257,10 +257,10 @@ class EpochTracker(BatchTracker):
             return False
         if fast_forward.recount_epochs_to_replay(loader if is_training else None):
             return True
-        if not is_training and (
-            fast_forward.is_added_worker or (fast_forward.resume_checkpoint is None and fast_forward.is_replaying)
-        ):
-            return True  # replay this evaluation too: the other workers are already training again
+        # A resumed run evaluates again, but not on a loader in whose next epoch it has a position.
+        is_repeated = fast_forward.resume_checkpoint is None or loader in self._epoch_barrier.training_loaders
+        if not is_training and (fast_forward.is_added_worker or (is_repeated and fast_forward.is_replaying)):
+            return True  # replay this evaluation too: the run is already training again
         if is_training:
             if not self._membership.join(self.num_loaders, next_loader=loader):
                 return True

@@ -23,6 +23,7 @@ from paceline.core.data.prefetch_tracker import PrefetchTracker
 from paceline.core.epochs.leased_schedules import LeasedSchedules, LeaseProgress
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.interpreter.epoch_loop import count_remaining_epochs
+from paceline.core.interpreter.loop_counters import divides_by_loop_index
 from paceline.core.interpreter.stack_frames import is_in_next_without_stop_handler
 from paceline.core.process.script_signals import call_deferred_handlers
 from paceline.core.restart.initial_weights import InitialWeights
@@ -217,7 +218,9 @@ class ScriptLoopTracker:
         self.has_iterated_loader = True
         self.before_loop_callback()
         self._optimizers_on_dummy_batch = set()
-        is_training = self._is_training_mode
+        is_training = self._is_training_mode and not (
+            self.script_variables and self.script_variables.restart.is_at_stepless_loop
+        )
         self.initial_weights.hide()
         if is_training:
             self.initial_weights.discard()
@@ -344,6 +347,9 @@ class ScriptLoopTracker:
             self._prefetching_loaders.add(loader)
         return not self.finished and is_in_next_without_stop_handler()
 
+    def needs_second_dummy_batch(self) -> bool:
+        return divides_by_loop_index()
+
     def wait_for_more_batches(self, loader: int) -> bool:
         self.leased_schedules.on_batches_exhausted(loader, is_epoch_over=False)
         has_more = self._loop_calls.wait_for_more_batches(loader)
@@ -360,7 +366,13 @@ class ScriptLoopTracker:
 
     def _report_loop_end(self, loader: int, report: Callable[[int, int], None], *, exited_early: bool) -> None:
         if self.script_variables is not None:
-            self.script_variables.end_loop(loader, exited_early=exited_early)
+            # A replay leaves no gradient, and a script may train later on batches that it keeps.
+            had_gradient = bool(
+                self.variable_restorer(loader)
+                or self.prefetch_tracker.num_prefetched(loader)
+                or not self._has_same_gradients(loader)
+            )
+            self.script_variables.end_loop(loader, exited_early=exited_early, had_gradient=had_gradient)
         try:
             with self._keep_graph_valid():
                 report(loader, self._close_loop(loader, exited_early=exited_early))

@@ -128,7 +128,9 @@ def loop_target_names(code: CodeType, loop: ForLoop) -> frozenset[str]:
     stores = takewhile(
         lambda instruction: instruction.opname.startswith(("STORE", "UNPACK", "EXTENDED_ARG")), following
     )
-    return frozenset[str]().union(*(_reads_and_writes(instruction)[1] for instruction in stores))
+    return frozenset[str]().union(
+        *([each.argval] if each.opname == "STORE_DEREF" else _reads_and_writes(each)[1] for each in stores)
+    )
 
 
 @cache
@@ -196,13 +198,22 @@ class _ControlFlowGraph:
             for entry in dis.Bytecode(code).exception_entries  # type: ignore[attr-defined]
             for index in range(self.instruction_index(entry.start), self.instruction_index(entry.end - 1) + 1)
         }
+        may_suppress = "suppress" in code.co_names
         self.successors = [
             (
-                *(target for target, _ in self.non_exception_successors(index)),
+                *(
+                    target
+                    for target, is_jump in self.non_exception_successors(index)
+                    if may_suppress or not (is_jump and self._follows_with_handler(index))
+                ),
                 *self.exception_handlers.get(index, ())[:1],
             )
             for index in range(len(self.instructions))
         ]
+
+    def _follows_with_handler(self, index: int) -> bool:
+        """True for the jump by which a script continues after a ``with`` block has swallowed an exception."""
+        return any(each.opname == "WITH_EXCEPT_START" for each in self.instructions[max(index - 2, 0) : index])
 
     def instruction_index(self, offset: int) -> int:
         return bisect_right(self._offsets, offset) - 1

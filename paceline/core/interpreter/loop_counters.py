@@ -1,6 +1,7 @@
-"""Reads the numbers that show how far a script has come: those of its ``for`` loops, and of its ``while`` loop.
+"""Reads the numbers that show how far a script has come: those of its ``for`` loops, and of its ``while`` loop. Also
+finds in the source what a loop's end depends on.
 
-A checkpoint records them. If a resumed script has lower ones at its first step, it would train a part a second time.
+A checkpoint records the numbers. If a resumed script has lower ones at its first step, it would repeat steps.
 """
 
 from __future__ import annotations
@@ -59,6 +60,26 @@ def find_exit_variables() -> set[str]:
     }
 
 
+def divides_by_loop_index() -> bool:
+    """True if the script waits in a ``for i, batch in enumerate(loader)``, and divides by ``i`` below that loop."""
+    frame = next((scope.frame for scope in reversed([*user_scopes_on_stack().values()]) if scope.frame), None)
+    return frame is not None and _is_index_a_divisor(frame.f_code.co_filename, frame.f_lineno)
+
+
+@cache
+def _is_index_a_divisor(file: str, line: int) -> bool:
+    for parent in _nodes(file):
+        body = getattr(parent, "body", None)
+        for position, loop in enumerate(body if isinstance(body, list) else ()):
+            match loop:
+                case ast.For(target=ast.Tuple(elts=[ast.Name(id=index), *_])) if loop.lineno == line:
+                    later = (node for statement in body[position + 1 :] for node in ast.walk(statement))  # type: ignore[index]
+                    divisions = (node for node in later if isinstance(getattr(node, "op", None), ast.Div))
+                    divisors = (getattr(node, "right", None) or getattr(node, "value", None) for node in divisions)
+                    return any(isinstance(divisor, ast.Name) and divisor.id == index for divisor in divisors)
+    return False
+
+
 @cache
 def _outermost_while(file: str, first_line: int, line: int) -> ast.While | None:
     loops = (loop for loop in _loops(file) if isinstance(loop, ast.While))
@@ -67,10 +88,14 @@ def _outermost_while(file: str, first_line: int, line: int) -> ast.While | None:
 
 @cache
 def _loops(file: str) -> list[ast.While | ast.For]:
-    """Outer loops come before inner ones."""
+    return [node for node in _nodes(file) if isinstance(node, ast.While | ast.For)]
+
+
+@cache
+def _nodes(file: str) -> list[ast.AST]:
+    """Outer nodes come before inner ones."""
     with suppress(SyntaxError, ValueError, RecursionError):  # the file was edited, or is a notebook's cell
-        nodes = ast.walk(ast.parse("".join(linecache.getlines(file))))
-        return [node for node in nodes if isinstance(node, ast.While | ast.For)]
+        return list(ast.walk(ast.parse("".join(linecache.getlines(file)))))
     return []
 
 

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from paceline.core.data.loader_iterator import WorkerLoader
 from paceline.core.interpreter.iterator_positions import nested_iterators
-from paceline.core.interpreter.stack_frames import call_stack_checksum, loop_iterators
+from paceline.core.interpreter.stack_frames import loop_iterators
 from paceline.core.params.optimizers import encode_hyperparameters
 from paceline.core.restart.read_ahead import ReadAheadDetector
 from paceline.core.restart.script_restart import CYCLE_FIX, CYCLE_REASON, RunConnection, ScriptRestart
@@ -61,7 +61,7 @@ class LoaderRoles:
         if not self._detectors[loader].has_seen_step:
             del self._detectors[loader]  # the last loop was only a peek
         ahead = self.read_ahead_by_loader.get(loader)
-        if has_stepped and ahead is not None and ahead.first_call_site == call_stack_checksum():
+        if has_stepped and ahead is not None and ahead.first_call_site == loop.call_site:
             # It begins anew in each epoch, so its last steps come after the end of the loader's loop.
             del self.read_ahead_by_loader[loader]
             self._allow_replay(loader, 0)

@@ -34,7 +34,7 @@ from paceline.config import Job
 from paceline.core.checkpoint.resume_refusal import refuse_or_warn
 from paceline.core.checkpoint.script_state import ScriptState
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
-from paceline.core.interpreter.stack_frames import is_in_next_without_stop_handler
+from paceline.core.interpreter.stack_frames import call_stack_checksum, is_in_next_without_stop_handler
 from paceline.core.restart.epoch_skipping import EpochSkipper
 from paceline.core.restart.log_files import regular_file_size
 from paceline.core.restart.own_checkpoints import count_skipped_epochs, describe_current_loop
@@ -169,6 +169,7 @@ class ScriptRestart:
         self.second_loaders = SecondLoaderRestorer(self._snapshot.second_loaders if self._snapshot else (), loops)
         if (saved := self._snapshot) is not None:
             self._inherit_log_files(saved)
+            saver.stepless_call_sites.update(saved.stepless_call_sites)
             has_kept_state = self._reason == REPLACED and saved.kept_state is not None
             runtime.script_state.is_saved_in_variable_snapshot = has_kept_state
 
@@ -238,6 +239,14 @@ class ScriptRestart:
             text = f"worker {self._runtime.rank} skips the finished epochs {skipped.start + 1:,} to {skipped.stop:,}"
             limit = "; what they changed outside of the script's variables, such as torch.backends, is not restored"
             self._runtime.show_notice(text + limit, "resume" if self._runtime.rank else "machine")
+
+    @property
+    def is_at_stepless_loop(self) -> bool:
+        """True if the loop that begins now was no epoch, although in training mode: it may update batch norm."""
+        saved = self.snapshot_to_restore
+        return (
+            saved is not None and bool(saved.stepless_call_sites) and call_stack_checksum() in saved.stepless_call_sites
+        )
 
     def is_first_batch_peek(self, loop_id: tuple[int, int, int]) -> bool:
         """True if the script calls ``next(iter(loader))`` before the loop of its snapshot, in the same epoch."""

@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 import torch
 
 from paceline.core.interpreter.loop_positions import is_fetching_in_for_loop
-from paceline.core.interpreter.stack_frames import user_scopes_on_stack
+from paceline.core.interpreter.stack_frames import call_stack_checksum, user_scopes_on_stack
 from paceline.core.restart.epoch_skipping import EpochSkipper
 from paceline.core.restart.loader_roles import LoaderRoles
 from paceline.core.restart.loaderless_loops import LoaderlessLoop
@@ -41,6 +41,7 @@ class ScriptVariables:
             runtime.show_notice,
         )
         self._variable_tracker = self._saver.variables
+        self.time_budget = self._saver.time_budget
         self._thread_id = threading.get_ident()
         self.restart = ScriptRestart(runtime, loops, self._saver)
         self.roles = LoaderRoles(runtime, self.restart, loops.counted_epoch)
@@ -86,6 +87,7 @@ class ScriptVariables:
         self._starting_loop_args = None
         epoch = epoch if is_real else self._variable_calls.current_epoch(loader)
         loop = OutermostLoaderLoop(loader, epoch, self._loop_count_by_loader_epoch[loader, epoch], is_real, is_for_loop)
+        loop.call_site = call_stack_checksum()
         self.roles.open_loop_by_loader.pop(loader, None)
         if is_training and threading.get_ident() == self._thread_id:
             self.roles.begin_loop(loop, has_stepped=loader in self._last_step_epoch_by_loader)
@@ -240,7 +242,7 @@ class ScriptVariables:
         if is_due and not self.roles.has_unknown_prefetcher and self._saver.is_between_steps(loop):
             self._save_snapshot_if_allowed(loop)
 
-    def end_loop(self, loader: int, *, exited_early: bool) -> None:
+    def end_loop(self, loader: int, *, exited_early: bool, had_gradient: bool) -> None:
         """``exited_early``: the script has left its loop by ``break`` or an exception."""
         self.roles.open_loop_by_loader.pop(loader, None)
         if (loop := self._outer_loop) is None or not self.is_outer_loader(loader):
@@ -251,6 +253,8 @@ class ScriptVariables:
         if exited_early or self.roles.has_unknown_prefetcher or loader in self.roles.read_ahead_by_loader:
             self._outer_loop = None
         elif loader in self._last_step_epoch_by_loader:
+            if loop.is_real_training and loop.num_batches and not had_gradient:
+                self._saver.stepless_call_sites.add(loop.call_site)
             self._save_snapshot_if_allowed(loop)
         elif loop.num_batches:
             self._loaders_without_steps.add(loader)

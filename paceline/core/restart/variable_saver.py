@@ -48,6 +48,7 @@ class OutermostLoaderLoop:
     batch_count_at_last_step: int | None = None
     is_waiting_for_batch: bool = True
     is_finished: bool = False
+    call_site: int = 0  # checksum of the script's lines when it began
 
     @property
     def key(self) -> tuple[int, int, int]:
@@ -90,6 +91,7 @@ class VariableSaver:
         self.kept_state = SingleWorkerState(script_state, dist_optimizers, limit_bytes)
         self.is_only_worker: Callable[[], bool] = lambda: False  # True if no other worker could hand over that state
         self.describe_epoch_start: Callable[[VariablesView], EpochStart | None] = lambda _: None
+        self.stepless_call_sites = set[int]()
         self.first_epoch_by_loader: dict[int, FirstEpoch] = {}
         self.step: StepPosition | None = None  # set during a snapshot without a loader
         self.loaders: LoaderDescriber  # set before the first snapshot
@@ -162,6 +164,7 @@ class VariableSaver:
                 cached_loaders=self.loaders.find_cached_loaders(captured),
                 second_loaders=self.loaders.describe_second_loaders(),
                 step=self.step,
+                stepless_call_sites=sorted(self.stepless_call_sites),
                 read_ahead=self.loaders.describe_read_ahead(loop.loader),
             )
             return msgspec.msgpack.encode(saved)

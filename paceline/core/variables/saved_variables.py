@@ -84,6 +84,7 @@ class SavedVariables(msgspec.Struct, frozen=True):
     second_loaders: list[SecondLoaderPosition] = []
     read_ahead: ReadAhead | None = None
     step: StepPosition | None = None
+    stepless_call_sites: list[int] = []  # of loops in training mode over a training loader that compute no gradient
     cached_loaders: list[int] = []  # those that the script reads through ``itertools.cycle``
 
 
@@ -96,21 +97,24 @@ class SnapshotTimeBudget:
         self._next_due_s = 0.0
         self._last_snapshot_step = 0
         self._period_steps = 0
+        self.is_unlimited = False  # True: a snapshot is always due
 
     @property
     def has_budget_left(self) -> bool:
-        return self._spent_s <= _INITIAL_BUDGET_S + _MAX_TIME_FRACTION * (time.monotonic() - self._start_s)
+        return self.is_unlimited or self._spent_s <= _INITIAL_BUDGET_S + _MAX_TIME_FRACTION * (
+            time.monotonic() - self._start_s
+        )
 
     @property
     def may_be_due(self) -> bool:
         """A quick test before ``is_due``."""
-        return time.monotonic() >= self._next_due_s
+        return self.is_unlimited or time.monotonic() >= self._next_due_s
 
     def is_due(self, step: int) -> bool:
         """True if a snapshot within an epoch is due. That is at multiples of a power of two, so that workers who wait
         for each other pause in the same step."""
         self._period_steps = self._period_steps or 1 << max(step - self._last_snapshot_step - 1, 0).bit_length()
-        return step // self._period_steps > self._last_snapshot_step // self._period_steps
+        return self.is_unlimited or step // self._period_steps > self._last_snapshot_step // self._period_steps
 
     def record_snapshot_cost(self, cost_s: float, step: int) -> None:
         self._spent_s += cost_s

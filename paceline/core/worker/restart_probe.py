@@ -6,12 +6,13 @@ import os
 import signal
 import time
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 
+from paceline.core.epochs.script_loops import ScriptLoopTracker
 from paceline.core.interpreter.stack_frames import user_scopes_on_stack
 from paceline.core.params.flat_layout import checksum
 from paceline.core.process import process_context
@@ -31,25 +32,25 @@ _UNCOMPARED_KINDS = (value_nodes.IGNORED, value_nodes.OPAQUE, value_nodes.CYCLE,
 _MAX_PATH_LENGTH = 4
 
 
-def probes_of_paceline_check(runtime: WorkerRuntime, count_batches: Callable[[], int]) -> list[Extension]:
+def probes_of_paceline_check(runtime: WorkerRuntime, loops: ScriptLoopTracker) -> list[Extension]:
     """Returns none outside of that command."""
     text = os.environ.get(TRIAL_ENV_VAR)
-    return [RestartProbe(runtime, msgspec.json.decode(text, type=Trial), count_batches)] if text else []
+    return [RestartProbe(runtime, msgspec.json.decode(text, type=Trial), loops)] if text else []
 
 
 class RestartProbe(Extension):
-    def __init__(self, runtime: WorkerRuntime, trial: Trial, count_batches: Callable[[], int]) -> None:
-        self._count_batches = count_batches
-        self._last_batch_and_optimizer = -1, -1
+    def __init__(self, runtime: WorkerRuntime, trial: Trial, loops: ScriptLoopTracker) -> None:
+        self._loops = loops
+        self._last_batch = 0
         self._runtime = runtime
         self._trial = trial
         self._first_step_s = 0.0
 
     def before_grad_norm(self, index: int) -> None:
-        self._inject_fault_if_due(index)  # the run would count an empty step after a death between clipping and step
+        self._inject_fault_if_due()  # the run would count an empty step after a death between clipping and step
 
     def send_gradients(self, index: int, *, skip_gradient: bool) -> None:
-        self._inject_fault_if_due(index)
+        self._inject_fault_if_due()
         step = self._runtime.step_number + 1
         is_compared = self._runtime.rank == 0 and 0 < self._trial.compared_step <= step
         if is_compared and (path := self._claim_file(STATE_FILE)):
@@ -57,15 +58,17 @@ class RestartProbe(Extension):
         if 0 < self._trial.exit_step <= step:
             raise SystemExit(0)
 
-    def _inject_fault_if_due(self, index: int) -> None:
+    def _inject_fault_if_due(self) -> None:
         trial = self._trial
         self._first_step_s = self._first_step_s or time.monotonic()
         is_time_over = 0 < trial.fault_after_s < time.monotonic() - self._first_step_s
         is_due = trial.fault and (0 < trial.fault_step <= self._runtime.step_number + 1 or is_time_over)
-        # A worker that dies between the steps of two optimizers on one batch does not take the second.
-        batch, first_index = self._last_batch_and_optimizer
-        is_first_on_batch = batch != self._count_batches() or index == first_index
-        self._last_batch_and_optimizer = self._count_batches(), index if is_first_on_batch else first_index
+        # A worker that dies between two steps on one batch does not take the second.
+        batch, self._last_batch = self._last_batch, self._loops.num_batches_yielded
+        is_first_on_batch = not batch or batch != self._last_batch
+        variables = self._loops.script_variables
+        if trial.has_no_replay and variables is not None and not Path(trial.directory, "fault").exists():
+            variables.time_budget.is_unlimited = self._runtime.step_number + 2 >= trial.fault_step
         if is_due and is_first_on_batch and self._runtime.rank == 0 and self._claim_file("fault"):
             self._inject_fault()
 

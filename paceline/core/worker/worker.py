@@ -56,9 +56,7 @@ class Worker:
         self.zero_grad_tracker = ZeroGradTracker(
             self.dist_optimizers, runtime.on_zero_grad, self._run_checks_before_zero_grad
         )
-        self.extensions: list[Extension] = probes_of_paceline_check(
-            runtime, lambda: self.script_loops.num_batches_yielded
-        )
+        self.extensions: list[Extension] = probes_of_paceline_check(runtime, self.script_loops)
         has_peers = self.job.workers > 1
         self._grad_after_step_check = GradAfterStepCheck(runtime.show_notice, enabled=self.rank == 0 and has_peers)
         self._duplicate_gradient_check = DuplicateGradientCheck(runtime.report_gradient_fingerprint, enabled=has_peers)
