@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from paceline.config import Job, check_option_names, translate_old_options
 from paceline.core.checkpoint import schedulers
+from paceline.core.checkpoint.script_setup import hash_script_and_args
 from paceline.core.interpreter.loop_counters import read_loop_counters
 from paceline.core.process import process_context as contexts
 from paceline.core.process.process_context import ProcessContext
@@ -134,7 +135,11 @@ def _set_up_restart_support(worker: Worker) -> None:
     if runtime.variable_calls.restart_reason or files.write_protection is not None:
         restart = None if loops.script_variables is None else loops.script_variables.restart
         saved = None if restart is None else restart.snapshot_to_restore
-        protect_files_until_caught_up(files.start_write_protection(saved), runtime, loops, restart)
+        protection = files.start_write_protection(saved)
+        # What an unchanged script saves between ``run.wrap`` and its loop would now have a trained optimizer's state.
+        if saved is not None and saved.first_wrap[1] == hash_script_and_args():
+            protection.extend_back_to(saved.first_wrap[0])
+        protect_files_until_caught_up(protection, runtime, loops, restart)
 
 
 class PipelineStageRun(Run):

@@ -68,6 +68,11 @@ INNER_EVALUATION = {
     "after_wrap": "evaluate = torch.no_grad()(lambda: sum(len(x) for (x,) in loader))",
     "after_step": "if run.step % 2 == 0: history.append(evaluate())",
 }
+CYCLED_LOOP = """
+for _ in range(12):
+    loss_of(next(batches)[0]).backward()
+    optimizer.step()
+"""
 
 
 def script(**parts: str) -> str:
@@ -139,7 +144,18 @@ def test_script_that_leaves_out_training_gets_trained_weights(epochs: str, optio
 
 
 @pytest.mark.slow
-def test_warning_note_or_nothing_depends_on_use_of_variable(runner: Runner) -> None:
+@pytest.mark.sampled
+def test_temporary_path_and_cached_batches_are_named(runner: Runner) -> None:
+    setup = "import itertools, tempfile; path = tempfile.mkdtemp(); batches = itertools.cycle(loader)"
+    text = script(after_wrap=setup, epochs="0", result="os.listdir(path)").replace("history = []", CYCLED_LOOP)
+    stopped = stop_in_third_epoch(runner, text)
+    assert "a resume or a replaced worker would train on only a part of loader 0" in stopped.err
+    assert "error: the resumed script would train on only a part" in resume_run(runner, stopped, "--steps", "99").err
+    assert "path: a new temporary path" in resume_run(runner, stopped, "--steps", "99", "--allow-changes").err
+
+
+@pytest.mark.slow
+def test_refusal_note_or_nothing_depends_on_use_of_variable(runner: Runner) -> None:
     setup = """
 import time
 target = torch.full((1,), os.getpid() * 1e-9)
@@ -147,8 +163,10 @@ shown = target * 2
 elapsed = torch.zeros(1) + time.perf_counter()
 """
     text = script(after_wrap=setup, loss="loss_of(x + target)", result="shown, time.perf_counter() - elapsed")
-    ended = resume_run(runner, stop_in_third_epoch(runner, text), "--steps", "99")
-    assert "warning: the resumed script may differ from an uninterrupted run in `target`\n" in ended.err
+    refused = resume_run(runner, stopped := stop_in_third_epoch(runner, text), "--steps", "99")
+    assert (refused.code, "would train with other values of `target`\n" in refused.err) == (3, True), refused.err
+    ended = resume_run(runner, stopped, "--steps", "99", "--allow-changes")
+    assert "warning: the resumed script would train with other values of `target`\n" in ended.err
     assert "note: the resumed script may print other values of `shown` than an uninterrupted run\n" in ended.err
     assert "elapsed" not in ended.err
 

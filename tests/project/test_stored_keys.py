@@ -32,12 +32,12 @@ from paceline.starters.ssh.agent_messages import AgentConfig, RunHostDescription
 
 KEYS: dict[Any, str] = {
     TrainedBatches: "epoch workers assign seed done first before deal size is_shared_alike cuts is_uncut has_old_order",
-    SetupRecord: "rank workers source optimizers loaders lenient epoch_shape loop_counters",
+    SetupRecord: "rank workers source optimizers loaders lenient epoch_shape loop_counters call_site",
     InitialHyperparameters: "kind constructed assigned schedulers is_loaded is_finished",
     DataSummary: "samples sampler columns",
     SavedVariables: "loop batches is_loop_over changes positions generators source kept log_sizes training_began_s "
     "kept_state epoch_start first_epoch initial_checksums second_loaders read_ahead step "
-    "stepless_call_sites cached_loaders",
+    "stepless_call_sites first_wrap cached_loaders",
     EmbeddingManifest: "tables servers size_bytes files",
     Manifest: "format step time files",
     ManifestEntry: "size_bytes sha256",

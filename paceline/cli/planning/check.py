@@ -59,11 +59,11 @@ def run_check(arguments: Sequence[str], flags: Flags) -> int:
         verdict = compare(result := run_trial(case_job, program, with_fault))
         # What the run has named may have changed all the rest, so the rest is compared without that cause.
         if fault == "kill" and result.named and not (verdict.agrees or result.exit_code or job.is_ddp_script):
-            cause = (
-                f"other results, as the run says: it has computed {', '.join(result.named)} again with newer weights"
-            )
+            cause = f"other results, and the run has named {', '.join(result.named)}"
             verdict = compare(run_trial(case_job, program, partial(with_fault, has_no_replay=True)))
-            verdict = Verdict(True, f"{cause}; without that, {verdict.text}") if verdict.agrees else verdict
+            verdict = (
+                Verdict(True, f"{cause}; if no batch must be replayed, {verdict.text}") if verdict.agrees else verdict
+            )
         console.log(f"{label:19}{verdict.text}{' (with 1 worker)' * (case_job.workers < job.workers)}")
         verdicts[fault] = verdict
     if show.json:

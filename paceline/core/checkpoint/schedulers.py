@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import gc
 import inspect
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import wraps
 from itertools import count
@@ -103,12 +103,18 @@ def load_scheduler_states(
 def freeze_schedulers(schedulers: Sequence[LRScheduler]) -> Iterator[None]:
     """Makes ``step()`` of these schedulers do nothing during the block."""
     original_steps = [vars(scheduler).get("step") for scheduler in schedulers]
+    is_frozen = True
+
+    def freeze(step: Callable[..., None]) -> Callable[..., None]:
+        """In ``scheduler.step(evaluate())``, the block may end between finding ``step`` and calling it."""
+        return wraps(step)(lambda *args, **kwargs: None if is_frozen else step(*args, **kwargs))
+
     for scheduler in schedulers:
-        # ``can_step_without_metric`` reads the signature.
-        vars(scheduler)["step"] = wraps(scheduler.step)(lambda *_, **__: None)
+        vars(scheduler)["step"] = freeze(scheduler.step)  # ``can_step_without_metric`` reads the signature
     try:
         yield
     finally:
+        is_frozen = False
         for scheduler, step in zip(schedulers, original_steps, strict=True):
             vars(scheduler).update(step=step) if step is not None else vars(scheduler).pop("step")
 
@@ -150,12 +156,12 @@ class SchedulerReplayer:
             lists_to_tuples({key: group[key] for key in _SCHEDULED_HYPERPARAMETERS if key in group}) for group in groups
         ]
 
-    def seek_to_step(self, steps: int) -> None:
+    def seek_to_step(self, steps: int, *, has_old_rate: bool = False) -> None:
         """Rewinds or advances the scheduler to step ``steps``. Cannot rewind past the snapshot taken in
-        ``__init__``.
+        ``__init__``. ``has_old_rate``: the optimizer has got an earlier step's rate since.
         """
         steps = max(steps, self._initial_step)
-        if self._scheduler.last_epoch == steps:
+        if self._scheduler.last_epoch == steps and not has_old_rate:
             return
         self._scheduler.load_state_dict(self._initial_state)
         load_hyperparameters(self._scheduler.optimizer, self._initial_param_group_values)

@@ -27,6 +27,7 @@ from paceline.core.data.batch_sharder import loader_batch_size
 from paceline.core.data.data_summary import summarize_loader
 from paceline.core.data.loader_iterator import length_or_none
 from paceline.core.interpreter.loop_counters import find_lower_counter, read_loop_counters
+from paceline.core.interpreter.stack_frames import call_stack_checksum
 from paceline.core.params.optimizers import parameter_set
 from paceline.errors import ConfigError, format_warning
 from paceline.protocol.data_changes import DataSummary, compare_data_summaries
@@ -51,6 +52,7 @@ class SetupRecord(msgspec.Struct):
     # The numbers that decide how many steps an epoch has.
     epoch_length_factors: list[int] = msgspec.field(default=[], name="epoch_shape")
     loop_counters: dict[str, int] = {}  # see ``interpreter/loop_counters.py``
+    call_site: int = 0  # checksum of the script's lines
 
 
 @dataclass
@@ -105,7 +107,7 @@ class ResumeSetupChecker:
         self._num_loaders_before_training = 0  # how many loaders were wrapped before training began
         self._num_training_events = 0  # grows with each sign of training
         self._num_events_at_last_loader = 0  # its value when the script last wrapped a loader
-        self._script_source_hash = _hash_script_and_args()
+        self._script_source_hash = hash_script_and_args()
         self._epoch_length_factors = [job.batches_per_step or (1 if job.split_batches else job.workers)]
         # The earlier shape, if the schedulers' arguments are still those for it.
         self._old_epoch_length_factors: list[int] = []
@@ -113,6 +115,7 @@ class ResumeSetupChecker:
         self._resume_refusal_error: ConfigError | None = None
         self._shown_messages: set[str] = set()
         self.has_read_run_step = False  # True once the script has read ``run.step``, from which it may compute a rate
+        self.has_other_data = False  # True if a loader's data is not that of the checkpoint
         self.read_loop_counters: Callable[[], dict[str, int]] = dict  # returns those for a checkpoint
 
     def state_dict(self, *, is_checkpoint: bool = False) -> dict[str, Any]:
@@ -126,8 +129,14 @@ class ResumeSetupChecker:
         initial = [tracked.initial_hyperparameters for tracked in self._tracked_optimizers]
         shape = self._old_epoch_length_factors or self._epoch_length_factors
         record = SetupRecord(self._rank, self._job.workers, self._script_source_hash, initial, [], lenient, shape)
-        record.loop_counters = self.read_loop_counters() if is_checkpoint else {}
+        if is_checkpoint:
+            record.loop_counters = self.read_loop_counters()
+            record.call_site = call_stack_checksum()
         return dict(msgspec.to_builtins(record), loaders=list(self._loader_summaries))
+
+    @property
+    def is_at_line_of_checkpoint(self) -> bool:
+        return self._saved_setup_record.call_site == call_stack_checksum()
 
     # --- what the script does ---
 
@@ -280,6 +289,7 @@ class ResumeSetupChecker:
             return
         if (change := compare_data_summaries(old, summary)) is None:
             return
+        self.has_other_data = True
         worker_suffix = "" if is_shared else f" of worker {self._rank}"
         what = f"the data is not that of the checkpoint: loader {index}{worker_suffix} {change.description}"
         if change.split_changed and index not in saved.lenient_loaders:
@@ -453,7 +463,7 @@ def _decode_setup_record(saved: Any) -> SetupRecord:
         raise ConfigError(what, fix="resume with the version of paceline that saved it") from None
 
 
-def _hash_script_and_args() -> int:
+def hash_script_and_args() -> int:
     text = b""
     with suppress(AttributeError, OSError, TypeError):  # a function that ``paceline.launch`` runs may have no file
         text = Path(sys.modules["__main__"].__file__).read_bytes()  # type: ignore[arg-type]

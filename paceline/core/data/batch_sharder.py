@@ -112,6 +112,7 @@ class StreamSharder(BatchSharder):
     ) -> None:
         super().__init__(loader_id, data_shard, epoch_tracker, sample_counter)
         self._source = source
+        self._must_read_to_end = hasattr(source, "__next__") and hasattr(source, "__len__")
         self._may_prefetch = never_overwrites_batches(source)
         self._source_may_reuse_buffers = may_reuse_buffers(source)
         self._has_reported_fingerprint = False  # True once the first batch's hash was reported

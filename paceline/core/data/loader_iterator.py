@@ -229,6 +229,8 @@ class WorkerLoader(ABC):
     _may_prefetch = False
     # True if reading a batch may overwrite the previous one, which must then be copied.
     _source_may_reuse_buffers = False
+    # True for an iterator with a length, which begins its next epoch only once it has been read to its end.
+    _must_read_to_end = False
     # Hook called before each loop over the loader. It returns None, except in a forked copy of the script, where it
     # returns batches that replace the loader's.
     loop_override_hook: Callable[[Any], Iterator[Any] | None] | None = None
@@ -368,10 +370,12 @@ class WorkerLoader(ABC):
                     raise _nested_loop_error(loader_id)
             if training and epoch_tracker.needs_dummy_batch(loader_id):
                 self._reset_loop_state(None, is_dummy_loop=True)
-                for batch, _ in self.iter_shard(None):
+                for batch, _ in (items := self.iter_shard(None)):
                     if restorer is None or not (yield from restorer.replay_batches(batch, is_dummy=True)):
                         yield from self._iter_dummy_batches(batch)
                     break
+            if self._is_dummy_loop and self._must_read_to_end and not epoch_tracker.finished:
+                deque(items, maxlen=0)
             has_ended = True
         finally:
             is_latest = self._num_loops_started == loop_id  # False if the script has begun a newer iteration since
@@ -450,6 +454,7 @@ class WorkerLoader(ABC):
 
     def _continue_shard(self, skip: int) -> Iterator[CountedBatch]:
         """Opens the loader again after the random generators were restored. It must draw no seed from these."""
+        self._num_yielded += skip
         generator = self.worker_seed_generator
         self.worker_seed_generator = torch.Generator()
         self.worker_seed_generator.set_state(torch.get_rng_state())

@@ -72,6 +72,9 @@ class LoaderRoles:
         self._loaders_since_step.add(loader)
         self._detectors[loader].record_batch(self._has_gradient)
 
+    def end_outer_loop(self, loader: int) -> None:
+        self._loaders_since_step.discard(loader)  # the next step is not on its batches, which may be an evaluation's
+
     def _has_gradient(self) -> bool:
         return any(parameter.grad is not None for each in self._run.dist_optimizers for parameter in each.parameters)
 

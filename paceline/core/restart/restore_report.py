@@ -47,6 +47,15 @@ class RestoreReport:
         for path, reason in failures.items():
             self.add_unrestored([format_variable_path(path)], reason)
 
+    def pop_training_variables(self, reason: str) -> str:
+        """Returns the variables that differ for this reason and may change the training, quoted; "" if none."""
+        names = self._names_by_reason.get(reason, {})
+        uses = _classify_names(names, user_scopes_on_stack()) if names else {}
+        serious = [name for name, use in uses.items() if use is VariableUse.TRAINING]
+        for name in serious:
+            del names[name]
+        return _quote_names(serious) if serious else ""
+
     def pop_message(self, subject: str, wrapped_models: Sequence[nn.Module] = ()) -> str:
         """Returns the warning and the note, and forgets their content; "" if there is nothing to say."""
         by_reason, self._names_by_reason = self._names_by_reason, {}

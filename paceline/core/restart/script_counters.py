@@ -167,7 +167,7 @@ class ScriptCounters:
         # them.
         counts = [] if self._context.job.batches_per_step else self._target_scheduler_steps(record)
         for replay, steps in zip(reversed(self._scheduler_replayers), reversed(counts), strict=False):
-            replay.seek_to_step(steps)
+            replay.seek_to_step(steps, has_old_rate=load is None and any(record.scheduler_step_rates))
         # If the replaced process had finished its epoch, the ``run.keep`` values copied from another worker are newer
         # than its own. Then restore only those that still have their initial value.
         is_latest = load is None or record.num_finished_epochs == self._progress.num_finished_epochs

@@ -32,6 +32,7 @@ from typing import Protocol, TypeVar
 
 from paceline.config import Job
 from paceline.core.checkpoint.resume_refusal import refuse_or_warn
+from paceline.core.checkpoint.schedulers import can_step_without_metric
 from paceline.core.checkpoint.script_state import ScriptState
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.interpreter.stack_frames import call_stack_checksum, is_in_next_without_stop_handler
@@ -49,7 +50,7 @@ from paceline.core.restart.restore_report import (
 )
 from paceline.core.restart.second_loaders import SecondLoaderLoops, SecondLoaderRestorer
 from paceline.core.restart.stored_variables import REPLACED, RESUMED, VariableSnapshotCalls
-from paceline.core.restart.variable_restorer import OUTDATED_SNAPSHOT_REASON, VariableRestorer
+from paceline.core.restart.variable_restorer import OTHER_SETUP_REASON, OUTDATED_SNAPSHOT_REASON, VariableRestorer
 from paceline.core.restart.variable_saver import OutermostLoaderLoop, VariableSaver
 from paceline.core.restart.write_protection import WriteProtection
 from paceline.core.variables.saved_variables import SavedVariables
@@ -163,6 +164,7 @@ class ScriptRestart:
         self.restorer: VariableRestorer | None = None  # set during the loop of the snapshot
         self.before_warning_callback: Callable[[RestoreReport], None] = lambda _: None  # may add to the warning
         self._undo_replay: Callable[[], None] = lambda: None
+        self._frozen_state = ExitStack()  # closing it undoes the replay, and lets schedulers step again
         self._values_before_first_step: DescribedVariables = {}
         self._was_main_worker = runtime.rank == 0
         self._has_warned_of_nested_loader = False
@@ -175,6 +177,7 @@ class ScriptRestart:
 
     def _inherit_log_files(self, saved: SavedVariables) -> None:
         self._saver.training_start_s = saved.training_start_s
+        self._saver.first_wrap = saved.first_wrap
         self._saver.log_files.inherit_log_paths(list(saved.log_sizes))
         for path, size_bytes in saved.log_sizes.items():
             if (now_bytes := regular_file_size(path) or 0) != size_bytes:
@@ -310,7 +313,7 @@ class ScriptRestart:
         self.restorer = restorer
         restorer.has_trained = self._loops.has_trained
         restorer.is_resumed = self._reason == RESUMED
-        restorer.after_restore_callback = self.second_loaders.restore
+        restorer.after_restore_callback = self._after_restore
         # Else the run's own states are the right ones.
         if not (self._runtime.job.batches_per_step or self.states.catch_up is CatchUpState.OUTDATED):
             restorer.initial_rng_states = self._saver.initial_rng_states
@@ -319,6 +322,18 @@ class ScriptRestart:
             restorer.kept_state.has_all_schedulers = saved.step is not None
         restorer.restore_or_record_at_start()
         return restorer
+
+    def _after_restore(self) -> None:
+        self.second_loaders.restore()
+        checker = self._runtime.script_state.setup_checker
+        # Other data has a warning of its own. A replacement only warns, since the other workers have the right values.
+        is_compared = self._reason == RESUMED and checker is not None and not checker.has_other_data
+        if is_compared and (names := self._report.pop_training_variables(OTHER_SETUP_REASON)):
+            what = f"the resumed script would train with other values of {names}"
+            fix = "give it the same files and seeds as at its first start"
+            refuse_or_warn(
+                self._runtime, what, why=f"the script is unchanged, but these are {OTHER_SETUP_REASON}", fix=fix
+            )
 
     def _report_cached_loaders(self, saved: SavedVariables) -> None:
         for loader in saved.cached_loaders if self._runtime.step_number else ():
@@ -363,7 +378,8 @@ class ScriptRestart:
             if saved.read_ahead is None and saved.step is None:  # else it ends within the first real step
                 stack.callback(self._loops.discard_gradients)
             if saved.step is None or not script_state.is_saved_in_variable_snapshot:
-                self._undo_replay = stack.enter_context(
+                stack.enter_context(self._frozen_state)
+                self._undo_replay = self._frozen_state.enter_context(
                     script_state.restore_state_on_exit(self._runtime.dist_optimizers, with_rng=keeps_random)
                 )
             self.advance_replay(RestartEvent.REPLAY_BEGUN)
@@ -384,6 +400,7 @@ class ScriptRestart:
     def unmute_after_last_replay(self, loop: OutermostLoaderLoop) -> None:
         """After the last replayed step, the weights are those that an evaluation there is meant to see, so it runs in
         full."""
+        script_state = self._runtime.script_state
         if (
             self.states.replay is ReplayState.MUTED
             and not self.has_steps_to_replay
@@ -392,6 +409,15 @@ class ScriptRestart:
         ):
             self._undo_replay()  # such as the statistics of batch norm
             self.advance_replay(RestartEvent.LAST_STEP_REPLAYED)
+            if script_state.is_saved_in_variable_snapshot:
+                schedulers = script_state.find_schedulers(self._runtime.dist_optimizers)
+                names = [f"the {type(each).__name__}" for each in schedulers if not can_step_without_metric(each)]
+                self._report.add_unrestored(names, "lacks the evaluation in which the only worker has died")
+        # Ctrl-C saves its checkpoint before an evaluation, so it lacks what follows, such as a scheduler's step.
+        checker = script_state.setup_checker
+        is_resumed = self.states.replay is ReplayState.UNMUTED and self._reason == RESUMED
+        if is_resumed and checker is not None and checker.is_at_line_of_checkpoint:
+            self._frozen_state.close()
 
     def end_loop(self, *, exited_early: bool) -> None:
         restorer, self.restorer = self.restorer, None

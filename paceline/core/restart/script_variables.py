@@ -7,11 +7,13 @@ ScriptLoopTracker --> ScriptVariables --> VariableSaver ---> VariableSnapshotSto
 from __future__ import annotations
 
 import threading
+import time
 from collections import Counter
 from collections.abc import Callable, Mapping
 
 import torch
 
+from paceline.core.checkpoint.script_setup import hash_script_and_args
 from paceline.core.interpreter.loop_positions import is_fetching_in_for_loop
 from paceline.core.interpreter.stack_frames import call_stack_checksum, user_scopes_on_stack
 from paceline.core.restart.epoch_skipping import EpochSkipper
@@ -64,6 +66,10 @@ class ScriptVariables:
             self._saver.describe_epoch_start = self._epoch_skipper.describe_epoch_start
         runtime.script_state.take_variable_snapshot = self._snapshot_for_checkpoint
         self._saver.is_only_worker = lambda: runtime.num_workers == 1 and not runtime.job.batches_per_step
+
+    def record_wrap(self) -> None:
+        if not self._saver.first_wrap[0]:
+            self._saver.first_wrap = time.time(), hash_script_and_args()
 
     # --- the script's loops ---
 
@@ -247,6 +253,7 @@ class ScriptVariables:
         self.roles.open_loop_by_loader.pop(loader, None)
         if (loop := self._outer_loop) is None or not self.is_outer_loader(loader):
             return
+        self.roles.end_outer_loop(loader)
         self.restart.end_loop(exited_early=exited_early)
         loop.is_finished = not exited_early
         # The script no longer stands at the loop's head.

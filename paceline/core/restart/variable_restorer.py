@@ -6,6 +6,7 @@ it counts with each batch is exact. docs/design/variables.md has the reasons.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import ExitStack
 from itertools import zip_longest
@@ -27,15 +28,23 @@ from paceline.core.restart.variable_saver import OutermostLoaderLoop
 from paceline.core.variables import value_nodes
 from paceline.core.variables.rng_states import global_rngs, set_rng_state
 from paceline.core.variables.saved_variables import SavedVariables, source_checksum
+from paceline.core.variables.temporary_paths import temporary_root
 from paceline.core.variables.value_nodes import DescribedValue, ValueNode, VariablePath
 from paceline.core.variables.value_restorer import OTHER_GRAPH_REASON
-from paceline.core.variables.variable_changes import DescribedVariables, VariableChange, VariableTracker, diff_variables
+from paceline.core.variables.variable_changes import (
+    DescribedVariables,
+    VariableChange,
+    VariableTracker,
+    diff_variables,
+    is_timestamp,
+)
 
 OUTDATED_SNAPSHOT_REASON = "restored from another batch than the one at which training continues"
 _REPEATED_STEP_REASON = (
     "it was interrupted halfway, and its first half was computed again with other random numbers or values"
 )
-_OTHER_SETUP_REASON = "made with other values than at the first start, as from other random numbers, files or weights"
+_OTHER_PATH_REASON = "a new temporary path, which lacks the files that the script had written to the old one"
+OTHER_SETUP_REASON = "made with other values than at the first start, as from other random numbers, files or weights"
 
 
 class VariableRestorer:
@@ -123,8 +132,16 @@ class VariableRestorer:
             ]
         self._values_before_loader_read = None
         is_within_step = bool(self._snapshot.read_ahead or self._snapshot.second_loaders)
+        changes = self._applicable_changes()
+        deleted = [
+            change.path for change in changes if (root := temporary_root(change.value)) and not os.path.lexists(root)
+        ]
+        self._restore_report.add_unrestored(map(format_variable_path, deleted), _OTHER_PATH_REASON, suggests_keep=False)
         failures = variables.apply_changes(
-            self._applicable_changes(), reset_other_changes=True, spared=spared, keeps_graphs=is_within_step
+            [change for change in changes if change.path not in deleted],
+            reset_other_changes=True,
+            spared=spared + deleted,
+            keeps_graphs=is_within_step,
         )
         self._restore_report.add_failures({path: why for path, why in failures.items() if why != OTHER_GRAPH_REASON})
         if OTHER_GRAPH_REASON in failures.values():
@@ -140,13 +157,17 @@ class VariableRestorer:
 
     def _applicable_changes(self) -> list[VariableChange]:
         """Leaves out the changes that the user has overruled by editing the script. If it is not edited, names the
-        tensors that never changed, and yet differ."""
+        tensors and temporary paths that never changed, and yet differ."""
         saved = self._snapshot
         scopes = user_scopes_on_stack()
         if saved.source_checksum == source_checksum(scopes.values()):
-            others = self._variable_tracker.find_other_initial_tensors(saved.initial_checksums, saved.changes)
-            names = [format_variable_path(key) for key in others]
-            self._restore_report.add_unrestored(names, _OTHER_SETUP_REASON, suggests_keep=False)
+            for key in self._variable_tracker.find_other_initial_values(saved.initial_checksums, saved.changes):
+                reason = (
+                    _OTHER_PATH_REASON
+                    if temporary_root(self._variable_tracker.initial_value(key))
+                    else OTHER_SETUP_REASON
+                )
+                self._restore_report.add_unrestored([format_variable_path(key)], reason, suggests_keep=False)
             return saved.changes
         applicable = []
         new_in_keep = self._script_state.kept_values.state_dict().keys() - {*saved.kept_names}
@@ -278,7 +299,9 @@ class VariableRestorer:
         self._values_before_replay = {}
 
     def _is_weight_independent(self, old: DescribedValue, new: DescribedValue, count: int) -> bool:
-        """True for a change that cannot depend on the weights: that of a counter, or of a generator."""
+        """True for a change that cannot depend on the weights: that of a counter, a clock or a generator."""
+        if is_timestamp(new):
+            return True
         if isinstance(new, ValueNode):
             return new.kind == value_nodes.IGNORED or (
                 self.rereads_batches and new.kind in (value_nodes.RNG, value_nodes.COUNTING_ITERATOR)

@@ -87,6 +87,7 @@ class VariableSaver:
         self.log_files = logs
         self.time_budget = SnapshotTimeBudget()
         self.training_start_s: float | None = None
+        self.first_wrap = 0.0, 0
         self.initial_rng_states: list[bytes] = []  # the global generators before training
         self.kept_state = SingleWorkerState(script_state, dist_optimizers, limit_bytes)
         self.is_only_worker: Callable[[], bool] = lambda: False  # True if no other worker could hand over that state
@@ -164,6 +165,7 @@ class VariableSaver:
                 cached_loaders=self.loaders.find_cached_loaders(captured),
                 second_loaders=self.loaders.describe_second_loaders(),
                 step=self.step,
+                first_wrap=self.first_wrap,
                 stepless_call_sites=sorted(self.stepless_call_sites),
                 read_ahead=self.loaders.describe_read_ahead(loop.loader),
             )

@@ -71,6 +71,9 @@ class WriteProtection:
             for name in names:
                 patch_list.WRITE_PROTECTION.wrap(name, partial(self._guard_if_active, guard))
 
+    def extend_back_to(self, start_s: float) -> None:
+        self._training_start_s = min(self._training_start_s, start_s - _CLOCK_SLACK_S)
+
     def update_and_check_active(self) -> bool:
         """Returns True while files are protected. Once logs are not, the script's open files continue at their ends."""
         is_own_process = os.getpid() == self._pid  # a fork would never catch up

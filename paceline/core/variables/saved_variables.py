@@ -85,6 +85,7 @@ class SavedVariables(msgspec.Struct, frozen=True):
     read_ahead: ReadAhead | None = None
     step: StepPosition | None = None
     stepless_call_sites: list[int] = []  # of loops in training mode over a training loader that compute no gradient
+    first_wrap: tuple[float, int] = (0.0, 0)  # the time of the first ``run.wrap``, and ``hash_script_and_args()``
     cached_loaders: list[int] = []  # those that the script reads through ``itertools.cycle``
 
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import time
 import weakref
+import zlib
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, TypeAlias
@@ -15,6 +17,7 @@ import torch
 from paceline.core.interpreter.stack_frames import VariableScope, imported_module_scopes, user_scopes_on_stack
 from paceline.core.variables import value_nodes
 from paceline.core.variables.checksums import SCALAR_TYPES
+from paceline.core.variables.temporary_paths import temporary_root
 from paceline.core.variables.value_capture import CONTAINER_TYPES, SizeLimitError, ValueCapture
 from paceline.core.variables.value_nodes import MISSING, DescribedValue, Scalar, ValueNode, VariablePath
 from paceline.core.variables.value_restorer import TOO_LARGE_REASON, ValueRestorer
@@ -72,7 +75,8 @@ class VariableTracker:
 
     def clear_initial_values(self) -> None:
         self._initial_values: DescribedVariables = {}
-        self.initial_checksums: dict[str, int] = {}  # "scope variable" -> its ``tensor_checksum``, if it has tensors
+        # "scope variable" -> its ``tensor_checksum``, or that of its ``temporary_root``, if it has either.
+        self.initial_checksums: dict[str, int] = {}
         self._seen_scope_names = set[str]()
         self._imported_module_scopes = dict[str, VariableScope]()
         # Those that ``_initial_values`` describes.
@@ -86,7 +90,10 @@ class VariableTracker:
             view = self.current_view()
             described = view.describe_all(view.scopes.keys() - self._seen_scope_names)
             self._initial_values |= described
-            checksums = {" ".join(key): value_nodes.tensor_checksum(value) for key, value in described.items()}
+            checksums = {
+                " ".join(key): value_nodes.tensor_checksum(value) or zlib.crc32(os.fsencode(temporary_root(value)))
+                for key, value in described.items()
+            }
             self.initial_checksums |= {key: checksum for key, checksum in checksums.items() if checksum}
             self._seen_scope_names |= view.scopes.keys()
             values = view.value_capture.values_by_id.items()
@@ -126,7 +133,6 @@ class VariableTracker:
     def _diff_against_initial(
         self, view: VariablesView
     ) -> Iterator[tuple[VariablePath, DescribedValue, DescribedValue]]:
-        now_s = time.time()
         seen = set[int]()
         unused = {name: scope.variable_liveness.never_accessed_again for name, scope in view.scopes.items()}
         for key, now in view.describe_live_variables().items():
@@ -137,8 +143,7 @@ class VariableTracker:
                 and (key in self._initial_values or key[1] not in unused[key[0]])
             ):
                 for path, old, new in value_nodes.diff_values(key, before, now, seen):
-                    is_timestamp = type(new) is float and _PROCESS_START_S <= new <= now_s and old is not MISSING
-                    if not is_timestamp and not (
+                    if not (is_timestamp(new) and old is not MISSING) and not (
                         isinstance(new, ValueNode) and new.kind in (value_nodes.IGNORED, value_nodes.CYCLE)
                     ):
                         yield path, old, new
@@ -187,10 +192,10 @@ class VariableTracker:
                 restorer.record_failure_if_different(change.path, change.value, TOO_LARGE_REASON)
         return failures | restorer.failure_reason_by_path
 
-    def find_other_initial_tensors(
+    def find_other_initial_values(
         self, checksums: Mapping[str, int], changes: Iterable[VariableChange]
     ) -> list[tuple[str, str]]:
-        """Returns the variables that the script will read again, and that began with other tensors or arrays than in
+        """Returns the variables that the script will read again, and that began with other tensors or paths than in
         the process whose ``initial_checksums`` these are. Leaves out those that ``changes`` restores by any name."""
         differing = {key for key, value in self.initial_checksums.items() if checksums.get(key, value) != value}
         if not differing:
@@ -199,15 +204,21 @@ class VariableTracker:
         def tensor_ids(path: VariablePath) -> set[int]:
             return {node.object_id for node in value_nodes.tensor_nodes(self.initial_value(path))}
 
-        restored_ids = set[int]().union(*map(tensor_ids, {change.path[:2] for change in changes}))
-        live = self.current_view().describe_live_variables()
-        return [key for key in live if " ".join(key) in differing and restored_ids.isdisjoint(tensor_ids(key))]
+        restored = {change.path[:2] for change in changes}
+        restored_ids = set[int]().union(*map(tensor_ids, restored))
+        live = self.current_view().describe_live_variables().keys() - restored
+        return [key for key in sorted(live) if " ".join(key) in differing and restored_ids.isdisjoint(tensor_ids(key))]
 
     def initial_value(self, path: VariablePath) -> DescribedValue:
         value = self._initial_values.get((str(path[0]), str(path[1])), MISSING)
         for key in path[2:]:
             value = value_nodes.children_by_key(value).get(key, MISSING)
         return value
+
+
+def is_timestamp(value: DescribedValue) -> bool:
+    """True for a reading of ``time.time()`` in this process."""
+    return type(value) is float and _PROCESS_START_S <= value <= time.time()
 
 
 def diff_variables(

@@ -31,6 +31,8 @@ from paceline.protocol.sync_steps import AWAITS_QUORUM, NOT_WAITING
 if TYPE_CHECKING:
     from paceline.core.worker.profiler import StepProfiler
 
+_MAX_STEPS_ON_BATCH = 20  # Ctrl-C lets a script finish so many
+
 
 class RuntimeSteps(WorkerComponents):
     """The optimizer-step methods of ``LocalRuntime``, a worker's connection to the run through shared memory."""
@@ -68,6 +70,7 @@ class RuntimeSteps(WorkerComponents):
         self._nonfinite_counter = NonfiniteCounter(context)
         self._step_nonfinite_loss_check = NonfiniteLossCheck(context, warn_threshold=16)
         self._epoch_nonfinite_loss_check = NonfiniteLossCheck(context, warn_threshold=3)
+        self._steps_on_batch = 0, 0, 0  # the batch's number, the steps on it, and those on the batch before
         self._samples_at_last_step = 0  # number of samples read before the last optimizer step
         # True in the first step after joining mid-run, in which this worker's gradient counts as 0 samples.
         self._has_just_joined = False
@@ -203,9 +206,10 @@ class RuntimeSteps(WorkerComponents):
             progress.step_metrics.steps += 1
             self._run_state.last_gradient_samples[self.rank] = int(progress.step_metrics.samples)
         progress.record_compute_time()
+        has_more_steps_on_batch = is_primary and self._count_step_on_batch()
         next_action = (
             ACTION_STOP
-            if self._run_state.is_interrupted
+            if self._run_state.is_interrupted and not has_more_steps_on_batch
             else ACTION_SAVE
             if is_primary and self.checkpointer.should_request_timed_save
             else ACTION_CONTINUE
@@ -217,6 +221,14 @@ class RuntimeSteps(WorkerComponents):
             1,
             self.epoch_tracker.data_position(),
         )
+
+    def _count_step_on_batch(self) -> bool:
+        """Returns True if the script took more steps than so far on its last batch, as a critic does."""
+        batch, count, last_count = self._steps_on_batch
+        if batch != self.progress.num_batches_read:
+            batch, count, last_count = self.progress.num_batches_read, 0, count
+        self._steps_on_batch = batch, count + 1, last_count
+        return count + 1 < last_count <= _MAX_STEPS_ON_BATCH
 
     def _num_samples_in_gradient(self, index: int) -> float:
         """Returns from how many samples the gradient of this step was computed."""

@@ -98,6 +98,8 @@ class Worker:
                 extension.on_optimizer_rewrap(replaces, optimizer)
         else:
             self.resume_setup_checker.add_optimizer(optimizer)
+        if self.script_loops.script_variables is not None:
+            self.script_loops.script_variables.record_wrap()
         initial_values = self._copy_initial_values(optimizer, sparse_param_ids)
         self.script_loops.initial_weights.hide()
         dist_optimizer = self.runtime_for_collective.register_optimizer(
