@@ -22,6 +22,7 @@ from tests.support.processes.generated_scripts import (
     names_in_warnings,
     parse_result,
 )
+from tests.support.processes.loop_scripts import LOOPS, RESULT, SETUP
 from tests.support.processes.runner import CommandResult, Runner
 
 pytestmark = pytest.mark.timeout(400)
@@ -47,12 +48,14 @@ def make_script(case: Case) -> str:
     return script.replace("nn.Linear(4, 1)", _WIDE)
 
 
-def job(runner: Runner, hosts: tuple[Host, Host], pace: str, arguments: list[str], restarts: int) -> CommandResult:
+def job(
+    runner: Runner, hosts: tuple[Host, Host], pace: str, arguments: list[str], restarts: int, **variables: str
+) -> CommandResult:
     settings = {"PACELINE_JOB_KEY": "0123456789abcdef" * 4, "PACELINE_RESUME": "last", "PACELINE_PACE": pace}
     settings["PACELINE_CHECK_FIRST_STEP"] = "off"
     words = ("--max-restarts", str(restarts), "train.py", *arguments)
     first, second = (
-        runner.start_in(host.exec_prefix, *torchrun("static", node, hosts), *words, **settings)
+        runner.start_in(host.exec_prefix, *torchrun("static", node, hosts), *words, **settings | variables)
         for node, host in enumerate(hosts)
     )
     second.end()
@@ -98,3 +101,15 @@ def test_differences_after_kill_are_reported(pace: str, seed: int, hosts: tuple[
     most = min(PACES[pace], SHARDS)
     silent = [name for name in case.differing(result, oracle, most) if not PATTERNS[name].names & named]
     assert not {name: (result[name], oracle[name]) for name in silent}, case
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("loop", ["reading ahead before backward", "two iterators that are made again", "no loader"])
+def test_resumed_loop_by_iterations_is_bit_exact(loop: str, hosts: tuple[Host, Host], runner: Runner) -> None:
+    runner.write("train.py", SETUP + LOOPS[loop] + RESULT)
+    expected = re.findall(r"20 \[.*", job(runner, hosts, "sync", [], restarts=0).out)
+    stopped = job(runner, hosts, "sync", [], restarts=0, PACELINE_CHECKPOINT_EVERY="9", PACELINE_STEPS="9")
+    name = re.findall(r"^run runs/(.*)", stopped.out, re.MULTILINE)[0]
+    ended = job(runner, hosts, "sync", [], restarts=0, PACELINE_RESUME=name, PACELINE_STEPS="99")
+    assert "continues after step" in ended.out
+    assert (re.findall(r"20 \[.*", ended.out), len(expected)) == (expected, 1), ended.out

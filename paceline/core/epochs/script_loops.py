@@ -261,10 +261,10 @@ class ScriptLoopTracker:
         return is_real
 
     def _keep_graph_valid(self) -> ExitStack:
-        """Lets a restarted script finish its backward pass, although the run's values are copied into its parameters.
+        """Lets a script finish its backward pass, although a restart or an epoch's end overwrites its parameters.
         torch has no public way to do so; this context takes one tensor from 2.6 to 2.13."""
         stack = ExitStack()
-        if self.script_variables is not None and self.script_variables.restart.may_be_within_step:
+        if self.script_variables is not None and self.script_variables.roles.may_read_within_step:
             for parameter in (parameter for each in self._dist_optimizers for parameter in each.parameters):
                 stack.enter_context(torch.autograd.grad_mode._unsafe_preserve_version_counter(parameter))
         return stack
@@ -352,7 +352,8 @@ class ScriptLoopTracker:
 
     def wait_for_more_batches(self, loader: int) -> bool:
         self.leased_schedules.on_batches_exhausted(loader, is_epoch_over=False)
-        has_more = self._loop_calls.wait_for_more_batches(loader)
+        with self._keep_graph_valid():
+            has_more = self._loop_calls.wait_for_more_batches(loader)
         self.leased_schedules.on_batches_exhausted(loader, is_epoch_over=not has_more)
         self._batches_to_skip_by_loader[loader] = 0  # batches taken over from other workers are never skipped
         return has_more
@@ -456,6 +457,10 @@ class ScriptLoopTracker:
         self.prefetch_tracker.detect_prefetch()
         if self.script_variables is not None:
             self.script_variables.loaderless_loop.before_gradient_use()
+
+    def before_real_step(self) -> None:
+        if self.script_variables is not None and self.script_variables.loaderless_loop.is_active:
+            self.script_variables.loaderless_loop.before_real_step()
 
     def after_step(self) -> None:
         if self.script_variables is not None:

@@ -47,12 +47,17 @@ class LoaderRoles:
         self._loops_of_last_step: list[OutermostLoaderLoop] = []
         self._detectors = defaultdict[int, ReadAheadDetector](ReadAheadDetector)
         self._num_prefetched_by_loader: Mapping[int, int] = {}
+        self._has_read_ahead = False
         self._is_replay_forbidden = False
         self._has_warned_of_cycle = False
         if saved is not None and (ahead := saved.read_ahead) is not None:
             self.read_ahead_by_loader[saved.loop_id[0]] = ahead
             self._num_prefetched_by_loader = {saved.loop_id[0]: ahead.num_prefetched}
-            run.variable_calls.allow_replay(saved.loop_id[0], ahead.num_batches)
+
+    @property
+    def may_read_within_step(self) -> bool:
+        """True if the script may ask for a batch between forward and backward."""
+        return bool(self._has_read_ahead or self.read_ahead_by_loader or self.second_loaders)
 
     def begin_loop(self, loop: OutermostLoaderLoop, *, has_stepped: bool) -> None:
         """``has_stepped``: True if the script has trained on this loader before."""
@@ -61,7 +66,9 @@ class LoaderRoles:
         if not self._detectors[loader].has_seen_step:
             del self._detectors[loader]  # the last loop was only a peek
         ahead = self.read_ahead_by_loader.get(loader)
-        if has_stepped and ahead is not None and ahead.first_call_site == loop.call_site:
+        if ahead is not None and not has_stepped:  # known from the snapshot
+            self._run.variable_calls.allow_replay(loader, ahead.num_batches)
+        elif ahead is not None and ahead.first_call_site == loop.call_site:
             # It begins anew in each epoch, so its last steps come after the end of the loader's loop.
             del self.read_ahead_by_loader[loader]
             self._allow_replay(loader, 0)
@@ -119,7 +126,9 @@ class LoaderRoles:
 
     def _detect_read_ahead(self, loader: int) -> None:
         job = self._run.job
-        if (found := self._detectors[loader].detect()) and not (job.batches_per_step or job.assign == "lease"):
+        found = self._detectors[loader].detect()
+        self._has_read_ahead |= found is not None
+        if found and not (job.batches_per_step or job.assign == "lease"):
             self.read_ahead_by_loader[loader] = found
             self.has_unknown_prefetcher = False
             self._allow_replay(loader, found.num_batches)

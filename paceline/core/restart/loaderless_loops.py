@@ -34,10 +34,6 @@ class StepRestorer(VariableRestorer):
         self.num_batches_to_replay = 0  # the script draws them itself
         self._mute_context = self._enter_muted_replay()
 
-    @property
-    def has_no_batch_since_snapshot(self) -> bool:
-        return not self._num_batches_since_snapshot
-
     def restore_at_step(self) -> None:
         self.restore()
         if self.kept_state is not None:
@@ -60,7 +56,7 @@ class LoaderlessLoop:
         self._has_begun = False
         self._first_loop_positions: LoopPositions = {}
         self._has_saved = False
-        self._step_number_before: int | None = None  # set during a step that counts
+        self._number_of_step: int | None = None  # set from the start of a step that counts until it returns
         self._num_steps_to_replay = 0
         self._replay: tuple[StepRestorer, SavedVariables] | None = None
 
@@ -128,7 +124,6 @@ class LoaderlessLoop:
         if not self._has_saved:
             self._saver.record_initial_values()
         if self._replay is None:
-            self._step_number_before = self._runtime.step_number
             return
         restorer, saved = self._replay
         if not restorer.is_restored:
@@ -145,8 +140,7 @@ class LoaderlessLoop:
         assert saved.step is not None
         scopes = user_scopes_on_stack()
         is_edited = saved.source_checksum != source_checksum(scopes.values())
-        now = self._describe_step()
-        return now.functions == saved.step.functions and (is_edited or now.lines == saved.step.lines)
+        return _function_checksum() == saved.step.functions and (is_edited or call_stack_checksum() == saved.step.lines)
 
     def _give_up(self) -> None:
         self._restart.report_snapshot_variables(NOT_REACHED_REASON)
@@ -158,45 +152,54 @@ class LoaderlessLoop:
             refuse_or_warn(self._runtime, what, why=why, fix="decide by run.step which steps are left")
         self.is_active = False
 
+    def before_real_step(self) -> None:
+        self._number_of_step = self._runtime.step_number + 1
+
     def after_step(self, *, is_checkpoint_due: bool) -> None:
         """Also called after a step that had no effect."""
         if self._replay is not None:
             # A checkpoint has the state of this moment; another worker's is from the start of its next step.
-            if self._replay[0].is_resumed and self._replay[0].has_no_batch_since_snapshot:
+            restorer, saved = self._replay
+            is_of_checkpoint = (
+                saved.step and saved.step.is_of_checkpoint and saved.step.number == self._runtime.step_number
+            )
+            if restorer.is_resumed and is_of_checkpoint:
                 self.end_replay()
         elif self.is_active and is_checkpoint_due:
             self._runtime.loop_calls.on_step_boundary(should_save=True)
         elif self.is_active and not self._runtime.finished:
             budget = self._saver.time_budget
             if not self._has_saved or (budget.may_be_due and budget.is_due(self._runtime.step_number)):
-                with self._describing_step():
+                with self._describing_step(self._runtime.step_number, is_of_checkpoint=False):
                     self._restart.save_snapshot(self._loop)
-        self._step_number_before = None
+        self._number_of_step = None
 
     def snapshot_for_checkpoint(self) -> bytes:
         """Returns empty bytes unless a step has just been taken."""
-        if self._step_number_before is None or self._runtime.step_number <= self._step_number_before:
+        if self._number_of_step is None:
             return b""
-        with self._describing_step():
+        with self._describing_step(self._number_of_step, is_of_checkpoint=True):
             return self._saver.take_snapshot(self._loop)
 
     @contextmanager
-    def _describing_step(self) -> Iterator[None]:
+    def _describing_step(self, number: int, *, is_of_checkpoint: bool) -> Iterator[None]:
         self._has_saved = True
         self._restart.states.advance(RestartEvent.TRAINING_BEGUN_FROM_SCRATCH)
         self._restart.states.advance(RestartEvent.STEPPED_WITHOUT_LOADER)
-        self._saver.step = self._describe_step()
+        self._saver.step = StepPosition(
+            number, _function_checksum(), call_stack_checksum(), self._first_loop_positions, is_of_checkpoint
+        )
         try:
             yield
         finally:
             self._saver.step = None
-
-    def _describe_step(self) -> StepPosition:
-        functions = zlib.crc32(repr([*user_scopes_on_stack()]).encode())
-        return StepPosition(self._runtime.step_number, functions, call_stack_checksum(), self._first_loop_positions)
 
     def _discard_snapshot(self) -> None:
         self._runtime.variable_calls.save_variables(0, b"")
         self._has_saved = False
         if self._has_snapshot_to_restore:
             self._restart.drop_pending_snapshot(reason=None)  # the next step warns of all variables
+
+
+def _function_checksum() -> int:
+    return zlib.crc32(repr([*user_scopes_on_stack()]).encode())

@@ -199,12 +199,6 @@ class ScriptRestart:
             return bool(self._variable_calls.load_variables(0))
         return self.snapshot_to_restore is not None
 
-    @property
-    def may_be_within_step(self) -> bool:
-        """True if the script may be between forward and backward when it joins the run."""
-        saved = self._snapshot
-        return self.awaits_first_real_batch and saved is not None and bool(saved.read_ahead or saved.second_loaders)
-
     # --- stage 3: finished epochs. ``EpochTracker`` repeats them, and joins the other workers (stage 4) ---
 
     def before_first_epoch(self, loader: int) -> None:

@@ -54,6 +54,7 @@ class ScriptVariables:
         self._loop_count_by_loader_epoch = Counter[tuple[int, int]]()
         # Loader -> the epoch of the script's last step in a loop over it.
         self._last_step_epoch_by_loader: dict[int, int] = {}
+        self._step_call_sites = set[int]()  # of the loops in which the script has stepped
         self._loaders_without_steps = set[int]()  # loaders over which the script has looped without a step
         # The arguments of ``record_starting_loop``.
         self._starting_loop_args: tuple[int, Callable[[int], int]] | None = None
@@ -225,6 +226,7 @@ class ScriptVariables:
         roles.record_prefetching(num_prefetched_by_loader)
         if (loop := self._outer_loop) is not None:
             loop.batch_count_at_last_step = loop.num_batches
+            self._step_call_sites.add(loop.call_site)
             self._last_step_epoch_by_loader[loop.loader] = loop.epoch
             if self.restart.snapshot_to_restore is not None and loop.is_real_training and not loop.is_waiting_for_batch:
                 self.restart.drop_pending_snapshot()
@@ -260,7 +262,12 @@ class ScriptVariables:
         if exited_early or self.roles.has_unknown_prefetcher or loader in self.roles.read_ahead_by_loader:
             self._outer_loop = None
         elif loader in self._last_step_epoch_by_loader:
-            if loop.is_real_training and loop.num_batches and not had_gradient:
+            if (
+                loop.is_real_training
+                and loop.num_batches
+                and not had_gradient
+                and loop.call_site not in self._step_call_sites
+            ):
                 self._saver.stepless_call_sites.add(loop.call_site)
             self._save_snapshot_if_allowed(loop)
         elif loop.num_batches:

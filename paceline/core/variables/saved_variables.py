@@ -60,6 +60,7 @@ class StepPosition(msgspec.Struct, frozen=True, array_like=True):
     functions: int  # checksum of the names of the script's running functions
     lines: int  # checksum of their lines
     first_loop_positions: dict[str, list[list[int]]]  # at the script's first step
+    is_of_checkpoint: bool  # True if a checkpoint has the schedulers of this moment
 
 
 class SavedVariables(msgspec.Struct, frozen=True):

@@ -222,6 +222,7 @@ class Worker:
             return False
         for extension in self.extensions:
             extension.send_gradients(index, skip_gradient=skip_gradient)
+        self.script_loops.before_real_step()
         is_applied = self.runtime.step_optimizer(index, skip_gradient=skip_gradient)
         if self._step_claims is not None:
             self._step_claims.after_step()
