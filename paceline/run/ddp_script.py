@@ -21,7 +21,6 @@ from paceline.core.worker.local_runtime import LocalRuntime
 from paceline.core.worker.runtime import WorkerRuntime
 from paceline.extensions.ddp.data_parallel import patch_distributed_data_parallel
 from paceline.extensions.ddp.ddp_worker import DdpWorker
-from paceline.extensions.ddp.gradient_reads import warn_on_gradient_read
 from paceline.extensions.ddp.libraries import adapt_libraries
 from paceline.extensions.ddp.process_group import RecordedProcessGroup, install_process_group
 from paceline.extensions.ddp.torch_hooks import hook_backward, live_optimizers
@@ -47,13 +46,14 @@ def torchrun_environment(local_rank: int, host_by_rank: Sequence[str]) -> Iterat
     live_optimizers.install(worker.check_unwrapped_step)
     hook_backward(worker.before_backward)
     adapt_libraries(worker)
-    if rank == 0 and job.workers > 1 and worker.is_exact:
-        warn_on_gradient_read(runtime.show_notice, lambda parameter: id(parameter) in worker.shared_param_ids)
     if worker.log.has_steps_to_replay:
         notify = partial(runtime.show_notice, kind="note") if rank == 0 else lambda _: None
         StdoutSilencer(lambda: worker.log.has_steps_to_replay, notify, _REPLAY_NOTICE)
     try:
         yield
+    except FileNotFoundError as error:
+        worker.explain_missing_file(error)
+        raise
     except SystemExit as request:
         if request.code and isinstance(request.__context__, KeyboardInterrupt):  # Lightning's answer to Ctrl-C
             raise request.__context__ from None

@@ -291,8 +291,8 @@ LOADER_POSITIONS = Patch(
 )
 GRADIENT_READS_BEFORE_STEP = Patch(
     "torch.nn:Parameter.grad",
-    when="in rank 0 of several of an unchanged script that averages gradients, until the warning",
-    why="a warning if the script reads p.grad, which is not the average as under torchrun",
+    when="in an unchanged script on several ranks at sync, until it is known to read p.grad",
+    why="backward must average the gradients if the script reads them",
 )
 LIBRARY_IMPORTS = Patch(
     "sys:meta_path.insert",

@@ -57,6 +57,7 @@ class Worker:
             self.dist_optimizers, runtime.on_zero_grad, self._run_checks_before_zero_grad
         )
         self.extensions: list[Extension] = probes_of_paceline_check(runtime, self.script_loops)
+        self._are_gradients_averaged = False  # True if backward has averaged those of this step already
         has_peers = self.job.workers > 1
         self._grad_after_step_check = GradAfterStepCheck(runtime.show_notice, enabled=self.rank == 0 and has_peers)
         self._duplicate_gradient_check = DuplicateGradientCheck(runtime.report_gradient_fingerprint, enabled=has_peers)
@@ -236,7 +237,8 @@ class Worker:
     def _check_and_clip_gradients(self, index: int) -> None:
         """Called before each step that uses the gradients. Clips them as ``--clip`` says."""
         parameters = self.dist_optimizers[index].parameters
-        if index == 0 and not (self._step_claims and self._step_claims.is_batch_gradient_unneeded):
+        is_unneeded = self._step_claims is not None and self._step_claims.is_batch_gradient_unneeded
+        if index == 0 and not (is_unneeded or self._are_gradients_averaged):
             self._duplicate_gradient_check.before_step(parameters)
         if self.job.clip is not None:  # at ``--pace sync``, this clips by the norm of the averaged gradient
             remote = (parameter for extension in self.extensions for parameter in extension.remote_parameters(index))

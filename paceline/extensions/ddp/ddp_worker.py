@@ -27,6 +27,7 @@ from paceline.core.variables.saved_variables import SnapshotTimeBudget
 from paceline.core.worker.runtime import WorkerRuntime
 from paceline.core.worker.worker import Worker
 from paceline.errors import ConfigError, format_names, format_warning
+from paceline.extensions.ddp.gradient_reads import AVERAGE_CALL, GradientAverager
 from paceline.extensions.ddp.loader_positions import LoaderTracker
 from paceline.extensions.ddp.refusals import refuse
 from paceline.extensions.ddp.replay_log import ReplayLog
@@ -56,6 +57,11 @@ class DdpWorker(Worker):
         self.has_true_outputs = self.is_exact  # True while a replay would get all outputs from the history
         self.shared_param_ids = set[int]()  # of the parameters that DistributedDataParallel would average
         self._loaders = LoaderTracker(lambda: self.log.num_steps, self.average_local_steps)
+        self._gradient_averager = None
+        if self.job.workers > 1 and self.is_exact:
+            self._gradient_averager = GradientAverager(
+                self.log, self.job.workers, self.models, self._notify_of_gradient_reads
+            )
         self._evaluations = EvaluationDetector(self.models)
         self._snapshotter = ScriptSnapshotter(
             self.models, self.dist_optimizers, self._loaders, self.job.save_variables << 20
@@ -178,6 +184,12 @@ class DdpWorker(Worker):
         small = [output for output in outputs if output.nbytes <= max_bytes]
         self.has_true_outputs &= len(small) == len(outputs)
         self.log.remember_tensors(small)
+        if (averager := self._gradient_averager) is not None and self._syncs_gradients:
+            averager.after_forward(outputs)
+
+    def _notify_of_gradient_reads(self, text: str, kind: str) -> None:
+        if self.rank == 0 and not self.log.has_steps_to_replay:
+            self.runtime.show_notice(text, kind)
 
     def before_backward(self, loss: Tensor, scale: float) -> None:
         """``scale``: the factor that a GradScaler has applied."""
@@ -215,6 +227,10 @@ class DdpWorker(Worker):
             raise SystemExit(0)  # ``--steps`` or ``--until-loss`` is reached
         if not self.log.num_steps:
             self._compare_start_of_script()
+        if (averager := self._gradient_averager) is not None:
+            self._are_gradients_averaged = averager.is_averaging
+            averager.before_step()
+            self.has_true_outputs &= not averager.is_averaging or averager.size_bytes <= MAX_RECORDED_OUTPUT_BYTES
         self._loaders.count_epoch_at_step()
         samples, loss, self._samples, self._loss = self._samples, self._loss, 0, None
         try:
@@ -252,6 +268,7 @@ class DdpWorker(Worker):
             self.log.flush()
             return
         self._clean_up_after_restart()
+        self.log.drop_large_results(AVERAGE_CALL, 2 * MAX_RECORDED_OUTPUT_BYTES)
         unsynced = (
             self._first_local_step_by_index[other]
             for other, each in enumerate(self.dist_optimizers)
@@ -263,11 +280,13 @@ class DdpWorker(Worker):
         self._budget.record_snapshot_cost(self._snapshot_cost_s, number)
 
     def _is_snapshot_due(self, number: int) -> bool:
-        """An evaluation or a save cannot be replayed with newer weights, so a snapshot follows it."""
+        """A snapshot follows an evaluation or a save, which newer weights would change, and a barrier, after which
+        files that the ranks have exchanged may be gone."""
         is_affordable = self._budget.has_budget_left or time.monotonic() - self._last_step_s > self._snapshot_cost_s
         return (
             self._must_snapshot
-            or (self._evaluations.has_evaluated and is_affordable)
+            or self.log.is_large
+            or ((self._evaluations.has_evaluated or self.log.has_new_barrier) and is_affordable)
             or (self._budget.may_be_due and self._budget.is_due(number))
         )
 
@@ -354,6 +373,15 @@ class DdpWorker(Worker):
             return 0 < self.log.last_step_s <= os.path.getmtime(path) < self._start_s
         except OSError:
             return False
+
+    def explain_missing_file(self, error: FileNotFoundError) -> None:
+        """Raises ConfigError if the script was repeating code that the other ranks have passed."""
+        if self.log.has_steps_to_replay or (self.log.has_next_collective and self.log.num_steps):
+            raise ConfigError(
+                f"the restarted script of worker {self.rank} repeats code that needs {error.filename}, which is gone",
+                why="the ranks have passed results through files, and deleted these before the next step",
+                fix="paceline resume continues from the last checkpoint",
+            ) from error
 
     def finish_script(self) -> None:
         """Called when the script has ended without an error. Raises ConfigError if it has skipped recorded steps."""

@@ -1,22 +1,37 @@
-"""Warns if the script reads ``p.grad``, which is this rank's own gradient. Under torchrun it is the ranks' average."""
+"""Averages gradients at the end of ``backward``, as torch does, for a script that reads or changes ``p.grad``.
+
+Other scripts are faster, since ``optimizer.step()`` averages. A rank cannot wait until it reads: the others may never
+do so. So the ranks agree beforehand: by the script's source, and by what it and its libraries read in the first step.
+A read that both have missed gets a warning.
+"""
 
 from __future__ import annotations
 
+import ast
 import linecache
 import re
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from types import CodeType
 from typing import Any
 
+import msgspec
+import torch
 from torch import Tensor, nn
 
 from paceline.core.patches import patch_list
-from paceline.core.process.user_traceback import is_paceline_file
+from paceline.core.process.user_traceback import is_paceline_file, is_user_module
 from paceline.errors import format_warning
+from paceline.extensions.ddp.replay_log import ReplayLog, tensor_from_bytes, tensor_to_bytes
 
+AVERAGE_CALL = "the average of the gradients"
+_SOURCE_CALL = "the search for p.grad in the source"
+_FIRST_STEP_CALL = "the reads of p.grad in the first step"
+_MAX_TRIAL_BYTES = 64 << 20  # the first step averages in case a library reads, if all ranks together get no more
+_MAX_BYTES = 128 << 20  # of all gradients; each average is stored for a replacement
 # Uses of ``.grad`` that give the same as under torchrun.
 _HARMLESS_PATTERN = re.compile(r"\.grad\s+is\b|\.grad\s*=[^=]|\.grad(\.data)?\.(zero_|detach_)\(|.*get_total_norm.*")
 # These read gradients only to clip or scale them through torch, or to look at their type.
@@ -24,31 +39,133 @@ _CHECKED_PACKAGES = ("torch.", "transformers.trainer", "accelerate.")
 _original_grad: Any = Tensor.grad
 
 
-def warn_on_gradient_read(warn: Callable[[str], None], is_shared: Callable[[nn.Parameter], bool]) -> None:
-    def get_grad(parameter: nn.Parameter) -> Tensor | None:
+class GradientAverager:
+    """All ranks must make the same calls. ``notify_user`` gets a text and its kind."""
+
+    def __init__(
+        self, log: ReplayLog, num_ranks: int, models: Sequence[nn.Module], notify_user: Callable[[str, str], None]
+    ) -> None:
+        self._log = log
+        self._num_ranks = num_ranks
+        self._models = models
+        self._notify_user = notify_user
+        self.is_averaging = False
+        self.size_bytes = 0
+        self._has_begun = False
+        self._is_trial = False  # True in a first step that averages only in case somebody reads
+        self._is_queued = False
+        self._first_read = ""  # file and line
+        patch_list.GRADIENT_READS_BEFORE_STEP.replace(
+            "grad", property(self._get_grad, _original_grad.__set__, _original_grad.__delete__)
+        )
+
+    @property
+    def _parameters(self) -> list[nn.Parameter]:
+        return [*dict.fromkeys(p for model in self._models for p in model.parameters() if p.requires_grad)]
+
+    def after_forward(self, outputs: Sequence[Tensor]) -> None:
+        """Called for a forward pass outside of ``no_sync``."""
+        if not self._has_begun:
+            self._has_begun = True
+            self.size_bytes = sum(parameter.nbytes for parameter in self._parameters)
+            # The history of an earlier version lacks these calls.
+            if not self._log.has_steps_to_replay or self._log.find_remembered(_SOURCE_CALL) is not None:
+                self._begin_if_read(_SOURCE_CALL, next(_reads_in_user_sources(), ""))
+                self._is_trial = not self.is_averaging
+                self.is_averaging |= self.size_bytes * self._num_ranks**2 <= _MAX_TRIAL_BYTES
+        for output in outputs if self.is_averaging else ():
+            if output.requires_grad:
+                output.register_hook(self._queue_average)
+
+    def before_step(self) -> None:
+        if self._is_trial:
+            self._is_trial = False
+            self._begin_if_read(_FIRST_STEP_CALL, self._first_read)
+
+    def _begin_if_read(self, call: str, own_location: str) -> None:
+        location = self._log.collective(call, own_location.encode(errors="replace"), max).decode(errors="replace")
+        self.is_averaging = bool(location) and self.size_bytes <= _MAX_BYTES
+        if self.is_averaging:
+            patch_list.GRADIENT_READS_BEFORE_STEP.restore("grad")
+            self._notify_user(f"note: {location} reads p.grad, so each backward pass averages, which is slower", "note")
+
+    def _queue_average(self, _: Tensor) -> None:
+        if not self._is_queued:
+            self._is_queued = True
+            torch.autograd.Variable._execution_engine.queue_callback(self._average)
+
+    def _average(self) -> None:
+        """A rank without a gradient for a parameter counts as zeros. Sparse gradients are left to the step."""
+        self._is_queued = False
+        parameters = self._parameters
+        gradients: list[Tensor | None] = [*map(_original_grad.__get__, parameters)]
+        own = [None if gradient is None or gradient.is_sparse else tensor_to_bytes(gradient) for gradient in gradients]
+
+        def combine(parts: list[bytes]) -> bytes:
+            by_rank = [msgspec.msgpack.decode(part, type=list[bytes | None]) for part in parts]
+            shares = (
+                [tensor_from_bytes(data, parameter) / len(parts) for data in by_parameter if data is not None]
+                for parameter, *by_parameter in zip(parameters, *by_rank, strict=True)
+            )
+            return msgspec.msgpack.encode(
+                [tensor_to_bytes(sum(each[1:], each[0])) if each else None for each in shares]
+            )
+
+        result = self._log.collective(AVERAGE_CALL, msgspec.msgpack.encode(own), combine)
+        averages = msgspec.msgpack.decode(result, type=list[bytes | None]) if result else []  # a replay may lack them
+        for parameter, gradient, data in zip(parameters, gradients, averages, strict=False):
+            if data is not None:
+                target = torch.empty_like(parameter) if gradient is None else gradient
+                _original_grad.__set__(parameter, target)
+                target.detach().copy_(tensor_from_bytes(data, parameter))
+
+    def _get_grad(self, parameter: nn.Parameter) -> Tensor | None:
         gradient: Tensor | None = _original_grad.__get__(parameter)
         frame = sys._getframe(1)
         is_read = gradient is not None and _is_read(frame.f_code, frame.f_lineno, frame.f_globals.get("__name__"))
-        if is_read and is_shared(parameter):
-            patch_list.GRADIENT_READS_BEFORE_STEP.restore("grad")
-            warn(_format_warning(f"{Path(frame.f_code.co_filename).name}:{frame.f_lineno}"))
+        if is_read and not self._first_read and any(parameter is shared for shared in self._parameters):
+            self._first_read = f"{Path(frame.f_code.co_filename).name}:{frame.f_lineno}"
+            if not self.is_averaging:
+                self._notify_user(self._format_warning(), "alarm")
         return gradient
 
-    patch_list.GRADIENT_READS_BEFORE_STEP.replace(
-        "grad", property(get_grad, _original_grad.__set__, _original_grad.__delete__)
-    )
+    def _format_warning(self) -> str:
+        return format_warning(
+            f"{self._first_read} reads p.grad, which is each rank's own gradient there, and not the average",
+            why=f"backward averages only up to {_MAX_BYTES >> 20} MB, and only if the script's source or its first "
+            "step reads p.grad; in a large model that first step itself is not averaged",
+            fix="ignore this if the value is only logged or scaled by a constant; else start the script with torchrun",
+        )
 
 
 @cache
 def _is_read(code: CodeType, line: int, module: str | None) -> bool:
     if is_paceline_file(code.co_filename) or str(module).startswith(_CHECKED_PACKAGES):
         return code.co_qualname.startswith("clip_grad_value_")
-    return "grad" in _HARMLESS_PATTERN.sub("", linecache.getline(code.co_filename, line) or "grad")
+    return _line_reads_gradient(code.co_filename, line)
 
 
-def _format_warning(location: str) -> str:
-    return format_warning(
-        f"{location} reads p.grad, which is each rank's own gradient, and not their average as under torchrun",
-        why="paceline averages in optimizer.step(); only clip_grad_norm_ and get_total_norm see the average before",
-        fix="ignore this if the value is only logged or scaled by a constant; else start the script with torchrun",
-    )
+def _line_reads_gradient(file: str, line: int) -> bool:
+    return "grad" in _HARMLESS_PATTERN.sub("", linecache.getline(file, line) or "grad")
+
+
+def _reads_in_user_sources() -> Iterator[str]:
+    """Yields the file and line of each. Leaves out methods named ``step``: an optimizer's gets the average anyway."""
+    modules = [module for name, module in list(sys.modules.items()) if is_user_module(name)]
+    for file in filter(None, (getattr(module, "__file__", None) for module in modules)):
+        text = "".join(linecache.getlines(file))
+        pending = list[ast.AST]()
+        with suppress(SyntaxError, ValueError, RecursionError):
+            pending += [ast.parse(text)] if "grad" in text else []
+        while pending:
+            match node := pending.pop():
+                case ast.FunctionDef(name="step"):
+                    continue
+                case ast.Attribute(
+                    attr="grad", value=ast.Attribute(attr="autograd" | "func") | ast.Name(id="autograd")
+                ):
+                    continue
+                case ast.Attribute(attr="grad" | "clip_grad_value_") | ast.Name(id="clip_grad_value_"):
+                    if _line_reads_gradient(file, node.lineno):
+                        yield f"{Path(file).name}:{node.lineno}"
+            pending += ast.iter_child_nodes(node)

@@ -7,7 +7,9 @@ saved, and the batches before the position are skipped by their indices, without
 from __future__ import annotations
 
 import itertools
+import math
 import threading
+import time
 import weakref
 import zlib
 from collections import deque
@@ -23,6 +25,11 @@ from paceline.core.patches import patch_list
 from paceline.core.variables.checksums import sampled_checksum
 from paceline.core.variables.rng_states import RNG_TYPES, get_rng_state, global_rngs, set_rng_state
 
+_MAX_REREAD_S = 120.0
+_OTHER_AUGMENTATIONS_REASON = (
+    "its loader processes draw other random numbers than before: they are persistent, have a seed of their own, "
+    f"or would take over {_MAX_REREAD_S:.0f} s to load the epoch again"
+)
 _END = object()  # in place of a batch, after the last one
 
 
@@ -37,6 +44,7 @@ class LoaderPosition(msgspec.Struct, array_like=True):
     order_checksum: int = 0  # of the latest batch's indices; for a stream, of its first batch
     num_batches: int = 0
     is_exhausted: bool = False
+    batch_checksum: int = 0  # of the latest batch's values, if loader processes have made it
 
 
 class TrackedIndices:
@@ -58,7 +66,10 @@ class TrackedIndices:
         return len(self._sampler)
 
     def __iter__(self) -> Iterator[Any]:
-        self.position.at_iter = self._synchronize(None if self.target is None else self.target.at_iter)
+        # With loader processes, torch 2.13 begins the sampler twice, and draws their seed in between.
+        # Positions of earlier versions have no checksum, and are from the second time.
+        if self.position.at_iter is None or (self.target is not None and not self.target.batch_checksum):
+            self.position.at_iter = self._synchronize(None if self.target is None else self.target.at_iter)
         return self._yield_indices(iter(self._sampler), self.position, self.target, self.num_skipped)
 
     def _yield_indices(
@@ -135,20 +146,41 @@ class TrackedBatches:
             self.position.order_checksum = zlib.crc32(repr(latest).encode())
         return self.position
 
-    def move_to(self, target: LoaderPosition) -> bool:
-        """Returns False if the epoch now has another order than when ``target`` was saved."""
+    def move_to(self, target: LoaderPosition) -> str:
+        """Returns why the next batches are not those after ``target``; "" if they are."""
         is_stream = isinstance(self.loader.dataset, IterableDataset)
-        self._open(target, 0 if is_stream else max(target.num_batches - 1, 0))
-        count = target.num_batches - self.position.num_batches + target.is_exhausted
-        for _ in range(count):
+        num_skipped = 0 if is_stream else max(target.num_batches - 1, 0)
+        if not self._read_up_to(target, num_skipped):
+            return ""
+        if self.checked_position().order_checksum != target.order_checksum:
+            return "its sampler gives another order than before"
+        if self._has_batch_of(target) or (target.is_exhausted and not self.loader.persistent_workers):
+            return ""
+        # The processes draw random numbers, so they must make the epoch's earlier batches again.
+        if num_skipped and not self.loader.persistent_workers:
+            self._read_up_to(target, 0, deadline_s=time.monotonic() + _MAX_REREAD_S)
+            if self.position.num_batches < target.num_batches:
+                self._read_up_to(target, num_skipped)
+        return "" if self._has_batch_of(target) else _OTHER_AUGMENTATIONS_REASON
+
+    def _read_up_to(self, target: LoaderPosition, num_skipped: int, deadline_s: float = math.inf) -> bool:
+        """Returns False if there was nothing to read."""
+        self._open(target, num_skipped)
+        count = target.num_batches - num_skipped + target.is_exhausted
+        for _ in itertools.takewhile(lambda _: time.monotonic() < deadline_s, range(count)):
             self._fetch()
-        return not count or self.checked_position().order_checksum == target.order_checksum
+        return count > 0
+
+    def _has_batch_of(self, target: LoaderPosition) -> bool:
+        return target.batch_checksum in (0, self.position.batch_checksum)
 
     def _fetch(self) -> Any:
         batch = next(self._batches, _END)
         position = self.position
         position.is_exhausted = batch is _END
         position.num_batches += batch is not _END
+        if self.loader.num_workers and batch is not _END:
+            position.batch_checksum = sampled_checksum(batch)
         if position.num_batches == 1 and batch is not _END and isinstance(self.loader.dataset, IterableDataset):
             position.order_checksum = sampled_checksum(batch)
         return batch

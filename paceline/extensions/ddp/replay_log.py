@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 
 import torch
+from msgspec.structs import replace
 from torch import Tensor
 
 from paceline.core.steps.call_site import script_call_site
@@ -33,6 +34,8 @@ class ReplayLog:
         self._pushed_steps_by_registration: list[int] = []
         self._unsaved = list[HistoryRecord]()
         self._size_bytes = 0
+        self._size_bytes_after_compaction = 0
+        self.has_new_barrier = False  # True if the ranks have met in a barrier since the last step
         self._step_tensors = list[Tensor]()
         self._replayed_tensors = deque[bytes]()
         self._steps_to_replay = deque(record for record in self._records if isinstance(record, StepRecord))
@@ -60,7 +63,12 @@ class ReplayLog:
         """Called when an optimizer has shared its parameters. Returns the number of this registration."""
         self._pushed_steps_by_registration.append(self._calls.count_pushed_steps(index) if self.is_replaying else 0)
         self._drop_uncounted_steps()
-        return len(self._pushed_steps_by_registration) - 1
+        num_registrations = len(self._pushed_steps_by_registration)
+        steps = self._steps_to_replay
+        if steps and not self.num_steps and all(step.registration < num_registrations for step in steps):
+            self._records = history.compact(self._records, steps[-1].number)  # the last step is no longer in doubt
+            self._steps_to_replay = deque(record for record in self._records if isinstance(record, StepRecord))
+        return num_registrations - 1
 
     def _is_counted(self, step: StepRecord) -> bool:
         if (counts := self._checkpoint_steps) is not None:
@@ -88,6 +96,7 @@ class ReplayLog:
 
     def collective(self, name: str, data: bytes, combine: Callable[[list[bytes]], bytes]) -> bytes:
         """Returns ``combine`` of all ranks' ``data``. Raises ConfigError if a rank is in a call of another ``name``."""
+        self.has_new_barrier |= "barrier" in name
 
         def gather() -> bytes:
             self.flush()
@@ -153,8 +162,25 @@ class ReplayLog:
     def record_step(self, index: int, registration: int, sync_step: int, snapshot: ScriptSnapshot | None) -> None:
         tensors = [tensor_to_bytes(tensor) for tensor in self._step_tensors]
         self._step_tensors = []
+        self.has_new_barrier = False
         self.num_steps += 1
         self._append(StepRecord(self.num_steps, index, registration, sync_step, time.time(), tensors, snapshot))
+
+    @property
+    def is_large(self) -> bool:
+        return self._size_bytes - self._size_bytes_after_compaction > MAX_HISTORY_BYTES // 8
+
+    def drop_large_results(self, name: str, max_bytes: int) -> None:
+        """Empties the results of calls that only the last two steps need exactly."""
+        self._records = [
+            replace(r, result=b"")
+            if isinstance(r, CallRecord)
+            and r.name == name
+            and r.num_steps_before < self.num_steps - 2
+            and (r.result is None or len(r.result) > max_bytes)
+            else r
+            for r in self._records
+        ]
 
     def compact(self, num_counted_steps: int) -> int:
         """Shortens and stores the history. Returns how many steps a replay would repeat before the latest snapshot."""
@@ -204,6 +230,7 @@ class ReplayLog:
         self._unsaved = []
         self._calls.replace_history(data)
         self._size_bytes = len(data)
+        self._size_bytes_after_compaction = len(data)
 
 
 def _load_history(runtime: WorkerRuntime) -> list[HistoryRecord]:

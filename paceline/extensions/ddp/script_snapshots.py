@@ -172,9 +172,7 @@ class ScriptSnapshotter:
                     why="the script was edited, or begins elsewhere than the first time",
                     fix="resume with the unchanged script, or start a new run",
                 )
-            has_same_order = list(map(TrackedBatches.move_to, iterations, saved.loaders))
-            if not all(has_same_order):
-                reason = "its sampler gives another order than before"
+            for reason in filter(None, map(TrackedBatches.move_to, iterations, saved.loaders)):
                 report.add_unrestored(["the rest of the epoch"], reason, suggests_keep=False)
         failures = self._variables.apply_changes(saved.changes, reset_other_changes=True)
         view = self._variables.current_view()

@@ -57,6 +57,16 @@ def test_ddp_loop_matches_torchrun(faults: str, runner: Runner, oracle: Oracle) 
 
 
 @pytest.mark.slow
+@pytest.mark.sampled
+@pytest.mark.parametrize(("argument", "faults"), [("", "0:after_step:17"), ("hidden", "1:after_step:10")])
+def test_read_gradients_augmentations_and_exchanged_files_match_torchrun(
+    argument: str, faults: str, runner: Runner, oracle: Oracle
+) -> None:
+    script = f"gradients_and_files.py {argument}"
+    assert_matches_torchrun(start_paceline(runner, script, faults=faults).end(), oracle(script), faults)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("script", LIBRARY_SCRIPTS)
 def test_library_script_with_kill_matches_torchrun(script: str, runner: Runner, oracle: Oracle) -> None:
     faults = "0:backward:29"

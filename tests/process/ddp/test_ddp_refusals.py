@@ -39,7 +39,7 @@ def test_unequal_step_counts_end_with_error(longer_rank: int, ending: str, runne
     assert re.search(r"\bsteps?\b", ended.error), ended.err
 
 
-def test_grad_read_before_step_is_warned_of_with_line(runner: Runner) -> None:
+def test_unforeseen_grad_read_is_warned_of_with_line(runner: Runner) -> None:
     ended = runner.run(snippets.READS_GRAD, "--workers", "2")
     assert ended.code == 0, ended.err
     line = snippets.READS_GRAD.splitlines().index(snippets.GRAD_LINE) + 1

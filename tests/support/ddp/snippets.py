@@ -82,6 +82,6 @@ UNSUPPORTED = {
     "no_ddp": (SETUP + "train(module)\n", "DDP|DistributedDataParallel"),
 }
 
-GRAD_LINE = "        print(module.weight.grad.norm())"
+GRAD_LINE = "        if _ == 2: print(getattr(module.weight, 'grad').norm())"  # not in the first step, nor plain
 READS_GRAD = SETUP.replace("        optimizer.step()", f"{GRAD_LINE}\n        optimizer.step()") + TRAIN
 GATHERS_OBJECTS = SETUP + "dist.all_gather_object([None, None], {'rank': rank})\n" + TRAIN
