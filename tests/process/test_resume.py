@@ -586,8 +586,7 @@ for epoch in range(8):
 
 @pytest.mark.long
 @pytest.mark.parametrize("decides", ["alone", "mean"])
-def test_resumed_script_stopping_on_local_loss_gets_explanation(decides: str, runner: Runner) -> None:
+def test_repeated_epochs_do_not_trigger_early_stopping(decides: str, runner: Runner) -> None:
     first = runner.run(STOPPING, "--checkpoint-every", "22", "--steps", "22", args=[decides])
     ended = resume_run(runner, first, "--steps", "99")
-    assert ended.summary["steps"] == (32 if decides == "mean" else 22)
-    assert (ended.code, "has trained nothing" in ended.err) == ((3, True) if decides == "alone" else (0, False))
+    assert (ended.code, ended.summary["steps"]) == (0, 32), ended.err

@@ -116,6 +116,6 @@ while second.item() <= 3:
 
 def test_replacement_does_not_push_dead_workers_gradient(runner: Runner) -> None:
     """All gradients are -1, so each step adds 1 to the sum of the parameters, whoever takes part in it."""
-    ended = runner.run(IN_TURN, "--workers", "2")
+    ended = runner.run(IN_TURN, "--workers", "2", "--save-variables", "0")  # no step is replayed
     assert ended.code == 0, ended.err + ended.log(1)
     assert (ended.cwd / "died").exists()

@@ -221,7 +221,7 @@ class ScriptLoopTracker:
         is_training = self._is_training_mode and not (
             self.script_variables and self.script_variables.restart.is_at_stepless_loop
         )
-        self.initial_weights.hide()
+        self.initial_weights.swap_out()
         if is_training:
             self.initial_weights.discard()
         version = self._gradient_change_count()
@@ -381,7 +381,7 @@ class ScriptLoopTracker:
             if self.script_variables is not None:
                 self.script_variables.forget_finished_loop(loader)
         if not self._active_loaders:
-            self.initial_weights.show()
+            self.initial_weights.swap_in()
         self.after_fast_forward_callback()
 
     def _has_no_gradient_yet(self, loader: int) -> bool:

@@ -17,36 +17,36 @@ class InitialWeights:
 
     def __init__(self) -> None:
         self._stored: list[tuple[torch.Tensor, torch.Tensor]] = []  # each parameter, and the values that it lacks now
-        self._are_shown = False
+        self._are_swapped_in = False
 
     def add(self, parameters_and_initial_values: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> None:
-        self.hide()
+        self.swap_out()
         self._stored += parameters_and_initial_values
-        self.show()
+        self.swap_in()
 
-    def show(self) -> None:
-        if not self._are_shown:
+    def swap_in(self) -> None:
+        if not self._are_swapped_in:
             self._exchange()
 
-    def hide(self) -> None:
+    def swap_out(self) -> None:
         """Puts the run's values back into the parameters."""
-        if self._are_shown:
+        if self._are_swapped_in:
             self._exchange()
 
     @contextmanager
-    def hidden(self) -> Iterator[None]:
-        were_shown = self._are_shown
-        self.hide()
+    def swapped_out(self) -> Iterator[None]:
+        were_swapped_in = self._are_swapped_in
+        self.swap_out()
         yield
-        if were_shown:
-            self.show()
+        if were_swapped_in:
+            self.swap_in()
 
     def discard(self) -> None:
-        self.hide()
+        self.swap_out()
         self._stored = []
 
     def _exchange(self) -> None:
-        self._are_shown = not self._are_shown
+        self._are_swapped_in = not self._are_swapped_in
         for index, (parameter, values) in enumerate(self._stored):
             self._stored[index] = parameter, parameter.detach().to("cpu", copy=True)
             with torch.no_grad():

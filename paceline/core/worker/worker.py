@@ -102,7 +102,7 @@ class Worker:
         if self.script_loops.script_variables is not None:
             self.script_loops.script_variables.record_wrap()
         initial_values = self._copy_initial_values(optimizer, sparse_param_ids)
-        self.script_loops.initial_weights.hide()
+        self.script_loops.initial_weights.swap_out()
         dist_optimizer = self.runtime_for_collective.register_optimizer(
             optimizer, names, sparse_param_ids, replaces=replaces
         )
@@ -276,7 +276,7 @@ class Worker:
             self._step_claims is not None and not self._step_claims.can_all_reduce()
         ):
             return reduce_request.local_values
-        with self.script_loops.initial_weights.hidden():  # the worker may join the run, and pull its parameters
+        with self.script_loops.initial_weights.swapped_out():  # the worker may join the run, and pull its parameters
             return self.runtime.all_reduce_sum(reduce_request)
 
     # --- what the script loads ---

@@ -6,6 +6,7 @@ import itertools
 
 import pytest
 
+from paceline.core.interpreter.iterator_positions import iterator_position, rewind_iterator
 from paceline.core.interpreter.loop_positions import find_per_epoch_variables, loop_positions, restore_loop_positions
 from paceline.core.interpreter.stack_frames import user_scopes_on_stack
 
@@ -108,3 +109,14 @@ def test_epoch_sums_are_distinguished_from_run_counters():
 
     train()
     assert {"total", "step"} & found[0] == {"total"}
+
+
+@pytest.mark.parametrize("items", [range(6), range(3, 30, 3), range(20, 0, -2), list("abcdefg"), tuple("abcdef")])
+def test_rewound_iterator_gives_items_again(items):
+    iterator = iter(items)
+    next(iterator)
+    position = iterator_position(iterator)
+    for _ in range(5):
+        next(iterator)
+    rewind_iterator(iterator, position)
+    assert list(iterator) == list(items)[1:]
