@@ -14,6 +14,8 @@ DDP_SCRIPT_LABELS = {
     "accelerate": "Accelerate script",
     "trainer": "Trainer script",
     "lightning": "Lightning script",
+    "spawn": "script with mp.spawn",
+    "plain": "plain script",  # imports no sign of the other kinds; any other library may distribute it
 }
 
 _DIVIDES_DATA = "the script divides its data among the ranks itself"

@@ -24,15 +24,22 @@ from paceline.extensions.ddp.ddp_worker import DdpWorker
 from paceline.extensions.ddp.gradient_reads import warn_on_gradient_read
 from paceline.extensions.ddp.libraries import adapt_libraries
 from paceline.extensions.ddp.process_group import RecordedProcessGroup, install_process_group
+from paceline.extensions.ddp.spawn import SpawnRunner
 from paceline.extensions.ddp.torch_hooks import hook_backward, live_optimizers
 from paceline.run.wrapping import WrappedOptimizer
+from paceline.system.host_load import count_gpus
 
 _REPLAY_NOTICE = "the script repeats its last steps; what it prints there is left out"
 
 
+def run_script(script: str, args: Sequence[str], local_rank: int, host_by_rank: Sequence[str]) -> None:
+    """``host_by_rank``: empty if unknown; each rank then counts as a host."""
+    with _torchrun_environment(local_rank, host_by_rank) as worker:
+        SpawnRunner(worker, script, args).run()
+
+
 @contextmanager
-def torchrun_environment(local_rank: int, host_by_rank: Sequence[str]) -> Iterator[None]:
-    """Run the script within this block. ``host_by_rank``: empty if unknown; each rank then counts as a host."""
+def _torchrun_environment(local_rank: int, host_by_rank: Sequence[str]) -> Iterator[DdpWorker]:
     runtime = _connect_to_run()
     job = runtime.job
     rank = runtime.rank
@@ -53,7 +60,7 @@ def torchrun_environment(local_rank: int, host_by_rank: Sequence[str]) -> Iterat
         notify = partial(runtime.show_notice, kind="note") if rank == 0 else lambda _: None
         StdoutSilencer(lambda: worker.log.has_steps_to_replay, notify, _REPLAY_NOTICE)
     try:
-        yield
+        yield worker
     except SystemExit as request:
         if request.code and isinstance(request.__context__, KeyboardInterrupt):  # Lightning's answer to Ctrl-C
             raise request.__context__ from None
@@ -93,6 +100,8 @@ def _environment_variables(job: Job, rank: int, local_rank: int, host_by_rank: S
         "TORCHELASTIC_MAX_RESTARTS": job.restarts,
         "OMP_NUM_THREADS": torch.get_num_threads(),
     }
-    if not torch.accelerator.is_available():
+    # Asking torch would start CUDA's driver, which then ignores the script's own CUDA_VISIBLE_DEVICES.
+    accelerator = torch._C._accelerator_getAccelerator()  # the one that torch was built for
+    if accelerator is None or not (count_gpus() if accelerator.type == "cuda" else torch.accelerator.is_available()):
         variables["ACCELERATE_USE_CPU"] = "true"  # as ``accelerate launch --cpu`` sets; else each rank trains alone
     return {name: str(value) for name, value in variables.items()} | job.script_environment

@@ -72,8 +72,8 @@ def init(**options: Any) -> Run:
         )
     if current_run is None and contexts.current_worker is not None:
         raise UsageError(
-            "the script calls paceline.init, but was started as a script for torchrun",
-            why="its own files import a library for distributed training, and not paceline",
+            "the script calls paceline.init, but was started as a script without paceline",
+            why="--script-kind says so, or else the script's own files do not import paceline",
             fix="paceline run --script-kind wrap SCRIPT",
         )
     if current_run is None:

@@ -23,7 +23,7 @@ _APP_MANAGED_OPTIONS = ("begin_with", "leave", "epochs", "steps", "run_dir")  # 
 
 def export_flower(arguments: Sequence[str], flags: Flags) -> int:
     """Writes a directory with a Flower app, and returns the exit code. Raises UsageError, HostError."""
-    settings, program = resolve_new_run(arguments, flags)
+    settings, program = resolve_new_run(arguments, flags, needs_wrap=True)
     if program.path.suffix != ".py":
         raise UsageError(f"{str(program.path)!r} is not a Python file", why="Flower runs a copy of the script")
     clients = int_option(flags, "clients", 2)

@@ -26,7 +26,7 @@ from paceline.cli.parsing.options import (
 )
 from paceline.cli.parsing.script import add_error_hints, misplaced_option_warnings, resolve_new_run
 from paceline.cli.parsing.script_inspection import literals_and_names_by_file
-from paceline.cli.parsing.script_kind import library_warnings
+from paceline.cli.parsing.script_kind import find_option_asked_by_script, library_warnings
 from paceline.cli.terminal import formatting
 from paceline.cli.terminal.console import Console, format_energy_and_cpu_line, format_result_line, format_run_header
 from paceline.cli.terminal.output import build_json_result, create_screen, print_error, print_json
@@ -123,7 +123,32 @@ def run_script(arguments: Sequence[str], flags: Flags, engine: TrainingEngine = 
     require_store_driver(job.copy_to)
     if job.engine != "local":
         return train_via_ray_or_ssh(job, program, show)
-    return train_and_report(job, program, show, with_store_copy(engine))
+    try:
+        return train_and_report(job, program, show, _with_restart_request(with_store_copy(engine), settings))
+    except _RestartRequestError as request:
+        what, options = request.args
+    words = " ".join(f"{option_to_flag(option)} {value}" for option, value in options.items())
+    sys.stderr.write(f"note: {what}\nnote: it starts again from its first line; to start it only once, add {words}\n")
+    return run_script(arguments, {**flags, **options}, engine)
+
+
+class _RestartRequestError(Exception):
+    """Has the text of a worker's error, and the options that avoid it."""
+
+
+def _with_restart_request(engine: TrainingEngine, settings: RunOptions) -> TrainingEngine:
+    """Returns an engine that raises _RestartRequestError if the script needs an option that the user has left open."""
+
+    def train(job: Job, program: Script, *, watch: Callable[[Record], None], argv: Sequence[str]) -> Summary:
+        try:
+            return engine(job, program, watch=watch, argv=argv)
+        except UsageError as error:
+            options = find_option_asked_by_script(error) if job.is_ddp_script else {}
+            if any(settings.sources[option] in ("default", "the script") for option in options):
+                raise _RestartRequestError(error.what, options) from None
+            raise
+
+    return train
 
 
 def with_store_copy(engine: TrainingEngine) -> TrainingEngine:

@@ -26,7 +26,7 @@ from paceline.cli.parsing.options import (
     resolve_options,
 )
 from paceline.cli.parsing.script_inspection import possible_option_names, script_reads_arguments
-from paceline.cli.parsing.script_kind import detect_script_kind
+from paceline.cli.parsing.script_kind import detect_script_kind, find_option_asked_by_script, find_option_needing_wrap
 from paceline.core.process.entrypoint import MODULE_FLAG, Script
 from paceline.core.process.script_source import find_script_file
 from paceline.errors import PacelineError, ScriptError, UsageError, format_warning
@@ -40,12 +40,17 @@ _EXTRA_BY_PACKAGE = {  # package that an example needs -> the extra of paceline 
 _MISSING_MODULE_PATTERN = re.compile(r"(?:No module named '|No package metadata was found for )(\w+)'?$")
 
 
-def resolve_new_run(arguments: Sequence[str], flags: Flags) -> tuple[RunOptions, Script]:
+def resolve_new_run(arguments: Sequence[str], flags: Flags, *, needs_wrap: bool = False) -> tuple[RunOptions, Script]:
     """Returns the options and the script of a new run. Detects the kind of script unless an option gives it. Raises
-    UsageError, ConfigError."""
+    UsageError, ConfigError.
+
+    A plain script may call ``run.wrap`` through a package. It is taken to do so if the command (``needs_wrap``) or an
+    option works with no other script.
+    """
     settings = resolve_options(flags, os.environ)
     program = resolve_script(arguments, settings)
-    if "script_kind" not in settings.values and (kind := detect_script_kind(program)):
+    kind = None if "script_kind" in settings.values else detect_script_kind(program)
+    if kind and not (kind == "plain" and (needs_wrap or find_option_needing_wrap(settings.values))):
         values = {**settings.values, "script_kind": kind}
         sources = {**settings.sources, "script_kind": "the script"}
         settings = replace(settings, values=values, sources=sources)
@@ -137,6 +142,7 @@ def misplaced_option_warnings(program: Script) -> list[str]:
 
 def add_error_hints(error: PacelineError, program: Script) -> PacelineError:
     """Adds a reason and a fix to the script's error, if the command line caused it or an example lacks a package."""
+    error.options |= find_option_asked_by_script(error)
     if not isinstance(error, ScriptError) or error.fix:
         return error
     if "attempted relative import with no known parent package" in error.what:

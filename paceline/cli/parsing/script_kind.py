@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import re
 import shlex
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
+from dataclasses import fields
+from typing import Any
 
 from paceline.cli.parsing.command_line import FOREIGN_FLAG_HINTS
 from paceline.config import Job
 from paceline.config_ddp_scripts import DDP_SCRIPT_LABELS
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.script_source import find_imported_names
-from paceline.errors import UsageError, format_warning
+from paceline.errors import PacelineError, UsageError, format_warning
 
 _LIGHTNING_PACKAGES = ("lightning", "pytorch_lightning", "lightning_fabric")
 # Kind of script, package, and names in the package that show this kind. The first row that matches decides.
@@ -20,17 +23,34 @@ _SIGNS = (
     ("trainer", "transformers", ("Trainer", "Seq2SeqTrainer", "TrainingArguments", "Seq2SeqTrainingArguments")),
     ("trainer", "trl", ()),
     ("accelerate", "accelerate", ("Accelerator",)),
+    ("spawn", "torch.multiprocessing", ("spawn", "start_processes")),
     ("ddp", "torch.distributed", ()),
     ("ddp", "torch", ("DistributedDataParallel",)),
 )
 _LIBRARIES = {package for _, package, _ in _SIGNS}
+_ASKED_OPTION_PATTERN = re.compile(r"paceline run --(script-kind|workers) (\w+) SCRIPT")
 
 
 def detect_script_kind(program: Script) -> str | None:
-    """Returns the kind of a script that is written for torchrun. Returns None if the script imports paceline, or shows
-    no sign of distributed training."""
-    kinds = _matching_kinds(find_imported_names(program, _LIBRARIES))
-    return kinds[0] if kinds and kinds[0] != "wrap" else None
+    """Returns the kind of a script that gets torchrun's environment. Returns None if the script imports paceline."""
+    kind = next(iter(_matching_kinds(find_imported_names(program, _LIBRARIES))), "plain")
+    return None if kind == "wrap" else kind
+
+
+def find_option_needing_wrap(values: Mapping[str, Any]) -> str:
+    """Returns the first of these options that works only if the script calls ``run.wrap``, as a flag; else ""."""
+    try:
+        Job(**{**values, "name": "plain", "script_kind": "plain"})
+    except UsageError as error:
+        flag, _, label = error.what.partition(" does not work with this ")
+        return flag if label == DDP_SCRIPT_LABELS["plain"] else ""
+    return ""
+
+
+def find_option_asked_by_script(error: PacelineError) -> dict[str, str]:
+    """Returns the option that a worker asks for, once its script has called ``paceline.init`` or ``mp.spawn``."""
+    match = _ASKED_OPTION_PATTERN.fullmatch(error.fix) if isinstance(error, UsageError) else None
+    return {match[1].replace("-", "_"): match[2]} if match else {}
 
 
 def library_warnings(job: Job, program: Script) -> list[str]:
@@ -50,6 +70,11 @@ def library_warnings(job: Job, program: Script) -> list[str]:
                 fix=f"remove the paceline lines from the script, then: {command}",
             )
         )
+    values = {field.name: getattr(job, field.name) for field in fields(job)}
+    if not kinds and job.script_kind is None and (flag := find_option_needing_wrap(values)):
+        what = f"{program.name} does not import paceline, but {flag} needs a script that calls run.wrap"
+        why = "it starts without torchrun's variables, in case one of its packages calls run.wrap"
+        warnings.append(format_warning(what, why=why, fix="if so, add --script-kind wrap; else leave out that option"))
     has_precision = job.script_environment.get("ACCELERATE_MIXED_PRECISION", "no") != "no"
     if has_precision and not {job.script_kind, *kinds} & {"accelerate", "trainer"}:
         why, fix = FOREIGN_FLAG_HINTS["--mixed-precision"]

@@ -35,7 +35,7 @@ class _SweepFinishedError(Exception):
 
 def run_lr_find(arguments: Sequence[str], flags: Flags, engine: TrainingEngine = launch_locally) -> int:
     show = resolve_output_flags(flags, os.environ)
-    settings, program = resolve_new_run(arguments, flags)
+    settings, program = resolve_new_run(arguments, flags, needs_wrap=True)
     job = settings.to_job(program.name)
     refuse_ddp_script(job, program, "paceline lr-find", "it needs a script that calls run.wrap and run.log")
     require_local_engine(job, "paceline lr-find")

@@ -57,7 +57,7 @@ class PlanResult(NamedTuple):
 
 def run_plan(arguments: Sequence[str], flags: Flags, engine: TrainingEngine = launch_locally) -> int:
     show = resolve_output_flags(flags, os.environ)
-    settings, program = resolve_new_run(arguments, flags)
+    settings, program = resolve_new_run(arguments, flags, needs_wrap=True)
     job = settings.to_job(program.name)
     why = "it tries other ways to divide the data, and the script divides its data itself"
     refuse_ddp_script(job, program, "paceline plan", why, "paceline compare --pace sync --workers 1,2 --steps 100")

@@ -142,8 +142,8 @@ def _user_frames() -> Iterator[tuple[FrameType, tuple[FrameType, ...]]]:
                 return
         elif not is_paceline_file(code.co_filename):
             library_frames = (frame, *library_frames)
-        elif code.co_name == "run_user_program":  # the frames beneath belong to the process that has forked this worker
-            return
+        elif code.co_name in ("run_user_program", "_run_spawned_rank"):
+            return  # the frames beneath belong to the process that has forked this worker, or has called ``mp.spawn``
         frame = frame.f_back
 
 

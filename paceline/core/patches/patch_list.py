@@ -299,14 +299,19 @@ LIBRARY_IMPORTS = Patch(
     when=_IN_UNCHANGED_SCRIPTS,
     why="the following patches are installed when the script imports their libraries",
 )
+SPAWNED_RANKS = Patch(
+    *_in_each("torch.multiprocessing torch.multiprocessing.spawn", "start_processes"),
+    "torch.distributed.distributed_c10d:_update_default_pg",
+    when=_IN_UNCHANGED_SCRIPTS,
+    why="the workers are the ranks of mp.spawn; a script that makes a process group without it runs in all workers",
+)
 REFUSED_STRATEGIES = Patch(
-    *_in_each("torch.multiprocessing", "spawn start_processes"),
     *_in_each("torch.distributed.fsdp", "FullyShardedDataParallel.__init__ fully_shard"),
     "torch.distributed.optim:ZeroRedundancyOptimizer.__init__",
     "deepspeed:initialize",
     "accelerate.accelerator:Accelerator.__init__",
     when=_IN_UNCHANGED_SCRIPTS,
-    why="sharded models and ranks that the script starts itself are refused by name",
+    why="sharded models are refused by name",
 )
 TRANSFORMERS = Patch(
     "transformers.training_args:TrainingArguments.__post_init__",

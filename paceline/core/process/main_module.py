@@ -43,8 +43,7 @@ def run_as_main(script: str, args: Sequence[str]) -> None:
 
 def run_ddp_script(script: str, args: Sequence[str], local_rank: int, host_by_rank: Sequence[str]) -> None:
     """Runs a script that is written for torchrun. ``host_by_rank``: empty if each rank counts as a host."""
-    with importlib.import_module("paceline.run.ddp_script").torchrun_environment(local_rank, host_by_rank):
-        run_as_main(script, args)
+    importlib.import_module("paceline.run.ddp_script").run_script(script, args, local_rank, host_by_rank)
 
 
 def script_import_directory(script: str) -> str:

@@ -14,6 +14,8 @@ from contextlib import suppress
 from typing import Any
 
 import msgspec
+import torch
+import torch.distributed as dist
 from torch import Tensor, nn, optim
 
 from paceline.core.advice.grad_after_step_check import GradAfterStepCheck
@@ -28,11 +30,13 @@ from paceline.core.worker.runtime import WorkerRuntime
 from paceline.core.worker.worker import Worker
 from paceline.errors import ConfigError, format_names, format_warning
 from paceline.extensions.ddp.loader_positions import LoaderTracker
+from paceline.extensions.ddp.plain_models import PlainModels
 from paceline.extensions.ddp.refusals import refuse
 from paceline.extensions.ddp.replay_log import ReplayLog
 from paceline.extensions.ddp.replayed_files import FileLookups, NewFileHider, RepeatedLineRemover
 from paceline.extensions.ddp.script_snapshots import ScriptSnapshotter, texts_with_digits
 from paceline.extensions.ddp.torch_hooks import EvaluationDetector, live_optimizers
+from paceline.protocol.coordinator import NEVER_WRAPPED_WARNING
 
 MAX_RECORDED_OUTPUT_BYTES = 1 << 15  # of one tensor that a model returns
 _LOOKUPS_CALL = "the search for files"
@@ -57,6 +61,7 @@ class DdpWorker(Worker):
         self.shared_param_ids = set[int]()  # of the parameters that DistributedDataParallel would average
         self._loaders = LoaderTracker(lambda: self.log.num_steps, self.average_local_steps)
         self._evaluations = EvaluationDetector(self.models)
+        self._plain_models = PlainModels(self._before_plain_forward, self.remember_outputs)
         self._snapshotter = ScriptSnapshotter(
             self.models, self.dist_optimizers, self._loaders, self.job.save_variables << 20
         )
@@ -77,6 +82,7 @@ class DdpWorker(Worker):
         self._has_replayed_gradients = False
         self._has_replayed_evaluation = False
         self._has_warned_of_slow_replay = False
+        self._has_warned_of_unwrapped_step = False
         lookups = self.log.find_remembered(_LOOKUPS_CALL) if self.log.has_steps_to_replay else None
         first_lookups = None if lookups is None else msgspec.msgpack.decode(lookups, type=FileLookups)
         self._file_hider = NewFileHider(first_lookups, self.log.training_start_s)
@@ -130,7 +136,9 @@ class DdpWorker(Worker):
             if not self.dist_optimizers:  # the script may have loaded a checkpoint into DistributedDataParallel
                 self._check_initial_weights("the first forward pass", optimizer.param_groups[0]["params"])
             live_optimizers.mark_wrapped(optimizer)
-            self.has_true_outputs &= bool(num_shared)
+            if not num_shared:
+                self.models += self._plain_models.add_models_of(parameters)
+                self.runtime.script_state.models = list(self.models)
             self.average_local_steps()
             self.log.flush()
             self._wrap_optimizer(optimizer, self, self.models)
@@ -156,10 +164,16 @@ class DdpWorker(Worker):
         return dist_optimizer
 
     def check_unwrapped_step(self, optimizer: optim.Optimizer) -> None:
-        """Raises ConfigError unless the optimizer has parameters of its own rank beside a shared model."""
+        """Raises ConfigError unless the optimizer has parameters of its own rank beside a shared model. A plain script
+        only gets a warning."""
+        if self.job.script_kind == "plain" and not (self.dist_optimizers or dist.is_initialized()):
+            live_optimizers.mark_wrapped(optimizer)  # leaves it alone from now on
+            if self.rank == 0 and not self._has_warned_of_unwrapped_step:
+                self._has_warned_of_unwrapped_step = True
+                self.runtime.show_notice(NEVER_WRAPPED_WARNING if self.job.workers > 1 else _NOT_SAVED_WARNING)
+            return
         if not self.shared_param_ids.isdisjoint(map(id, parameter_set(optimizer))) or self.job.workers == 1:
-            why = "paceline takes over an optimizer in the forward or backward pass before its first step"
-            refuse("an optimizer's first step with a closure, or without a backward pass", why=why)
+            refuse("an optimizer's first step with a closure, or without a backward pass", why=_TAKEOVER_REASON)
         if not self.models:
             why = "paceline averages, saves and restores only the weights of models in DistributedDataParallel"
             refuse("optimizer.step() without DistributedDataParallel", why=why)
@@ -172,6 +186,13 @@ class DdpWorker(Worker):
         self._syncs_gradients = syncs_gradients
         with suppress(ConfigError):
             self._samples += count_samples(inputs)
+
+    def _before_plain_forward(self, inputs: Any) -> None:
+        if torch.is_grad_enabled():
+            with suppress(ConfigError):
+                self._samples = self._samples or count_samples(inputs)
+        else:
+            self._evaluations.has_evaluated = True
 
     def remember_outputs(self, outputs: list[Tensor]) -> None:
         max_bytes = MAX_RECORDED_OUTPUT_BYTES if self.is_exact else 16
@@ -216,6 +237,9 @@ class DdpWorker(Worker):
         if not self.log.num_steps:
             self._compare_start_of_script()
         self._loaders.count_epoch_at_step()
+        self.log.remember_tensors(
+            [each for each in self._plain_models.buffers() if each.nbytes <= MAX_RECORDED_OUTPUT_BYTES]
+        )
         samples, loss, self._samples, self._loss = self._samples, self._loss, 0, None
         try:
             if self.log.is_replaying:
@@ -309,7 +333,9 @@ class DdpWorker(Worker):
                 self._has_replayed_evaluation = False
                 self._snapshotter.restore(snapshot.state, self._restore_report, skips=len(steps) > 1)
         if not self.log.has_steps_to_replay and (count := self.log.num_steps - self._restored_step):
-            is_exact = self.has_true_outputs and not self._has_replayed_evaluation
+            is_exact = (
+                self.has_true_outputs and self._plain_models.are_all_observed and not self._has_replayed_evaluation
+            )
             names = self._snapshotter.names_changed_since_restore(count, had_true_outputs=is_exact)
             reason = f"the last {count} steps before the interruption were computed again, with newer weights"
             names += ["what follows from an evaluation"] * self._has_replayed_evaluation
@@ -363,6 +389,12 @@ class DdpWorker(Worker):
         self.log.flush()
 
 
+_TAKEOVER_REASON = "paceline takes over an optimizer in the forward or backward pass before its first step"
+_NOT_SAVED_WARNING = format_warning(
+    "this optimizer's training is not saved: its first step has a closure, or follows no loss.backward()",
+    why=_TAKEOVER_REASON,
+    fix="pass the model and the optimizer to run.wrap",
+)
 _PARTLY_SHARED_WARNING = format_warning(
     "an optimizer also trains parameters outside DistributedDataParallel, whose gradients are averaged too",
     why="under torchrun, each rank would train its own copy of these",

@@ -74,8 +74,6 @@ def is_library_machinery(value: ValueNode) -> bool:
 
 def adapt_libraries(hooks: LibraryHooks) -> None:
     capture_library_state(_STATEFUL_MODULES, excluded=_PROGRESS_BAR_MODULES)
-    patch_list.REFUSED_STRATEGIES.replace("spawn", _refuse_spawn)
-    patch_list.REFUSED_STRATEGIES.replace("start_processes", _refuse_spawn)
     adapters: dict[str, Callable[[Any], None]] = {
         "torch.distributed.fsdp": _refuse_fsdp,
         "torch.distributed.optim": _refuse_zero,
@@ -128,11 +126,6 @@ def _call_before(patch: Patch, name: str, callback: Callable[[Any, dict[str, Any
 
 
 # --- torch ---
-
-
-def _refuse_spawn(*_: Any, **__: Any) -> None:
-    why = "the script starts its ranks itself, so each worker would start them again"
-    refuse("torch.multiprocessing.spawn", why=why, fix=f"python {sys.argv[0]}; or rewrite it for torchrun")
 
 
 def _refuse_fsdp(module: Any) -> None:

@@ -49,26 +49,6 @@ model = DistributedDataParallel(module)
 with model.join():
     train(model, 4 + rank)
 """
-_SPAWN = """\
-import os
-
-import torch
-import torch.distributed as dist
-import torch.multiprocessing as mp
-from torch.nn.parallel import DistributedDataParallel
-
-
-def work(rank, store):
-    dist.init_process_group("gloo", init_method=f"file://{store}", rank=rank, world_size=2)
-    model = DistributedDataParallel(torch.nn.Linear(2, 1))
-    model(torch.ones(2)).backward()
-    torch.optim.SGD(model.parameters()).step()
-    dist.destroy_process_group()
-
-
-if __name__ == "__main__":
-    mp.spawn(work, args=(os.path.abspath(f"store-{os.getpid()}"),), nprocs=2)
-"""
 
 # By case: the script, and a regular expression for what the error must name.
 UNSUPPORTED = {
@@ -78,7 +58,6 @@ UNSUPPORTED = {
     "fully_shard": (SETUP + _FULLY_SHARD, "FSDP|fully_shard"),
     "comm_hook": (SETUP + _COMM_HOOK, "register_comm_hook"),
     "join": (SETUP + _JOIN, r"\b[Jj]oin\b"),
-    "spawn": (_SPAWN, r"\bspawn\b"),
     "no_ddp": (SETUP + "train(module)\n", "DDP|DistributedDataParallel"),
 }
 

@@ -50,9 +50,10 @@ def write(name: str, source: str) -> None:
         ("import pytorch_lightning as pl\nfrom transformers import Trainer", "lightning"),
         ("from lightning.fabric import Fabric", "lightning"),
         ("import lightning\nfrom paceline import init", None),
-        ("import torch.distributions\nfrom transformers import AutoModel\nfrom accelerate.utils import set_seed", None),
-        ("import torch  # torch.distributed\nargs.distributed = 'DistributedDataParallel'", None),
-        ("import (", None),
+        ("import torch.distributions\nfrom transformers import AutoModel\nfrom accelerate.utils import set_seed", "plain"),
+        ("import torch  # torch.distributed\nargs.distributed = 'DistributedDataParallel'", "plain"),
+        ("import (", "plain"),
+        ("import torch.distributed, torch.multiprocessing as mp\nmp.spawn(train)", "spawn"),
     ],
 )
 def test_kind_follows_from_imports(source: str, kind: str | None) -> None:
@@ -60,7 +61,7 @@ def test_kind_follows_from_imports(source: str, kind: str | None) -> None:
     assert detect_script_kind(SCRIPT) == kind
 
 
-@pytest.mark.parametrize(("directory", "kind"), [(".", "ddp"), ("src", "ddp"), ("lib/site-packages", None)])
+@pytest.mark.parametrize(("directory", "kind"), [(".", "ddp"), ("src", "ddp"), ("lib/site-packages", "plain")])
 def test_kind_is_found_in_own_modules_only(monkeypatch: pytest.MonkeyPatch, directory: str, kind: str | None) -> None:
     write("train.py", "from own_project.loop import train")
     write(f"{directory}/own_project/__init__.py", "raise RuntimeError('imported')")
@@ -77,6 +78,14 @@ def test_option_overrides_detected_kind(monkeypatch: pytest.MonkeyPatch) -> None
     assert resolve_new_run(["train.py"], {})[0].to_job("train").data == "shared"
     with pytest.raises(UsageError, match="script-kind is 'dpp'"):
         resolve_new_run(["train.py"], {"script_kind": "dpp"})[0].to_job("train")
+
+
+def test_plain_script_counts_as_wrap_with_option_that_needs_it() -> None:
+    write("train.py", "import installed_package")
+    assert resolve_new_run(["train.py"], {})[0].to_job("train").script_kind == "plain"
+    job = resolve_new_run(["train.py"], {"pace": "async"})[0].to_job("train")
+    assert not job.is_ddp_script
+    assert "--pace async needs a script that calls run.wrap" in library_warnings(job, SCRIPT)[0]
 
 
 def test_derived_settings_survive_config_file_and_replace() -> None:

@@ -1,0 +1,75 @@
+"""Finds and observes the models that a script with one worker trains without ``DistributedDataParallel``.
+
+A replay computes with newer weights, so it needs their outputs and buffers of the first time.
+"""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from paceline.core.data.sample_count import iter_leaves
+from paceline.extensions.ddp.data_parallel import outside_compilation
+
+
+class PlainModels:
+    def __init__(self, before_forward: Callable[[Any], None], remember_outputs: Callable[[list[Tensor]], None]) -> None:
+        self._before_forward = before_forward
+        self._remember_outputs = remember_outputs
+        self._models = list[nn.Module]()
+        self._buffer_slots = list[tuple[dict[str, Tensor | None], str]]()
+        self._uncalled_ids = set[int]()  # of models with no observed call, and of parameters outside all models
+
+    @property
+    def are_all_observed(self) -> bool:
+        """False if the script computes past a model's ``__call__``, as ``model.encoder(inputs)`` does."""
+        return not self._uncalled_ids
+
+    def add_models_of(self, parameters: Sequence[nn.Parameter]) -> list[nn.Module]:
+        """Returns the outermost modules that have any of the parameters, except those that were added before."""
+        known = {id(parameter) for model in self._models for parameter in model.parameters()}
+        missing = [parameter for parameter in parameters if id(parameter) not in known]
+        models = find_outermost_modules(missing) if missing else []
+        for model in models:
+            self._models.append(model)
+            self._buffer_slots += [(layer._buffers, name) for layer in model.modules() for name in layer._buffers]
+            known.update(map(id, model.parameters()))
+            # Unlike a hook, this attribute is left out of the model's copies and pickles.
+            if model._compiled_call_impl is None and type(model).__getstate__ is nn.Module.__getstate__:
+                vars(model)["_compiled_call_impl"] = partial(self._call_observed, model)
+        self._uncalled_ids |= {*map(id, models)} | ({*map(id, parameters)} - known)
+        return models
+
+    def buffers(self) -> list[Tensor]:
+        return [buffer for buffers, name in self._buffer_slots if (buffer := buffers.get(name)) is not None]
+
+    def _call_observed(self, model: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
+        outside_compilation(self._before_forward, (args, kwargs))
+        output = model._call_impl(*args, **kwargs)
+        outside_compilation(self._after_forward, model, output)
+        return output
+
+    def _after_forward(self, model: nn.Module, output: Any) -> None:
+        if torch.is_grad_enabled():
+            self._uncalled_ids.discard(id(model))
+            self._remember_outputs([leaf for leaf in iter_leaves(output) if isinstance(leaf, Tensor)])
+
+
+def find_outermost_modules(parameters: Sequence[nn.Parameter]) -> list[nn.Module]:
+    """Returns the modules that have any of the parameters and are part of no other, in the order of the parameters."""
+    gc.collect()  # else the result would depend on when Python last collected
+    index_by_id = {id(parameter): index for index, parameter in enumerate(parameters)}
+    modules = [each for each in gc.get_objects() if issubclass(type(each), nn.Module) and "_modules" in vars(each)]
+    inner_ids = {id(child) for module in modules for child in module._modules.values()}
+    found = [
+        (indices, module)
+        for module in modules
+        if id(module) not in inner_ids
+        and (indices := [index_by_id[id(each)] for each in module.parameters() if id(each) in index_by_id])
+    ]
+    return [module for _, module in sorted(found, key=lambda pair: (pair[0], type(pair[1]).__qualname__))]

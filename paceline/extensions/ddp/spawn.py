@@ -1,0 +1,228 @@
+"""Makes the run's workers the ranks of a script that calls ``torch.multiprocessing.spawn``.
+
+Only worker 0 runs the script as ``__main__``, so the code around the call runs once. In the call, each worker imports
+the script anew and calls the function, as a spawned process does. The call is a recorded collective, so a replacement
+gets the arguments of the first time.
+
+``mp.Process`` is left out: nothing tells a rank from a process that only loads data, or when the last one has started.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import runpy
+import shlex
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from types import ModuleType
+from typing import Any, Literal, NoReturn
+
+import msgspec
+import torch
+import torch.distributed as dist
+
+from paceline.core.data.seeds import seed_all
+from paceline.core.patches import patch_list
+from paceline.core.process.entrypoint import MODULE_FLAG
+from paceline.core.process.main_module import run_as_main, script_import_directory
+from paceline.core.process.user_traceback import is_user_module
+from paceline.core.variables.rng_states import global_rng_states, global_rngs, set_rng_state
+from paceline.errors import ConfigError, UsageError, format_names, format_warning
+from paceline.extensions.ddp.ddp_worker import DdpWorker
+from paceline.extensions.ddp.refusals import refuse
+from paceline.extensions.ddp.script_snapshots import texts_with_digits
+from paceline.extensions.ddp.spawn_arguments import UnsupportedValueError, decode_value, encode_value
+
+_SECRET_NAME_PATTERN = re.compile(r"KEY|TOKEN|SECRET|PASSWORD", re.IGNORECASE)
+_PORT_PATTERN = re.compile(r"[':]\d{4,5}'$")
+
+
+class _Order(msgspec.Struct, frozen=True):
+    """What worker 0 tells the others to do. ``run_script``: the script has turned out not to call ``spawn``."""
+
+    action: Literal["call", "run_script", "exit"]
+    call: Any = None  # the encoded function and arguments
+    variables: dict[str, str] = {}  # the environment variables that the script has set
+    directory: str = "."  # where the script has moved to
+
+
+class SpawnRunner:
+    """Runs a worker's script. Unless its kind is ``spawn``, all workers run it, and a call of ``spawn`` is an error."""
+
+    def __init__(self, worker: DdpWorker, script: str, args: Sequence[str]) -> None:
+        self._worker = worker
+        self._script = script
+        self._args = args
+        self._first_variables = dict(os.environ)
+        self._first_directory = os.getcwd()
+        self._import_directory = script_import_directory(script)
+        self._are_others_waiting = worker.job.script_kind == "spawn"
+        self._has_spawned = False
+        patch_list.SPAWNED_RANKS.replace("start_processes", self._start_processes)
+
+    def run(self) -> None:
+        if self._are_others_waiting and self._worker.rank:
+            self._follow_orders()
+            return
+        if self._are_others_waiting:
+            patch_list.SPAWNED_RANKS.wrap("_update_default_pg", self._before_process_group)
+        try:
+            run_as_main(self._script, self._args)
+        except SystemExit as request:
+            if not request.code:
+                self._release_others()
+            raise
+        self._release_others()
+
+    def _follow_orders(self) -> None:
+        while (order := self._share(None)).action == "call":
+            if not self._has_spawned:
+                sys.path.insert(0, self._import_directory)
+                patch_list.SCRIPT_ARGUMENTS.replace("argv", [self._script, *self._args[self._script == MODULE_FLAG :]])
+            self._run_spawned_rank(order)
+        self._are_others_waiting = False
+        if order.action == "run_script":
+            run_as_main(self._script, self._args)
+
+    def _share(self, order: _Order | None) -> _Order:
+        """Returns the order of worker 0. A collective."""
+        data = self._worker.log.collective("mp.spawn", msgspec.msgpack.encode(order), lambda parts: parts[0])
+        try:
+            return msgspec.msgpack.decode(data, type=_Order)
+        except msgspec.DecodeError as error:
+            raise ConfigError(f"the stored call of mp.spawn is damaged: {error}") from None
+
+    # --- in worker 0, outside the call ---
+
+    def _release_others(self) -> None:
+        if self._are_others_waiting:
+            self._are_others_waiting = False
+            self._share(_Order("exit" if self._has_spawned else "run_script"))
+
+    def _before_process_group(self, update: Callable[[Any], None], group: Any) -> None:
+        """A script that has both ways to start has chosen torchrun's if it makes a group before any ``spawn``."""
+        if not self._has_spawned:
+            self._release_others()
+        update(group)
+
+    def _start_processes(
+        self,
+        fn: Callable[..., Any],
+        args: Sequence[Any] = (),
+        nprocs: int = 1,
+        join: bool = True,
+        daemon: bool = False,
+        start_method: str = "spawn",
+        **_: Any,
+    ) -> None:
+        if not join or start_method == "fork":
+            why = "worker 0 is both the script and its rank 0, and the other workers are not its copies"
+            self._refuse(f"mp.spawn with {'start_method=fork' if join else 'join=False'}", why)
+        self._check_run_fits(nprocs)
+        try:
+            call = encode_value((fn, *args))
+        except UnsupportedValueError as error:
+            why = "the ranks get only data and the script's own functions; make other objects in the spawned function"
+            self._refuse(f"mp.spawn with {error} among its arguments", why)
+        variables = {
+            name: value
+            for name, value in os.environ.items()
+            # Checkpoints include the order, so it has no secrets.
+            if self._first_variables.get(name) != value and not _SECRET_NAME_PATTERN.search(name)
+        }
+        self._warn_if_texts_changed()
+        order = self._share(_Order("call", call, variables, os.path.relpath(os.getcwd(), self._first_directory)))
+        self._run_spawned_rank(order)
+
+    def _check_run_fits(self, nprocs: int) -> None:
+        """``paceline run`` recognizes the fixes that end in SCRIPT, and starts again with their option."""
+        job = self._worker.job
+        if job.script_kind != "spawn" and not (dist.is_initialized() or self._worker.log.num_steps):
+            what = "the script calls mp.spawn, but was started in all workers"
+            raise UsageError(what, fix="paceline run --script-kind spawn SCRIPT")
+        if not self._are_others_waiting:
+            self._refuse("mp.spawn within a rank", "each worker would start all ranks again")
+        if nprocs != job.workers and self._has_spawned:
+            self._refuse("mp.spawn with several numbers of processes", "the number of workers cannot change")
+        if nprocs != job.workers:
+            what = f"the script calls mp.spawn with nprocs={nprocs}, but the run's number of workers is {job.workers}"
+            raise UsageError(what, why="each process is a worker", fix=f"paceline run --workers {nprocs} SCRIPT")
+
+    def _refuse(self, what: str, why: str) -> NoReturn:
+        refuse(what, why=why, fix=shlex.join(["python", self._script, *self._args]))
+
+    def _warn_if_texts_changed(self) -> None:
+        texts = {name: text for name, text in texts_with_digits().items() if not _PORT_PATTERN.search(text)}
+        first = msgspec.msgpack.decode(self._worker.log.remember("mp.spawn", lambda: msgspec.msgpack.encode(texts)))
+        if names := [name for name in texts if first.get(name, texts[name]) != texts[name]]:
+            what = f"{format_names(names)} has another value at each start of the script"
+            why = "the ranks keep the arguments of the first start, but the code around mp.spawn has the new value"
+            self._worker.runtime.show_notice(format_warning(what, why=why))
+
+    # --- in each worker, within the call ---
+
+    def _run_spawned_rank(self, order: _Order) -> None:
+        """Snapshots hold only the frames that this function has called; see ``stack_frames.py``."""
+        worker = self._worker
+        self._has_spawned = True
+        self._are_others_waiting = False
+        tensors = list[torch.Tensor]()
+        with self._like_new_process(order):
+            self._import_script()
+            function, *args = decode_value(order.call, tensors)
+            versions = [tensor._version for tensor in tensors]
+            try:
+                function(worker.rank, *args)
+            except SystemExit as request:
+                if request.code or worker.runtime.finished:  # else it ends only this rank
+                    raise
+        if versions != [tensor._version for tensor in tensors]:
+            self._refuse("a tensor among the arguments of mp.spawn that a rank changes", "each worker has its own copy")
+        worker.average_local_steps()
+        worker.log.collective("the end of mp.spawn", b"", b"".join)
+        if dist.is_initialized():
+            dist.destroy_process_group()
+        self._are_others_waiting = True
+
+    @contextmanager
+    def _like_new_process(self, order: _Order) -> Iterator[None]:
+        """Keeps the script's modules, random generators and default dtype apart from those of the rank."""
+        modules = self._remove_script_modules()
+        rng_states = global_rng_states()
+        dtype = torch.get_default_dtype()
+        directory = os.getcwd()
+        os.environ.update(order.variables)
+        os.chdir(os.path.join(self._first_directory, order.directory))
+        seed_all(self._worker.job.seed + self._worker.rank)
+        torch.set_default_dtype(torch.float32)
+        try:
+            yield
+        finally:
+            self._remove_script_modules()
+            sys.modules.update(modules)
+            torch.set_default_dtype(dtype)
+            os.chdir(directory)
+            for generator, state in zip(global_rngs(), rng_states, strict=False):
+                set_rng_state(generator, state)
+
+    def _remove_script_modules(self) -> dict[str, ModuleType]:
+        """Returns the main module, and takes the Python modules beside the script out of ``sys.modules``."""
+        files = {name: str(getattr(module, "__dict__", {}).get("__file__")) for name, module in [*sys.modules.items()]}
+        names = [
+            name
+            for name, file in files.items()
+            if name != "__main__" and file.startswith(self._import_directory + os.sep) and file.endswith(".py")
+        ]
+        own = {name: sys.modules.pop(name) for name in names if is_user_module(name)}
+        return own | {"__main__": sys.modules["__main__"]}
+
+    def _import_script(self) -> None:
+        if self._script == MODULE_FLAG:
+            variables = runpy.run_module(self._args[0], run_name="__mp_main__", alter_sys=True)
+        else:
+            variables = runpy.run_path(os.path.join(self._first_directory, self._script), run_name="__mp_main__")
+        main = ModuleType("__mp_main__")
+        vars(main).update(variables)
+        sys.modules.update(__main__=main, __mp_main__=main)
