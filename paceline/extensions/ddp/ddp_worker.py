@@ -10,7 +10,7 @@ import os
 import struct
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Any
 
 import msgspec
@@ -141,7 +141,8 @@ class DdpWorker(Worker):
                 self.runtime.script_state.models = list(self.models)
             self.average_local_steps()
             self.log.flush()
-            self._wrap_optimizer(optimizer, self, self.models)
+            with nullcontext() if num_shared else self._plain_models.keep_forward_pass(parameter_set(optimizer)):
+                self._wrap_optimizer(optimizer, self, self.models)
             for outer in live_optimizers.outer_optimizers(optimizer):
                 if hasattr(outer, "_optimizer_original_step_method"):  # accelerate has stored the old ``step``
                     outer.__setstate__({})

@@ -6,7 +6,8 @@ A replay computes with newer weights, so it needs their outputs and buffers of t
 from __future__ import annotations
 
 import gc
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
 
@@ -47,6 +48,19 @@ class PlainModels:
 
     def buffers(self) -> list[Tensor]:
         return [buffer for buffers, name in self._buffer_slots if (buffer := buffers.get(name)) is not None]
+
+    @contextmanager
+    def keep_forward_pass(self, parameters: Iterable[Tensor]) -> Iterator[None]:
+        """Wrap an optimizer in this block. That happens after the first forward pass, and writes to the parameters and
+        buffers, for which autograd would refuse the backward pass. In a replay, its gradients are not used."""
+        buffers = [(buffer, buffer.detach().clone()) for buffer in self.buffers()]
+        others = (parameter for model in self._models for parameter in model.parameters())
+        with ExitStack() as stack:
+            for tensor in {*parameters, *others, *self.buffers()}:
+                stack.enter_context(torch.autograd._unsafe_preserve_version_counter(tensor))
+            yield
+            for buffer, value in buffers:
+                buffer.data = value
 
     def _call_observed(self, model: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
         outside_compilation(self._before_forward, (args, kwargs))
