@@ -71,4 +71,6 @@ def check_ddp_script_settings(settings: Mapping[str, Any], flag_names: Mapping[s
         if "servers_apart" in options:  # set by --server-hosts own
             options["server_hosts"] = None
         label = DDP_SCRIPT_LABELS[settings["script_kind"]]
+        if settings["script_kind"] == "plain":
+            why += "; if one of the script's packages calls run.wrap, add --script-kind wrap"
         raise UsageError(f"{flag} does not work with this {label}", why=why, options=options)

@@ -55,6 +55,7 @@ class SpawnRunner:
         self._worker = worker
         self._script = script
         self._args = args
+        self._python_command = shlex.join(["python", script, *args])
         self._first_variables = dict(os.environ)
         self._first_directory = os.getcwd()
         self._import_directory = script_import_directory(script)
@@ -151,7 +152,7 @@ class SpawnRunner:
             raise UsageError(what, why="each process is a worker", fix=f"paceline run --workers {nprocs} SCRIPT")
 
     def _refuse(self, what: str, why: str) -> NoReturn:
-        refuse(what, why=why, fix=shlex.join(["python", self._script, *self._args]))
+        refuse(what, why=why, fix=self._python_command)
 
     def _warn_if_texts_changed(self) -> None:
         texts = {name: text for name, text in texts_with_digits().items() if not _PORT_PATTERN.search(text)}
@@ -178,6 +179,9 @@ class SpawnRunner:
             except SystemExit as request:
                 if request.code or worker.runtime.finished:  # else it ends only this rank
                     raise
+            except ConfigError as error:
+                error.fix = self._python_command if error.fix.startswith("torchrun ") else error.fix
+                raise
         if versions != [tensor._version for tensor in tensors]:
             self._refuse("a tensor among the arguments of mp.spawn that a rank changes", "each worker has its own copy")
         worker.average_local_steps()

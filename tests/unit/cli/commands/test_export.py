@@ -40,7 +40,7 @@ STUBS = {
 def workdir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PACELINE_JOB_KEY", SECRET)
-    (tmp_path / "train.py").touch()
+    (tmp_path / "train.py").write_text("import paceline")
     (tmp_path / "bin").mkdir()
     for name, text in STUBS.items():
         (tmp_path / "bin" / name).write_text(text)
@@ -295,7 +295,7 @@ def test_flower_app_contains_script_and_run_command(workdir: Path) -> None:
 
 
 def test_flower_app_name_is_valid(workdir: Path) -> None:
-    (workdir / "train_image_classification_resnet.py").touch()
+    (workdir / "train_image_classification_resnet.py").write_text("import paceline")
     assert run_command_line(["export", "flower", "--output", "app", "train_image_classification_resnet.py"]) == 0
     project = tomllib.loads((workdir / "app" / "pyproject.toml").read_text())["project"]
     assert project["name"] == "train-image-classificatio-flower"

@@ -50,7 +50,10 @@ def write(name: str, source: str) -> None:
         ("import pytorch_lightning as pl\nfrom transformers import Trainer", "lightning"),
         ("from lightning.fabric import Fabric", "lightning"),
         ("import lightning\nfrom paceline import init", None),
-        ("import torch.distributions\nfrom transformers import AutoModel\nfrom accelerate.utils import set_seed", "plain"),
+        (
+            "import torch.distributions\nfrom transformers import AutoModel\nfrom accelerate.utils import set_seed",
+            "plain",
+        ),
         ("import torch  # torch.distributed\nargs.distributed = 'DistributedDataParallel'", "plain"),
         ("import (", "plain"),
         ("import torch.distributed, torch.multiprocessing as mp\nmp.spawn(train)", "spawn"),

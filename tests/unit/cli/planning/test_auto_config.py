@@ -46,7 +46,7 @@ def two_cores(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(plan, "count_gpus", lambda: 0)
     monkeypatch.setattr(auto_config, "count_gpus", lambda: 0)
     monkeypatch.chdir(tmp_path)
-    Path("train.py").write_text("")
+    Path("train.py").write_text("import paceline")
 
 
 @pytest.mark.slow

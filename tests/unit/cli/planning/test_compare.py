@@ -21,7 +21,7 @@ from tests.support.fake_engine import FakeEngine
 def _script(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(compare, "cores_used_by_other_programs", lambda before, after: 0.0)
     monkeypatch.chdir(tmp_path)
-    Path("train.py").write_text("")
+    Path("train.py").write_text("import paceline")
 
 
 class SequentialEngine:
