@@ -24,7 +24,7 @@ from paceline.extensions.ddp.ddp_worker import DdpWorker
 from paceline.extensions.ddp.gradient_reads import warn_on_gradient_read
 from paceline.extensions.ddp.libraries import adapt_libraries
 from paceline.extensions.ddp.process_group import RecordedProcessGroup, install_process_group
-from paceline.extensions.ddp.spawn import SpawnRunner
+from paceline.extensions.ddp.spawned_ranks import SpawnRunner
 from paceline.extensions.ddp.torch_hooks import hook_backward, live_optimizers
 from paceline.run.wrapping import WrappedOptimizer
 from paceline.system.host_load import count_gpus

@@ -31,7 +31,7 @@ class PlainModels:
         """False if the script computes past a model's ``__call__``, as ``model.encoder(inputs)`` does."""
         return not self._uncalled_ids
 
-    def add_models_of(self, parameters: Sequence[nn.Parameter]) -> list[nn.Module]:
+    def add_models_of(self, parameters: Sequence[Tensor]) -> list[nn.Module]:
         """Returns the outermost modules that have any of the parameters, except those that were added before."""
         known = {id(parameter) for model in self._models for parameter in model.parameters()}
         missing = [parameter for parameter in parameters if id(parameter) not in known]
@@ -57,7 +57,7 @@ class PlainModels:
         others = (parameter for model in self._models for parameter in model.parameters())
         with ExitStack() as stack:
             for tensor in {*parameters, *others, *self.buffers()}:
-                stack.enter_context(torch.autograd._unsafe_preserve_version_counter(tensor))
+                stack.enter_context(torch.autograd.grad_mode._unsafe_preserve_version_counter(tensor))
             yield
             for buffer, value in buffers:
                 buffer.data = value
@@ -74,7 +74,7 @@ class PlainModels:
             self._remember_outputs([leaf for leaf in iter_leaves(output) if isinstance(leaf, Tensor)])
 
 
-def find_outermost_modules(parameters: Sequence[nn.Parameter]) -> list[nn.Module]:
+def find_outermost_modules(parameters: Sequence[Tensor]) -> list[nn.Module]:
     """Returns the modules that have any of the parameters and are part of no other, in the order of the parameters."""
     gc.collect()  # else the result would depend on when Python last collected
     index_by_id = {id(parameter): index for index, parameter in enumerate(parameters)}

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import argparse
 from enum import Enum
-from functools import partial, reduce
+from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
@@ -101,7 +101,9 @@ def _find_user_definition(module: str, name: str) -> Any:
     spec = None if module == "__main__" else find_spec(module.partition(".")[0])
     places = [spec.origin or "", *(spec.submodule_search_locations or ())] if spec else []
     if module == "__main__" or any(place.startswith("/") and is_user_file(place) for place in places):
-        found: Any = reduce(lambda owner, part: getattr(owner, part, None), name.split("."), import_module(module))
+        found: Any = import_module(module)
+        for part in name.split("."):
+            found = getattr(found, part, None)
         if isinstance(found, FunctionType | type) and is_user_module(found.__module__):
             return found
     raise ConfigError(

@@ -108,7 +108,7 @@ def test_spawn_that_imports_do_not_show_is_followed(runner: Runner) -> None:
     assert [path.read_text() for path in runner.cwd.glob("rank-*")] == ["x"] * 2
 
 
-def test_script_that_skips_its_spawn_runs_as_under_torchrun(runner: Runner) -> None:
+def test_script_without_spawn_call_runs_in_all_workers(runner: Runner) -> None:
     ended = runner.run(snippets.SETUP + snippets.TRAIN + "if not dist.is_initialized(): torch.multiprocessing.spawn()")
     assert (ended.code, ended.summary["steps"]) == (0, 4), ended.err
 
