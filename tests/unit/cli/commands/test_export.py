@@ -354,13 +354,11 @@ def expand_k8s_variables(text: str) -> str:
     return re.sub(r"\$\$|\$\(\w+\)", lambda found: "$" if found[0] == "$$" else "a value", text)
 
 
-@pytest.mark.parametrize("script", [["train.py"], ["-m", "json.tool"]])
+@pytest.mark.parametrize("script", [["train.py"], ["-m", "train"]])
 def test_arguments_pass_kubernetes_and_torchrun_unchanged(
     workdir: Path, capsys: pytest.CaptureFixture[str], script: list[str]
 ) -> None:
-    trainer = manifest(capsys, "--script-kind", "wrap", "--run-dir", "/runs/$$", *script, *TRICKY_ARGS)["spec"][
-        "trainer"
-    ]
+    trainer = manifest(capsys, "--run-dir", "/runs/$$", *script, *TRICKY_ARGS)["spec"]["trainer"]
     assert expand_k8s_variables(trainer["env"][1]["value"]) == "/runs/$$"
     of_slurm = run_batch_script(workdir, run_export(capsys, "slurm", "--nodes", "2", *script, *TRICKY_ARGS))[0][0]
     for words in (of_slurm, [*map(expand_k8s_variables, trainer["command"][4:])]):
