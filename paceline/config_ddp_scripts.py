@@ -14,6 +14,8 @@ DDP_SCRIPT_LABELS = {
     "accelerate": "Accelerate script",
     "trainer": "Trainer script",
     "lightning": "Lightning script",
+    "spawn": "script with mp.spawn",
+    "plain": "plain script",  # imports no sign of the other kinds; any other library may distribute it
 }
 
 _DIVIDES_DATA = "the script divides its data among the ranks itself"
@@ -69,4 +71,6 @@ def check_ddp_script_settings(settings: Mapping[str, Any], flag_names: Mapping[s
         if "servers_apart" in options:  # set by --server-hosts own
             options["server_hosts"] = None
         label = DDP_SCRIPT_LABELS[settings["script_kind"]]
+        if settings["script_kind"] == "plain":
+            why += "; if one of the script's packages calls run.wrap, add --script-kind wrap"
         raise UsageError(f"{flag} does not work with this {label}", why=why, options=options)
