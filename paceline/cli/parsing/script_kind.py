@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import re
 import shlex
+import sys
 from collections.abc import Collection, Mapping
 from dataclasses import fields
+from importlib import metadata
 from typing import Any
 
 from paceline.cli.parsing.command_line import FOREIGN_FLAG_HINTS
@@ -33,8 +35,18 @@ _ASKED_OPTION_PATTERN = re.compile(r"paceline run --(script-kind|workers) (\w+) 
 
 def detect_script_kind(program: Script) -> str | None:
     """Returns the kind of a script that gets torchrun's environment. Returns None if the script imports paceline."""
-    kind = next(iter(_matching_kinds(find_imported_names(program, _LIBRARIES))), "plain")
-    return None if kind == "wrap" else kind
+    names = find_imported_names(program, _LIBRARIES)
+    kind = next(iter(_matching_kinds(names)), "plain")
+    return None if kind == "wrap" or (kind == "plain" and _imports_package_built_on_paceline(names)) else kind
+
+
+def _imports_package_built_on_paceline(names: Collection[str]) -> bool:
+    packages = {name.partition(".")[0] for name in names} - sys.stdlib_module_names - {"torch", "numpy"}
+    return bool(packages) and any(
+        any(file.parts[0].removesuffix(".py") in packages for file in distribution.files or ())
+        for distribution in metadata.distributions()
+        if any(re.match(r"paceline\b(?!-)", requirement, re.IGNORECASE) for requirement in distribution.requires or ())
+    )
 
 
 def find_option_needing_wrap(values: Mapping[str, Any]) -> str:

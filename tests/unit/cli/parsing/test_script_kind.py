@@ -75,6 +75,16 @@ def test_kind_is_found_in_own_modules_only(monkeypatch: pytest.MonkeyPatch, dire
     assert detect_script_kind(Script(Path("-m"), ("own_project.loop",))) == "ddp"
 
 
+@pytest.mark.parametrize(("requirement", "kind"), [("paceline>=0.2", None), ("paceline-plots", "plain")])
+def test_installed_package_may_call_wrap(monkeypatch: pytest.MonkeyPatch, requirement: str, kind: str | None) -> None:
+    write("train.py", "import team_loop")
+    write("site-packages/team_loop/__init__.py", "")
+    write("site-packages/team_loop-1.dist-info/METADATA", f"Name: team-loop\nRequires-Dist: {requirement}\n")
+    write("site-packages/team_loop-1.dist-info/RECORD", "team_loop/__init__.py,,\n")
+    monkeypatch.syspath_prepend(Path("site-packages").absolute())
+    assert detect_script_kind(SCRIPT) == kind
+
+
 def test_option_overrides_detected_kind(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "train (DDP script)" in format_run_header(resolve_new_run(["train.py"], {})[0].to_job("train"))
     monkeypatch.setenv("PACELINE_SCRIPT_KIND", "wrap")
