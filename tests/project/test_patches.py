@@ -25,7 +25,7 @@ GLOBAL_HOOKS = re.compile(
 )
 SLOW_LIBRARIES = ("accelerate", "deepspeed", "lightning", "pytorch_lightning", "transformers")
 # Target -> the first version of torch that has it.
-NEWER_TARGETS = {"torch._C:_autograd._top_saved_tensors_default_hooks": "2.7"}
+NEWER_TARGETS = {"torch._C:_autograd._top_saved_tensors_default_hooks": "2.7", "torch.distributed:shrink_group": "2.10"}
 
 
 def root_name(node: ast.expr) -> str | None:

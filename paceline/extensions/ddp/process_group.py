@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import reduce, wraps
-from typing import Any
+from functools import partial, reduce, wraps
+from typing import Any, NoReturn
 
 import msgspec
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch._C._distributed_c10d import HashStore, _create_work_from_future  # type: ignore[attr-defined]
 
 from paceline.core.patches import patch_list
 from paceline.extensions.ddp.refusals import refuse, refusing_function
 from paceline.extensions.ddp.replay_log import ReplayLog, tensor_from_bytes, tensor_to_bytes
 
 BACKEND = "paceline"
+_Tensors = Tensor | Sequence[Tensor] | Sequence[Sequence[Tensor]]
 _REDUCTIONS: dict[str, Callable[[Tensor, Tensor], Tensor]] = {
     "SUM": torch.add,
     "AVG": torch.add,
@@ -31,7 +31,10 @@ _parts_decoder = msgspec.msgpack.Decoder(list[bytes])
 
 
 class RecordedProcessGroup(dist.ProcessGroup):
-    """All calls block, also with ``async_op=True``. The methods' names and arguments are those of torch 2.13."""
+    """A group of all ranks. All calls block, also with ``async_op=True``, and all groups share one order of calls.
+
+    The methods are those of torch 2.13. They ignore timeouts, since a rank waits for another's replacement.
+    """
 
     def __init__(self, rank: int, size: int, log: ReplayLog, before_barrier: Callable[[], None]) -> None:
         super().__init__(rank, size)  # type: ignore[call-arg]
@@ -39,9 +42,28 @@ class RecordedProcessGroup(dist.ProcessGroup):
         self._size = size
         self._log = log
         self._before_barrier = before_barrier
+        self._name = ""
+        self._description = ""
+
+    # torch keeps the following in a group's C++ backends, of which this group has none.
 
     def getBackendName(self) -> str:
-        return BACKEND
+        return "nccl" if "nccl" in dist.get_backend(self) else "gloo"
+
+    def getGroupName(self) -> str:
+        return self._name
+
+    def _set_group_name(self, name: str) -> None:
+        self._name = name
+
+    def _set_group_desc(self, description: str) -> None:
+        self._description = description
+
+    def get_group_store(self) -> dist.Store:
+        return dist.distributed_c10d._get_process_group_store(self)
+
+    group_name = property(getGroupName)  # type: ignore[assignment]
+    group_desc = property(lambda self: self._description)  # type: ignore[assignment]
 
     def _gather_bytes(self, name: str, data: bytes, root: int | None = None) -> list[bytes]:
         """Returns all ranks' data on ``root``, or on all ranks if that is None."""
@@ -60,44 +82,56 @@ class RecordedProcessGroup(dist.ProcessGroup):
 
         return tensor_from_bytes(self._log.collective(f"{name}({op_name})", tensor_to_bytes(tensor), combine), tensor)
 
-    def allreduce(self, tensors: list[Tensor], opts: Any) -> dist.Work:  # type: ignore[override]
-        for tensor in tensors:
-            tensor.detach().copy_(self._reduce("all_reduce", tensor, opts.reduceOp))
-        return _finished_work(tensors)
+    def allreduce(self, tensors: _Tensors, *args: Any, **kwargs: Any) -> dist.Work:  # type: ignore[override]
+        _, op = _root_and_op(*args, **kwargs)
+        for tensor in _flatten(tensors):
+            _overwrite(tensor, self._reduce("all_reduce", tensor, op))
+        return FinishedWork(tensors)
 
-    allreduce_coalesced = allreduce  # type: ignore[assignment]
+    def reduce(self, tensors: _Tensors, *args: Any, **kwargs: Any) -> dist.Work:  # type: ignore[override]
+        root, op = _root_and_op(*args, **kwargs)
+        (tensor,) = _flatten(tensors)
+        total = self._reduce("reduce", tensor, op)
+        if root == self._rank:
+            _overwrite(tensor, total)
+        return FinishedWork(tensor)
 
-    def reduce(self, tensors: list[Tensor], opts: Any) -> dist.Work:  # type: ignore[override]
-        total = self._reduce("reduce", tensors[0], opts.reduceOp)
-        if opts.rootRank == self._rank:
-            tensors[0].detach().copy_(total)
-        return _finished_work(tensors)
+    def reduce_scatter_single(self, outputs: _Tensors, inputs: _Tensors, *args: Any, **kwargs: Any) -> dist.Work:
+        _, op = _root_and_op(*args, **kwargs)
+        for output, tensor in zip(_flatten(outputs), _flatten(inputs), strict=True):
+            _overwrite(output, self._reduce("reduce_scatter", tensor, op).view(self._size, *output.shape)[self._rank])
+        return FinishedWork(outputs)
 
-    def reduce_scatter_single(self, output: Tensor, tensor: Tensor, opts: Any) -> dist.Work:
-        total = self._reduce("reduce_scatter", tensor, opts.reduceOp)
-        output.detach().copy_(total.view(self._size, *output.shape)[self._rank])
-        return _finished_work(output)
+    def reduce_scatter(self, outputs: _Tensors, inputs: _Tensors, *args: Any, **kwargs: Any) -> dist.Work:  # type: ignore[override]
+        _, op = _root_and_op(*args, **kwargs)
+        parts = [tensor.detach().flatten() for tensor in _flatten(inputs)]
+        totals = self._reduce("reduce_scatter", torch.cat(parts), op).split([len(part) for part in parts])
+        _fill(outputs, [tensor_to_bytes(totals[self._rank])])
+        return FinishedWork(outputs)
 
-    def reduce_scatter(self, outputs: list[Tensor], inputs: list[list[Tensor]], opts: Any) -> dist.Work:  # type: ignore[override]
-        return self.reduce_scatter_single(outputs[0], torch.stack(inputs[0]), opts)
+    def allgather(self, outputs: _Tensors, inputs: _Tensors, *_: Any, **__: Any) -> dist.Work:  # type: ignore[override]
+        """Gathers each input. ``outputs`` has one list for each rank if there are several, as in the coalesced form."""
+        gathered = [self._gather_bytes("all_gather", tensor_to_bytes(tensor)) for tensor in _flatten(inputs)]
+        _fill(outputs, [part for parts in zip(*gathered, strict=True) for part in parts])
+        return FinishedWork(outputs)
 
-    def allgather(self, outputs: list[list[Tensor]], inputs: list[Tensor], opts: Any = None) -> dist.Work:  # type: ignore[override]
-        _fill(outputs[0], self._gather_bytes("all_gather", tensor_to_bytes(inputs[0])))
-        return _finished_work(outputs)
+    def all_gather_single(self, outputs: _Tensors, inputs: _Tensors, *_: Any, **__: Any) -> dist.Work:
+        _fill(outputs, [b"".join(self._gather_bytes("all_gather", tensor_to_bytes(each))) for each in _flatten(inputs)])
+        return FinishedWork(outputs)
 
-    def all_gather_single(self, output: Tensor, tensor: Tensor, opts: Any = None) -> dist.Work:
-        _fill([output], [b"".join(self._gather_bytes("all_gather", tensor_to_bytes(tensor)))])
-        return _finished_work(output)
+    def gather(self, outputs: _Tensors, inputs: _Tensors, *args: Any, **kwargs: Any) -> dist.Work:  # type: ignore[override]
+        root, _ = _root_and_op(*args, **kwargs)
+        (tensor,) = _flatten(inputs)
+        if parts := self._gather_bytes("gather", tensor_to_bytes(tensor), root):
+            _fill(outputs, parts)
+        return FinishedWork(outputs)
 
-    def gather(self, outputs: list[list[Tensor]], inputs: list[Tensor], opts: Any) -> dist.Work:  # type: ignore[override]
-        if parts := self._gather_bytes("gather", tensor_to_bytes(inputs[0]), opts.rootRank):
-            _fill(outputs[0], parts)
-        return _finished_work(outputs)
-
-    def broadcast(self, tensors: list[Tensor], opts: Any) -> dist.Work:  # type: ignore[override]
-        data = tensor_to_bytes(tensors[0]) if opts.rootRank == self._rank else b""
-        _fill(tensors, [self._log.collective("broadcast", data, b"".join)])
-        return _finished_work(tensors)
+    def broadcast(self, tensors: _Tensors, *args: Any, **kwargs: Any) -> dist.Work:  # type: ignore[override]
+        root, _ = _root_and_op(*args, **kwargs)
+        (tensor,) = _flatten(tensors)
+        data = tensor_to_bytes(tensor) if root == self._rank else b""
+        _fill(tensor, [self._log.collective("broadcast", data, b"".join)])
+        return FinishedWork(tensor)
 
     def _exchange(self, name: str, inputs: Sequence[Tensor]) -> list[bytes]:
         """Sends ``inputs[r]`` to rank r. Returns what the ranks with inputs have sent to this one."""
@@ -108,54 +142,113 @@ class RecordedProcessGroup(dist.ProcessGroup):
         data = msgspec.msgpack.encode([tensor_to_bytes(tensor) for tensor in inputs])
         return _parts_decoder.decode(self._log.collective(name, data, select))
 
-    def scatter(self, outputs: list[Tensor], inputs: list[list[Tensor]], opts: Any) -> dist.Work:  # type: ignore[override]
-        _fill(outputs, self._exchange("scatter", inputs[0] if inputs else ()))
-        return _finished_work(outputs)
+    def scatter(self, outputs: _Tensors, inputs: _Tensors, *args: Any, **kwargs: Any) -> dist.Work:  # type: ignore[override]
+        root, _ = _root_and_op(*args, **kwargs)
+        _fill(outputs, self._exchange("scatter", _flatten(inputs) if root == self._rank else ()))
+        return FinishedWork(outputs)
 
-    def alltoall(self, outputs: list[Tensor], inputs: list[Tensor], opts: Any = None) -> dist.Work:
+    def alltoall(self, outputs: list[Tensor], inputs: list[Tensor], *_: Any, **__: Any) -> dist.Work:
         _fill(outputs, self._exchange("all_to_all", inputs))
-        return _finished_work(outputs)
+        return FinishedWork(outputs)
 
     def all_to_all_single(
-        self, output: Tensor, tensor: Tensor, _: Any, sizes: list[int], opts: Any = None
+        self, output: Tensor, tensor: Tensor, _: Any, sizes: list[int], *__: Any, **___: Any
     ) -> dist.Work:
-        inputs = tensor.split(sizes or len(tensor) // self._size)
-        _fill([output], [b"".join(self._exchange("all_to_all", inputs))])
-        return _finished_work(output)
+        inputs = tensor.split(sizes) if sizes else tensor.unflatten(0, (self._size, len(tensor) // self._size)).unbind()
+        _fill(output, [b"".join(self._exchange("all_to_all", inputs))])
+        return FinishedWork(output)
 
-    def barrier(self, opts: Any = None) -> dist.Work:
+    def barrier(self, *_: Any, **__: Any) -> dist.Work:
         self._before_barrier()
         self._log.collective("barrier", b"", b"".join)
-        return _finished_work(None)
+        return FinishedWork([])
 
+    def monitored_barrier(self, *_: Any, **__: Any) -> None:
+        self.barrier()
+
+    allreduce_coalesced = allreduce  # type: ignore[assignment]
+    allgather_coalesced = allgather  # type: ignore[assignment]
+    all_gather_single_coalesced = all_gather_single
+    reduce_scatter_single_coalesced = reduce_scatter_single
     # Their names before torch 2.13.
     _allgather_base = all_gather_single  # type: ignore[assignment]
+    allgather_into_tensor_coalesced = all_gather_single  # type: ignore[assignment]
     _reduce_scatter_base = reduce_scatter_single  # type: ignore[assignment]
+    reduce_scatter_tensor_coalesced = reduce_scatter_single  # type: ignore[assignment]
     alltoall_base = all_to_all_single  # type: ignore[assignment]
-    send = refusing_function("torch.distributed.send")
-    recv = refusing_function("torch.distributed.recv")
+
+    send = refusing_function("torch.distributed.send (or isend, send_object_list, batch_isend_irecv)")
+    recv = refusing_function("torch.distributed.recv (or irecv, recv_object_list, batch_isend_irecv)")
     recv_anysource = recv
+    split_group = refusing_function("ProcessGroup.split_group")
+    merge_remote_group = refusing_function("ProcessGroup.merge_remote_group")
 
 
-def _fill(tensors: Sequence[Tensor], parts: Sequence[bytes]) -> None:
-    for tensor, data in zip(tensors, parts, strict=True):
-        tensor.detach().copy_(tensor_from_bytes(data, tensor))
+class FinishedWork(dist.Work):
+    """The handle of a collective that has written its result to ``outputs``."""
+
+    def __init__(self, outputs: _Tensors) -> None:
+        super().__init__()
+        self._outputs = _flatten(outputs)
+
+    def wait(self, timeout: Any = None) -> bool:
+        return True
+
+    def is_completed(self) -> bool:
+        return True
+
+    def result(self) -> list[Tensor]:
+        return self._outputs
+
+    def get_future(self) -> torch.futures.Future[Any]:
+        future: torch.futures.Future[Any] = torch.futures.Future()
+        future.set_result(self._outputs)
+        return future
 
 
-def _finished_work(result: Any) -> dist.Work:
-    future: torch.futures.Future[Any] = torch.futures.Future()
-    future.set_result(result)
-    work: dist.Work = _create_work_from_future(future)
-    return work
+class RefusingStore(dist.Store):
+    """Stands for the store that torchrun shares between the ranks. A history could not replay its answers."""
+
+    def _refuse(self, *_: Any) -> NoReturn:
+        refuse("the key-value store of a process group", why="the ranks share no store; broadcast the values instead")
+
+    set = get = add = wait = check = compare_set = delete_key = num_keys = clone = _refuse
+
+
+def _root_and_op(*args: Any, **kwargs: Any) -> tuple[int, Any]:
+    """Reads the arguments after a method's tensors. torch takes an object of options, or a root and an operation."""
+    root = 0
+    op = dist.ReduceOp.SUM
+    for value in (*args, *kwargs.values()):
+        root = value if isinstance(value, int) else getattr(value, "rootRank", root)
+        op = value if isinstance(value, dist.ReduceOp | dist.ReduceOp.RedOpType) else getattr(value, "reduceOp", op)
+    return root, op
+
+
+def _flatten(tensors: _Tensors) -> list[Tensor]:
+    return [tensors] if isinstance(tensors, Tensor) else [tensor for each in tensors for tensor in _flatten(each)]
+
+
+def _fill(tensors: _Tensors, parts: Sequence[bytes]) -> None:
+    for tensor, data in zip(_flatten(tensors), parts, strict=True):
+        _overwrite(tensor, tensor_from_bytes(data, tensor))
+
+
+def _overwrite(tensor: Tensor, values: Tensor) -> None:
+    """Like gloo, writes unnoticed by autograd, and also to a tensor that was made in inference mode."""
+    with torch.inference_mode():
+        tensor.data.copy_(values)
 
 
 def install_process_group(make_group: Callable[[], RecordedProcessGroup], log: ReplayLog, *, insecure: bool) -> None:
-    """Makes ``init_process_group`` and ``new_group`` use this backend, whichever the script names."""
+    """Makes all process groups use this backend. ``get_backend`` answers with the one that the script names."""
     c10d: Any = dist.distributed_c10d
     group = make_group()
     patch_list.PROCESS_GROUP.register("register_backend", BACKEND, lambda *_: make_group(), devices=["cpu", "cuda"])
     original_init = c10d.init_process_group
+    original_create = c10d._new_process_group_helper
     original_broadcast = c10d.broadcast_object_list
+    default_store = RefusingStore() if group.size() > 1 else dist.HashStore()
 
     @wraps(original_init)
     def init_process_group(
@@ -164,6 +257,7 @@ def install_process_group(make_group: Callable[[], RecordedProcessGroup], log: R
         timeout: Any = None,
         world_size: int = -1,
         rank: int = -1,
+        store: dist.Store | None = None,
         *_: Any,
         **__: Any,
     ) -> None:
@@ -172,12 +266,18 @@ def install_process_group(make_group: Callable[[], RecordedProcessGroup], log: R
             refuse(f"world_size={world_size}", why=why, fix=f"paceline run --workers {world_size} ...")
         if rank not in (-1, group.rank()):
             refuse(f"rank={rank} in worker {group.rank()}", why="ranks come from the environment variable RANK")
-        original_init(BACKEND, store=HashStore(), rank=group.rank(), world_size=group.size())
+        original_init(BACKEND, store=store or default_store, rank=group.rank(), world_size=group.size())
+        _name_backend(c10d._get_default_group(), backend or dist.Backend.UNDEFINED)
 
-    def new_group(ranks: Sequence[int] | None = None, *_: Any, **__: Any) -> Any:
-        if ranks is not None and len(ranks) != group.size():
-            refuse("new_group with some of the ranks")
-        return dist.group.WORLD
+    def _new_process_group_helper(
+        size: int, rank: int, ranks: list[int], backend: str, *args: Any, **kwargs: Any
+    ) -> Any:
+        """torch makes each group here: also for a DeviceMesh, which has imported ``new_group`` already."""
+        if size != group.size() or ranks != sorted(ranks):
+            refuse(f"new_group with the ranks {ranks}, and not all ranks in their order")
+        new_group, store = original_create(size, rank, ranks, BACKEND, *args, **kwargs | {"device_id": None})
+        _name_backend(new_group, backend)
+        return new_group, store
 
     @wraps(original_broadcast)
     def broadcast_object_list(object_list: list[Any], src: int | None = None, *args: Any, **kwargs: Any) -> None:
@@ -187,14 +287,23 @@ def install_process_group(make_group: Callable[[], RecordedProcessGroup], log: R
             kwargs["group_src"] = None
         original_broadcast(object_list, src, *args, **{key: kwargs[key] for key in kwargs if kwargs[key] is not None})
 
-    def monitored_barrier(*_: Any, **__: Any) -> None:
-        dist.barrier()
-
-    for function in (init_process_group, new_group, broadcast_object_list, monitored_barrier):
+    for function in (init_process_group, _new_process_group_helper, broadcast_object_list):
         patch_list.PROCESS_GROUP.replace(function.__name__, function)
+    for name in filter(partial(hasattr, dist), ("breakpoint", "shrink_group")):
+        patch_list.PROCESS_GROUP.replace(name, refusing_function(f"torch.distributed.{name}"))
     if insecure:
         patch_list.REFUSED_OBJECTS.replace("_object_to_tensor", _refuse_objects)
         patch_list.REFUSED_OBJECTS.replace("_tensor_to_object", _refuse_objects)
+
+
+def _name_backend(group: dist.ProcessGroup, backend: str) -> None:
+    """Sets what ``get_backend`` returns. Libraries choose their devices, reductions and barriers by it."""
+    name: Any = dist.Backend(backend)
+    if "nccl" in name and not torch.cuda.is_available():
+        name = dist.Backend.GLOO  # else they would move their tensors to a GPU
+    world = dist.distributed_c10d._world
+    world.pg_map[group] = name, group.get_group_store()
+    world.pg_backend_config[group] = str(dist.BackendConfig(name))
 
 
 def _refuse_objects(*_: Any) -> None:

@@ -19,6 +19,9 @@ class Classifier(lightning.LightningModule):
         self.layers = nn.Sequential(nn.Linear(10, 16), nn.Tanh(), nn.Dropout(0.2), nn.Linear(16, 3))
         self.history = []
 
+    def prepare_data(self):
+        """Lightning calls this on one rank. The others wait at the barrier of a further group."""
+
     def configure_optimizers(self):
         optimizer = torch.optim.AdamW(self.parameters())
         scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.1, total_steps=self.trainer.max_steps)
