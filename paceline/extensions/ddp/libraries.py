@@ -43,6 +43,8 @@ _STATEFUL_MODULES = (
         for name in ("trainer", "loops", "callbacks", "loggers.csv_logs", "utilities.combined_loader")
     ),
     *(f"{package}.{name}" for package in _FABRIC_PACKAGES for name in ("loggers.csv_logs", "wrappers")),
+    *(f"ignite.{name}" for name in ("engine", "handlers", "metrics")),
+    *(f"mmengine.{name}" for name in ("runner", "hooks", "optim", "evaluator", "logging.message_hub", "logging.hist")),
 )
 _PROGRESS_BAR_MODULES = tuple(f"{package}.callbacks.progress" for package in _LIGHTNING_PACKAGES)
 # The other objects of these packages hold no state of training. A restarted script makes its own.
