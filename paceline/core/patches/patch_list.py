@@ -323,7 +323,7 @@ LIGHTNING = Patch(
         "strategies.DDPStrategy.on_train_start strategies.DDPStrategy.on_train_end "
         "strategies.DDPStrategy.on_validation_start strategies.DDPStrategy.on_validation_end",
     ),
-    *_in_each("lightning.fabric lightning_fabric", "Fabric.__init__"),
+    *_in_each("lightning.fabric lightning_fabric", "Fabric.__init__ Fabric._validate_launched"),
     *_in_each(
         "lightning.pytorch pytorch_lightning lightning.fabric lightning_fabric",
         "loggers.CSVLogger._get_next_version loggers.TensorBoardLogger._get_next_version",

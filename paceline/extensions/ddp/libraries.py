@@ -1,6 +1,7 @@
 """Adapts Accelerate, Hugging Face's Trainer and Lightning when the script imports them, and refuses what cannot work.
 
-Checked against accelerate 1.16, transformers 5.27, TRL 1.20 and Lightning 2.6.
+Checked against accelerate 1.16, transformers 5.27, TRL 1.20 and Lightning 2.6. Ignite 0.5 and MMEngine 0.10 need
+only their entries in ``_STATEFUL_MODULES``.
 """
 
 from __future__ import annotations
@@ -44,7 +45,8 @@ _STATEFUL_MODULES = (
     ),
     *(f"{package}.{name}" for package in _FABRIC_PACKAGES for name in ("loggers.csv_logs", "wrappers")),
     *(f"ignite.{name}" for name in ("engine", "handlers", "metrics")),
-    *(f"mmengine.{name}" for name in ("runner", "hooks", "optim", "evaluator", "logging.message_hub", "logging.hist")),
+    *(f"mmengine.{name}" for name in ("runner", "hooks", "optim", "evaluator")),
+    *(f"mmengine.logging.{name}" for name in ("message_hub", "history_buffer")),
 )
 _PROGRESS_BAR_MODULES = tuple(f"{package}.callbacks.progress" for package in _LIGHTNING_PACKAGES)
 # The other objects of these packages hold no state of training. A restarted script makes its own.
@@ -257,6 +259,9 @@ def _adapt_lightning(hooks: LibraryHooks, package: Any) -> None:
 def _adapt_fabric(hooks: LibraryHooks, package: Any) -> None:
     strategy = import_module(f"{package.__name__}.strategies").DDPStrategy
     _call_before(patch_list.LIGHTNING, f"{package.__name__}.Fabric.__init__", partial(_choose_ddp, strategy))
+    if hasattr(package.Fabric, "_validate_launched"):  # a script for ``fabric run`` does not call ``launch``
+        name = f"{package.__name__}.Fabric._validate_launched"
+        _call_before(patch_list.LIGHTNING, name, lambda fabric, _: fabric._launched or fabric.launch())
     _remember_log_versions(hooks, package)
 
 

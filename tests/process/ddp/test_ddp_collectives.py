@@ -33,3 +33,10 @@ def test_functions_and_group_methods_match_gloo_or_are_refused(
 ) -> None:
     ended = start_paceline(runner, "distributed_api.py", faults=faults, num_ranks=num_ranks).end()
     assert_matches_torchrun(ended, oracle("distributed_api.py", num_ranks), faults)
+
+
+@pytest.mark.long
+def test_script_for_fabric_run_with_rank_zero_first_matches_torchrun(runner: Runner, oracle: Oracle) -> None:
+    faults = "1:after_step:6"
+    ended = start_paceline(runner, "fabric_loop.py --no-launch", faults=faults).end()
+    assert_matches_torchrun(ended, oracle("fabric_loop.py"), faults)

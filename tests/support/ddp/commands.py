@@ -41,6 +41,7 @@ _LIBRARIES = {
     "accelerate_loop.py": ["accelerate"],
     "trainer.py": ["transformers", "accelerate"],
     "lightning_module.py": ["lightning"],
+    "fabric_loop.py": ["lightning"],
 }
 _VARIABLES = {"GLOO_SOCKET_IFNAME": "lo", "HF_HUB_OFFLINE": "1"}
 
