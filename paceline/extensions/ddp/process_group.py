@@ -1,5 +1,8 @@
 """The backend "paceline" of ``torch.distributed``, which computes every collective from one recorded all-gather."""
 
+# mypy: disable-error-code="override, assignment"
+# Each method of the group stands for several overloads of torch.
+
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
@@ -10,6 +13,7 @@ import msgspec
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from torch._C._distributed_c10d import HashStore, Store
 
 from paceline.core.patches import patch_list
 from paceline.extensions.ddp.refusals import refuse, refusing_function
@@ -59,11 +63,11 @@ class RecordedProcessGroup(dist.ProcessGroup):
     def _set_group_desc(self, description: str) -> None:
         self._description = description
 
-    def get_group_store(self) -> dist.Store:
+    def get_group_store(self) -> Store:
         return dist.distributed_c10d._get_process_group_store(self)
 
-    group_name = property(getGroupName)  # type: ignore[assignment]
-    group_desc = property(lambda self: self._description)  # type: ignore[assignment]
+    group_name = property(getGroupName)
+    group_desc = property(lambda self: self._description)
 
     def _gather_bytes(self, name: str, data: bytes, root: int | None = None) -> list[bytes]:
         """Returns all ranks' data on ``root``, or on all ranks if that is None."""
@@ -82,13 +86,13 @@ class RecordedProcessGroup(dist.ProcessGroup):
 
         return tensor_from_bytes(self._log.collective(f"{name}({op_name})", tensor_to_bytes(tensor), combine), tensor)
 
-    def allreduce(self, tensors: _Tensors, *args: Any, **kwargs: Any) -> dist.Work:  # type: ignore[override]
+    def allreduce(self, tensors: _Tensors, *args: Any, **kwargs: Any) -> dist.Work:
         _, op = _root_and_op(*args, **kwargs)
         for tensor in _flatten(tensors):
             _overwrite(tensor, self._reduce("all_reduce", tensor, op))
         return FinishedWork(tensors)
 
-    def reduce(self, tensors: _Tensors, *args: Any, **kwargs: Any) -> dist.Work:  # type: ignore[override]
+    def reduce(self, tensors: _Tensors, *args: Any, **kwargs: Any) -> dist.Work:
         root, op = _root_and_op(*args, **kwargs)
         (tensor,) = _flatten(tensors)
         total = self._reduce("reduce", tensor, op)
@@ -102,14 +106,14 @@ class RecordedProcessGroup(dist.ProcessGroup):
             _overwrite(output, self._reduce("reduce_scatter", tensor, op).view(self._size, *output.shape)[self._rank])
         return FinishedWork(outputs)
 
-    def reduce_scatter(self, outputs: _Tensors, inputs: _Tensors, *args: Any, **kwargs: Any) -> dist.Work:  # type: ignore[override]
+    def reduce_scatter(self, outputs: _Tensors, inputs: _Tensors, *args: Any, **kwargs: Any) -> dist.Work:
         _, op = _root_and_op(*args, **kwargs)
         parts = [tensor.detach().flatten() for tensor in _flatten(inputs)]
         totals = self._reduce("reduce_scatter", torch.cat(parts), op).split([len(part) for part in parts])
         _fill(outputs, [tensor_to_bytes(totals[self._rank])])
         return FinishedWork(outputs)
 
-    def allgather(self, outputs: _Tensors, inputs: _Tensors, *_: Any, **__: Any) -> dist.Work:  # type: ignore[override]
+    def allgather(self, outputs: _Tensors, inputs: _Tensors, *_: Any, **__: Any) -> dist.Work:
         """Gathers each input. ``outputs`` has one list for each rank if there are several, as in the coalesced form."""
         gathered = [self._gather_bytes("all_gather", tensor_to_bytes(tensor)) for tensor in _flatten(inputs)]
         _fill(outputs, [part for parts in zip(*gathered, strict=True) for part in parts])
@@ -119,14 +123,14 @@ class RecordedProcessGroup(dist.ProcessGroup):
         _fill(outputs, [b"".join(self._gather_bytes("all_gather", tensor_to_bytes(each))) for each in _flatten(inputs)])
         return FinishedWork(outputs)
 
-    def gather(self, outputs: _Tensors, inputs: _Tensors, *args: Any, **kwargs: Any) -> dist.Work:  # type: ignore[override]
+    def gather(self, outputs: _Tensors, inputs: _Tensors, *args: Any, **kwargs: Any) -> dist.Work:
         root, _ = _root_and_op(*args, **kwargs)
         (tensor,) = _flatten(inputs)
         if parts := self._gather_bytes("gather", tensor_to_bytes(tensor), root):
             _fill(outputs, parts)
         return FinishedWork(outputs)
 
-    def broadcast(self, tensors: _Tensors, *args: Any, **kwargs: Any) -> dist.Work:  # type: ignore[override]
+    def broadcast(self, tensors: _Tensors, *args: Any, **kwargs: Any) -> dist.Work:
         root, _ = _root_and_op(*args, **kwargs)
         (tensor,) = _flatten(tensors)
         data = tensor_to_bytes(tensor) if root == self._rank else b""
@@ -142,7 +146,7 @@ class RecordedProcessGroup(dist.ProcessGroup):
         data = msgspec.msgpack.encode([tensor_to_bytes(tensor) for tensor in inputs])
         return _parts_decoder.decode(self._log.collective(name, data, select))
 
-    def scatter(self, outputs: _Tensors, inputs: _Tensors, *args: Any, **kwargs: Any) -> dist.Work:  # type: ignore[override]
+    def scatter(self, outputs: _Tensors, inputs: _Tensors, *args: Any, **kwargs: Any) -> dist.Work:
         root, _ = _root_and_op(*args, **kwargs)
         _fill(outputs, self._exchange("scatter", _flatten(inputs) if root == self._rank else ()))
         return FinishedWork(outputs)
@@ -166,16 +170,16 @@ class RecordedProcessGroup(dist.ProcessGroup):
     def monitored_barrier(self, *_: Any, **__: Any) -> None:
         self.barrier()
 
-    allreduce_coalesced = allreduce  # type: ignore[assignment]
-    allgather_coalesced = allgather  # type: ignore[assignment]
+    allreduce_coalesced = allreduce
+    allgather_coalesced = allgather
     all_gather_single_coalesced = all_gather_single
     reduce_scatter_single_coalesced = reduce_scatter_single
     # Their names before torch 2.13.
-    _allgather_base = all_gather_single  # type: ignore[assignment]
-    allgather_into_tensor_coalesced = all_gather_single  # type: ignore[assignment]
-    _reduce_scatter_base = reduce_scatter_single  # type: ignore[assignment]
-    reduce_scatter_tensor_coalesced = reduce_scatter_single  # type: ignore[assignment]
-    alltoall_base = all_to_all_single  # type: ignore[assignment]
+    _allgather_base = all_gather_single
+    allgather_into_tensor_coalesced = all_gather_single
+    _reduce_scatter_base = reduce_scatter_single
+    reduce_scatter_tensor_coalesced = reduce_scatter_single
+    alltoall_base = all_to_all_single
 
     send = refusing_function("torch.distributed.send (or isend, send_object_list, batch_isend_irecv)")
     recv = refusing_function("torch.distributed.recv (or irecv, recv_object_list, batch_isend_irecv)")
@@ -206,7 +210,7 @@ class FinishedWork(dist.Work):
         return future
 
 
-class RefusingStore(dist.Store):
+class RefusingStore(Store):
     """Stands for the store that torchrun shares between the ranks. A history could not replay its answers."""
 
     def _refuse(self, *_: Any) -> NoReturn:
@@ -248,7 +252,7 @@ def install_process_group(make_group: Callable[[], RecordedProcessGroup], log: R
     original_init = c10d.init_process_group
     original_create = c10d._new_process_group_helper
     original_broadcast = c10d.broadcast_object_list
-    default_store = RefusingStore() if group.size() > 1 else dist.HashStore()
+    default_store = RefusingStore() if group.size() > 1 else HashStore()
 
     @wraps(original_init)
     def init_process_group(
@@ -257,7 +261,7 @@ def install_process_group(make_group: Callable[[], RecordedProcessGroup], log: R
         timeout: Any = None,
         world_size: int = -1,
         rank: int = -1,
-        store: dist.Store | None = None,
+        store: Store | None = None,
         *_: Any,
         **__: Any,
     ) -> None:
