@@ -248,7 +248,10 @@ PROCESS_GROUP = Patch(
         "torch.distributed torch.distributed.distributed_c10d",
         "init_process_group broadcast_object_list",
     ),
-    "torch.distributed.distributed_c10d:_new_process_group_helper",
+    *_in_each(
+        "torch.distributed.distributed_c10d",
+        "_new_process_group_helper _world.pg_map.update _world.pg_backend_config.update",
+    ),
     *_in_each("torch.distributed", "breakpoint shrink_group"),
     when=_IN_UNCHANGED_SCRIPTS,
     why="collectives use paceline's backend, whichever the script names, so that a replacement can replay them",

@@ -305,9 +305,8 @@ def _name_backend(group: dist.ProcessGroup, backend: str) -> None:
     name: Any = dist.Backend(backend)
     if "nccl" in name and not torch.cuda.is_available():
         name = dist.Backend.GLOO  # else they would move their tensors to a GPU
-    world = dist.distributed_c10d._world
-    world.pg_map[group] = name, group.get_group_store()
-    world.pg_backend_config[group] = str(dist.BackendConfig(name))
+    patch_list.PROCESS_GROUP.register("pg_map.update", {group: (name, group.get_group_store())})
+    patch_list.PROCESS_GROUP.register("pg_backend_config.update", {group: str(dist.BackendConfig(name))})
 
 
 def _refuse_objects(*_: Any) -> None:
