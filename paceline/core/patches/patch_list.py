@@ -246,8 +246,13 @@ PROCESS_GROUP = Patch(
     "torch.distributed:Backend.register_backend",
     *_in_each(
         "torch.distributed torch.distributed.distributed_c10d",
-        "init_process_group new_group broadcast_object_list monitored_barrier",
+        "init_process_group broadcast_object_list",
     ),
+    *_in_each(
+        "torch.distributed.distributed_c10d",
+        "_new_process_group_helper _world.pg_map.update _world.pg_backend_config.update",
+    ),
+    *_in_each("torch.distributed", "breakpoint shrink_group"),
     when=_IN_UNCHANGED_SCRIPTS,
     why="collectives use paceline's backend, whichever the script names, so that a replacement can replay them",
 )
@@ -326,7 +331,7 @@ LIGHTNING = Patch(
         "strategies.DDPStrategy.on_train_start strategies.DDPStrategy.on_train_end "
         "strategies.DDPStrategy.on_validation_start strategies.DDPStrategy.on_validation_end",
     ),
-    *_in_each("lightning.fabric lightning_fabric", "Fabric.__init__"),
+    *_in_each("lightning.fabric lightning_fabric", "Fabric.__init__ Fabric._validate_launched"),
     *_in_each(
         "lightning.pytorch pytorch_lightning lightning.fabric lightning_fabric",
         "loggers.CSVLogger._get_next_version loggers.TensorBoardLogger._get_next_version",
