@@ -13,6 +13,7 @@ from paceline.config import Job, check_option_names, translate_old_options
 from paceline.core.checkpoint import schedulers
 from paceline.core.checkpoint.script_setup import hash_script_and_args
 from paceline.core.interpreter.loop_counters import read_loop_counters
+from paceline.core.interpreter.stack_frames import call_stack_checksum
 from paceline.core.process import process_context as contexts
 from paceline.core.process.process_context import ProcessContext
 from paceline.core.restart import script_files
@@ -126,6 +127,7 @@ def _set_up_restart_support(worker: Worker) -> None:
     files = script_files.current_tracker or script_files.ScriptFileTracker(runtime.directory)
     if runtime.job.save_variables:
         loops.script_variables = ScriptVariables(runtime, loops, files.logs)
+        worker.resume_setup_checker.read_call_site = call_stack_checksum
     if runtime.job.save_variables and runtime.job.pace.is_synchronous:  # else a worker may be ahead of its checkpoint
         worker.resume_setup_checker.read_loop_counters = lambda: (
             read_loop_counters(runtime.step_number) if loops.has_iterated_loader else {}

@@ -27,7 +27,6 @@ from paceline.core.data.batch_sharder import loader_batch_size
 from paceline.core.data.data_summary import summarize_loader
 from paceline.core.data.loader_iterator import length_or_none
 from paceline.core.interpreter.loop_counters import find_lower_counter, read_loop_counters
-from paceline.core.interpreter.stack_frames import call_stack_checksum
 from paceline.core.params.optimizers import parameter_set
 from paceline.errors import ConfigError, format_warning
 from paceline.protocol.data_changes import DataSummary, compare_data_summaries
@@ -117,6 +116,7 @@ class ResumeSetupChecker:
         self.has_read_run_step = False  # True once the script has read ``run.step``, from which it may compute a rate
         self.has_other_data = False  # True if a loader's data is not that of the checkpoint
         self.read_loop_counters: Callable[[], dict[str, int]] = dict  # returns those for a checkpoint
+        self.read_call_site: Callable[[], int] = int
 
     def state_dict(self, *, is_checkpoint: bool = False) -> dict[str, Any]:
         """Returns a ``SetupRecord`` in plain types."""
@@ -131,12 +131,12 @@ class ResumeSetupChecker:
         record = SetupRecord(self._rank, self._job.workers, self._script_source_hash, initial, [], lenient, shape)
         if is_checkpoint:
             record.loop_counters = self.read_loop_counters()
-            record.call_site = call_stack_checksum()
+            record.call_site = self.read_call_site()
         return dict(msgspec.to_builtins(record), loaders=list(self._loader_summaries))
 
     @property
     def is_at_line_of_checkpoint(self) -> bool:
-        return self._saved_setup_record.call_site == call_stack_checksum()
+        return self._saved_setup_record.call_site == self.read_call_site()
 
     # --- what the script does ---
 

@@ -29,7 +29,7 @@ from paceline.core.variables.saved_variables import SnapshotTimeBudget
 from paceline.core.worker.runtime import WorkerRuntime
 from paceline.core.worker.worker import Worker
 from paceline.errors import ConfigError, format_names, format_warning
-from paceline.extensions.ddp.gradient_reads import AVERAGE_CALL, GradientAverager
+from paceline.extensions.ddp.gradient_reads import AVERAGE_CALL, BackwardAverager
 from paceline.extensions.ddp.loader_positions import LoaderTracker
 from paceline.extensions.ddp.plain_models import PlainModels
 from paceline.extensions.ddp.refusals import refuse
@@ -63,7 +63,7 @@ class DdpWorker(Worker):
         self._loaders = LoaderTracker(lambda: self.log.num_steps, self.average_local_steps)
         self._gradient_averager = None
         if self.job.workers > 1 and self.is_exact:
-            self._gradient_averager = GradientAverager(
+            self._gradient_averager = BackwardAverager(
                 self.log, self.job.workers, self.models, self._notify_of_gradient_reads
             )
         self._evaluations = EvaluationDetector(self.models)

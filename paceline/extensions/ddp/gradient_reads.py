@@ -39,7 +39,7 @@ _CHECKED_PACKAGES = ("torch.", "transformers.trainer", "accelerate.")
 _original_grad: Any = Tensor.grad
 
 
-class GradientAverager:
+class BackwardAverager:
     """All ranks must make the same calls. ``notify_user`` gets a text and its kind."""
 
     def __init__(

@@ -80,6 +80,10 @@ class RecordedProcessGroup(dist.ProcessGroup):
         if op_name is None or tensor.is_sparse:
             refuse(f"{name} with a sparse tensor or a scaled sum", why="only the usual reductions are implemented")
 
+        # In the history of an earlier version, whose backend had another name, Lightning has asked for the average.
+        if op_name == "SUM" and self._log.next_collective_name == f"{name}(AVG)":
+            return self._reduce(name, tensor, dist.ReduceOp.AVG) * self._size
+
         def combine(parts: list[bytes]) -> bytes:
             total = reduce(_REDUCTIONS[op_name], (tensor_from_bytes(part, tensor) for part in parts))
             return tensor_to_bytes((total / len(parts)).to(total.dtype) if op_name == "AVG" else total)

@@ -94,6 +94,11 @@ class ReplayLog:
         """True if a dead process has made the script's next collective call already."""
         return (True, self._num_calls[True]) in self._recorded_calls
 
+    @property
+    def next_collective_name(self) -> str:
+        """That of the call which a dead process has made next; "" if it has made none."""
+        return getattr(self._recorded_calls.get((True, self._num_calls[True])), "name", "")
+
     def collective(self, name: str, data: bytes, combine: Callable[[list[bytes]], bytes]) -> bytes:
         """Returns ``combine`` of all ranks' ``data``. Raises ConfigError if a rank is in a call of another ``name``."""
         self.has_new_barrier |= "barrier" in name
