@@ -21,6 +21,7 @@ from paceline.core.launcher.spare_forkserver import fork_spare_forkserver
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.process_config import decode_job
 from paceline.events import Record, Summary
+from paceline.protocol.hosts.restart_policy import move_ranks_to_available_hosts
 from paceline.run_lock import agent_directory
 from paceline.starters.coordinator_address import reserve_proxy_ports
 from paceline.starters.run_supervisor import NO_CHECKPOINT_TEXT, latest_checkpoint_or_reset
@@ -44,8 +45,12 @@ def main(parent_pid: int, agent_fd: int, worker_fd: int) -> NoReturn:
     to_agent = AgentCoordinatorChannel(socket.socket(fileno=agent_fd))
     local_host = config.hosts[config.host_index]
     address = config.agent_addresses[config.host_index]
+    requested_job = decode_job(config.encoded_job)
     surviving_ranks = [host for host in takeover.surviving_hosts for _ in range(config.host_by_rank.count(host))]
     ranks = [*surviving_ranks, *(host for host in config.host_by_rank if host not in takeover.surviving_hosts)]
+    if requested_job.is_ddp_script:  # all ranks keep their numbers
+        ranks = move_ranks_to_available_hosts(config.host_by_rank, takeover.surviving_hosts, config.host_index)
+        surviving_ranks = ranks
 
     def engine(job: Job, program: Script, *, watch: Callable[[Record], None], argv: Sequence[str]) -> Summary:
         assert address is not None
@@ -68,6 +73,6 @@ def main(parent_pid: int, agent_fd: int, worker_fd: int) -> NoReturn:
         return coordination.run(resume, watch, f"{notice}: {why}" if why and job.pace.averages_gradients else notice)
 
     # No experiment tracker: this machine may not be logged in to it
-    initial_job = replace(decode_job(config.encoded_job), workers=len(surviving_ranks), track=None)
+    initial_job = replace(requested_job, workers=len(surviving_ranks), track=None)
     program = Script(Path(local_host.script), local_host.args)
     sys.exit(train_and_report(initial_job, program, OutputFlags(), with_store_copy(engine)))

@@ -31,6 +31,8 @@ class RemoteProcessTask(msgspec.Struct, frozen=True):
     is_standby: bool = False  # True if this worker saves the last step when the coordinator's machine is lost
     file_snapshot: FileSnapshot = FileSnapshot()  # the user's files as they were when the run started
     run_directory: str = ""  # the run's directory on the process's machine; empty if that has none of its own
+    # By rank: the host that a script for torchrun sees. It stays the same when a rank moves. Empty: one host a rank.
+    script_host_by_rank: tuple[str, ...] = ()
 
     @property
     def process_index(self) -> int:

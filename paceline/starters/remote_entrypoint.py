@@ -102,8 +102,7 @@ def main(parent_pid: int, agent_fd: int = -1) -> NoReturn:
     try:
         if worker.job.is_ddp_script:
             # Ray shows each actor only its own GPUs, so that each counts as a host with one local rank.
-            hosts = () if worker.job.engine == "ray" else task.host_by_rank
-            main_module.run_ddp_script(task.script, task.args, task.local_rank, hosts)
+            main_module.run_ddp_script(task.script, task.args, task.local_rank, task.script_host_by_rank)
         else:
             main_module.run_as_main(task.script, task.args)
     except SystemExit as script_exit:

@@ -33,7 +33,7 @@ from paceline.core.launcher.watchdog import DeadlockCheck, HangDetector, LongWai
 from paceline.core.launcher.worker_monitor import WorkerMonitor
 from paceline.core.memory.channel import Channel
 from paceline.core.memory.process_lock import InterProcessLock
-from paceline.core.memory.run_state import RunState
+from paceline.core.memory.run_state import AWAITS_CONNECTION, RunState
 from paceline.core.process.file_snapshot import SNAPSHOT_DOCUMENT
 from paceline.core.process.process_config import ProcessConfig, decode_job
 from paceline.core.steps.metrics import compute_times_per_step
@@ -110,6 +110,7 @@ class Launcher:
         self._long_wait_detector = LongWaitDetector(run_state)
         self._worker_monitor = WorkerMonitor(run_state, is_resumed=bool(config.resume_checkpoint))
         self._next_worker_status_time_s = 0.0
+        self._ranks_being_freed = set[int]()  # their hosts are lost, and their proxies have been killed
         self._awaited_hosts = AwaitedHostsReader(reporter.directory) if job.engine == "ssh" else None
         self._hang_detector = HangDetector(run_state, job.hang_timeout, reporter.warn)
         logs = reporter.directory / "logs"
@@ -339,6 +340,8 @@ class Launcher:
                 self._interrupt_counter.record_stop_signal(signal.SIGINT)
             return messages.ScaleResponse()
         if isinstance(request, messages.HostStatusChanged):
+            if self._job.is_ddp_script:
+                return self._free_rank_of_lost_host(request)
             return self._add_or_drop_remote_worker(request)
         if not isinstance(request, messages.ScaleRequest):
             return messages.ScaleResponse(
@@ -358,6 +361,19 @@ class Launcher:
             return messages.ScaleResponse.from_failure(messages.ProcessFailed.from_error(error))
         self._handle_message("launcher", 0, request)
         return response
+
+    def _free_rank_of_lost_host(self, change: messages.HostStatusChanged) -> messages.ScaleResponse:
+        """Ends the worker's proxy, whose link would notice the loss only later. Refuses until the next proxy waits."""
+        rank = change.rank
+        if self._run_state.num_deaths[rank] and self._run_state.wait_reasons[rank] == AWAITS_CONNECTION:
+            self._ranks_being_freed.discard(rank)
+            return messages.ScaleResponse()
+        if rank not in self._ranks_being_freed and ("worker", rank) in self._processes.live_pid_by_process:
+            self._ranks_being_freed.add(rank)
+            failure = messages.ProcessFailed("WorkersLost", f"worker {rank} on {change.host} is lost")
+            self._handle_message("worker", rank, failure)
+            self._processes.kill("worker", rank)
+        return messages.ScaleResponse(error_class="UsageError", what="the change has begun")
 
     def _add_or_drop_remote_worker(self, change: messages.HostStatusChanged) -> messages.ScaleResponse:
         """Adds a remote host's worker when the host reconnects, or drops it at once when the host is lost."""

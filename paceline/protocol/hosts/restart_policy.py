@@ -47,6 +47,24 @@ def order_ranks_by_availability(
     return [*available, *(host for host in host_by_rank if host not in available_hosts)], len(available)
 
 
+def move_ranks_to_available_hosts(
+    host_by_rank: Sequence[int], available_hosts: Collection[int], coordinator_host: int
+) -> list[int]:
+    """Returns each rank's host, for a run whose ranks are fixed. Only the ranks of unavailable hosts move, each to the
+    host with the fewest ranks; a host without any gets none. If no host is left, nothing changes.
+
+    Rank 0 moves to the coordinator's host, which hosts that all-reduce require.
+    """
+    moved = list(host_by_rank)
+    targets = sorted({*host_by_rank} & {*available_hosts})
+    for rank, host in enumerate(host_by_rank):
+        if targets and host not in targets:
+            moved[rank] = (
+                coordinator_host if not rank and coordinator_host in targets else min(targets, key=moved.count)
+            )
+    return moved
+
+
 def choose_server_hosts(
     coordinator_host: int, available_hosts: Collection[int], excluded_hosts: Collection[int], max_hosts: int
 ) -> list[int]:

@@ -227,7 +227,8 @@ class SshClusterRunner:
             for setup in [self._setup_by_host[name]]
         ]
         required_workers = min_viable_workers(job) if len(hosts) > 1 else job.workers
-        can_continue = job.data == "shared" and job.checkpoint_every != NEVER and job.stages == 1
+        has_all_data = job.data == "shared" or job.is_ddp_script
+        can_continue = has_all_data and job.checkpoint_every != NEVER and job.stages == 1
         return AgentConfig(
             session_id=secrets.token_hex(8),
             job_key_hex=secrets.token_hex(KEY_BYTES),  # each run has a key of its own, which only its processes know

@@ -44,7 +44,9 @@ class CoordinatorSteppedDownError(PacelineError):
 
 def min_viable_workers(job: Job) -> int:
     """Returns the fewest workers with which the run can continue. All are needed if each has its own data, or
-    pipeline stages."""
+    pipeline stages. For a script for torchrun, the fewest whose machines must be left: they start the other ranks."""
+    if job.is_ddp_script:
+        return job.workers if job.standby == "none" else 1
     for workers in range(job.min_workers or 1, job.workers) if job.data == "shared" and job.stages == 1 else ():
         with suppress(UsageError):  # the job is invalid with so few workers, for example below its quorum
             return replace(job, workers=workers).workers

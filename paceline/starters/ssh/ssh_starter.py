@@ -24,7 +24,11 @@ from paceline.errors import Interrupted, PacelineError, ServerLost, WorkersLost
 from paceline.events import Record
 from paceline.hosts.links.proxy_endpoints import ProxyEndpoints
 from paceline.protocol import messages
-from paceline.protocol.hosts.restart_policy import choose_server_hosts, order_ranks_by_availability
+from paceline.protocol.hosts.restart_policy import (
+    choose_server_hosts,
+    move_ranks_to_available_hosts,
+    order_ranks_by_availability,
+)
 from paceline.starters.actor_task import RemoteProcessTask
 from paceline.starters.coordinator_address import worker_and_server_ports
 from paceline.starters.launcher_client import LauncherClient
@@ -91,6 +95,7 @@ class SshStarter:
         self._rejoin_time_s_by_rank = dict.fromkeys(range(num_ranks, len(self._host_by_rank)), 0.0)
         # Rank that the launcher must remove -> seconds until it may join again.
         self._rejoin_delay_by_rank_to_remove = dict[int, float]()
+        self._moved_ranks = set[int]()  # ranks that have left the machine of this placement
         self._has_reported_lost_parameters = False
         self._progress_counter = ProgressCounter(config.run_directory, 0 if resume is None else resume.step)
         hosts = [config.hosts[host] for host in self._host_by_rank[:: job.stages]]
@@ -136,6 +141,9 @@ class SshStarter:
         """Chooses the servers' hosts too. After a takeover by a machine with workers, servers share that machine."""
         config = self._config
         job = self._requested_job
+        if job.is_ddp_script:
+            self._server_hosts = [config.host_index]
+            return job
         worker_hosts = set(config.host_by_rank) if job.servers_apart else set()
         self._server_hosts = choose_server_hosts(
             config.host_index, self._available_hosts, worker_hosts, job.server_hosts
@@ -174,6 +182,10 @@ class SshStarter:
         }
 
     def poll(self, launcher: LauncherClient) -> Iterator[ProcessEnded]:
+        if self._launcher is None and self._job.is_ddp_script:  # a takeover begins with moved ranks
+            for rank, host in enumerate(self._config.host_by_rank):
+                if host != self._host_by_rank[rank]:
+                    self._report_move(launcher, rank, host)
         self._launcher = launcher
         for exited in self._agents.poll(launcher):
             if (process := self._process_by_attempt.pop(exited.attempt, None)) is None:
@@ -213,17 +225,32 @@ class SshStarter:
         )
         if process.role == "server" or job.stages > 1:
             return task
+        if job.is_ddp_script:
+            return self._adapt_task_to_ddp_script(task)
         standby = min(set(self._host_by_rank[: job.workers]) - {config.host_index}, default=None)
         local_rank = self._host_by_rank[: process.rank].count(host_index)
         is_standby = config.has_standby and host_index == standby and not local_rank
         return msgspec.structs.replace(task, local_rank=local_rank, is_standby=is_standby)
+
+    def _adapt_task_to_ddp_script(self, task: RemoteProcessTask) -> RemoteProcessTask:
+        """The script sees the machines on which the run began: its seeds, its shards and its replay may depend on
+        LOCAL_RANK. No worker saves the last step in a takeover, since the standby lacks the ranks' newest histories."""
+        first_hosts = self._config.host_by_rank
+        return msgspec.structs.replace(
+            task,
+            local_rank=first_hosts[: task.rank].count(first_hosts[task.rank]),
+            script_host_by_rank=tuple(self._config.hosts[host].host_id for host in first_hosts),
+            # A moved rank joins no all-reduce: the other workers expect it on its former machine.
+            tcp_store_port=0 if task.rank in self._moved_ranks else task.tcp_store_port,
+        )
 
     def on_start_failure(self, ended: ProcessEnded) -> PacelineError | None:
         process = ended.process
         host = self._host_of(ended.process)
         output = ended.last_output or f"none; exit code {ended.exit_code}"
         error = never_connected_error(str(process), self._agents.host_name(host), output)
-        if self._agents.has_ssh_access or host == self._config.host_index or process.role == "server":
+        is_needed = process.role == "server" or self._job.is_ddp_script
+        if self._agents.has_ssh_access or host == self._config.host_index or is_needed:
             return error
         assert self._launcher is not None  # after a takeover, the run continues without this worker
         self._launcher.notify_user(f"warning: {error}")
@@ -254,6 +281,9 @@ class SshStarter:
         now_s = time.monotonic()
         if self._config.min_workers == self._requested_job.workers:
             return
+        if self._job.is_ddp_script:
+            self._move_ranks_of_lost_hosts(launcher)
+            return
         present = agents.connected_hosts
         has_enough_workers = sum(host in present for host in self._host_by_rank) >= self._config.min_workers
         for rank, host in enumerate(self._host_by_rank):
@@ -270,3 +300,20 @@ class SshStarter:
                 and launcher.try_request(change(is_reconnected=True))
             ):
                 del self._rejoin_time_s_by_rank[rank]
+
+    def _move_ranks_of_lost_hosts(self, launcher: LauncherClient) -> None:
+        """Starts the ranks of lost machines on the remaining ones, where they stay."""
+        agents = self._agents
+        remaining = [host for host in self._host_by_rank if not agents.is_lost(host)]
+        targets = move_ranks_to_available_hosts(self._host_by_rank, remaining, self._config.host_index)
+        for rank, (host, target) in enumerate(zip(self._host_by_rank, targets, strict=True)):
+            name = agents.host_name(host)
+            if host != target and launcher.try_request(messages.HostStatusChanged(rank, name, is_reconnected=False)):
+                self._host_by_rank = [*self._host_by_rank[:rank], target, *self._host_by_rank[rank + 1 :]]
+                self._moved_ranks.add(rank)
+                self.start(ProcessId("worker", rank))
+                self._report_move(launcher, rank, host)
+
+    def _report_move(self, launcher: LauncherClient, rank: int, former_host: int) -> None:
+        old, new = map(self._agents.host_name, (former_host, self._host_by_rank[rank]))
+        launcher.notify_user(f"worker {rank} moves from {old} to {new}, and uses that machine's files")

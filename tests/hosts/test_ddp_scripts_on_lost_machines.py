@@ -1,0 +1,83 @@
+"""An unchanged script for torchrun ends with torchrun's result although machines of ``--hosts`` are lost."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.ddp.commands import Oracle
+from tests.support.ddp.commands import oracle as oracle
+from tests.support.ddp.gates import Gate, assert_ranks_match
+from tests.support.hosts.machines import Machines, start_machines
+from tests.support.hosts.namespaces import unavailable_reason
+from tests.support.hosts.ssh_server import SERVER
+from tests.support.processes.runner import RunningCommand
+
+pytestmark = [
+    pytest.mark.timeout(600),
+    pytest.mark.long,
+    pytest.mark.skipif(SERVER is None or not shutil.which("ssh"), reason="sshd is not installed (openssh-server)"),
+]
+
+
+@pytest.fixture
+def machines(tmp_path: Path) -> Iterator[Machines]:
+    if why := unavailable_reason():
+        pytest.skip(why)
+    with start_machines(3, tmp_path) as three:
+        yield three
+
+
+def start_run(machines: Machines, script: str, *options: str) -> RunningCommand:
+    hosts = ",".join(["localhost", *(host.address for host in machines.hosts[1:])])
+    return machines.paceline(0, "run", "--hosts", hosts, *options, script)
+
+
+def local_ranks(machines: Machines) -> set[tuple[str, ...]]:
+    """Returns RANK, LOCAL_RANK, LOCAL_WORLD_SIZE and GROUP_RANK of all processes that the script has had."""
+    return {tuple(json.loads(line)) for line in (machines.shared_directory / "ranks").read_text().splitlines()}
+
+
+@pytest.mark.parametrize(("script", "fault"), [("ddp_loop.py", "lose"), ("ddp_loop.py", "shut_down")])
+def test_rank_of_lost_host_moves(machines: Machines, oracle: Oracle, script: str, fault: str) -> None:
+    expected = oracle(script, 3)
+    gate = Gate(machines, script, step=17)
+    running = start_run(machines, script)
+    gate.await_ranks(3)
+    getattr(machines, fault)(1)
+    gate.open()
+    ended = running.end()
+    assert ended.code == 0, ended.out + ended.err
+    assert "worker 1 moves from 10.77.0.2 to 10.77.0.1" in machines.events(0)
+    assert_ranks_match(machines, [0, 0, 2], expected)
+    assert local_ranks(machines) == {(rank, "0", "1", rank) for rank in "012"}
+
+
+def test_last_host_finishes_all_ranks_after_takeover(machines: Machines, oracle: Oracle) -> None:
+    expected = oracle("ddp_loop.py", 3)
+    gate = Gate(machines, "ddp_loop.py", step=17)
+    start_run(machines, "ddp_loop.py", "--checkpoint-every", "14")
+    gate.await_ranks(3)
+    machines.wait(lambda: any(machines.disks[1].glob("runs/*/checkpoints/step-*")), "a copy")
+    machines.lose(0)
+    gate.move_to(30)
+    gate.await_ranks(3)
+    assert "10.77.0.2 continues from the checkpoint of step 14 with 3 workers" in machines.events(1)
+    machines.lose(2)
+    gate.open()
+    machines.await_all_exited()
+    assert_ranks_match(machines, [1, 1, 1], expected)
+    assert local_ranks(machines) == {(rank, "0", "1", rank) for rank in "012"}
+
+
+def test_run_without_standby_waits_for_lost_host(machines: Machines) -> None:
+    gate = Gate(machines, "ddp_loop.py", step=17)
+    running = start_run(machines, "ddp_loop.py", "--standby", "none", "--reconnect-timeout", "1")
+    gate.await_ranks(3)
+    machines.shut_down(1)
+    gate.open()
+    assert "worker 1 on 10.77.0.2 did not reconnect" in running.end().error
