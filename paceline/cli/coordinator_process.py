@@ -16,6 +16,7 @@ from paceline.cli.commands.resume import (
     RESUME_ENV_VAR,
     RESUME_LAST,
     announce_resume,
+    check_ddp_script_unchanged,
     checkpoint_run_directory,
     resume_checkpoint_from_env,
 )
@@ -33,6 +34,7 @@ from paceline.events import Record, Started, Summary
 from paceline.hosts.links.proxy_endpoints import ProxyEndpoints
 from paceline.network.advertised_address import detect_local_address
 from paceline.network.job_key import job_key_from_env
+from paceline.report.run_directories import find_run
 from paceline.starters.coordinator_address import (
     describe_coordinator_address,
     reserve_proxy_ports,
@@ -45,6 +47,7 @@ from paceline.starters.copies.saved_runs import SavedRunDescription
 from paceline.starters.copies.store_download import fetch_run_if_newer
 from paceline.starters.run_supervisor import Supervisor
 from paceline.starters.starter import Placement
+from paceline.starters.torchrun.progress_file import PROGRESS_FILE_ENV_VAR, ProgressFile
 from paceline.starters.torchrun.torchrun_coordinator import (
     FETCHING_REPORT,
     REPLICATION_REPORT,
@@ -89,6 +92,7 @@ def _run_coordinator(config: CoordinatorConfig, exit_stack: contextlib.ExitStack
         resume = _find_resume_checkpoint(config, nodes, job, script)
         if resume is not None:
             job = build_job_from_options(config, checkpoint_run_directory(resume) / "config.toml")
+            check_ddp_script_unchanged(job, find_run(job.run_dir, str(checkpoint_run_directory(resume))))
         interface = detect_local_address(job.interface) if job.interface is not None else None
         host = config.listen_address if interface is None else interface.address
         reserved_sockets = reserve_proxy_ports(host, job)
@@ -122,8 +126,12 @@ def _run_coordinator(config: CoordinatorConfig, exit_stack: contextlib.ExitStack
         endpoint = ProxyEndpoints(
             host, ports, config.job_id, config.starter_pid, job.insecure, server_ports, connect_timeout_s
         )
+        progress_path = os.environ.get(PROGRESS_FILE_ENV_VAR)
+        progress = ProgressFile(Path(progress_path), resume.step if resume else 0) if progress_path else None
 
         def on_record(record: Record) -> None:
+            if progress is not None:
+                progress.add_record(record)
             if isinstance(record, Started):
                 with contextlib.suppress(BrokenPipeError):
                     os.write(config.report_fd, f"{STARTED_REPORT} {Path(record.directory).resolve()}\n".encode())

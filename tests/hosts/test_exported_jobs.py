@@ -16,10 +16,14 @@ from pathlib import Path
 import pytest
 import yaml
 
+from tests.support.ddp.commands import Oracle
+from tests.support.ddp.commands import oracle as oracle
+from tests.support.ddp.gates import Gate, assert_ranks_match
 from tests.support.hosts import namespaces, slurm
 from tests.support.hosts.slurm import SlurmNodes, make_slurm_nodes, start_slurm
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.long]
+STOPPING = "stopping after this step"
 FRONT = 3  # the node on which the user types, and which runs SLURM's controller
 
 
@@ -91,6 +95,80 @@ def test_preempted_job_resumes_on_other_nodes_without_lost_steps(nodes: SlurmNod
     finish_job(nodes)
     assert_continued(nodes, 1, latest_step(nodes, 0))
     assert nodes.steps(2)[0][1] > nodes.steps(0)[-1][1]
+
+
+def submit_script(nodes: SlurmNodes, *script: str) -> None:
+    if why := slurm.slurm_unavailable_reason():
+        pytest.skip(why)
+    start_slurm(nodes)
+    nodes.command(FRONT, "paceline", "export", "slurm", "--nodes=2", "--workers=2", "--output=train.sbatch", *script)
+    nodes.command(FRONT, "sbatch", "--time=60", "--nodelist=node[0-1]", "train.sbatch")
+
+
+def job_field(nodes: SlurmNodes, name: str) -> str:
+    return re.findall(rf"\b{name}=(\S+)", nodes.command(FRONT, "scontrol", "show", "job", "1"))[0]
+
+
+def reach_time_limit(nodes: SlurmNodes) -> None:
+    """Shortens the job until SLURM has signalled it, which SLURM checks every 30 s. Returns when the run stops."""
+    num_stops = nodes.logs(0).count(STOPPING)
+    minutes = int(job_field(nodes, "RunTime").split(":")[1]) + 2
+    nodes.command(FRONT, "scontrol", "update", "JobId=1", f"TimeLimit={minutes}")
+    nodes.wait(lambda: nodes.logs(0).count(STOPPING) > num_stops, "the signal before the time limit")
+    nodes.command(FRONT, "scontrol", "update", "JobId=1", "TimeLimit=60")
+
+
+def await_job_end(nodes: SlurmNodes) -> tuple[str, int]:
+    """Returns the job's last state, and how often it was requeued."""
+    nodes.wait(lambda: not nodes.command(FRONT, "squeue", "-h"), "the end of the job")
+    return job_field(nodes, "JobState"), int(job_field(nodes, "Restarts"))
+
+
+@pytest.mark.parametrize(("script", "steps"), [("ddp_loop.py", (17, 30)), ("lightning_module.py", (7,))])
+def test_script_for_torchrun_is_requeued_until_done(
+    nodes: SlurmNodes, oracle: Oracle, script: str, steps: tuple[int, ...]
+) -> None:
+    expected = oracle(script)
+    gate = Gate(nodes, script, step=steps[0])
+    submit_script(nodes, script)
+    for next_step in (*steps[1:], 10**6):
+        gate.await_ranks(2)
+        reach_time_limit(nodes)
+        gate.move_to(next_step)
+    assert await_job_end(nodes) == ("COMPLETED", len(steps)), nodes.report()
+    assert nodes.logs(0).count("continues after step") == len(steps)
+    assert_ranks_match(nodes, [0, 1], expected)
+
+
+def test_wrapped_script_is_requeued_at_time_limit_but_not_after_scancel(nodes: SlurmNodes) -> None:
+    submit_script(nodes, "train.py", f"at:{nodes.shared_directory}")
+    nodes.await_steps(0, 1)
+    reach_time_limit(nodes)
+    nodes.wait(lambda: "continues after step" in nodes.logs(0), "the requeued job")
+    nodes.await_steps(0, 1)
+    assert nodes.max_rollback(0) <= 0
+    step = latest_step(nodes, 0)
+    nodes.command(FRONT, "scancel", "1")
+    assert await_job_end(nodes) == ("CANCELLED", 1), nodes.report()
+    assert latest_step(nodes, 0) > step
+
+
+def test_job_without_progress_is_not_requeued(nodes: SlurmNodes) -> None:
+    for disk in nodes.disks:
+        (disk / "slow.py").write_text("import signal, paceline\nprint('loading')\nsignal.pause()\n")
+    submit_script(nodes, "slow.py")
+    nodes.wait(lambda: "loading" in nodes.logs(0), "the script")
+    nodes.command(FRONT, "scancel", "--batch", "--signal=USR1", "1")
+    assert await_job_end(nodes) == ("FAILED", 0), nodes.report()
+    assert "it has saved no new step" in nodes.logs(0)
+
+
+def test_failed_script_for_torchrun_is_not_requeued(nodes: SlurmNodes) -> None:
+    for disk in nodes.disks:
+        (disk / "fail.py").write_text("import sys, torch.distributed\nsys.exit(3)\n")
+    submit_script(nodes, "--restarts=0", "fail.py")
+    assert await_job_end(nodes) == ("FAILED", 0), nodes.report()
+    assert "the script exited with 3" in nodes.logs(0)
 
 
 # --- Kubernetes ---

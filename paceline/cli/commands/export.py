@@ -29,13 +29,13 @@ from paceline.cli.parsing.options import (
     resolve_options,
 )
 from paceline.cli.parsing.script import resolve_new_run
-from paceline.cli.parsing.script_kind import refuse_ddp_script
 from paceline.config import DEPRECATED_OPTION, Job
 from paceline.core.process.entrypoint import MODULE_FLAG, Script
 from paceline.core.process.script_source import find_script_file
 from paceline.errors import UsageError
 from paceline.network.job_key import KEY_BYTES, KEY_ENV_VAR, KEY_FILE_ENV_VAR
 from paceline.starters.percent_encoded import encode_shell_safe_command
+from paceline.starters.torchrun.progress_file import DONE, PROGRESS_FILE_ENV_VAR, SAVED
 
 K8S_JOB_KINDS = ("trainjob", "rayjob")
 _K8S_TORCHRUN_PORT = 29500  # torchrun's port in Kubernetes
@@ -50,6 +50,7 @@ _RAY_ONLY_OPTIONS = ("max_workers", "gpus")  # options that only a RayJob uses: 
 _RUNS = "/runs"  # path at which a TrainJob's pods mount the volume that holds the run directories
 # Wrapper that runs torchrun in a pod, and exits if the first pod, which hosts the rendezvous, was replaced
 _POD_WRAPPER_COMMAND = ("python3", "-m", "paceline.starters.torchrun.pod")
+_DDP_SCRIPT_RUNNER = "paceline.cli.torchrun_rank"  # the module that runs a script that is written for torchrun
 _GPU_RESOURCE_NAME = "nvidia.com/gpu"
 _CONTROL_CHARS = re.compile(r"[\x7f-\x9f\u2028-\u202e\u2066-\u2069\ufeff]")
 
@@ -71,11 +72,6 @@ def _export_slurm_or_k8s_job(target: str, arguments: Sequence[str], flags: Flags
         settings = resolve_options(flags, os.environ)
     engine = "ray" if (target, kind) == ("k8s", "rayjob") else "torchrun"
     job = Job(name=program.name, **{**settings.values, "engine": engine})
-    if engine == "torchrun":
-        why = "the exported job starts torchrun, which would run this script without paceline"
-        command = f"paceline export k8s --kind rayjob --image {shlex.quote(image or 'IMAGE')} --workers {job.workers}"
-        fix_command = command if target == "k8s" else "paceline run --hosts localhost,HOST2"
-        refuse_ddp_script(job, program, f"paceline export {target}", why, fix_command)
     if nodes < 1 or job.processes % nodes:
         divisible_workers = next(
             count for count in itertools.count(job.workers) if count * job.stages % max(nodes, 1) == 0
@@ -104,6 +100,11 @@ def _export_slurm_or_k8s_job(target: str, arguments: Sequence[str], flags: Flags
         text = render_kuberay_job_yaml(job, arguments, user_options, nodes, image)
     else:
         text = render_kubeflow_trainjob_yaml(job, arguments, user_options, nodes, image)
+        if job.script_kind is None and not find_script_file(program):
+            sys.stderr.write(
+                f"note: {program.name} is not on this machine, so it is taken to call run.wrap. "
+                "For a script that is written for torchrun, add --script-kind ddp\n"
+            )
     if output is None:
         sys.stdout.write(text)
     else:
@@ -156,7 +157,7 @@ def render_slurm_script(job: Job, command: Sequence[str], user_options: Sequence
     options = "".join(
         f"export {name}={quote_for_bash(value)}\n" for name, value in _options_to_env(job, user_options).items()
     )
-    words = " ".join(map(quote_for_bash, _torchrun_script_args(command)))
+    words = " ".join(map(quote_for_bash, _torchrun_script_args(job, command)))
     gpus = f"\n#SBATCH --gpus-per-node={job.gpus_of(ranks_per_node)}" if job.gpus else ""
     return f"""#!/bin/bash
 #SBATCH --job-name={safe_job_name(job.name)}
@@ -166,19 +167,19 @@ def render_slurm_script(job: Job, command: Sequence[str], user_options: Sequence
 #SBATCH --output=%x-%j.log
 #SBATCH --open-mode=append
 #SBATCH --requeue
-#SBATCH --signal=TERM@{_GRACE_S}
+#SBATCH --signal=B:USR1@{_GRACE_S}
 # Add what your cluster needs: --time, --partition, --account, --mem.
 #
 # Submit it in a directory that has the script on every node: a shared one, or the same path on each node's own disk.
 # If it is not shared, the second node gets copies of the checkpoints, and the next job needs one of the two nodes.
-# The job saves a checkpoint {_GRACE_S} s before its time limit, and when it is cancelled. To continue from there,
-# submit it with PACELINE_RESUME=last. SLURM kills a job 30 s after it was cancelled (KillWait), which is too short for
-# a large model.
+# {_GRACE_S} s before its time limit, the job saves a checkpoint and requeues itself, until the run is done.
+# It also saves one when it is cancelled. To continue from there, submit it with PACELINE_RESUME=last. SLURM kills a job
+# 30 s after it was cancelled (KillWait), which is too short for a large model.
 
 set -euo pipefail
 cd "${{SLURM_SUBMIT_DIR:-.}}"
 {"" if job.insecure else _KEY_SNIPPET}{options}
-# After a node failure or preemption SLURM requeues the job, which then continues the newest run of the script.
+# A job that is requeued, also after a node failure or preemption, continues the newest run of the script.
 # So give each job its own PACELINE_RUN_DIR if other jobs run the same script.
 if ((${{SLURM_RESTART_COUNT:-0}})); then export PACELINE_RESUME="${{PACELINE_RESUME:-last}}"; fi
 
@@ -187,10 +188,47 @@ export MASTER_ADDR=${{first%%$'\\n'*}} MASTER_PORT=$(({_SLURM_PORTS.start} + SLU
 # Time that torchrun gives its workers to save a checkpoint. Before torch 2.13 it is always 30 s.
 export TORCH_ELASTIC_SHUTDOWN_TIMEOUT={_GRACE_S - 10}
 
+{_TIME_LIMIT_SNIPPET}
 # SLURM 22.05 to 23.02 give srun only one core of a node without --cpus-per-task.
 srun --kill-on-bad-exit=1 --cpus-per-task="$SLURM_CPUS_PER_TASK" bash -c 'exec torchrun \\
   --nnodes "$SLURM_NNODES" --node-rank "$SLURM_NODEID" --master-addr "$MASTER_ADDR" --master-port "$MASTER_PORT" \\
-  --nproc-per-node {processes} --max-restarts {job.restarts} "$@"' torchrun {words}
+  --nproc-per-node {processes} --max-restarts {job.restarts} "$@"' torchrun {words} &
+{_REQUEUE_SNIPPET}"""
+
+
+# The batch script and the coordinator both run on the job's first node. The behaviour of sbatch's --signal, of scancel
+# and of scontrol is that of SLURM 22.05's manual pages.
+_TIME_LIMIT_SNIPPET = f"""# Before the time limit, SLURM sends USR1 to this shell. TERM makes the run save and stop.
+job=${{SLURM_ARRAY_JOB_ID:+${{SLURM_ARRAY_JOB_ID}}_$SLURM_ARRAY_TASK_ID}}
+job=${{job:-$SLURM_JOB_ID}} is_time_up=0
+trap 'is_time_up=1; scancel --signal=TERM "$job" || true' USR1
+{PROGRESS_FILE_ENV_VAR}=$(mktemp)
+export {PROGRESS_FILE_ENV_VAR}
+trap 'rm -f "${PROGRESS_FILE_ENV_VAR}"' EXIT
+"""
+_REQUEUE_SNIPPET = f"""srun_pid=$! code=0
+wait $srun_pid || code=$?
+((is_time_up)) || exit $code
+trap '' USR1
+wait $srun_pid || true # the signal has ended the first wait
+
+case $(<"${PROGRESS_FILE_ENV_VAR}") in
+{DONE}) ;;
+{SAVED})
+  echo "paceline: the time limit is near, so job $job goes back in the queue"
+  # Incomplete: not if the job has been cancelled meanwhile.
+  scontrol requeue Incomplete "$job" || {{
+    echo "error: job $job was not requeued" >&2
+    echo "fix:   submit it again with PACELINE_RESUME=last" >&2
+    exit 1
+  }}
+  ;;
+*)
+  echo "error: job $job is not requeued: it has saved no new step before its time limit" >&2
+  echo "fix:   submit it with a longer --time, and PACELINE_RESUME=last" >&2
+  exit 1
+  ;;
+esac
 """
 
 
@@ -256,7 +294,13 @@ def render_kubeflow_trainjob_yaml(
     }
     values = resume_env | _options_to_env(job, user_options)
     variables = [{"name": name, "value": _escape_dollars(value)} for name, value in values.items()]
-    words = [*_POD_WRAPPER_COMMAND, "torchrun", "--max-restarts", str(job.restarts), *_torchrun_script_args(command)]
+    words = [
+        *_POD_WRAPPER_COMMAND,
+        "torchrun",
+        "--max-restarts",
+        str(job.restarts),
+        *_torchrun_script_args(job, command),
+    ]
     comment = _RESTART_TEXT
     if "run_dir" in user_options and not job.run_dir.is_relative_to(_RUNS):
         comment += f"\n# PACELINE_RUN_DIR is outside of {_RUNS}: mount a volume there, or a restart loses the run."
@@ -330,8 +374,10 @@ spec:
 """
 
 
-def _torchrun_script_args(command: Sequence[str]) -> list[str]:
+def _torchrun_script_args(job: Job, command: Sequence[str]) -> list[str]:
     """Returns the words with which torchrun starts a script or module with exactly these arguments."""
+    if job.is_ddp_script:
+        command = [MODULE_FLAG, _DDP_SCRIPT_RUNNER, *command]
     words = [*map(_escape_dollars, command)]
     # Without "--", torchrun refuses a script's flag that abbreviates several of its own, such as --n or --log.
     return [MODULE_FLAG, "--", *words[1:]] if words[0] == MODULE_FLAG else ["--", *words]

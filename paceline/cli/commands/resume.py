@@ -57,7 +57,7 @@ def resume_run(arguments: Sequence[str], flags: Flags, engine: Callable[..., Sum
     check_working_directory(run_files, settings.script, ["resume"])
     program = resolve_script((), settings)
     job = settings.to_job(program.name)
-    _check_ddp_script_unchanged(job, run_files)
+    check_ddp_script_unchanged(job, run_files)
     if job.engine == "torchrun":
         raise UsageError(
             f"the workers of run {run_files.name!r} were started by torchrun",
@@ -214,7 +214,7 @@ def _no_checkpoint_to_resume_error(run_files: RunDirectoryContents) -> PacelineE
     return UsageError(what, why=why, fix=shlex.join(["paceline", "run", *option, "--config", path]))
 
 
-def _check_ddp_script_unchanged(job: Job, run_files: RunDirectoryContents) -> None:
+def check_ddp_script_unchanged(job: Job, run_files: RunDirectoryContents) -> None:
     """Raises UsageError if a script for torchrun would continue as another kind, or with another number of workers."""
     saved = resolve_options({}, {}, str(run_files.directory / "config.toml")).values
     kind = saved.get("script_kind", "wrap")

@@ -353,8 +353,8 @@ Examples:
         {"Options": SLURM_OPTIONS, **JOB_OPTIONS},
         """\
 The batch script starts torchrun on every node. Submit the batch script from a
-directory that has SCRIPT on every node; the nodes need not share it. When SLURM
-requeues the job, the run continues from its newest checkpoint.
+directory that has SCRIPT on every node; the nodes need not share it. Before
+its time limit, the job saves a checkpoint and requeues itself.
 
 Examples:
   paceline export slurm --nodes 2 --workers 8 train.py > train.sbatch

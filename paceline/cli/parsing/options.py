@@ -188,7 +188,7 @@ _DESCRIPTIONS = {
 }
 OPTION_FIELDS = (*_DESCRIPTIONS, DEPRECATED_OPTION)
 OUTPUT_SWITCHES = ("dry_run", "quiet", "json")
-_NON_OPTION_ENV_VARS = ("config", "resume", "job_key", "job_key_file", "groups", "devices")
+_NON_OPTION_ENV_VARS = ("config", "resume", "job_key", "job_key_file", "groups", "devices", "slurm_progress_file")
 
 
 @dataclass(frozen=True)

@@ -48,8 +48,9 @@ SCRIPT_ARGUMENTS = Patch(
 )
 DEFERRED_SIGNALS = Patch(
     *_in_each("signal", "signal getsignal"),
-    when=_IN_LOCAL_WORKERS,
-    why="the script's handlers of SIGUSR1 and SIGUSR2 run between steps, since they may end the script",
+    when=f"{_IN_LOCAL_WORKERS}, and in an exported job's unchanged script",
+    why="the script's handlers of SIGUSR1 and SIGUSR2 run between steps, since they may end the script; in an exported "
+    "job, SIGTERM saves a checkpoint instead of calling the script's handler",
 )
 REPORTED_EXIT = Patch(
     "os:_exit",

@@ -31,6 +31,7 @@ STUBS = {
     ),
     "torchrun": (
         f"#!{sys.executable}\nimport json, os, sys\n"
+        "os.environ.pop('PACELINE_SLURM_PROGRESS_FILE', None)\n"
         "print(json.dumps([sys.argv[1:], {k: v for k, v in os.environ.items() if k.startswith('PACELINE_')}]))\n"
     ),
 }
@@ -40,7 +41,7 @@ STUBS = {
 def workdir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PACELINE_JOB_KEY", SECRET)
-    (tmp_path / "train.py").touch()
+    (tmp_path / "train.py").write_text("import paceline\n")
     (tmp_path / "bin").mkdir()
     for name, text in STUBS.items():
         (tmp_path / "bin" / name).write_text(text)
@@ -80,6 +81,28 @@ def test_slurm_script_starts_torchrun_on_every_node(workdir: Path, capsys: pytes
         assert arguments[10:] == ["--max-restarts", "3", "--", "train.py", "--name", "two words; $$HOME 'q'"]
         del environment["PACELINE_JOB_KEY"]
         assert environment == {"PACELINE_PACE": "bounded:4", "PACELINE_STALENESS_DAMPING": "1"}
+
+
+@pytest.mark.parametrize("script", [["ddp.py"], ["-m", "ddp"]])
+def test_script_for_torchrun_is_started_through_paceline(
+    workdir: Path, capsys: pytest.CaptureFixture[str], script: list[str]
+) -> None:
+    (workdir / "ddp.py").write_text("import torch.distributed\n")
+    words = ["--nodes", "2", "--workers", "6", *script, "--n", "a; 'b'"]
+    (arguments, environment), _ = run_batch_script(workdir, run_export(capsys, "slurm", *words))
+    trainer = manifest(capsys, *words)["spec"]["trainer"]
+    assert environment["PACELINE_SCRIPT_KIND"] == "ddp"
+    assert {"name": "PACELINE_SCRIPT_KIND", "value": "ddp"} in trainer["env"]
+    for parsed in map(parse_args, (arguments, trainer["command"][4:])):
+        assert (parsed.module, parsed.training_script) == (True, "paceline.cli.torchrun_rank")
+        assert parsed.training_script_args == words[4:]
+
+
+def test_train_job_asks_for_kind_of_absent_script(workdir: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert run_command_line(["export", "k8s", "--image", "a", "/app/train.py"]) == 0
+    assert "add --script-kind ddp" in capsys.readouterr().err
+    command = manifest(capsys, "--script-kind", "ddp", "/app/train.py")["spec"]["trainer"]["command"]
+    assert command[-2:] == ["paceline.cli.torchrun_rank", "/app/train.py"]
 
 
 def test_slurm_nodes_share_new_key_unless_user_has_key(workdir: Path, capsys: pytest.CaptureFixture[str]) -> None:

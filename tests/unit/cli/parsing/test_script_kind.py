@@ -121,7 +121,7 @@ def test_supported_options_are_accepted(options: str) -> None:
     assert run_command_line(["run", "--dry-run", *options.split(), "train.py"]) == 0
 
 
-@pytest.mark.parametrize("command", ["plan", "lr-find", "export slurm", "export k8s --image a", "export flower"])
+@pytest.mark.parametrize("command", ["plan", "lr-find", "export flower"])
 def test_unsupported_command_is_refused(capsys: pytest.CaptureFixture[str], command: str) -> None:
     assert run_command_line([*command.split(), "train.py"]) == 2
     assert "does not work with this DDP script" in capsys.readouterr().err

@@ -1,0 +1,70 @@
+"""Runs a script that is written for torchrun as a worker of paceline, in a process that torchrun has started.
+
+    torchrun ... -m paceline.cli.torchrun_rank SCRIPT ARGS
+
+The jobs of ``paceline export`` use this module. It joins the run as ``paceline.init`` does for other scripts.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+from collections.abc import Sequence
+from typing import Any
+
+from paceline.cli.parsing.options import env_var_name
+from paceline.cli.parsing.script import resolve_new_run
+from paceline.cli.terminal.output import print_error
+from paceline.core.patches import patch_list
+from paceline.core.process import main_module
+from paceline.core.process import process_context as contexts
+from paceline.core.process.entrypoint import MODULE_FLAG
+from paceline.core.process.script_source import find_script_file
+from paceline.errors import PacelineError, ScriptError
+from paceline.protocol.hosts.remote_messages import STOPPED_EXIT_CODE
+from paceline.starters.torchrun.torchrun import join_torchrun_job
+
+
+def main(arguments: Sequence[str]) -> None:
+    """``arguments``: the script and its arguments. All nodes must have the same number of ranks."""
+    del sys.path[0]  # the working directory, which ``python SCRIPT`` would not add
+    try:
+        settings, program = resolve_new_run(arguments, {})
+        script = str(program.path)
+        # The coordinator gets the script from ``sys.argv``, and the options from the environment.
+        argv = [str(find_script_file(program)), *program.args[script == MODULE_FLAG :]]
+        patch_list.SCRIPT_ARGUMENTS.replace("argv", argv)
+        os.environ[env_var_name("script_kind")] = str(settings.values.get("script_kind", "ddp"))
+        contexts.ray_assigned_role = join_torchrun_job({})
+    except PacelineError as error:
+        print_error(error, sys.stderr)
+        sys.exit(error.exit_code)
+    _reserve_sigterm()
+    ranks_per_node = int(os.environ["LOCAL_WORLD_SIZE"])
+    host_by_rank = [str(rank // ranks_per_node) for rank in range(int(os.environ["WORLD_SIZE"]))]
+    rank = os.environ["RANK"]
+    try:
+        main_module.run_ddp_script(script, program.args, int(os.environ["LOCAL_RANK"]), host_by_rank)
+    except SystemExit as request:
+        if request.code in (None, 0, STOPPED_EXIT_CODE):
+            raise
+        # Only exceptions are reported to the coordinator, which would else take the script for finished.
+        raise ScriptError(f"worker {rank}: the script exited with {request.code!r}") from None
+
+
+def _reserve_sigterm() -> None:
+    """Ignores the script's handlers of SIGTERM, so that this signal saves a checkpoint. Lightning's handler ends the
+    script with exit code 0, as if training were done."""
+    set_handler = signal.signal
+    worker_pid = os.getpid()
+
+    def set_other_handler(signalnum: int, handler: Any) -> Any:
+        is_reserved = signalnum == signal.SIGTERM and os.getpid() == worker_pid
+        return signal.getsignal(signalnum) if is_reserved else set_handler(signalnum, handler)
+
+    patch_list.DEFERRED_SIGNALS.replace("signal", set_other_handler)
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])
