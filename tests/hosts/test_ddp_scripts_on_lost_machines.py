@@ -42,7 +42,7 @@ def local_ranks(machines: Machines) -> set[tuple[str, ...]]:
     return {tuple(json.loads(line)) for line in (machines.shared_directory / "ranks").read_text().splitlines()}
 
 
-@pytest.mark.parametrize(("script", "fault"), [("ddp_loop.py", "lose"), ("ddp_loop.py", "shut_down")])
+@pytest.mark.parametrize(("script", "fault"), [("ddp_loop.py", "lose"), ("trainer.py", "shut_down")])
 def test_rank_of_lost_host_moves(machines: Machines, oracle: Oracle, script: str, fault: str) -> None:
     expected = oracle(script, 3)
     gate = Gate(machines, script, step=17)
@@ -57,16 +57,34 @@ def test_rank_of_lost_host_moves(machines: Machines, oracle: Oracle, script: str
     assert local_ranks(machines) == {(rank, "0", "1", rank) for rank in "012"}
 
 
-def test_last_host_finishes_all_ranks_after_takeover(machines: Machines, oracle: Oracle) -> None:
+def test_moved_rank_stays_when_its_host_returns(machines: Machines, oracle: Oracle) -> None:
     expected = oracle("ddp_loop.py", 3)
     gate = Gate(machines, "ddp_loop.py", step=17)
-    start_run(machines, "ddp_loop.py", "--checkpoint-every", "14")
+    running = start_run(machines, "ddp_loop.py")
+    gate.await_ranks(3)
+    machines.hosts[2].unplug()
+    gate.move_to(30)
+    gate.await_ranks(3)
+    machines.hosts[2].plug()
+    running.wait_for_output("10.77.0.3 has reconnected")
+    gate.open()
+    assert running.end().code == 0
+    assert_ranks_match(machines, [0, 1, 0], expected)
+    machines.await_all_exited()
+
+
+@pytest.mark.parametrize("script", ["ddp_loop.py", "trainer.py"])
+def test_last_host_finishes_all_ranks_after_takeover(machines: Machines, oracle: Oracle, script: str) -> None:
+    expected = oracle(script, 3)
+    gate = Gate(machines, script, step=17)
+    start_run(machines, script, "--checkpoint-every", "14")
     gate.await_ranks(3)
     machines.wait(lambda: any(machines.disks[1].glob("runs/*/checkpoints/step-*")), "a copy")
     machines.lose(0)
     gate.move_to(30)
     gate.await_ranks(3)
     assert "10.77.0.2 continues from the checkpoint of step 14 with 3 workers" in machines.events(1)
+    assert "worker 0 moves from 10.77.0.1 to 10.77.0.2" in machines.events(1)
     machines.lose(2)
     gate.open()
     machines.await_all_exited()

@@ -35,9 +35,10 @@ def nodes(tmp_path: Path) -> Iterator[SlurmNodes]:
         yield four
 
 
-def export_job(nodes: SlurmNodes, *target: str) -> str:
+def export_job(nodes: SlurmNodes, *target: str, script: str = "") -> str:
     options = ("--nodes", "2", "--workers", "2", "--checkpoint-every", "3s")
-    return nodes.command(FRONT, "paceline", "export", *target, *options, "train.py", f"at:{nodes.shared_directory}")
+    words = [script] if script else ["train.py", f"at:{nodes.shared_directory}"]
+    return nodes.command(FRONT, "paceline", "export", *target, *options, *words)
 
 
 def latest_step(nodes: SlurmNodes, node: int) -> int:
@@ -177,9 +178,9 @@ def test_failed_script_for_torchrun_is_not_requeued(nodes: SlurmNodes) -> None:
 class Pods:
     """Runs the containers of a TrainJob, and restarts those that fail. A node's disk stands for the pod's emptyDir."""
 
-    def __init__(self, nodes: SlurmNodes) -> None:
+    def __init__(self, nodes: SlurmNodes, script: str = "") -> None:
         self._nodes, self._names = nodes, nodes.names.read_text()
-        self._trainer = yaml.safe_load(export_job(nodes, "k8s", "--image", "train:1"))["spec"]["trainer"]
+        self._trainer = yaml.safe_load(export_job(nodes, "k8s", "--image", "train:1", script=script))["spec"]["trainer"]
         self.containers: dict[int, subprocess.Popen[bytes]] = {}  # by index of the pod
         self._places: dict[int, int] = {}
         self.restarts = 0
@@ -232,3 +233,17 @@ def test_trainjob_resumes_after_pod_replacement(nodes: SlurmNodes, index: int, f
         assert_counted_once(nodes, 0)
     else:
         assert_continued(nodes, 2 if index == 0 else 0, step)
+
+
+def test_trainjob_of_script_for_torchrun_survives_lost_pod(nodes: SlurmNodes, oracle: Oracle) -> None:
+    expected = oracle("ddp_loop.py")
+    gate = Gate(nodes, "ddp_loop.py", step=17)
+    pods = Pods(nodes, "ddp_loop.py")
+    pods.create(0, node=0)
+    pods.create(1, node=1)
+    gate.await_ranks(2)
+    nodes.lose(1)
+    gate.open()
+    pods.create(1, node=2)
+    nodes.wait(pods.have_completed, "the end of the job")
+    assert_ranks_match(nodes, [0, 2], expected)

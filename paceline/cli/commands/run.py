@@ -145,6 +145,8 @@ def require_local_engine(job: Job, command: str) -> None:
 
 def torchrun_command(job: Job, program: Script) -> str:
     words = [word.replace("$", "$$") for word in (str(program.path), *program.args)]  # torchrun turns $$ into $
+    if job.is_ddp_script:
+        words = ["-m", "--", "paceline.cli.torchrun_rank", *words]
     return shlex.join(["torchrun", "--nproc-per-node", str(job.processes), *words])
 
 

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
 
 from tests.support.ddp.commands import copy_script
-from tests.support.ddp.outcomes import Outcome, assert_close
+from tests.support.ddp.outcomes import Outcome, assert_close, read_outcome
 from tests.support.hosts.machines import Machines
 
 # Appended to faults.py. The gate is a file whose name has the step.
@@ -54,4 +53,6 @@ def assert_ranks_match(machines: Machines, machine_by_rank: Sequence[int], expec
     """Asserts that each rank has left torchrun's result on its machine."""
     paths = [machines.disks[machine] / f"result-{rank}.json" for rank, machine in enumerate(machine_by_rank)]
     assert all(path.exists() for path in paths), machines.report()
-    assert_close([json.loads(path.read_text()) for path in paths], expected.ranks)
+    for machine in set(machine_by_rank):
+        results = [result for result, place in zip(expected.ranks, machine_by_rank, strict=True) if place == machine]
+        assert_close(read_outcome(machines.disks[machine]).ranks, results)
