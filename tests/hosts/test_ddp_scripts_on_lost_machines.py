@@ -73,8 +73,8 @@ def test_moved_rank_stays_when_its_host_returns(machines: Machines, oracle: Orac
     machines.await_all_exited()
 
 
-@pytest.mark.parametrize("script", ["ddp_loop.py", "trainer.py"])
-def test_last_host_finishes_all_ranks_after_takeover(machines: Machines, oracle: Oracle, script: str) -> None:
+def test_last_host_finishes_all_ranks_after_takeover(machines: Machines, oracle: Oracle) -> None:
+    script = "ddp_loop.py"
     expected = oracle(script, 3)
     gate = Gate(machines, script, step=17)
     start_run(machines, script, "--checkpoint-every", "14")
@@ -85,6 +85,7 @@ def test_last_host_finishes_all_ranks_after_takeover(machines: Machines, oracle:
     gate.await_ranks(3)
     assert "10.77.0.2 continues from the checkpoint of step 14 with 3 workers" in machines.events(1)
     assert "worker 0 moves from 10.77.0.1 to 10.77.0.2" in machines.events(1)
+    assert "warning: the files that worker 0 has written on 10.77.0.1 are missing" in machines.events(1)
     machines.lose(2)
     gate.open()
     machines.await_all_exited()

@@ -20,7 +20,7 @@ from paceline.config import Job
 from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.process_config import decode_job
-from paceline.errors import Interrupted, PacelineError, ServerLost, WorkersLost
+from paceline.errors import Interrupted, PacelineError, ServerLost, WorkersLost, format_warning
 from paceline.events import Record
 from paceline.hosts.links.proxy_endpoints import ProxyEndpoints
 from paceline.protocol import messages
@@ -317,3 +317,7 @@ class SshStarter:
     def _report_move(self, launcher: LauncherClient, rank: int, former_host: int) -> None:
         old, new = map(self._agents.host_name, (former_host, self._host_by_rank[rank]))
         launcher.notify_user(f"worker {rank} moves from {old} to {new}, and uses that machine's files")
+        if not rank:
+            what = f"the files that worker 0 has written on {old} are missing, unless {new} shares them"
+            why = "a script that loads one, as the Trainer does with load_best_model_at_end, gets another result"
+            launcher.notify_user(format_warning(what, why=why, fix=f"copy them to {new} before the script needs them"))
