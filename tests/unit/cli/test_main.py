@@ -172,7 +172,7 @@ def test_usage_error_prints_one_block_and_exits_with_2(
     messages: list[str],
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    (tmp_path / "train.py").write_text("import argparse")
+    (tmp_path / "train.py").write_text("import argparse, paceline")
     assert run_command_line(line.split()) == 2
     out, err = capsys.readouterr()
     assert out == ""
