@@ -226,7 +226,9 @@ class RuntimeSteps(WorkerComponents):
         """Returns True if the script took more steps than so far on its last batch, as a critic does."""
         batch, count, last_count = self._steps_on_batch
         if batch != self.progress.num_batches_read:
-            batch, count, last_count = self.progress.num_batches_read, 0, count
+            batch = self.progress.num_batches_read
+            last_count = count
+            count = 0
         self._steps_on_batch = batch, count + 1, last_count
         return count + 1 < last_count <= _MAX_STEPS_ON_BATCH
 
