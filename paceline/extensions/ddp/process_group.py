@@ -220,7 +220,15 @@ class RefusingStore(Store):
     def _refuse(self, *_: Any) -> NoReturn:
         refuse("the key-value store of a process group", why="the ranks share no store; broadcast the values instead")
 
-    set = get = add = wait = check = compare_set = delete_key = num_keys = clone = _refuse
+    set = _refuse
+    get = _refuse
+    add = _refuse
+    wait = _refuse
+    check = _refuse
+    compare_set = _refuse
+    delete_key = _refuse
+    num_keys = _refuse
+    clone = _refuse
 
 
 def _root_and_op(*args: Any, **kwargs: Any) -> tuple[int, Any]:
