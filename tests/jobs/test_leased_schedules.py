@@ -103,7 +103,8 @@ def test_schedule_ends_with_run_on_fast_and_slow_worker(pace: Pace, is_remote: b
     assert fast.num_calls > slow.num_calls or pace.quorum  # there the slow worker repeats its dropped batches
     for history in (fast, slow):
         assert history.steps_after_epochs == [LENGTH, 2 * LENGTH, TOTAL]
-        assert TOTAL - 3 <= history.steps[-1] <= TOTAL - (not pace.quorum)
+    # Timing decides which worker gets the last batches.
+    assert TOTAL - 3 <= max(fast.steps[-1], slow.steps[-1]) <= TOTAL - (not pace.quorum)
     if not pace.quorum:
         assert_each_step_has_two_batches([fast, slow])
 
