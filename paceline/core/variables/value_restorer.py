@@ -7,9 +7,11 @@ variables already lead to.
 from __future__ import annotations
 
 import copy
+import sys
 from collections import defaultdict, deque
 from collections.abc import Mapping
 from contextlib import suppress
+from enum import EnumMeta
 from functools import cached_property
 from pathlib import Path as FilePath
 from typing import Any
@@ -148,7 +150,7 @@ class ValueRestorer:
             case ["numpy", str(dtype)]:
                 return np.frombuffer(node.data, dtype)[0]
             case ["enum", str(name)]:
-                return self._classes_by_name[node.type_name][name]
+                return (self._classes_by_name.get(node.type_name) or _find_imported_enum(node.type_name))[name]
             case ["int", str(digits)]:
                 return int(digits, 16)
             case ["bytes"]:
@@ -276,6 +278,14 @@ class ValueRestorer:
     def _classes_by_name(self) -> dict[str, Any]:
         seen = (value if isinstance(value, type) else type(value) for value in self._capture.values_by_id.values())
         return {qualified_type_name(kind): kind for kind in (*seen, *CONTAINER_TYPES, *RNG_TYPES)}
+
+
+def _find_imported_enum(type_name: str) -> Any:
+    """Returns an enum that no variable leads to yet. Imports nothing. Raises LookupError or TypeError."""
+    module, _, name = type_name.rpartition(".")
+    if not isinstance(kind := vars(sys.modules[module])[name], EnumMeta):
+        raise TypeError(type_name)
+    return kind
 
 
 def _has_parameter(node: DescribedValue) -> bool:

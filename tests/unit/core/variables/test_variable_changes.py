@@ -122,6 +122,11 @@ RESTORED = {
         "a.append(Row(n)); b.count += 1; c[n] = n; Settings.calls += 1; d = Phase.HOT if n < 7 else d",
         "a, b.count, c, Settings.calls, d",
     ),
+    "a library's enum that the restarted script has not used": (
+        "a = {}",
+        "if n < 7: a[__import__('http').HTTPStatus.OK] = n",
+        "a",
+    ),
     "changed only by the repeated round": (
         "a = 0; b = []; c = torch.zeros(2)",
         "if n == 7: a = 1; b.append(1); c += 1",
