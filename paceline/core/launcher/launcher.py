@@ -79,7 +79,8 @@ class Launcher:
         min_workers = None if job.has_remote_stages else job.min_workers
         coordinator = Coordinator(job.workers, job.servers, restarts=restarts, min_workers=min_workers)
         coordinator.party_names = tuple(job.parties)
-        coordinator.should_warn_unwrapped = "--help" not in config.args and job.script_kind in (None, "wrap", "plain")
+        needs_wrap = job.script_kind in (None, "wrap") or (job.script_kind == "plain" and job.workers > 1)
+        coordinator.should_warn_unwrapped = needs_wrap and "--help" not in config.args
         self._coordinator = coordinator
         self._scale_handler = ScaleRequestValidator(job, coordinator)
         self._checkpoint_writer = AsyncCheckpointWriter(

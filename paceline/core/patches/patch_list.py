@@ -308,8 +308,10 @@ LIBRARY_IMPORTS = Patch(
 SPAWNED_RANKS = Patch(
     *_in_each("torch.multiprocessing torch.multiprocessing.spawn", "start_processes"),
     "torch.distributed.distributed_c10d:_update_default_pg",
+    "multiprocessing.process:BaseProcess.start",
     when=_IN_UNCHANGED_SCRIPTS,
-    why="the workers are the ranks of mp.spawn; a script that makes a process group without it runs in all workers",
+    why="the workers are the ranks of mp.spawn; a script that makes a process group without it runs in all workers; "
+    "ranks that mp.Process starts are refused",
 )
 REFUSED_STRATEGIES = Patch(
     *_in_each("torch.distributed.fsdp", "FullyShardedDataParallel.__init__ fully_shard"),

@@ -42,6 +42,7 @@ from paceline.protocol.coordinator import NEVER_WRAPPED_WARNING
 MAX_RECORDED_OUTPUT_BYTES = 1 << 15  # of one tensor that a model returns
 _LOOKUPS_CALL = "the search for files"
 _SLOW_REPLAY_S = 60.0
+_BACKWARD_PASSES_BEFORE_WARNING = 20  # without an optimizer; a script may need some gradients before it trains
 _FLOAT_STRUCT = struct.Struct("<d")
 
 WrapOptimizerFn = Callable[[optim.Optimizer, Worker, Sequence[nn.Module]], object]
@@ -89,6 +90,7 @@ class DdpWorker(Worker):
         self._has_replayed_evaluation = False
         self._has_warned_of_slow_replay = False
         self._has_warned_of_unwrapped_step = False
+        self._num_backward_passes = 0
         lookups = self.log.find_remembered(_LOOKUPS_CALL) if self.log.has_steps_to_replay else None
         first_lookups = None if lookups is None else msgspec.msgpack.decode(lookups, type=FileLookups)
         self._file_hider = NewFileHider(first_lookups, self.log.training_start_s)
@@ -216,6 +218,10 @@ class DdpWorker(Worker):
     def before_backward(self, loss: Tensor, scale: float) -> None:
         """``scale``: the factor that a GradScaler has applied."""
         self.wrap_new_optimizers()
+        self._num_backward_passes += 1
+        is_unsaved = self.job.workers == 1 and not (self.dist_optimizers or self._has_warned_of_unwrapped_step)
+        if is_unsaved and self._num_backward_passes == _BACKWARD_PASSES_BEFORE_WARNING and not self.log.is_replaying:
+            self.runtime.show_notice(_NO_OPTIMIZER_WARNING)
         self._has_replayed_gradients = self.log.is_replaying
         if loss.numel() == 1 and self.dist_optimizers:
             self.log.remember_tensors([loss])
@@ -407,7 +413,7 @@ class DdpWorker(Worker):
             raise ConfigError(
                 f"the restarted script of worker {self.rank} repeats code that needs {error.filename}, which is gone",
                 why="the ranks have passed results through files, and deleted these before the next step",
-                fix="paceline resume continues from the last checkpoint",
+                fix="paceline resume, if the run has a checkpoint; else start a new run",
             ) from error
 
     def finish_script(self) -> None:
@@ -423,6 +429,11 @@ _NOT_SAVED_WARNING = format_warning(
     "this optimizer's training is not saved: its first step has a closure, or follows no loss.backward()",
     why=_TAKEOVER_REASON,
     fix="pass the model and the optimizer to run.wrap",
+)
+_NO_OPTIMIZER_WARNING = format_warning(
+    "nothing is saved so far: the script computes gradients, but has no optimizer",
+    why="paceline saves and stops a script in optimizer.step(); without one, a restart begins at the top",
+    fix="update the weights with an optimizer, such as torch.optim.SGD",
 )
 _PARTLY_SHARED_WARNING = format_warning(
     "an optimizer also trains parameters outside DistributedDataParallel, whose gradients are averaged too",

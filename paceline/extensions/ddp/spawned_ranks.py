@@ -4,7 +4,7 @@ Only worker 0 runs the script as ``__main__``, so the code around the call runs 
 the script anew and calls the function, as a spawned process does. The call is a recorded collective, so a replacement
 gets the arguments of the first time.
 
-``mp.Process`` is left out: nothing tells a rank from a process that only loads data, or when the last one has started.
+Ranks that ``mp.Process`` starts are refused: nothing tells when the last one has started.
 """
 
 from __future__ import annotations
@@ -16,7 +16,8 @@ import shlex
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from types import ModuleType
+from multiprocessing.process import BaseProcess
+from types import FunctionType, ModuleType
 from typing import Any, Literal, NoReturn
 
 import msgspec
@@ -27,7 +28,7 @@ from paceline.core.data.seeds import seed_all
 from paceline.core.patches import patch_list
 from paceline.core.process.entrypoint import MODULE_FLAG
 from paceline.core.process.main_module import run_as_main, script_import_directory
-from paceline.core.process.user_traceback import is_user_module
+from paceline.core.process.user_traceback import is_user_file, is_user_module
 from paceline.core.variables.rng_states import global_rng_states, global_rngs, set_rng_state
 from paceline.errors import ConfigError, UsageError, format_names, format_warning
 from paceline.extensions.ddp.ddp_worker import DdpWorker
@@ -62,6 +63,7 @@ class SpawnRunner:
         self._are_others_waiting = worker.job.script_kind == "spawn"
         self._has_spawned = False
         patch_list.SPAWNED_RANKS.replace("start_processes", self._start_processes)
+        patch_list.SPAWNED_RANKS.wrap("BaseProcess.start", self._start_unless_rank)
 
     def run(self) -> None:
         if self._are_others_waiting and self._worker.rank:
@@ -136,6 +138,14 @@ class SpawnRunner:
         self._warn_if_texts_changed()
         order = self._share(_Order("call", call, variables, os.path.relpath(os.getcwd(), self._first_directory)))
         self._run_spawned_rank(order)
+
+    def _start_unless_rank(self, start: Callable[[BaseProcess], None], process: BaseProcess) -> None:
+        attributes = vars(process)
+        if _may_make_process_group([type(process).run, attributes.get("_target"), *attributes.get("_args", ())]):
+            why = "each worker would start all ranks again, and could neither save nor replace them"
+            fix = f"start the ranks with mp.spawn(function, args, nprocs), or run: {self._python_command}"
+            refuse("mp.Process to start its ranks", why=why, fix=fix)
+        start(process)
 
     def _check_run_fits(self, nprocs: int) -> None:
         """``paceline run`` recognizes the fixes that end in SCRIPT, and starts again with their option."""
@@ -230,3 +240,17 @@ class SpawnRunner:
         main = ModuleType("__mp_main__")
         vars(main).update(variables)
         sys.modules.update(__main__=main, __mp_main__=main)
+
+
+def _may_make_process_group(values: Sequence[object]) -> bool:
+    """True if one of the user's functions among ``values``, or one that it names, names ``init_process_group``."""
+    pending = list(values)
+    seen = set[FunctionType]()
+    while pending:
+        function = pending.pop()
+        if isinstance(function, FunctionType) and function not in seen and is_user_file(function.__code__.co_filename):
+            if "init_process_group" in function.__code__.co_names:
+                return True
+            seen.add(function)
+            pending += map(function.__globals__.get, function.__code__.co_names)
+    return False

@@ -15,6 +15,7 @@ from tests.support.ddp.commands import (
     Oracle,
     assert_finished,
     assert_matches_torchrun,
+    assert_refused,
     start_paceline,
 )
 from tests.support.ddp.outcomes import assert_close, assert_equal_parameters_on_all_ranks, read_outcome
@@ -64,6 +65,12 @@ def test_read_gradients_augmentations_and_exchanged_files_match_torchrun(
 ) -> None:
     script = f"gradients_and_files.py {argument}"
     assert_matches_torchrun(start_paceline(runner, script, faults=faults).end(), oracle(script), faults)
+
+
+@pytest.mark.long
+def test_kill_after_deletion_of_exchanged_files_ends_with_explanation(runner: Runner) -> None:
+    ended = start_paceline(runner, "gradients_and_files.py", faults="1:after_step:8").end()
+    assert_refused(ended, r"worker 1 repeats code that needs \S+/1, which is gone", fix="paceline resume")
 
 
 @pytest.mark.slow

@@ -32,6 +32,23 @@ def work(rank, *args):
 if __name__ == "__main__":
     {}
 """
+PROCESSES = """\
+import torch.distributed as dist, torch.multiprocessing as mp
+
+def setup(rank):
+    dist.init_process_group("gloo", "file://store", rank=rank, world_size=2)
+
+def train(rank):
+    setup(rank)
+
+def prepare(rank):
+    open(f"prepared-{{rank}}", "w")
+
+if __name__ == "__main__":
+    processes = [mp.get_context("{}").Process(target={}, args=[rank]) for rank in range(2)]
+    [process.start() for process in processes]
+    [process.join() for process in processes]
+"""
 
 
 @pytest.fixture(scope="module")
@@ -94,6 +111,12 @@ def test_plain_script_with_closure_is_warned_that_it_is_not_saved(runner: Runner
     assert (ended.code, "is not saved" in ended.err) == (0, True), ended.err
 
 
+def test_plain_script_without_optimizer_is_warned_that_it_is_not_saved(runner: Runner) -> None:
+    script = "import torch\nw = torch.nn.Parameter(torch.ones(1))\n"
+    ended = runner.run(script + "for _ in range(50): w.sum().backward(); w.data -= w.grad", "--workers", "1")
+    assert (ended.code, ended.err.count("warning:"), "has no optimizer" in ended.err) == (0, 1, True), ended.err
+
+
 def test_workers_follow_nprocs_unless_given(runner: Runner) -> None:
     script = SPAWN.format("mp.spawn(work, nprocs=3); mp.spawn(work, nprocs=3)")
     assert_refused(runner.run(script, "--workers", "2"), "nprocs=3", fix="--workers 3")
@@ -119,3 +142,13 @@ def test_script_without_spawn_call_runs_in_all_workers(runner: Runner) -> None:
 )
 def test_spawn_that_needs_real_children_is_refused(arguments: str, pattern: str, runner: Runner) -> None:
     assert_refused(runner.run(SPAWN.format(f"mp.spawn(work, nprocs=2, {arguments})")), pattern, fix="python train.py")
+
+
+@pytest.mark.parametrize("method", ["spawn", "fork"])
+def test_ranks_of_mp_process_are_refused_by_name(method: str, runner: Runner) -> None:
+    assert_refused(runner.run(PROCESSES.format(method, "train")), r"mp\.Process", fix="python train.py")
+
+
+def test_mp_process_that_is_no_rank_runs(runner: Runner) -> None:
+    ended = runner.run(PROCESSES.format("fork", "prepare"))
+    assert (ended.code, len([*runner.cwd.glob("prepared-*")])) == (0, 2), ended.err
