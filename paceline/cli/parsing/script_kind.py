@@ -24,6 +24,7 @@ _SIGNS = (
     *(("lightning", package, ()) for package in _LIGHTNING_PACKAGES),
     ("trainer", "transformers", ("Trainer", "Seq2SeqTrainer", "TrainingArguments", "Seq2SeqTrainingArguments")),
     ("trainer", "trl", ()),
+    ("trainer", "sentence_transformers", ("SentenceTransformerTrainer", "CrossEncoderTrainer", "SparseEncoderTrainer")),
     ("accelerate", "accelerate", ("Accelerator",)),
     ("spawn", "torch.multiprocessing", ("spawn", "start_processes")),
     ("ddp", "torch.distributed", ()),

@@ -1,7 +1,7 @@
 """Adapts Accelerate, Hugging Face's Trainer and Lightning when the script imports them, and refuses what cannot work.
 
-Checked against accelerate 1.16, transformers 5.27, TRL 1.20 and Lightning 2.6. Ignite 0.5 and MMEngine 0.10 need
-only their entries in ``_STATEFUL_MODULES``.
+Checked against accelerate 1.16, transformers 5.27, TRL 1.20 and Lightning 2.6. Ignite 0.5, MMEngine 0.10, timm 1.0 and
+sentence-transformers 6.3 need only their entries in ``_STATEFUL_MODULES`` and ``_MACHINERY_PACKAGES``.
 """
 
 from __future__ import annotations
@@ -38,6 +38,8 @@ _STATEFUL_MODULES = (
     "transformers.trainer",
     "transformers.optimization",
     "trl.trainer",
+    "sentence_transformers.",
+    *(f"timm.{name}" for name in ("scheduler", "utils.metrics")),
     *(
         f"{package}.{name}"
         for package in _LIGHTNING_PACKAGES
@@ -45,7 +47,7 @@ _STATEFUL_MODULES = (
     ),
     *(f"{package}.{name}" for package in _FABRIC_PACKAGES for name in ("loggers.csv_logs", "wrappers")),
     *(f"ignite.{name}" for name in ("engine", "handlers", "metrics")),
-    *(f"mmengine.{name}" for name in ("runner", "hooks", "optim", "evaluator")),
+    *(f"mmengine.{name}" for name in ("runner", "hooks", "optim", "evaluator", "model")),
     *(f"mmengine.logging.{name}" for name in ("message_hub", "history_buffer")),
 )
 _PROGRESS_BAR_MODULES = tuple(f"{package}.callbacks.progress" for package in _LIGHTNING_PACKAGES)
@@ -53,6 +55,7 @@ _PROGRESS_BAR_MODULES = tuple(f"{package}.callbacks.progress" for package in _LI
 _MACHINERY_PACKAGES = (
     *("accelerate.", "transformers.", "trl.", "lightning", "pytorch_lightning.", "datasets.", "tokenizers.", "fsspec."),
     *("torch.distributed.", "torch.utils.data.", "torch.amp.", "torch.autograd.", "functools.", "weakref."),
+    "mmengine.visualization.",
 )
 
 

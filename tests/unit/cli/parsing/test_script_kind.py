@@ -47,6 +47,7 @@ def write(name: str, source: str) -> None:
         ("import accelerate, transformers\naccelerate.Accelerator()\ntransformers.Trainer()", "trainer"),
         ("from transformers import Seq2SeqTrainer", "trainer"),
         ("from trl import SFTTrainer", "trainer"),
+        ("from sentence_transformers.trainer import SentenceTransformerTrainer", "trainer"),
         ("import pytorch_lightning as pl\nfrom transformers import Trainer", "lightning"),
         ("from lightning.fabric import Fabric", "lightning"),
         ("import lightning\nfrom paceline import init", None),
