@@ -32,6 +32,7 @@ from paceline.core.variables.object_attributes import is_captured_library, state
 from paceline.core.variables.rng_states import global_rng_states, global_rngs, set_rng_state
 from paceline.core.variables.value_capture import ValueCapture
 from paceline.core.variables.value_nodes import DescribedValue, ValueNode, VariablePath
+from paceline.core.variables.value_restorer import NOT_SAVED_REASON
 from paceline.core.variables.variable_changes import (
     DescribedVariables,
     VariableChange,
@@ -177,7 +178,10 @@ class ScriptSnapshotter:
         failures = self._variables.apply_changes(saved.changes, reset_other_changes=True)
         view = self._variables.current_view()
         for path, reason in failures.items():
-            if not _is_library_state(path, _owner_types(path, view)[-1:]):
+            # A closure or an attribute may lead to a library's whole object, of which only a part is not saved.
+            inner_path = (*path, "") if reason == NOT_SAVED_REASON and len(path) > 2 else path
+            kinds = _owner_types(path, view)[-1:] + _owner_types(inner_path, view)[-1:]
+            if not _is_library_state(path, kinds):
                 report.add_unrestored([format_variable_path(path)], reason, suggests_keep=False)
         for generator, rng_state in zip(global_rngs(), saved.rng_states, strict=False):
             set_rng_state(generator, rng_state)
