@@ -409,10 +409,11 @@ class DdpWorker(Worker):
 
     def explain_missing_file(self, error: FileNotFoundError) -> None:
         """Raises ConfigError if the script was repeating code that the other ranks have passed."""
-        if self.log.has_steps_to_replay or (self.log.has_next_collective and self.log.num_steps):
+        # The history may lack the last collective, so all code before this process's first own step counts.
+        if self.log.has_steps_to_replay or (self.job.workers > 1 and self.log.num_steps and self._first_step is None):
             raise ConfigError(
                 f"the restarted script of worker {self.rank} repeats code that needs {error.filename}, which is gone",
-                why="the ranks have passed results through files, and deleted these before the next step",
+                why="the ranks have probably passed results through files, and deleted these before the next step",
                 fix="paceline resume, if the run has a checkpoint; else start a new run",
             ) from error
 
