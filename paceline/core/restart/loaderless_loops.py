@@ -99,7 +99,7 @@ class LoaderlessLoop:
         elif saved is not None and saved.step is not None and self._runtime.join_run_unless_replaying():
             self._runtime.loop_calls.before_first_fetch()
             self._num_steps_to_replay = 1 + max(self._runtime.step_number - saved.step.number, 0)
-            restorer = self._restart.start_restorer(
+            restorer = self._restart.create_restorer(
                 StepRestorer, saved, self._loop, self._num_steps_to_replay - 1, rereads=True
             )
             self._replay = restorer, saved

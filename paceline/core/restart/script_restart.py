@@ -285,10 +285,10 @@ class ScriptRestart:
         self._report_cached_loaders(saved)
         if loop.is_real_training and not (saved.num_batches or self._runtime.job.batches_per_step or is_outdated):
             self._runtime.loop_calls.before_first_fetch()  # the run's state first: the snapshot has older generators
-        self.start_restorer(ReadAheadRestorer if ahead else VariableRestorer, saved, loop, missed, rereads=rereads)
+        self.create_restorer(ReadAheadRestorer if ahead else VariableRestorer, saved, loop, missed, rereads=rereads)
         return missed if rereads else 0
 
-    def start_restorer(
+    def create_restorer(
         self, kind: type[RestorerT], saved: SavedVariables, loop: OutermostLoaderLoop, missed: int, *, rereads: bool
     ) -> RestorerT:
         self.states.advance(RestartEvent.SNAPSHOT_LOOP_REACHED)

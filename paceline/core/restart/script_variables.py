@@ -68,7 +68,7 @@ class ScriptVariables:
         runtime.script_state.take_variable_snapshot = self._snapshot_for_checkpoint
         self._saver.is_only_worker = lambda: runtime.num_workers == 1 and not runtime.job.batches_per_step
 
-    def record_wrap(self) -> None:
+    def record_first_wrap(self) -> None:
         if not self._saver.first_wrap[0]:
             self._saver.first_wrap = time.time(), hash_script_and_args()
 

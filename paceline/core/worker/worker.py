@@ -100,7 +100,7 @@ class Worker:
         else:
             self.resume_setup_checker.add_optimizer(optimizer)
         if self.script_loops.script_variables is not None:
-            self.script_loops.script_variables.record_wrap()
+            self.script_loops.script_variables.record_first_wrap()
         initial_values = self._copy_initial_values(optimizer, sparse_param_ids)
         self.script_loops.initial_weights.swap_out()
         dist_optimizer = self.runtime_for_collective.register_optimizer(

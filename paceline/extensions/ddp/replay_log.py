@@ -96,7 +96,7 @@ class ReplayLog:
 
     @property
     def next_collective_name(self) -> str:
-        """That of the call which a dead process has made next; "" if it has made none."""
+        """The name of the next recorded collective; "" if the history has none."""
         return getattr(self._recorded_calls.get((True, self._num_calls[True])), "name", "")
 
     def collective(self, name: str, data: bytes, combine: Callable[[list[bytes]], bytes]) -> bytes:

@@ -80,7 +80,7 @@ class SpawnRunner:
         self._release_others()
 
     def _follow_orders(self) -> None:
-        while (order := self._share(None)).action == "call":
+        while (order := self._broadcast_order(None)).action == "call":
             if not self._has_spawned:
                 sys.path.insert(0, self._import_directory)
                 patch_list.SCRIPT_ARGUMENTS.replace("argv", [self._script, *self._args[self._script == MODULE_FLAG :]])
@@ -89,7 +89,7 @@ class SpawnRunner:
         if order.action == "run_script":
             run_as_main(self._script, self._args)
 
-    def _share(self, order: _Order | None) -> _Order:
+    def _broadcast_order(self, order: _Order | None) -> _Order:
         """Returns the order of worker 0. A collective."""
         data = self._worker.log.collective("mp.spawn", msgspec.msgpack.encode(order), lambda parts: parts[0])
         try:
@@ -102,7 +102,7 @@ class SpawnRunner:
     def _release_others(self) -> None:
         if self._are_others_waiting:
             self._are_others_waiting = False
-            self._share(_Order("exit" if self._has_spawned else "run_script"))
+            self._broadcast_order(_Order("exit" if self._has_spawned else "run_script"))
 
     def _before_process_group(self, update: Callable[[Any], None], group: Any) -> None:
         """A script that has both ways to start has chosen torchrun's if it makes a group before any ``spawn``."""
@@ -136,7 +136,9 @@ class SpawnRunner:
             if self._first_variables.get(name) != value and not _SECRET_NAME_PATTERN.search(name)
         }
         self._warn_if_texts_changed()
-        order = self._share(_Order("call", call, variables, os.path.relpath(os.getcwd(), self._first_directory)))
+        order = self._broadcast_order(
+            _Order("call", call, variables, os.path.relpath(os.getcwd(), self._first_directory))
+        )
         self._run_spawned_rank(order)
 
     def _start_unless_rank(self, start: Callable[[BaseProcess], None], process: BaseProcess) -> None:
