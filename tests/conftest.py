@@ -14,6 +14,7 @@ from tests.support import rotation
 from tests.support.paths import ROOT
 from tests.support.processes import fork_server
 from tests.support.processes.runner import Runner
+from tests.support.released_version import release as release
 from tests.support.timeouts import scaled_timeout
 
 # Before anything imports torch or numpy: their thread pools are sized once. A test of N processes on two

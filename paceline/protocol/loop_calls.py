@@ -97,8 +97,8 @@ class LoopCalls(LoopNotifications, Protocol):
         """Returns whether the loader must yield a dummy batch, since the script might fail on an epoch without
         batches."""
 
-    def is_read_by_shard(self, loader: NonNegativeInt) -> bool:
-        """True if the run divides this loader's stream by shard. The first worker that wraps it decides for all."""
+    def stream_reading(self, loader: NonNegativeInt) -> NonNegativeInt:
+        """Returns a ``READ_`` constant of ``stream_log.py``. The first worker that wraps the loader decides for all."""
 
     def open_stream_log(self, loader: NonNegativeInt, opened: StreamOpened) -> list[StreamLogEntry]:
         """Returns the log of this epoch; [] if the loop has none, since the workers do not share its epoch.

@@ -15,6 +15,7 @@ from paceline.protocol.messages import NonNegativeInt
 # How a loader's stream is read, as the run's state has it. 0: no worker has wrapped the loader yet.
 READ_WHOLE = 1
 READ_BY_SHARD = 2
+READ_BY_UNGROUPED_SHARD = 3  # continues an older version's epoch, whose stages all ran once for each shard
 MAX_READERS = 1024
 
 
@@ -23,13 +24,14 @@ class _Entry(msgspec.Struct, frozen=True, array_like=True): ...
 
 class StreamOpened(_Entry, frozen=True, tag=1):
     """``fingerprint`` hashes the list of shards. For a stream that is read whole, ``num_shards`` is 0, and it hashes
-    the first batch, which has ``batch_size`` samples."""
+    the first batch, which has ``batch_size`` samples. The first entry's ``seed`` and ``num_groups`` hold for all."""
 
     rank: NonNegativeInt
     num_shards: NonNegativeInt
     fingerprint: NonNegativeInt
     seed: int
     batch_size: NonNegativeInt = 0
+    num_groups: NonNegativeInt = 0
 
 
 class ReadersStarted(_Entry, frozen=True, tag=2):

@@ -26,6 +26,7 @@ from paceline.core.advice.unwrapped_check import UnwrappedCheck
 from paceline.core.checkpoint.kept_values import Values
 from paceline.core.data.batch_sharder import BatchSharder
 from paceline.core.data.loader_wrapper import WrappedLoader
+from paceline.core.data.repeatable_streams import seed_webdataset_files
 from paceline.core.data.seeds import PerRankSeeder
 from paceline.core.exchange.average_buffers import BuffersWithCopyMask, ModelBuffers
 from paceline.core.memory.reduce_buffer import ReduceValues
@@ -183,6 +184,7 @@ class Run:
         if not self._has_called_wrap:
             self._has_called_wrap = True
             patch_pruning_and_update_bn(self.worker.job.seed)
+            seed_webdataset_files(self.worker.job)
             if self._context is not None:
                 patch_plateau_to_report_lrs(self._context, self.worker.runtime)
             self._random_order_check = RngUseBeforeLoopCheck(self._notify_user)

@@ -17,6 +17,7 @@ import traceback
 from types import FrameType, TracebackType
 from typing import NoReturn, Protocol
 
+from paceline.core.data.repeatable_streams import seed_hugging_face_streams
 from paceline.core.launcher.interrupts import InterruptCounter
 from paceline.core.memory.channel import ChannelClosedError
 from paceline.core.memory.run_state import RunAbortedError
@@ -131,6 +132,7 @@ class WorkerExitHandler:
     def install(self) -> None:
         allocator.retain_freed_memory(os.environ)
         shield_loaders_from_sigterm()
+        seed_hugging_face_streams(self._worker.job)
         self._original_excepthook = sys.excepthook
         patch_list.REPORTED_EXCEPTION.replace("excepthook", self._report_uncaught_exception)
         atexit.register(self._finish_worker_at_exit)

@@ -151,7 +151,7 @@ def _calls() -> list[Any]:
     proxy.broadcast(msgspec.msgpack.encode(build_layout([("w", 0, torch.zeros(2))])), [7])
     proxy.wrap_buffers(msgspec.msgpack.encode(_table()))
     proxy.wrap_loader(9, 32, 0)
-    proxy.is_read_by_shard(0)
+    proxy.stream_reading(0)
     proxy.open_stream_log(0, StreamOpened(1, 4, 9, 7))
     proxy.claim_shard(0, ShardClaimed(0, 1, 0))
     proxy.set_if_absent("plan", b"\1")

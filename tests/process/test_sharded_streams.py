@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import io
+import json
 import os
-import tarfile
 from pathlib import Path
 
 import pytest
@@ -17,6 +16,7 @@ from tests.support.processes.shard_streams import (
     reads_per_epoch,
     write_job,
 )
+from tests.support.sharded_streams import write_parquet, write_tar
 
 long, slow = pytest.mark.long, pytest.mark.slow
 
@@ -134,29 +134,84 @@ def test_own_data_with_other_workers_warns_that_the_epoch_begins_again(runner: R
     assert "the interrupted epoch begins again" in ended.out + ended.err
 
 
-def write_parquet(path: Path, numbers: range) -> None:
-    import pyarrow.parquet
+def write_library_data(runner: Runner, library: str, processes: str = "0") -> dict[str, str]:
+    """Returns the variables that make the job read it."""
+    pytest.importorskip(library, reason=f"{library} is not installed (make ci installs it)")
+    (runner.cwd / "data").mkdir()
+    for start_number in range(0, NUM_SAMPLES, 50):
+        write = write_parquet if library == "datasets" else write_tar
+        write(runner.cwd / "data" / f"{start_number:05}", range(start_number, start_number + 50))
+    return {"KIND": library, "PROCESSES": processes, "HF_HUB_OFFLINE": "1", "HF_HOME": str(runner.cwd / "home")}
 
-    pyarrow.parquet.write_table(pyarrow.table({"number": numbers}), path.with_suffix(".parquet"))
 
-
-def write_tar(path: Path, numbers: range) -> None:
-    with tarfile.open(path.with_suffix(".tar"), "w") as archive:
-        for number in numbers:
-            member = tarfile.TarInfo(f"{number}.txt")
-            member.size = len(text := str(number).encode())
-            archive.addfile(member, io.BytesIO(text))
+@long
+@pytest.mark.parametrize(("processes", "pace"), [("0", "sync"), ("2", "sync"), ("0", "async")])
+@pytest.mark.parametrize("library", ["datasets", "webdataset"])
+def test_library_stream_survives_kill_and_resume(runner: Runner, library: str, processes: str, pace: str) -> None:
+    variables = write_library_data(runner, library, processes)
+    paceline(runner, f"run --workers 2 --pace {pace}", KILL="1:10", STOP="0:40", **variables)
+    assert_each_sample_once(paceline(runner, "resume --workers 3", **variables))
+    assert discarded_reads_per_epoch(runner.cwd) < 0.3  # the open groups of shards, twice
 
 
 @long
 @pytest.mark.parametrize("processes", ["0", "2"])
-@pytest.mark.parametrize(("library", "write"), [("datasets", write_parquet), ("webdataset", write_tar)])
-def test_library_stream_survives_kill_and_resume(runner: Runner, library: str, write, processes: str) -> None:
-    pytest.importorskip(library, reason=f"{library} is not installed (make ci installs it)")
-    (runner.cwd / "data").mkdir()
-    for start_number in range(0, NUM_SAMPLES, 50):
-        write(runner.cwd / "data" / f"{start_number:05}", range(start_number, start_number + 50))
-    variables = {"KIND": library, "PROCESSES": processes, "HF_HUB_OFFLINE": "1", "HF_HOME": str(runner.cwd / "home")}
-    paceline(runner, "run --workers 2", KILL="1:10", STOP="0:40", **variables)
-    assert_each_sample_once(paceline(runner, "resume --workers 3", **variables))
-    assert discarded_reads_per_epoch(runner.cwd) < 0.15
+@pytest.mark.parametrize("library", ["datasets", "webdataset"])
+def test_epoch_of_released_version_is_continued(runner: Runner, release: Path, library: str, processes: str) -> None:
+    variables = write_library_data(runner, library, processes)
+    assert paceline(runner, "run --workers 2", STOP="0:40", PYTHONPATH=str(release), **variables).code != 0
+    assert paceline(runner, "resume", STOP="1:20", **variables).code != 0
+    ended = paceline(runner, "resume", **variables)
+    assert_each_sample_once(ended)
+    assert "runs shuffle once for each shard" in ended.out + ended.err
+
+
+UNSEEDED = """
+import glob, json, datasets, torch, webdataset as wds, paceline
+from torch.utils.data import DataLoader
+
+def tars(**options):
+    return wds.WebDataset(sorted(glob.glob("*.tar")), **options).shuffle(50).map(lambda sample: int(sample["txt"]))
+
+def rows():
+    return datasets.Dataset.from_dict({"x": range(120)}).to_iterable_dataset(num_shards=6)
+
+def column(batch):
+    return torch.tensor([row["x"] for row in batch])
+
+before_init = rows().shuffle()
+run = paceline.init()
+weight = torch.nn.Parameter(torch.zeros(1))
+optimizer = run.wrap(torch.optim.SGD([weight], lr=0.1))
+until = "all_exhausted_without_replacement"
+mixed = datasets.interleave_datasets([rows(), rows()], [0.5, 0.5], stopping_strategy=until)
+loaders = [
+    wds.WebLoader(tars(shardshuffle=6), batch_size=8, num_workers=2),
+    DataLoader(tars(shardshuffle=6).with_epoch(120), 8),
+    DataLoader(before_init, 8, collate_fn=column),
+    DataLoader(rows().shuffle().take(120), 8, collate_fn=column),
+    DataLoader(mixed, 8, collate_fn=column),
+]
+results = []
+for loader in map(run.wrap, loaders):
+    counts = torch.zeros(120)
+    for numbers in loader:
+        counts += numbers.bincount(minlength=120)
+        weight.sum().backward()
+        optimizer.step()
+    results.append(sorted({*run.sum(counts).tolist()}))
+if run.is_main:
+    json.dump(results, open("counts.json", "w"))
+"""
+
+
+@long
+def test_streams_without_a_seed_yield_each_sample_once(runner: Runner) -> None:
+    for library in ("datasets", "webdataset"):
+        pytest.importorskip(library, reason=f"{library} is not installed (make ci installs it)")
+    for start_number in range(0, 120, 20):
+        write_tar(runner.cwd / f"{start_number:03}", range(start_number, start_number + 20))
+    ended = runner.run(UNSEEDED, "--workers", "2")
+    assert ended.code == 0, ended.err
+    assert json.loads((runner.cwd / "counts.json").read_text()) == [[1], [1], [1], [1], [2]]
+    assert "different batches" not in ended.out + ended.err

@@ -34,10 +34,10 @@ class CrossWorkerChecks:
         self._first_writer_by_path: dict[str, int] = {}  # path -> the first worker that wrote this file
         self._creator_by_path: dict[str, int] = {}  # path -> the worker that created this file or directory
         self._last_checksums_by_rank: dict[int, dict[str, int]] = {}  # rank -> path -> its last ``torch.save``
-        self._warned_message_types: set[type] = set()
+        self._warned_subjects: set[tuple[type, int | None]] = set()  # a message's type, and a loader or None
 
     def warning_for_message(self, rank: int, message: messages.AnyMessage) -> str:
-        """Returns a warning if the message shows a difference between workers, else "". Warns once for each type."""
+        """Returns a warning if the message shows a difference between workers, else "". Warns once of each."""
         match message:
             case messages.DataFingerprint():
                 text = self._data_mismatch_warning(rank, message)
@@ -63,9 +63,11 @@ class CrossWorkerChecks:
                 return ""
             case _:
                 return ""
-        if not text or type(message) in self._warned_message_types:
+        is_of_batches = isinstance(message, messages.DataFingerprint) and message.is_first_batch
+        subject = (type(message), getattr(message, "loader", None) if is_of_batches else None)
+        if not text or subject in self._warned_subjects:
             return ""
-        self._warned_message_types.add(type(message))
+        self._warned_subjects.add(subject)
         return text
 
     def _find_mismatched_workers(self, rank: int, fingerprint: int, *key: object) -> str:
@@ -92,10 +94,10 @@ class CrossWorkerChecks:
             return ""
         if report.is_first_batch:
             return format_warning(
-                f"{pair} read different batches from one loader",
+                f"{pair} read different batches from one loader (number {report.loader})",
                 why="workers divide the batches by position, so if each worker reads others, many are never used",
-                fix="do not split the dataset by rank, and use one random seed and batch size on all workers; use "
-                "run.sum for losses that a sampler depends on; or run with --data own",
+                fix="do not split the dataset by rank; give each shuffle and generator a seed, and use one batch size "
+                "on all workers; use run.sum for losses that a sampler depends on; or run with --data own",
             )
         return format_warning(
             f"{pair} do not have the same data",

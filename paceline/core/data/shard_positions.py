@@ -45,7 +45,8 @@ class ShardPlan:
     """Divides the shards of an epoch among ``num_workers`` workers.
 
     ``trained_batches``: for each earlier sharding of the epoch, how many batches each worker has trained on. The plan
-    is for the samples that they have left.
+    is for the samples that they have left. ``are_groups``: each shard is a group of the stream's shards, so a reader
+    opens one at a time.
     """
 
     def __init__(
@@ -55,7 +56,10 @@ class ShardPlan:
         log: Iterable[StreamLogEntry],
         trained_batches: Sequence[Sequence[int]],
         num_workers: int,
+        *,
+        are_groups: bool = False,
     ) -> None:
+        self._are_groups = are_groups
         self._readers_by_worker = dict[tuple[int, int], ReadersStarted]()
         self._claims_by_sharding = defaultdict[int, list[ShardClaimed]](list)
         lengths = dict[int, int]()
@@ -69,6 +73,8 @@ class ShardPlan:
                     lengths.setdefault(entry.shard, entry.num_samples)
         # Unlike its successor's, the numbers of RandomState are the same in all versions of numpy (NEP 19).
         order = np.random.RandomState(seed % 2**32).permutation(num_shards).tolist()
+        if are_groups:  # their shards are random already, and the larger groups come first
+            order.sort()
         self._shards = [Cursor(shard, 0, lengths.get(shard, math.inf)) for shard in order]
         for self.sharding, counts in enumerate(trained_batches):
             self._num_workers = len(counts)
@@ -109,6 +115,8 @@ class ShardPlan:
         return min(max(len(self._shards) // (4 * self._num_workers), 2), MAX_OPEN_SHARDS)
 
     def _max_open_shards(self, readers: ReadersStarted) -> int:
+        if self._are_groups:
+            return 1
         if readers.claims_shards:
             return max(self._num_initial_shards // readers.num_readers, 1)
         return max(MAX_OPEN_SHARDS // readers.num_readers, 2)

@@ -2,8 +2,8 @@
 
     worker --the next shard--> reader --a batch, or a request for a shard; entries for the log--> worker
 
-Each process has a DataLoader of its own, so the worker decides whose turn it is, and a data set that divides itself by
-``get_worker_info()`` yields its whole shard.
+Each process has a DataLoader of its own, so the worker decides whose turn it is. A *shard* here may be a group of the
+stream's shards (``shard_sources.py``).
 """
 
 from __future__ import annotations
@@ -12,21 +12,22 @@ import multiprocessing
 import os
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
-from itertools import chain
 from multiprocessing.connection import Connection
 from typing import Any, NamedTuple
 
 import msgspec
 import torch
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from paceline.core.data.fingerprint import fingerprint_of_batch
 from paceline.core.data.sample_assignment import epoch_seed
 from paceline.core.data.seeds import iter_with_isolated_rng
 from paceline.core.data.shard_positions import Cursor
-from paceline.core.data.shard_sources import ShardSource
+from paceline.core.data.shard_sources import Batching, ShardGroup, ShardSource
+from paceline.core.data.worker_info import as_only_loader_process, set_worker_info
 from paceline.protocol.stream_log import ShardEnded, ShardOpened, StreamLogEntry
 
 _PARENT_CHECK_INTERVAL_S = 1.0
@@ -43,13 +44,10 @@ class ReaderMessage(NamedTuple):
 
 @dataclass(frozen=True)
 class BatchSettings:
-    """``batch_size``: None if the items of the shards are batches already."""
-
     source: ShardSource
+    num_groups: int
     seed: int
-    batch_size: int | None
-    drop_last: bool
-    collate: Callable[[Any], Any]
+    batching: Batching
 
 
 class Reader:
@@ -90,7 +88,7 @@ def _single_process_loader(
         collate_fn=unchanged,
         pin_memory=loader.pin_memory,
         timeout=loader.timeout,
-        worker_init_fn=partial(_initialize_process, loader.worker_init_fn, index),
+        worker_init_fn=partial(_initialize_process, loader.worker_init_fn, index, max(loader.num_workers, index + 1)),
         multiprocessing_context=loader.multiprocessing_context,
         generator=torch.Generator().manual_seed(seed),
         prefetch_factor=loader.prefetch_factor,
@@ -101,20 +99,22 @@ def unchanged(item: Any) -> Any:
     return item
 
 
-def _initialize_process(initialize: Callable[[int], None] | None, index: int, _: int) -> None:
+def _initialize_process(initialize: Callable[[int], None] | None, index: int, num_processes: int, _: int) -> None:
+    own_info: Any = get_worker_info()
+    set_worker_info(index, num_processes, own_info.dataset.settings.source.dataset)
     if initialize is not None:
         initialize(index)
 
 
 class _ReaderDataset(IterableDataset[ReaderMessage]):
     def __init__(self, settings: BatchSettings, open_shards: list[Cursor], next_shards: Connection) -> None:
-        self._settings = settings
+        self.settings = settings
         self._open_shards = open_shards
         self._next_shards = next_shards
         self._entries = list[StreamLogEntry]()
 
     def __iter__(self) -> Iterator[ReaderMessage]:
-        settings = self._settings
+        batch_size, drop_last, _ = self.settings.batching
         parent_pid = os.getppid()
         has_more_shards = True
         shards = deque(map(self._iter_samples, self._open_shards))
@@ -123,7 +123,7 @@ class _ReaderDataset(IterableDataset[ReaderMessage]):
             if (sample := next(shards[0], _END)) is not _END:
                 samples.append(sample)
                 shards.rotate(-1)
-                if len(samples) == (settings.batch_size or 1):
+                if len(samples) == (batch_size or 1):
                     yield self._message([self._collate(samples)])
                 continue
             shards.popleft()
@@ -135,11 +135,12 @@ class _ReaderDataset(IterableDataset[ReaderMessage]):
                 shard = msgspec.msgpack.decode(self._next_shards.recv_bytes(), type=Cursor | None)
                 if has_more_shards := shard is not None:
                     shards.appendleft(self._iter_samples(shard))
-        yield self._message([self._collate(samples)] if samples and not settings.drop_last else [])
+        yield self._message([self._collate(samples)] if samples and not drop_last else [])
 
     def _collate(self, samples: list[Any]) -> Any:
         """Empties ``samples``."""
-        batch = self._settings.collate(samples[0] if self._settings.batch_size is None else [*samples])
+        batch_size, _, collate = self.settings.batching
+        batch = collate(samples[0] if batch_size is None else [*samples])
         samples.clear()
         return batch
 
@@ -151,15 +152,25 @@ class _ReaderDataset(IterableDataset[ReaderMessage]):
         """Reads with random numbers of the shard's own, so that a random filter chooses the same samples again."""
         if shard.position >= shard.length:
             return
-        seed = epoch_seed(self._settings.seed, shard.index)
-        yield from chain.from_iterable(iter_with_isolated_rng(partial(self._iter_chunks, shard, seed), seed))
+        seed = epoch_seed(self.settings.seed, shard.index)
+        source = self.settings.source
+        must_hide_processes = source.may_divide_by_process and get_worker_info() is not None
+        chunks = iter_with_isolated_rng(partial(self._iter_chunks, shard, seed), seed)
+        while True:
+            with as_only_loader_process(source.dataset) if must_hide_processes else nullcontext():
+                chunk = next(chunks, None)
+            if chunk is None:
+                return
+            yield from chunk
 
     def _iter_chunks(self, shard: Cursor, seed: int) -> Iterator[list[Any]]:
         """Yields several samples at once, since switching the random generators takes longer than many a sample."""
-        samples = iter(self._settings.source.open_shard(shard.index, seed))
+        settings = self.settings
+        group = ShardGroup(shard.index, settings.num_groups, settings.seed if settings.source.scope else None)
+        samples = settings.source.open_group(group, seed)
         chunk = []
         length = 0
-        chunk_size = -(-(self._settings.batch_size or 1) // len(self._open_shards))
+        chunk_size = -(-(settings.batching.batch_size or 1) // len(self._open_shards))
         for length, sample in enumerate(samples, 1):
             if length == 1:
                 self._entries.append(ShardOpened(shard.index, fingerprint_of_batch(sample), shard.position > 0))

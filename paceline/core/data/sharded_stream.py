@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import zlib
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from functools import partial
 from itertools import islice
 from typing import Any
 
@@ -14,20 +16,28 @@ from torch.utils.data import DataLoader, IterableDataset
 from paceline.config import Job
 from paceline.core.data.batch_sharder import CountSamplesFn, StreamSharder
 from paceline.core.data.data_shard import DataShard
+from paceline.core.data.hugging_face_source import HuggingFaceSource, is_hugging_face_stream
 from paceline.core.data.loader_iterator import CountedBatch, LeaseSource, LoaderHooks, length_or_none
 from paceline.core.data.sample_count import count_samples
 from paceline.core.data.shard_positions import Cursor, ReaderPosition, ShardPlan
 from paceline.core.data.shard_readers import BatchSettings, Reader, unchanged
-from paceline.core.data.shard_sources import ShardSource, find_shard_source
-from paceline.errors import ConfigError
+from paceline.core.data.shard_sources import Batching, ShardSource, StageScope
+from paceline.core.data.webdataset_source import WebDatasetSource, is_webdataset
+from paceline.errors import ConfigError, format_warning
 from paceline.protocol.stream_log import ReadersStarted, ShardClaimed, StreamOpened
 
 
-def shard_source_of_loader(loader: Any) -> ShardSource | None:
-    if not isinstance(loader, DataLoader):
-        return find_shard_source(loader)
-    dataset = vars(loader).get("dataset")
-    return find_shard_source(dataset) if isinstance(dataset, IterableDataset) else None
+def shard_source_of_loader(loader: Any, *, is_ungrouped: bool = False) -> ShardSource | None:
+    dataset = vars(loader).get("dataset") if isinstance(loader, DataLoader) else loader
+    if isinstance(loader, DataLoader) and not isinstance(dataset, IterableDataset):
+        return None
+    if is_hugging_face_stream(dataset):
+        return HuggingFaceSource(dataset, is_ungrouped=is_ungrouped)
+    if is_webdataset(dataset):
+        is_batched_again = isinstance(loader, DataLoader) and loader.batch_size is not None
+        return WebDatasetSource(dataset, is_ungrouped=is_ungrouped, is_batched_again=is_batched_again)
+    has_shards = isinstance(getattr(dataset, "num_shards", None), int) and callable(getattr(dataset, "shard", None))
+    return ShardSource(dataset, is_ungrouped=is_ungrouped) if has_shards else None
 
 
 def read_whole_reason(loader: Any, source: ShardSource, job: Job) -> str:
@@ -40,12 +50,34 @@ def read_whole_reason(loader: Any, source: ShardSource, job: Job) -> str:
         "its DataLoader has an __iter__ of its own": isinstance(loader, DataLoader)
         and type(loader).__iter__ is not DataLoader.__iter__,
         "it has a length, which promises each worker as many batches": length_or_none(loader) is not None,
+        f"it uses {source.widest_stage.name}": source.scope is StageScope.STREAM,
+        "its worker_init_fn may divide the data set among the processes": source.may_divide_by_process
+        and not source.is_ungrouped
+        and isinstance(loader, DataLoader)
+        and bool(loader.num_workers and loader.worker_init_fn),
     }
-    return next((reason for reason, applies in conflicts.items() if applies), source.indivisible_reason)
+    return next((reason for reason, applies in conflicts.items() if applies), "")
+
+
+def cannot_divide_error(loader_id: int, rank: int) -> ConfigError:
+    return ConfigError(
+        f"this run divides loader {loader_id} by shard, but worker {rank} cannot",
+        why="its data set or an option has changed since the epoch began, or differs between the workers",
+        fix="keep the data set, --assign and --data until the epoch ends",
+    )
 
 
 def by_shard_note(loader_id: int, source: ShardSource) -> str:
-    return f"note: the workers divide the {source.num_shards:,} shards of loader {loader_id}, in random order"
+    scope, name = source.widest_stage
+    if scope and source.is_ungrouped:
+        return format_warning(
+            f"loader {loader_id} runs {name} once for each shard, which may change its samples and their order",
+            why="an older version of paceline has begun this epoch so",
+            fix="start a new run, or resume from a checkpoint at the end of an epoch",
+        )
+    where = {StageScope.GROUP: "on groups of them", StageScope.READER: "once in each process that reads"}.get(scope)
+    note = f"note: the workers divide the {source.num_shards:,} shards of loader {loader_id}, in random order"
+    return f"{note}; {name} runs {where}" if where else note
 
 
 def read_whole_note(loader_id: int, source: ShardSource, reason: str, job: Job) -> str:
@@ -71,6 +103,25 @@ class ShardedStream(StreamSharder):
         self._shard_source = shard_source
         self._data_loader = loader if isinstance(loader, DataLoader) else None
         self._fingerprint = shard_source.fingerprint()  # before the script's first ``set_epoch``
+        final = shard_source.final_batching
+        if shard_source.scope or final:  # positions depend on these too
+            stages = (int(shard_source.scope), final and final.batch_size)
+            self._fingerprint = zlib.crc32(repr(stages).encode(), self._fingerprint)
+        self._num_groups = 0  # that of the latest epoch with a log
+
+    @property
+    def _batching(self) -> Batching:
+        loader = self._data_loader
+        collate = unchanged if loader is None else loader.collate_fn
+        if (final := self._shard_source.final_batching) is not None:
+            return final._replace(collate=partial(_collate_twice, final.collate, collate))
+        return (
+            Batching(None, False, collate) if loader is None else Batching(loader.batch_size, loader.drop_last, collate)
+        )
+
+    @property
+    def _num_readers(self) -> int:
+        return 1 if self._data_loader is None else max(self._data_loader.num_workers, 1)
 
     def iter_shard(self, leases: LeaseSource | None, skip: int = 0, /) -> Iterator[CountedBatch]:
         tracker = self._epoch_tracker
@@ -79,53 +130,66 @@ class ShardedStream(StreamSharder):
         epoch, data_shard = self._current_epoch_and_shard()
         tracker.before_first_fetch()
         seed = data_shard.shuffle_seed(loader_id, epoch)
+        num_groups = self._shard_source.count_groups(data_shard.num_workers * self._num_readers)
         if self._is_dummy_loop:
-            position = ReaderPosition(0, deque([Cursor(-1, 0, 0)]), map(Cursor, range(num_shards)))
-            return self._iter_batches([position], seed, 0, None)
+            position = ReaderPosition(0, deque([Cursor(-1, 0, 0)]), map(Cursor, range(num_groups)))
+            return self._iter_batches(
+                [position], BatchSettings(self._shard_source, num_groups, seed, self._batching), 0, None
+            )
         if data_shard.rank < 0:
             return iter(())
         trained = [record.batches_per_worker for record in data_shard.trained_batch_records(loader_id, epoch)]
-        opened = StreamOpened(self._data_shard.rank, num_shards, self._fingerprint, seed)
+        opened = StreamOpened(self._data_shard.rank, num_shards, self._fingerprint, seed, num_groups=num_groups)
         log = tracker.open_stream_log(loader_id, opened)
         if torch.is_grad_enabled() and not data_shard.trained_before_reshard:
             tracker.report_data_fingerprint(loader_id, self._fingerprint ^ num_shards)
-        seed = next((entry.seed for entry in log if isinstance(entry, StreamOpened)), seed)
-        plan = ShardPlan(num_shards, seed, log, trained, data_shard.num_workers)
+        if first := next((entry for entry in log if isinstance(entry, StreamOpened)), None):
+            seed = first.seed
+            self._num_groups = first.num_groups
+        are_groups = self._shard_source.scope > StageScope.SHARD
+        # The workers' own counts differ if their loaders have different numbers of processes.
+        num_groups = min(self._num_groups or num_groups, num_shards) if are_groups else num_shards
+        settings = BatchSettings(self._shard_source, num_groups, seed, self._batching)
+        plan = ShardPlan(num_groups, seed, log, trained, data_shard.num_workers, are_groups=are_groups)
         readers = self._choose_readers(plan, data_shard.rank, is_continued=skip > 0, is_logged=bool(log))
         if not log:  # nobody has recorded the lengths of the shards
-            return islice(self._iter_batches(plan.skip_batches(readers, 0), seed, 0, (plan, readers)), skip, None)
+            return islice(self._iter_batches(plan.skip_batches(readers, 0), settings, 0, (plan, readers)), skip, None)
         tracker.append_to_stream_log(loader_id, [readers])
-        return self._iter_batches(plan.skip_batches(readers, skip), seed, skip, (plan, readers))
+        return self._iter_batches(plan.skip_batches(readers, skip), settings, skip, (plan, readers))
 
     def _choose_readers(self, plan: ShardPlan, worker: int, *, is_continued: bool, is_logged: bool) -> ReadersStarted:
-        loader = self._data_loader
         logged = plan.logged_readers(worker)
         if is_continued and logged is not None:
             return logged
         if is_continued and is_logged:
             raise ConfigError(f"the run has no record of the shards that it has read from loader {self._loader_id}")
         # Earlier claims belong to readers, so their number stays.
-        num_readers = logged.num_readers if logged else 1 if loader is None else max(loader.num_workers, 1)
-        batch_size, drop_last = (1, False) if loader is None else (loader.batch_size or 1, loader.drop_last)
+        num_readers = logged.num_readers if logged else self._num_readers
+        batch_size, drop_last, _ = self._batching
         is_training = is_logged and not self._epoch_tracker.was_last_loop_evaluation(self._loader_id)
         return ReadersStarted(
-            plan.sharding, worker, num_readers, batch_size, drop_last, self._data_shard.claims_shards and is_training
+            plan.sharding,
+            worker,
+            num_readers,
+            batch_size or 1,
+            drop_last,
+            self._data_shard.claims_shards and is_training,
         )
 
     def _iter_batches(
-        self, positions: list[ReaderPosition], seed: int, skip: int, plan: tuple[ShardPlan, ReadersStarted] | None
+        self,
+        positions: list[ReaderPosition],
+        settings: BatchSettings,
+        skip: int,
+        plan: tuple[ShardPlan, ReadersStarted] | None,
     ) -> Iterator[CountedBatch]:
         """Takes batches from the readers in turn. ``plan``: None for a dummy batch, which leaves no trace."""
         loader = self._data_loader
-        batching = (
-            (None, False, unchanged) if loader is None else (loader.batch_size, loader.drop_last, loader.collate_fn)
-        )
-        settings = BatchSettings(self._shard_source, seed, *batching)
-        process_loader = loader if loader is not None and loader.num_workers and plan is not None else None
+        process_loader = loader if loader is not None and loader.num_workers else None
         with ExitStack() as stack:
             turns = deque[tuple[Reader, ReaderPosition]]()
             for position in positions:
-                process_seed = hash((seed, self._data_shard.rank, position.index, skip)) % 2**63
+                process_seed = hash((settings.seed, self._data_shard.rank, position.index, skip)) % 2**63
                 reader = Reader(settings, position.open_shards, process_loader, position.index, process_seed)
                 stack.callback(reader.close)
                 turns.append((reader, position))
@@ -148,3 +212,7 @@ class ShardedStream(StreamSharder):
             return None
         claim = ShardClaimed(plan[1].sharding, plan[1].worker, reader)
         return plan[0].claimed_shard(self._epoch_tracker.claim_shard(self._loader_id, claim))
+
+
+def _collate_twice(first: Callable[[Any], Any], second: Callable[[Any], Any], samples: list[Any]) -> Any:
+    return second(first(samples))

@@ -6,6 +6,7 @@ import time
 from typing import Any
 
 from paceline.core.data.consumed_batches import TrainedBatches
+from paceline.core.data.sharded_stream import cannot_divide_error
 from paceline.core.epochs.batch_sizes import BatchSizeBalancer
 from paceline.core.epochs.epoch_barrier import EpochBarrier
 from paceline.core.epochs.epoch_sharding import EpochSharding
@@ -226,15 +227,14 @@ class BatchTracker:
         with self._context.lock:
             has_enough = num_shards >= max(self._context.job.workers, 2)
             readings[loader] = readings[loader] or (READ_BY_SHARD if has_enough else READ_WHOLE)
-        if self.is_read_by_shard(loader) and not num_shards:
-            raise ConfigError(
-                f"this run divides loader {loader} by shard, but worker {self._rank} cannot",
-                why="its data set or an option has changed since the epoch began, or differs between the workers",
-                fix="keep the data set, --assign and --data until the epoch ends",
-            )
+        if readings[loader] == READ_BY_SHARD and not num_shards:
+            raise cannot_divide_error(loader, self._rank)
+
+    def stream_reading(self, loader: int) -> int:
+        return int(self._run_state.stream_readings[loader])
 
     def is_read_by_shard(self, loader: int) -> bool:
-        return self._run_state.stream_readings[loader] == READ_BY_SHARD
+        return self.stream_reading(loader) >= READ_BY_SHARD
 
     def open_stream_log(self, loader: int, opened: StreamOpened) -> list[StreamLogEntry]:
         log = self._stream_log_by_loader.pop(loader, None)

@@ -24,6 +24,7 @@ import msgspec
 import torch
 
 from paceline.core.advice.unwrapped_optimizers import warn_if_script_never_wraps
+from paceline.core.data.repeatable_streams import seed_hugging_face_streams
 from paceline.core.data.seeds import seed_all
 from paceline.core.exchange.parameter_server import run_parameter_server
 from paceline.core.launcher.emergency_checkpoint import checkpoint_after_error
@@ -134,6 +135,7 @@ def _run_worker_script(forked: ForkArguments) -> None:
     install_file_tracker(context)
     patch_signal_to_defer_handlers()
     shield_loaders_from_sigterm()
+    seed_hugging_face_streams(context.job)
     if context.rank == 0 and not context.job.is_ddp_script:
         warn_if_script_never_wraps(config.file_snapshot, lambda text: context.channel.send(messages.UserNotice(text)))
     try:

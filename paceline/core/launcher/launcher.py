@@ -269,7 +269,7 @@ class Launcher:
                 self._apply_scale_request(message)
             case messages.EpochStarted(epoch=epoch_index, num_batches=steps, num_remaining_epochs=remaining):
                 self._scale_handler.current_epoch = epoch_index + 1
-                self._scale_handler.has_sharded_stream = READ_BY_SHARD in self._run_state.stream_readings
+                self._scale_handler.has_sharded_stream = max(self._run_state.stream_readings) >= READ_BY_SHARD
                 last_epoch = None if remaining is None else epoch_index + 1 + remaining
                 self._reporter.write(events.Epoch(self._reporter.elapsed_s(), epoch_index + 1, steps, 0, last_epoch))
             case messages.Interrupt(num_ctrl_c_presses=num_requests):

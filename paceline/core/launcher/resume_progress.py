@@ -14,7 +14,7 @@ from paceline.core.positions.data_position import has_same_sharding, make_epoch_
 from paceline.core.positions.stream_logs import has_epoch_begun
 from paceline.core.variables import variable_files
 from paceline.errors import format_warning
-from paceline.protocol.stream_log import READ_BY_SHARD, READ_WHOLE
+from paceline.protocol.stream_log import READ_BY_SHARD, READ_BY_UNGROUPED_SHARD, READ_WHOLE
 
 
 def last_recorded_step(state: dict[str, Any], job: Job) -> int:
@@ -61,7 +61,8 @@ def restore_run_state(state: dict[str, Any], run_state: RunState, job: Job) -> N
         run_state.loader_trained[loader_id] = loader_state["trained"]
         run_state.drained_epochs[loader_id] = epoch
         if has_epoch_begun(loader_state):
-            run_state.stream_readings[loader_id] = READ_BY_SHARD if loader_state.get("by_shard") else READ_WHOLE
+            by_shard = READ_BY_SHARD if loader_state.get("grouped") else READ_BY_UNGROUPED_SHARD
+            run_state.stream_readings[loader_id] = by_shard if loader_state.get("by_shard") else READ_WHOLE
     run_state.early_stopping_stats.restore(state["accounts"])
     run_state.early_stopping_stats.total_steps = float(state["step"] * job.workers)
     run_state.journal.commit()

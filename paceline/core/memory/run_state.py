@@ -170,7 +170,7 @@ class RunState(TrackedRunState):
     # Each array below has one or more values for each DataLoader.
     loader_evaluated = _shared_array_field(MAX_LOADERS)
     loader_trained = _shared_array_field(MAX_LOADERS)
-    stream_readings = _shared_array_field(MAX_LOADERS)  # READ_WHOLE or READ_BY_SHARD (``protocol/stream_log.py``)
+    stream_readings = _shared_array_field(MAX_LOADERS)  # the ``READ_`` constants of ``protocol/stream_log.py``
     # The last epoch after which workers checked whether training is over.
     last_stop_check_epoch_by_loader = _journaled_array_field(MAX_LOADERS)
     returned_batches = _journaled_array_field(MAX_LOADERS)

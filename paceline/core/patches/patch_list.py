@@ -72,6 +72,31 @@ SHIELDED_LOADERS = Patch(
     when="in each worker",
     why="loader processes outlive a SIGTERM to the whole job, so that the workers can finish their step",
 )
+LIBRARY_IMPORTS = Patch(
+    "sys:meta_path.insert",
+    when="in each worker",
+    why="the patches of a library are installed when the script imports it",
+)
+
+# --- streams ---
+
+UNSEEDED_STREAMS = Patch(
+    "datasets.iterable_dataset:IterableDataset.shuffle",
+    "datasets.combine:_interleave_iterable_datasets",
+    "webdataset.compat:WebDataset.__init__",
+    when="in each worker of a script with run.wrap and --data shared; for WebDataset from the first run.wrap on",
+    why="a stream without a seed has the same order on all workers",
+)
+STREAM_THREADS = Patch(
+    "datasets.iterable_dataset:concurrent",
+    when="if a wrapped stream has a filter before shuffle or interleave_datasets",
+    why="the filter gets the samples in the same order on all workers, and not from several threads",
+)
+LOADER_PROCESS_INFO = Patch(
+    "torch.utils.data._utils.worker:_worker_info",
+    when="where a stream is read by shard",
+    why="get_worker_info() describes the script's DataLoader and data set, not those that paceline reads them with",
+)
 
 # --- files ---
 
@@ -299,11 +324,6 @@ GRADIENT_READS_BEFORE_STEP = Patch(
     "torch.nn:Parameter.grad",
     when="in an unchanged script on several ranks at sync, until it is known to read p.grad",
     why="backward must average the gradients if the script reads them",
-)
-LIBRARY_IMPORTS = Patch(
-    "sys:meta_path.insert",
-    when=_IN_UNCHANGED_SCRIPTS,
-    why="the following patches are installed when the script imports their libraries",
 )
 SPAWNED_RANKS = Patch(
     *_in_each("torch.multiprocessing torch.multiprocessing.spawn", "start_processes"),

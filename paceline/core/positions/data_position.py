@@ -98,7 +98,9 @@ def data_state_dict(
             "uncut": not data_shard.averages_all_workers,
         }
         if stream_log := read_log_text(context.directory, loader, epoch):
-            loader_state |= {"stream_log": stream_log, "by_shard": run_state.stream_readings[loader] == READ_BY_SHARD}
+            reading = run_state.stream_readings[loader]
+            loader_state["stream_log"] = stream_log
+            loader_state |= {"by_shard": reading >= READ_BY_SHARD, "grouped": reading == READ_BY_SHARD}
         loader_states.append(loader_state)
     job_state = {"workers": len(workers), "assign": job.assign, "seed": job.seed, "splits": job.split_batches}
     job_state["per_step"] = job.batches_per_step

@@ -116,9 +116,10 @@ class StreamLog:
             return
         before = comparable[0].num_shards
         now = opened.num_shards
-        change = f"it has {now} shards, and had {before}" if before != now else "it begins with other data"
+        change = "its shards or stages differ" if now else "it begins with other data"
+        change = f"it has {now} shards, and had {before}" if before != now else change
         what = f"loader {self._loader} is not the stream with which this epoch began: {change}"
-        fix = "restore its files and their order until the epoch ends, and seed its shuffle"
+        fix = "restore its files, their order and its stages until the epoch ends, and seed its shuffle"
         # A stream that only one worker has read may be random by design.
         is_known_repeatable = now > 0 or len({entry.rank for entry in comparable}) > 1
         if context.job.allow_changes or not is_known_repeatable or (is_replacement and not now):

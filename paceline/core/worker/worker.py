@@ -17,6 +17,7 @@ from paceline.core.advice.shuffle_check import ManualShuffleCheck
 from paceline.core.checkpoint.script_setup import ResumeSetupChecker
 from paceline.core.data import sharded_stream
 from paceline.core.data.loader_wrapper import CountSamplesFn, wrap_loader
+from paceline.core.data.repeatable_streams import make_streams_repeatable
 from paceline.core.data.shard_sources import ShardSource
 from paceline.core.epochs.batch_sizes import have_batch_norm
 from paceline.core.epochs.leased_schedules import LeasedSchedules
@@ -34,6 +35,7 @@ from paceline.core.worker.runtime import WorkerRuntime
 from paceline.core.worker.scalar_allreduce import ReduceRequest
 from paceline.core.worker.step_claims import StepBatchClaims
 from paceline.errors import ConfigError, format_warning
+from paceline.protocol.stream_log import READ_BY_SHARD, READ_BY_UNGROUPED_SHARD
 
 
 class Worker:
@@ -131,6 +133,8 @@ class Worker:
         """Returns a loader that yields this worker's shard of the batches. All workers must call this together with
         ``--assign lease`` or ``--data served``."""
         self.resume_setup_checker.add_loader(loader)
+        if self.job.data == "shared":
+            make_streams_repeatable(loader)
         index, shards = self._register_loader(loader)
         if self.job.data == "served" and self.job.workers > 1:
             from paceline.core.worker.dispatched_loaders import wrap_dispatched_loader
@@ -150,14 +154,19 @@ class Worker:
             return self.runtime_for_collective.add_loader(loader, 0), None
         reason = sharded_stream.read_whole_reason(loader, source, self.job)
         index = self.runtime_for_collective.add_loader(loader, 0 if reason else source.num_shards)
-        is_by_shard = self.runtime.loop_calls.is_read_by_shard(index)
+        reading = self.runtime.loop_calls.stream_reading(index)
+        if reading == READ_BY_UNGROUPED_SHARD:
+            source = sharded_stream.shard_source_of_loader(loader, is_ungrouped=True)
+            if source is None or sharded_stream.read_whole_reason(loader, source, self.job):
+                raise sharded_stream.cannot_divide_error(index, self.rank)
+        is_by_shard = reading >= READ_BY_SHARD
         note = (
             sharded_stream.by_shard_note(index, source)
             if is_by_shard
             else sharded_stream.read_whole_note(index, source, reason, self.job)
         )
         if note and self.rank == 0:
-            self.runtime.show_notice(note, "note")
+            self.runtime.show_notice(note, "note" if note.startswith("note") else "alarm")
         return index, source if is_by_shard else None
 
     def register_models(self, models: Sequence[nn.Module]) -> None:

@@ -7,20 +7,16 @@ sentence-transformers 6.3 need only their entries in ``_STATEFUL_MODULES`` and `
 from __future__ import annotations
 
 import os
-import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from functools import partial, wraps
 from importlib import import_module
-from importlib.abc import MetaPathFinder
-from importlib.machinery import ModuleSpec
-from importlib.util import find_spec
 from numbers import Real
-from types import ModuleType
 from typing import Any, Protocol
 
 import torch
 
 from paceline.core.patches import patch_list
+from paceline.core.patches.after_import import call_after_import
 from paceline.core.patches.patch import Patch
 from paceline.core.variables import value_nodes
 from paceline.core.variables.object_attributes import capture_library_state
@@ -91,33 +87,7 @@ def adapt_libraries(hooks: LibraryHooks) -> None:
         **{package: partial(_adapt_lightning, hooks) for package in _LIGHTNING_PACKAGES},
         **{package: partial(_adapt_fabric, hooks) for package in _FABRIC_PACKAGES},
     }
-    for name in adapters.keys() & sys.modules.keys():
-        adapters.pop(name)(sys.modules[name])
-    patch_list.LIBRARY_IMPORTS.register("meta_path.insert", 0, _AfterImportFinder(adapters))
-
-
-class _AfterImportFinder(MetaPathFinder):
-    def __init__(self, callbacks: dict[str, Callable[[Any], None]]) -> None:
-        self._callbacks = callbacks
-        self._is_searching = False
-
-    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        if name not in self._callbacks or self._is_searching:
-            return None
-        self._is_searching = True
-        try:
-            spec = find_spec(name)
-        finally:
-            self._is_searching = False
-        if spec is not None and spec.loader is not None:
-            execute = spec.loader.exec_module
-
-            def execute_and_adapt(module: ModuleType) -> None:
-                execute(module)
-                self._callbacks[name](module)
-
-            spec.loader.exec_module = execute_and_adapt  # type: ignore[method-assign]
-        return spec
+    call_after_import(adapters)
 
 
 def _call_before(patch: Patch, name: str, callback: Callable[[Any, dict[str, Any]], None]) -> None:

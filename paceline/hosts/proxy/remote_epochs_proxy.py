@@ -77,7 +77,7 @@ class ProxyEpochHandler:
         loader: Any = getattr(call, "loader", None)
         is_continued = call.is_call_to(RpcMethods.continue_second_loader)
         if is_continued or call.is_call_to(
-            RpcMethods.begin_loop, RpcMethods.report_data_fingerprint, RpcMethods.is_read_by_shard
+            RpcMethods.begin_loop, RpcMethods.report_data_fingerprint, RpcMethods.stream_reading
         ):
             self._validate_loader_index(loader)
         elif loader is not None:

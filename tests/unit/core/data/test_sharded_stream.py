@@ -6,20 +6,20 @@ import random
 import tracemalloc
 from collections import Counter
 from dataclasses import replace
-from itertools import islice
+from itertools import chain, islice
 
 import pytest
 import torch
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from paceline.config import Job
 from paceline.core.data.consumed_batches import TrainedBatches
 from paceline.core.data.data_shard import DataShard
 from paceline.core.data.shard_positions import MAX_OPEN_SHARDS
-from paceline.core.data.sharded_stream import ShardedStream, read_whole_reason, shard_source_of_loader
+from paceline.core.data.sharded_stream import read_whole_reason, shard_source_of_loader
 from paceline.protocol.sharding import ALL_BATCHES
-from paceline.protocol.stream_log import ReadersStarted, ShardClaimed
-from tests.support.loader_epochs import EpochRecorder
+from paceline.protocol.stream_log import ReadersStarted
+from tests.support.sharded_streams import SharedLog, read_by_shard
 
 
 class Stream(IterableDataset):
@@ -35,30 +35,12 @@ class Stream(IterableDataset):
             yield from random.sample(shard, len(shard))
 
 
-class SharedLog(EpochRecorder):
-    def __init__(self):
-        super().__init__()
-        self.entries = []
-
-    def open_stream_log(self, loader, opened):
-        self.entries.append(opened)
-        return [*self.entries]
-
-    def append_to_stream_log(self, loader, entries):
-        self.entries += entries
-
-    def claim_shard(self, loader, claim):
-        self.entries.append(claim)
-        return sum(isinstance(entry, ShardClaimed) and entry.sharding == claim.sharding for entry in self.entries) - 1
-
-
 def ranges(lengths):
     return [range(sum(lengths[:index]), sum(lengths[: index + 1])) for index in range(len(lengths))]
 
 
 def batches_of(loader, data_shard, log, skip=0):
-    sharder = ShardedStream(loader, 0, data_shard, log, None, shard_source_of_loader(loader))
-    return (batch.tolist() for batch, _ in sharder.iter_shard(None, skip))
+    return (batch.tolist() for batch in read_by_shard(loader, data_shard, log, skip))
 
 
 @pytest.mark.parametrize("seed", range(60))
@@ -172,12 +154,29 @@ def test_stream_with_a_length_is_read_whole() -> None:
     assert (reason_of(Stream(ranges([4, 4]))), "length" in reason_of(Sized(ranges([4, 4])))) == ("", True)
 
 
+def test_stream_with_worker_init_fn_is_read_whole() -> None:
+    """The hook of torch's manual gives each process a range of the data set."""
+    loader = DataLoader(Stream(ranges([4, 4])), num_workers=2, worker_init_fn=print)
+    assert "worker_init_fn" in read_whole_reason(loader, shard_source_of_loader(loader), Job(name="x"))
+
+
+class DividingStream(Stream):
+    def shard(self, num_shards, index):
+        return DividingStream([self.shards[index]])
+
+    def __iter__(self):
+        info = get_worker_info()
+        yield from [*chain(*self.shards)][info.id :: info.num_workers]
+
+
+def collate_with_process(samples):
+    info = get_worker_info()
+    return samples, (info.id, info.num_workers, type(info.dataset).__name__, info.seed == torch.initial_seed())
+
+
 @pytest.mark.slow
-def test_steps_of_datasets_that_span_shards_are_named() -> None:
-    datasets = pytest.importorskip("datasets", reason="datasets is not installed (make ci installs it)")
-    stream = datasets.Dataset.from_dict({"x": range(40)}).to_iterable_dataset(num_shards=4)
-    assert reason_of(stream.shuffle(seed=1).map(dict).filter(bool)) == ""
-    assert reason_of(stream.skip(3).map(dict)) == "it uses skip"
-    assert reason_of(stream.take(3)) == "it uses take"
-    assert reason_of(datasets.interleave_datasets([stream, stream])) == "it uses interleave_datasets"
-    assert reason_of(stream.map(lambda row, index: row, with_indices=True)) == "it uses with_indices=True"
+def test_shard_is_not_divided_by_process_while_collate_gets_worker_info() -> None:
+    loader = DataLoader(DividingStream(ranges([5] * 6)), 4, num_workers=2, collate_fn=collate_with_process)
+    samples, infos = zip(*read_by_shard(loader, DataShard(0, 1, "round_robin", 3), SharedLog()), strict=True)
+    assert sorted(chain(*samples)) == [*range(30)]
+    assert {*map(tuple, infos)} == {(0, 2, "DividingStream", True), (1, 2, "DividingStream", True)}

@@ -1,0 +1,77 @@
+"""Tells whether a stream's filter may remember samples, as a filter for duplicates does."""
+
+from __future__ import annotations
+
+import dis
+import re
+import sys
+from argparse import Namespace
+from collections.abc import Iterator
+from dataclasses import is_dataclass
+from enum import Enum
+from functools import partial
+from numbers import Number
+from pathlib import PurePath
+from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType, SimpleNamespace
+from typing import Any
+
+from paceline.core.data.shard_sources import Stage, StageScope
+
+_CONSTANTS = (type(None), Number, str, bytes, range, frozenset, re.Pattern, Enum, PurePath, type)
+
+
+def filter_stage(predicate: Any) -> Stage:
+    """A filter is right for each shard if it can reach nothing but constants."""
+    if (name := next(_find_variables(predicate, "its function", set(), set()), None)) is None:
+        return Stage(StageScope.SHARD, "a filter")
+    return Stage(StageScope.STREAM, f"a filter that may remember samples in {name}")
+
+
+def _find_variables(value: Any, name: str, attributes: set[str], visited: set[int]) -> Iterator[str]:
+    """Yields the names of what may change in ``value``. ``attributes``: the names that the using code has."""
+    if isinstance(value, _CONSTANTS) or _is_installed(value) or id(value) in visited:
+        return
+    parts: dict[str, Any]
+    if isinstance(value, FunctionType):
+        visited.add(id(value))
+        instructions = [*_iter_instructions(value.__code__)]
+        attributes = {each.argval for each in instructions if each.opcode in dis.hasname}
+        for each in instructions:
+            is_nonlocal = each.opname == "STORE_DEREF" and each.argval in value.__code__.co_freevars
+            if is_nonlocal or each.opname in ("STORE_GLOBAL", "STORE_ATTR"):
+                yield f"`{each.argval}`"
+        used = (each.argval for each in instructions if each.opname == "LOAD_GLOBAL")
+        parts = {key: value.__globals__.get(key) for key in used}
+        parts |= zip(value.__code__.co_freevars, (cell.cell_contents for cell in value.__closure__ or ()), strict=True)
+        parts["__defaults__"] = (*(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values())
+    elif isinstance(value, ModuleType | Namespace | SimpleNamespace) or (is_dataclass(value) and not callable(value)):
+        parts = {key: getattr(value, key) for key in sorted(attributes) if hasattr(value, key)}
+    else:
+        if isinstance(value, partial):
+            value = (value.func, *value.args, *value.keywords.values())
+        elif isinstance(value, BuiltinFunctionType):
+            value = (value.__self__,)
+        if not isinstance(value, tuple):
+            yield name
+            return
+        for item in value:
+            yield from _find_variables(item, name, attributes, visited)
+        return
+    for key, part in parts.items():
+        yield from _find_variables(part, f"`{key}`", attributes, visited)
+
+
+def _is_installed(value: Any) -> bool:
+    """True for a module or function of Python or of an installed package."""
+    if not isinstance(value, ModuleType | FunctionType):
+        return False
+    module = vars(value) if isinstance(value, ModuleType) else value.__globals__
+    package = str(module.get("__name__")).partition(".")[0]
+    return package in sys.stdlib_module_names or "-packages" in str(module.get("__file__"))
+
+
+def _iter_instructions(code: CodeType) -> Iterator[dis.Instruction]:
+    yield from dis.get_instructions(code)
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _iter_instructions(constant)
