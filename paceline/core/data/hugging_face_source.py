@@ -50,8 +50,13 @@ class HuggingFaceSource(ShardSource):
             num_rows = sum(1 for _ in islice(steps[-1].shard_data_sources(steps[-1].num_shards, 0), batch_size))
         return SHARDS_PER_GROUP * max(batch_size // max(num_rows, 1), 1)
 
+    @cached_property
+    def _split_dataset(self) -> Any:
+        """A concatenation splits its parts into single shards at each ``shard``, in quadratic time unless they are."""
+        return self.dataset.shard(1, 0)
+
     def open_group(self, group: ShardGroup, seed: int) -> Iterable[Any]:
-        dataset = self.dataset
+        dataset = self._split_dataset
         if group.order_seed is not None:
             dataset = dataset.shard(1, 0)  # a copy
             order = np.random.RandomState(group.order_seed % 2**32)

@@ -124,7 +124,7 @@ def test_random_pipelines_yield_the_samples_of_one_process(name: str, tars: list
     num_divided = 0
     for seed in range(40):
         chance = random.Random(seed)
-        stages = chance.choices(WEBDATASET_STAGES if name == "webdataset" else HUGGING_FACE_STAGES, k=seed % 4)
+        stages = chance.sample(WEBDATASET_STAGES if name == "webdataset" else HUGGING_FACE_STAGES, seed % 4)
 
         def make_loader(stages=stages, seed=seed):
             stream = open_tars(tars) if name == "webdataset" else open_rows()
