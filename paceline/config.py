@@ -136,7 +136,7 @@ class Job:
     - ``clip``: the largest norm of the averaged gradient in the modes sync and quorum, else of each worker's gradient
     - ``steps``: a given value trains on the same number of samples in every synchronization mode
     - ``checkpoint_every``: if None, paceline chooses the times (``core/checkpoint/checkpoint_schedule.py``)
-    - ``keep``: 2 by default. Checkpoints outlast a finished run only if ``keep`` or ``checkpoint_every`` is given
+    - ``keep``: 2 by default. Checkpoints outlast a finished run only with ``keep``, ``checkpoint_every`` or ``copy_to``
     - ``script_kind``: None means ``wrap``. The other kinds fix ``data``, ``check_first_step`` and the number of workers
     - ``script_env``: environment variables for the script in each worker: ``ACCELERATE_USE_CPU=true,NAME=VALUE``
     """
@@ -406,9 +406,14 @@ class Job:
 
     @property
     def keeps_checkpoints(self) -> bool:
-        """True if checkpoints are kept after the run finishes, because the user set ``keep`` or a checkpoint
-        interval."""
-        return self.setting("keep") is not None or self.checkpoint_every not in (None, NEVER)
+        """True if checkpoints are kept after the run finishes, because the user set ``keep``, a checkpoint interval
+        or a store, whose upload may end later than the run."""
+        return self.setting("keep") is not None or self.checkpoint_every not in (None, NEVER) or self.copies_last_step
+
+    @property
+    def copies_last_step(self) -> bool:
+        """True if the run ends with a checkpoint of its last step, for the store of ``copy_to``."""
+        return self.copy_to is not None and self.checkpoint_every != NEVER
 
     @property
     def worker_limit(self) -> int:

@@ -55,6 +55,7 @@ class RunInfo(msgspec.Struct, kw_only=True):
     started: str = ""
     exit_code: int | None = None
     worker_times: list[WorkerTotals] = []
+    fingerprint: dict[str, str] = {}  # tells jobs with the same command apart, for PACELINE_RESUME=last
 
 
 class Started(msgspec.Struct, frozen=True, tag="started"):

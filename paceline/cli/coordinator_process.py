@@ -41,6 +41,7 @@ from paceline.starters.coordinator_address import (
     warn_insecure,
     worker_and_server_ports,
 )
+from paceline.starters.copies.job_identity import identify_job
 from paceline.starters.copies.object_store import require_store_driver
 from paceline.starters.copies.received_run import LocalRunPaths
 from paceline.starters.copies.saved_runs import SavedRunDescription
@@ -190,13 +191,13 @@ def _find_resume_checkpoint(
     """Returns the checkpoint that PACELINE_RESUME selects, or None for a new run. With PACELINE_RESUME=last, the other
     nodes and the store of ``--copy-to`` are asked for their newest checkpoint too."""
     location = LocalRunPaths(job.run_dir, script.path)
-    args = None if job.allow_changes else script.args
+    identity = identify_job(job, script, config.file_snapshot)
     requested = os.environ.get(RESUME_ENV_VAR, "")
     if requested == RESUME_LAST:
         on_progress = partial(_notify_rank_0, config, FETCHING_REPORT)
-        latest = None if nodes is None else fetch_latest_run_from_nodes(nodes, location, on_progress, args)
+        latest = None if nodes is None else fetch_latest_run_from_nodes(nodes, location, on_progress, identity)
         finished = latest if isinstance(latest, SavedRunDescription) else None
-        if job.copy_to is not None and fetch_run_if_newer(job.copy_to, location, args, finished, on_progress):
+        if job.copy_to is not None and fetch_run_if_newer(job.copy_to, location, identity, finished, on_progress):
             latest = None  # the newest run is now the newest local one
         if isinstance(latest, SavedRunDescription):
             print(
@@ -205,7 +206,9 @@ def _find_resume_checkpoint(
             )
             return None
         requested = str(latest or RESUME_LAST)
-    return resume_checkpoint_from_env({RESUME_ENV_VAR: requested}, location.script_path, location.runs_directory, args)
+    return resume_checkpoint_from_env(
+        {RESUME_ENV_VAR: requested}, location.script_path, location.runs_directory, identity
+    )
 
 
 def _notify_rank_0(config: CoordinatorConfig, status: str, text: str = "") -> None:

@@ -9,7 +9,9 @@ from paceline.cli.commands.resume import RESUME_ENV_VAR, RESUME_LAST, resume_che
 from paceline.cli.commands.run import TrainingEngine, run_script
 from paceline.cli.parsing.options import Flags, options_set_to_auto, resolve_output_flags
 from paceline.cli.parsing.script import resolve_new_run
+from paceline.core.process.file_snapshot import take_file_snapshot
 from paceline.run.local_launch import launch_locally
+from paceline.starters.copies.job_identity import identify_job
 from paceline.starters.copies.object_store import require_store_driver
 from paceline.starters.copies.received_run import LocalRunPaths
 from paceline.starters.copies.store_download import fetch_run_if_newer
@@ -18,9 +20,9 @@ from paceline.starters.copies.store_download import fetch_run_if_newer
 def resolve_and_run(arguments: Sequence[str], flags: Flags, engine: TrainingEngine = launch_locally) -> int:
     """Chooses values for ``--workers auto`` and ``--pace auto``, runs the script, and returns the exit code.
 
-    With ``--copy-to`` and PACELINE_RESUME=last, continues the script's newest run if it is unfinished.
+    With ``--copy-to`` and PACELINE_RESUME=last, continues the job's newest run if it is unfinished.
     """
-    if options_set_to_auto(flags, os.environ):
+    if measured := options_set_to_auto(flags, os.environ):
         from paceline.cli.planning.auto_config import resolve_auto_options  # imported late: most runs need no planning
 
         flags = resolve_auto_options(arguments, flags, engine)
@@ -29,9 +31,9 @@ def resolve_and_run(arguments: Sequence[str], flags: Flags, engine: TrainingEngi
         settings, program = resolve_new_run(arguments, flags)
         job = settings.to_job(program.name)
         if job.copy_to is not None and job.engine != "torchrun":
-            args = None if job.allow_changes else program.args
+            identity = identify_job(job, program, take_file_snapshot(program), measured)
             require_store_driver(job.copy_to)
-            fetch_run_if_newer(job.copy_to, LocalRunPaths(job.run_dir, program.path), args)
-            if checkpoint := resume_checkpoint_from_env(os.environ, program.path, job.run_dir, args):
+            fetch_run_if_newer(job.copy_to, LocalRunPaths(job.run_dir, program.path), identity)
+            if checkpoint := resume_checkpoint_from_env(os.environ, program.path, job.run_dir, identity):
                 return train_from_checkpoint(job, program, show, engine, checkpoint)
     return run_script(arguments, flags, engine)

@@ -17,6 +17,7 @@ from paceline.protocol.frame import FrameError
 from paceline.protocol.hosts.link_session import InvalidMessageError
 from paceline.protocol.messages import ProcessFailed
 from paceline.starters.copies import run_replication, run_transfer
+from paceline.starters.copies.job_identity import JobIdentity
 from paceline.starters.copies.received_run import LocalRunPaths, RunCopyStarted, store_received_run
 from paceline.starters.copies.saved_runs import SavedRunDescription
 from tests.fuzz.worker_messages import _conversation, _read
@@ -43,7 +44,7 @@ def copy_messages() -> list[run_transfer.TransferMessage]:
 
 
 OTHER_MESSAGES = [
-    run_transfer.GetLatestRun(("--lr", "1")),
+    run_transfer.GetLatestRun(JobIdentity({"args": "--lr 1", "seed": 0}, {"train.py": "0123"})),
     run_transfer.LatestRunResponse(SavedRunDescription("one", _NAME, 0, None, [_CHECKPOINT])),
     run_transfer.FetchRun(_CHECKPOINT),
     run_transfer.ProbeSharedDirectory(_NAME, ".shared-0123456789abcdef"),

@@ -24,6 +24,7 @@ from paceline.extensions.embeddings.row_records import OptimizerStateColumn, Rec
 from paceline.extensions.embeddings.table_spec import TableSpec
 from paceline.protocol.data_changes import DataSummary
 from paceline.run_lock import _Owner
+from paceline.starters.copies.job_identity import JobIdentity
 from paceline.starters.copies.run_replication import CheckpointCopyStarted, ReplicatedFileChunk
 from paceline.starters.copies.saved_runs import SavedRunDescription
 from paceline.starters.copies.store_commits import StoreCommit, StoredBlock
@@ -51,7 +52,8 @@ KEYS: dict[Any, str] = {
     LookupOptions: "padding_idx mode include_last_offset",
     _Owner: "pid host began_s",
     AgentConfig: "name key job argv hash_seed machines ranks fewest has_standby addresses me folder files",
-    StoreCommit: "format number writer run script args checkpoint_blocks file_blocks",
+    StoreCommit: "format number writer run script args checkpoint_blocks file_blocks job",
+    JobIdentity: "settings fingerprint",
     StoredBlock: "name size_bytes",
     SavedRunDescription: "run_id name start_time_ns final_step checkpoints",
     ReplicatedFileChunk: "name offset data is_checkpoint_file",
@@ -61,7 +63,7 @@ KEYS: dict[Any, str] = {
     RunHostDescription: "name host cores script args directory run_directory_in_copy",
     CachedAutoConfig: "asked options why measured",
     RunInfo: "run status argv seed pace workers servers engine git versions machines processes started exit_code "
-    "worker_times",
+    "worker_times fingerprint",
     Process: "role rank pid host",
     Summary: "run status pace workers servers steps samples seconds samples_per_s loss waiting bytes_sent epochs "
     "reason exit_code staleness dropped values cpu_s cpu_s_per_1000 energy_j energy_j_per_1000 energy_from slow_worker",

@@ -88,6 +88,35 @@ def test_ctrl_c_and_resume_from_store_is_bit_exact(runner: Runner) -> None:
     assert "continues after step" in ended.err
 
 
+@pytest.mark.long
+@pytest.mark.parametrize(("options", "epochs"), [((), "2"), (("--steps", "17"), "3"), (("--epochs", "2"), "3")])
+def test_finished_copy_continues_from_last_step(options: tuple[str, ...], epochs: str, runner: Runner) -> None:
+    """Each run ends before its first automatic checkpoint, and later than its first epoch."""
+    address = f"file://{runner.cwd}/store"
+    script = COUNTING_SCRIPT.replace("from standing import stand", "stand = print")
+    runner.write("train.py", script.replace(f"range({EPOCHS})", f"range({epochs})"))
+    first = runner.paceline("run", "--json", *options, "--copy-to", address, "train.py")
+    steps = first.summary["steps"]
+    shutil.rmtree(runner.cwd / "runs")
+    runner.write("train.py", script)
+    ended = runner.paceline("resume", "--json", "--steps", "99", "--epochs", "3", address)
+    assert (ended.code, f"continues after step {steps}," in ended.err) == (0, True), ended.err
+    assert_each_sample_counted_once(runner)
+
+
+@pytest.mark.long
+def test_edited_job_begins_own_run_and_first_job_finds_its_run(counting: Runner) -> None:
+    variables = {"PACELINE_COPY_TO": f"file://{counting.cwd}/store", "PACELINE_RESUME": "last"}
+    options = ("--checkpoint-every", "15")
+    lose_everything_after_copy(counting, counting.start_run("train.py", *options, **variables))
+    counting.write("train.py", COUNTING_SCRIPT.replace("lr=1.0", "lr=2.0"))
+    other = counting.start_run("train.py", *options, **variables).end()
+    assert ("this job differs in train.py" in other.err, "continues after step" in other.err) == (True, False)
+    counting.write("train.py", COUNTING_SCRIPT)
+    assert "continues after step 15" in counting.start_run("train.py", *options, **variables).end().err
+    assert_each_sample_counted_once(counting)
+
+
 @pytest.mark.slow
 def test_resume_from_s3_counts_each_sample_once(counting: Runner, s3_address: str) -> None:
     lose_everything_after_copy(

@@ -133,7 +133,7 @@ def test_two_rank_pipeline_resumes_within_first_epoch(runner: Runner) -> None:
     runner.write("train.py", killed)
     assert runner.start(*command, **variables).end().code != 0
     runner.write("train.py", TRAIN_SCRIPT)
-    ended = runner.start(*command, PACELINE_RESUME="last", **variables).end()
+    ended = runner.start(*command, PACELINE_RESUME="last", PACELINE_ALLOW_CHANGES="1", **variables).end()
     assert ended.code == 0, ended.err
     runner.python("train.py", "one.json")
     spread, one = (json.loads((runner.cwd / name).read_text()) for name in ("a.json", "one.json"))
@@ -325,7 +325,7 @@ def test_resume_last_requires_same_arguments(runner: Runner) -> None:
     variables = {"PACELINE_RESUME": "last", "PACELINE_CHECKPOINT_EVERY": "5"}
     assert torchrun(runner, "train.py", "first", **variables).end().code != 0
     other = torchrun(runner, "train.py", "second", PACELINE_STEPS="1", **variables).end()
-    assert "with these arguments has a checkpoint" in other.err
+    assert "this job differs in the arguments (was first, now second)" in other.err
     assert "continues after step" not in other.out + other.err
     shutil.rmtree(max((runner.cwd / "runs").iterdir()))
     allowed = torchrun(runner, "train.py", "second", PACELINE_ALLOW_CHANGES="1", **variables).end()

@@ -338,6 +338,8 @@ def test_invalid_server_hosts_is_rejected(typed: str, meant: int | str) -> None:
         ({"checkpoint_every": 7}, True),
         ({"checkpoint_every": "5m"}, True),
         ({"keep": 1}, True),
+        ({"copy_to": "s3://bucket/runs"}, True),
+        ({"copy_to": "s3://bucket/runs", "checkpoint_every": "never"}, False),
     ],
 )
 def test_checkpoints_are_kept_only_if_requested(options: dict[str, Any], stay: bool) -> None:

@@ -179,8 +179,8 @@ def render_slurm_script(job: Job, command: Sequence[str], user_options: Sequence
 set -euo pipefail
 cd "${{SLURM_SUBMIT_DIR:-.}}"
 {"" if job.insecure else _KEY_SNIPPET}{options}
-# A job that is requeued, also after a node failure or preemption, continues the newest run of the script.
-# So give each job its own PACELINE_RUN_DIR if other jobs run the same script.
+# A job that is requeued, also after a node failure or preemption, continues the newest run of the same job.
+# Jobs that differ only in their data, or in variables that the script reads, need a PACELINE_RUN_DIR each.
 if ((${{SLURM_RESTART_COUNT:-0}})); then export PACELINE_RESUME="${{PACELINE_RESUME:-last}}"; fi
 
 first=$(scontrol show hostnames "$SLURM_JOB_NODELIST")

@@ -30,6 +30,7 @@ from paceline.events import Summary
 from paceline.report.run_directories import RunDirectoryContents, find_run, is_running, list_runs
 from paceline.run.local_launch import launch_locally
 from paceline.run_lock import is_locked, still_running_error
+from paceline.starters.copies.job_identity import JobIdentity, identify_saved_run, other_job_warning
 from paceline.starters.copies.object_store import require_store_driver
 from paceline.starters.copies.saved_runs import run_matches_script
 from paceline.starters.copies.store_download import fetch_run
@@ -89,25 +90,26 @@ def train_from_checkpoint(
 
 
 def resume_checkpoint_from_env(
-    environment: Mapping[str, str], script: Path, directory: Path, args: tuple[str, ...] | None = None
+    environment: Mapping[str, str], script: Path, directory: Path, job: JobIdentity | None = None
 ) -> LoadedCheckpoint | None:
     """Returns the checkpoint that PACELINE_RESUME selects, or None for a new run.
 
     The variable is the name of a run in ``directory``, or ``last``. ``last`` selects this script's newest run that has
-    a checkpoint or has finished; if that run has finished, a new run starts. It skips runs with other arguments than
-    ``args``, unless that is None. Raises UsageError, ConfigError.
+    a checkpoint or has finished; if that run has finished, a new run starts. It skips runs of another job than
+    ``job``, unless that is None. Raises UsageError, ConfigError.
     """
     requested = environment.get(RESUME_ENV_VAR)
     if not requested:
         return None
     if requested != RESUME_LAST:
         return _load_checkpoint(find_run(directory, requested))
-    other_run = None  # the newest unfinished run with other arguments
+    warning = ""  # names the newest unfinished run of another job
     for run_files in reversed(list_runs(directory)):
         is_candidate = run_files.status == "done" or CheckpointStore(run_files.directory).list_checkpoint_paths()
         if is_candidate and _is_config_readable(run_files) and run_matches_script(run_files.directory, script):
-            if not run_matches_script(run_files.directory, script, args):
-                other_run = other_run or (run_files if run_files.status != "done" else None)
+            if job and (differences := job.differences(identify_saved_run(run_files.directory))):
+                if run_files.status != "done":
+                    warning = warning or other_job_warning(str(run_files.directory), differences)
                 continue
             if run_files.status != "done":
                 return _load_checkpoint(run_files)
@@ -116,16 +118,12 @@ def resume_checkpoint_from_env(
                 file=sys.stderr,
             )
             return None
-    text = f"note: no run of {script.name} has a checkpoint, so {RESUME_ENV_VAR}={RESUME_LAST} begins a new one"
-    if other_run is not None:
-        text = format_warning(
-            f"no run of {script.name} with these arguments has a checkpoint, so {RESUME_ENV_VAR}={RESUME_LAST} begins "
-            f"a new one",
-            why=f"run {other_run.name!r} has one, but had other arguments",
-            fix=f"to continue that run with the new arguments: {RESUME_ENV_VAR}={other_run.name}, or "
-            f"PACELINE_ALLOW_CHANGES=1",
-        )
-    print(text, file=sys.stderr)
+    if warning:
+        print(warning, file=sys.stderr)
+    print(
+        f"note: no run of this job has a checkpoint, so {RESUME_ENV_VAR}={RESUME_LAST} begins a new one",
+        file=sys.stderr,
+    )
     return None
 
 

@@ -55,6 +55,9 @@ def data_state_dict(
     run_state = context.run_state
     job = context.job
     workers = [w for w in range(run_state.rank_limit) if run_state.worker_state[w] != EXITED]
+    if not workers:  # the checkpoint of a finished run: those count that have trained to its end
+        absences = (run_state.leaving, run_state.joining, run_state.permanently_lost)
+        workers = [w for w in range(run_state.rank_limit) if w == context.rank or not any(a[w] for a in absences)]
     loader_states = []
     for loader, size in enumerate(sizes):
         finished_epochs = list(run_state.finished_epochs(loader))

@@ -88,6 +88,22 @@ def take_file_snapshot(program: Script | LaunchedFunction) -> FileSnapshot:
     )
 
 
+def job_fingerprint(files: FileSnapshot) -> dict[str, str]:
+    """Returns what tells jobs with the same command apart: the task of a SLURM job array, and the hashes of the script,
+    its modules, and the settings files that are beside it or among its arguments.
+
+    Leaves out JSON files and other directories' settings files: scripts often write these themselves.
+    """
+    named = {os.path.abspath(os.path.join(files.directory, word.rpartition("=")[2])) for word in files.args}
+    fingerprint = {name: os.environ[name] for name in ("SLURM_ARRAY_TASK_ID",) if name in os.environ}
+    for path, digest in files.hashes.items():
+        name = files.path_relative_to_script(path)
+        is_settings = path.endswith(SETTINGS_SUFFIXES) and not path.endswith(".json")
+        if path == files.script or path.endswith(".py") or (is_settings and (os.sep not in name or path in named)):
+            fingerprint[name] = digest
+    return fingerprint
+
+
 def _main_script(function: LaunchedFunction) -> Script:
     if name := function.main_module_data.get("init_main_from_name"):
         return Script(Path(MODULE_FLAG), (str(name),))

@@ -69,6 +69,7 @@ class TrainingTermination:
         self._rank = context.rank
         self._dist_optimizers = dist_optimizers
         self._progress = progress
+        self._job = context.job
         self._checkpointer = checkpointer
         self._pace = job.pace
         self._stop_rules = StopRules(job.steps, job.epochs, job.until_loss, job.patience)
@@ -333,16 +334,22 @@ class TrainingTermination:
         self._is_interrupt_pending = True
         self.raise_if_interrupted()
 
-    def save_last_step(self, *, with_shared_state: bool) -> None:
-        """Saves this worker's part of the finished run's checkpoint. The last worker to end has the shared state."""
-        if self._progress.num_global_updates and not (self._run_state.is_interrupted or self.has_left_run):
+    def schedule_last_checkpoint(self, *, with_shared_state: bool) -> None:
+        """Requests this worker's part of the finished run's checkpoint, if the run is to end with one. Of the workers
+        that pass ``with_shared_state``, the first saves the shared state; later calls do nothing."""
+        job = self._job
+        is_wanted = job.copies_last_step or (job.keeps_checkpoints and self._checkpointer.embedding_step_by_optimizer)
+        if (
+            is_wanted
+            and self._progress.num_global_updates
+            and not (self._run_state.is_interrupted or self.has_left_run)
+        ):
             if with_shared_state and not self._progress.is_synchronous:
                 for dist_optimizer in self._dist_optimizers:
                     dist_optimizer.refresh_parameters()  # counts the steps that other workers have taken since
             self._checkpointer.schedule_checkpoint(
                 _LAST_CHECKPOINT_ID, self._progress.step_number, with_shared_state=with_shared_state
             )
-            self._checkpointer.save_if_due()
 
     def raise_if_interrupted(self) -> None:
         """After Ctrl-C, calls the script's own signal handler and raises KeyboardInterrupt, once. Call it between two
@@ -378,6 +385,8 @@ class TrainingTermination:
             if self.final_weights_writer is not None:
                 self.final_weights_writer.snapshot_buffers()
             self._final_batch_number = self._progress.num_batches_read
+            if status == _DONE:  # not at the script's end: its remaining, empty epochs would count as trained
+                self.schedule_last_checkpoint(with_shared_state=True)
         self._end_status = status
         self._end_time_s = time.monotonic()
         self._run_state.end_status[self._rank] = status

@@ -349,8 +349,8 @@ class LocalRuntime(RuntimeSteps):
         if self.profiler is not None:
             self.profiler.write_trace()
         is_last = self.leave_run()
-        if self.job.keeps_checkpoints and self.checkpointer.embedding_step_by_optimizer:
-            self.termination.save_last_step(with_shared_state=is_last)
+        self.termination.schedule_last_checkpoint(with_shared_state=is_last)
+        self.checkpointer.save_if_due()
         if is_last and self.save_final_weights is not None and not self._run_state.is_interrupted:
             for dist_optimizer in self.dist_optimizers:
                 with self.context.lock:

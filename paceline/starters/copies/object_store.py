@@ -5,9 +5,10 @@ from __future__ import annotations
 import hashlib
 import os
 import re
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
-from typing import Any
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from functools import partial
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -15,6 +16,7 @@ from paceline.errors import ConfigError, HostError
 from paceline.starters.copies.store_commits import BLOCK_NAME_PATTERN, MAX_COMMIT_BYTES, StoreCommit, StoredBlock
 from paceline.store_address import hide_credentials
 
+_Result = TypeVar("_Result")
 _PACKAGE_BY_PROTOCOL = {"s3": "s3fs", "s3a": "s3fs", "gs": "gcsfs", "gcs": "gcsfs", "az": "adlfs", "abfs": "adlfs"}
 
 
@@ -29,11 +31,7 @@ class StoreDirectory:
 
     def list_sizes(self, subdirectory: str = "") -> dict[str, int]:
         """Returns the size of each entry by its name; nothing if the directory does not exist."""
-        with self._connect() as (files, path), suppress(FileNotFoundError):
-            files.invalidate_cache()
-            entries = files.ls(f"{path}/{subdirectory}".removesuffix("/"), detail=True)
-            return {entry["name"].rstrip("/").rpartition("/")[2]: entry["size"] or 0 for entry in entries}
-        return {}
+        return self._request("list", subdirectory, _list_sizes)
 
     def list_blocks(self) -> list[str]:
         return [name for name in self.list_sizes("blocks") if re.match(BLOCK_NAME_PATTERN, name)]
@@ -54,25 +52,41 @@ class StoreDirectory:
                         return commit, max(sizes)
         return None, max(sizes, default=0)
 
-    def create_commit(self, commit: StoreCommit) -> bool:
-        """Writes the commit. Returns False, and changes nothing, if its number is taken."""
+    def probe_conditional_write(self, name: str) -> str:
+        """Writes the new object ``name``. Returns why a write cannot depend on an object's absence; "" if it can."""
         try:
-            with self._connect() as (files, path):
-                path = f"{path}/{_commit_path(commit.number)}"
-                data = msgspec.json.encode(commit)
-                _make_parent_directory(files, path)
-                if getattr(files, "local_file", False):  # there, pipe_file checks and creates in two steps
-                    with files.open(path, "xb") as file:
-                        file.write(data)
-                else:
-                    files.pipe_file(path, data, mode="create")
+            self._request("write to", name, partial(_create, b"1"))
+        except HostError as error:
+            self._request("write to", name, partial(_write, b"1"))
+            return error.what
+        with suppress(HostError):  # stores refuse with different errors
+            self._request("write to", name, partial(_create, b"2"))
+        is_replaced = self._read(name, 1) != b"1"
+        return f"{self.address} has ignored the condition, and replaced an object" if is_replaced else ""
+
+    def create_commit(self, commit: StoreCommit, *, is_conditional: bool = True) -> bool:
+        """Writes the commit. Returns False, and changes nothing, if its number is taken.
+
+        Without ``is_conditional``, checks and writes in two requests, and replaces a commit that arrives between them.
+        """
+        name = _commit_path(commit.number)
+        data = msgspec.json.encode(commit)
+        try:
+            if is_conditional:
+                if self._request("write to", name, partial(_create, data)):
+                    return True
+            elif commit.number not in self.list_commits():
+                self._request("write to", name, partial(_write, data))
+                return True
         except HostError:
             # Stores refuse with different errors, and may have stored a commit whose acknowledgement was lost.
-            newest, _ = self.read_newest_commit()
+            newest, last_number = self.read_newest_commit()
             if newest is None or newest.number < commit.number:
+                if last_number == commit.number:  # the failure has cut it
+                    with suppress(HostError):
+                        self.delete_object(name)
                 raise
-            return newest == commit
-        return True
+        return self.read_newest_commit()[0] == commit  # a driver's own retry finds its first request's object
 
     def read_block(self, block: StoredBlock) -> bytes:
         """Raises ConfigError if the block is damaged."""
@@ -82,32 +96,43 @@ class StoreDirectory:
         return data
 
     def write_block(self, block: StoredBlock, data: bytes) -> None:
-        with self._connect() as (files, path):
-            _make_parent_directory(files, f"{path}/blocks/{block.name}")
-            files.pipe_file(f"{path}/blocks/{block.name}", data)
+        self._request("write to", f"blocks/{block.name}", partial(_write, data))
 
     def delete(self, commit_numbers: Iterable[int], block_names: Iterable[str]) -> Iterator[None]:
         """Deletes the commits, then the blocks. Yields after each, so that the caller sees the progress."""
         for name in (*map(_commit_path, commit_numbers), *(f"blocks/{name}" for name in block_names)):
-            with self._connect() as (files, path), suppress(FileNotFoundError):
-                files.rm_file(f"{path}/{name}")
+            self.delete_object(name)
             yield
 
+    def delete_object(self, name: str) -> None:
+        self._request("delete from", name, _delete)
+
     def _read(self, name: str, max_bytes: int) -> bytes:
-        with self._connect() as (files, path):
-            return bytes(files.cat_file(f"{path}/{name}", start=0, end=max_bytes))
+        return self._request("read from", name, lambda files, path: bytes(files.cat_file(path, start=0, end=max_bytes)))
 
-    @contextmanager
-    def _connect(self) -> Iterator[tuple[Any, str]]:
-        """Yields fsspec's file system, which fsspec caches, and the directory's path in it."""
+    def _request(self, verb: str, name: str, action: Callable[[Any, str], _Result]) -> _Result:
+        """Calls ``action`` with fsspec's file system, and the path of ``name`` in it. ``verb``: for the error."""
         try:
-            import fsspec
-
-            yield fsspec.url_to_fs(self.address)
+            with suppress(PermissionError):  # the keys may have been renewed, which the second call finds
+                return self._call_driver(name, action)
+            return self._call_driver(name, action)
         except Exception as error:  # noqa: BLE001 - each driver has its own exceptions
             reason = hide_credentials(f"{type(error).__name__}: {error}", os.environ).partition("\n")[0][:500]
             fix = "check the address, the credentials on this machine, and the store's free space"
-            raise HostError(f"{self.address} cannot be used: {reason}", fix=fix) from None
+            if isinstance(error, PermissionError):
+                fix = f"give this machine valid credentials that may {verb} that address"
+            raise HostError(f"cannot {verb} {self.address}: {reason}", fix=fix) from None
+
+    def _call_driver(self, name: str, action: Callable[[Any, str], _Result]) -> _Result:
+        import fsspec
+
+        files, path = fsspec.url_to_fs(self.address)
+        try:
+            return action(files, f"{path}/{name}".removesuffix("/"))
+        except Exception:
+            # fsspec caches file systems, and one of s3fs 2026.9 reads the credentials file only once.
+            files.clear_instance_cache()
+            raise
 
 
 def require_store_driver(address: str | None) -> None:
@@ -129,6 +154,39 @@ def require_store_driver(address: str | None) -> None:
 
 def _commit_path(number: int) -> str:
     return f"commits/{number:08}.json"
+
+
+def _list_sizes(files: Any, path: str) -> dict[str, int]:
+    files.invalidate_cache()
+    try:
+        entries = files.ls(path, detail=True)
+    except FileNotFoundError:
+        return {}
+    return {entry["name"].rstrip("/").rpartition("/")[2]: entry["size"] or 0 for entry in entries}
+
+
+def _write(data: bytes, files: Any, path: str) -> None:
+    _make_parent_directory(files, path)
+    files.pipe_file(path, data)
+
+
+def _create(data: bytes, files: Any, path: str) -> bool:
+    """Writes a new object; s3fs sends ``If-None-Match: *``. Returns False if the driver says that it exists."""
+    _make_parent_directory(files, path)
+    try:
+        if getattr(files, "local_file", False):  # there, pipe_file checks and creates in two steps
+            with files.open(path, "xb") as file:
+                file.write(data)
+        else:
+            files.pipe_file(path, data, mode="create")
+    except FileExistsError:
+        return False
+    return True
+
+
+def _delete(files: Any, path: str) -> None:
+    with suppress(FileNotFoundError):
+        files.rm_file(path)
 
 
 def _make_parent_directory(files: Any, path: str) -> None:

@@ -34,6 +34,7 @@ from paceline.network.link import (
 from paceline.network.tls import TlsCredentials
 from paceline.protocol.hosts.link_session import InvalidMessageError, LinkLimits, PeerIdentity
 from paceline.protocol.messages import ProcessFailed
+from paceline.starters.copies.job_identity import JobIdentity
 from paceline.starters.copies.received_run import LocalRunPaths, RunCopyStarted, store_received_run
 from paceline.starters.copies.run_replication import (
     CheckpointCopyFinished,
@@ -64,7 +65,7 @@ class GetLatestRun(msgspec.Struct, frozen=True, tag=20):
     """The coordinator asks a node for its newest saved run of the script. The node answers with
     ``LatestRunResponse``."""
 
-    args: tuple[str, ...] | None = None  # only runs with these arguments count; None: all do
+    job: JobIdentity | None = None  # only runs of this job count; None: all do
 
 
 class LatestRunResponse(msgspec.Struct, frozen=True, tag=21):

@@ -17,9 +17,11 @@ import msgspec
 
 from paceline import config_file
 from paceline.core.checkpoint.checkpoints import CheckpointStore
-from paceline.errors import PacelineError
+from paceline.errors import PacelineError, format_warning
 from paceline.events import Summary
+from paceline.paces import parse_pace
 from paceline.protocol.messages import NonNegativeInt
+from paceline.starters.copies.job_identity import JobIdentity, identify_saved_run
 
 RUN_ID_FILE = "id"
 STORE_ID_FILE = "store.id"  # has the name of the run's directory in the store of --copy-to
@@ -51,26 +53,27 @@ class CheckpointSource:
     step: int
 
 
-def latest_saved_run(directory: Path, script: Path, args: tuple[str, ...] | None = None) -> SavedRunDescription | None:
+def latest_saved_run(directory: Path, script: Path, job: JobIdentity | None = None) -> SavedRunDescription | None:
     """Returns the newest run of ``script`` that has a checkpoint or is done. Skips runs that cannot be read, and
-    those with other arguments than ``args``, unless that is None."""
+    those of another job than ``job``, unless that is None."""
     runs = []
     for info in directory.glob("*/run.json"):
         with suppress(PacelineError, OSError):
-            if run_matches_script(info.parent, script, args):
+            if run_matches_script(info.parent, script) and not (
+                job and job.differences(identify_saved_run(info.parent))
+            ):
                 runs.append(describe_saved_run(info.parent))
     return max(
         (run for run in runs if run.checkpoints or run.final_step is not None), key=_recency_sort_key, default=None
     )
 
 
-def run_matches_script(directory: Path, script: Path, args: tuple[str, ...] | None = None) -> bool:
-    """True if the run has trained ``script``, with ``args`` unless that is None. Raises UsageError, ConfigError."""
+def run_matches_script(directory: Path, script: Path) -> bool:
+    """True if the run has trained ``script``. Raises UsageError, ConfigError."""
     path = directory / "config.toml"
     settings = config_file.load_config(path) if path.is_file() else {}
     saved_script = settings.get("script")
-    is_same = isinstance(saved_script, str) and Path(saved_script).resolve() == script.resolve()
-    return is_same and args in (None, settings.get("args", ()))
+    return isinstance(saved_script, str) and Path(saved_script).resolve() == script.resolve()
 
 
 def ranked_checkpoint_sources(runs: Mapping[int, SavedRunDescription]) -> list[CheckpointSource]:
@@ -107,11 +110,30 @@ def parse_checkpoint_step(checkpoint: str) -> int:
 
 def read_final_step_if_done(directory: Path) -> int | None:
     """Returns the number of steps of a run that is done, else None."""
+    summary = _read_summary_if_done(directory)
+    return summary.steps if summary else None
+
+
+def missing_last_step_warning(directory: Path, checkpoint_step: int | None) -> str:
+    """Returns a warning if the run is done, and the checkpoint of its copy is of an earlier step; else ""."""
+    summary = _read_summary_if_done(directory)
+    if summary is None or checkpoint_step is None:
+        return ""
+    pace = parse_pace(summary.pace)
+    num_steps = pace.local_steps if pace.applies_on_arrival else 1  # at async:H, a checkpoint counts pushes of H steps
+    step = checkpoint_step * num_steps
+    if step + num_steps > summary.steps:
+        return ""
+    what = f"run {directory.name!r} has finished after step {summary.steps}, but its copy has step {step}"
+    return format_warning(what, why="no checkpoint of the last step was saved or copied")
+
+
+def _read_summary_if_done(directory: Path) -> Summary | None:
     try:
         summary = msgspec.json.decode((directory / "summary.json").read_bytes(), type=Summary)
     except (OSError, UnicodeDecodeError, msgspec.DecodeError):
         return None
-    return summary.steps if summary.status == "done" else None
+    return summary if summary.status == "done" else None
 
 
 def describe_saved_run(directory: Path) -> SavedRunDescription:

@@ -14,6 +14,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
+from paceline.starters.copies.job_identity import JobIdentity
 from paceline.starters.copies.saved_runs import SavedRunDescription, parse_checkpoint_step
 
 BLOCK_BYTES = 16 << 20  # one request each, so that a cut upload leaves no parts of a multipart upload
@@ -41,6 +42,7 @@ class StoreCommit(msgspec.Struct, frozen=True):
     args: tuple[str, ...]
     checkpoint_blocks: list[StoredBlock]
     file_blocks: list[StoredBlock]  # settings, metrics, logs and the script's variables
+    job: JobIdentity | None = None  # None in the commits of earlier versions
 
     @property
     def blocks(self) -> list[StoredBlock]:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 import sys
+import tomllib
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
@@ -13,9 +15,10 @@ from paceline.errors import ConfigError, HostError, format_warning
 from paceline.protocol.hosts.link_session import InvalidMessageError
 from paceline.starters.copies import saved_runs
 from paceline.starters.copies.disk_space import check_free_space
+from paceline.starters.copies.job_identity import JobIdentity, identify_settings, other_job_warning
 from paceline.starters.copies.object_store import StoreDirectory
 from paceline.starters.copies.received_run import LocalRunPaths, RunCopyStarted, find_existing_copy, store_received_run
-from paceline.starters.copies.run_replication import CheckpointCopyFinished, ReplicationMessage
+from paceline.starters.copies.run_replication import CheckpointCopyFinished, ReplicatedFileChunk, ReplicationMessage
 from paceline.starters.copies.saved_runs import TIMESTAMP_LENGTH, SavedRunDescription
 from paceline.starters.copies.store_commits import StoreCommit
 
@@ -30,39 +33,56 @@ def fetch_run(address: str, runs_directory: Path) -> tuple[Path, str]:
     directory = StoreDirectory(address)
     if (commit := directory.read_newest_commit()[0]) is not None:
         address = address.rstrip("/").rpartition("/")[0]
-    elif (newest := _choose_newest(_read_newest_runs(directory, lambda commit: True), [])) is not None:
+    elif (newest := _choose_newest(_read_newest_runs(directory, lambda *run: True), [])) is not None:
         directory, commit = newest
     else:
         why = "a run with --copy-to ADDRESS appears there after its first checkpoint"
         raise ConfigError(f"there is no run in {address}", why=why, fix="check the address, or start a new run")
     local = find_existing_copy(runs_directory, commit.run.run_id, commit.run.name)
-    if local is not None and (local / "run.json").exists():
-        steps = map(saved_runs.parse_checkpoint_step, saved_runs.describe_saved_run(local).checkpoints)
-        if max(steps, default=-1) >= (commit.checkpoint_step or 0):
-            return local, address
-    return _download(directory, commit, LocalRunPaths(runs_directory, _find_script(commit.script))), address
+    if local is None or _newest_local_step(local) < (commit.checkpoint_step or 0):
+        local = _download(directory, commit, LocalRunPaths(runs_directory, _find_script(commit.script)))
+    if commit.checkpoint_step and (warning := saved_runs.missing_last_step_warning(local, _newest_local_step(local))):
+        sys.stderr.write(f"{warning}\n")
+    return local, address
+
+
+def _newest_local_step(directory: Path) -> int:
+    """Returns -1 if the run has no checkpoint, or its download was cut."""
+    names = saved_runs.describe_saved_run(directory).checkpoints if (directory / "run.json").exists() else []
+    return max(map(saved_runs.parse_checkpoint_step, names), default=-1)
 
 
 def fetch_run_if_newer(
     address: str,
     location: LocalRunPaths,
-    args: tuple[str, ...] | None,
+    job: JobIdentity | None,
     other_node_run: SavedRunDescription | None = None,
     on_progress: Callable[[], None] = lambda: None,
 ) -> Path | None:
     """Downloads the script's newest run if it is ahead of the local runs and ``other_node_run``, for
-    PACELINE_RESUME=last. Only runs with ``args`` count, unless that is None. A finished run comes without a checkpoint.
+    PACELINE_RESUME=last. Only runs of ``job`` count, unless that is None. A finished run comes without a checkpoint.
 
     If the store fails, warns if a local run can continue instead. Else raises HostError or ConfigError: a new run would
     hide the stored one from later resumes.
     """
+    runs_directory = location.runs_directory
+    skipped = list[str]()  # a warning for each unfinished run of another job that only the store has, newest first
 
-    def is_same_job(commit: StoreCommit) -> bool:  # the script's directory may differ between machines
-        return Path(commit.script).name == location.script_path.name and args in (None, commit.args)
+    def is_same_job(directory: StoreDirectory, commit: StoreCommit) -> bool:
+        on_progress()
+        if Path(commit.script).name != location.script_path.name:  # its directory may differ between machines
+            return False
+        differences = job.differences(commit.job or _identify_old_copy(directory, commit)) if job else []
+        is_unfinished = commit.run.final_step is None
+        if differences and is_unfinished and not find_existing_copy(runs_directory, commit.run.run_id, commit.run.name):
+            skipped.append(other_job_warning(directory.address, differences))
+        return not differences
 
-    local = saved_runs.latest_saved_run(location.runs_directory, location.script_path, args)
+    local = saved_runs.latest_saved_run(runs_directory, location.script_path, job)
     try:
         stored = _read_newest_runs(StoreDirectory(address), is_same_job)
+        if skipped and not (stored or local or other_node_run):
+            sys.stderr.write(f"{skipped[0]}\n")
         if (newest := _choose_newest(stored, [run for run in (local, other_node_run) if run is not None])) is None:
             return None
         directory, commit = newest
@@ -79,7 +99,19 @@ def fetch_run_if_newer(
         return None
 
 
-def _read_newest_runs(root: StoreDirectory, is_wanted: Callable[[StoreCommit], bool]) -> list[_StoredRun]:
+def _identify_old_copy(directory: StoreDirectory, commit: StoreCommit) -> JobIdentity:
+    """Reads the job from config.toml, which has one of the last blocks. Raises ConfigError, HostError."""
+    with suppress(msgspec.DecodeError, ValueError):
+        for block in reversed(commit.file_blocks):
+            match msgspec.msgpack.decode(directory.read_block(block), type=list[ReplicationMessage]):
+                case [ReplicatedFileChunk(name="config.toml", data=data)]:
+                    return identify_settings(tomllib.loads(data.decode()) | {"args": commit.args})
+    raise ConfigError(f"the copy in {directory.address} is damaged: its config.toml cannot be read")
+
+
+def _read_newest_runs(
+    root: StoreDirectory, is_wanted: Callable[[StoreDirectory, StoreCommit], bool]
+) -> list[_StoredRun]:
     """Returns the wanted runs that began in the latest minute. Does not read the older ones."""
     runs = list[_StoredRun]()
     minute = ""
@@ -87,7 +119,7 @@ def _read_newest_runs(root: StoreDirectory, is_wanted: Callable[[StoreCommit], b
         if name[:TIMESTAMP_LENGTH] < minute:
             break
         commit = root.child(name).read_newest_commit()[0] if name[:8].isdecimal() else None
-        if commit is not None and is_wanted(commit):
+        if commit is not None and is_wanted(root.child(name), commit):
             runs.append((root.child(name), commit))
             minute = name[:TIMESTAMP_LENGTH]
     return runs

@@ -20,7 +20,7 @@ from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.process.entrypoint import Script
 from paceline.errors import PacelineError, format_warning
 from paceline.events import Notice, Record, Started, Summary
-from paceline.starters.copies.saved_runs import read_final_step_if_done
+from paceline.starters.copies.saved_runs import missing_last_step_warning, read_final_step_if_done
 from paceline.starters.copies.store_commits import StoreCommit
 from paceline.starters.copies.store_writer import StoreConflictError, StoreWriter
 from paceline.system.signals import handle_signals
@@ -69,7 +69,7 @@ class StoreUploader:
         self._has_summary |= isinstance(record, Summary)
         if isinstance(record, Started) and self._thread.ident is None:
             self._directory = Path(record.directory)
-            self._writer = StoreWriter(self._address, self._directory, self._program)
+            self._writer = StoreWriter(self._address, self._directory, self._program, self._notify)
             self._thread.start()
         elif self._is_uploading and self._idle_s > STALL_TIMEOUT_S:
             self._warn_once(f"the store has not answered for {STALL_TIMEOUT_S:g} s")
@@ -100,8 +100,7 @@ class StoreUploader:
         return time.monotonic() - self._writer.last_progress_time_s
 
     def _upload_until_closed(self) -> None:
-        # Finds wrong credentials before the first checkpoint.
-        has_failed = not self._try(lambda: self._writer.open().list_commits(), self._warn_once)
+        has_failed = not self._try(self._writer.probe, self._warn_once)
         while True:
             seen = self._checkpoint_names()[-1:]
             if self._closing.wait(_RETRY_INTERVAL_S if has_failed else _POLL_INTERVAL_S):
@@ -133,13 +132,14 @@ class StoreUploader:
         try:
             commit = self._write_without_overwriting(checkpoint)
         except FileNotFoundError:
-            if checkpoint is None or checkpoint in self._checkpoint_names():
+            if is_last or checkpoint in self._checkpoint_names():
                 raise
-            if not is_last:
-                return  # the run has just replaced the checkpoint, and the next poll finds the newer one
-            commit = self._write_without_overwriting(None)  # the finished run has just deleted it
+            return  # the run has just replaced the checkpoint, and the next poll finds the newer one
+        if is_last and (warning := missing_last_step_warning(self._directory, commit.checkpoint_step)):
+            self._notify(warning)
         if is_last or self._is_failing or self._copied_checkpoint is None:
-            what = f"step {commit.checkpoint_step}" if commit.run.final_step is None else "the finished run"
+            is_finished = is_last and commit.run.final_step is not None
+            what = "the finished run" if is_finished else f"step {commit.checkpoint_step}"
             self._notify(f"{what} is copied to {self._writer.open().address}")
         self._copied_checkpoint = checkpoint
         self._is_failing = False

@@ -5,8 +5,8 @@ from __future__ import annotations
 import hashlib
 import secrets
 import time
-from collections.abc import Callable, Iterable
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import msgspec
@@ -16,7 +16,8 @@ from paceline.core.checkpoint.checkpoint_reader import embedding_file_hashes
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.launcher.run_files import replace_file_atomically
 from paceline.core.process.entrypoint import Script
-from paceline.errors import HostError
+from paceline.errors import HostError, PacelineError, format_warning
+from paceline.starters.copies.job_identity import identify_saved_run
 from paceline.starters.copies.object_store import StoreDirectory
 from paceline.starters.copies.run_replication import (
     FRAGMENT_BYTES,
@@ -42,10 +43,16 @@ class StoreConflictError(HostError):
 class StoreWriter:
     """Copies the run in ``directory`` to its own directory under ``address``. The run may be training.
 
-    Not thread-safe. All methods block, and raise HostError or OSError.
+    ``warn`` gets one warning for each feature that the store lacks. Not thread-safe. All methods block, and raise
+    PacelineError or OSError.
     """
 
-    def __init__(self, address: str, directory: Path, program: Script) -> None:
+    def __init__(
+        self, address: str, directory: Path, program: Script, warn: Callable[[str], None] = lambda text: None
+    ) -> None:
+        self._warn = warn
+        self._has_conditional_writes: bool | None = None  # None until a probe has succeeded
+        self._has_warned_of_deleting = False
         self._root = StoreDirectory(address)
         self._directory = directory
         self._program = program
@@ -57,6 +64,28 @@ class StoreWriter:
         # The blocks of each file of embedding rows that this writer has uploaded, by the file's name and SHA-256.
         self._blocks_by_row_file = dict[tuple[str, str], list[StoredBlock]]()
         self.last_progress_time_s = time.monotonic()
+
+    def probe(self) -> bool:
+        """Tries listing, writing, conditional writing and deleting, once. Returns True if conditional writes work."""
+        if self._has_conditional_writes is None:
+            self.open().list_commits()
+            name = f".probe-{self._writer_id}"
+            try:
+                why = self._root.probe_conditional_write(name)
+            except HostError:
+                with suppress(HostError):
+                    self._root.delete_object(name)
+                raise
+            self._has_conditional_writes = not why
+            if why:
+                what = (
+                    "the store has no conditional writes, so copies are written without them; if this run trains "
+                    "twice at once, the two may damage its copy until the next checkpoint is copied"
+                )
+                self._warn(format_warning(what, why=why, fix="resume this run only after it has stopped"))
+            with self._warn_if_deleting_fails():
+                self._root.delete_object(name)
+        return self._has_conditional_writes
 
     def open(self) -> StoreDirectory:
         """Returns the run's directory in the store. Notes it in the run's files, which copies and resumes keep."""
@@ -79,10 +108,13 @@ class StoreWriter:
     def write(self, checkpoint: str | None) -> StoreCommit:
         """Copies the run with this checkpoint. With None, the copy keeps the checkpoint that it has.
 
-        Raises StoreConflictError, and leaves the other coordinator's copy as it is.
+        Raises StoreConflictError, and leaves the other coordinator's copy as it is. After any failure, deletes what
+        it has uploaded; if the store fails at that too, the next call does.
         """
+        is_conditional = self.probe()
         target = self.open()
         run = describe_saved_run(self._directory)
+        job = identify_saved_run(self._directory)
         newest, last_number = target.read_newest_commit()
         conflict = StoreConflictError(f"another coordinator has written to {target.address}")
         if not may_replace(newest, self._writer_id, self._resumed_step):
@@ -98,23 +130,41 @@ class StoreWriter:
                 checkpoints = [checkpoint]
                 checkpoint_blocks = self._upload_checkpoint(number, path)
             file_blocks = [block for _, block in self._upload(number, _send_other_files)]
-        except HostError:
-            with suppress(HostError):  # failed uploads must not fill the store
-                self._delete([], unused_blocks(target.list_blocks(), committed, 0, self._writer_id))
+            run = msgspec.structs.replace(run, checkpoints=checkpoints)
+            program = self._program
+            commit = StoreCommit(
+                1, number, self._writer_id, run, str(program.path), program.args, checkpoint_blocks, file_blocks, job
+            )
+            is_created = target.create_commit(commit, is_conditional=is_conditional)
+            # A writer that was paused may find its number free, because the other writer has deleted that commit.
+            if not is_created or max(numbers := target.list_commits(), default=0) > number:
+                raise conflict
+        except (PacelineError, OSError):
+            with suppress(HostError):
+                self._delete_failed_copy(number, committed)
             raise
-        run = msgspec.structs.replace(run, checkpoints=checkpoints)
-        program = self._program
-        commit = StoreCommit(
-            1, number, self._writer_id, run, str(program.path), program.args, checkpoint_blocks, file_blocks
-        )
-        # A writer that was paused may find its number free, because the other writer has deleted that commit.
-        if not target.create_commit(commit) or max(numbers := target.list_commits(), default=0) > number:
-            raise conflict
         self._resumed_step = None
-        with suppress(HostError):  # the copy is whole, and the next one deletes these too
+        with self._warn_if_deleting_fails():  # the copy is whole, and the next one tries to delete these too
             unused = unused_blocks(target.list_blocks(), commit.blocks, number, self._writer_id)
             self._delete([old for old in numbers if old < number], unused)
         return commit
+
+    def _delete_failed_copy(self, number: int, committed: list[StoredBlock]) -> None:
+        # Reads the newest commit again: the store may have taken this writer's, although a request has failed.
+        newest, _ = self.open().read_newest_commit()
+        used = committed + (newest.blocks if newest else [])
+        superseded = [number] if newest and newest.number > number else []
+        self._delete(superseded, unused_blocks(self.open().list_blocks(), used, 0, self._writer_id))
+
+    @contextmanager
+    def _warn_if_deleting_fails(self) -> Iterator[None]:
+        try:
+            yield
+        except HostError as error:
+            if not self._has_warned_of_deleting:
+                self._has_warned_of_deleting = True
+                what = "old copies cannot be deleted, so the store grows with each checkpoint"
+                self._warn(format_warning(what, why=error.what, fix=error.fix))
 
     def _upload_checkpoint(self, number: int, path: Path) -> list[StoredBlock]:
         """Returns the blocks of a checkpoint. Does not read the files of rows whose blocks the last commit has."""

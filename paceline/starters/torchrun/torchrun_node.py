@@ -110,9 +110,9 @@ class ReplicaNode:
             ).message
             self._is_handling_request = True
             match message:
-                case GetLatestRun(args=args):
+                case GetLatestRun(job=job):
                     self._latest_reported_saved_run = latest_saved_run(
-                        self._run_location.runs_directory, self._run_location.script_path, args
+                        self._run_location.runs_directory, self._run_location.script_path, job
                     )
                     link.send(LatestRunResponse(self._latest_reported_saved_run))
                 case FetchRun(checkpoint=checkpoint):

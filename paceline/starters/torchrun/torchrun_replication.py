@@ -20,6 +20,7 @@ from paceline.errors import ConfigError, HostError, PacelineError, format_warnin
 from paceline.network.job_key import JobKey
 from paceline.network.listener import Listener
 from paceline.starters.copies import run_transfer, saved_runs
+from paceline.starters.copies.job_identity import JobIdentity
 from paceline.starters.copies.received_run import LocalRunPaths, RunCopyStarted
 from paceline.starters.copies.run_replication import TransferThrottle
 from paceline.starters.copies.run_transfer import (
@@ -87,22 +88,22 @@ def fetch_latest_run_from_nodes(
     nodes: ReplicaNodeLinks,
     location: LocalRunPaths,
     on_progress: Callable[[], None],
-    args: tuple[str, ...] | None = None,
+    job: JobIdentity | None = None,
 ) -> Path | SavedRunDescription | None:
     """Finds the script's newest run on any node. Fetches the run's files and its newest intact checkpoint.
 
     Returns the directory of the fetched run. If another node reports that the run has finished, returns that run's
-    description. Returns None if no other node has anything newer. Calls ``on_progress`` while data arrives. ``args``:
-    only runs with these arguments count; None: all do. Raises HostError, ConfigError, UsageError.
+    description. Returns None if no other node has anything newer. Calls ``on_progress`` while data arrives. ``job``:
+    only runs of this job count; None: all do. Raises HostError, ConfigError, UsageError.
     """
     if missing := nodes.wait_until_connected(CONNECT_TIMEOUT_S):
         what = f"{missing} of the other nodes did not say within {CONNECT_TIMEOUT_S:g} s which checkpoints they have"
         _warn(what, why="the run may continue from an older checkpoint, or start a new run", fix=nodes.firewall_hint)
     links = {link.link.peer.rank: link for link in nodes.connected_links()}
     for link in links.values():
-        link.send(GetLatestRun(args))
+        link.send(GetLatestRun(job))
     runs = {rank: link.receive(LatestRunResponse).run for rank, link in links.items()}
-    runs[0] = saved_runs.latest_saved_run(location.runs_directory, location.script_path, args)
+    runs[0] = saved_runs.latest_saved_run(location.runs_directory, location.script_path, job)
     sources = saved_runs.ranked_checkpoint_sources({rank: run for rank, run in runs.items() if run is not None})
     if all(source.rank == 0 for source in sources):
         return None

@@ -13,6 +13,7 @@ import pytest
 from paceline.cli.commands.resume import checkpoint_run_directory, resume_checkpoint_from_env, resume_run
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.errors import ConfigError, UsageError
+from paceline.starters.copies.job_identity import identify_settings
 
 LAST = {"PACELINE_RESUME": "last"}
 DAMAGED = ["pace = ", 'pce = "sync"\n', "workers = 1\n\udcff", "workers = 'many'\n"]
@@ -59,7 +60,7 @@ def test_resume_last_skips_unreadable_runs(
     assert last_run_name(workdir) == (None if found is None else f"2026013{found}-0900-train-sync")
     err_lines = capsys.readouterr().err.splitlines()
     if found is None:
-        assert err_lines.pop() == "note: no run of train.py has a checkpoint, so PACELINE_RESUME=last begins a new one"
+        assert err_lines.pop() == "note: no run of this job has a checkpoint, so PACELINE_RESUME=last begins a new one"
     seen = [name for number, name in zip(damaged, names, strict=True) if number > (found or 0)]
     assert [line.partition(" is skipped: ")[0] for line in err_lines] == [f"warning: run {name!r}" for name in seen]
     assert all("config.toml" in line for line in err_lines)
@@ -161,9 +162,13 @@ def test_resume_from_other_directory_names_script_directory(
     assert caught.value.fix.startswith(f"cd {tmp_path} && paceline resume {workdir}/")
 
 
-def test_resume_last_skips_runs_with_other_arguments(workdir: Path) -> None:
+def test_resume_last_skips_runs_of_other_jobs(workdir: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (workdir / "20260131-0900-train-sync" / "config.toml").write_text('script = "train.py"\nseed = 1\n')
     (workdir / "20260132-0900-train-sync" / "config.toml").write_text('script = "train.py"\nargs = ["--fold", "2"]\n')
-    found = [
-        resume_checkpoint_from_env(LAST, Path("train.py"), workdir, args) for args in (("--fold", "2"), (), ("x",))
-    ]
-    assert [loaded and loaded.step for loaded in found] == [2, 3, None]
+    jobs = map(identify_settings, [{"seed": 1}, {"args": ("--fold", "2")}, {}, {"seed": 2}])
+    found = [resume_checkpoint_from_env(LAST, Path("train.py"), workdir, job) for job in jobs]
+    assert [loaded and loaded.step for loaded in found] == [1, 2, 3, None]
+    warning, why, _, note = capsys.readouterr().err.splitlines()
+    assert "20260133-0900-train-sync is of another job" in warning
+    assert why.endswith("this job differs in --seed (was 0, now 2)")
+    assert note.endswith("begins a new one")

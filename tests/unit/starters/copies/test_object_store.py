@@ -29,17 +29,21 @@ from paceline.core.restart import epoch_hashes, reduce_history
 from paceline.core.variables import variable_files
 from paceline.errors import ConfigError, HostError
 from paceline.events import Notice, RunInfo, Started, Summary
+from paceline.starters.copies.job_identity import identify_settings
 from paceline.starters.copies.object_store import require_store_driver
 from paceline.starters.copies.received_run import LocalRunPaths
 from paceline.starters.copies.run_replication import ReplicatedFileChunk
+from paceline.starters.copies.saved_runs import missing_last_step_warning
 from paceline.starters.copies.store_commits import BLOCK_BYTES
 from paceline.starters.copies.store_download import fetch_run, fetch_run_if_newer
 from paceline.starters.copies.store_uploader import StoreUploader
 from paceline.starters.copies.store_writer import StoreConflictError, StoreWriter
 from paceline.store_address import check_store_address, hide_credentials
+from tests.support.limited_s3 import LimitedS3, start_limited_s3
 from tests.support.s3_server import BUCKET, start_s3_server
 
 PROGRAM = Script(Path("train.py"), ("--lr", "1"))
+LIMITED = f"s3://{BUCKET}/runs"
 NAME = "20260131-0900-train-sync"
 SUMMARY = Summary(
     run=NAME, status="done", pace="sync", workers=2, servers=0, steps=99, samples=1, seconds=1, samples_per_s=1,
@@ -90,13 +94,19 @@ def address(request: pytest.FixtureRequest, tmp_path: Path) -> str:
 
 
 @pytest.fixture
+def limited(tmp_path: Path) -> Iterator[LimitedS3]:
+    with start_limited_s3(tmp_path) as store:
+        yield store
+
+
+@pytest.fixture
 def run(tmp_path: Path) -> Path:
     return create_run(tmp_path / "first" / NAME)
 
 
-def create_run(directory: Path) -> Path:
+def create_run(directory: Path, seed: int = 0) -> Path:
     (directory / "logs").mkdir(parents=True)
-    (directory / "config.toml").write_text(config_file.dump_config(Job("train"), "train.py", PROGRAM.args))
+    (directory / "config.toml").write_text(config_file.dump_config(Job("train", seed=seed), "train.py", PROGRAM.args))
     info = RunInfo(run=directory.name, status="running", argv=[], seed=0, pace="sync", workers=2, servers=0)
     (directory / "run.json").write_bytes(msgspec.json.encode(info))
     for name in ("metrics.jsonl", "logs/worker-0.log", epoch_hashes.FILE_NAME, reduce_history.FILE_NAME):
@@ -198,12 +208,19 @@ def test_paused_coordinator_harms_no_later_commit(num_commits: int, faulty: str,
     with pytest.raises(StoreConflictError):
         paused.write(save(run, 6))
     assert read_files(fetch_run(faulty, tmp_path / "third")[0]) == read_files(twin)
+    commit, number = paused.open().read_newest_commit()
+    assert commit is not None
+    assert ({*paused.open().list_blocks()}, [*paused.open().list_commits()]) == (
+        {b.name for b in commit.blocks},
+        [number],
+    )
 
 
-def test_upload_cut_at_any_write_leaves_last_checkpoint(faulty: str, run: Path, tmp_path: Path) -> None:
+def test_upload_cut_at_any_write_leaves_store_as_it_was(faulty: str, run: Path, tmp_path: Path) -> None:
     writer = StoreWriter(faulty, run, PROGRAM)
     writer.write(save(run, 5))
     expected, checkpoint, written = read_files(run), save(run, 6), list[str]()
+    stored = read_files(tmp_path / "store")
 
     def fail_at_cut(path: str) -> None:
         written.append(path)
@@ -216,11 +233,64 @@ def test_upload_cut_at_any_write_leaves_last_checkpoint(faulty: str, run: Path, 
         with pytest.raises(HostError, match="No space left"):
             writer.write(checkpoint)
         assert read_files(fetch_run(faulty, tmp_path / f"cut-{cut}")[0]) == expected
+        assert read_files(tmp_path / "store") == stored
         if "/commits/" in written[-1]:
             break
     FaultyFileSystem.before_write = lambda path: None
     writer.write(checkpoint)
     assert read_files(fetch_run(faulty, tmp_path / "whole")[0]) == read_files(run)
+
+
+@pytest.mark.parametrize("conditions", ["obeyed", "refused", "ignored"])
+def test_copy_works_with_any_conditional_write(conditions: str, limited: LimitedS3, run: Path, tmp_path: Path) -> None:
+    limited.conditions = conditions
+    warnings = list[str]()
+    writer = StoreWriter(LIMITED, run, PROGRAM, warnings.append)
+    is_conditional = writer.probe()
+    assert (is_conditional, limited.objects) == (conditions == "obeyed", {})
+    writer.write(save(run, 5))
+    commit = writer.write(save(run, 6))
+    assert ["has no conditional writes" in text for text in warnings] == [True] * (not is_conditional)
+    assert not writer.open().create_commit(msgspec.structs.replace(commit, writer="b"), is_conditional=is_conditional)
+    assert len(limited.objects) == len({*commit.blocks}) + 1
+    assert read_files(fetch_run(LIMITED, tmp_path / "second")[0]) == read_files(run)
+
+
+@pytest.mark.parametrize(("method", "expected"), [("PUT", "cannot write to"), ("GET", "cannot list")])
+def test_missing_permission_is_named_at_start(method: str, expected: str, limited: LimitedS3, run: Path) -> None:
+    limited.is_denied = lambda requested, key: requested == method
+    uploader, notices = start_uploader(LIMITED, run)
+    assert f"{expected} {LIMITED}" in notices.get()
+    uploader.close()
+
+
+@pytest.mark.parametrize("is_denied_at_start", [True, False])
+def test_denied_deletes_are_named_once(is_denied_at_start: bool, limited: LimitedS3, run: Path, tmp_path: Path) -> None:
+    warnings = list[str]()
+    writer = StoreWriter(LIMITED, run, PROGRAM, warnings.append)
+    limited.is_denied = lambda method, key: method == "DELETE" and (is_denied_at_start or "probe" not in key)
+    writer.probe()
+    assert len(warnings) == is_denied_at_start
+    for step in (5, 6):
+        writer.write(save(run, step))
+    assert ["cannot delete from" in text for text in warnings] == [True]
+    assert fetch_step(LIMITED, tmp_path / "second") == 6
+
+
+def test_key_renewed_during_upload_is_used(limited: LimitedS3, run: Path, tmp_path: Path) -> None:
+    limited.is_denied = lambda method, key: "/blocks/" in key and limited.renew_key("second")
+    StoreWriter(LIMITED, run, PROGRAM).write(save(run, 5))
+    assert limited.access_key == "second"
+    assert read_files(fetch_run(LIMITED, tmp_path / "second")[0]) == read_files(run)
+
+
+def test_commit_of_unknown_outcome_keeps_its_blocks(limited: LimitedS3, run: Path, tmp_path: Path) -> None:
+    """The store takes the commit, and then answers no more requests but deletes."""
+    limited.is_denied = lambda method, key: method != "DELETE" and any("/commits/" in key for key in limited.objects)
+    with pytest.raises(HostError):
+        StoreWriter(LIMITED, run, PROGRAM).write(save(run, 5))
+    limited.is_denied = lambda method, key: False
+    assert read_files(fetch_run(LIMITED, tmp_path / "second")[0]) == read_files(run)
 
 
 @pytest.mark.long
@@ -260,16 +330,24 @@ def test_damaged_copy_is_refused_and_writes_no_file(damage: str, faulty: str, ru
     assert {path.name for path in {*tmp_path.rglob("*")} - before if path.is_file()} <= {"id"}
 
 
-def test_resume_last_fetches_only_newer_run_of_same_job(faulty: str, run: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_old_format", [False, True])
+def test_resume_last_fetches_only_newer_run_of_same_job(
+    is_old_format: bool, faulty: str, run: Path, tmp_path: Path, capsys: Any
+) -> None:
     StoreWriter(faulty, run, PROGRAM).write(save(run, 5))
-    other = create_run(run.with_name("20260131-1000-train-sync"))
-    StoreWriter(faulty, other, Script(PROGRAM.path, ())).write(save(other, 50))
+    other = create_run(run.with_name("20260131-1000-train-sync"), seed=1)
+    StoreWriter(faulty, other, PROGRAM).write(save(other, 50))
+    for path in tmp_path.glob("store/*/commits/*") if is_old_format else ():
+        path.write_text(json.dumps({key: value for key, value in json.loads(path.read_text()).items() if key != "job"}))
     location = LocalRunPaths(tmp_path / "second", PROGRAM.path)
-    copy = fetch_run_if_newer(faulty, location, PROGRAM.args)
+    assert fetch_run_if_newer(faulty, location, identify_settings({"seed": 1})) is None
+    assert "differs in the arguments (was --lr 1, now none)\n" in capsys.readouterr().err
+    job = identify_settings({"args": PROGRAM.args})
+    copy = fetch_run_if_newer(faulty, location, job)
     assert copy is not None
     assert read_files(copy) == read_files(run)
     save(copy, 6)
-    assert fetch_run_if_newer(faulty, location, PROGRAM.args) is None
+    assert fetch_run_if_newer(faulty, location, job) is None
     shutil.rmtree(next(tmp_path.glob(f"store/{other.name}*")))
     assert fetch_step(faulty, location.runs_directory) == 6
 
@@ -291,7 +369,7 @@ def start_uploader(address: str, run: Path) -> tuple[StoreUploader, SimpleQueue[
     return uploader, notices
 
 
-def test_finished_run_keeps_checkpoint_in_store(faulty: str, run: Path, tmp_path: Path) -> None:
+def test_finished_run_without_last_step_says_so(faulty: str, run: Path, tmp_path: Path, capsys: Any) -> None:
     uploader, notices = start_uploader(faulty, run)
     save(run, 5)
     assert notices.get().startswith("step 5 is copied to ")
@@ -303,6 +381,14 @@ def test_finished_run_keeps_checkpoint_in_store(faulty: str, run: Path, tmp_path
     assert copy is not None
     assert json.loads((copy / "summary.json").read_text())["status"] == "done"
     assert fetch_step(faulty, tmp_path / "second") == 5
+    for text in (notices.get(), capsys.readouterr().err):
+        assert "has finished after step 99, but its copy has step 5" in text
+
+
+@pytest.mark.parametrize(("pace", "step"), [("sync", 99), ("local:4", 99), ("async:4", 24)])
+def test_last_step_is_recognized_at_each_pace(pace: str, step: int, run: Path) -> None:
+    (run / "summary.json").write_bytes(msgspec.json.encode(msgspec.structs.replace(SUMMARY, pace=pace)))
+    assert [bool(missing_last_step_warning(run, saved)) for saved in (step - 1, step)] == [True, False]
 
 
 def test_uploader_uses_new_directory_after_conflict(faulty: str, run: Path, tmp_path: Path) -> None:
@@ -323,7 +409,7 @@ def test_outage_is_reported_once_and_upload_continues(faulty: str, run: Path) ->
     errors = [OSError("No space left on device")] * 2
 
     def fail_twice(path: str) -> None:
-        if errors:
+        if errors and "/blocks/" in path:
             raise errors.pop()
 
     FaultyFileSystem.before_write = fail_twice
@@ -336,7 +422,7 @@ def test_outage_is_reported_once_and_upload_continues(faulty: str, run: Path) ->
 
 def test_hanging_store_blocks_neither_records_nor_exit(faulty: str, run: Path) -> None:
     entered, released = threading.Event(), threading.Event()
-    FaultyFileSystem.before_write = lambda path: (entered.set(), released.wait())
+    FaultyFileSystem.before_write = lambda path: "/blocks/" in path and (entered.set(), released.wait())
     uploader, notices = start_uploader(faulty, run)
     save(run, 5)
     entered.wait()

@@ -25,6 +25,7 @@ from paceline.protocol.hosts.link_session import InvalidMessageError
 from paceline.report.run_directories import list_runs
 from paceline.run_lock import lock_run_directory
 from paceline.starters.copies import received_run, run_transfer
+from paceline.starters.copies.job_identity import identify_settings
 from paceline.starters.copies.received_run import LocalRunPaths, RunCopyStarted
 from paceline.starters.copies.run_replication import (
     FRAGMENT_BYTES,
@@ -538,4 +539,7 @@ def test_run_with_other_arguments_is_not_fetched(places: list[LocalRunPaths]) ->
     run(places[1], 10, more='args = ["1"]\n')
     run(places[2], 60, name=LATER, run_id="other", more='args = ["5"]\n')
     with job(*places[1:]) as nodes:
-        assert fetch_latest_run_from_nodes(nodes, places[0], lambda: None, ("1",)) == places[0].runs_directory / NAME
+        assert (
+            fetch_latest_run_from_nodes(nodes, places[0], lambda: None, identify_settings({"args": ["1"]}))
+            == places[0].runs_directory / NAME
+        )

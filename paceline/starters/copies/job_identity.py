@@ -1,0 +1,100 @@
+"""Decides whether a saved run is of the same job, for PACELINE_RESUME=last: by its arguments, the options that may
+change its training, and its fingerprint (``core/process/file_snapshot.py``)."""
+
+from __future__ import annotations
+
+import os
+import shlex
+from collections.abc import Collection, Mapping
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from paceline import config_file
+from paceline.config import Job, option_name
+from paceline.core.process.entrypoint import Script
+from paceline.core.process.file_snapshot import FileSnapshot, job_fingerprint
+from paceline.errors import format_names, format_warning
+from paceline.events import RunInfo
+
+# The options in which the parts of one run may differ. Every other option, also a future one, tells jobs apart.
+_FREE_OPTIONS = {
+    # machines and processes, which change when a run is scaled or a scheduler starts it again
+    *("workers", "min_workers", "max_workers", "servers", "max_servers", "server_hosts", "servers_apart", "adapt"),
+    *("engine", "hosts", "standby", "ray_address", "gpus", "threads", "embedding_memory", "script_kind"),
+    *("interface", "port", "insecure"),
+    # failures and checks
+    *("restarts", "hang_timeout", "return_timeout", "checkpoint_every", "keep", "save_variables", "allow_changes"),
+    *("check_first_step", "audit"),
+    # output
+    *("name", "run_dir", "copy_to", "leave", "track", "watch_gradients", "profile"),
+}
+
+
+class JobIdentity(msgspec.Struct, frozen=True):
+    """What tells a job from others of the same script. ``settings``: ``args``, and fields of ``Job``."""
+
+    settings: dict[str, str | bool | int | float | None]
+    fingerprint: dict[str, str] = {}
+
+    def differences(self, saved: JobIdentity) -> list[str]:
+        """Describes each entry that both have, with different values. Runs of earlier versions have no fingerprint."""
+        settings = [
+            f"{_label(name)} (was {_show(saved.settings[name])}, now {_show(value)})"
+            for name, value in self.settings.items()
+            if saved.settings.get(name, value) != value
+        ]
+        return settings + [
+            name for name, value in self.fingerprint.items() if saved.fingerprint.get(name, value) != value
+        ]
+
+
+def identify_job(job: Job, program: Script, files: FileSnapshot, measured: Collection[str] = ()) -> JobIdentity | None:
+    """Returns None with ``--allow-changes``: then any run of the script may continue. ``measured``: the options that
+    are ``auto``, and may get other values at each start."""
+    if job.allow_changes:
+        return None
+    settings = identify_settings(vars(job) | {"args": program.args}).settings
+    if "pace" in measured:
+        del settings["pace"], settings["assign"]  # the pace decides the default of assign
+    return JobIdentity(settings, job_fingerprint(files))
+
+
+def identify_saved_run(directory: Path) -> JobIdentity:
+    """Raises UsageError, ConfigError if the run's config.toml cannot be read."""
+    settings = identify_settings(config_file.load_config(directory / "config.toml")).settings
+    try:
+        info = msgspec.json.decode((directory / "run.json").read_bytes(), type=RunInfo)
+    except (OSError, UnicodeDecodeError, msgspec.DecodeError):
+        return JobIdentity(settings)
+    return JobIdentity(settings, info.fingerprint)
+
+
+def identify_settings(values: Mapping[str, Any]) -> JobIdentity:
+    """Returns the identity, without a fingerprint, of a job with these ``values`` in its config.toml."""
+    values = vars(Job("")) | dict(values)
+    settings = {name: values[name] for name in config_file.JOB_KEYS if name not in _FREE_OPTIONS}
+    settings["pace"] = str(values["pace"])
+    if values["script_kind"] not in (None, "wrap"):  # such a script cannot continue with another number
+        settings["workers"] = values["workers"]
+    if values["begin_with"] and values["engine"] == "ssh":  # such a run saves the relative path
+        settings["begin_with"] = os.path.relpath(values["begin_with"])
+    return JobIdentity({"args": shlex.join(values.get("args", ())), **settings})
+
+
+def other_job_warning(run: str, differences: list[str]) -> str:
+    """Returns the warning that an unfinished run is not continued. ``run``: its directory or address."""
+    return format_warning(
+        f"run {run} is of another job, so PACELINE_RESUME=last does not continue it",
+        why=f"this job differs in {format_names(differences, max_names=8)}",
+        fix=f"to continue it: paceline resume {shlex.quote(run)}; or set PACELINE_ALLOW_CHANGES=1 for such changes",
+    )
+
+
+def _label(name: str) -> str:
+    return "the arguments" if name == "args" else f"--{option_name(name).replace('_', '-')}"
+
+
+def _show(value: object) -> str:
+    return "none" if value in (None, "") else str(value)
