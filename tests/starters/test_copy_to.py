@@ -105,7 +105,7 @@ def test_finished_copy_continues_from_last_step(options: tuple[str, ...], epochs
 
 
 @pytest.mark.long
-def test_edited_job_begins_own_run_and_first_job_finds_its_run(counting: Runner) -> None:
+def test_edited_job_begins_new_run_and_original_job_resumes(counting: Runner) -> None:
     variables = {"PACELINE_COPY_TO": f"file://{counting.cwd}/store", "PACELINE_RESUME": "last"}
     options = ("--checkpoint-every", "15")
     lose_everything_after_copy(counting, counting.start_run("train.py", *options, **variables))

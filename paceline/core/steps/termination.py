@@ -69,7 +69,7 @@ class TrainingTermination:
         self._rank = context.rank
         self._dist_optimizers = dist_optimizers
         self._progress = progress
-        self._job = context.job
+        self._job = job
         self._checkpointer = checkpointer
         self._pace = job.pace
         self._stop_rules = StopRules(job.steps, job.epochs, job.until_loss, job.patience)

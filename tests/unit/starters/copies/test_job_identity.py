@@ -60,7 +60,7 @@ def test_option_that_changes_training_is_named(options: dict[str, Any], expected
     assert differences(save_run(), **options) == [expected]
 
 
-def test_job_equals_its_own_saved_run() -> None:
+def test_job_matches_run_saved_with_same_options() -> None:
     options = {"pace": "bounded:2", "clip": 1, "until_loss": 0.1, "seed": 2**62, "init_weights": "a.safetensors"}
     assert differences(save_run(**options), **options) == []
 
@@ -85,7 +85,7 @@ def test_edited_program_is_another_job(name: str) -> None:
     assert differences(JobIdentity(saved.settings)) == []  # as a run that an earlier version has saved
 
 
-def test_script_may_rewrite_its_outputs() -> None:
+def test_script_may_rewrite_output_files() -> None:
     saved = save_run()
     for name in ("results.json", "out/hparams.yaml"):
         Path(name).write_text("2")

@@ -284,7 +284,7 @@ def test_key_renewed_during_upload_is_used(limited: LimitedS3, run: Path, tmp_pa
     assert read_files(fetch_run(LIMITED, tmp_path / "second")[0]) == read_files(run)
 
 
-def test_commit_of_unknown_outcome_keeps_its_blocks(limited: LimitedS3, run: Path, tmp_path: Path) -> None:
+def test_commit_of_unknown_outcome_keeps_blocks(limited: LimitedS3, run: Path, tmp_path: Path) -> None:
     """The store takes the commit, and then answers no more requests but deletes."""
     limited.is_denied = lambda method, key: method != "DELETE" and any("/commits/" in key for key in limited.objects)
     with pytest.raises(HostError):
