@@ -48,7 +48,7 @@ KEYS: dict[Any, str] = {
     TableMetadata: "spec layout rows steps time_s scalars",
     ExportMetadata: "format salt tables",
     ExportedTableMetadata: "spec options steps time_s",
-    LookupOptions: "padding_idx mode include_last_offset",
+    LookupOptions: "padding_idx mode include_last_offset from_module",
     _Owner: "pid host began_s",
     AgentConfig: "name key job argv hash_seed machines ranks fewest has_standby addresses me folder files",
     StoreCommit: "format number writer run script args checkpoint_blocks file_blocks",

@@ -6,9 +6,11 @@ import io
 import zipfile
 
 
-def workbook(*, hidden: str = "", calculates: bool = False, **sheets: list[list[str | float]]) -> bytes:
+def workbook(
+    *, hidden: str = "", calculates: bool = False, merged: str = "", **sheets: list[list[str | float]]
+) -> bytes:
     """Returns a minimal Excel workbook with these rows by sheet. ``hidden``: a hidden sheet. ``calculates``: the file
-    asks Excel to calculate its formulas.
+    asks Excel to calculate its formulas. ``merged``: the merged cells of each sheet, such as "A2:A3 B1:C1".
 
     "=A1*2" is a formula that has no result yet, "=A1*2 -> 6" one with a result.
     """
@@ -33,12 +35,16 @@ def workbook(*, hidden: str = "", calculates: bool = False, **sheets: list[list[
         "</workbook>",
         "xl/_rels/workbook.xml.rels": f'<Relationships xmlns="{package}/relationships">{links}</Relationships>',
     }
+    ranges = "".join(f'<mergeCell ref="{cells}"/>' for cells in merged.split())
+    merges = f"<mergeCells>{ranges}</mergeCells>" if merged else ""
     for at, rows in enumerate(sheets.values(), 1):
         lines = "".join(
             f"<row>{''.join(_cell(f'{chr(65 + column)}{line}', cell) for column, cell in enumerate(row))}</row>"
             for line, row in enumerate(rows, 1)
         )
-        parts[f"xl/worksheets/{at}.xml"] = f'<worksheet xmlns="{main}"><sheetData>{lines}</sheetData></worksheet>'
+        parts[f"xl/worksheets/{at}.xml"] = (
+            f'<worksheet xmlns="{main}"><sheetData>{lines}</sheetData>{merges}</worksheet>'
+        )
     data = io.BytesIO()
     with zipfile.ZipFile(data, "w") as archive:
         for name, text in parts.items():

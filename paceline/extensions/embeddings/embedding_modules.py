@@ -8,15 +8,15 @@ the parameter ``weight`` holds only the rows that were looked up, and ``weight.g
 from __future__ import annotations
 
 import os
-from typing import Any, Self
+from typing import Any, NoReturn, Self
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
-from torch._compile import _disable_dynamo  # this import does not load torch's compiler; works in torch 2.6 to 2.14
 
 from paceline.errors import ConfigError
 from paceline.extensions.embeddings import active_rows
+from paceline.extensions.embeddings.graph_capture import graph_capture_error, is_capturing_graph, run_uncompiled
 from paceline.extensions.embeddings.guarded_weight import GuardedEmbeddingWeight
 from paceline.extensions.embeddings.local_rows import PER_ROW_KEYS, LocalRows
 from paceline.extensions.embeddings.lookups import GatherRows, Lookup
@@ -73,7 +73,7 @@ class Embedding(TableModule):
             self.rare = nn.Parameter((2 * torch.rand(embedding_dim, dtype=dtype) - 1) * scale)
         self.window = active_rows.ActiveRows(self.weight, rows)
 
-    @_disable_dynamo  # torch.compile calls this method without compiling it
+    @run_uncompiled
     def forward(self, ids: Tensor) -> Tensor:
         lookup = self._look_up(ids)
         with torch._C.DisableTorchFunctionSubclass():
@@ -153,12 +153,18 @@ class Embedding(TableModule):
         """Raises ConfigError, which tells the user why this module cannot be saved whole or deep-copied."""
         return self.window.row_source.__reduce_ex__(protocol)
 
-    @_disable_dynamo
+    def __prepare_scriptable__(self) -> NoReturn:
+        """Refuses ``torch.jit.script``, which calls this on every submodule."""
+        raise graph_capture_error()
+
+    @run_uncompiled
     def _fetch_rows(self, ids: Tensor) -> tuple[Tensor, Tensor, int | None]:
         indices, rows, padding_row = self._weight_matrix(self._look_up(ids))
         return indices.view(ids.shape), rows, padding_row
 
     def _look_up(self, ids: Tensor) -> Lookup:
+        if is_capturing_graph(ids):
+            raise graph_capture_error()
         if not isinstance(ids, Tensor):
             fix = "for texts: table(paceline.ids(texts)); for numbers: table(torch.tensor(numbers))"
             raise ConfigError(f"ids have type {type(ids).__name__}; they must be a tensor of integers", fix=fix)

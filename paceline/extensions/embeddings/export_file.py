@@ -57,11 +57,15 @@ _NonNegativeInt = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
 
 
 class LookupOptions(msgspec.Struct, frozen=True):
-    """The options of an embedding module that affect only lookups. ``mode`` is None if it is not known."""
+    """The options of an embedding module that affect only lookups. ``mode`` is None unless it is an ``EmbeddingBag``.
+
+    ``from_module``: False in an export from a checkpoint, which has no options, and in files of version 0.2.
+    """
 
     padding_idx: _Int64 | None = None
     mode: Literal["mean", "sum", "max"] | None = None
     include_last_offset: bool = False
+    from_module: bool = False
 
 
 class ExportedTableMetadata(msgspec.Struct, frozen=True):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import warnings
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, ClassVar, TypeVar
@@ -51,7 +52,8 @@ def open_model(model: _Model, path: str | os.PathLike[str]) -> _Model:
     """Loads the dense weights of an export into the model, and returns the model in evaluation mode.
 
     Its tables are frozen, and read their rows from the file. The file may be renamed or deleted then, but not
-    overwritten in place. Raises ConfigError if the file does not fit, and then changes nothing.
+    overwritten in place. Raises ConfigError if the file does not fit, also in a table's ``mode`` or ``padding_idx``,
+    and then changes nothing.
     """
     export = MappedExport(Path(path))
     tables = embedding_modules_by_name(model)
@@ -68,6 +70,8 @@ def open_model(model: _Model, path: str | os.PathLike[str]) -> _Model:
         if name[:1] != "." and name not in unsaved
     }
     check_file_matches_model(path, expected, actual)
+    for name, table in tables.items():
+        _compare_lookup_options(path, name, _lookup_options(table), export.tables[name].lookup_options)
     with torch.no_grad():
         for name, tensor in dense.items():
             tensor.copy_(copy_to_torch(export.dense_tensors[name]))
@@ -99,6 +103,32 @@ def open_table(
         table = module_class(rows.spec.embedding_dim, **{**options, **overrides})
     _attach_mapped_rows(table, rows)
     return table.eval()
+
+
+def _compare_lookup_options(
+    path: str | os.PathLike[str], name: str, in_model: LookupOptions, in_file: LookupOptions
+) -> None:
+    """Raises ConfigError if a table would pool or pad differently than in training. Only warns of what a serving script
+    may change on purpose: the table's class, the form of offsets, or a padding id where training had none."""
+    if in_file == LookupOptions():  # the file does not have the options
+        return
+    table = name or "the module itself"
+    warning = f"the model may answer differently than the one in {path}"
+    options = ["padding_idx", "mode", "include_last_offset"]
+    if (in_model.mode is None) != (in_file.mode is None):
+        options = ["padding_idx"]
+        trained_class = f"EmbeddingBag(mode={in_file.mode!r})" if in_file.mode else "Embedding"
+        warnings.warn(f"{warning}: {table} was trained as an {trained_class}", stacklevel=3)
+    for option in options:
+        value = getattr(in_model, option)
+        trained = getattr(in_file, option)
+        if value == trained:
+            continue
+        difference = f"{table} has {option}={value!r} in the model and {option}={trained!r} in the file"
+        if option != "include_last_offset" and trained is not None:
+            fix = f"build that table with {option}={trained!r}"
+            raise ConfigError(f"{path} does not fit the model", why=difference, fix=fix)
+        warnings.warn(f"{warning}: {difference}", stacklevel=3)
 
 
 def _attach_mapped_rows(table: TableModule, rows: MappedRows) -> None:
@@ -168,5 +198,5 @@ def _to_safetensors_entry(name: str, tensor: Any) -> safetensors.RawTensor:
 def _lookup_options(table: TableModule) -> LookupOptions:
     padding = None if table.padding_idx is None else (int(table.padding_idx) + 2**63) % 2**64 - 2**63
     if table._is_bag:
-        return LookupOptions(padding, table.mode, bool(table.include_last_offset))  # type: ignore[arg-type]
-    return LookupOptions(padding)
+        return LookupOptions(padding, table.mode, bool(table.include_last_offset), from_module=True)  # type: ignore[arg-type]
+    return LookupOptions(padding, from_module=True)

@@ -1,34 +1,29 @@
-"""Reads compressed files, workbooks, SQLite and Parquet files. Converts all but Parquet to CSV text."""
+"""Converts compressed files, workbooks and SQLite files to CSV text."""
 
 from __future__ import annotations
 
 import bz2
 import csv
-import glob
 import gzip
 import io
 import re
 import sqlite3
 import zipfile
 import zlib
+from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path
-from typing import IO, Any, cast
+from typing import IO, cast
 
-import numpy as np
-import pandas as pd
-
-from paceline.errors import ConfigError, HostError, UsageError
+from paceline.errors import ConfigError, UsageError
+from paceline.extensions.columns.tables.merged_cells import MergedRange
 from paceline.extensions.columns.tables.text_encoding import detect_encoding
 from paceline.extensions.columns.tables.workbooks import sheet_to_tsv
 
 MAX_TEXT_BYTES = 2**30  # size limit of a table's uncompressed text; larger files are refused
 MAX_CELLS = 200_000_000
-_HIGH_PRECISION_TYPES = ("decimal", "hugeint", "uhugeint")  # DuckDB types that would lose digits as floats
-# DuckDB types that a table cannot have.
-_UNSUPPORTED_TYPES = ("array", "blob", "list", "map", "struct", "union", "variant")
 
 
 def table_too_large_error(source: str) -> ConfigError:
@@ -44,7 +39,8 @@ class CsvText:
     sep: str = ""  # the separator; "" if unknown
     # Name -> type of each column left out as unsupported.
     skipped_column_types: dict[str, str] = field(default_factory=dict)
-    notice: str = ""
+    notices: Sequence[str] = ()
+    merged_ranges: Sequence[MergedRange] = ()
 
 
 def read_as_csv_text(path: Path, magic_bytes: bytes, table: str, encoding: str) -> CsvText:
@@ -55,8 +51,8 @@ def read_as_csv_text(path: Path, magic_bytes: bytes, table: str, encoding: str) 
         raise table_too_large_error(path.name)
     data = _read_decompressed(path, magic_bytes)
     if data.startswith((b"PK\3\4", b"\xd0\xcf\x11\xe0")):
-        text, notice = sheet_to_tsv(data, table, path.name)
-        return CsvText(text, "\t", notice=notice)
+        text, notices, merged_ranges = sheet_to_tsv(data, table, path.name)
+        return CsvText(text, "\t", notices=notices, merged_ranges=merged_ranges)
     if table:
         raise UsageError(f"table={table!r} is for SQLite files and workbooks, and {path.name} is none")
     if re.match(rb"\s*<(!doctype|html|table|\?xml)", data[:200], re.IGNORECASE):
@@ -146,42 +142,3 @@ def _sqlite_to_csv(path: Path, table: str) -> CsvText:
             return CsvText(text.getvalue().encode(), ",", skipped_columns)
         except sqlite3.Error as error:
             raise ConfigError(f"{path.name} cannot be read: {error}") from error
-
-
-def read_parquet(path: Path) -> Any:
-    """Returns a data frame. Leaves out columns of lists, maps or blobs, but stores their types in ``frame.attrs``."""
-    try:
-        import duckdb
-    except ImportError as error:
-        raise HostError(
-            f"{path.name} is a Parquet file, and DuckDB, which reads these, is not installed",
-            fix="pip install 'paceline[columns]'",
-        ) from error
-    with duckdb.connect() as database:
-        try:
-            file = database.read_parquet(glob.escape(str(path)))
-            num_rows, num_columns = file.shape
-            if num_rows * num_columns > MAX_CELLS:
-                raise table_too_large_error(path.name)
-            column_types = dict(zip(file.columns, file.types, strict=True))
-            supported_columns = [
-                duckdb.ColumnExpression(name).cast("VARCHAR").alias(name)
-                if column_type.id in _HIGH_PRECISION_TYPES
-                else duckdb.ColumnExpression(name)
-                for name, column_type in column_types.items()
-                if column_type.id not in _UNSUPPORTED_TYPES
-            ]
-            arrays = file.select(*supported_columns).fetchnumpy() if supported_columns else {}
-        except duckdb.Error as error:
-            raise ConfigError(f"{path.name} cannot be read: {error}") from error
-    frame = pd.DataFrame(
-        {name: _to_nullable_series(np.ma.asarray(values)) for name, values in arrays.items()}, range(num_rows)
-    )
-    frame.attrs["unread"] = {name: str(column_type) for name, column_type in column_types.items() if name not in arrays}
-    return frame
-
-
-def _to_nullable_series(values: np.ma.MaskedArray[Any, Any]) -> Any:
-    """Converts a masked array to a pandas column. Whole numbers stay integers even if some values are missing."""
-    column = pd.Series(values.data)
-    return (column.convert_dtypes() if values.dtype.kind in "iub" else column).mask(np.ma.getmaskarray(values))

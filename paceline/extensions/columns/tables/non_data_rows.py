@@ -1,4 +1,5 @@
-"""Finds the rows below a table's header that hold units, totals, comments or notes instead of data."""
+"""Finds the rows below a table's header that hold a survey's questions, units, totals, comments, notes or a legend
+instead of data."""
 
 from __future__ import annotations
 
@@ -19,9 +20,16 @@ NUMERIC_CELL_PATTERN = re.compile(
 )
 _FOOTNOTE_PATTERN = re.compile(
     r"[^\w\s]|_|[^\W\d][\w. ]*[:\uff1a]|(source|(foot)?notes?|quelle|stand|fuente|fonte)\b"
-    r"|(\d\d?( -|\.)|\w\)) +[^\W\d]",
+    r"|(\d\d?( -|\.)|\w\)) +[^\W\d]|\w{1,3} = [^\W\d]{2}",
     re.IGNORECASE,
 )
+_LEGEND_HEADING_PATTERN = re.compile(
+    r"(l[eé]gend[ae]?|leyenda|zeichenerklärung|key|codes|symbols|abbreviations|(available )?flags|(foot)?notes) ?:?",
+    re.IGNORECASE,
+)
+_LEGEND_KEY_PATTERN = re.compile(r"[*\u2020\u2021:]+|\(?\w\)|[^\W\d][\w ]{0,19}[:=\uff1a]")  # *, (p), p: or Source:
+_QUALTRICS_ID_PATTERN = re.compile(r"\{[\"']ImportId[\"']:.*\}")
+_SURVEYMONKEY_LABELS = {"Response", "Open-Ended Response"}
 _COMMENT_PATTERN = re.compile(r"(?!#(N/A|[A-Z/0]+[!?])$)(#|//)", re.IGNORECASE)  # #N/A and #REF! are Excel's errors
 _HORIZONTAL_RULE_PATTERN = re.compile(r"[-=_*]{3,}")
 _SUBTOTAL_LABEL_PATTERN = (
@@ -43,6 +51,8 @@ def find_non_data_rows(frame: Any, empty_rows: NDArray[np.int64], decimal: str) 
     unknown.
     """
     rows = frame.drop(index=empty_rows) if len(empty_rows) else frame
+    survey_headers = _find_survey_header_rows(rows)
+    rows = rows.iloc[len(survey_headers) :]
     first_rows = _frame_to_text_rows(rows.iloc[:_NUM_SAMPLED_ROWS])
     last_rows = _frame_to_text_rows(rows.iloc[-_NUM_SAMPLED_ROWS:])
     numeric_columns = {
@@ -61,7 +71,10 @@ def find_non_data_rows(frame: Any, empty_rows: NDArray[np.int64], decimal: str) 
     # An empty row can mark the start of the footnotes, but only if less than a third of all rows are empty.
     gaps = empty_rows if 3 * len(empty_rows) < len(frame) else empty_rows[:0]
     rules = [position for position, text in comments.items() if _HORIZONTAL_RULE_PATTERN.fullmatch(text)]
-    notes = _find_footnote_rows(last_rows, rows.index[-_NUM_SAMPLED_ROWS:], sorted([*gaps, *rules]), numeric_columns)
+    gaps_and_rules = sorted([*gaps, *rules])
+    positions = rows.index[-_NUM_SAMPLED_ROWS:]
+    notes = _find_legend_rows(last_rows, positions, gaps_and_rules, numeric_columns)
+    notes |= _find_footnote_rows(last_rows[: len(last_rows) - len(notes)], positions, gaps_and_rules, numeric_columns)
     rows = rows.drop(index=[*unit_rows, *notes]) if unit_rows or notes else rows
     totals = _find_subtotal_rows(rows, numeric_columns, decimal)
     rows = rows.drop(index=list(totals)) if totals else rows
@@ -73,7 +86,7 @@ def find_non_data_rows(frame: Any, empty_rows: NDArray[np.int64], decimal: str) 
         ):
             totals[rows.index[end]] = _first_nonempty_cell(_frame_to_text_rows(rows.iloc[[end]])[0])
             rows = rows.drop(index=rows.index[end])
-    return dict(sorted({**comments, **unit_rows, **notes, **totals}.items()))
+    return dict(sorted({**survey_headers, **comments, **unit_rows, **notes, **totals}.items()))
 
 
 def _frame_to_text_rows(frame: Any) -> list[list[str]]:
@@ -104,6 +117,20 @@ def _regex_match_mask(column: Any, pattern: str) -> NDArray[np.bool_]:
     matches = re.compile(pattern, re.IGNORECASE).fullmatch
     texts = [text for text in column.dropna().unique().tolist() if matches(str(text).strip())]
     return np.asarray(column.isin(texts))
+
+
+def _find_survey_header_rows(rows: Any) -> dict[int, str]:
+    """Finds the further header rows of an export from Qualtrics (questions, then import ids) or SurveyMonkey (kinds of
+    answer). Returns row position -> first non-empty cell."""
+    first_rows = _frame_to_text_rows(rows.iloc[:2])
+    num_rows = 0
+    for index, row in enumerate(first_rows):
+        if any(row) and all(map(_QUALTRICS_ID_PATTERN.fullmatch, filter(None, row))):
+            num_rows = index + 1
+    if not num_rows and first_rows and not any(first_rows[0][:2]):
+        labelled = [index for index, cell in enumerate(first_rows[0]) if cell in _SURVEYMONKEY_LABELS]
+        num_rows = int(bool(labelled) and not rows.iloc[1:, labelled].isin(_SURVEYMONKEY_LABELS).any(axis=None))
+    return dict(zip(rows.index[:num_rows], map(_first_nonempty_cell, first_rows), strict=False))
 
 
 def _find_comment_rows(rows: Any, numeric_columns: set[int]) -> dict[int, str]:
@@ -184,14 +211,53 @@ def _is_units_row(row: list[str], next_row: list[str], numeric_columns: set[int]
     return filled[0] > 0 and next_row[0] != "" and all(re.fullmatch(r"10{3,}(\.0)?", row[index]) for index in filled)
 
 
+def is_legend_entry(row: list[str]) -> bool:
+    """True if the row has only a key, such as "p:" or "*", and its explanation."""
+    cells = list(filter(None, map(str.strip, row)))
+    return (
+        len(cells) == 2
+        and bool(_LEGEND_KEY_PATTERN.fullmatch(cells[0]) and re.search(r"[^\W\d]{2}", cells[1]))
+        and not _LEGEND_KEY_PATTERN.fullmatch(cells[1])
+    )
+
+
+def _find_legend_rows(
+    last_rows: list[list[str]], positions: Any, gaps: list[int], numeric_columns: set[int]
+) -> dict[int, str]:
+    """Finds a heading such as "Legend" below which no row fits the table. Returns row position -> first non-empty cell,
+    for the heading and all rows below it."""
+    filled_rows = [list(filter(None, row)) for row in last_rows]
+    for start in range(1, len(last_rows) - 1):
+        heading, *first_entry = filled_rows[start] or [""]
+        has_colon = heading.endswith(":")
+        if not _LEGEND_HEADING_PATTERN.fullmatch(heading) or len(first_entry) > (2 if has_colon else 0):
+            continue
+        is_set_off = has_colon or positions[start] - 1 in gaps
+        usual_length = np.median([len(cells) for cells in filled_rows[:start]])
+        if all(
+            len(cells) <= 2
+            and (
+                (is_set_off and len(cells) < usual_length)
+                or is_legend_entry(row)
+                or any(row[index] and not NUMERIC_CELL_PATTERN.fullmatch(row[index]) for index in numeric_columns)
+            )
+            for row, cells in zip(last_rows[start + 1 :], filled_rows[start + 1 :], strict=True)
+        ):
+            return dict(zip(positions[start:], map(_first_nonempty_cell, last_rows[start:]), strict=True))
+    return {}
+
+
 def _find_footnote_rows(
     last_rows: list[list[str]], positions: Any, gaps: Any, numeric_columns: set[int]
 ) -> dict[int, str]:
     """Finds footnote rows at the table's end: rows of text below an empty row, or rows that begin like a note
-    ("Source:", "*"). Returns row position -> first non-empty cell."""
+    ("Source:", "*", "p:"). Returns row position -> first non-empty cell."""
     data = [row for row in last_rows if _has_numeric_cells([row], numeric_columns)]
     note_like_columns = {
-        index for row in data for index, cell in enumerate(row) if _FOOTNOTE_PATTERN.match(cell)
+        index
+        for row in data
+        for index, cell in enumerate(row)
+        if _FOOTNOTE_PATTERN.match(cell) or _LEGEND_KEY_PATTERN.fullmatch(cell)
     }  # indices of the columns in which data cells, too, begin like a footnote ("*", "Source:")
     footnote_rows: dict[int, str] = {}
     for index in range(len(last_rows) - 1, 0, -1):
@@ -202,9 +268,10 @@ def _find_footnote_rows(
             last_rows[int(np.searchsorted(positions, above[-1])) : index + 1], numeric_columns
         )
         filled = [index for index, cell in enumerate(row) if cell]
-        starts_like_note = len(filled) == 1 and (
-            filled[0] in numeric_columns
-            or (_FOOTNOTE_PATTERN.match(_first_nonempty_cell(row)) and filled[0] not in note_like_columns)
+        is_alone = len(filled) == 1
+        is_marked = is_legend_entry(row) or (is_alone and _FOOTNOTE_PATTERN.match(row[filled[0]]))
+        starts_like_note = (is_alone and filled[0] in numeric_columns) or (
+            is_marked and filled[0] not in note_like_columns
         )
         if not numeric_columns or _has_numeric_cells([row], numeric_columns) or not (has_gap or starts_like_note):
             break

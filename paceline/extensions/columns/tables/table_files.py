@@ -17,12 +17,13 @@ _SUPPORTED_OPTIONS = ("encoding", "sep", "decimal", "thousands", "na_values", "d
 
 
 def read_table(path: str | PathLike[str], *, table: str = "", **how: Any) -> Table:
-    """Reads a CSV, TSV, Excel, Parquet or SQLite file into memory. Text files may be compressed as .zip, .gz or .bz2.
+    """Reads a CSV, TSV, Excel, Parquet or SQLite file, or a folder of Parquet parts, into memory.
 
-    Detects the format by the content, not by the file's name. ``table``: the table of a SQLite file or the sheet of a
-    workbook, if there are several. ``how``: sheet_name, or options of ``pandas.read_csv``: encoding, sep, decimal,
-    thousands, na_values, dayfirst and dtype. Options that are not given are detected. Skips, with a warning, rows of
-    units, totals, subtotals, comments and notes. Refuses more than 1 GiB of text or 200 million cells.
+    Text files may be compressed as .zip, .gz or .bz2. Detects the format by the content, not by the file's name.
+    ``table``: the table of a SQLite file or the sheet of a workbook, if there are several. ``how``: sheet_name, or
+    options of ``pandas.read_csv``: encoding, sep, decimal, thousands, na_values, dayfirst and dtype. Options that are
+    not given are detected. Skips, with a warning, a survey's further header rows, and rows of units, totals, subtotals,
+    comments, notes and legends. Refuses more than 1 GiB of text or 200 million cells.
     Raises ConfigError, UsageError, HostError.
     """
     unknown = next((name for name in how if name not in _SUPPORTED_OPTIONS), None)
@@ -67,26 +68,26 @@ def _read_table_file(path: Path, table: str, options: dict[str, Any], notices: l
         find_ambiguous_decimal_columns,
         guessed_decimal_warning,
     )
-    from paceline.extensions.columns.tables.file_formats import (
-        MAX_CELLS,
-        read_as_csv_text,
-        read_parquet,
-        table_too_large_error,
-    )
+    from paceline.extensions.columns.tables.file_formats import MAX_CELLS, read_as_csv_text, table_too_large_error
     from paceline.extensions.columns.tables.loaded_table import Table
+    from paceline.extensions.columns.tables.merged_cells import merged_columns_warning
+    from paceline.extensions.columns.tables.parquet_files import PARQUET_MAGIC_BYTES, read_parquet
     from paceline.extensions.columns.tables.table_header import (
         detect_separator,
         find_header,
+        further_header_row_warning,
         header_resembles_data_warning,
         parse_first_rows,
     )
 
+    if path.is_dir():
+        return Table(read_parquet(path), path.name)
     with path.open("rb") as opened:
         magic_bytes = opened.read(16)
-    if magic_bytes.startswith(b"PAR1"):
+    if magic_bytes.startswith(PARQUET_MAGIC_BYTES):
         return Table(read_parquet(path), path.name)
     file = read_as_csv_text(path, magic_bytes, table, options.pop("encoding", ""))
-    notices += [file.notice] if file.notice else []
+    notices += file.notices
     text = file.text
     sep = file.sep or options.pop("sep", "")
     is_detected = not sep
@@ -120,6 +121,11 @@ def _read_table_file(path: Path, table: str, options: dict[str, Any], notices: l
     notices += filter(None, possible_warnings)
     source = CsvSource(text.rstrip(b"\r\n") + b"\n", sep, names, header_index, options, path.name)
     frame = read_cleaned_frame(source, "" if ambiguous else decimal, notices)
+    possible_warnings = [
+        merged_columns_warning(file.merged_ranges, frame, header_index, names, path.name),
+        further_header_row_warning(frame, header_index + 2, path.name),
+    ]
+    notices += filter(None, possible_warnings)
     frame.attrs |= {"unread": file.skipped_column_types, "unclear": ambiguous}
     result = Table(
         frame,

@@ -8,22 +8,28 @@ import re
 from collections import Counter
 from itertools import islice, pairwise, takewhile
 from statistics import multimode
+from typing import Any
 
 import pandas as pd
 
 from paceline.errors import ConfigError
-from paceline.extensions.columns.tables.non_data_rows import NUMERIC_CELL_PATTERN, is_mostly_numeric_column
+from paceline.extensions.columns.tables.non_data_rows import (
+    NUMERIC_CELL_PATTERN,
+    is_legend_entry,
+    is_mostly_numeric_column,
+)
 
-_NUM_SAMPLED_ROWS = 200  # how many rows are examined
+NUM_SAMPLED_ROWS = 200  # how many rows are examined
 _MAX_CELL_CHARS = 2**30  # the longest cell in characters; the default of Python's csv module is 131,072
+_QUESTION_PATTERN = re.compile(r"[^\W\d][ )]?[?\uff1f]")
+# Matches what people write in a column of numbers when they have none.
+_NO_VALUE_PATTERN = re.compile(r"\W*|[#<>].*|n\W?[ad]\W?|null|none|unknown|missing|pending|not? .*", re.IGNORECASE)
 
 
 def parse_first_rows(text_sample: str, sep: str) -> list[list[str]]:
     csv.field_size_limit(_MAX_CELL_CHARS)  # applies to the whole process
     return list(
-        islice(
-            csv.reader(io.StringIO(text_sample, newline=""), delimiter=sep, skipinitialspace=True), _NUM_SAMPLED_ROWS
-        )
+        islice(csv.reader(io.StringIO(text_sample, newline=""), delimiter=sep, skipinitialspace=True), NUM_SAMPLED_ROWS)
     )
 
 
@@ -58,6 +64,8 @@ def find_header(rows: list[list[str]], source: str) -> tuple[int, list[str]]:
         )
         if row and row[0].startswith("#") and not has_data:
             continue  # skips a comment line above the header, even if it has as many fields as the header
+        if num_names < num_columns and is_legend_entry(row) and not has_data:
+            continue
         if is_r_header or (row and len(row) >= num_columns and has_enough_names):  # this row is the header
             header_index = index
             has_row_names = is_r_header
@@ -89,6 +97,31 @@ def header_resembles_data_warning(rows: list[list[str]], header_index: int, sour
         f"line {header_index + 1:,} of {source} is read as the header, but looks like data: {', '.join(header)[:60]!r}"
     )
     return f"{what}. If the file has no header, give each column a name in the first row"
+
+
+def further_header_row_warning(frame: Any, first_line: int, source: str) -> str:
+    """Returns a warning if the first row of ``frame`` looks like questions or descriptions of its columns, or else "".
+    Only the user can tell it from data. ``first_line``: the line below the header."""
+    sample = frame.head(NUM_SAMPLED_ROWS).dropna(axis=1, how="all")
+    if len(sample) < 4:
+        return ""
+    labels = []  # the first row's cells above numbers
+    num_questions = 0
+    for _, column in sample.items():
+        first, *below = (str(cell).strip() for cell in column.astype(object).fillna(""))
+        if is_mostly_numeric_column(below) and first:
+            if NUMERIC_CELL_PATTERN.fullmatch(first):
+                return ""
+            labels += [first] if first not in below and not _NO_VALUE_PATTERN.fullmatch(first) else []
+        num_questions += bool(_QUESTION_PATTERN.search(first)) and not any(map(_QUESTION_PATTERN.search, below))
+    # One or two words, as in "Ada,sick,late", are more often data.
+    are_descriptions = len(set(labels)) > 2 - any(" " in label for label in labels)
+    if not (are_descriptions or num_questions > 1 or any(map(_QUESTION_PATTERN.search, labels))):
+        return ""
+    line = first_line + int(sample.index[0])
+    cells = ", ".join(map(str, sample.iloc[0].dropna()))
+    what = f"line {line:,} of {source} is read as data, but looks like a further header row: {cells[:60]!r}"
+    return f"{what}. If it is one, delete that line"
 
 
 def _header_index_after_metadata(rows: list[list[str]], header_index: int) -> int:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import warnings
+from itertools import combinations
 
 from paceline.errors import ConfigError
 
@@ -21,6 +22,8 @@ _LETTERS_BY_CODE_PAGE = {
 }
 _NON_LATIN_ENCODINGS = ["cp1251", "cp1253", "cp1255", "cp1256", "gb18030", "big5", "cp932", "cp949"]
 _COMMON_SYMBOLS = set("\xa0°§€£µªº²³½«»“”„‘’–—…·•´©®™¡¿×±")
+# Only ASCII characters end a word, so a text has the same words in every code page.
+_WORD_PATTERN = re.compile(r"(?:\w|[^\x00-\x7f]){1,20}")
 _MOJIBAKE_PATTERN = re.compile(r"[^\W\d_a-zA-Z]{5}|[a-z][À-ÖØ-ÞŒ]|[^\W\d_][°§€£²³½«»“”„…•©®™¡¿×±][^\W\d_]|[£³][^\W\d_]")
 
 
@@ -43,7 +46,7 @@ def detect_encoding(data: bytes, source: str) -> str:
     # Decoded text -> name of the encoding.
     encoding_by_text = _guess_latin_encodings(sample) or _guess_non_latin_encodings(sample)
     first, *alternatives = encoding_by_text.values() or [""]
-    candidates = ", ".join(f"{name} ({_first_non_ascii_word(text)!r})" for text, name in encoding_by_text.items())
+    candidates = _describe_candidates(encoding_by_text)
     if first == "cp1252" or (first and alternatives in ([], ["windows-1252"])):
         if alternatives or first not in _LETTERS_BY_CODE_PAGE:
             what = f"{source} is read as {candidates}: if the first is wrong, name the encoding"
@@ -56,10 +59,17 @@ def detect_encoding(data: bytes, source: str) -> str:
     )
 
 
-def _first_non_ascii_word(text: str) -> str:
-    """Returns the first word with a letter that is not ASCII."""
-    match = re.search(r"\w*[^\W\x00-\x7f]\w*", text)
-    return match[0][:20] if match else ""
+def _describe_candidates(encoding_by_text: dict[str, str]) -> str:
+    """Lists the encodings, each with its reading of the first words that tell any two of them apart."""
+    readings = [[word for word in _WORD_PATTERN.findall(text) if not word.isascii()] for text in encoding_by_text]
+    positions = {
+        next((index for index, (left, right) in enumerate(zip(*pair, strict=False)) if left != right), 0)
+        for pair in combinations(readings, 2)
+    } or {0}
+    return ", ".join(
+        f"{name} ({', '.join(repr(word) for index, word in enumerate(words) if index in positions)})"
+        for name, words in zip(encoding_by_text.values(), readings, strict=True)
+    )
 
 
 def _guess_latin_encodings(sample: bytes) -> dict[str, str]:

@@ -13,6 +13,8 @@ from xml.etree import ElementTree
 import pandas as pd
 
 from paceline.errors import ConfigError, HostError
+from paceline.extensions.columns.tables.merged_cells import MergedRange, fill_merged_rows, find_merged_ranges
+from paceline.extensions.columns.tables.table_header import NUM_SAMPLED_ROWS, find_header, parse_first_rows
 
 _XML_PREFIX_PATTERN = r"(?:\w+:)?"  # pattern of an optional XML namespace prefix
 # Matches a formula cell in a sheet's XML; groups: attributes, formula, cached result.
@@ -21,11 +23,11 @@ _FORMULA_CELL_PATTERN = re.compile(
 )
 
 
-def sheet_to_tsv(data: bytes, sheet: str, source: str) -> tuple[bytes, str]:
+def sheet_to_tsv(data: bytes, sheet: str, source: str) -> tuple[bytes, list[str], list[MergedRange]]:
     """Returns one sheet as tab-separated text: the sheet named ``sheet``, or by default the first visible one with a
     table.
 
-    Also returns a message to the user if other visible sheets have cells, too, else "".
+    Also returns warnings, such as that other visible sheets have cells, and the sheet's merged cells.
     """
     try:
         import python_calamine
@@ -47,7 +49,16 @@ def sheet_to_tsv(data: bytes, sheet: str, source: str) -> tuple[bytes, str]:
         if row >= len(cells) or column >= cells.shape[1]:
             cells = cells.reindex(index=range(max(row + 1, len(cells))), columns=range(max(column + 1, cells.shape[1])))
         cells.iat[row, column] = formula
-    return cast(str, cells.map(_append_zero_to_float).to_csv(header=False, index=False, sep="\t")).encode(), notice
+    notices = [notice]
+    if ranges := find_merged_ranges(book.book, data, name, cells):
+        header_index, _ = find_header(parse_first_rows(_to_tsv(cells.head(NUM_SAMPLED_ROWS)), "\t"), source)
+        cells, notice = fill_merged_rows(cells, ranges, header_index, source)
+        notices.append(notice)
+    return _to_tsv(cells).encode(), list(filter(None, notices)), ranges
+
+
+def _to_tsv(cells: Any) -> str:
+    return cast(str, cells.map(_append_zero_to_float).to_csv(header=False, index=False, sep="\t"))
 
 
 def _password_protected_error(source: str) -> ConfigError:

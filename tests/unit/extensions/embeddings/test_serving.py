@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import inspect
 import json
 import os
 import resource
@@ -10,6 +11,7 @@ import signal
 import tracemalloc
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -19,9 +21,11 @@ import torch
 from safetensors import numpy as with_numpy
 from safetensors import safe_open
 from safetensors import torch as with_torch
+from torch import nn
 
 import paceline
 from paceline.errors import ConfigError, HostError
+from paceline.extensions.embeddings.export_file import LookupOptions, write_export
 from paceline.extensions.embeddings.export_index import find_rows_in_index
 from tests.support.embeddings.click_model import IDS, ClickModel, train_click_model
 
@@ -109,6 +113,81 @@ def test_mismatched_model_is_left_unchanged(ssh_path: Path) -> None:
     ):
         paceline.open_model(other, ssh_path)
     assert torch.equal(other(IDS), before)
+
+
+@pytest.mark.parametrize(
+    ("options", "fix"),
+    [({"padding_idx": 0}, "mode='sum'"), ({"mode": "sum"}, "padding_idx=0"), ({"mode": "sum", "padding_idx": 1}, "=0")],
+)
+def test_model_that_pools_or_pads_differently_is_refused(options: dict[str, Any], fix: str, ssh_path: Path) -> None:
+    paceline.export_model(nn.Sequential(paceline.EmbeddingBag(2, mode="sum", padding_idx=0), nn.Linear(2, 1)), ssh_path)
+    other = nn.Sequential(paceline.EmbeddingBag(2, **options), nn.Linear(2, 1))
+    before = other(IDS[None])
+    with pytest.raises(ConfigError, match=f"(?s)in the model and .* in the file.*fix:.*{fix}"):
+        paceline.open_model(other, ssh_path)
+    assert torch.equal(other(IDS[None]), before)
+
+
+@pytest.mark.parametrize(
+    ("trained", "served", "message"),
+    [
+        (paceline.Embedding, partial(paceline.Embedding, padding_idx=0), "padding_idx=None in the file"),
+        (paceline.Embedding, paceline.EmbeddingBag, "trained as an Embedding$"),
+        (paceline.EmbeddingBag, paceline.Embedding, "trained as an EmbeddingBag.mode='mean'"),
+        (paceline.EmbeddingBag, partial(paceline.EmbeddingBag, include_last_offset=True), "offset=False in the file"),
+    ],
+)
+def test_setting_that_serving_may_change_warns(trained: Any, served: Any, message: str, ssh_path: Path) -> None:
+    trained(2).export(ssh_path)
+    with pytest.warns(UserWarning, match=message) as caught:
+        paceline.open_model(served(2), ssh_path)
+    assert [warning.filename for warning in caught] == [__file__]
+
+
+@pytest.mark.filterwarnings("error")
+def test_file_without_lookup_options_takes_those_of_the_model(ssh_path: Path) -> None:
+    """An export from a checkpoint is such a file."""
+    table = train_click_model(paceline.Embedding(2, padding_idx=0))
+    write_export(ssh_path, {"": (table.window.row_source.iter_partitions(), LookupOptions())}, {})
+    served = paceline.open_model(paceline.EmbeddingBag(2, mode="sum", padding_idx=0), ssh_path)
+    torch.testing.assert_close(served(IDS[None]), table(IDS[None]).sum(1))
+
+
+@pytest.mark.parametrize("table", [paceline.Embedding, paceline.EmbeddingBag])
+@pytest.mark.parametrize(
+    "capture",
+    [
+        pytest.param(lambda model, inputs: torch.jit.trace(model, inputs), id="trace"),
+        pytest.param(lambda model, _: torch.jit.script(model), id="script"),
+        pytest.param(lambda model, _: torch.fx.symbolic_trace(model), id="fx"),
+        pytest.param(lambda model, inputs: torch.export.export(model, (inputs,)).module(), id="export"),
+    ],
+)
+@pytest.mark.filterwarnings("ignore:.*torch.jit")  # torch has deprecated it
+def test_graph_capture_is_refused_with_a_way_that_works(capture: Any, table: Any, ssh_path: Path) -> None:
+    model = nn.Sequential(table(2), nn.Linear(2, 1))
+    ids = IDS[:12].view(4, 3)
+    paceline.export_model(model, ssh_path)
+    served = paceline.open_model(nn.Sequential(table(2), nn.Linear(2, 1)), ssh_path)
+    for whole in (model, served):
+        with pytest.raises(ConfigError, match=r"(?s)export_model.*only the layers after the tables"):
+            capture(whole, ids)
+    top = capture(served[1], served[0](ids + 1))
+    assert torch.equal(top(served[0](ids)), model(ids))
+
+
+@pytest.mark.parametrize("table", [paceline.Embedding, paceline.EmbeddingBag])
+def test_compile_works_unless_it_needs_one_graph(table: Any) -> None:
+    model = nn.Sequential(table(2), nn.Linear(2, 1))
+    ids = IDS[:12].view(4, 3)
+    torch.compiler.reset()
+    shows_reason = "reason" in inspect.signature(torch.compiler.disable).parameters
+    with pytest.raises(RuntimeError, match="export_model" if shows_reason else None):
+        torch.compile(model, backend="eager", fullgraph=True)(ids)
+    torch.compiler.reset()
+    compiled = torch.compile(model, backend="eager")
+    for batch in (ids, ids + 1):
+        assert torch.equal(compiled(batch), model(batch))
 
 
 def test_opened_table_is_trained_only_as_copy(ssh_path: Path) -> None:

@@ -117,6 +117,11 @@ def test_ambiguous_encoding_warning_lists_candidates(tmp_path: Path) -> None:
     assert_weather_table(paceline.read_table(write_file(tmp_path, WEATHER.encode("cp1252")), encoding="cp1252"))
 
 
+def test_ambiguous_encoding_warning_shows_a_word_that_differs(tmp_path: Path) -> None:
+    with pytest.warns(UserWarning, match=r"cp1252 \('Gyõr'\), cp1250 \('Győr'\)"):
+        paceline.read_table(write_file(tmp_path, "city,n\nPécs,1\nGyőr,2\n".encode("cp1250")))
+
+
 def test_sqlite_is_read_and_needs_table_if_ambiguous(tmp_path: Path) -> None:
     path = tmp_path / "weather.db"
     with closing(sqlite3.connect(path)) as database:
@@ -138,6 +143,54 @@ def test_reads_parquet(tmp_path: Path) -> None:
     with duckdb.connect() as database:
         database.read_csv(str(write_file(tmp_path, WEATHER)), na_values="NA").write_parquet(str(path))
     assert_weather_table(paceline.read_table(path))
+
+
+def write_parts(folder: Path, queries: dict[str, str]) -> Path:
+    """Writes each query's result to a Parquet file of that name; an empty query gives an empty file."""
+    duckdb = pytest.importorskip("duckdb", reason="reads Parquet; pip install 'paceline[columns]'")
+    folder.mkdir(parents=True)
+    with duckdb.connect() as database:
+        for name, query in queries.items():
+            (folder / name).parent.mkdir(parents=True, exist_ok=True)
+            (folder / name).touch()
+            if query:
+                database.sql(f"select {query}").write_parquet(str(folder / name))
+    return folder
+
+
+def test_parquet_parts_are_read_in_order_without_rounding(tmp_path: Path) -> None:
+    parts = {"part.1.parquet": "1 n, 'a' k", "part.2.parquet": "'b' k, 2.5::double n", "part.10": "3 n, 'c' k"}
+    extras = {"_SUCCESS": "", ".part.10.crc": "", "_metadata": "9 n", "part.3.parquet": "0 n, '' k limit 0"}
+    table = paceline.read_table(write_parts(tmp_path / "sales[1]", parts | extras))
+    assert (table.n.tolist(), table.k.tolist()) == ([1, 2.5, 3], ["a", "b", "c"])
+
+
+def test_key_value_folders_become_columns(tmp_path: Path) -> None:
+    parts = {
+        "year=2020/_shop=007/0.parquet": "unnest([1, 2]) n",
+        "year=2021/_shop=a%2Fb/0.parquet": "3 n",
+        "year=__HIVE_DEFAULT_PARTITION__/_shop=007/0.parquet": "4 n",
+    }
+    table = paceline.read_table(write_parts(tmp_path / "n=9" / "sales", parts))
+    assert table.names == ["n", "year", "_shop"]
+    assert (table.n.tolist(), table["_shop"].tolist()) == ([1, 2, 3, 4], ["007", "007", "a/b", "007"])
+    np.testing.assert_array_equal(table.year, [2020, 2020, 2021, np.nan])
+
+
+@pytest.mark.parametrize(
+    ("parts", "message"),
+    [
+        ({"_SUCCESS": ""}, "without Parquet files"),
+        ({"0.parquet": "1 n", "1.csv": ""}, "1.csv in it is no Parquet file"),
+        ({"0.parquet": "1 n", "1.parquet": "1 n, 2 m"}, "only one of them has .* 'm'"),
+        ({"0.parquet": "1 n", "k=1/0.parquet": "1 n"}, "only one of them has .* 'k='"),
+        ({"0.parquet": "1 n", "_delta_log/0.json": ""}, "deleted and replaced rows"),
+        ({"0.parquet": "1 n", "_temporary/1.parquet": "2 n"}, "has not finished"),
+    ],
+)
+def test_folder_that_is_not_one_table_is_refused(tmp_path: Path, parts: dict[str, str], message: str) -> None:
+    with pytest.raises(ConfigError, match=f"(?s){message}.*fix:"):
+        paceline.read_table(write_parts(tmp_path / "sales", parts))
 
 
 def test_parquet_keeps_long_ids_distinct_and_tolerates_list_columns(tmp_path: Path) -> None:

@@ -152,6 +152,14 @@ def test_ambiguous_date_error_names_option(tmp_path: Path) -> None:
         "city,sales\nUlm,10\nBonn,25\nSouth Total,35\nKiel,30\nSubtotal,30\nGrand Total,65\n",
         "city,sales\nTotal South,35\nUlm,10\nBonn,25\nTotal North,30\nKiel,30\n",
         "area,city,sales\n1,Ulm,10\n1,Bonn,25\n1,Summe,35\n2,Kiel,30\n2,Summe,30\n",
+        "city,sales\nUlm,10\nBonn,25\nKiel,30\nLegend\np,provisional\nx,confidential\n",
+        "city,sales\nUlm,10\nBonn,25\nKiel,30\np:,provisional\n*,estimated\n(x),confidential\n",
+        "city,sales\nUlm,10\nBonn,25\nKiel,30\np = provisional\nSource:,city office\n",
+        "city,sales,kind\nUlm,10,1\nBonn,25,2\nKiel,30,1\n\nCodes\nport,1\ninland,2\n",
+        "city,sales,kind\nUlm,10,1\nBonn,25,2\nKiel,30,1\nLegend:,1,port\n,2,inland\n",
+        "kind,city,sales\n1,Ulm,10\n2,Bonn,25\n1,Kiel,30\nSource: city office\nKey:\n1,port\n2,inland\n",
+        'city,sales\nWhere?,How many?\n"{""ImportId"":""a""}","{""ImportId"":""b""}"\nUlm,10\nBonn,25\nKiel,30\n',
+        "id,sent,city,sales\n,,Response,Open-Ended Response\n1,5,Ulm,10\n2,5,Bonn,25\n3,6,Kiel,30\n",
         "city  sales\n----  -----\nUlm      10\nBonn     25\nKiel     30\n",
     ],
 )
@@ -173,11 +181,41 @@ def test_total_unit_and_note_rows_are_dropped(tmp_path: Path, text: str) -> None
         ("colour,n\n#fff,1\n#000,2\nred,3\n", 3),
         ("depth,n\n1,1\n#REF!,2\n3,3\n", 3),
         ("country,2019,2020\nPeru,1,2\nChad,3,4\n", 2),
+        ("film,year\nHeat,1995\nGhost,1990\nLegend,\nUp,2009\n", 4),
+        ("film,year,stars\nHeat,1995,4\nGhost,1990,3\nLegend,,\nUp,2009,\n", 4),
+        ("word,kind\ndoor,noun\nrun,verb\nkey,\nred,adjective\n", 4),
+        ("city,land,sales\nUlm,BW,1\nBonn,NW,2\nKiel,SH\n", 3),
+        ("city,sales\nUlm,1\nBonn,2\nKiel,unknown\n", 3),
+        ("item,text,points\na),one,1\nb),two,2\nc),three,\n", 3),
+        ("name,age,size,kg\nAda,unknown,not measured,n/a\nBen,1,2,3\nCem,4,5,6\nDan,7,8,9\n", 4),
+        ("name,math,art\nAda,sick,late\nBen,1,2\nCem,4,5\nDan,7,8\n", 4),
+        ("text,reply,stars\nIs it good?,Why not?,3\nFine,Yes,2\nBad,No,1\nSlow,No,1\n", 4),
+        ("question,answer\nWhy?,Because\nStop,No\nGo,Yes\nRun,No\n", 4),
+        ("id,batch,kind\n,,Response\n1,1,Request\n2,1,Response\n", 3),
         ("wind\n5\nNA\n7\nNA\n", 4),
     ],
 )
+@pytest.mark.filterwarnings("error")
 def test_data_rows_resembling_totals_units_or_notes_are_kept(tmp_path: Path, text: str, count: int) -> None:
     assert len(read(tmp_path, text)) == count
+
+
+@pytest.mark.parametrize(
+    "rows",
+    [
+        "id,Q1,Q2\nNumber,How old are you?,Your town\nR1,20,Ulm\nR2,31,Bonn\nR3,45,Ulm\n",
+        "id,Q1,Q2\nNumber,Do you smoke?,Do you run?\nR1,yes,no\nR2,no,no\nR3,no,yes\n",
+        "id,Q1,Q2\nNumber,Age in years,Height\nR1,20,170\nR2,31,181\nR3,45,165\n",
+    ],
+)
+def test_first_row_that_may_be_a_header_is_kept_and_named(tmp_path: Path, rows: str) -> None:
+    with pytest.warns(UserWarning, match="line 3 of table is read as data, but looks like a further header row"):
+        assert len(read(tmp_path, f"# Wave 1\n{rows}")) == 4
+
+
+def test_legend_above_the_table_is_not_its_header(tmp_path: Path) -> None:
+    table = read(tmp_path, "Legend:,,\np:,provisional,\nx:,confidential,\n,,\ncity,sales,flag\nUlm,10,p\nBonn,25,x\n")
+    assert (table.names, table.sales.tolist()) == (["city", "sales", "flag"], [10, 25])
 
 
 @pytest.mark.parametrize("above", ["# Station 7, Berlin\n", "# Station 7\n", "Station,Berlin\nHeight,34\n"])
@@ -210,6 +248,46 @@ def test_workbook_reads_visible_sheet_with_table(tmp_path: Path) -> None:
     assert read(tmp_path, workbook(hidden="codes", codes=codes, data=data), sheet_name="codes").code.tolist() == [7]
 
 
+@pytest.mark.parametrize(
+    ("rows", "merged"),
+    [
+        ([["shop", "n"], ["N", 1], ["", 2], ["", 3], ["S", 4]], "A2:A3"),
+        ([["Sales"], ["shop", "n"], ["N", 1], ["", 2], ["", 3], ["S", 4]], "A1:B1 A3:A4 A6:A1048576 H9:I9"),
+        ([["shop", "n"], ["N", 1], ["", 2], [], ["", 3], ["S", 4]], "A2:A4 B3:B4"),  # one record in two rows
+        ([["shop", "", "n"], ["N", "", 1], ["", "", 2], ["", "", 3], ["S", "", 4]], "A1:B1 A2:B3 A5:B5"),
+    ],
+)
+@pytest.mark.filterwarnings("error")
+def test_merged_cell_has_its_value_in_each_row(tmp_path: Path, rows: list[list[str | float]], merged: str) -> None:
+    table = read(tmp_path, workbook(merged=merged, data=rows))
+    assert (table.names, table.shop.tolist(), table.n.tolist()) == (["shop", "n"], ["N", "N", "", "S"], [1, 2, 3, 4])
+
+
+@pytest.mark.parametrize(
+    ("rows", "merged", "message"),
+    [
+        ([["shop", "May", "June"], ["N", 1, 2], ["S", 7], ["W", 3, 4]], "B3:C3", "line 3 .* Only column 'May'"),
+        ([["shop", "sold"], ["", 2020, 2021], ["N", 1, 2], ["S", 3, 4]], "B1:C1", "Only line 1 is read as the header"),
+        (
+            [["", "sold", "", "lost"], ["shop", "May", "June", "May", "June"], ["N", 1, 2, 3, 4]],
+            "B1:C1 D1:E1",
+            "line 1 .* Only line 2 is read as the header",
+        ),
+    ],
+)
+def test_cell_merged_across_columns_is_named(
+    tmp_path: Path, rows: list[list[str | float]], merged: str, message: str
+) -> None:
+    with pytest.warns(UserWarning, match=message):
+        read(tmp_path, workbook(merged=merged, data=rows))
+
+
+def test_row_merged_with_the_header_is_no_data(tmp_path: Path) -> None:
+    rows: list[list[str | float]] = [["shop", "sold"], ["", 2020], ["N", 1], ["S", 3]]
+    with pytest.warns(UserWarning, match="without line 2: merged cells"):
+        assert read(tmp_path, workbook(merged="A1:A2", data=rows)).sold.tolist() == [1, 3]
+
+
 def test_workbook_keeps_na_string(tmp_path: Path) -> None:
     assert read(tmp_path, workbook(data=[["country", "n"], ["NA", 1], ["DE", 2]])).country.tolist() == ["NA", "DE"]
 
@@ -237,6 +315,9 @@ def test_reads_libreoffice_workbook(tmp_path: Path) -> None:
     cell = '<table:table-cell office:value-type="string"><text:p>{}</text:p></table:table-cell>'
     row = f"<table:table-row>{2 * cell}</table:table-row>"
     rows = (3 * row).format("city", "code", "Ulm", "007", "Bonn", "12E5")
+    rows += '<table:table-row table:number-rows-repeated="2"><table:table-cell/></table:table-row>'
+    rows += row.format("Kiel", "K1").replace("office:", 'table:number-rows-spanned="2" office:', 1)
+    rows += f"<table:table-row><table:covered-table-cell/>{cell.format('K2')}</table:table-row>"
     data = io.BytesIO()
     with zipfile.ZipFile(data, "w") as archive:
         archive.writestr("mimetype", "application/vnd.oasis.opendocument.spreadsheet")
@@ -247,7 +328,8 @@ def test_reads_libreoffice_workbook(tmp_path: Path) -> None:
             f'<table:table table:name="one">{rows}</table:table>'
             "</office:spreadsheet></office:body></office:document-content>",
         )
-    assert read(tmp_path, data.getvalue()).code.tolist() == ["007", "12E5"]
+    table = read(tmp_path, data.getvalue())
+    assert (table.city.tolist(), table.code.tolist()) == (["Ulm", "Bonn", "Kiel", "Kiel"], ["007", "12E5", "K1", "K2"])
 
 
 def test_sqlite_codes_and_blobs_are_not_numbers(tmp_path: Path) -> None:

@@ -1,0 +1,110 @@
+"""Handles a workbook's merged cells, whose value is stored only in the first of them."""
+
+from __future__ import annotations
+
+import io
+import zipfile
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple
+from xml.etree import ElementTree
+
+import numpy as np
+import pandas as pd
+
+_ODS_TABLE_NAMESPACE = "{urn:oasis:names:tc:opendocument:xmlns:table:1.0}"
+
+
+class MergedRange(NamedTuple):
+    """The rows [top, bottom) and the columns [left, right) of a merged cell, counted from 0."""
+
+    top: int
+    bottom: int
+    left: int
+    right: int
+
+
+def find_merged_ranges(book: Any, data: bytes, sheet: str, cells: Any) -> list[MergedRange]:
+    """Returns a sheet's merged cells that have a value. ``book``: calamine's workbook of the file's content ``data``.
+    ``cells``: the sheet as a data frame."""
+    corners = book.get_sheet_by_name(sheet).merged_cell_ranges  # None unless the format is .xlsx or .xls
+    ranges = (
+        _find_ods_merged_ranges(data, sheet)
+        if corners is None
+        else (MergedRange(top, bottom + 1, left, right + 1) for (top, left), (bottom, right) in corners)
+    )
+    values = cells.to_numpy()
+    height, width = values.shape
+    return [area for area in ranges if area.top < height and area.left < width and values[area.top, area.left] != ""]
+
+
+def fill_merged_rows(cells: Any, ranges: Sequence[MergedRange], header_index: int, source: str) -> tuple[Any, str]:
+    """Returns the cells with each merged cell's value in all its rows, and a warning or "".
+
+    Empties the rows that are merged with the header, row ``header_index``. A row without a value of its own stays
+    empty: it only makes the row above it taller.
+    """
+    values = cells.fillna("").to_numpy(dtype=object, copy=True)
+    is_empty = values == ""
+    has_own_value = ~is_empty.all(axis=1)
+    header_stop = header_index + 1
+    for top, bottom, left, _ in ranges:
+        if bottom > header_index:
+            rows = slice(max(top, header_index), bottom)
+            values[rows, left][is_empty[rows, left] & has_own_value[rows]] = values[top, left]
+        if top <= header_index:
+            header_stop = max(header_stop, bottom)
+    warning = ""
+    if len(further_rows := header_index + 1 + np.flatnonzero(has_own_value[header_index + 1 : header_stop])):
+        lines = ", ".join(str(row + 1) for row in further_rows[:3]) + ", ..." * (len(further_rows) > 3)
+        warning = f"{source} is read without line {lines}: merged cells make it a part of the header, and no data"
+        values[further_rows] = ""
+    return pd.DataFrame(values, dtype=object), warning
+
+
+def merged_columns_warning(
+    ranges: Sequence[MergedRange], frame: Any, header_index: int, names: list[str], source: str
+) -> str:
+    """Returns a warning if a merged cell spans several columns of the table ``frame``, or else "". Such a cell may be a
+    heading, a value of each column, or their sum. Titles and notes do not count."""
+    is_read = [name in frame for name in names]
+    # Names repeat, and pandas numbers them, if a row above the header groups the columns.
+    is_repeated = [name.rpartition(".")[0] in frame for name in names]
+    for top, _, left, right in sorted(ranges):
+        if (num_columns := sum(is_read[left:right])) < 2:
+            continue
+        where = f"line {top + 1:,} of {source} has a cell that is merged across columns"
+        is_partial = num_columns < frame.shape[1]
+        if top == header_index or (top == header_index - 1 and is_partial and any(is_repeated[left:right])):
+            return f"{where}. Only line {header_index + 1:,} is read as the header: give each column its name there"
+        if top - header_index - 1 in frame.index:
+            return f"{where}. Only column {names[left]!r} gets its value: unmerge such cells, or delete headings"
+    return ""
+
+
+def _find_ods_merged_ranges(data: bytes, sheet: str) -> Iterator[MergedRange]:
+    """Yields the merged cells of a LibreOffice sheet, which calamine does not report. Yields none for other formats."""
+    with zipfile.ZipFile(io.BytesIO(data)) as archive:
+        content = archive.read("content.xml") if "content.xml" in archive.namelist() else b""
+    if b"-spanned" not in content:
+        return
+
+    def count(element: ElementTree.Element, name: str) -> int:
+        return int(element.get(f"{_ODS_TABLE_NAMESPACE}number-{name}", 1))
+
+    is_in_sheet = False
+    top = 0
+    for event, element in ElementTree.iterparse(io.BytesIO(content), ("start", "end")):
+        tag = element.tag.removeprefix(_ODS_TABLE_NAMESPACE)
+        if (event, tag) == ("start", "table"):
+            is_in_sheet = element.get(f"{_ODS_TABLE_NAMESPACE}name") == sheet
+            top = 0
+        elif (event, tag) == ("end", "table-row"):
+            left = 0
+            for cell in element if is_in_sheet else ():
+                height = count(cell, "rows-spanned")
+                width = count(cell, "columns-spanned")
+                if height * width > 1:
+                    yield MergedRange(top, top + height, left, left + width)
+                left += count(cell, "columns-repeated")
+            top += count(element, "rows-repeated")
+            element.clear()
