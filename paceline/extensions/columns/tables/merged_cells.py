@@ -46,15 +46,16 @@ def fill_merged_rows(cells: Any, ranges: Sequence[MergedRange], header_index: in
     values = cells.fillna("").to_numpy(dtype=object, copy=True)
     is_empty = values == ""
     has_own_value = ~is_empty.all(axis=1)
-    header_stop = header_index + 1
+    is_in_header = np.zeros(len(values), bool)
     for top, bottom, left, _ in ranges:
-        if bottom > header_index:
-            rows = slice(max(top, header_index), bottom)
-            values[rows, left][is_empty[rows, left] & has_own_value[rows]] = values[top, left]
-        if top <= header_index:
-            header_stop = max(header_stop, bottom)
+        for row in range(top + 1, min(bottom, len(values))):
+            if not is_empty[row, left]:  # pandas writes spans that are too long to .ods files
+                break
+            if row >= header_index and has_own_value[row]:
+                values[row, left] = values[top, left]
+                is_in_header[row] |= top <= header_index < row
     warning = ""
-    if len(further_rows := header_index + 1 + np.flatnonzero(has_own_value[header_index + 1 : header_stop])):
+    if len(further_rows := np.flatnonzero(is_in_header)):
         lines = ", ".join(str(row + 1) for row in further_rows[:3]) + ", ..." * (len(further_rows) > 3)
         warning = f"{source} is read without line {lines}: merged cells make it a part of the header, and no data"
         values[further_rows] = ""
@@ -66,16 +67,21 @@ def merged_columns_warning(
 ) -> str:
     """Returns a warning if a merged cell spans several columns of the table ``frame``, or else "". Such a cell may be a
     heading, a value of each column, or their sum. Titles and notes do not count."""
+    if not ranges:
+        return ""
     is_read = [name in frame for name in names]
-    # Names repeat, and pandas numbers them, if a row above the header groups the columns.
-    is_repeated = [name.rpartition(".")[0] in frame for name in names]
+    # Signs that the row above the header is a part of it: names repeat (pandas numbers them), or the first row only
+    # has the name of a pivot table's index.
+    is_grouped = [name.rpartition(".")[0] in frame for name in names]
+    has_index_name = bool((frame.iloc[:1, 1:].astype(object).fillna("") == "").all(axis=None))
     for top, _, left, right in sorted(ranges):
         if (num_columns := sum(is_read[left:right])) < 2:
             continue
         where = f"line {top + 1:,} of {source} has a cell that is merged across columns"
-        is_partial = num_columns < frame.shape[1]
-        if top == header_index or (top == header_index - 1 and is_partial and any(is_repeated[left:right])):
-            return f"{where}. Only line {header_index + 1:,} is read as the header: give each column its name there"
+        is_group = num_columns < frame.shape[1] and (has_index_name or any(is_grouped[left:right]))
+        if top == header_index or (top == header_index - 1 and is_group):
+            fix = "name each column there, and delete the other header rows"
+            return f"{where}. Only line {header_index + 1:,} is read as the header: {fix}"
         if top - header_index - 1 in frame.index:
             return f"{where}. Only column {names[left]!r} gets its value: unmerge such cells, or delete headings"
     return ""
@@ -89,7 +95,7 @@ def _find_ods_merged_ranges(data: bytes, sheet: str) -> Iterator[MergedRange]:
         return
 
     def count(element: ElementTree.Element, name: str) -> int:
-        return int(element.get(f"{_ODS_TABLE_NAMESPACE}number-{name}", 1))
+        return max(1, int(element.get(f"{_ODS_TABLE_NAMESPACE}number-{name}", 1)))  # pandas writes 0 for 1
 
     is_in_sheet = False
     top = 0

@@ -56,7 +56,10 @@ def find_header(rows: list[list[str]], source: str) -> tuple[int, list[str]]:
     for index, row in enumerate(rows):
         next_row = next(filter(None, rows[index + 1 :]), [])
         num_names, num_next_cells = (sum(map(bool, map(str.strip, cells))) for cells in (row, next_row))
-        has_data = any(re.fullmatch(r"-?\d+([.,]\d+)?", cell) for cell in next_row)
+        # Below a header of several rows, pandas gives the name of the index its own row.
+        is_index_name = num_next_cells == 1 and num_names == num_columns - 1 > 1 and not row[0] and bool(next_row[0])
+        first_data_row = next(islice(filter(None, rows[index + 1 :]), int(is_index_name), None), [])
+        has_data = any(re.fullmatch(r"-?\d+([.,]\d+)?", cell) for cell in first_data_row)
         # R's write.table writes row names as the first column, but no name for this column.
         is_r_header = len(row) == num_names == num_columns - 1 and len(next_row) == num_columns and has_data
         has_enough_names = num_names >= num_columns or (

@@ -273,6 +273,11 @@ def test_merged_cell_has_its_value_in_each_row(tmp_path: Path, rows: list[list[s
             "B1:C1 D1:E1",
             "line 1 .* Only line 2 is read as the header",
         ),
+        (  # as pandas writes the result of groupby().agg()
+            [["", "sold", "", ""], ["", "min", "max", "sum"], ["shop"], ["N", 1, 2, 3], ["S", 4, 5, 9]],
+            "B1:D1",
+            "line 1 .* Only line 2 is read as the header",
+        ),
     ],
 )
 def test_cell_merged_across_columns_is_named(
@@ -316,7 +321,8 @@ def test_reads_libreoffice_workbook(tmp_path: Path) -> None:
     row = f"<table:table-row>{2 * cell}</table:table-row>"
     rows = (3 * row).format("city", "code", "Ulm", "007", "Bonn", "12E5")
     rows += '<table:table-row table:number-rows-repeated="2"><table:table-cell/></table:table-row>'
-    rows += row.format("Kiel", "K1").replace("office:", 'table:number-rows-spanned="2" office:', 1)
+    spans = 'table:number-rows-spanned="6" table:number-columns-spanned="0"'  # as pandas writes a span of 2 by 1
+    rows += row.format("Kiel", "K1").replace("office:", f"{spans} office:", 1)
     rows += f"<table:table-row><table:covered-table-cell/>{cell.format('K2')}</table:table-row>"
     data = io.BytesIO()
     with zipfile.ZipFile(data, "w") as archive:
