@@ -233,11 +233,11 @@ def _find_legend_rows(
         if not _LEGEND_HEADING_PATTERN.fullmatch(heading) or len(first_entry) > (2 if has_colon else 0):
             continue
         is_set_off = has_colon or positions[start] - 1 in gaps
-        usual_length = np.median([len(cells) for cells in filled_rows[:start]])
+        median_length = np.median([len(cells) for cells in filled_rows[:start]])
         if all(
             len(cells) <= 2
             and (
-                (is_set_off and len(cells) < usual_length)
+                (is_set_off and len(cells) < median_length)
                 or is_legend_entry(row)
                 or any(row[index] and not NUMERIC_CELL_PATTERN.fullmatch(row[index]) for index in numeric_columns)
             )

@@ -213,7 +213,7 @@ def test_first_row_that_may_be_a_header_is_kept_and_named(tmp_path: Path, rows: 
         assert len(read(tmp_path, f"# Wave 1\n{rows}")) == 4
 
 
-def test_legend_above_the_table_is_not_its_header(tmp_path: Path) -> None:
+def test_legend_above_the_table_is_no_header(tmp_path: Path) -> None:
     table = read(tmp_path, "Legend:,,\np:,provisional,\nx:,confidential,\n,,\ncity,sales,flag\nUlm,10,p\nBonn,25,x\n")
     assert (table.names, table.sales.tolist()) == (["city", "sales", "flag"], [10, 25])
 
@@ -258,7 +258,7 @@ def test_workbook_reads_visible_sheet_with_table(tmp_path: Path) -> None:
     ],
 )
 @pytest.mark.filterwarnings("error")
-def test_merged_cell_has_its_value_in_each_row(tmp_path: Path, rows: list[list[str | float]], merged: str) -> None:
+def test_merged_cell_fills_each_row(tmp_path: Path, rows: list[list[str | float]], merged: str) -> None:
     table = read(tmp_path, workbook(merged=merged, data=rows))
     assert (table.names, table.shop.tolist(), table.n.tolist()) == (["shop", "n"], ["N", "N", "", "S"], [1, 2, 3, 4])
 
