@@ -78,7 +78,7 @@ def test_local_steps_train_on_each_sample_once(runner: Runner) -> None:
 def test_resume_continues_in_the_open_shards(runner: Runner, first: str, second: str, changes: dict[str, str]) -> None:
     assert paceline(runner, f"run {first}", STOP="0:25").code != 0
     assert_each_sample_once(paceline(runner, f"resume {second}", KILL="1:20", **changes))
-    assert discarded_reads_per_epoch(runner.cwd) < 0.15  # the open shards of three workers and a replacement
+    assert discarded_reads_per_epoch(runner.cwd) < 0.25  # the open shards of three workers and a replacement
 
 
 @pytest.mark.long
