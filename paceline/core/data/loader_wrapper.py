@@ -30,6 +30,7 @@ from paceline.core.data.epoch_plan import ShardedSampler, nested_samplers
 from paceline.core.data.indexed_batches import LoaderStepReader, RandomAccessLoader, StepBatchReader
 from paceline.core.data.loader_iterator import CountedBatch, LeaseSource, LoaderHooks
 from paceline.core.data.sample_count import count_collated_samples, count_samples
+from paceline.core.data.sample_errors import name_samples_in_errors
 from paceline.core.data.shard_sources import ShardSource
 from paceline.core.data.sharded_stream import ShardedStream
 from paceline.errors import ConfigError
@@ -299,12 +300,17 @@ class WrappedLoader:
 
 
 @cache
-def _wrapper_class(loader_class: type) -> type:
-    return type(
-        loader_class.__name__,
-        (WrappedLoader, loader_class),
-        {"__module__": loader_class.__module__, "__doc__": loader_class.__doc__},
-    )
+def _wrapper_class(loader_class: type[DataLoader[Any]]) -> type:
+    def get_iterator(wrapper: Any) -> _BaseDataLoaderIter:
+        loader = copy_loader(wrapper)
+        object.__setattr__(loader, "_paceline", wrapper._paceline)
+        name_samples_in_errors(loader)
+        return DataLoader._get_iterator(loader)
+
+    namespace: dict[str, Any] = {"__module__": loader_class.__module__, "__doc__": loader_class.__doc__}
+    if loader_class._get_iterator is DataLoader._get_iterator:  # another iterator may need the data set itself
+        namespace["_get_iterator"] = get_iterator
+    return type(loader_class.__name__, (WrappedLoader, loader_class), namespace)
 
 
 def _make_loader_wrapper(loader_class: type, attributes: dict[str, Any], sharder: BatchSharder) -> Any:
