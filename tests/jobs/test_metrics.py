@@ -47,6 +47,15 @@ def test_step_is_reported_after_all_contributors() -> None:
     assert steps(merger, everything=True) == []
 
 
+def test_steps_of_checkpoint_do_not_wait_for_dead_worker() -> None:
+    merger = MetricsMerger(started_s=0.0)
+    merger.add_rows(row(1, 2) + row(2, 2) + row(3, 2), 0)
+    merger.record_worker_death(1)
+    assert steps(merger) == []
+    merger.checkpoint_step = 2
+    assert steps(merger) == [1, 2]
+
+
 def test_losses_are_sample_weighted_and_durations_averaged() -> None:
     merger = MetricsMerger(started_s=100.0)
     merger.add_rows(

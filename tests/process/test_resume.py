@@ -60,6 +60,19 @@ def test_checkpoints_are_saved_by_time_interval(pace: str, runner: Runner) -> No
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("pace", ["sync", "async", "local:4"])
+def test_killed_launcher_has_written_metrics_up_to_checkpoint(pace: str, runner: Runner) -> None:
+    runner.write("counting.py", kills.COUNTING_MODULE)
+    running = runner.start_run(kills.ENDLESS_COUNT_SCRIPT, "--pace", pace, "--checkpoint-every", "20")
+    running.wait_for_output(" saved in ")
+    running.signal(signal.SIGKILL)
+    ended = running.end()
+    period = 4 if pace == "local:4" else 1
+    expected = range(period, CheckpointStore(ended.directory).load().step + 1, period)
+    assert {metric["step"] for metric in ended.metrics} >= set(expected)
+
+
+@pytest.mark.long
 def test_resume_uses_latest_valid_checkpoint(runner: Runner) -> None:
     first = run_training(runner, "--checkpoint-every", "10", "--keep-checkpoints", "9", args=["3", "0"])
     expected = final_values(first)

@@ -72,6 +72,7 @@ class AsyncCheckpointWriter:
         # Connection to the embedding servers, if the run has any.
         self.embedding_servers: EmbeddingServerHandle | None = None
         self.launcher_json_documents: dict[str, Any] = {}  # the launcher's own files, which every checkpoint gets
+        self.before_write: Callable[[bytes], None] = lambda _: None  # ``poll`` calls it with the document "state"
         self._pending_reports = deque[Callable[[], None]]()  # from the writing thread, for ``poll`` to call
 
     def add_worker_part(self, rank: int, part: messages.CheckpointPart, fd: int) -> None:
@@ -119,6 +120,7 @@ class AsyncCheckpointWriter:
         while self._pending_reports:
             self._pending_reports.popleft()()
         if self._thread is None and self._queued_checkpoint is not None:
+            self.before_write(self._queued_checkpoint.json_documents["state"])
             self._thread = threading.Thread(target=self._write, args=(self._queued_checkpoint,))
             self._queued_checkpoint = None
             self._thread.start()

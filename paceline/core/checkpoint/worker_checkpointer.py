@@ -33,7 +33,8 @@ _EMBEDDING_SAVE_BYTES_PER_S = 2e9
 
 class WorkerCheckpointer:
     """Decides when a worker saves its part of a checkpoint. Calls ``get_data_position`` under the run's lock, for all
-    workers' positions in their data, and ``get_extra_state`` for additional state of this worker."""
+    workers' positions in their data, and ``get_extra_state`` for additional state of this worker. Calls
+    ``before_save`` before it sends anything to the launcher."""
 
     def __init__(
         self,
@@ -43,6 +44,7 @@ class WorkerCheckpointer:
         *,
         get_data_position: Callable[[], dict[str, Any]],
         get_extra_state: Callable[[], dict[str, Any]],
+        before_save: Callable[[], None],
     ) -> None:
         self._context = context
         self._run_state = context.run_state
@@ -64,6 +66,7 @@ class WorkerCheckpointer:
         self._embedding_save_time_s = 0.0
         self._get_data_position = get_data_position
         self._get_extra_state = get_extra_state
+        self._before_save = before_save
 
     @property
     def is_time_based(self) -> bool:
@@ -123,6 +126,7 @@ class WorkerCheckpointer:
             self._save()
 
     def _save(self) -> None:
+        self._before_save()
         start_s = time.monotonic()
         try:
             if self._due_checkpoint_id > self._run_state.requested_checkpoint_step and self._should_save_shared_state:

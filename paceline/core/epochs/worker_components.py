@@ -56,6 +56,7 @@ class WorkerComponents:
             script_state,
             get_data_position=get_position,
             get_extra_state=get_worker_state,
+            before_save=self.progress.send_metrics_before_checkpoint,
         )
         self.termination = TrainingTermination(context, self.dist_optimizers, self.progress, self.checkpointer)
         self.reconciler = DeadWorkerReconciler(context, self.dist_optimizers, self.stores, self.leases)

@@ -88,6 +88,7 @@ class Launcher:
             reporter.show_notice,
             reporter.report_automatic_checkpoint if job.saves_by_itself else None,
         )
+        self._checkpoint_writer.before_write = reporter.write_metrics_up_to_checkpoint
         self._checkpoint_writer.launcher_json_documents[SNAPSHOT_DOCUMENT] = config.file_snapshot.without_contents()
         self._cross_worker_checks = CrossWorkerChecks(compares_epochs=not job.is_ddp_script)
         self._embedding_monitor = EmbeddingServerMonitor(self._checkpoint_writer, config.resume_checkpoint)

@@ -150,6 +150,11 @@ class RunReporter(RunRecorder):
             fix = f"free some space: df -h {shlex.quote(str(self.directory))}"
             self.warn(errors.format_warning(what, why=why, fix=fix))
 
+    def write_metrics_up_to_checkpoint(self, state_json: bytes) -> None:
+        """Writes also the steps that lack the report of a dead worker, since a resumed run does not repeat them."""
+        self.metrics_merger.checkpoint_step = last_recorded_step(msgspec.json.decode(state_json), self._job)
+        self.write_and_show_ready_metrics()
+
     def _warn_if_gradients_unstable(self, metric: events.Metric) -> None:
         """Warns if a layer's gradient is about to vanish or explode; at most once for each of the two."""
         self._recent_gradient_norms.append(metric.gradients)

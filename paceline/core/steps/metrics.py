@@ -116,6 +116,7 @@ class MetricsMerger:
         self._epoch_end_values: dict[int, _EpochEndValues] = {}  # epoch -> values logged after it
         self._elapsed_s = 0.0  # seconds from the start of the run to the last reported step
         self._has_missing_reports = False
+        self.checkpoint_step = 0  # the last step in a checkpoint; all live workers have reported up to it
         # Steps that were reported with their full sample count, although some workers' metrics were missing.
         self._steps_with_samples_counted = set[int]()
         self._reported_samples_by_worker: dict[int, float] = {}  # worker -> number of samples that it has reported
@@ -209,6 +210,7 @@ class MetricsMerger:
                 if self._has_repeat_pushes_per_step
                 else min(max(complete, default=0), slowest + 1)
             )
+            final_below = max(final_below, self.checkpoint_step + 1)
         for step in sorted(self._pending_steps):
             merged = self._pending_steps[step]
             if (

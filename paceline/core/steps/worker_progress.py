@@ -266,6 +266,15 @@ class WorkerProgress:
         if self.step_metrics.time_s - self._last_flush_s > _METRICS_FLUSH_INTERVAL_S:
             self.send_metrics()
 
+    def send_metrics_before_checkpoint(self) -> None:
+        """Sends the metrics of all steps so far, so that the launcher writes them before the checkpoint. A script
+        without a wrapped loader may still log the last step's loss, so that step is sent with the next one."""
+        if self._epochs_at_wrap_by_loader:
+            self.queue_step_metrics()
+        self.send_metrics()
+        if self.step_metrics.stepped:
+            self._last_flush_s = 0.0
+
     def send_metrics(self) -> None:
         if self._unsent_metrics:
             try:

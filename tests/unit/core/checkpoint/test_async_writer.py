@@ -58,6 +58,14 @@ class WriterHarness:
         self.send_part(rank, number, {"model": {"w": values}, "optimizer": {}}, {"state": {"step": step}}, step)
 
 
+def test_launcher_is_told_of_checkpoint_before_it_is_written(tmp_path: Path) -> None:
+    job = WriterHarness(tmp_path)
+    seen = []
+    job.saver.before_write = lambda state: seen.append((state, job.store.list_checkpoint_paths()))
+    job.send_all_parts(7)
+    assert seen == [(b'{"step":7}', [])]
+
+
 def test_checkpoint_is_written_once_all_parts_arrive(tmp_path: Path) -> None:
     job = WriterHarness(tmp_path)
     job.own(1, 7)
