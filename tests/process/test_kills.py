@@ -21,6 +21,8 @@ SAMPLES, EPOCHS, KILLS = 1200, 3, 6
         pytest.param("--pace quorum:2", marks=pytest.mark.long),
         pytest.param("--pace bounded:1", marks=pytest.mark.long),
         pytest.param("--pace async", marks=pytest.mark.long),
+        pytest.param("--pace local:4", marks=pytest.mark.long),
+        pytest.param("--pace async:4", marks=pytest.mark.long),
         pytest.param("--pace async --assign hash", marks=pytest.mark.long),
         pytest.param("--pace async --servers 2", marks=pytest.mark.long),  # test_scale_servers.py kills servers too
     ],
@@ -30,7 +32,9 @@ def test_random_kills_count_each_sample_once_per_epoch(options: str, runner: Run
     ended = kills.run(runner, *given, samples=SAMPLES, epochs=EPOCHS, kills=KILLS, chance=0.03, seed=1)
     assert ended.code == 0, ended.err
     assert json.loads((ended.directory / "counts.json").read_text()) == [EPOCHS] * SAMPLES
-    if "sync" not in options:  # where a step whose workers were all killed at once is not reported
+    if (
+        "sync" not in options and "local" not in options
+    ):  # where a step whose workers were all killed at once is not reported
         assert ended.json_output["samples"] == SAMPLES * EPOCHS
     died = [event for event in ended.events if event.get("kind") == "died"]
     assert died

@@ -32,6 +32,8 @@ CONFIGS = (
     "--pace quorum:2",
     "--pace bounded:1",
     "--pace async",
+    "--pace local:4",
+    "--pace async:4",
     "--pace bounded:1 --servers 1 --max-servers 4",
     "--pace async --servers 2 --max-servers 4",
 )

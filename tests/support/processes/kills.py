@@ -137,6 +137,41 @@ if run.is_main:
     (run.directory / "counts.json").write_text(json.dumps(counts.detach().tolist()))
 """
 
+AVERAGED_MODULE = """
+import random
+
+import torch
+
+
+class AveragedCounts:
+    '''Counts at ``--pace local``, where the average scales each worker's step by an unknown weight w.
+
+    A step adds (1, u, u * u) with a new random u. The weighted variance of u is 0 only if one step has added to it.
+    '''
+
+    def __init__(self, samples, epochs):
+        self.moments = torch.nn.Parameter(torch.zeros(epochs, samples, 3, dtype=torch.float64))
+        self.optimizer = torch.optim.SGD([self.moments], lr=1.0, maximize=True)
+
+    def mark(self, epoch, numbers):
+        u = random.SystemRandom().random()
+        self.moments.grad = torch.zeros_like(self.moments)
+        self.moments.grad[epoch, numbers] = torch.tensor([1, u, u * u], dtype=torch.float64)
+
+    def counts(self):
+        '''In how many epochs each sample was trained on exactly once.'''
+        weight, first, second = self.moments.detach().unbind(2)
+        return (second / weight - (first / weight) ** 2 < 1e-12).sum(0)
+"""
+
+# The same job at ``--pace local``.
+AVERAGED_SCRIPT = "from averaged import AveragedCounts\n" + (
+    SCRIPT.replace("run = paceline.init()\n", "run = paceline.init()\naveraged = AveragedCounts(samples, epochs)\n")
+    .replace("run.wrap(optimizer,", "run.wrap(averaged.optimizer,")
+    .replace("mark(counts, numbers)", "averaged.mark(epoch, numbers)")
+    .replace("counts.detach()", "averaged.counts()")
+)
+
 
 def run(
     runner: Runner,
@@ -154,4 +189,6 @@ def run(
     runner.write("counting.py", COUNTING_MODULE)
     arguments = [str(samples), str(epochs), str(kills), str(chance), str(seed)]
     arguments += ["launcher"] * launcher + ["wishes"] * scale_servers
-    return runner.run(SCRIPT, "--restarts", "1000", *options, args=arguments)
+    runner.write("averaged.py", AVERAGED_MODULE)
+    script = AVERAGED_SCRIPT if any(option.startswith("local:") for option in options) else SCRIPT
+    return runner.run(script, "--restarts", "1000", *options, args=arguments)
