@@ -42,8 +42,8 @@ export PIP_ROOT_USER_ACTION := ignore
 # Images of containers forbid Python to keep what it has compiled. Here every process of a run would compile all of paceline.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup demo test ci long newest versions release check lint types format simulate groups elsewhere \
-  gpu docs soak machines fuzz bench clean
+.PHONY: help setup demo test ci long newest versions release check lint types format simulate groups defaults \
+  elsewhere gpu docs soak machines fuzz bench clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z]+:.*## / {printf "  make %-9s %s\n", $$1, $$2}' $(firstword $(MAKEFILE_LIST))
@@ -69,10 +69,10 @@ test: $(READY) ## run the tests
 ci: $(LIBRARIES) ## the tests that CI runs after test: SSH, torchrun, Ray, other libraries, and a rotating part of long
 	@$(PYTEST) -m ci $(ARGS)
 
-long: $(LIBRARIES) ## all tests that test leaves out, then groups, elsewhere and newest: three hours on two cores
+long: $(LIBRARIES) ## all tests that test leaves out, then groups, defaults, elsewhere and newest: three hours on two cores
 	@$(INSTALL) -qq -e '.[test-trackers]'
 	@$(PYTEST) -m long $(ARGS)
-	@$(if $(ARGS),,$(MAKE) --no-print-directory groups elsewhere newest)
+	@$(if $(ARGS),,$(MAKE) --no-print-directory groups defaults elsewhere newest)
 
 # A second environment that sees the packages of .venv, and has newer ones in front of them.
 NEWEST := .cache/newest
@@ -115,6 +115,11 @@ OF_SYNC = sync clipping accumulation parameter_edits several_models frozen scrip
 
 groups: $(READY) ## the tests of pace sync with gradients that torch's process groups average (gloo)
 	@TEST_GROUPS=gloo $(PYTEST) -m "(ci or not long) and not shared_memory" $(OF_SYNC:%=tests/jobs/test_%.py) $(ARGS)
+
+defaults: $(READY) ## the tests of pace sync under another default dtype of torch, and under another default device
+	@for default in bfloat16 meta; do \
+	  TEST_TORCH_DEFAULT=$$default $(PYTEST) -m "ci or not long" $(OF_SYNC:%=tests/jobs/test_%.py) $(ARGS); \
+	done
 
 elsewhere: $(READY) ## the tests of whole jobs with remote workers, which must compute the same bits as local ones
 	@ELSEWHERE=1 $(PYTEST) -m "(ci or not long) and not local_workers" tests/jobs --ignore tests/jobs/hosts $(ARGS)

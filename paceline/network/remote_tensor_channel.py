@@ -205,7 +205,7 @@ def _allocate_tensor(dtype: str, shape: tuple[int, ...], _: int) -> Tensor:
     if dtype not in DTYPES_BY_NAME or not 0 <= size * DTYPES_BY_NAME[dtype].itemsize <= MAX_INBOX_BYTES:
         raise InvalidMessageError(f"received a tensor of {dtype} and shape {list(shape)}")
     try:
-        return torch.empty(shape, dtype=DTYPES_BY_NAME[dtype])
+        return torch.empty(shape, dtype=DTYPES_BY_NAME[dtype], device="cpu")
     except RuntimeError as error:  # torch raises RuntimeError if there is too little memory
         raise InvalidMessageError(f"no memory for a tensor of {dtype} and shape {list(shape)}: {error}") from None
 

@@ -152,4 +152,4 @@ def make_remote_gradient(parameter: Tensor, owner: RemoteTensorAccessor) -> Tens
 
 
 def _placeholder_like(tensor: Tensor) -> Tensor:
-    return torch.zeros((), dtype=tensor.dtype).expand(tensor.shape)
+    return torch.zeros((), dtype=tensor.dtype, device="cpu").expand(tensor.shape)

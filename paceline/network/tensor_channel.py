@@ -66,7 +66,7 @@ class _SharedTensorBuffer:
     def _view(self, dtype: torch.dtype, shape: Sequence[int], offset: int) -> Tensor:
         numel = torch.Size(shape).numel()
         if not numel:
-            return torch.empty(shape, dtype=dtype)
+            return torch.empty(shape, dtype=dtype, device="cpu")
         if self._memory is None or len(self._memory) < offset + numel * dtype.itemsize:
             self._memory = mmap.mmap(self._memfd, os.fstat(self._memfd).st_size)
         return torch.frombuffer(self._memory, dtype=dtype, offset=offset, count=numel).view(*shape)

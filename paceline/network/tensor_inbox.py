@@ -235,7 +235,7 @@ class TensorInbox:
         data = self._unread_tensors.pop(name, bytearray())
         self._unread_bytes -= len(data)
         try:
-            flat = torch.frombuffer(data, dtype=dtype) if data else torch.zeros(0, dtype=dtype)
+            flat = torch.frombuffer(data, dtype=dtype) if data else torch.zeros(0, dtype=dtype, device="cpu")
             return flat.view(tuple(shape))
         except (ValueError, RuntimeError):  # replace torch's error text, which does not name the tensor
             raise ConfigError(

@@ -63,7 +63,7 @@ def test_mean_is_weighted_float(workers: int) -> None:
     weights = [10.0 * rank for rank in range(workers)]
     for (loss, tensor), plain in results if workers > 1 else ():
         assert loss == pytest.approx(sum(w * w / 100 for w in weights) / sum(weights))
-        assert (tensor.dtype, tensor.shape) == (torch.float32, (1,))
+        assert (tensor.dtype, tensor.shape) == (torch.get_default_dtype(), (1,))
         assert (type(plain), plain) == (float, (workers - 1) / 2)
     assert len({repr(result) for result in results}) == 1
 

@@ -111,7 +111,9 @@ def unpack_from_shared_memory(layout: bytes, fd: int) -> tuple[dict[str, Tensors
         for name, (dtype, shape, offset) in group.items():
             size = math.prod(shape)
             flat = torch.frombuffer(memory, dtype=DTYPES_BY_NAME[dtype], offset=offset, count=size) if size else None
-            groups[stem][name] = torch.zeros(shape, dtype=DTYPES_BY_NAME[dtype]) if flat is None else flat.view(shape)
+            groups[stem][name] = (
+                torch.zeros(shape, dtype=DTYPES_BY_NAME[dtype], device="cpu") if flat is None else flat.view(shape)
+            )
     return groups, {stem: msgspec.json.decode(document) for stem, document in encoded.items()}
 
 
@@ -145,12 +147,16 @@ def model_and_optimizer_tensors(
         for name, values in dist_optimizer.named_optimizer_states()
     ]
     state = {
-        f"{name}/{key}": value if isinstance(value, torch.Tensor) else torch.tensor(value)
+        f"{name}/{key}": value if isinstance(value, torch.Tensor) else _number_to_tensor(value)
         for name, values in [*shared, *((name, parameter.home.state()) for name, parameter in remote)]
         for key, value in values.items()
         if value is not None
     }
     return {"model": model, "optimizer": state}
+
+
+def _number_to_tensor(value: float) -> torch.Tensor:
+    return torch.tensor(value, dtype=torch.float64 if isinstance(value, float) else None, device="cpu")
 
 
 def _tensor_values(tensor: Any) -> torch.Tensor:
@@ -265,7 +271,9 @@ class ResumeCheckpoint:
     def _iter_file_tensors(self, stem: str) -> Iterator[tuple[str, torch.Tensor]]:
         for name, (dtype, shape, data) in self._checkpoint.tensors.get(stem, {}).items():
             kind = DTYPES_BY_NAME[dtype]
-            flat = torch.frombuffer(bytearray(data), dtype=kind) if len(data) else torch.zeros(0, dtype=kind)  # type: ignore[arg-type]
+            flat = (
+                torch.frombuffer(bytearray(data), dtype=kind) if len(data) else torch.zeros(0, dtype=kind, device="cpu")
+            )  # type: ignore[arg-type]
             yield name, flat.view(shape)
 
 

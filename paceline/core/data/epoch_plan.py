@@ -338,7 +338,7 @@ class ShardedSampler:
             indices = np.arange(len(inner))
         elif _is_default_sampler(sampler):
             generator = torch.Generator().manual_seed(self._shuffle_seed(epoch))
-            indices = torch.randperm(len(inner), generator=generator).numpy()
+            indices = torch.randperm(len(inner), generator=generator, device="cpu").numpy()
         else:
             indices = self._read_user_sampler(inner, epoch)
             if indices is None:

@@ -74,7 +74,7 @@ def select_samples(batch: Any, size: int, rows: Sequence[int]) -> Any:
 
     def select(value: Any) -> Any:
         if isinstance(value, Tensor) and size in value.shape:
-            return value.index_select(value.shape.index(size), torch.tensor(rows))
+            return value.index_select(value.shape.index(size), torch.tensor(rows, device=value.device))
         if isinstance(value, np.ndarray) and size in value.shape:
             return value.take(rows, value.shape.index(size))
         return type(value)(value[row] for row in rows) if isinstance(value, list | tuple) else value

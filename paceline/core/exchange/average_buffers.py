@@ -89,7 +89,7 @@ class BuffersWithCopyMask(ModelBuffers):
 
     def __init__(self, model: nn.Module, buffers: Sequence[tuple[str, torch.Tensor]]) -> None:
         super().__init__(model, buffers, require_same_layout=True)
-        self._copy_not_average_mask = torch.zeros(len(buffers), dtype=torch.uint8)
+        self._copy_not_average_mask = torch.zeros(len(buffers), dtype=torch.uint8, device="cpu")
         self._partial_update_detectors = {
             index: PartialUpdateDetector()
             for index, (name, buffer) in enumerate(buffers)

@@ -27,7 +27,7 @@ class GradientBuckets:
         self.flat_tensors: list[torch.Tensor] = []
         self.param_indices_by_bucket: list[list[int]] = []  # for each bucket, the indices of its parameters
         # Each parameter's part of its bucket.
-        self.grad_view_by_param: list[torch.Tensor] = [torch.empty(0)] * len(parameters)
+        self.grad_view_by_param: list[torch.Tensor] = [torch.empty(0, device="cpu")] * len(parameters)
         kind = None
         size_bytes = 0
         for index in reversed(range(len(parameters))):

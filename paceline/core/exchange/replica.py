@@ -46,9 +46,12 @@ class PrivateGradientBuffer:
     def allocate(layout: FlatLayout) -> PrivateGradientBuffer:
         entries = enumerate(layout.entries)
         return PrivateGradientBuffer(
-            {vector: torch.zeros(size, dtype=vector_dtype(vector)) for vector, size in layout.vector_sizes.items()},
             {
-                param: torch.zeros(entry.num_sparse_rows + 1, dtype=torch.int64)
+                vector: torch.zeros(size, dtype=vector_dtype(vector), device="cpu")
+                for vector, size in layout.vector_sizes.items()
+            },
+            {
+                param: torch.zeros(entry.num_sparse_rows + 1, dtype=torch.int64, device="cpu")
                 for param, entry in entries
                 if entry.sparse_row_length
             },
@@ -402,7 +405,7 @@ class ParameterReplica:
 
         Always False for gradients on a GPU and for sparse gradients.
         """
-        clip_coef = torch.ones(()) if clip_coef is None else clip_coef
+        clip_coef = torch.ones((), dtype=torch.float32, device="cpu") if clip_coef is None else clip_coef
         gradients = [densify(parameter.grad) for parameter in self.parameters]
         if bytes(gradient is not None for gradient in gradients) != self._has_grad_mask or self._sparse_grad_views:
             return False

@@ -76,8 +76,8 @@ def preload_modules() -> dict[str, str]:
 
     # An optimizer's first step imports more torch modules. Take one step here, so that forked processes inherit them.
     torch.set_num_threads(1)
-    parameter = torch.zeros(1)
-    parameter.grad = torch.zeros(1)
+    parameter = torch.zeros(1, device="cpu")
+    parameter.grad = torch.zeros(1, device="cpu")
     torch.optim.SGD([parameter]).step()
 
     return {

@@ -21,7 +21,7 @@ from paceline.errors import ConfigError
 
 _HEADER_LENGTH = struct.Struct("<I")
 _MAX_DEPTH = 16
-_EMPTY_TENSOR = torch.empty(0, dtype=torch.uint8)
+_EMPTY_TENSOR = torch.empty(0, dtype=torch.uint8, device="cpu")
 _PLAIN_TYPES = (bool, int, float, str, bytes, type(None))
 
 
@@ -60,7 +60,7 @@ def decode_batch(data: bytes | bytearray) -> Any:
 
 def _pack(value: Any, tensors: list[tuple[str, tuple[int, ...], bytes]], depth: int) -> Any:
     if isinstance(value, np.ndarray | np.generic):
-        return ["a", _pack(torch.as_tensor(np.asarray(value)), tensors, depth)]
+        return ["a", _pack(torch.as_tensor(np.asarray(value), device="cpu"), tensors, depth)]
     if isinstance(value, torch.Tensor):
         flat = value.detach().cpu().contiguous()
         data = flat.reshape(-1).view(torch.uint8).numpy().tobytes() if flat.numel() else b""

@@ -27,7 +27,7 @@ def file_backed_zeros(shape: torch.Size, dtype: torch.dtype) -> Tensor:
     """Returns a tensor of zeros, in an unnamed file if it is large. Raises HostError."""
     size = shape.numel() * dtype.itemsize
     if size < _MIN_FILE_BYTES:
-        return torch.zeros(shape, dtype=dtype)
+        return torch.zeros(shape, dtype=dtype, device="cpu")
     directory = disk_temp_directory()
     with tempfile.TemporaryFile(dir=directory) as file:
         memory = reserve_and_map_file(file.fileno(), size, directory)

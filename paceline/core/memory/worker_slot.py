@@ -307,5 +307,5 @@ def vector_views(memory: MappedMemory, start: int, sizes: dict[str, int]) -> dic
 def tensor_view(memory: MappedMemory, dtype: torch.dtype, offset: int, count: int) -> torch.Tensor:
     """Returns a tensor of ``count`` values, a view of ``memory`` from byte ``offset`` on."""
     if count == 0:
-        return torch.zeros(0, dtype=dtype)
+        return torch.zeros(0, dtype=dtype, device="cpu")
     return torch.frombuffer(memory, dtype=dtype, offset=offset, count=count)

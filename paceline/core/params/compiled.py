@@ -8,6 +8,9 @@ from pathlib import Path
 
 import torch
 
+from paceline.core.params.c_calls import CompiledLibrary, address_of
+from paceline.protocol.partition import ALIGN
+
 _DTYPE_NAMES = {torch.float32: "float32", torch.float64: "float64"}
 
 
@@ -36,7 +39,7 @@ def _load_library() -> ctypes.CDLL | None:
     pointer = ctypes.c_void_p
     int64 = ctypes.c_int64
     try:
-        library = ctypes.CDLL(str(Path(__file__).with_name("libcompiled.so")))
+        library = CompiledLibrary(str(Path(__file__).with_name("libcompiled.so")))
         library.paceline_step.argtypes = [pointer, pointer, int64, pointer, int64, pointer, pointer]
         library.paceline_write_gradients.argtypes = [pointer, pointer, int64]
     except (OSError, AttributeError):  # not compiled, or compiled from older sources
@@ -79,10 +82,10 @@ def sparse_optimizer_step(
     table = tensors[0]
     indices = indices.contiguous()
     values = values.contiguous()
-    assert all(tensor.is_contiguous() and tensor.dtype == values.dtype for tensor in tensors)
-    addresses = [tensor.data_ptr() for tensor in tensors]
+    addresses = [address_of(tensor, table.dtype, table.numel()) for tensor in tensors]
+    rows = address_of(indices, torch.int64), address_of(values, table.dtype, len(indices) * table.shape[1])
     call = getattr(c_library, f"paceline_{algorithm}_{_DTYPE_NAMES[table.dtype]}")
-    call(*addresses, len(table), table.shape[1], indices.data_ptr(), values.data_ptr(), len(indices), *hyperparameters)
+    call(*addresses, len(table), table.shape[1], *rows, len(indices), *hyperparameters)
 
 
 class UnaveragedGradients:
@@ -97,12 +100,21 @@ class UnaveragedGradients:
     ) -> None:
         self._keepalive = gradients, is_zero  # keeps the tensors alive: C has only their addresses
         sources = [source for host in gradients for source in host]
-        num_slices = len(sources[0])
+        self.slice_sizes = [tensor.numel() for tensor in sources[0]]
+        num_slices = len(self.slice_sizes)
         counts = [*map(len, gradients), 0][:2]
         self._gradient_pointers = (ctypes.c_void_p * (len(sources) * num_slices))(
-            *(tensor.data_ptr() for source in sources for tensor in source)
+            *(
+                address_of(tensor, torch.float32, size)
+                for source in sources
+                for tensor, size in zip(source, self.slice_sizes, strict=True)
+            )
         )
-        flags = [tensor.data_ptr() for source in is_zero for tensor in source]
+        flags = [
+            address_of(tensor, torch.uint8, size // ALIGN)
+            for source in is_zero
+            for tensor, size in zip(source, self.slice_sizes, strict=True)
+        ]
         self._zero_flag_pointers = (ctypes.c_void_p * len(self._gradient_pointers))(*flags)
         self._averaging_weights = (ctypes.c_float * len(sources))()
         addressof = ctypes.addressof
@@ -145,9 +157,16 @@ class UnaveragedSparseGradients:
         self.max_changed_rows = sum(counts)  # upper bound for the number of rows that change
         self._num_sources_and_row_range = len(index_buffers), start, stop
         self._keepalive = index_buffers, values  # keeps the tensors alive: C has only their addresses
+        self._dtype = values[0].dtype
+        self._num_rows = stop - start
         self._source_structs = (_SparseSourceStruct * len(index_buffers))(
             *(
-                _SparseSourceStruct(index_buffer.data_ptr() + index_buffer.itemsize, value.data_ptr(), count, weight)
+                _SparseSourceStruct(
+                    address_of(index_buffer, torch.int64, 1 + count) + index_buffer.itemsize,
+                    address_of(value, self._dtype),
+                    count,
+                    weight,
+                )
                 for index_buffer, value, count, weight in zip(index_buffers, values, counts, weights, strict=True)
             )
         )
@@ -158,22 +177,26 @@ class UnaveragedSparseGradients:
         assert c_library is not None
         row_bytes = table.stride(0) * table.itemsize
         count: int = c_library.paceline_save(
-            table.data_ptr(),
+            self._table_address(table),
             row_bytes,
             self._source_structs,
             *self._num_sources_and_row_range,
-            saved_indices.data_ptr(),
-            saved_rows.data_ptr(),
+            address_of(saved_indices, torch.int64, self.max_changed_rows),
+            address_of(saved_rows, self._dtype, self.max_changed_rows * table.stride(0)),
         )
         return count
 
     def set_row_versions(self, row_versions: torch.Tensor, step: int) -> None:
         """Records the step number ``step`` in ``row_versions`` for each row that ``add_to_table`` will change."""
         assert c_library is not None
-        c_library.paceline_stamp(row_versions.data_ptr(), self._source_structs, *self._num_sources_and_row_range, step)
+        address = address_of(row_versions, torch.int64, self._num_rows)
+        c_library.paceline_stamp(address, self._source_structs, *self._num_sources_and_row_range, step)
 
     def add_to_table(self, table: torch.Tensor, rate: float) -> None:
         """Adds each worker's sparse gradient to the table in rank order, times ``rate`` and its averaging weight."""
         assert c_library is not None
         add = getattr(c_library, f"paceline_add_{_DTYPE_NAMES[table.dtype]}")
-        add(table.data_ptr(), table.stride(0), self._source_structs, *self._num_sources_and_row_range, rate)
+        add(self._table_address(table), table.stride(0), self._source_structs, *self._num_sources_and_row_range, rate)
+
+    def _table_address(self, table: torch.Tensor) -> int:
+        return address_of(table, self._dtype, self._num_rows * table.stride(0))

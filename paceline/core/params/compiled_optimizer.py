@@ -15,6 +15,7 @@ from torch import optim
 
 from paceline.core.params import compiled
 from paceline.core.params.average import write_weighted_sum
+from paceline.core.params.c_calls import address_of, is_c_array
 from paceline.core.params.compiled import UnaveragedGradients
 
 BACKUP_BYTES = 2 * 3 * 64 * 4  # bytes that steps.c needs for backups: 2 buffers x 3 tensors x 64 float32 values
@@ -55,10 +56,10 @@ class CompiledOptimizerStep:
                 param_state = state.get(tensor, {})
                 values = tensor, *(param_state[name] for name in _elementwise_state_keys(group))
                 self._keepalive.append((values, param_state.get("step")))
-                steps = param_state["step"].data_ptr() if self._is_adam else None
-                slices.append(
-                    _SliceStruct(tuple(value.data_ptr() for value in values), steps, tensor.numel(), group_index)
-                )
+                steps = address_of(param_state["step"], torch.float32, 1) if self._is_adam else None
+                addresses = tuple(address_of(value, torch.float32, tensor.numel()) for value in values)
+                slices.append(_SliceStruct(addresses, steps, tensor.numel(), group_index))
+        self._slice_sizes = [param_slice.size for param_slice in slices]
         self._slice_structs = (_SliceStruct * len(slices))(*slices)
         self._group_structs = (_ParamGroupStruct * len(groups))()
 
@@ -70,6 +71,7 @@ class CompiledOptimizerStep:
         resumed.
         """
         assert compiled.c_library is not None
+        assert gradients.slice_sizes == self._slice_sizes
         for group_struct, group in zip(self._group_structs, self._param_groups, strict=True):
             group_struct.beta1, group_struct.beta2 = group.get("betas", (0.0, 0.0))
             for name in _HYPERPARAMETER_NAMES:
@@ -112,15 +114,9 @@ def find_compiled_step(optimizer: optim.Optimizer) -> CompiledOptimizerStep | No
         names = (*_elementwise_state_keys(group), "step") if is_adam else _elementwise_state_keys(group)
         for tensor in group["params"]:
             state = optimizer.state.get(tensor, {})
-            if not all(_is_contiguous_cpu_float32(value) for value in (tensor, *map(state.get, names))):
+            if not all(is_c_array(value, torch.float32) for value in (tensor, *map(state.get, names))):
                 return None
     return CompiledOptimizerStep(groups, optimizer.state, type(optimizer) is optim.AdamW)
-
-
-def _is_contiguous_cpu_float32(tensor: torch.Tensor | None) -> bool:
-    return (
-        tensor is not None and tensor.dtype == torch.float32 and tensor.device.type == "cpu" and tensor.is_contiguous()
-    )
 
 
 @cache
@@ -128,7 +124,7 @@ def _c_step_matches_torch() -> bool:
     """True if steps.c is compiled, and its averages and steps are bitwise equal to torch's."""
     if compiled.c_library is None:
         return False
-    param = torch.linspace(-3, 3, 1024).sin()
+    param = torch.linspace(-3, 3, 1024, dtype=torch.float32, device="cpu").sin()
     gradients = [(param * k).cos() for k in range(2, 7)]
     first, second, gradient = (torch.empty_like(param) for _ in range(3))
     write_weighted_sum(first, gradients[:3], [0.2, 0.3, 0.5])
@@ -139,7 +135,7 @@ def _c_step_matches_torch() -> bool:
     unaveraged.set_averaging_weights([0.2, 0.3, 0.5, 0.6, 0.4], 0.7, 0.9)
     hyperparameters: dict[str, Any] = {"lr": 0.01, "weight_decay": 0.1, "maximize": False}
 
-    state = {"exp_avg": param.cos() / 9, "exp_avg_sq": param.square() / 7, "step": torch.tensor(3.0)}
+    state = {"exp_avg": param.cos() / 9, "exp_avg_sq": param.square() / 7, "step": param.new_tensor(3.0)}
     compiled_state = {key: value.clone() for key, value in state.items()}
     compiled_param = param.clone()
     torch_param = param.clone()
@@ -166,7 +162,7 @@ def _c_step_matches_torch() -> bool:
 @cache
 def _c_step_matches_unfused_sgd() -> bool:
     """True if the results of steps.c are bitwise equal to those of torch's unfused SGD without momentum."""
-    param = torch.linspace(-3, 3, 1024).sin()
+    param = torch.linspace(-3, 3, 1024, dtype=torch.float32, device="cpu").sin()
     compiled_param = param.clone()
     gradient = (param * 2).cos()
     CompiledOptimizerStep([{"params": [compiled_param], "lr": 0.3, "weight_decay": 0.1, "momentum": 0}], {})(

@@ -21,6 +21,8 @@ from paceline.core.params.average import (
     SliceAverager,
     merged_dense_ranges,
 )
+from paceline.core.params.c_calls import address_of
+from paceline.core.params.default_device import cpu_as_default_device
 from paceline.core.params.flat_layout import FlatLayout
 from paceline.core.params.optimizer_state import SharedOptimizerState
 from paceline.core.params.optimizers import OptimizerFromGroups, ParamGroup
@@ -64,7 +66,8 @@ class ParamChunk:
         self._param_group_indices = [
             g for g, group in enumerate(param_groups) if target.keeps_param_shapes or group["params"]
         ]
-        self._optimizer = target.make_optimizer([param_groups[g] for g in self._param_group_indices])
+        with cpu_as_default_device():
+            self._optimizer = target.make_optimizer([param_groups[g] for g in self._param_group_indices])
         self._num_slices_with_state = 0  # number of parameter slices whose optimizer state is in shared memory
         self._compiled_step: compiled_optimizer.CompiledOptimizerStep | None = None
         self._is_compiled_step_cached = False
@@ -144,10 +147,9 @@ class ParamChunk:
                 undo.is_backed_up_by_c_step = kernel is not None
                 self._copy_to_undo_buffer(undo, self._state_scalars if kernel is not None else self._mutated_tensors)
                 undo.set_progress(2 * chunk_index + 1)
-            backup_addresses = (
-                undo.c_step_progress_address,
-                self._backup_views(undo)[len(self._state_scalars)].data_ptr(),
-            )
+            if kernel is not None:
+                backup = self._backup_views(undo)[len(self._state_scalars)]
+                backup_addresses = undo.c_step_progress_address, address_of(backup, torch.float32)
         if kernel is not None:
             kernel(self._averager.dense_inputs_for_c_step(average), *backup_addresses)
         else:
@@ -175,7 +177,8 @@ class ParamChunk:
         """Calls ``optimizer.step`` with the gradients in ``tensor.grad``, and moves new state to shared memory."""
         if self._num_slices_with_state < len(self._params):
             self._init_momentum_buffers()
-        self._optimizer.step()
+        with cpu_as_default_device():
+            self._optimizer.step()
         self._move_state_to_shared()
         for tensor in self._params:
             tensor.grad = None  # frees the memory while it is in the CPU's cache, so that the next chunk reuses it

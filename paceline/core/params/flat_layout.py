@@ -18,6 +18,7 @@ import torch
 from torch import nn, optim
 from torch._subclasses import FakeTensor
 
+from paceline.core.params.c_calls import address_of, is_c_array
 from paceline.errors import ConfigError
 from paceline.protocol.partition import ALIGN, padded_size
 
@@ -103,7 +104,7 @@ def decode_layout(data: bytes) -> FlatLayout:
 
 
 def zeros_strided(shape: tuple[int, ...], stride: tuple[int, ...], dtype: str) -> torch.Tensor:
-    return torch.empty_strided(shape, stride, dtype=DTYPES_BY_NAME[dtype]).zero_()
+    return torch.empty_strided(shape, stride, dtype=DTYPES_BY_NAME[dtype], device="cpu").zero_()
 
 
 def vector_offsets_bytes(sizes: dict[str, int]) -> dict[str, int]:
@@ -161,9 +162,9 @@ def build_layout(tensors: Iterable[tuple[str, int, torch.Tensor]], sparse_ids: C
 
 def is_bitwise_equal(a: torch.Tensor, b: torch.Tensor) -> bool:
     """True if two tensors of the same dtype are bitwise equal. Three times as fast as torch.equal."""
-    if a.device.type != "cpu" or b.device.type != "cpu" or not (a.is_contiguous() and b.is_contiguous()):
+    if not (is_c_array(a, a.dtype) and is_c_array(b, b.dtype)):
         return a.device == b.device and torch.equal(a, b)
-    return a.nbytes == b.nbytes and load_memcmp()(a.data_ptr(), b.data_ptr(), a.nbytes) == 0
+    return a.nbytes == b.nbytes and load_memcmp()(address_of(a, a.dtype), address_of(b, b.dtype), a.nbytes) == 0
 
 
 def checksum(tensor: torch.Tensor) -> int:

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 import torch
 
 from paceline.core.params import compiled
+from paceline.core.params.c_calls import address_of, strided_address_of
 from paceline.core.params.flat_layout import FlatLayout
 from paceline.protocol.partition import ALIGN
 
@@ -28,10 +29,10 @@ class GradientWriter:
             index for index, entry in enumerate(layout.entries) if entry.vector_name == FLOAT32_VECTOR_NAME
         ]
         entries = [layout.entries[index] for index in self.param_indices]
-        self._param_strides = [entry.stride for entry in entries]
+        self._entries = entries
         self._keepalive = vector, is_zero  # keeps the tensors alive: C has only their addresses
-        values_address = vector.data_ptr()
-        flags_address = is_zero.data_ptr()
+        values_address = address_of(vector, torch.float32, layout.vector_sizes[FLOAT32_VECTOR_NAME])
+        flags_address = address_of(is_zero, torch.uint8, layout.vector_sizes[FLOAT32_VECTOR_NAME] // ALIGN)
         destinations = [
             _DestinationStruct(
                 values_address + entry.offset * vector.itemsize, flags_address + entry.offset // ALIGN, entry.numel
@@ -47,17 +48,13 @@ class GradientWriter:
         """
         assert compiled.c_library is not None
         sources: list[ctypes.c_void_p | int | None] = []
-        for param, stride in zip(self.param_indices, self._param_strides, strict=True):
+        for param, entry in zip(self.param_indices, self._entries, strict=True):
             gradient = gradients[param]
-            if gradient is not None and not _is_supported_gradient(gradient, stride):
+            address = 0 if gradient is None else strided_address_of(gradient, torch.float32, entry.stride, entry.numel)
+            if address is None:
                 return None
-            sources.append(None if gradient is None else gradient.data_ptr())
+            sources.append(address)
         self._source_pointers[:] = sources
         return bool(
             compiled.c_library.paceline_write_gradients(self._destination_structs, self._source_pointers, len(sources))
         )
-
-
-def _is_supported_gradient(gradient: torch.Tensor, stride: tuple[int, ...]) -> bool:
-    is_plain = type(gradient) is torch.Tensor and gradient.layout is torch.strided and gradient.is_cpu
-    return is_plain and gradient.dtype is torch.float32 and gradient.stride() == stride and not gradient.is_neg()

@@ -9,6 +9,7 @@ import torch
 from torch import optim
 
 from paceline.core.params import sparse_gradients
+from paceline.core.params.default_device import cpu_as_default_device
 from paceline.core.params.flat_layout import DTYPES_BY_NAME, FlatLayout, ParameterEntry, dtype_name
 from paceline.core.params.optimizers import OptimizerStateItem, ParamGroup, clone_optimizer, lists_to_tuples
 from paceline.errors import ConfigError
@@ -62,14 +63,14 @@ def probe_state_items(
         entry.shape if not elementwise else (ALIGN, entry.sparse_row_length) if entry.sparse_row_length else (ALIGN,)
     )
     # The dummy is filled with ones, since some classes keep less state if a parameter or gradient is 0.
-    dummy = torch.ones(shape, dtype=DTYPES_BY_NAME[entry.dtype])
+    dummy = torch.ones(shape, dtype=DTYPES_BY_NAME[entry.dtype], device="cpu")
     dummy.grad = torch.ones_like(dummy)
     if entry.sparse_row_length:
         dummy.grad = sparse_gradients.to_sparse_tensor(
-            sparse_gradients.SparseGradient(torch.zeros(1, dtype=torch.int64), dummy[:1].clone()), shape
+            sparse_gradients.SparseGradient(torch.zeros(1, dtype=torch.int64, device="cpu"), dummy[:1].clone()), shape
         )
-    trial_optimizer = make_optimizer([group | {"params": [dummy]}])
-    with sparse_gradients.no_invariant_checks():
+    with sparse_gradients.no_invariant_checks(), cpu_as_default_device():
+        trial_optimizer = make_optimizer([group | {"params": [dummy]}])
         trial_optimizer.step()
     return describe_param_state(
         trial_optimizer.state[dummy], shape, fused=bool(group.get("fused")), elementwise=elementwise
@@ -116,9 +117,9 @@ def supports_sparse_update(optimizer: optim.Optimizer, parameter: torch.Tensor, 
     existing = optimizer.state.get(parameter) or {}
     if _has_sparse_tensor(existing):
         return False
-    table = torch.zeros(1, parameter.shape[1], dtype=parameter.dtype)
+    table = torch.zeros(1, parameter.shape[1], dtype=parameter.dtype, device="cpu")
     table.grad = sparse_gradients.to_sparse_tensor(
-        sparse_gradients.SparseGradient(torch.zeros(1, dtype=torch.int64), table.clone()), table.shape
+        sparse_gradients.SparseGradient(torch.zeros(1, dtype=torch.int64, device="cpu"), table.clone()), table.shape
     )
     trial_optimizer = clone_optimizer(vars(optimizer), type(optimizer), [lists_to_tuples(group) | {"params": [table]}])
     for key, value in existing.items():
@@ -127,7 +128,7 @@ def supports_sparse_update(optimizer: optim.Optimizer, parameter: torch.Tensor, 
             value = torch.zeros_like(value[:1] if value.shape == parameter.shape else value, device="cpu")
         trial_optimizer.state[table][key] = value
     try:
-        with sparse_gradients.no_invariant_checks():
+        with sparse_gradients.no_invariant_checks(), cpu_as_default_device():
             trial_optimizer.step()
     except RuntimeError as error:
         raise ConfigError(

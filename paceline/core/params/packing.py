@@ -101,7 +101,11 @@ def unpack(document: Any, tensors: TensorsByKey) -> Any:
 
 
 def bytes_to_tensor(data: bytes) -> torch.Tensor:
-    return torch.frombuffer(bytearray(data), dtype=torch.uint8) if data else torch.zeros(0, dtype=torch.uint8)
+    return (
+        torch.frombuffer(bytearray(data), dtype=torch.uint8)
+        if data
+        else torch.zeros(0, dtype=torch.uint8, device="cpu")
+    )
 
 
 def _parse_array_dtype(name: str) -> np.dtype[Any]:

@@ -10,6 +10,7 @@ import torch
 from paceline.core.params import sparse_gradients, sparse_kernels
 from paceline.core.params.average import LazyAverage
 from paceline.core.params.compiled import UnaveragedSparseGradients
+from paceline.core.params.default_device import cpu_as_default_device
 from paceline.core.params.dense_chunk import OptimizerStepTarget, ParamChunk
 from paceline.core.params.sparse_gradients import SparseGradient
 from paceline.core.params.undo_buffer import UndoBuffer, consecutive_typed_views
@@ -114,7 +115,7 @@ class SparseChunk(ParamChunk):
         return [averaged.slice_rows(slice(start, start + max_rows)) for start in range(0, count, max_rows)]
 
     def _step_rows(self, gradient: SparseGradient) -> None:
-        with sparse_gradients.no_invariant_checks():
+        with sparse_gradients.no_invariant_checks(), cpu_as_default_device():
             if not sparse_kernels.try_sparse_step(self._optimizer, gradient):
                 self._table_and_state[0].grad = sparse_gradients.to_sparse_tensor(
                     gradient, self._table_and_state[0].shape

@@ -74,7 +74,12 @@ def to_sparse_tensor(rows: SparseGradient, size: Sequence[int]) -> torch.Tensor:
     indices = rows.indices[None]
     shape = tuple(size)
     return torch.sparse_coo_tensor(
-        indices, rows.expanded_values, shape, is_coalesced=rows.is_coalesced, check_invariants=False
+        indices,
+        rows.expanded_values,
+        shape,
+        is_coalesced=rows.is_coalesced,
+        check_invariants=False,
+        device=indices.device,
     )
 
 
@@ -281,7 +286,7 @@ def select_row_range(gradient: SparseGradient, start: int, stop: int, num_rows: 
             return SparseGradient(indices, gradient.values, is_coalesced=False, value_index_per_row=value_indices)
         return SparseGradient(indices, gradient.values.index_select(0, value_indices), is_coalesced=False)
     indices, rows, *_ = gradient
-    first, last = torch.searchsorted(indices, torch.tensor([start, stop])).tolist()
+    first, last = torch.searchsorted(indices, indices.new_tensor([start, stop])).tolist()
     indices = indices[first:last]
     return SparseGradient(indices - start if start else indices, rows[first:last])
 
@@ -308,7 +313,9 @@ def _concatenate_weighted(
     offset = 0
     for source in sources:
         source_indices = (
-            torch.arange(len(source.indices)) if source.value_index_per_row is None else source.value_index_per_row
+            torch.arange(len(source.indices), device=source.indices.device)
+            if source.value_index_per_row is None
+            else source.value_index_per_row
         )
         value_indices.append(source_indices + offset)
         offset += len(source.values)

@@ -12,6 +12,7 @@ from functools import cached_property
 
 import torch
 
+from paceline.core.params.c_calls import address_of
 from paceline.core.params.flat_layout import FlatLayout
 from paceline.core.params.optimizer_state import OptimizerStateLayout
 from paceline.protocol.partition import ParamSlice
@@ -61,7 +62,7 @@ class UndoBuffer:
     @cached_property
     def c_step_progress_address(self) -> int:
         """The address of the counter in which steps.c records its progress."""
-        return torch.frombuffer(self._progress_counters, dtype=torch.int64)[_KERNEL_PROGRESS].data_ptr()
+        return address_of(torch.frombuffer(self._progress_counters, dtype=torch.int64)[_KERNEL_PROGRESS], torch.int64)
 
     @property
     def num_saved_rows(self) -> int:

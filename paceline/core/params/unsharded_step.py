@@ -20,6 +20,7 @@ import torch
 from torch import optim
 
 from paceline.core.params import optimizer_probe, optimizers
+from paceline.core.params.default_device import cpu_as_default_device
 from paceline.core.params.flat_layout import DTYPES_BY_NAME, FlatLayout, ParameterEntry
 from paceline.core.params.optimizers import OptimizerFromGroups, OptimizerStateItem, ParamGroup
 from paceline.errors import ConfigError
@@ -163,7 +164,10 @@ def _run_trial_steps(
     """Returns the parameters after a few steps. ``shared_keys``: names of the state to keep when a new optimizer takes
     each step; None if one optimizer takes all steps."""
     generator = torch.Generator().manual_seed(0)
-    tensors = [torch.randn(entry.shape, generator=generator).to(DTYPES_BY_NAME[entry.dtype]) for entry in entries]
+    tensors = [
+        torch.randn(entry.shape, generator=generator, dtype=torch.float32, device="cpu").to(DTYPES_BY_NAME[entry.dtype])
+        for entry in entries
+    ]
 
     def make_groups() -> list[ParamGroup]:
         params_by_group = [
@@ -171,12 +175,14 @@ def _run_trial_steps(
         ]
         return [group | {"params": params} for group, params in zip(groups, params_by_group, strict=True)]
 
-    with torch.random.fork_rng(devices=[]):
+    with torch.random.fork_rng(devices=[]), cpu_as_default_device():
         torch.default_generator.manual_seed(0)  # some classes use random numbers
         optimizer = make_optimizer(make_groups())
         for _ in range(_NUM_TRIAL_STEPS):
             for tensor, entry in zip(tensors, entries, strict=True):
-                gradient = torch.randn(tensor.shape, generator=generator).to(tensor.dtype)
+                gradient = torch.randn(tensor.shape, generator=generator, dtype=torch.float32, device="cpu").to(
+                    tensor.dtype
+                )
                 tensor.grad = gradient.to_sparse(1) if entry.sparse_row_length else gradient
             optimizer.step()
             if shared_keys is not None:

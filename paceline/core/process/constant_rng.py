@@ -35,7 +35,7 @@ class ConstantRandomMode(TorchDispatchMode):
             if result.is_floating_point():
                 result.fill_(1.0 if "bernoulli" in name else 0.5)  # a dropout mask of 1 keeps all values
             elif name == "aten::randperm":
-                result.copy_(torch.arange(len(result)))
+                result.copy_(torch.arange(len(result), device=result.device))
             elif name == "aten::multinomial":
                 result.copy_(args[0].topk(args[1]).indices)
             else:

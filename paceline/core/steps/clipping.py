@@ -187,7 +187,9 @@ def _global_grad_norm(
         group.worker.averaged_gradient_norm(group.step_optimizer, mask, float(norm_type))
         for group, mask in zip(groups, masks, strict=True)
     ]
-    total: torch.Tensor = torch.linalg.vector_norm(torch.tensor(norms, dtype=torch.float64), float(norm_type))
+    total: torch.Tensor = torch.linalg.vector_norm(
+        torch.tensor(norms, dtype=torch.float64, device="cpu"), float(norm_type)
+    )
     if must_be_finite and not torch.isfinite(total):
         raise RuntimeError(
             f"The total norm of order {norm_type} for gradients from `parameters` is non-finite, so it cannot be "

@@ -167,7 +167,11 @@ class ValueRestorer:
             return current
         name, device, is_trained, *shape = details
         dtype = vars(torch)[name.removeprefix("torch.")]
-        flat = torch.frombuffer(bytearray(node.data), dtype=dtype) if node.data else torch.zeros(0, dtype=dtype)
+        flat = (
+            torch.frombuffer(bytearray(node.data), dtype=dtype)
+            if node.data
+            else torch.zeros(0, dtype=dtype, device="cpu")
+        )
         tensor = flat.view(shape).to(current.device if current is not None else _available_device(device), copy=True)
         if current is None or current.is_inference():
             is_parameter = node.type_name == qualified_type_name(nn.Parameter)

@@ -68,9 +68,11 @@ class Embedding(TableModule):
         )
         self.embedding_dim = embedding_dim
         self.padding_idx = padding_idx
-        self.weight = GuardedEmbeddingWeight(torch.empty(0, embedding_dim, dtype=dtype))
+        self.weight = GuardedEmbeddingWeight(torch.empty(0, embedding_dim, dtype=dtype, device=None))  # as in torch
         if admit > 1:
-            self.rare = nn.Parameter((2 * torch.rand(embedding_dim, dtype=dtype) - 1) * scale)
+            self.rare = nn.Parameter(
+                (2 * torch.rand(embedding_dim, dtype=dtype, device=self.weight.device) - 1) * scale
+            )
         self.window = active_rows.ActiveRows(self.weight, rows)
 
     @_disable_dynamo  # torch.compile calls this method without compiling it
@@ -91,9 +93,9 @@ class Embedding(TableModule):
     ) -> Self:
         """Returns a module with the rows ``embeddings`` [n, width] for ``ids`` [n], by default 0 to n - 1. As in torch,
         it is not trained unless ``freeze`` is False. ``options``: those of the constructor. Raises ConfigError."""
-        embeddings = torch.as_tensor(embeddings)
+        embeddings = torch.as_tensor(embeddings, device="cpu")
         table = cls(embeddings.shape[-1], **{"dtype": embeddings.dtype, **options})
-        table.load_rows(torch.arange(len(embeddings)) if ids is None else ids, embeddings)
+        table.load_rows(torch.arange(len(embeddings), device="cpu") if ids is None else ids, embeddings)
         return table.requires_grad_(not freeze)
 
     def load_rows(self, ids: Tensor, vectors: Tensor) -> None:
@@ -105,8 +107,8 @@ class Embedding(TableModule):
                 why="its rows are on embedding servers, where only steps change them, or in an exported file",
                 fix="call load_rows on a new module, before run.wrap",
             )
-        ids = _as_int64(torch.as_tensor(ids))
-        vectors = torch.as_tensor(vectors)
+        ids = _as_int64(torch.as_tensor(ids, device="cpu"))
+        vectors = torch.as_tensor(vectors, device="cpu")
         if ids.dim() != 1 or vectors.shape != (len(ids), self.embedding_dim):
             raise ConfigError(
                 f"load_rows got ids of shape {list(ids.shape)} and vectors of shape {list(vectors.shape)}",
@@ -188,8 +190,8 @@ class Embedding(TableModule):
             admitted = unique_ids[~is_rare]
             rows = rows[~is_rare]
             extra_rows = [self.rare[None]]
-            new_indices = _reindex_without_rows(torch.arange(len(unique_ids)), is_rare)
-            indices = torch.cat([new_indices, torch.tensor([len(admitted) + 1])])[indices]
+            new_indices = _reindex_without_rows(torch.arange(len(unique_ids), device="cpu"), is_rare)
+            indices = torch.cat([new_indices, torch.tensor([len(admitted) + 1], device="cpu")])[indices]
         rows = rows.detach().to(self.weight)
         if torch.is_grad_enabled() and self.weight.requires_grad:
             lookup_ids = unique_ids.numpy()

@@ -33,7 +33,7 @@ class UnwrappedTableConsistencyCheck(Extension):
         }
         for name, active_rows in tables.items():
             if isinstance(rows := active_rows.row_source, LocalRows):
-                summary = torch.tensor([rows.spec.seed, len(rows), rows.metadata.num_steps])
+                summary = torch.tensor([rows.spec.seed, len(rows), rows.metadata.num_steps], device="cpu")
                 self._worker.runtime_for_collective.broadcast([(name, main_summary := summary.clone())])
                 # Defers the error to the first lookup: a later ``run.wrap(optimizer)`` may still move worker 0's table
                 # to the embedding servers, where all workers share it.

@@ -18,6 +18,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from paceline.core.params.c_calls import CompiledLibrary, address_of
 from paceline.core.params.flat_layout import DTYPES_BY_NAME
 from paceline.extensions.embeddings.row_records import (
     COUNT_FIELD,
@@ -53,7 +54,7 @@ _SIGNATURES = {
 def _load_native_library() -> ctypes.CDLL | None:
     types = {"p": ctypes.c_void_p, "i": ctypes.c_int64, "f": ctypes.c_float, "d": ctypes.c_double}
     try:
-        library = ctypes.CDLL(str(Path(__file__).with_name("libcompiled.so")))
+        library = CompiledLibrary(str(Path(__file__).with_name("libcompiled.so")))
         for name, signature in _SIGNATURES.items():
             function = getattr(library, f"paceline_{name}")
             function.argtypes = [types[letter] for letter in signature]
@@ -231,9 +232,9 @@ def gather_rows(rows: Tensor, positions: Array, shape: Sequence[int]) -> Tensor:
         return rows[torch.from_numpy(positions).view(tuple(shape))].clone()
     width = rows.shape[1]
     out = rows.new_empty((*shape, width))
-    native_library.paceline_gather(
-        rows.data_ptr(), width * rows.itemsize, positions.ctypes.data, len(positions), out.data_ptr()
-    )
+    source = address_of(rows, rows.dtype)
+    target = address_of(out, rows.dtype, len(positions) * width)
+    native_library.paceline_gather(source, width * rows.itemsize, positions.ctypes.data, len(positions), target)
     return out
 
 

@@ -10,6 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from paceline.core.params.c_calls import address_of
 from paceline.extensions.embeddings import lookup_kernels
 from paceline.extensions.embeddings.table_spec import Array
 
@@ -24,6 +25,7 @@ def apply_step(kernel: int, rows: Array, gradient: Array, hyperparameters: tuple
     """
     num_rows, embedding_dim = gradient.shape
     if (native := lookup_kernels.native_library) is not None:
+        assert rows.dtype == gradient.dtype
         step = native.paceline_step_float32 if rows.itemsize == 4 else native.paceline_step_float64
         step(kernel, rows.ctypes.data, rows.strides[0], gradient.ctypes.data, num_rows, embedding_dim, *hyperparameters)
         return
@@ -63,5 +65,8 @@ def add_scaled_rows(sums: Tensor, positions: Array, rows: Tensor, weight: float 
     if len(strides) < 2 or strides[-1] != 1 or rows.shape[0] != count:
         rows = rows.contiguous()
         strides = (width,)
-    add = native.paceline_add_rows_float32 if sums.dtype is torch.float32 else native.paceline_add_rows_float64
-    add(sums.data_ptr(), positions.ctypes.data, rows.data_ptr(), strides[0], count, width, weight)
+    dtype = torch.float32 if sums.dtype is torch.float32 else torch.float64
+    add = native.paceline_add_rows_float32 if dtype is torch.float32 else native.paceline_add_rows_float64
+    # Rows with gaps between them are each like the first.
+    source = address_of(rows, dtype, count * width) if rows.is_contiguous() else address_of(rows[0], dtype, width)
+    add(address_of(sums, dtype), positions.ctypes.data, source, strides[0], count, width, weight)

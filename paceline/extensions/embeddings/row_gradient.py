@@ -10,6 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from paceline.core.params.c_calls import address_of
 from paceline.extensions.embeddings import lookup_kernels, optimizer_kernels
 from paceline.extensions.embeddings.table_spec import Array
 
@@ -91,10 +92,12 @@ def _average_in_one_pass(native: CDLL, gradients: Sequence[RowGradient], weights
     tables = np.empty(size, np.uint8)
     ids = np.empty(size, np.int64)
     counts = np.empty(size, np.int64)
-    merged = slots.ctypes.data, len(slots) - 1, tables.ctypes.data, ids.ctypes.data, counts.ctypes.data, sums.data_ptr()
+    outputs = tables.ctypes.data, ids.ctypes.data, counts.ctypes.data, address_of(sums, torch.float32)
+    merged = slots.ctypes.data, len(slots) - 1, *outputs
     for gradient, weight in zip(gradients, weights, strict=True):
         own_counts = gradient.counts.astype(np.uint32, copy=False)
         values = gradient.values.contiguous()
-        own = gradient.tables.ctypes.data, gradient.ids.ctypes.data, own_counts.ctypes.data, values.data_ptr()
+        values_address = address_of(values, torch.float32, len(gradient.ids) * width)
+        own = gradient.tables.ctypes.data, gradient.ids.ctypes.data, own_counts.ctypes.data, values_address
         found = native.paceline_merge_float32(*merged, found, *own, len(gradient.ids), width, weight)
     return RowGradient(tables[:found], ids[:found], counts[:found], sums[:found])

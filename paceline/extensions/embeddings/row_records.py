@@ -76,7 +76,7 @@ class RecordLayout(msgspec.Struct, frozen=True):
         dtype = DTYPES_BY_NAME[self.dtype]
         widths = self.column_widths
         if not len(records):
-            return {name: torch.empty(0, width, dtype=dtype) for name, width in widths.items()}
+            return {name: torch.empty(0, width, dtype=dtype, device="cpu") for name, width in widths.items()}
         values = torch.from_numpy(records.reshape(-1)).view(dtype).view(len(records), -1)
         views = {}
         start = RECORD_HEADER_BYTES // dtype.itemsize

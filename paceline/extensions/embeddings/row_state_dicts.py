@@ -29,10 +29,10 @@ def module_state_dict(rows: RowSource) -> dict[str, Tensor]:
     state_dict, partition_metadata = _collect_columns(
         rows, lambda name: not name.startswith(STATE_COLUMN_PREFIX), sketch
     )
-    state_dict["seed"] = torch.tensor(partition_metadata[0].spec.seed)
-    state_dict["steps"] = torch.tensor(max(metadata.num_steps for metadata in partition_metadata))
+    state_dict["seed"] = torch.tensor(partition_metadata[0].spec.seed, device="cpu")
+    state_dict["steps"] = torch.tensor(max(metadata.num_steps for metadata in partition_metadata), device="cpu")
     state_dict["time"] = torch.tensor(
-        max(metadata.last_step_time_s for metadata in partition_metadata), dtype=torch.float64
+        max(metadata.last_step_time_s for metadata in partition_metadata), dtype=torch.float64, device="cpu"
     )
     if len(sketch):
         state_dict["sketch"] = torch.from_numpy(np.frombuffer(admission_sketch.encode_sketch(sketch), np.uint8).copy())
@@ -46,8 +46,9 @@ def optimizer_state_dict(rows: RowSource, optimizer_class: type[optim.Optimizer]
     )
     scalars = max(partition_metadata, key=lambda metadata: metadata.num_steps).optimizer_scalars
     state_dict: dict[str, Any] = {name.removeprefix(STATE_COLUMN_PREFIX): values for name, values in columns.items()}
+    dtype = torch.promote_types(torch.get_default_dtype(), torch.float32)  # that of the scalars of torch's optimizers
     return state_dict | {
-        name: int(value) if optimizer_class is optim.SparseAdam else torch.tensor(value)
+        name: int(value) if optimizer_class is optim.SparseAdam else torch.tensor(value, dtype=dtype, device="cpu")
         for name, value in scalars.items()
     }
 

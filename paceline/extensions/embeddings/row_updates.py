@@ -13,6 +13,7 @@ import torch
 from msgspec.structs import replace
 from torch import Tensor, optim
 
+from paceline.core.params.default_device import cpu_as_default_device
 from paceline.errors import ConfigError
 from paceline.extensions.embeddings import optimizer_kernels
 from paceline.extensions.embeddings.row_adagrad import RowAdagrad
@@ -155,10 +156,11 @@ class RowUpdater:
         """Returns the state that torch's optimizer has after a step with these options."""
         key = tuple(bool(self._hyperparameters.get(name)) for name in ("momentum", "amsgrad", "centered"))
         if key not in self._probed_state_by_options:
-            weight = torch.zeros(1)
-            self._torch_optimizer = self.optimizer_class([weight], lr=1.0)  # type: ignore[call-arg]
+            weight = torch.zeros(1, dtype=torch.float32, device="cpu")
+            with cpu_as_default_device():
+                self._torch_optimizer = self.optimizer_class([weight], lr=1.0)  # type: ignore[call-arg]
             self._probed_state_by_options[key] = self._step_torch_optimizer(
-                weight, torch.zeros(1), self._torch_optimizer.state[weight], self._hyperparameters
+                weight, torch.zeros_like(weight), self._torch_optimizer.state[weight], self._hyperparameters
             )
         return self._probed_state_by_options[key]
 
@@ -178,7 +180,9 @@ class RowUpdater:
         old_scalars = {name: scalars.get(name, 1.0 if name == "mu_product" else 0.0) for name in names}
         for start in range(0, len(gradient), _CHUNK_NUMEL):
             state = {name: values[start : start + _CHUNK_NUMEL] for name, values in flat.items()}
-            state |= {name: torch.tensor(value, dtype=probed[name].dtype) for name, value in old_scalars.items()}
+            state |= {
+                name: torch.tensor(value, dtype=probed[name].dtype, device="cpu") for name, value in old_scalars.items()
+            }
             self._step_torch_optimizer(state.pop(WEIGHT_COLUMN), gradient[start : start + _CHUNK_NUMEL], state, group)
         for name, values in flat.items():
             columns[name].copy_(values[:numel].view(columns[name].shape))
@@ -192,7 +196,7 @@ class RowUpdater:
         weight.grad = gradient
         self._torch_optimizer.param_groups = [self._torch_optimizer.defaults | group | {"params": [weight]}]
         self._torch_optimizer.state[weight] = state
-        with torch.no_grad():
+        with torch.no_grad(), cpu_as_default_device():
             # Bypasses global step hooks, which are for the script's optimizers.
             inspect.unwrap(self.optimizer_class.step)(self._torch_optimizer)
         del self._torch_optimizer.state[weight]

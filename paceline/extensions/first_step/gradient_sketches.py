@@ -72,11 +72,12 @@ def random_projection(tensor: Tensor) -> list[float]:
     if tensor.is_sparse:  # the gradient of an embedding: a few rows
         rows = tensor._indices()[0]
         values = tensor._values()
-        flat_indices = (rows[:, None] * values[0].numel() + torch.arange(values[0].numel())).flatten()
+        flat_indices = (
+            rows[:, None] * values[0].numel() + torch.arange(values[0].numel(), device=rows.device)
+        ).flatten()
         signs = _random_signs(-(-tensor.numel() // PROJECTION_SIZE))[flat_indices // PROJECTION_SIZE]
         return (
-            torch.zeros(PROJECTION_SIZE)
-            .double()
+            torch.zeros(PROJECTION_SIZE, dtype=torch.float64, device="cpu")
             .index_add_(0, flat_indices % PROJECTION_SIZE, values.flatten() * signs.double())
             .tolist()
         )
@@ -87,7 +88,10 @@ def random_projection(tensor: Tensor) -> list[float]:
 
 
 def _random_signs(count: int) -> Tensor:
-    return torch.randint(0, 2, (count,), generator=torch.Generator().manual_seed(0), dtype=torch.int8) * 2 - 1
+    return (
+        torch.randint(0, 2, (count,), generator=torch.Generator().manual_seed(0), dtype=torch.int8, device="cpu") * 2
+        - 1
+    )
 
 
 def compare_whole_to_halves(

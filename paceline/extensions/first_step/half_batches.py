@@ -167,7 +167,7 @@ def _sample_sort_key(sample: Any) -> list[float]:
     sort_key: list[float] = []
     for value in reversed(list(iter_leaves(sample))):
         if isinstance(value, Tensor | np.ndarray):
-            values = torch.as_tensor(value)
+            values = value if isinstance(value, Tensor) else torch.as_tensor(value, device="cpu")
             if not values.is_floating_point() or bool(((values == 0) | (values == 1)).all()):
                 sort_key += [float((values > 0).sum()), float(values.sum())]
             sort_key += [float(values.numel()), float((values == 0).sum())]

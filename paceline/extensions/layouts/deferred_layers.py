@@ -51,7 +51,7 @@ class DeferredTensor(Tensor):
 
     @staticmethod
     def create(sequence: _DeferredLayerCalls, layer_index: int, materialize: Callable[[], Tensor]) -> DeferredTensor:
-        placeholder: DeferredTensor = torch.empty(0).as_subclass(DeferredTensor)
+        placeholder: DeferredTensor = torch.empty(0, device="cpu").as_subclass(DeferredTensor)
         placeholder.call_sequence = sequence
         placeholder.layer_index = layer_index
         placeholder.materialize = materialize

@@ -128,7 +128,7 @@ def _detached_copy(tensor: Tensor, *, use_float64: bool) -> Tensor:
 
 
 def _seeded_randn(count: int, seed: int) -> Tensor:
-    return torch.randn(count, dtype=torch.float64, generator=torch.Generator().manual_seed(seed))
+    return torch.randn(count, dtype=torch.float64, generator=torch.Generator().manual_seed(seed), device="cpu")
 
 
 def _fingerprint_tensor(name: str, tensor: Tensor) -> BatchFingerprints:

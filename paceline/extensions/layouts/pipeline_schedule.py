@@ -66,7 +66,7 @@ class GPipeSchedule:
         self._num_pending_gradients = 0  # micro-batches whose gradients the worker has not received yet
         self._last_sent_layer_settings = read_layer_settings(layers)
         # A dummy input, so that backward reaches the remote stages even if no local parameter needs a gradient.
-        self._dummy_grad_input = torch.zeros((), requires_grad=remote is not None)
+        self._dummy_grad_input = torch.zeros((), requires_grad=remote is not None, device="cpu")
         # Number of the last batch at which a value that the layers read, such as a global, had changed.
         self._last_batch_with_value_change = 0
         self._has_warned_of_changed_value = False
@@ -105,7 +105,7 @@ class GPipeSchedule:
         # A default seed, in case a layer begins to use the RNG later.
         seed = torch.initial_seed() % 2**62 + self.num_batches_started
         if self._layer_chain.uses_rng:
-            seed = int(torch.randint(1, 2**62, ()))
+            seed = int(torch.randint(1, 2**62, (), device="cpu"))
         header = TensorHeader(
             self.num_batches_started,
             0,
@@ -280,7 +280,7 @@ class _SendMicroBatchFunction(torch.autograd.Function):
         ctx.batch = batch
         ctx.sent = sent
         ctx.parameters = tensors[sent:]
-        return torch.zeros(())
+        return torch.zeros((), device="cpu")
 
     @staticmethod
     def backward(ctx: Any, token: Tensor) -> Any:
@@ -305,7 +305,7 @@ class _ConcatMicroBatchesFunction(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, gradient: Tensor) -> Any:
         ctx.batch.schedule.send_output_gradient(ctx.batch, gradient)
-        return None, torch.zeros(()), None
+        return None, torch.zeros((), device="cpu"), None
 
 
 def split_into_micro_batches(

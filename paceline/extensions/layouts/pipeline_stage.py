@@ -95,7 +95,7 @@ class PipelineStage:
         local_parameters = set(self._layer_assignment.parameters)
         for parameter in {p for layer in self._all_layers for p in layer.module.parameters()} - local_parameters:
             parameter.grad = None
-            _tensor_data_descriptor.__set__(parameter, torch.empty(0, dtype=parameter.dtype))
+            _tensor_data_descriptor.__set__(parameter, torch.empty(0, dtype=parameter.dtype, device="cpu"))
         return_freed_memory_to_os()
 
     def _forward(self, header: TensorHeader, x: Tensor, *extra_inputs: Tensor) -> tuple[TensorHeader, list[Tensor]]:

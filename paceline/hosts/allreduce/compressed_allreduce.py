@@ -51,14 +51,18 @@ class CompressedReduceBuffers(DenseReduceBuffers):
         for (sub_bucket, peer), size in sizes.items():
             if peer == rank:
                 continue
-            self._received_averages[peer, sub_bucket] = torch.zeros(codec.encoded_size_bytes(size), dtype=torch.uint8)
+            self._received_averages[peer, sub_bucket] = torch.zeros(
+                codec.encoded_size_bytes(size), dtype=torch.uint8, device="cpu"
+            )
             if local_size := sizes[sub_bucket, rank]:
                 self._received_gradients[peer, sub_bucket, 0] = torch.zeros(
-                    codec.encoded_size_bytes(local_size), dtype=torch.uint8
+                    codec.encoded_size_bytes(local_size), dtype=torch.uint8, device="cpu"
                 )
         max_size = max((sizes[sub_bucket, rank] for sub_bucket in self._compressed_sub_buckets), default=0)
-        self._decode_buffer_by_peer = {peer: torch.zeros(max_size) for peer in self._other_reducer_ranks}
-        self._scratch = torch.zeros(max(sizes.values(), default=0))
+        self._decode_buffer_by_peer = {
+            peer: torch.zeros(max_size, dtype=torch.float32, device="cpu") for peer in self._other_reducer_ranks
+        }
+        self._scratch = torch.zeros(max(sizes.values(), default=0), dtype=torch.float32, device="cpu")
 
     def gradient_payload(self, sub_bucket: int, reducer: int, step: int) -> memoryview:
         feedback = self._error_feedback_by_shard.get((sub_bucket, reducer))

@@ -32,14 +32,16 @@ class _BucketCompressor:
         self._tensor_name_prefix = name
         self._buckets = [bucket for bucket in buckets if vector_dtype(bucket.vector_name) == torch.float32]
         self.compressed_vector_names = {bucket.vector_name for bucket in self._buckets}
-        self._decode_buffer = torch.zeros(max((bucket.stop - bucket.start for bucket in self._buckets), default=0))
+        self._decode_buffer = torch.zeros(
+            max((bucket.stop - bucket.start for bucket in self._buckets), default=0), dtype=torch.float32, device="cpu"
+        )
         self._recv_buffers = self._allocate_encoded_buffers()
         for index, buffer in enumerate(self._recv_buffers):
             inbox.register_destination(f"{recv_prefix}/{name}/{index}", buffer)
 
     def _allocate_encoded_buffers(self) -> list[torch.Tensor]:
         sizes = [self._codec.encoded_size_bytes(bucket.stop - bucket.start) for bucket in self._buckets]
-        return [torch.zeros(size, dtype=torch.uint8) for size in sizes]
+        return [torch.zeros(size, dtype=torch.uint8, device="cpu") for size in sizes]
 
     def _iter_bucket_views(self, vectors: FlatVectors) -> Iterator[tuple[int, torch.Tensor]]:
         for index, bucket in enumerate(self._buckets):
@@ -93,7 +95,9 @@ class CoordinatorCompressor(_BucketCompressor):
         self._send_buffers = self._allocate_encoded_buffers()
         self._residual_scratch = torch.zeros_like(self._decode_buffer)
         # The negated parameters of the worker: adding them to the latest parameters gives the difference to send.
-        self._negated_worker_params = [torch.zeros(bucket.stop - bucket.start) for bucket in self._buckets]
+        self._negated_worker_params = [
+            torch.zeros(bucket.stop - bucket.start, dtype=torch.float32, device="cpu") for bucket in self._buckets
+        ]
         self.has_worker_params_copy = False  # True once this process knows the worker's parameters
 
     def decode_gradients(self, vectors: FlatVectors) -> None:

@@ -79,7 +79,7 @@ class AveragingSender(PublishOnlyAllReduce):
         self._coalescer = CoalescingSender(link, write_directly=True)
         self._buckets = all_buckets
         self._sent_averages = {
-            v: torch.zeros(size, dtype=vector_dtype(v)) for v, size in layout.dense_vector_sizes.items()
+            v: torch.zeros(size, dtype=vector_dtype(v), device="cpu") for v, size in layout.dense_vector_sizes.items()
         }
         # Each worker's weight in the last average.
         self._averaging_weight_by_worker = dict.fromkeys(workers, 1 / len(workers))

@@ -36,7 +36,7 @@ class SparseAllGather:
         self._average_values = values[entry.offset : entry.offset + entry.numel].view(-1, entry.sparse_row_length)
         self._index_dtype = torch.int32 if entry.num_sparse_rows < 2**31 else torch.int64
         empty = EncodedSparseGradient(
-            torch.zeros(0, dtype=self._index_dtype), self._average_values[:0], is_coalesced=True
+            torch.zeros(0, dtype=self._index_dtype, device="cpu"), self._average_values[:0], is_coalesced=True
         )
         self._gradient_by_host_and_parity = {
             (member, parity): empty for member in self._reducer_ranks for parity in (0, 1)
@@ -46,7 +46,7 @@ class SparseAllGather:
         # Two buffers for each host: its rows of the next step may arrive while this step is averaged.
         max_bytes = self._values_offset_bytes(entry.num_sparse_rows) + self._average_values.nbytes
         self._buffer_by_host_and_parity = {
-            (member, parity): torch.zeros(max_bytes, dtype=torch.uint8)
+            (member, parity): torch.zeros(max_bytes, dtype=torch.uint8, device="cpu")
             for member in self._reducer_ranks
             for parity in (0, 1)
         }
@@ -153,7 +153,7 @@ class SparseAllGather:
     def _index_and_value_views(self, buffer: torch.Tensor, count: int) -> tuple[torch.Tensor, torch.Tensor]:
         """Returns views of a receive buffer: the row indices, and the rows' values."""
         if not count:
-            return torch.zeros(0, dtype=self._index_dtype), self._average_values[:0]
+            return torch.zeros(0, dtype=self._index_dtype, device="cpu"), self._average_values[:0]
         values_offset = self._values_offset_bytes(count)
         values = (
             buffer[values_offset : self._packed_size_bytes(count, abs(count))]

@@ -68,9 +68,9 @@ class ErrorFeedback:
 
     def __init__(self, codec: Codec, numel: int) -> None:
         self._codec = codec
-        self.encoded_gradient = torch.zeros(codec.encoded_size_bytes(numel), dtype=torch.uint8)
-        self.residual = torch.zeros(numel)
-        self._next_residual = torch.zeros(numel)
+        self.encoded_gradient = torch.zeros(codec.encoded_size_bytes(numel), dtype=torch.uint8, device="cpu")
+        self.residual = torch.zeros(numel, dtype=torch.float32, device="cpu")
+        self._next_residual = torch.zeros_like(self.residual)
         self.encoded_step = 0  # the step whose gradient is in ``encoded_gradient``
 
     def encode(self, values: torch.Tensor, step: int, decoded: torch.Tensor) -> None:

@@ -17,6 +17,7 @@ from typing import ClassVar
 
 import torch
 
+from paceline.core.params.c_calls import CompiledLibrary, address_of
 from paceline.hosts.codecs.codec import Codec
 
 BLOCK_SIZE = 64
@@ -29,11 +30,11 @@ _MIN_SCALE = torch.finfo(torch.float32).tiny  # replaces a scale of 0, since 0 /
 def _load_native_library() -> ctypes.CDLL | None:
     """Loads integers.c, if that was compiled when paceline was installed (hatch_build.py)."""
     try:
-        library = ctypes.CDLL(str(Path(__file__).with_name("libcompiled.so")))
-    except OSError:
+        library = CompiledLibrary(str(Path(__file__).with_name("libcompiled.so")))
+        library.paceline_encode.argtypes = [ctypes.c_int64, ctypes.c_int64, *[ctypes.c_void_p] * 5]
+        library.paceline_decode.argtypes = [ctypes.c_int64, ctypes.c_int64, *[ctypes.c_void_p] * 2]
+    except (OSError, AttributeError):  # not compiled, or compiled from older sources
         return None
-    library.paceline_encode.argtypes = [ctypes.c_int64, ctypes.c_int64, *[ctypes.c_void_p] * 5]
-    library.paceline_decode.argtypes = [ctypes.c_int64, ctypes.c_int64, *[ctypes.c_void_p] * 2]
     return library
 
 
@@ -79,7 +80,8 @@ class BlockQuantizer(Codec):
 
     def decode(self, data: torch.Tensor, values: torch.Tensor) -> None:
         if native is not None:
-            native.paceline_decode(self.bits, len(values), data.data_ptr(), values.data_ptr())
+            encoded = address_of(data, torch.uint8, self.encoded_size_bytes(len(values)))
+            native.paceline_decode(self.bits, len(values), encoded, address_of(values, torch.float32))
             return
         for blocks, scales, rows in self._iter_blocks(values, data):
             width = rows.shape[1]
@@ -99,8 +101,10 @@ class BlockQuantizer(Codec):
         if native is None:
             super().encode_with_residual(values, residual, new_residual, decoded, data)
         else:
-            tensors = values, residual, new_residual, decoded, data
-            native.paceline_encode(self.bits, len(values), *(tensor.data_ptr() for tensor in tensors))
+            numel = len(values)
+            floats = [address_of(tensor, torch.float32, numel) for tensor in (values, residual, new_residual, decoded)]
+            encoded = address_of(data, torch.uint8, self.encoded_size_bytes(numel))
+            native.paceline_encode(self.bits, numel, *floats, encoded)
 
     def _iter_blocks(
         self, values: torch.Tensor, data: torch.Tensor
@@ -156,5 +160,6 @@ class Int2Codec(BlockQuantizer):
         return (scaled > 0).to(torch.uint8) + 2 * (scaled.abs() > (INT2_SMALL_LEVEL + INT2_LARGE_LEVEL) / 2)
 
     def dequantize(self, codes: torch.Tensor) -> torch.Tensor:
-        magnitudes = torch.where(codes > 1, INT2_LARGE_LEVEL, INT2_SMALL_LEVEL)
+        magnitudes = torch.full_like(codes, INT2_SMALL_LEVEL, dtype=torch.float32)
+        magnitudes.masked_fill_(codes > 1, INT2_LARGE_LEVEL)
         return torch.where(codes & 1 == 1, magnitudes, -magnitudes)

@@ -57,7 +57,7 @@ class ChangedRowTracker:
         last_sent = self._sent_values_by_table.get(param)
         if last_sent is None:
             self._sent_values_by_table[param] = weight.clone()
-            row_indices = torch.cat([torch.arange(first, end) for first, end in ranges])
+            row_indices = torch.cat([torch.arange(first, end, device="cpu") for first, end in ranges])
             return row_indices, self._sent_values_by_table[param][row_indices]
         changed = [weight[first:end].ne(last_sent[first:end]).any(1).nonzero()[:, 0] + first for first, end in ranges]
         row_indices = torch.cat(changed)

@@ -229,7 +229,8 @@ class ReceivedGradients:
                 inbox.register_buffer(f"values/{index}/{param_index}", values)
         else:
             self.flat_gradients = {
-                v: torch.zeros(size, dtype=DTYPES_BY_NAME[v]) for v, size in layout.dense_vector_sizes.items()
+                v: torch.zeros(size, dtype=DTYPES_BY_NAME[v], device="cpu")
+                for v, size in layout.dense_vector_sizes.items()
             }
         for vector, tensor in self.flat_gradients.items():
             inbox.register_destination(f"gradient/{index}/{vector}", tensor)

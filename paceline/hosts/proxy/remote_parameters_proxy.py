@@ -273,7 +273,7 @@ class ProxyOptimizer(ProxyGradientReceiver):
             is_edited and entry.sparse_row_length for is_edited, entry in zip(mask, entries, strict=True)
         ):
             raise ConfigError(f"received changes for {len(mask)} parameters; there are {len(entries)}")
-        placeholder = torch.empty(0)
+        placeholder = torch.empty(0, device="cpu")
         values = [
             self._inbox.take(f"value/{param_index}", DTYPES_BY_NAME[entry.dtype], entry.shape)
             if is_edited

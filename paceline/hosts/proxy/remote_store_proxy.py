@@ -63,7 +63,7 @@ class ProxyStore:
                 return values.view(parameter.shape)
             indices = inbox.take(f"indices/{index}", torch.int64).view(sparse_dim, -1)
             values = values.view(indices.shape[1], *parameter.shape[sparse_dim:])
-            gradient = torch.sparse_coo_tensor(indices, values, parameter.shape, check_invariants=False)
+            gradient = torch.sparse_coo_tensor(indices, values, parameter.shape, check_invariants=False, device="cpu")
         except RuntimeError as error:
             raise ConfigError(f"{label} does not fit {list(parameter.shape)}: {error}") from None
         sparse_gradients.check_gradient_shape_and_indices(gradient, parameter.shape, label)

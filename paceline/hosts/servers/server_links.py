@@ -216,7 +216,7 @@ class ShardedPushPull:
                 if link is coordinator:
                     counts[param] = count
                 else:
-                    send_tensor(link, f"count/{self._optimizer_index}/{param}", torch.tensor([count]))
+                    send_tensor(link, f"count/{self._optimizer_index}/{param}", torch.tensor([count], device="cpu"))
                 send_tensor(link, f"numbers/{self._optimizer_index}/{param}", selected_rows.encoded_indices)
                 send_tensor(link, f"values/{self._optimizer_index}/{param}", selected_rows.values)
         return counts

@@ -56,6 +56,7 @@ from paceline.starters.remote_process import connect_worker_to_proxy
 from paceline.system import segment
 from paceline.system.map_via_proc import host_id
 from paceline.system.system_calls import libc
+from tests.support.jobs import torch_defaults
 from tests.support.jobs.random_numbers import serialize_rng_access
 from tests.support.timeouts import scaled_timeout
 
@@ -155,6 +156,7 @@ def run_job(
         except ChannelClosedError:
             put(role, rank, None)
 
+    @torch_defaults.in_thread()
     def run_role(role: str, rank: int, channel: Channel) -> None:
         run_state = RunState(segment.attach(run_state_fd))
         context = ProcessContext(

@@ -50,7 +50,9 @@ class GroupKeys:
             raise HostError(f"embedding servers have sent rows of {len(pieces)} partitions, not {len(self._slices)}")
         spec = self.group.spec
         self.rows = torch.empty(len(self._order), spec.embedding_dim, dtype=DTYPES_BY_NAME[spec.dtype], device="cpu")
-        self.is_rare = torch.empty(len(self._order), dtype=torch.bool) if spec.admission_threshold > 1 else None
+        self.is_rare = (
+            torch.empty(len(self._order), dtype=torch.bool, device="cpu") if spec.admission_threshold > 1 else None
+        )
         rows = self.rows.view(torch.uint8).numpy()
         for part, piece in zip(self._slices, pieces, strict=True):
             positions = self._order[part]

@@ -260,7 +260,9 @@ class SharedRows:
                 tables, _, _, values = self._average_worker_gradients(group, partition, stored)
                 values = values if is_chosen.all() else values[torch.from_numpy(is_chosen[tables[: len(values)]])]
                 norms += [_vector_norm(values, command.norm_type)] if values.numel() else []
-        norm = _vector_norm(torch.tensor(norms, dtype=torch.float64), command.norm_type) if norms else None
+        norm = (
+            _vector_norm(torch.tensor(norms, dtype=torch.float64, device="cpu"), command.norm_type) if norms else None
+        )
         self._norm_cache[optimizer] = request, norm
         return norm
 

@@ -23,7 +23,7 @@ def tensor_to_bytes(tensor: Tensor) -> Bytes:
 def bytes_to_tensor(data: Bytes, dtype: torch.dtype, *shape: int) -> Tensor:
     """Returns a view of ``data``; without ``shape``, a vector. Raises ConfigError if the size does not fit."""
     try:
-        flat = torch.frombuffer(data, dtype=dtype) if data else torch.empty(0, dtype=dtype)
+        flat = torch.frombuffer(data, dtype=dtype) if data else torch.empty(0, dtype=dtype, device="cpu")
         return flat.view(shape) if shape else flat
     except (ValueError, RuntimeError):
         raise ConfigError(f"received {len(data)} bytes for rows; expected {dtype} of shape {list(shape)}") from None

@@ -449,7 +449,9 @@ class WorkerEmbeddingTables(Extension):
             for response in self._client.broadcast_request(command, embedding_messages.PartialGradientNorm)
             if response.norm is not None
         ]
-        return float(torch.linalg.vector_norm(torch.tensor(partial_norms or [0.0], dtype=torch.float64), norm_type))
+        return float(
+            torch.linalg.vector_norm(torch.tensor(partial_norms or [0.0], dtype=torch.float64, device="cpu"), norm_type)
+        )
 
     def record_clip_coef(self, dist_optimizer: _OptimizerTables, clip_coef: Tensor) -> None:
         """Does nothing: the clipped gradients are sent to the embedding servers at ``optimizer.step()``."""

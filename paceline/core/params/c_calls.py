@@ -1,0 +1,44 @@
+"""Loads paceline's C libraries, and checks every tensor whose address is passed to C.
+
+C cannot see a tensor's dtype, device or size, and a script may change torch's defaults for the first two.
+"""
+
+from __future__ import annotations
+
+import ctypes
+from typing import Any
+
+import torch
+
+
+class CompiledLibrary(ctypes.CDLL):
+    """A library that hatch_build.py has compiled."""
+
+    def __getitem__(self, name: str) -> Any:
+        try:
+            return super().__getitem__(name)
+        except AttributeError:  # older clang, such as 14, exports a function with ``target_clones`` only by this name
+            return super().__getitem__(f"{name}.ifunc")
+
+
+def address_of(tensor: torch.Tensor, dtype: torch.dtype, numel: int = 0) -> int:
+    """Returns the address at which C may read and write ``numel`` values of ``dtype``. Raises AssertionError, also
+    under ``python -O``, unless the tensor has them in contiguous CPU memory."""
+    if not is_c_array(tensor, dtype) or tensor.numel() < numel:
+        raise AssertionError(
+            f"C code needs {numel} or more contiguous {dtype} values on the CPU, but got {tensor.dtype} on "
+            f"{tensor.device} with shape {tuple(tensor.shape)} and strides {tensor.stride()}"
+        )
+    return tensor.data_ptr()
+
+
+def is_c_array(tensor: torch.Tensor | None, dtype: torch.dtype) -> bool:
+    """True if the tensor has this dtype, and is contiguous and on the CPU."""
+    return tensor is not None and tensor.dtype is dtype and tensor.is_cpu and tensor.is_contiguous()
+
+
+def strided_address_of(tensor: torch.Tensor, dtype: torch.dtype, stride: tuple[int, ...], numel: int) -> int | None:
+    """Returns the address of a plain CPU tensor with this dtype, strides and number of values; None for any other."""
+    is_plain = type(tensor) is torch.Tensor and tensor.layout is torch.strided and tensor.is_cpu and not tensor.is_neg()
+    is_expected = is_plain and tensor.dtype is dtype and tensor.stride() == stride and tensor.numel() == numel
+    return tensor.data_ptr() if is_expected else None
