@@ -10,7 +10,7 @@ UNCHECKED = ("extensions/columns/", "extensions/ddp/", "extensions/embeddings/ma
 FOLLOWS_SCRIPT = ("run/memory_dry_run.py",)
 
 
-def test_each_new_tensor_names_its_device() -> None:
+def test_each_new_tensor_has_explicit_device() -> None:
     """Write ``device="cpu"``, the device of another tensor, or ``device=None`` if the script's default is meant."""
     assert not [
         f"{file}:{node.lineno}"

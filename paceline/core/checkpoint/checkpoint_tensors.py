@@ -271,9 +271,10 @@ class ResumeCheckpoint:
     def _iter_file_tensors(self, stem: str) -> Iterator[tuple[str, torch.Tensor]]:
         for name, (dtype, shape, data) in self._checkpoint.tensors.get(stem, {}).items():
             kind = DTYPES_BY_NAME[dtype]
-            flat = (
-                torch.frombuffer(bytearray(data), dtype=kind) if len(data) else torch.zeros(0, dtype=kind, device="cpu")
-            )  # type: ignore[arg-type]
+            if raw := bytearray(data):
+                flat = torch.frombuffer(raw, dtype=kind)
+            else:
+                flat = torch.zeros(0, dtype=kind, device="cpu")
             yield name, flat.view(shape)
 
 

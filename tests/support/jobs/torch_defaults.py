@@ -22,7 +22,8 @@ from tests.support.paths import ROOT
 FACTORY_NAMES = frozenset(function.__name__ for function in _device_constructors())
 _PACKAGE, _TESTS = f"{ROOT}/paceline/", f"{ROOT}/tests/"
 _TORCH = os.path.dirname(torch.__file__)
-_FOR_SCRIPT = _TESTS, f"{_TORCH}/utils/data/", f"{_TORCH}/nn/utils/"  # what these create is the script's, whoever calls
+# What these create is the script's, whoever calls them. The last one steps the script's own optimizer.
+_FOR_SCRIPT = _TESTS, f"{_TORCH}/utils/data/", f"{_TORCH}/nn/utils/", f"{_PACKAGE}core/exchange/local_sgd.py"
 _PASS_CALLS_ON = "jobs/random_numbers.py", "jobs/torch_defaults.py", "patches/patch.py"
 _current: list[str] = []
 
@@ -83,11 +84,11 @@ def _follows_default(func: Callable[..., Any], args: Any, kwargs: dict[str, Any]
 
 
 def _is_called_from(directories: tuple[str, ...], *, unless: tuple[str, ...]) -> bool:
-    """True if the innermost caller in one of all these directories is in ``directories``."""
+    """True if the innermost caller in one of all these directories is in none of ``unless``."""
     frame: Any = sys._getframe()
     while frame is not None:
         file = frame.f_code.co_filename
         if file.startswith(directories + unless) and not file.endswith(_PASS_CALLS_ON):
-            return bool(file.startswith(directories))
+            return not file.startswith(unless)
         frame = frame.f_back
     return False

@@ -58,7 +58,7 @@ class WriterHarness:
         self.send_part(rank, number, {"model": {"w": values}, "optimizer": {}}, {"state": {"step": step}}, step)
 
 
-def test_launcher_is_told_of_checkpoint_before_it_is_written(tmp_path: Path) -> None:
+def test_callback_runs_before_checkpoint_is_written(tmp_path: Path) -> None:
     job = WriterHarness(tmp_path)
     seen = []
     job.saver.before_write = lambda state: seen.append((state, job.store.list_checkpoint_paths()))

@@ -66,7 +66,7 @@ def test_error_that_takes_no_note_is_raised_unchanged() -> None:
         list(wrap(Photos(FrozenError)))
 
 
-def test_script_sees_only_its_own_data_set() -> None:
+def test_script_sees_only_original_data_set() -> None:
     def start(_: int) -> None:
         info: Any = get_worker_info()
         assert info.dataset is dataset
