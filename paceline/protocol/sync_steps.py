@@ -53,6 +53,7 @@ RESTARTING = 2
 NEVER_STEP = 2**63 - 1  # stored as a dead worker's next step: a step number that is never reached
 # The i-th gradient norm (from 1) that is computed in step r has number r * NORM_IDS_PER_STEP + i.
 NORM_IDS_PER_STEP = 1 << 10
+MAX_RENDEZVOUS_BYTES = 504  # what a worker may publish while the hosts form an all-reduce
 UNSYNCED = 2  # a value of ``RunState.loader_evaluated``: each worker reads this loader without waiting for the others
 
 # Values of ``RunState.wait_state``, which says where a worker waits. 0: it does not wait. At the end of an epoch the

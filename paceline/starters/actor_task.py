@@ -27,6 +27,7 @@ class RemoteProcessTask(msgspec.Struct, frozen=True):
     tcp_store_port: int  # the port of the key-value store, through which workers and stages find each other
     seed: int
     host_by_rank: tuple[str, ...] = ()  # by rank: the host of each worker, if several hosts average gradients
+    num_planned_workers: int = 0  # including those of hosts that may return
     local_rank: int = 0  # the worker's local rank, which selects its GPU
     is_standby: bool = False  # True if this worker saves the last step when the coordinator's machine is lost
     file_snapshot: FileSnapshot = FileSnapshot()  # the user's files as they were when the run started

@@ -66,7 +66,8 @@ def main(parent_pid: int, agent_fd: int = -1) -> NoReturn:
             _init_threads_seed_device(task, task.seed)
             main_module.run_as_main(task.script, task.args)
             sys.exit(0)
-        topology = Topology(task.host_by_rank, _connect_tcp_store(task) if task.tcp_store_port else None)
+        store = _connect_tcp_store(task) if task.tcp_store_port else None
+        topology = Topology(task.host_by_rank, store, num_planned_workers=task.num_planned_workers)
         worker = connect_worker_to_proxy(
             task.rank, 0, endpoint.job_name, (endpoint.host, task.proxy_port), key, topology
         )

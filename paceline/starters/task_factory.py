@@ -51,6 +51,7 @@ class TaskFactory:
             tcp_store_port=self._get_store_port() if may_allreduce or job.stages > 1 else 0,
             seed=job.seed,
             host_by_rank=() if is_server else hosts,
+            num_planned_workers=len(self._host_id_by_rank),
         )
 
     def _get_store_port(self) -> int:

@@ -188,6 +188,8 @@ def _calls() -> list[Any]:
     proxy.continue_second_loader(0, 2**31, True)
     proxy.leave_allreduce(0)
     proxy.is_host_healthy(0)
+    proxy.exchange_group_values(0, {"host/1": "b"})
+    proxy.join_allreduce(0, "reducer", [1])
     proxy.push_store(0, {0: 1}, settings)
     proxy.pull_store(0, 1)
     proxy.save_variables(0)

@@ -24,11 +24,14 @@ _REPLAY_TIMEOUT_PER_EPOCH_S = 0.3  # a returning machine repeats each finished e
 
 
 def wait_for_common_leader(machines: Machines) -> int:
-    """Waits until all machines train with one coordinator, whose standby has a new copy."""
+    """Waits until all machines train with one coordinator, whose standby has a new copy. At `sync`, also until
+    they all-reduce their gradients again."""
     machines.wait(lambda: len({machines.coordinator(host) for host in _ALL}) == 1, "one coordinator")
     machines.await_steps(*_ALL)
     leader = machines.coordinator(0)
     assert leader is not None
+    if (machines.shared_directory / "large").exists():
+        machines.await_allreduce(leader, *(set(_ALL) - {leader}))
     machines.await_checkpoint_copy(min(set(_ALL) - {leader}))
     return leader
 
@@ -72,6 +75,8 @@ def main(minutes: str, pace: str = "sync", seed: str = "0", epochs: str = "0") -
     with tempfile.TemporaryDirectory() as directory, start_machines(3, Path(directory), firewall=True) as machines:
         machines.reads_output = False
         machines.wait_timeout_s += _REPLAY_TIMEOUT_PER_EPOCH_S * int(epochs)
+        if pace == "sync":
+            (machines.shared_directory / "large").touch()
         machines.run("--pace", pace)
         machines.hurry_through(int(epochs))
         began_s = time.monotonic()

@@ -11,10 +11,13 @@ from paceline.core.params.optimizers import OptimizerStateItem
 from paceline.core.params.undo_buffer import CHUNK_BYTES, HEADER_WORDS, MAX_BLOCK_NUMEL, backup_size_bytes
 from paceline.protocol import batch_claims, update_log
 from paceline.protocol.partition import ALIGN, ParamSlice, group_into_shards, split_into_blocks
+from paceline.protocol.sync_steps import MAX_RENDEZVOUS_BYTES
 from paceline.system.segment import round_up_to_page
 
 _WORD = 8
 SLOT_WORDS = 32  # words at the start of a slot; ``worker_slot.py`` assigns them
+
+RENDEZVOUS_WORDS = 1 + MAX_RENDEZVOUS_BYTES // 8  # a length, and the bytes
 
 
 class OptimizerSpec(msgspec.Struct, frozen=True):
@@ -78,7 +81,8 @@ class OptimizerMemoryLayout:
         num_params = len(spec.param_layout.entries)
         vector_offsets = spec.param_layout.vector_byte_offsets()
         self.state_layout = OptimizerStateLayout(spec.param_layout, spec.state_items, spec.param_blocks)
-        self.undo_headers_word_offset = (12 * spec.max_workers + 2 * spec.max_servers + 6 + 7) // 8 * 8
+        num_worker_words = 15 + RENDEZVOUS_WORDS
+        self.undo_headers_word_offset = (num_worker_words * spec.max_workers + 2 * spec.max_servers + 7 + 7) // 8 * 8
         self.batch_claims_word_offset = self.undo_headers_word_offset + spec.num_updating_processes * HEADER_WORDS
         claims = (
             batch_claims.claim_table_num_words(spec.max_workers, spec.batches_per_step) if spec.batches_per_step else 0

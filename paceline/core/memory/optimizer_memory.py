@@ -31,7 +31,7 @@ import torch
 
 from paceline.core.memory.atomics import atomic_view
 from paceline.core.memory.journal import UndoJournal
-from paceline.core.memory.optimizer_layout import OptimizerMemoryLayout, OptimizerSpec
+from paceline.core.memory.optimizer_layout import RENDEZVOUS_WORDS, OptimizerMemoryLayout, OptimizerSpec
 from paceline.core.memory.worker_slot import GradientSlot, WorkerSlot, tensor_view, vector_views
 from paceline.core.params.optimizer_state import SharedOptimizerState
 from paceline.core.params.undo_buffer import HEADER_WORDS, UndoBuffer
@@ -127,6 +127,13 @@ class OptimizerMemory:
         # Three values: the number of failed all-reduces; 1 + the step of the parameters in shared memory; 1 + the step
         # whose parameters a worker waits for.
         self.device_sync_counters = next_array(3)
+        # Used when the hosts form a new all-reduce (protocol/hosts/regrouping_rules.py). For each worker: its offer
+        # to join one; the generation of its group; the last generation that it has connected to.
+        self.group_offers = next_array()
+        self.group_generations = next_array()
+        self.joined_group_generations = next_array()
+        self.last_group_decision = next_array(1)  # the last step after which a proxy has decided whether to form one
+        self._rendezvous_words = raw[offset : offset + spec.max_workers * RENDEZVOUS_WORDS]
         entries = atomic_view(memoryview(memory)[layout.update_log_offset : layout.optimizer_state_offset].cast("Q"))
         self.update_log = update_log.UpdateLog(entries[: layout.num_update_log_words], spec.max_workers)
         self._update_log_word_offset = layout.update_log_offset // _WORD_BYTES
@@ -203,6 +210,17 @@ class OptimizerMemory:
         return tensor_view(
             self._memory, torch.uint8, self._layout.optimizer_state_offset, self._layout.state_layout.size_bytes
         )
+
+    def write_rendezvous_bytes(self, worker: int, data: bytes) -> None:
+        """Call this and ``read_rendezvous_bytes`` under the run's lock."""
+        words = self._rendezvous_words[worker * RENDEZVOUS_WORDS :][:RENDEZVOUS_WORDS]
+        words[0] = 0
+        words[1:].cast("B")[: len(data)] = data
+        words[0] = len(data)
+
+    def read_rendezvous_bytes(self, worker: int) -> bytes:
+        words = self._rendezvous_words[worker * RENDEZVOUS_WORDS :][:RENDEZVOUS_WORDS]
+        return bytes(words[1:].cast("B")[: words[0]])
 
     def publish_ready_buckets(self, worker: int, step: int, count: int) -> None:
         """Announces that the first ``count`` buckets of the worker's gradient for step ``step`` are written."""

@@ -34,13 +34,14 @@ class MirrorForwarder:
 
     ``mirror_ranks``: the workers that share the mirror; empty if only one uses it. ``link``: None if another process
     sends the gradients. ``on_step_complete(request)``: called after a step, with the request to repeat the step on the
-    mirror.
+    mirror. A step with a worker outside ``expected_ranks`` is not repeated there.
     """
 
     def __init__(
         self,
         dist_optimizer: DistOptimizer,
         optimizer_index: int,
+        expected_ranks: Sequence[int],
         source_ranks: Sequence[int],
         mirror_ranks: Sequence[int],
         link: Link | None,
@@ -50,6 +51,7 @@ class MirrorForwarder:
         self._memory = dist_optimizer.memory
         self._layout = dist_optimizer.spec.param_layout
         self._optimizer_index = optimizer_index
+        self._expected_ranks = frozenset(expected_ranks)
         self._source_ranks = tuple(source_ranks)
         self._mirror_ranks = frozenset(mirror_ranks)
         self._last_step_command: mirror_messages.ApplyStep | None = None
@@ -99,6 +101,7 @@ class MirrorForwarder:
         slots = self._memory.worker_slots
         # if a script has changed parameters itself, for example with ``clamp_``, the remote copy lacks the changes
         can_mirror = not any(slots[w].has_manual_param_edits(step) for w in contributors)
+        can_mirror = can_mirror and self._expected_ranks.issuperset(contributors)
         send_gradients = self._send_batch_gradient if self._memory.batch_slots else self._send_worker_gradients
         sources = send_gradients(step, contributors, can_mirror)
         self._last_step_command = None

@@ -1,7 +1,7 @@
 """Connects the lowest ranks of all hosts with each other, so that gradients need not pass through the coordinator.
 
 Each worker listens at a port and publishes it in the run's key-value store. Of two workers, the one with the higher
-rank connects. If a link ends, all gradients go to the coordinator from then on.
+rank connects. If a link ends, all gradients go to the coordinator until the hosts connect anew.
 """
 
 from __future__ import annotations
@@ -118,7 +118,7 @@ class PeerLinks:
         self._topology.publish_to_store(
             f"peer/{self.rank}", f"{self._listener.host} {self._listener.port} {arithmetic_fingerprint()}"
         )
-        deadline_s = time.monotonic() + _CONNECT_TIMEOUT_S
+        deadline_s = time.monotonic() + (self._topology.connect_timeout_s or _CONNECT_TIMEOUT_S)
         try:
             for peer in self.peer_ranks:
                 published = self._topology.wait_for_value(f"peer/{peer}", deadline_s - time.monotonic())

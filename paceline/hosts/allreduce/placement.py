@@ -21,8 +21,8 @@ from paceline.protocol.hosts.mirror_messages import (
 )
 
 
-def job_allows_allreduce(job: Job) -> bool:
-    return _job_allows_mirrors(job) and (job.workers > 2 or job.codec != "none")
+def job_allows_allreduce(job: Job, num_planned_workers: int = 0) -> bool:
+    return _job_allows_mirrors(job) and (max(job.workers, num_planned_workers) > 2 or job.codec != "none")
 
 
 def _job_allows_mirrors(job: Job) -> bool:
@@ -34,6 +34,10 @@ def has_sparse_params(spec: OptimizerSpec) -> bool:
     return any(entry.sparse_row_length for entry in spec.param_layout.entries)
 
 
+def _is_half_precision(spec: OptimizerSpec) -> bool:
+    return any(vector_dtype(vector) in ACCUMULATION_DTYPES for vector in spec.param_layout.vector_sizes)
+
+
 @dataclass(frozen=True)
 class ParameterPlacementPolicy:
     job: Job
@@ -43,14 +47,15 @@ class ParameterPlacementPolicy:
     can_map_shared_memory: bool  # True if this process can map the coordinator's shared memory
     has_same_cpu_and_torch: bool  # True if the same computation gives the same bits here and on the coordinator's host
     is_late_joiner: bool
+    is_new_group: bool = False  # True if the topology is that of an all-reduce which is formed during the run
 
     @property
     def uses_reduce_scatter(self) -> bool:
         """True if the hosts average dense gradients by reduce-scatter and all-gather.
 
-        Two hosts instead send each other all gradients, unless a codec compresses them.
+        Two hosts instead send each other all gradients, unless a codec compresses them, or they connect during the run.
         """
-        return len(set(self.topology.host_by_rank)) > (2 if self.job.codec == "none" else 1)
+        return self.is_new_group or len(set(self.topology.host_by_rank)) > (2 if self.job.codec == "none" else 1)
 
     @property
     def can_join_allreduce(self) -> bool:
@@ -59,7 +64,7 @@ class ParameterPlacementPolicy:
         is_topology_valid = (
             len(hosts) == self.job.workers and self.topology.is_multi_host and hosts[0] == self.coordinator_host
         )
-        return (
+        return self.is_new_group or (
             job_allows_allreduce(self.job)
             and is_topology_valid
             and self.topology.store is not None
@@ -68,12 +73,14 @@ class ParameterPlacementPolicy:
 
     def should_allreduce(self, spec: OptimizerSpec) -> bool:
         """True if the hosts average these gradients among themselves. They do not average 16-bit gradients."""
-        is_half_precision = any(
-            vector_dtype(vector) in ACCUMULATION_DTYPES for vector in spec.param_layout.vector_sizes
-        )
-        return (
-            self.can_join_allreduce and not is_half_precision and (self.uses_reduce_scatter or has_sparse_params(spec))
-        )
+        is_useful = self.uses_reduce_scatter or has_sparse_params(spec)
+        return self.can_join_allreduce and is_useful and not _is_half_precision(spec)
+
+    def may_join_new_group(self, spec: OptimizerSpec) -> bool:
+        """True if this worker can join an all-reduce that is formed during the run."""
+        has_same_bits = self.can_map_shared_memory or self.has_same_cpu_and_torch
+        is_possible = _job_allows_mirrors(self.job) and self.topology.is_multi_host
+        return is_possible and has_same_bits and not _is_half_precision(spec)
 
     def choose_placement(self, spec: OptimizerSpec | None = None, *, uses_allreduce: bool) -> str:
         """Returns where this worker's parameters are stored: a constant of ``protocol/hosts/mirror_messages.py``."""

@@ -15,17 +15,24 @@ _POLL_INTERVAL_S = 0.01
 
 @dataclass(frozen=True)
 class Topology:
-    """Which host each worker is on. ``host_by_rank``: by rank; empty if all workers are on this host."""
+    """Which host each worker is on. ``host_by_rank``: by rank; empty if all workers are on this host. A worker that
+    is outside the all-reduce has ""."""
 
     host_by_rank: Sequence[str] = ()
     store: Any = None  # a ``KeyValueClient``, or under torchrun torch's store; None if the run has none
+    connect_timeout_s: float | None = None  # None: long enough for processes that are starting
+    num_planned_workers: int = 0  # including those of hosts that may return
+
+    @property
+    def ranks(self) -> list[int]:
+        return [rank for rank, host in enumerate(self.host_by_rank) if host]
 
     def host_name(self, rank: int) -> str:
         return self.host_by_rank[rank] if self.host_by_rank else host_id()
 
     @property
     def is_multi_host(self) -> bool:
-        return len(set(self.host_by_rank)) > 1
+        return len(self.first_rank_per_host) > 1
 
     def colocated_ranks(self, rank: int) -> list[int]:
         """Returns the workers of this worker's host, lowest rank first."""
@@ -34,7 +41,7 @@ class Topology:
     @property
     def first_rank_per_host(self) -> list[int]:
         """The lowest rank of each host."""
-        return [rank for rank, host in enumerate(self.host_by_rank) if self.host_by_rank.index(host) == rank]
+        return [rank for rank in self.ranks if self.host_by_rank.index(self.host_by_rank[rank]) == rank]
 
     def publish_to_store(self, name: str, value: str) -> None:
         """Publishes a value for all other workers."""

@@ -15,13 +15,13 @@ from paceline.core.process.process_context import ProcessContext
 from paceline.hosts.allreduce.multi_host_push import MultiHostPusher
 from paceline.protocol.hosts import host_aggregation_rules
 from paceline.protocol.hosts.server_protocol import is_remote_server, next_fetch_id
-from paceline.protocol.sync_steps import Waiting
+from paceline.protocol.sync_steps import IntColumn, Waiting
 
 _POLL_INTERVAL_S = 0.1  # seconds between checks whether the run was stopped, while waiting for a server on another host
 
 
 def opt_out_of_aggregation(memory: OptimizerMemory, context: ProcessContext) -> None:
-    """Excludes this worker from all later averages. Call this only after all steps with its gradients."""
+    """Excludes this worker from the averages of its group. Call this only after all steps with its gradients."""
     with context.lock:
         memory.ready_for_aggregation[context.rank] = host_aggregation_rules.STATUS_OPTED_OUT
     context.run_state.notify(context.rank)
@@ -34,7 +34,7 @@ class AggregatingPusher:
     gradients, else empty. ``use_all_gather``: each host computes the whole average, and the step waits only for the
     coordinator's host. ``fetch_average(step, weights)`` makes the worker average the gradients of step ``number``. It
     returns False if the average will not reach shared memory. ``fetch_local_gradient()`` makes the worker send its own
-    gradient.
+    gradient. ``deaths``: nonzero for a worker that has died since the group was formed.
     """
 
     def __init__(
@@ -48,7 +48,9 @@ class AggregatingPusher:
         fetch_local_gradient: Callable[[], None],
         *,
         use_all_gather: bool,
+        deaths: IntColumn,
     ) -> None:
+        self._deaths = deaths
         self._memory = memory
         self._run_state = context.run_state
         self._lock = context.lock
@@ -71,7 +73,7 @@ class AggregatingPusher:
     @property
     def is_group_intact(self) -> bool:
         return host_aggregation_rules.is_group_intact(
-            self._averaging_group_ranks, self._memory.ready_for_aggregation, self._run_state.num_deaths
+            self._averaging_group_ranks, self._memory.ready_for_aggregation, self._deaths
         )
 
     def have_all_contributed(self, step: int) -> bool:
@@ -214,7 +216,7 @@ class AggregatingPusher:
         memory = self._memory
         run_state = self._run_state
         result = host_aggregation_rules.check_can_aggregate(
-            step, self._averaging_group_ranks, memory.ready_for_aggregation, run_state.num_deaths, run_state, norm_id
+            step, self._averaging_group_ranks, memory.ready_for_aggregation, self._deaths, run_state, norm_id
         )
         if norm_id is None and result is True:
             # An average has only one clipping factor, so all gradients must have been clipped by the same factor.

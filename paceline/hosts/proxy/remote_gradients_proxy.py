@@ -5,6 +5,8 @@ remote_gradients.py --> link --> remote_gradients_proxy.py --> core/exchange/dis
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import torch
 
 from paceline.core.exchange.dist_optimizer import DistOptimizer
@@ -19,6 +21,7 @@ from paceline.hosts.allreduce.reducers import should_all_gather
 from paceline.hosts.codecs import codec_registry
 from paceline.hosts.links.worker_link_proxy import WorkerConnection
 from paceline.hosts.proxy.host_aggregation_proxy import AggregatingPusher, ProxyGradientPusher, opt_out_of_aggregation
+from paceline.hosts.proxy.regrouping_proxy import GroupMembership
 from paceline.hosts.servers.server_sharding import param_range_of_servers
 from paceline.network.tensor_inbox import TensorInbox
 from paceline.protocol.hosts import mirror_messages
@@ -67,22 +70,29 @@ class ProxyGradientReceiver:
         self._compressor: CoordinatorCompressor | None = None
         self._create_compressor()
         self._sent_bytes = 0
-        self._same_host_ranks = description.same_host_ranks or [context.rank]
+        self._membership = GroupMembership(dist_optimizer.memory, context)
+        self._start_aggregation(description.same_host_ranks, description.allreduce_ranks)
+
+    def _start_aggregation(self, same_host_ranks: Sequence[int], allreduce_ranks: Sequence[int]) -> None:
+        dist_optimizer = self.dist_optimizer
+        self._same_host_ranks = same_host_ranks or [self._context.rank]
+        self._allreduce_ranks = allreduce_ranks
         # Lets a host's workers send only their average; None: each sends its own.
         self._aggregating_pusher: AggregatingPusher | None = None
-        if description.same_host_ranks and dist_optimizer.step_synchronizer is not None:
+        if same_host_ranks and dist_optimizer.step_synchronizer is not None:
             self._aggregating_pusher = AggregatingPusher(
                 dist_optimizer.step_synchronizer,
                 dist_optimizer.memory,
-                context,
-                self._same_host_ranks,
-                description.allreduce_ranks,
+                self._context,
+                same_host_ranks,
+                allreduce_ranks,
                 self._fetch_average,
                 self._fetch_local_gradient,
-                use_all_gather=should_all_gather(spec.param_layout),
+                use_all_gather=should_all_gather(self._layout),
+                deaths=self._membership,
             )
         else:
-            opt_out_of_aggregation(dist_optimizer.memory, context)
+            opt_out_of_aggregation(dist_optimizer.memory, self._context)
 
     def _create_compressor(self) -> None:
         if self._codec is not None and self._param_placement == mirror_messages.PRIVATE_COPY:

@@ -38,6 +38,7 @@ from paceline.network.link import LinkEndedError
 from paceline.network.tensor_inbox import send_nested_dict, send_tensor
 from paceline.protocol.hosts import mirror_messages, remote_messages
 from paceline.protocol.hosts.rpc_methods import OptimizerDescription, RpcCall, RpcMethods
+from paceline.protocol.sync_steps import EXITED
 
 # After these calls the script may read its parameters, so the answers include the latest values.
 _PARAMETER_SYNC_CALLS = (
@@ -73,7 +74,7 @@ def wrap_remote_optimizer(
     if not description.parameters:  # the worker's optimizer trains only embeddings that are stored on servers
         add_embedding_placeholder(optimizer)
     validate_averaging_ranks(description, runtime.rank, runtime.context.job.workers)
-    collectives.should_keep_memory_fd_open = shares_memory
+    collectives.should_keep_memory_fd_open = shares_memory or description.may_map_memory
     fetch = partial(fetch_initial_values, channel, non_embedding_parameters(optimizer), optimizer)
     dist_optimizer = runtime.register_optimizer(
         optimizer,
@@ -96,7 +97,9 @@ def wrap_remote_optimizer(
     # With ``--batches-per-step``, the standby saves no last step: a takeover repeats steps with the same result.
     if description.is_on_standby_host and not dist_optimizer.spec.batches_per_step:
         proxy_optimizer.standby_metadata_builder = StandbyMetadataBuilder(runtime, index)
-    return proxy_optimizer, (os.getpid(), collectives.open_memory_fd) if shares_memory else None
+    if shares_memory or description.may_map_memory:
+        proxy_optimizer.memory_handle = os.getpid(), collectives.open_memory_fd
+    return proxy_optimizer, proxy_optimizer.memory_handle if shares_memory else None
 
 
 class ProxyOptimizer(ProxyGradientReceiver):
@@ -118,23 +121,33 @@ class ProxyOptimizer(ProxyGradientReceiver):
         # True if the worker's parameters are inexact, since they were sent compressed.
         self.has_lossy_parameters = False
         self._changed_row_tracker = ChangedRowTracker(dist_optimizer.memory, dist_optimizer.spec)
-        self._is_local_root = context.rank == self._same_host_ranks[0]
         self._mirror_forwarder: MirrorForwarder | None = None
         # reports the data position with each step; None unless the worker is on the backup machine
         self.standby_metadata_builder: StandbyMetadataBuilder | None = None
-        if description.param_placement in (
-            mirror_messages.WORKER_MIRROR,
-            mirror_messages.HOST_MIRROR,
-            mirror_messages.REDUCER_MIRROR,
-        ):
-            source_ranks = [worker for worker in range(context.job.workers) if worker not in self._same_host_ranks]
-            link = channel.link if self._is_local_root and not description.allreduce_ranks else None
+        self.memory_handle: tuple[int, int] | None = None  # for a worker that may map the coordinator's memory
+        self.new_group: list[int] = []  # the members of an all-reduce that was agreed on after the last step
+        self._have_workers_changed = False  # True if the steps' workers are no longer those that average together
+        self._start_forwarding()
+
+    @property
+    def _is_local_root(self) -> bool:
+        return self._context.rank == self._same_host_ranks[0]
+
+    @property
+    def _expected_ranks(self) -> Sequence[int]:
+        """The workers whose gradients reach the copy of the parameters on the worker's host."""
+        return self._allreduce_ranks or range(self._context.job.workers)
+
+    def _start_forwarding(self) -> None:
+        if self._param_placement not in (mirror_messages.PRIVATE_COPY, mirror_messages.COORDINATOR_MEMORY):
+            is_alone = self._param_placement == mirror_messages.WORKER_MIRROR
             self._mirror_forwarder = MirrorForwarder(
-                dist_optimizer,
-                index,
-                source_ranks,
-                description.allreduce_ranks or description.same_host_ranks,
-                link,
+                self.dist_optimizer,
+                self.index,
+                self._expected_ranks,
+                [worker for worker in self._expected_ranks if worker not in self._same_host_ranks],
+                self._allreduce_ranks or (() if is_alone else self._same_host_ranks),
+                self._link if self._is_local_root and not self._allreduce_ranks else None,
                 self._send_commit_step,
             )
         self._configure_pusher()
@@ -177,10 +190,56 @@ class ProxyOptimizer(ProxyGradientReceiver):
     @property
     def is_group_intact(self) -> bool | None:
         """True while all workers that average gradients with this worker are alive. None if it averages with none."""
+        if self._have_workers_changed:
+            return False
         return None if self._aggregating_pusher is None else self._aggregating_pusher.is_group_intact
 
+    def before_step(self, host_key: int) -> None:
+        self.new_group = []
+        self._membership.offer_to_join(self.dist_optimizer.step + 1, host_key)
+
+    def after_step(self, *, has_training_ended: bool) -> None:
+        """Ends the worker's group if the run's workers have changed. Outside a group, may agree on a new one."""
+        step = self.dist_optimizer.step
+        if not self._is_sync_pace or has_training_ended:
+            return
+        if self._aggregating_pusher is None and self._mirror_forwarder is None:
+            self.new_group = self._membership.agree_on_group(step)
+            return
+        states = self._context.run_state.worker_state
+        has_left = any(states[worker] == EXITED for worker in self._allreduce_ranks)
+        if has_left or not {*self._membership.contributors_of(step)} <= {*self._expected_ranks}:
+            self._have_workers_changed = True
+            opt_out_of_aggregation(self.dist_optimizer.memory, self._context)
+
+    def exchange_group_values(self, own_values: dict[str, str]) -> dict[str, str] | None:
+        return self._membership.exchange_values(own_values)
+
+    def join_allreduce(self, placement: str, same_host_ranks: Sequence[int]) -> tuple[int, int] | None:
+        """Raises ConfigError, RunAbortedError."""
+        members = self._membership.members
+        maps_memory = placement == mirror_messages.COORDINATOR_MEMORY
+        is_mirror = placement in (mirror_messages.HOST_MIRROR, mirror_messages.REDUCER_MIRROR)
+        is_valid = self._context.rank in same_host_ranks and {*same_host_ranks} <= {*members}
+        if not is_valid or self._aggregating_pusher or not (is_mirror or (maps_memory and self.memory_handle)):
+            raise ConfigError(f"worker {self._context.rank} cannot join an all-reduce of workers {members}")
+        self._channel.worker_uses_shared_memory |= maps_memory
+        self._param_placement = placement
+        self._compressor = None
+        self._forget_worker_parameters()
+        self._start_aggregation(same_host_ranks, members)
+        self._start_forwarding()
+        self._membership.wait_for_members(partial(opt_out_of_aggregation, self.dist_optimizer.memory, self._context))
+        return self.memory_handle if maps_memory else None
+
+    def _forget_worker_parameters(self) -> None:
+        self._worker_param_step = -1
+        self._worker_has_optimizer_state = False
+        self.has_lossy_parameters = False
+        self._changed_row_tracker = ChangedRowTracker(self.dist_optimizer.memory, self.dist_optimizer.spec)
+
     def leave_allreduce(self) -> None:
-        """Called when the worker has left the all-reduce, and sends only its own gradients from now on."""
+        """Called when the worker has left the all-reduce, and sends its own gradients to the coordinator."""
         self.stop()
         self._sent_bytes = self.sent_bytes
         opt_out_of_aggregation(self.dist_optimizer.memory, self._context)
@@ -189,9 +248,10 @@ class ProxyOptimizer(ProxyGradientReceiver):
         synchronizer.remote_step_forwarder = None
         self._aggregating_pusher = None
         self._mirror_forwarder = None
+        self._have_workers_changed = False
         if self._param_placement != mirror_messages.COORDINATOR_MEMORY:
             self._param_placement = mirror_messages.PRIVATE_COPY
-            self._worker_param_step = -1
+            self._forget_worker_parameters()
             self._create_compressor()
         self._configure_pusher()
 
@@ -320,7 +380,7 @@ class ProxyOptimizer(ProxyGradientReceiver):
         is_for_this = getattr(call, "dist_optimizer", None) == self.index
         if call.is_call_to(RpcMethods.step_optimizer):
             return is_for_this and (self._mirror_forwarder is None or is_newer)
-        if call.is_call_to(RpcMethods.load_checkpoint, RpcMethods.leave_allreduce):
+        if call.is_call_to(RpcMethods.load_checkpoint, RpcMethods.leave_allreduce, RpcMethods.join_allreduce):
             return is_for_this
         if call.is_call_to(RpcMethods.wrap_optimizer):
             return self._worker_param_step < 0

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -152,7 +153,11 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
         proxy_optimizer.apply_parameter_edits(edits)
         proxy_optimizer.set_hyperparameters(settings)
         self._runtime.progress.remote_compute_s = pushed.compute_time_s
-        return self._step_if_allowed(dist_optimizer, skip_gradient=skip_gradient)
+        proxy_optimizer.before_step(pushed.group_host_key)
+        is_applied = self._step_if_allowed(dist_optimizer, skip_gradient=skip_gradient)
+        if self._runtime.has_joined:
+            proxy_optimizer.after_step(has_training_ended=self._runtime.finished)
+        return is_applied
 
     def _step_if_allowed(self, dist_optimizer: int, *, skip_gradient: bool) -> bool:
         return self._runtime.may_step(dist_optimizer) and self._runtime.step_optimizer(
@@ -204,6 +209,14 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
 
     def leave_allreduce(self, dist_optimizer: int) -> None:
         self._get_optimizer(dist_optimizer).leave_allreduce()
+
+    def exchange_group_values(self, dist_optimizer: int, own_values: dict[str, str]) -> dict[str, str] | None:
+        return self._get_optimizer(dist_optimizer).exchange_group_values(own_values)
+
+    def join_allreduce(
+        self, dist_optimizer: int, placement: str, same_host_ranks: Sequence[int]
+    ) -> tuple[int, int] | None:
+        return self._get_optimizer(dist_optimizer).join_allreduce(placement, same_host_ranks)
 
     def is_host_healthy(self, dist_optimizer: int) -> bool:
         return self._get_optimizer(dist_optimizer).is_group_intact is True
@@ -451,6 +464,7 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
             optimizers_sent_compressed=[
                 index for index in updated if self._proxy_optimizer_by_index[index].has_lossy_parameters
             ],
+            new_group_by_optimizer={stepped.index: stepped.new_group} if stepped and stepped.new_group else {},
             gradient_weights=runtime.gradient_weight_by_rank
             if self._context.job.layout != "none" or runtime.embedding_calls.reported_step_by_optimizer
             else {},

@@ -60,7 +60,7 @@ def can_adopt_worker(process: RemoteProcessInfo, job: Job) -> bool:
     """True if this worker can use the coordinator's shared memory without a proxy."""
     is_colocated = process.host == host_id() and process.pid != os.getpid()
     # A worker that averages gradients with other hosts needs a proxy.
-    is_reducer = process.is_multi_host and job_allows_allreduce(job)
+    is_reducer = process.is_multi_host and job_allows_allreduce(job, process.num_planned_workers)
     return is_colocated and not is_reducer and job.server_hosts <= 1
 
 
@@ -109,7 +109,10 @@ def request_adoption(proxy_channel: ProxyChannel, rank: int, topology: Topology)
         listener.bind(address)
         listener.listen(1)
         proxy: RpcMethods = make_rpc_stub(lambda call: _call_proxy(proxy_channel, call))
-        if not proxy.register(RemoteProcessInfo(host_id(), os.getpid(), address, topology.is_multi_host)):
+        process = RemoteProcessInfo(
+            host_id(), os.getpid(), address, topology.is_multi_host, topology.num_planned_workers
+        )
+        if not proxy.register(process):
             return None
         proxy_channel.finished = True
         listener.settimeout(_HANDOFF_TIMEOUT_S)

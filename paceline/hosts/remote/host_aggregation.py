@@ -8,6 +8,9 @@ from __future__ import annotations
 
 import logging
 import math
+import os
+import time
+from dataclasses import replace
 from typing import Any
 
 from paceline.config import Job
@@ -34,7 +37,7 @@ from paceline.hosts.codecs import codec_registry
 from paceline.hosts.links.worker_link import ProxyChannel
 from paceline.hosts.remote.remote_parameters import RemoteOptimizer
 from paceline.network.link import LinkEndedError
-from paceline.protocol.hosts import mirror_messages
+from paceline.protocol.hosts import mirror_messages, regrouping_rules
 from paceline.protocol.hosts.rpc_methods import RpcMethods
 from paceline.protocol.sync_steps import NEVER_STEP
 from paceline.system.map_via_proc import can_map_process_fd, map_process_fd
@@ -51,7 +54,7 @@ class HostAggregator:
     sends its own gradients to the coordinator."""
 
     def __init__(self, rank: int, topology: Topology, channel: ProxyChannel, proxy: RpcMethods) -> None:
-        self._rank = rank
+        self.rank = rank
         self._topology = topology
         self._channel = channel
         self._coordinator_link = channel.link
@@ -63,6 +66,10 @@ class HostAggregator:
         }
         # The ranks of this host's workers, lowest first.
         self._same_host_ranks = topology.colocated_ranks(rank) if topology.host_by_rank else []
+        self._mirror_descriptors: list[int] = []
+        # When a failed attempt to connect ended, and how long it took.
+        self.failed_attempt_end_s = 0.0
+        self.failed_attempt_s = 0.0
         self._has_tried_to_join = False  # True once this worker has tried to join the all-reduce between hosts
         self._is_in_allreduce = False  # True if this worker's gradients are averaged between hosts
         self._dist_optimizers: list[RemoteOptimizer] = []  # optimizers whose gradients may be averaged before sending
@@ -79,7 +86,7 @@ class HostAggregator:
         self._placement_policy = ParameterPlacementPolicy(
             job,
             self._topology,
-            self._rank,
+            self.rank,
             run_config["host"],
             can_map_shared_memory=run_config["try"] is not None and can_map_process_fd(*run_config["try"]),
             has_same_cpu_and_torch=run_config["arithmetic"] == arithmetic_fingerprint(),
@@ -88,22 +95,64 @@ class HostAggregator:
         if self._placement_policy.can_join_allreduce and self._placement_policy.uses_reduce_scatter:
             self._join_allreduce()
 
+    @property
+    def host_name(self) -> str:
+        return self._topology.host_name(self.rank)
+
+    @property
+    def host_key(self) -> int:
+        is_colocated = self._placement_policy.can_map_shared_memory
+        return regrouping_rules.COORDINATOR_HOST_KEY if is_colocated else regrouping_rules.host_key(self.host_name)
+
+    def for_new_group(self, topology: Topology) -> HostAggregator:
+        aggregator = HostAggregator(self.rank, topology, self._channel, self._proxy)
+        aggregator._codec = self._codec
+        aggregator._placement_policy = replace(
+            self._placement_policy, topology=topology, is_late_joiner=False, is_new_group=True
+        )
+        return aggregator
+
+    def join_new_group(self, dist_optimizer: RemoteOptimizer) -> bool:
+        """Moves an optimizer that is outside any all-reduce into this one. Returns False if a link fails."""
+        self._join_allreduce()
+        if not self._is_in_allreduce:
+            return False
+        dist_optimizer.prepare_for_new_group()
+        placement = self.set_up_memory_and_allreduce(dist_optimizer)
+        memory_handle = self._proxy.join_allreduce(dist_optimizer.index, placement, self._same_host_ranks)
+        if memory_handle is not None:
+            dist_optimizer.map_coordinator_memory(memory_handle)
+        dist_optimizer.replica.bind_to_shared_parameters()
+        return True
+
+    def release(self, dist_optimizer: RemoteOptimizer) -> None:
+        """Forgets an optimizer that has left the all-reduce. Closes the links after the last one."""
+        self._dist_optimizers = [other for other in self._dist_optimizers if other.index != dist_optimizer.index]
+        if not self._dist_optimizers:
+            self.stop()
+            self._peer_links = None
+            self._is_in_allreduce = False
+
     def _join_allreduce(self) -> None:
         """Joins the all-reduce between hosts if all workers of this host can. The lowest rank opens the connections."""
         self._has_tried_to_join = True
+        start_s = time.monotonic()
         local_root, *other_ranks = self._same_host_ranks
         can_join = self._placement_policy.choose_placement(uses_allreduce=True) != mirror_messages.PRIVATE_COPY
-        if self._rank == local_root:
+        if self.rank == local_root:
             can_join = can_join and all(self._wait_for_join_vote(f"member/{other_rank}") for other_rank in other_ranks)
             self._peer_links = self._connect_peers() if can_join else None
             if self._peer_links is None:
-                self._topology.publish_to_store(f"peer/{self._rank}", NO_ADDRESS)
-                logger.warning("worker %d cannot reach all hosts: gradients go through the coordinator", self._rank)
+                self._topology.publish_to_store(f"peer/{self.rank}", NO_ADDRESS)
+                logger.warning("worker %d cannot reach all hosts: gradients go through the coordinator", self.rank)
             self._is_in_allreduce = self._peer_links is not None
-            self._topology.publish_to_store(f"crew/{self._rank}", VOTE_YES if self._is_in_allreduce else VOTE_NO)
+            self._topology.publish_to_store(f"crew/{self.rank}", VOTE_YES if self._is_in_allreduce else VOTE_NO)
         else:
-            self._topology.publish_to_store(f"member/{self._rank}", VOTE_YES if can_join else VOTE_NO)
+            self._topology.publish_to_store(f"member/{self.rank}", VOTE_YES if can_join else VOTE_NO)
             self._is_in_allreduce = can_join and self._wait_for_join_vote(f"crew/{local_root}")
+        if not self._is_in_allreduce:
+            self.failed_attempt_end_s = time.monotonic()
+            self.failed_attempt_s = self.failed_attempt_end_s - start_s
 
     def _wait_for_join_vote(self, name: str) -> bool:
         try:
@@ -113,7 +162,7 @@ class HostAggregator:
 
     def _connect_peers(self) -> PeerLinks | None:
         try:
-            peers = PeerLinks(self._rank, self._topology, self._coordinator_link)
+            peers = PeerLinks(self.rank, self._topology, self._coordinator_link)
         except (HostError, LinkEndedError):
             return None
         if not peers.wait_for_links():
@@ -126,18 +175,21 @@ class HostAggregator:
         host_ranks = (
             self._same_host_ranks if placement == mirror_messages.HOST_MIRROR or dist_optimizer.is_in_allreduce else []
         )
-        return host_ranks, list(range(len(self._topology.host_by_rank))) if dist_optimizer.is_in_allreduce else []
+        return host_ranks, self._topology.ranks if dist_optimizer.is_in_allreduce else []
 
     def stop(self) -> None:
         for dist_optimizer in self._dist_optimizers:
             dist_optimizer.stop_allreduce()
         if self._peer_links is not None:
             self._peer_links.close_links()
+        while self._mirror_descriptors:
+            os.close(self._mirror_descriptors.pop())
 
     def set_up_memory_and_allreduce(self, dist_optimizer: RemoteOptimizer) -> str:
         """Allocates memory for an optimizer's parameters, and chooses an all-reduce for their gradients. Returns where
         the parameters are stored: a constant of ``protocol/hosts/mirror_messages.py``."""
         uses_allreduce = self._placement_policy.should_allreduce(dist_optimizer.spec)
+        dist_optimizer.may_join_group = self._placement_policy.may_join_new_group(dist_optimizer.spec)
         if uses_allreduce and not self._has_tried_to_join:
             self._join_allreduce()
         dist_optimizer.is_in_allreduce = uses_allreduce and self._is_in_allreduce
@@ -149,9 +201,10 @@ class HostAggregator:
             dist_optimizer.spec, uses_allreduce=dist_optimizer.is_in_allreduce
         )
         memory = None
-        if placement == mirror_messages.HOST_MIRROR and self._rank == self._same_host_ranks[0]:
+        if placement == mirror_messages.HOST_MIRROR and self.rank == self._same_host_ranks[0]:
             descriptor, memory = HostMirror.allocate_memory(dist_optimizer.spec)
-            self._topology.publish_mirror_handle(self._rank, dist_optimizer.index, descriptor)
+            self._mirror_descriptors.append(descriptor)
+            self._topology.publish_mirror_handle(self.rank, dist_optimizer.index, descriptor)
         if dist_optimizer.is_in_allreduce and self._peer_links is not None:
             self._set_up_allreduce(dist_optimizer, placement, self._peer_links, memory)
         elif memory is not None:
@@ -208,7 +261,7 @@ class HostAggregator:
         if memory is None:
             dist_optimizer.private_gradient_buffer = PrivateGradientBuffer.allocate(layout)
         elif len(host_ranks) == 1:
-            dist_optimizer.use_mirror(Mirror(spec, dist_optimizer.index, self._rank, memory, inter_host_allreduce))
+            dist_optimizer.use_mirror(Mirror(spec, dist_optimizer.index, self.rank, memory, inter_host_allreduce))
         else:
             self._attach_host_mirror(dist_optimizer, memory, inter_host_allreduce)
 
@@ -240,7 +293,7 @@ class HostAggregator:
         host = HostMirror(
             dist_optimizer.spec,
             dist_optimizer.index,
-            self._rank,
+            self.rank,
             memory,
             host_ranks,
             other_rank,
@@ -305,7 +358,7 @@ class HostAggregator:
             self.leave_allreduce(dist_optimizer)
 
     def leave_allreduce(self, dist_optimizer: RemoteOptimizer) -> None:
-        """Makes this worker send its own gradients to the coordinator from now on, outside any all-reduce."""
+        """Makes this worker send its own gradients to the coordinator, until it joins a new all-reduce."""
         if dist_optimizer.allreduce is not None:
             dist_optimizer.allreduce.finish_average(NEVER_STEP, {})
         dist_optimizer.stop_allreduce()

@@ -74,6 +74,7 @@ class RemoteGradientSender(DistOptimizerBase):
         self.uses_coordinator_memory = False
         self.host_mirror: HostMirror | None = None  # this host's copy of the parameters, if its workers share one
         self.is_in_allreduce = False  # True if this optimizer's gradients are averaged between hosts
+        self.may_join_group = False  # True if it can join an all-reduce that is formed during the run
         self.allreduce: AllReduce | None = None  # averages gradients with other workers; None: no all-reduce
         # factory for the all-reduce; set only in a host's lowest rank
         self.make_allreduce: Callable[[], AllReduce] | None = None
@@ -117,6 +118,16 @@ class RemoteGradientSender(DistOptimizerBase):
         if self.allreduce is not None:
             self.allreduce.stop()
             self.allreduce = None
+
+    def prepare_for_new_group(self) -> None:
+        """Forgets the buckets and steps of the last all-reduce, and the compression for the coordinator."""
+        if self.bucket_hooks is not None:
+            self.bucket_hooks.remove_hooks()
+            self.bucket_hooks = None
+        self.active_buckets = self.full_vector_buckets
+        self.overlap_buckets = make_buckets(self.spec.param_layout)
+        self._last_start_average_args = None
+        self._compressor = None
 
     def enable_overlap(self, is_muted: Callable[[], bool]) -> None:
         """From now on, sends each bucket of gradients during backward, unless ``is_muted()``."""

@@ -53,6 +53,7 @@ from paceline.paces import Async
 from paceline.protocol import messages
 from paceline.protocol.batch_claims import BatchClaim
 from paceline.protocol.hosts import mirror_messages
+from paceline.protocol.hosts.regrouping_rules import COORDINATOR_HOST_KEY
 from paceline.protocol.hosts.rpc_methods import PushedGradientsInfo, RpcMethods, make_rpc_stub
 
 
@@ -93,7 +94,7 @@ class RemoteRuntime(RpcClient):
             self.show_notice(
                 determinism_errors.different_cpu_warning(rank, arithmetic_fingerprint(), run_config["arithmetic"])
             )
-        self._host_aggregator.configure_gradient_averaging(self.job, run_config, is_late_joiner=self._is_late_joiner)
+        self._groups.first.configure_gradient_averaging(self.job, run_config, is_late_joiner=self._is_late_joiner)
         servers: dict[int, tuple[str, int]] = {
             int(server): tuple(address) for server, address in run_config["servers"].items()
         }
@@ -159,15 +160,15 @@ class RemoteRuntime(RpcClient):
                 dist_optimizer.index, dist_optimizer.spec, self._server_links
             )
         if replaces is None:
-            placement = self._host_aggregator.set_up_memory_and_allreduce(dist_optimizer)
+            placement = self._groups.first.set_up_memory_and_allreduce(dist_optimizer)
         else:  # the optimizer is wrapped anew: from now on, this worker sends its own gradients, without an all-reduce
             if self.job.pace.averages_gradients:
-                self._host_aggregator.leave_allreduce(self.dist_optimizers[index])
+                self._groups[index].leave_allreduce(self.dist_optimizers[index])
             else:
                 self.proxy.flush({})  # sends the result of unsynchronized steps before the old wrapper is replaced
             placement = mirror_messages.PRIVATE_COPY
             dist_optimizer.allocate_memory(placement)
-        host_ranks, allreduce_ranks = self._host_aggregator.host_and_allreduce_ranks(dist_optimizer, placement)
+        host_ranks, allreduce_ranks = self._groups.first.host_and_allreduce_ranks(dist_optimizer, placement)
         description = describe_optimizer(optimizer, dist_optimizer.spec, sparse_param_ids)
         fingerprint = 0 if self.status.has_joined else params_fingerprint(dist_optimizer.parameters)
         description = msgspec.structs.replace(
@@ -178,6 +179,7 @@ class RemoteRuntime(RpcClient):
             replaced_optimizer_index=replaces,
             fingerprint=fingerprint,
             is_on_standby_host=self.standby_checkpointer is not None,
+            may_map_memory=dist_optimizer.may_join_group and self._groups.first.host_key == COORDINATOR_HOST_KEY,
         )
         self.dist_optimizers[index : index + 1] = [dist_optimizer]
         self._initial_values_sender = lambda: self._send_initial_values(dist_optimizer.parameters, optimizer)
@@ -269,9 +271,10 @@ class RemoteRuntime(RpcClient):
         # With ``--batches-per-step``, no gradient is sent here: it was sent after each batch.
         pushed = dist_optimizer.push(skip_gradient=skip_gradient or dist_optimizer.spec.batches_per_step > 0)
         edits = self._send_parameter_edits(dist_optimizer)
-        pushed = msgspec.structs.replace(pushed, compute_time_s=self._compute_time_s)
+        host_key = self._groups.host_key_if_able_to_join(dist_optimizer)
+        pushed = msgspec.structs.replace(pushed, compute_time_s=self._compute_time_s, group_host_key=host_key)
         is_applied = self.proxy.step_optimizer(index, skip_gradient, pushed, settings, edits)
-        self._host_aggregator.leave_allreduce_if_failed(dist_optimizer, finished=self.finished)
+        self._groups[index].leave_allreduce_if_failed(dist_optimizer, finished=self.finished)
         if group_scalars := self.status.param_group_scalars:
             first_params = [
                 dist_optimizer.parameters[param_index]
@@ -281,6 +284,7 @@ class RemoteRuntime(RpcClient):
                 dist_optimizer.optimizer.param_groups, dict(zip(first_params, group_scalars, strict=False))
             )
         dist_optimizer.reset_for_next_gradient(skip_gradient=skip_gradient)
+        self._join_new_group_if_asked(dist_optimizer)
         self.channel.start_compute_timer()
         return is_applied
 
@@ -468,6 +472,6 @@ class RemoteRuntime(RpcClient):
     def abandon(self) -> None:
         """Ends the worker without waiting for the coordinator's answer."""
         self.channel.finished = True
-        self._host_aggregator.stop()
+        self._groups.stop()
         if self._server_links is not None:
             self._server_links.close_links()

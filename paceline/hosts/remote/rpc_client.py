@@ -18,6 +18,7 @@ from paceline.hosts.allreduce.mirror import CallPendingError
 from paceline.hosts.allreduce.topology import Topology
 from paceline.hosts.links.worker_link import ProxyChannel, ProxyRequest
 from paceline.hosts.remote.host_aggregation import HostAggregator
+from paceline.hosts.remote.regrouping import AllReduceGroups
 from paceline.hosts.remote.remote_embedding_calls import RemoteEmbeddingCalls
 from paceline.hosts.remote.remote_epochs import RemoteLoopState
 from paceline.hosts.remote.remote_final_weights import send_final_weights
@@ -30,6 +31,7 @@ from paceline.protocol.hosts import mirror_messages, remote_messages
 from paceline.protocol.hosts.rpc_methods import Notifications, RpcCall, RpcMethods, make_rpc_stub
 
 _MAX_QUEUED_NOTIFICATIONS = 1000
+_CANNOT_CONNECT_TEXT = "could not connect with each other; for now, gradients pass through the coordinator's machine"
 
 
 class RpcClient:
@@ -55,7 +57,8 @@ class RpcClient:
         self.notification_stub: Notifications = make_rpc_stub(
             lambda notification: self._queued_notifications.append(notification)
         )
-        self._host_aggregator = HostAggregator(rank, topology, channel, self.proxy)
+        self._groups = AllReduceGroups(HostAggregator(rank, topology, channel, self.proxy), self.proxy)
+        self._new_group_by_optimizer = dict[int, list[int]]()
         self.embedding_calls = RemoteEmbeddingCalls(self.proxy)
         self._num_unreported_local_steps = 0  # number of local steps of the first optimizer that were not reported yet
         # the coordinator's optimizer steps, to be repeated on this host once the pending call returns
@@ -143,7 +146,7 @@ class RpcClient:
         """Does what the proxy requests, such as sending tensors. Returns the value for the reply."""
         match request:
             case mirror_messages.SendAverage() | mirror_messages.SendLocalGradient():
-                return self._host_aggregator.handle_gradient_request(
+                return self._groups[request.dist_optimizer].handle_gradient_request(
                     request, self._get_optimizer(request.dist_optimizer)
                 )
             case remote_messages.GetInitialParameters():
@@ -204,6 +207,7 @@ class RpcClient:
         has_ended = status.finished and not self.status.finished
         must_discard = status.num_param_edit_discards != self.status.num_param_edit_discards
         self.status = status
+        self._new_group_by_optimizer |= status.new_group_by_optimizer
         self.loop_state.update_from_status(status)
         self.embedding_calls.merge_recent_steps(status.recent_steps)
         for dist_optimizer, steps in zip(self.dist_optimizers, status.num_local_steps_by_optimizer, strict=False):
@@ -221,9 +225,9 @@ class RpcClient:
         for index, command in status.mirror_step_by_optimizer.items():
             self._apply_mirror_step(index, command)
         for index, announcement in status.sent_version_by_optimizer.items():
-            self._host_aggregator.pull_params_and_begin_step(self._get_optimizer(index), announcement)
+            self._groups[index].pull_params_and_begin_step(self._get_optimizer(index), announcement)
         for index in status.optimizers_leaving_allreduce:
-            self._host_aggregator.leave_allreduce(self._get_optimizer(index))
+            self._groups[index].leave_allreduce(self._get_optimizer(index))
         for dist_optimizer in self.dist_optimizers if must_discard else ():
             dist_optimizer.pull()
         if has_ended and self._final_weights_writer is not None:
@@ -237,13 +241,13 @@ class RpcClient:
     ) -> None:
         """Applies the coordinator's step to this host's copy of the parameters, too. Raises CallPendingError."""
         dist_optimizer = self._get_optimizer(index)
-        if not self._host_aggregator.apply_mirror_step(dist_optimizer, command):
+        if not self._groups[index].apply_mirror_step(dist_optimizer, command):
             return
         if self.standby_checkpointer is not None and checkpoint_metadata is not None:
             self.standby_checkpointer.record_step_metadata(checkpoint_metadata)
         # After an all-reduce between hosts, the proxy needs no acknowledgement of the step.
         if dist_optimizer.is_in_allreduce:
-            if sent_bytes := self._host_aggregator.take_sent_bytes():
+            if sent_bytes := self._groups[index].take_sent_bytes():
                 self.notification_stub.report_sent_bytes(index, sent_bytes)
         # only the worker that receives other hosts' gradients acknowledges the step
         elif dist_optimizer.host_mirror is None or dist_optimizer.host_mirror.is_local_root:
@@ -260,6 +264,15 @@ class RpcClient:
         with torch.no_grad():
             for position, tensor in enumerate(tensors):
                 tensor.copy_(self._inbox.take(f"{name}/{position}", tensor.dtype, tensor.shape))
+
+    def _join_new_group_if_asked(self, dist_optimizer: RemoteOptimizer) -> None:
+        if members := self._new_group_by_optimizer.pop(dist_optimizer.index, None):
+            self._groups.join(dist_optimizer, members)
+            if dist_optimizer.bucket_hooks is None:
+                dist_optimizer.enable_overlap(lambda: self.withholds_gradients)
+            if self.rank == members[0] and not dist_optimizer.index:
+                how = "all-reduce their gradients again" if dist_optimizer.is_in_allreduce else _CANNOT_CONNECT_TEXT
+                self.notification_stub.show_notice(f"the machines of {len(members)} workers {how}", "note")
 
     def _enable_overlap(self, dist_optimizers: Sequence[RemoteOptimizer]) -> None:
         if self.is_multi_host and not self._is_late_joiner and self.job.pace.averages_gradients:

@@ -181,6 +181,8 @@ class RemoteStatus(msgspec.Struct, frozen=True, array_like=True):
     num_param_edit_discards: int = 0  # rises when a restarted script's changes to its parameters must be overwritten
     # Loader with leases -> how many batches all workers have started: in the previous epoch, and in the current one.
     started_batch_counts: dict[int, tuple[NonNegativeInt, NonNegativeInt]] = {}
+    # Optimizer -> the members of a new all-reduce, which the worker must join or leave before its next step.
+    new_group_by_optimizer: dict[int, list[NonNegativeInt]] = {}
 
 
 class RpcResponse(RemoteMessage, frozen=True, tag=3):

@@ -29,6 +29,7 @@ class RemoteProcessInfo(msgspec.Struct, frozen=True, array_like=True):
     pid: NonNegativeInt
     socket_address: bytes  # the address of a Unix socket at which the process listens
     is_multi_host: bool  # True if the run's workers are on several hosts
+    num_planned_workers: NonNegativeInt = 0  # including those of hosts that may return
 
 
 class ParameterDescription(msgspec.Struct, frozen=True, array_like=True):
@@ -59,6 +60,7 @@ class OptimizerDescription(msgspec.Struct, frozen=True, array_like=True):
     fingerprint: NonNegativeInt = 0
     # True if the worker's machine can take over as coordinator, and so needs checkpoint metadata with each step
     is_on_standby_host: bool = False
+    may_map_memory: bool = False  # True if the worker may map the coordinator's memory when it joins an all-reduce
 
 
 class PushedGradientsInfo(msgspec.Struct, frozen=True, array_like=True):
@@ -72,6 +74,7 @@ class PushedGradientsInfo(msgspec.Struct, frozen=True, array_like=True):
     clip_coef: float | None = None
     is_finite: bool = False
     compute_time_s: float = 0.0  # how long the script has computed since the last step; 0: not measured
+    group_host_key: NonNegativeInt = 0  # nonzero if the worker could join an all-reduce (``regrouping_rules.py``)
 
 
 # --- the calls ---
@@ -220,6 +223,18 @@ class ProxyCalls(ProxyNotifications, Protocol):
 
     def leave_allreduce(self, dist_optimizer: NonNegativeInt) -> None:
         """Called when the worker stops sharing parameters with its host. Sends the worker the latest parameters."""
+
+    def exchange_group_values(
+        self, dist_optimizer: NonNegativeInt, own_values: dict[str, str]
+    ) -> dict[str, str] | None:
+        """Publishes values for the other members of a new all-reduce. Returns the values of all members so far, or None
+        if one is lost."""
+
+    def join_allreduce(
+        self, dist_optimizer: NonNegativeInt, placement: str, same_host_ranks: Sequence[NonNegativeInt]
+    ) -> tuple[int, int] | None:
+        """Waits until all members of the new all-reduce are connected, and sends the worker the parameters and the
+        optimizer's state. Returns what ``wrap_optimizer`` does."""
 
     def is_host_healthy(self, dist_optimizer: NonNegativeInt) -> bool:
         """Returns whether all workers of the caller's host are alive and share one copy of the parameters."""

@@ -46,7 +46,7 @@ class ProcessRunnerActor:
 def move_task_to_host(task: RemoteProcessTask, host: str) -> RemoteProcessTask:
     """Corrects the task of a worker that Ray has placed after the start of the run, or has moved to another node.
 
-    The other workers do not expect it on this host, so it gets no store, and takes no part in their all-reduce.
+    The other workers do not expect it on this host, so it gets no store, and takes no part in their first all-reduce.
     """
     hosts = task.host_by_rank
     rank = task.rank

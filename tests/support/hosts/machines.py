@@ -22,6 +22,7 @@ from tests.support.processes.runner import Runner, RunningCommand, await_death
 WAIT_S = 150.0
 OPEN_PORT = 29500  # with firewalls, the only one besides SSH
 SAMPLES = 600  # as in the script
+LARGE_BYTES = 400_000  # of the parameter that the script adds if the file ``large`` exists
 # Adam without averages moves each parameter that has a gradient by 1, however many workers share the step. The script
 # ends after the epoch in which the file ``end`` appears: all workers learn that through a parameter. While the file
 # ``hurry`` exists, steps take no time, and only the last one of an epoch is recorded.
@@ -32,6 +33,8 @@ import torch, paceline
 SAMPLES, board = 600, sys.argv[1].removeprefix("at:")
 run = paceline.init()
 model = torch.nn.ParameterDict({"counts": torch.zeros(SAMPLES), "end": torch.zeros(1)})
+if os.path.exists(f"{board}/large"):
+    model["large"] = torch.zeros(100_000)
 optimizer = torch.optim.Adam(model.parameters(), lr=1.0, betas=(0.0, 0.0), eps=1e-20)
 loader = torch.utils.data.DataLoader(torch.arange(SAMPLES), batch_size=4, shuffle=True)
 model, optimizer, loader = run.wrap(model, optimizer, loader)
@@ -45,7 +48,7 @@ for epoch in itertools.count(1):
         before = model["counts"].sum().item()
         loss = -model["counts"][numbers].sum() - os.path.exists(f"{board}/end") * model["end"].sum()
         optimizer.zero_grad()
-        loss.backward()
+        (loss + model["large"].sum() if "large" in model else loss).backward()
         optimizer.step()
         schedule.step()
         kept.steps += 1
@@ -138,7 +141,10 @@ class Machines:
             await_death(opened)
 
     def signal_agent(self, machine: int, number: int) -> None:
-        (pid,) = (pid for pid in self._pids(machine) if _process_name(pid) == "paceline:hand")
+        self.signal_process(machine, "paceline:hand", number)
+
+    def signal_process(self, machine: int, name: str, number: int) -> None:
+        (pid,) = (pid for pid in self._pids(machine) if _process_name(pid) == name)
         os.kill(pid, number)
 
     def _pids(self, machine: int, *, of_ssh_server: bool = False) -> list[int]:
@@ -190,6 +196,21 @@ class Machines:
         machines = (leader, *others)
         self.wait(lambda: all(self.coordinator(machine) == leader for machine in machines), f"coordinator {leader}")
         self.await_steps(*machines)
+
+    def await_allreduce(self, leader: int, *others: int) -> None:
+        """Waits until the leader's machine sends and receives less than it would if all gradients passed through it.
+        Needs the file ``large``, and three machines or more with a worker each."""
+        num_steps, num_machines = 20, 1 + len(others)
+        limit = num_steps * LARGE_BYTES * 2 * 1.2 * 2 * (num_machines - 1) / num_machines  # both directions
+
+        def is_below_limit() -> bool:
+            before = self.hosts[leader].count_bytes(), len(self.steps(leader)), [*map(len, map(self.steps, others))]
+            self.await_steps(leader, count=num_steps)
+            size, steps = self.hosts[leader].count_bytes() - before[0], len(self.steps(leader)) - before[1]
+            have_all_trained = all(len(self.steps(m)) - n >= steps - 2 for m, n in zip(others, before[2], strict=True))
+            return have_all_trained and size * num_steps / steps < limit
+
+        self.wait(is_below_limit, f"the all-reduce of {leader, *others}")
 
     def await_checkpoint_copy(self, machine: int) -> None:
         """Waits until a machine has got another checkpoint."""

@@ -380,7 +380,7 @@ def test_impossible_average_is_refused(weights: list[float]) -> None:
         net, _ = run.wrap(net, optim.SGD(net.parameters(), lr=0.1))
         worker = run.worker.runtime
         with pytest.raises(HostError, match="asked for the average"):
-            worker._host_aggregator.handle_gradient_request(
+            worker._groups.first.handle_gradient_request(
                 mirror_messages.SendAverage(0, 1, weights), worker.dist_optimizers[0]
             )
         return True

@@ -1,0 +1,120 @@
+"""Lets the proxies agree on a new all-reduce (``protocol/hosts/regrouping_rules.py``), and passes addresses between its
+members. ``remote/regrouping.py`` is the workers' side."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+
+import msgspec
+
+from paceline.core.memory.optimizer_memory import OptimizerMemory
+from paceline.core.process.process_context import ProcessContext
+from paceline.errors import ConfigError
+from paceline.protocol.hosts import regrouping_rules
+from paceline.protocol.hosts.host_aggregation_rules import STATUS_OPTED_OUT
+from paceline.protocol.sync_steps import ALIVE, MAX_RENDEZVOUS_BYTES, Waiting
+
+_JOIN_TIMEOUT_S = 30.0
+_values_decoder = msgspec.msgpack.Decoder(dict[str, str])
+
+
+class GroupMembership:
+    """The group of one optimizer that this proxy's worker was last in. ``members``: empty for the first group."""
+
+    def __init__(self, memory: OptimizerMemory, context: ProcessContext) -> None:
+        self._memory = memory
+        self._run_state = context.run_state
+        self._lock = context.lock
+        self._rank = context.rank
+        self.members: list[int] = []
+        self._generation = 0
+        self._deaths_at_start = [0] * len(memory.first_step)
+        self._contributors: list[int] = []
+        self._num_stable_steps = 0
+
+    def __getitem__(self, worker: int) -> int:
+        """Returns nonzero if the worker has died since the group was formed, or is in a later group."""
+        num_deaths = self._run_state.num_deaths[worker] - self._deaths_at_start[worker]
+        return num_deaths or int(self._memory.group_generations[worker] != self._generation)
+
+    def __len__(self) -> int:
+        return len(self._deaths_at_start)
+
+    def contributors_of(self, step: int) -> list[int]:
+        slots = self._memory.worker_slots
+        return [worker for worker in range(self._run_state.rank_limit) if slots[worker].has_pushed_gradient(step)]
+
+    def offer_to_join(self, step: int, host_key: int) -> None:
+        """Call this before each step."""
+        is_stable = self._num_stable_steps >= regrouping_rules.MIN_STABLE_STEPS
+        key = host_key if is_stable else regrouping_rules.CANNOT_JOIN
+        self._memory.group_offers[self._rank] = regrouping_rules.encode_offer(step, key)
+
+    def agree_on_group(self, step: int) -> list[int]:
+        """Call this after each step outside a group. Returns the members of a new group that includes this worker."""
+        memory = self._memory
+        contributors = self.contributors_of(step)
+        self._num_stable_steps = self._num_stable_steps + 1 if contributors == self._contributors else 0
+        self._contributors = contributors
+        if not regrouping_rules.offered_key(step, memory.group_offers[self._rank]) or self._rank not in contributors:
+            return []
+        with self._lock:
+            if memory.last_group_decision[0] < step:
+                memory.last_group_decision[0] = step
+                self._decide(step, contributors)
+            if memory.group_generations[self._rank] != step or self._generation == step:
+                return []
+            self._deaths_at_start = [*memory.attached_incarnation]
+        self._generation = step
+        self._num_stable_steps = 0
+        self.members = contributors
+        return contributors
+
+    def _decide(self, step: int, contributors: list[int]) -> None:
+        memory = self._memory
+        are_alive = all(
+            self._run_state.num_deaths[worker] == memory.attached_incarnation[worker]
+            and memory.first_step[worker] <= step
+            for worker in contributors
+        )
+        if are_alive and regrouping_rules.can_form_group(step, contributors, memory.group_offers):
+            for worker in contributors:
+                memory.ready_for_aggregation[worker] = 0
+                memory.host_param_version[worker] = 0
+                memory.write_rendezvous_bytes(worker, b"")
+                memory.group_generations[worker] = step
+
+    @property
+    def _can_all_join(self) -> bool:
+        statuses = self._memory.ready_for_aggregation
+        states = self._run_state.worker_state
+        return all(not self[w] and statuses[w] != STATUS_OPTED_OUT and states[w] == ALIVE for w in self.members)
+
+    def exchange_values(self, own_values: dict[str, str]) -> dict[str, str] | None:
+        """Publishes this worker's values, and returns those of all members; None if the group cannot be formed."""
+        encoded = msgspec.msgpack.encode(own_values)
+        if len(encoded) > MAX_RENDEZVOUS_BYTES:
+            raise ConfigError(f"worker {self._rank} has sent {len(encoded)} bytes to describe its host")
+        with self._lock:
+            if not self._can_all_join:
+                return None
+            self._memory.write_rendezvous_bytes(self._rank, encoded)
+            published = [*filter(None, map(self._memory.read_rendezvous_bytes, self.members))]
+        return {name: value for data in published for name, value in _values_decoder.decode(data).items()}
+
+    def wait_for_members(self, opt_out: Callable[[], None]) -> None:
+        """Waits until all members can receive gradients, or else calls ``opt_out``. Raises RunAbortedError."""
+        joined = self._memory.joined_group_generations
+        joined[self._rank] = self._generation
+        self._run_state.notify(self._rank)
+        deadline_s = time.monotonic() + _JOIN_TIMEOUT_S
+
+        def check() -> bool | Waiting:
+            missing = next((worker for worker in self.members if joined[worker] != self._generation), None)
+            if missing is None or not self._can_all_join or time.monotonic() > deadline_s:
+                return missing is None
+            return Waiting(missing, f"worker {missing} has not joined the all-reduce")
+
+        if not self._run_state.wait_until(check):
+            opt_out()

@@ -1,0 +1,50 @@
+"""Decides when the hosts form a new all-reduce, after a death, a cut link or a new worker has ended the last one.
+
+1. With each gradient, a worker outside any all-reduce says whether it could join one: it sends the key of its host.
+2. After a step, the first proxy to take the run's lock decides for all. The step's contributors become the new *group*
+   if all of them could join, and the same workers have contributed to the last few steps.
+3. The members connect before their next step. If one fails or dies, all continue without an all-reduce.
+4. A group ends when a worker outside it contributes to a step, as well as by ``host_aggregation_rules.py``.
+
+A group's *generation* is the number of the step after which it was formed; that of the first group is 0.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from zlib import crc32
+
+from paceline.protocol.sync_steps import IntColumn
+
+# So that the last steps of an epoch, in which some workers have no batch, form no group.
+MIN_STABLE_STEPS = 8
+CANNOT_JOIN = 0
+COORDINATOR_HOST_KEY = 1  # of a worker that can map the coordinator's memory
+_COST_FACTOR = 10
+_NUM_HOST_KEYS = 1 << 24
+
+
+def host_key(host_id: str) -> int:
+    return COORDINATOR_HOST_KEY + 1 + crc32(host_id.encode()) % (_NUM_HOST_KEYS - 2)
+
+
+def encode_offer(step: int, key: int) -> int:
+    """An offer holds for one step: a fast worker may make its next one before a slow proxy looks."""
+    return step * _NUM_HOST_KEYS + key % _NUM_HOST_KEYS
+
+
+def offered_key(step: int, offer: int) -> int:
+    offered_step, key = divmod(offer, _NUM_HOST_KEYS)
+    return key if offered_step == step else CANNOT_JOIN
+
+
+def can_form_group(step: int, contributors: Sequence[int], offers: IntColumn) -> bool:
+    """The lowest rank writes the average to the coordinator's memory, so it must be on that host."""
+    keys = [offered_key(step, offers[worker]) for worker in contributors]
+    return len(set(keys)) > 1 and keys[0] == COORDINATOR_HOST_KEY and CANNOT_JOIN not in keys
+
+
+def retry_delay_s(last_attempt_s: float, num_failures_in_a_row: int) -> float:
+    """Returns how long a worker waits after an attempt that took ``last_attempt_s``. So attempts take a tenth of the
+    time at most, and ever less if they fail, as behind a firewall."""
+    return float(_COST_FACTOR * last_attempt_s * 2 ** min(num_failures_in_a_row, 10))
