@@ -162,9 +162,7 @@ class Coordinator:
                     return [ShowMessage("back", f"worker {rank} trains again", "worker", rank)] if was_replaced else []
             case messages.ProcessJoined(epoch=epoch):
                 worker.is_joining = False
-                return [
-                    ShowMessage("join", f"worker {rank} trains with the others, from epoch {epoch} on", "worker", rank)
-                ]
+                return [ShowMessage("join", f"worker {rank} has joined the others, in epoch {epoch}", "worker", rank)]
             case messages.ProcessFailed():
                 return self._on_worker_failure(rank, worker, message)
             case messages.ScriptFinished() if not worker.script_finished:

@@ -82,9 +82,15 @@ class LoopCalls(LoopNotifications, Protocol):
         """Restores the count of such a loader's epochs after a restart. ``is_open``: also begins a loop over it, in
         place of ``begin_loop``."""
 
-    def wait_for_more_batches(self, loader: NonNegativeInt) -> bool:
+    def wait_for_more_batches(
+        self, loader: NonNegativeInt, can_end_early: bool = False, is_early: bool = False
+    ) -> bool:
         """Waits at the end of this worker's shard of an epoch. Returns whether it must read batches that other workers
-        have not finished."""
+        have not finished.
+
+        ``can_end_early``: the loader can continue at once with another shard. ``is_early``: the worker has not read all
+        of its shard, since another worker has joined.
+        """
 
     def end_loop(self, loader: NonNegativeInt, grad_version: int) -> None:
         """Ends an epoch or evaluation. After an epoch, waits until all workers have reached its end."""

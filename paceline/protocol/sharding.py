@@ -7,8 +7,10 @@ Law 8 (``sync_steps.py`` has laws 1 to 7): a worker that has read its shard wait
 every worker in the run waits there or has finished the epoch, a worker decides under the run's lock:
   - If no worker was lost during the sharding, the epoch is over.
   - Otherwise there is another sharding, as soon as the workers that have finished the epoch wait at its end. No
-    synchronous
-    step is then in progress, so all workers take part in the next one.
+    synchronous step is then in progress, so all workers take part in the next one.
+
+A worker that joins within an epoch may request a sharding. The others then end their shards early, each after a step,
+and the next sharding divides all that is left among the workers that wait at the end of their shards.
 """
 
 from __future__ import annotations
@@ -20,6 +22,9 @@ from typing import NamedTuple
 from paceline.protocol import sync_steps
 
 ALL_BATCHES = 1 << 40  # a batch count that means "all batches assigned to the worker"
+# The bits of ``RunState.needs_reshard``.
+WORKER_LOST = 1
+WORKER_JOINED = 2
 
 
 class ShardAssignment(NamedTuple):
@@ -38,13 +43,15 @@ class ShardingHistory:
 
     ``first_sharding_id``, ``latest_sharding_id``: the numbers of the first and the last division.
     ``initial_shard_owners``: the workers in the first division. ``progress_by_lost_worker``: lost worker -> (the last
-    division that includes it, how many of its batches were trained on).
+    division that includes it, how many of its batches were trained on). ``batches_done_before_join``: for each division
+    before the first, which a joining worker has requested, how many batches of each shard were trained on.
     """
 
     first_sharding_id: int
     latest_sharding_id: int
     initial_shard_owners: tuple[int, ...]
     progress_by_lost_worker: Mapping[int, tuple[int, int]]
+    batches_done_before_join: tuple[tuple[int, ...], ...] = ()
 
     def owners_in_sharding(self, sharding: int) -> tuple[int, ...]:
         return tuple(
@@ -54,7 +61,7 @@ class ShardingHistory:
         )
 
     def batches_done_in_past_shardings(self, sharding: int) -> tuple[tuple[int, ...], ...]:
-        return tuple(
+        return self.batches_done_before_join + tuple(
             tuple(
                 self.progress_by_lost_worker[w][1]
                 if self.progress_by_lost_worker.get(w, (sharding, 0))[0] == earlier

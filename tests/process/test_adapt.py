@@ -56,7 +56,7 @@ while True:
         (
             "--workers 1 --adapt workers:2",
             "1.0 cores are idle, so the run continues with 2 workers, and each step trains on 2 batches",
-            "worker 1 trains with the others",
+            "worker 1 has joined the others",
         ),
         pytest.param(
             "--servers 1 --adapt servers",

@@ -86,8 +86,8 @@ def test_scaling_workers_up_and_down_counts_each_sample_once(options: str, runne
     running = start(runner, "--workers", "2", *options.split())
     with paused_at(runner, running, 1) as events:
         assert runner.paceline("scale", "--workers", "4").code == 0
-        events.wait_for_output("worker 2 trains with the others")
-        events.wait_for_output("worker 3 trains with the others")
+        events.wait_for_output("worker 2 has joined the others")
+        events.wait_for_output("worker 3 has joined the others")
     with paused_at(runner, running, 3):
         assert runner.paceline("scale", "--workers", "1").code == 0
     with paused_at(runner, running, 5) as events:

@@ -285,6 +285,9 @@ class Invariants:
         """A worker reads a part of pass ``number``."""
         self._shard_owners.setdefault(number, set()).add(rank)
         self.met["another deal"] += bool(sharding.batches_done_in_past_shardings)
+        self.met["a shard for a worker that has joined"] += any(
+            len(done) < sharding.num_shards for done in sharding.batches_done_in_past_shardings
+        )
         self.met["a third deal"] += len(sharding.batches_done_in_past_shardings) > 1
 
     @property

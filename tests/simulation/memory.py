@@ -184,7 +184,12 @@ class SimulatedRunState(RunState):
         start = self.layout["sharding_ids"].start
         self.sharding_ids = self.journal.journaled_view(0, start, start + LOADERS * NUM_STORED_EPOCHS)
         self.sharding_state = ShardingState(
-            self.sharding_ids, self.needs_reshard, self._shard_owners, self._lost_worker_progress, host.workers
+            self.sharding_ids,
+            self.needs_reshard,
+            self._shard_owners,
+            self._lost_worker_progress,
+            self._join_words,
+            host.workers,
         )
         # For the launcher's watch alone, which is not played; when they are written depends on a clock.
         self.current_batch, self.longest_step_ns = [0] * host.workers, [0] * host.workers

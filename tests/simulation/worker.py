@@ -275,6 +275,7 @@ class Loader(WorkerLoader):
         super().__init__(index, worker.script_loops)
         self._worker, self._plan, self._rank = worker, plan, rank
         self._claims, self._ahead = claims, plan.script(rank).ahead
+        self._can_end_shard_early = True
 
     def __len__(self) -> int:
         return 1

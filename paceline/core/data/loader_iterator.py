@@ -107,7 +107,11 @@ class LoaderHooks(Protocol):
     def was_last_loop_evaluation(self, loader: int) -> bool:
         """True if the script began its last iteration over this loader in evaluation mode, or without gradients."""
 
-    def wait_for_more_batches(self, loader: int) -> bool:
+    def should_end_shard(self, loader: int) -> bool:
+        """Called after each batch. True if the rest of the epoch must be divided anew, since a worker has joined."""
+        return False
+
+    def wait_for_more_batches(self, loader: int, *, can_end_early: bool = False, is_early: bool = False) -> bool:
         """Called when this worker has read all its batches. Blocks until it is given batches of other workers (returns
         True), or until the epoch is over (returns False).
         """
@@ -231,6 +235,8 @@ class WorkerLoader(ABC):
     _source_may_reuse_buffers = False
     # True for an iterator with a length, which begins its next epoch only once it has been read to its end.
     _must_read_to_end = False
+    # True if the loader can leave a shard unfinished, and begin another one without reading what is before it.
+    _can_end_shard_early = False
     # Hook called before each loop over the loader. It returns None, except in a forked copy of the script, where it
     # returns batches that replace the loader's.
     loop_override_hook: Callable[[Any], Iterator[Any] | None] | None = None
@@ -440,17 +446,26 @@ class WorkerLoader(ABC):
                 items = self.iter_shard(leases, skipped)
             else:
                 items = self._iter_with_prefetch(leases, skipped, prefetch_hook)
+            is_early = False
             for item in items:
                 epoch_tracker.on_batch_fetched(loader_id)
                 self._num_fetched += 1
                 yield item
+                if is_early := self._can_end_shard_early and epoch_tracker.should_end_shard(loader_id):
+                    break
+            del items  # ends the DataLoader's processes
+            if is_early:
+                has_more = epoch_tracker.wait_for_more_batches(loader_id, is_early=True)
+                continue
             script_keeps_batches = epoch_tracker.prefetch_tracker.detect_all_batches_kept(loader_id)
             # Do not wait for more batches while the script still has one to train on: other workers may be waiting for
             # that step.
             may_wait = not script_keeps_batches and (
                 leases is not None or not epoch_tracker.prefetch_tracker.num_prefetched(loader_id)
             )
-            has_more = may_wait and epoch_tracker.wait_for_more_batches(loader_id)
+            has_more = may_wait and epoch_tracker.wait_for_more_batches(
+                loader_id, can_end_early=self._can_end_shard_early
+            )
 
     def _continue_shard(self, skip: int) -> Iterator[CountedBatch]:
         """Opens the loader again after the random generators were restored. It must draw no seed from these."""

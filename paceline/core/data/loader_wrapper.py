@@ -28,7 +28,7 @@ from paceline.core.data.batch_sharder import CountSamplesFn as CountSamplesFn
 from paceline.core.data.data_shard import DataShard
 from paceline.core.data.epoch_plan import ShardedSampler, nested_samplers
 from paceline.core.data.indexed_batches import LoaderStepReader, RandomAccessLoader, StepBatchReader
-from paceline.core.data.loader_iterator import CountedBatch, LeaseSource, LoaderHooks
+from paceline.core.data.loader_iterator import CountedBatch, LeaseSource, LoaderHooks, length_or_none
 from paceline.core.data.sample_count import count_collated_samples, count_samples
 from paceline.core.data.sample_errors import name_samples_in_errors
 from paceline.core.data.shard_sources import ShardSource
@@ -123,6 +123,7 @@ class SampleSharder(BatchSharder):
         source = copy_loader(loader)
         self._loader_class = type(loader)
         self._may_prefetch = never_overwrites_batches(loader)
+        self._can_end_shard_early = type(loader).__iter__ is DataLoader.__iter__ and length_or_none(loader) is not None
         self._source_may_reuse_buffers = may_reuse_buffers(loader)
         self.shard_loader = _make_loader_wrapper(self._loader_class, vars(copy_loader(loader)), proxy(self))
         self._loader_attributes = vars(self.shard_loader)

@@ -20,7 +20,7 @@ from paceline.core.positions.stream_logs import StreamLog
 from paceline.errors import ConfigError
 from paceline.protocol import messages
 from paceline.protocol.batch_claims import BatchClaim
-from paceline.protocol.sharding import ShardAssignment
+from paceline.protocol.sharding import ALL_BATCHES, WORKER_JOINED, ShardAssignment
 from paceline.protocol.stream_log import READ_BY_SHARD, READ_WHOLE, ShardClaimed, StreamLogEntry, StreamOpened
 from paceline.protocol.sync_steps import UNSYNCED
 
@@ -69,6 +69,9 @@ class BatchTracker:
         # read).
         self._data_position_by_loader: dict[int, tuple[int, int]] = {}
         self._training_loader: int | None = None  # number of the loader whose batches the script trains on
+        self._has_asked_for_shard = False  # True once this worker has joined within an epoch
+        # Loaders with an unfinished epoch in which this worker has a shard.
+        self._loaders_with_unfinished_shard: set[int] = set()
         self._last_step_loader: int | None = None  # the loader that the last step trained on
         # Loader -> True if a gradient computed from its batches was applied.
         self._was_grad_applied_by_loader: dict[int, bool] = {}
@@ -318,7 +321,48 @@ class BatchTracker:
             run_state.returned_batches[loader] = count
             run_state.notify(run_state.any_rank)
 
-    def wait_for_more_batches(self, loader: int) -> bool:
+    @property
+    def loader_with_joining_worker(self) -> int | None:
+        """The loader whose shard this worker should end early, so that a worker that has joined gets a shard too."""
+        loader = self._training_loader
+        if loader is None or self.active_loaders != {loader} or self._epoch_sharding.num_reshards(loader) is None:
+            return None
+        return (
+            loader if self._run_state.sharding_state.is_join_pending(loader, self._num_synced_epochs(loader)) else None
+        )
+
+    def _prepare_end_of_shard(self, loader: int, *, can_end_early: bool, is_early: bool) -> None:
+        """Publishes how far this worker has read. If it has just joined the run, asks the others for a shard."""
+        run_state = self._run_state
+        shardings = run_state.sharding_state
+        epoch = self._num_synced_epochs(loader)
+        run_state.batches_at_end_of_shard[self._rank] = (
+            self._data_position_by_loader[loader][1] if is_early else ALL_BATCHES
+        )
+        assignment = self._epoch_sharding.current_assignment(loader)
+        has_no_shard = assignment is not None and assignment.shard_index < 0
+        is_new = has_no_shard and self._fast_forward.loader_at_join == loader and not self._has_asked_for_shard
+        if not (is_early or is_new):
+            return
+        self._has_asked_for_shard = True
+        job = self._context.job
+        with self._context.lock:
+            obstacles = {
+                "the loader is no plain DataLoader with a length": not can_end_early,
+                "the run has --balance or --split-batches": job.balance or job.split_batches,
+                "the script reads batches ahead, or reads several loaders at once": run_state.loader_keeps_shards[
+                    loader
+                ],
+                "too many workers have joined in this epoch": not shardings.has_room_for_join(loader, epoch),
+            }
+            obstacle = "" if is_early else next((text for text, applies in obstacles.items() if applies), "")
+            if not obstacle and run_state.drained_epochs[loader] <= epoch:
+                shardings.request_reshard(loader, epoch, WORKER_JOINED)
+        if obstacle:
+            text = f"worker {self._rank} gets no batches before epoch {self._progress.epoch + 1}, since {obstacle}"
+            self._context.channel.send(messages.UserNotice(text, "note"))
+
+    def wait_for_more_batches(self, loader: int, can_end_early: bool = False, is_early: bool = False) -> bool:
         self.has_waited_for_peers = False
         latest = self._latest_loop_by_loader[loader]
         sharding = self._epoch_sharding.num_reshards(loader)
@@ -343,6 +387,7 @@ class BatchTracker:
         if sharding is None:
             has_more = self._epoch_barrier.wait_for_returned_batches(loader, is_trained=is_trained)
         else:
+            self._prepare_end_of_shard(loader, can_end_early=can_end_early, is_early=is_early)
             has_more = self._epoch_barrier.wait_at_end_of_shard(
                 loader, sharding, is_trained=is_trained
             ) and self._start_next_shard(loader)
@@ -359,6 +404,8 @@ class BatchTracker:
             make_epoch_id(loader, self._num_synced_epochs(loader), self._epoch_sharding.num_reshards(loader) or 0),
             0,
         )
+        if (assignment := self._epoch_sharding.current_assignment(loader)) and assignment.shard_index >= 0:
+            self._loaders_with_unfinished_shard.add(loader)
         return True
 
     # --- which batches count as trained on ---
@@ -404,6 +451,8 @@ class BatchTracker:
             return (0, 0)
         epoch_id, fetched = self._data_position_by_loader[self._training_loader]
         leases = self._leases_by_loader.get(self._training_loader)
+        if len(self.active_loaders) > 1 or self._num_prefetched_by_loader.get(self._training_loader):
+            self._run_state.loader_keeps_shards[self._training_loader] = 1
         # Leaves out batches read ahead of training.
         fetched = max(fetched - self._num_prefetched_by_loader.get(self._training_loader, 0), 0)
         return (epoch_id, fetched) if leases is None else (epoch_id, leases.total_batches_read)

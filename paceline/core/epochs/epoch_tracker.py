@@ -35,8 +35,6 @@ class EpochTracker(BatchTracker):
         job = components.context.job
         self._workers_have_equal_lengths = job.data != "own" and job.assign in ("round_robin", "lease")
         self._num_remaining_epochs: int | None = None  # after the latest loop, as the script's own loop shows
-        # Loaders with an unfinished epoch in which this worker has a shard.
-        self._loaders_with_unfinished_shard: set[int] = set()
         # Loops that the script has just left with ``break``: (loader, version counter of the gradients).
         self._loops_left_by_break: list[tuple[int, int]] = []
         # Loaders left with ``break`` whose end-of-epoch barrier is still ahead.

@@ -55,6 +55,9 @@ class LoopState(LeaseProgress, Protocol):
     def may_drop_gradients(self) -> bool:
         """True if a slow worker's gradient may be dropped. The batch of a dropped gradient is read again."""
 
+    @property
+    def loader_with_joining_worker(self) -> int | None: ...
+
     def was_gradient_applied(self, loader: int) -> bool | None: ...
 
     def leases(self, loader: int) -> LeaseSource | None: ...
@@ -115,6 +118,7 @@ class ScriptLoopTracker:
         # The loader that gave the last batch, and whether that batch was real.
         self._last_loader = -1
         self._last_batch_is_real = True
+        self._has_stepped_on_last_batch = False
         # The optimizers whose next step is on a dummy batch that the script has prefetched from a loop that is over.
         self._optimizers_on_dummy_batch = set[int]()
         # Loaders of which the script has taken two dummy batches before it used one.
@@ -321,6 +325,7 @@ class ScriptLoopTracker:
         self.after_fast_forward_callback()
         self._last_loader = loader
         self._last_batch_is_real = True
+        self._has_stepped_on_last_batch = False
         self.num_batches_yielded += 1
         if self._is_leased_by_loader[loader] and not self.prefetch_tracker.num_prefetched(loader):
             self.leased_schedules.start_batch(loader)
@@ -350,10 +355,19 @@ class ScriptLoopTracker:
     def needs_second_dummy_batch(self) -> bool:
         return divides_by_loop_index()
 
-    def wait_for_more_batches(self, loader: int) -> bool:
+    def should_end_shard(self, loader: int) -> bool:
+        return (
+            self._has_stepped_on_last_batch
+            and self._loop_state.loader_with_joining_worker == loader
+            and self._active_loaders == {loader}
+            and self._replay_state is ReplayState.OFF
+            and not self.prefetch_tracker.num_prefetched(loader)
+        )
+
+    def wait_for_more_batches(self, loader: int, *, can_end_early: bool = False, is_early: bool = False) -> bool:
         self.leased_schedules.on_batches_exhausted(loader, is_epoch_over=False)
         with self._keep_graph_valid():
-            has_more = self._loop_calls.wait_for_more_batches(loader)
+            has_more = self._loop_calls.wait_for_more_batches(loader, can_end_early, is_early)
         self.leased_schedules.on_batches_exhausted(loader, is_epoch_over=not has_more)
         self._batches_to_skip_by_loader[loader] = 0  # batches taken over from other workers are never skipped
         return has_more
@@ -438,6 +452,7 @@ class ScriptLoopTracker:
         call_deferred_handlers()  # runs deferred signal handlers, in case the script has no wrapped loader to do so
         self.initial_weights.discard()
         self._loaders_stepped_in_last_loop |= {self._last_loader} & self._active_loaders
+        self._has_stepped_on_last_batch = True
         if not self._last_batch_is_real:
             self._gradient_change_count()  # notices a dummy batch's gradients before the script clears them
         self.prefetch_tracker.detect_prefetch()

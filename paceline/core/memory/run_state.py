@@ -19,7 +19,7 @@ from paceline.core.data.load_balancing import BatchSizeTable
 from paceline.core.memory.atomics import atomic_view
 from paceline.core.memory.journal import JOURNAL_WORDS, JournaledArray, UndoJournal
 from paceline.core.memory.participants import ParticipantTracker, TrackedRunState
-from paceline.core.memory.sharding_state import NUM_STORED_EPOCHS, ShardingState, num_shard_owner_words
+from paceline.core.memory.sharding_state import NUM_STORED_EPOCHS, ShardingState, num_join_words, num_shard_owner_words
 from paceline.core.memory.stop_stats import STOP_STATS_WORDS, EarlyStoppingStats
 from paceline.core.memory.worker_records import WorkerRecords, words_needed
 from paceline.protocol.server_group import server_group_size
@@ -183,6 +183,11 @@ class RunState(TrackedRunState):
         lambda workers, _: MAX_LOADERS * NUM_STORED_EPOCHS * num_shard_owner_words(workers)
     )
     _lost_worker_progress = _journaled_array_field(lambda workers, _: MAX_LOADERS * NUM_STORED_EPOCHS * workers)
+    _join_words = _journaled_array_field(lambda workers, _: num_join_words(workers))
+    # For a worker that waits at the end of its shard: how many of the shard's batches it has read, or ``ALL_BATCHES``.
+    batches_at_end_of_shard = _shared_array_field()
+    # Nonzero if the script's workers cannot end their shards early: it reads ahead, or reads several loaders at once.
+    loader_keeps_shards = _shared_array_field(MAX_LOADERS)
     _finished_epochs = _shared_array_field(lambda workers, _: MAX_LOADERS * workers)
     _epoch_stats = _shared_array_field(lambda workers, _: MAX_LOADERS * 2 * workers * 3)
 
@@ -223,7 +228,12 @@ class RunState(TrackedRunState):
         self.early_stopping_stats = EarlyStoppingStats(self._early_stopping_words)
         self.worker_records = WorkerRecords(self.worker_record_headers, self._worker_record_words)
         self.sharding_state = ShardingState(
-            self.sharding_ids, self.needs_reshard, self._shard_owners, self._lost_worker_progress, workers
+            self.sharding_ids,
+            self.needs_reshard,
+            self._shard_owners,
+            self._lost_worker_progress,
+            self._join_words,
+            workers,
         )
         # The shared integer in which this process publishes what it waits for.
         self._local_wait_reason = self._dummy_wait_reason_word

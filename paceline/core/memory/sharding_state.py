@@ -7,15 +7,17 @@ epochs of each loader, since a worker may begin the next epoch before the other 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import islice
 
 from paceline.core.memory.journal import JournaledArray
-from paceline.protocol.sharding import ShardingHistory
+from paceline.protocol.sharding import WORKER_JOINED, WORKER_LOST, ShardingHistory
 from paceline.protocol.sync_steps import epoch_slot
 from paceline.protocol.update_log import masks_to_ranks, ranks_to_masks
 
 NUM_STORED_EPOCHS = 2  # how many epochs of each loader the run state stores
 # number of low bits that hold a lost worker's count of trained batches; the high bits say when it was lost
 _COUNT_BITS = 41
+_MAX_JOINS = 32  # within an epoch; a worker that joins later waits for the next epoch
 
 
 def num_shard_owner_words(workers: int) -> int:
@@ -24,11 +26,18 @@ def num_shard_owner_words(workers: int) -> int:
     return 2 + -(-workers // 64)
 
 
+def num_join_words(workers: int) -> int:
+    """Returns how many words record the shardings of an epoch before a join: the epoch, how many words are in use, and
+    for each sharding the number of its shards and their counts. Each lost worker may add a sharding."""
+    return 2 + (workers + 1) * (_MAX_JOINS + 2 * workers)
+
+
 class ShardingState:
     """Records how each epoch's batches are divided among workers. Write only while holding the run's lock.
 
     For each lost worker, ``lost_worker_progress`` packs two numbers into one integer: the last assignment of batches
-    that included the worker, and how many of those batches were trained on.
+    that included the worker, and how many of those batches were trained on. ``join_words`` has room for one
+    epoch only: all workers are in that epoch when a worker joins.
     """
 
     def __init__(
@@ -37,8 +46,10 @@ class ShardingState:
         needs_reshard: JournaledArray,
         shard_owners: JournaledArray,
         lost_worker_progress: JournaledArray,
+        join_words: JournaledArray,
         max_workers: int,
     ) -> None:
+        self._join_words = join_words
         self._sharding_ids = sharding_ids
         self._needs_reshard_flags = needs_reshard
         self._shard_owners = shard_owners
@@ -59,7 +70,32 @@ class ShardingState:
         progress_by_worker = {
             w: (first + (word >> _COUNT_BITS) - 1, word & (1 << _COUNT_BITS) - 1) for w, word in words if word
         }
-        return ShardingHistory(first, self._sharding_ids[slot], shard_owners, progress_by_worker)
+        before_join = self._batches_done_before_join(loader, epoch)
+        return ShardingHistory(first, self._sharding_ids[slot], shard_owners, progress_by_worker, before_join)
+
+    def _batches_done_before_join(self, loader: int, epoch: int) -> tuple[tuple[int, ...], ...]:
+        words = self._join_words
+        if words[0] != _epoch_key(loader, epoch):
+            return ()
+        values = (words[2 + index] for index in range(words[1]))
+        return tuple(tuple(islice(values, num_shards)) for num_shards in values)
+
+    def has_room_for_join(self, loader: int, epoch: int) -> bool:
+        return len(self._batches_done_before_join(loader, epoch)) < _MAX_JOINS
+
+    def reshard_after_join(
+        self, loader: int, epoch: int, batches_done: Sequence[Sequence[int]], workers: Sequence[int]
+    ) -> None:
+        """Divides the rest of the epoch among ``workers``. ``batches_done``: the counts of all its shardings so far."""
+        words = self._join_words
+        num_stored = words[1] if words[0] == _epoch_key(loader, epoch) else 0
+        values = [value for counts in batches_done for value in (len(counts), *counts)]
+        for index in range(num_stored, len(values)):
+            words[2 + index] = values[index]
+        words[0] = _epoch_key(loader, epoch)
+        words[1] = len(values)
+        self.advance_sharding_id(loader, epoch)
+        self.assign_epoch_to_workers(loader, epoch, workers)
 
     def assign_epoch_to_workers(self, loader: int, epoch: int, workers: Sequence[int]) -> None:
         """Divides epoch ``epoch`` among ``workers``. Overwrites epoch ``epoch - 2``, which must be over."""
@@ -82,12 +118,19 @@ class ShardingState:
         sharding = self._sharding_ids[slot] - self._shard_owners[slot * self._words_per_epoch + 1]
         self._lost_worker_progress[slot * self._max_workers + worker] = sharding + 1 << _COUNT_BITS | batches
 
-    def request_reshard(self, loader: int, epoch: int) -> None:
-        """Records that a worker has died and is not replaced, so that the epoch's remaining batches are divided
-        again."""
-        self._needs_reshard_flags[epoch_slot(loader, epoch)] = 1
+    def request_reshard(self, loader: int, epoch: int, reason: int = WORKER_LOST) -> None:
+        """Records that the epoch's remaining batches must be divided again."""
+        self._needs_reshard_flags[epoch_slot(loader, epoch)] |= reason
+
+    def is_join_pending(self, loader: int, epoch: int) -> bool:
+        """May be called without the lock."""
+        return bool(self._needs_reshard_flags[epoch_slot(loader, epoch)] & WORKER_JOINED)
 
     def advance_sharding_id(self, loader: int, epoch: int) -> None:
         slot = epoch_slot(loader, epoch)
         self._needs_reshard_flags[slot] = 0
         self._sharding_ids[slot] += 1
+
+
+def _epoch_key(loader: int, epoch: int) -> int:
+    return loader + 1 << 32 | epoch

@@ -79,7 +79,7 @@ def data_state_dict(
             0 if loader in leases else _num_trained_batches_in_shard(context, loader, epoch, history, w)
             for w in shard_owners
         )
-        if history.latest_sharding_id == history.first_sharding_id:
+        if not history.batches_done_in_past_shardings(history.latest_sharding_id):
             done = trained_counts_since_resume(data_shard.trained_at_old_batch_size(loader), epoch, done)
         if job.batches_per_step:
             done = (num_steps_in_epoch(run_state.data_positions, make_epoch_id(loader, epoch)),) * len(done)

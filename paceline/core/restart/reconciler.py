@@ -17,7 +17,7 @@ from paceline.core.positions.data_position import (
 )
 from paceline.core.positions.leases import WorkerLeases
 from paceline.core.process.process_context import ProcessContext
-from paceline.protocol.sharding import ALL_BATCHES, is_at_end_of_shard, needs_reshard
+from paceline.protocol.sharding import ALL_BATCHES, ShardingHistory, is_at_end_of_shard, needs_reshard
 from paceline.protocol.sync_steps import EXITED, RESTARTING, Waiting, epoch_slot, is_epoch_drained
 
 
@@ -223,7 +223,9 @@ class DeadWorkerReconciler:
             else []
         )
         waiting = [w for w in owners if is_at_end_of_shard(w, loader, epoch, run_state)]
-        if waiting:
+        if waiting and history is not None and run_state.sharding_state.is_join_pending(loader, epoch - 1):
+            self._reshard_after_join(loader, epoch, history, waiting)
+        elif waiting:
             for worker in set(owners) - set(waiting):
                 # This worker has finished its shard.
                 run_state.sharding_state.exclude_worker(loader, epoch - 1, worker, ALL_BATCHES)
@@ -232,3 +234,17 @@ class DeadWorkerReconciler:
             run_state.drained_epochs[loader] = epoch
         run_state.notify(run_state.any_rank)
         return bool(waiting)
+
+    def _reshard_after_join(self, loader: int, epoch: int, history: ShardingHistory, waiting_owners: list[int]) -> None:
+        run_state = self._run_state
+        done = {worker: count for worker, (_, count) in history.progress_by_lost_worker.items()}
+        done |= {worker: run_state.batches_at_end_of_shard[worker] for worker in waiting_owners}
+        latest = history.latest_sharding_id
+        counts = tuple(done.get(worker, ALL_BATCHES) for worker in history.owners_in_sharding(latest))
+        workers = [
+            worker
+            for worker in range(run_state.rank_limit)
+            if run_state.worker_state[worker] != EXITED and is_at_end_of_shard(worker, loader, epoch, run_state)
+        ]
+        batches_done = (*history.batches_done_in_past_shardings(latest), counts)
+        run_state.sharding_state.reshard_after_join(loader, epoch - 1, batches_done, workers)

@@ -65,6 +65,10 @@ class RemoteLoopState:
     def may_drop_gradients(self) -> bool:
         return self._runtime.job.pace.quorum > 0
 
+    @property
+    def loader_with_joining_worker(self) -> int | None:
+        return self._runtime.status.loader_with_joining_worker
+
     def epoch(self, loader: int) -> int:
         return self._epoch_by_loader[loader] if loader < len(self._epoch_by_loader) else 0
 

@@ -183,6 +183,7 @@ class RemoteStatus(msgspec.Struct, frozen=True, array_like=True):
     started_batch_counts: dict[int, tuple[NonNegativeInt, NonNegativeInt]] = {}
     # Optimizer -> the members of a new all-reduce, which the worker must join or leave before its next step.
     new_group_by_optimizer: dict[int, list[NonNegativeInt]] = {}
+    loader_with_joining_worker: int | None = None  # the worker should end its shard of this loader early
 
 
 class RpcResponse(RemoteMessage, frozen=True, tag=3):
