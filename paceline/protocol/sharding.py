@@ -27,6 +27,13 @@ WORKER_LOST = 1
 WORKER_JOINED = 2
 
 
+class PendingJoin(NamedTuple):
+    """A worker waits for a shard of this loader's epoch. The next sharding has at most ``max_shards`` shards."""
+
+    loader: int
+    max_shards: int
+
+
 class ShardAssignment(NamedTuple):
     """Says which batches of an epoch a worker reads: shard ``shard_index`` (-1: none) of ``num_shards`` equal shards.
     The remaining batches are divided again when a worker is lost; ``batches_done_in_past_shardings`` lists, for each

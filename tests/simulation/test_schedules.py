@@ -24,6 +24,7 @@ EXPECTED_EVENTS = (
     "killed again",
     "given up",
     "another deal",
+    "a shard for a worker that has joined",
     "a round without some",
     "stepped by some of its contributors",
     "a share stepped for another",

@@ -107,7 +107,7 @@ class LoaderHooks(Protocol):
     def was_last_loop_evaluation(self, loader: int) -> bool:
         """True if the script began its last iteration over this loader in evaluation mode, or without gradients."""
 
-    def should_end_shard(self, loader: int) -> bool:
+    def should_end_shard(self, loader: int, count_batches_left: Callable[[], int]) -> bool:
         """Called after each batch. True if the rest of the epoch must be divided anew, since a worker has joined."""
         return False
 
@@ -281,6 +281,9 @@ class WorkerLoader(ABC):
             0 if self._variable_restorer is None else self._variable_restorer.num_batches_before_restart
         )
 
+    def _num_batches_left(self) -> int:
+        return max(self.exact_num_batches() - self._num_fetched, 0)
+
     def __len__(self) -> int:
         """Returns how many batches the script gets in an epoch. Before an epoch, this is ``nominal_num_batches()``.
 
@@ -292,11 +295,7 @@ class WorkerLoader(ABC):
         if self._is_dummy_loop:
             return self._num_dummy_batches
         if self._lease_source is None:
-            return (
-                self._num_yielded_across_restarts
-                + len(self._batches_to_retry)
-                + max(self.exact_num_batches() - self._num_fetched, 0)
-            )
+            return self._num_yielded_across_restarts + len(self._batches_to_retry) + self._num_batches_left()
         has_more = self._lease_source.try_reserve_next_batch()
         if has_more is None:
             return max(self.nominal_num_batches(), self._num_yielded_across_restarts)
@@ -451,7 +450,8 @@ class WorkerLoader(ABC):
                 epoch_tracker.on_batch_fetched(loader_id)
                 self._num_fetched += 1
                 yield item
-                if is_early := self._can_end_shard_early and epoch_tracker.should_end_shard(loader_id):
+                if self._can_end_shard_early and epoch_tracker.should_end_shard(loader_id, self._num_batches_left):
+                    is_early = True
                     break
             del items  # ends the DataLoader's processes
             if is_early:

@@ -20,7 +20,7 @@ from paceline.core.positions.stream_logs import StreamLog
 from paceline.errors import ConfigError
 from paceline.protocol import messages
 from paceline.protocol.batch_claims import BatchClaim
-from paceline.protocol.sharding import ALL_BATCHES, WORKER_JOINED, ShardAssignment
+from paceline.protocol.sharding import ALL_BATCHES, WORKER_JOINED, PendingJoin, ShardAssignment
 from paceline.protocol.stream_log import READ_BY_SHARD, READ_WHOLE, ShardClaimed, StreamLogEntry, StreamOpened
 from paceline.protocol.sync_steps import UNSYNCED
 
@@ -322,14 +322,12 @@ class BatchTracker:
             run_state.notify(run_state.any_rank)
 
     @property
-    def loader_with_joining_worker(self) -> int | None:
-        """The loader whose shard this worker should end early, so that a worker that has joined gets a shard too."""
+    def pending_join(self) -> PendingJoin | None:
         loader = self._training_loader
         if loader is None or self.active_loaders != {loader} or self._epoch_sharding.num_reshards(loader) is None:
             return None
-        return (
-            loader if self._run_state.sharding_state.is_join_pending(loader, self._num_synced_epochs(loader)) else None
-        )
+        is_pending = self._run_state.sharding_state.is_join_pending(loader, self._num_synced_epochs(loader))
+        return PendingJoin(loader, self._run_state.rank_limit) if is_pending else None
 
     def _prepare_end_of_shard(self, loader: int, *, can_end_early: bool, is_early: bool) -> None:
         """Publishes how far this worker has read. If it has just joined the run, asks the others for a shard."""

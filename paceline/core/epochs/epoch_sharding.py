@@ -1,8 +1,8 @@
 """Divides the batches of an epoch among workers, unless workers reserve batches one by one (``--assign lease``).
 
 The first worker that begins the epoch decides which workers take part, so the division does not depend on speed.
-Workers join and leave only between epochs. If a worker dies and is not replaced, the batches that it has not trained on
-are divided again among the other workers (docs/design/data.md).
+Workers leave only between epochs. If a worker joins, or dies and is not replaced, the batches that are not trained on
+yet are divided again (docs/design/data.md).
 """
 
 from __future__ import annotations

@@ -33,7 +33,7 @@ from paceline.core.restart.second_loaders import ReadBatchesFn
 from paceline.core.steps.sample_weights import gradient_versions
 from paceline.core.variables.saved_variables import SecondLoaderPosition
 from paceline.protocol.loop_calls import LoopCalls
-from paceline.protocol.sharding import ShardAssignment
+from paceline.protocol.sharding import PendingJoin, ShardAssignment
 from paceline.protocol.stream_log import ShardClaimed, StreamLogEntry, StreamOpened
 
 
@@ -56,7 +56,7 @@ class LoopState(LeaseProgress, Protocol):
         """True if a slow worker's gradient may be dropped. The batch of a dropped gradient is read again."""
 
     @property
-    def loader_with_joining_worker(self) -> int | None: ...
+    def pending_join(self) -> PendingJoin | None: ...
 
     def was_gradient_applied(self, loader: int) -> bool | None: ...
 
@@ -355,13 +355,15 @@ class ScriptLoopTracker:
     def needs_second_dummy_batch(self) -> bool:
         return divides_by_loop_index()
 
-    def should_end_shard(self, loader: int) -> bool:
+    def should_end_shard(self, loader: int, count_batches_left: Callable[[], int]) -> bool:
         return (
             self._has_stepped_on_last_batch
-            and self._loop_state.loader_with_joining_worker == loader
-            and self._active_loaders == {loader}
+            and (join := self._loop_state.pending_join) is not None
+            and self._active_loaders == {loader} == {join.loader}
             and self._replay_state is ReplayState.OFF
             and not self.prefetch_tracker.num_prefetched(loader)
+            # No new shard may be empty, since ``len(loader)`` has promised the script another batch.
+            and count_batches_left() >= join.max_shards
         )
 
     def wait_for_more_batches(self, loader: int, *, can_end_early: bool = False, is_early: bool = False) -> bool:

@@ -138,8 +138,7 @@ class ScaleRequestValidator:
         """Returns two phrases for the answer: when new workers join the run, and when workers leave the run."""
         if (self._job.assign == "lease" and not self.has_sharded_stream) or self._job.batches_per_step:
             return "after catching up with the others", "after the step in progress"
-        shard_phrase = ", with a part of the next epoch" if self._job.data == "shared" else ""
-        return f"after catching up with the others{shard_phrase}", f"at the end of epoch {self.current_epoch}"
+        return "after catching up with the others", f"at the end of epoch {self.current_epoch}"
 
 
 def _describe_count_change(

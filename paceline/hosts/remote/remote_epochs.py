@@ -12,7 +12,7 @@ from paceline.core.data.load_balancing import BatchSizeChanges, BatchSizesFn
 from paceline.protocol.hosts import remote_messages
 from paceline.protocol.hosts.remote_messages import RemoteStatus
 from paceline.protocol.hosts.rpc_methods import RpcMethods
-from paceline.protocol.sharding import ShardAssignment
+from paceline.protocol.sharding import PendingJoin, ShardAssignment
 
 
 class RemoteRuntimeView(Protocol):
@@ -66,8 +66,8 @@ class RemoteLoopState:
         return self._runtime.job.pace.quorum > 0
 
     @property
-    def loader_with_joining_worker(self) -> int | None:
-        return self._runtime.status.loader_with_joining_worker
+    def pending_join(self) -> PendingJoin | None:
+        return self._runtime.status.pending_join
 
     def epoch(self, loader: int) -> int:
         return self._epoch_by_loader[loader] if loader < len(self._epoch_by_loader) else 0

@@ -25,7 +25,7 @@ from paceline.protocol.hosts.mirror_messages import (
 )
 from paceline.protocol.hosts.rpc_methods import CALL_TYPES, NOTIFICATION_TYPES, RpcCall
 from paceline.protocol.messages import NonNegativeInt, ProcessFailed
-from paceline.protocol.sharding import ShardAssignment
+from paceline.protocol.sharding import PendingJoin, ShardAssignment
 
 if TYPE_CHECKING:
     AnyNotification: TypeAlias = RpcCall
@@ -183,7 +183,7 @@ class RemoteStatus(msgspec.Struct, frozen=True, array_like=True):
     started_batch_counts: dict[int, tuple[NonNegativeInt, NonNegativeInt]] = {}
     # Optimizer -> the members of a new all-reduce, which the worker must join or leave before its next step.
     new_group_by_optimizer: dict[int, list[NonNegativeInt]] = {}
-    loader_with_joining_worker: int | None = None  # the worker should end its shard of this loader early
+    pending_join: PendingJoin | None = None
 
 
 class RpcResponse(RemoteMessage, frozen=True, tag=3):

@@ -1,0 +1,108 @@
+"""A worker that joins within an epoch trains on a share of that epoch, and each sample still counts once."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+
+import pytest
+
+from tests.support.processes.kills import COUNTING_MODULE
+from tests.support.processes.pause_points import paused_at, prepare
+from tests.support.processes.runner import CommandResult, Runner, RunningCommand
+
+pytestmark = pytest.mark.slow
+
+SAMPLES, EPOCHS = 1500, 2
+BEFORE_JOIN, AFTER_JOIN = 1, 2
+
+# Worker 0 pauses twice in the first epoch: early, and when worker 2 has reached its tenth batch.
+SCRIPT = f"""
+import json
+import os
+import sys
+
+from counting import job, mark
+from standing import stand
+
+import paceline
+
+run = paceline.init()
+counts, optimizer, loader = job({SAMPLES}, size=1, shuffle=True)
+if "list" in sys.argv:
+    loader = list(job({SAMPLES}, size=1)[2])
+optimizer, loader = run.wrap(optimizer, loader)
+open(f"pid-{{run.rank}}", "w").write(str(os.getpid()))
+for epoch in range({EPOCHS}):
+    for index, (numbers,) in enumerate(loader):
+        is_last = index + 1 == len(loader)
+        mark(counts, numbers)
+        if (epoch, run.rank, index) == (0, 0, 3):
+            stand({BEFORE_JOIN})
+        if (epoch, run.rank, index) == (0, 2, 10):
+            open("has-trained", "w").close()
+        if run.rank == 0 and os.path.exists("has-trained"):
+            stand({AFTER_JOIN})
+        optimizer.step()
+    assert is_last
+if run.is_main:
+    (run.directory / "counts.json").write_text(json.dumps(counts.detach().tolist()))
+"""
+
+
+def start_and_add_worker(runner: Runner, *options: str, args: tuple[str, ...] = ()) -> RunningCommand:
+    runner.write("counting.py", COUNTING_MODULE)
+    prepare(runner, (BEFORE_JOIN, AFTER_JOIN))
+    running = runner.start_run(SCRIPT, "--workers", "2", *options, args=args)
+    with paused_at(runner, running, BEFORE_JOIN) as events:
+        assert runner.paceline("scale", "--workers", "3").code == 0
+        events.wait_for_output("worker 2 has joined the others")
+    return running
+
+
+def assert_each_sample_counted_once(ended: CommandResult) -> None:
+    assert ended.code == 0, ended.err
+    assert json.loads((ended.directory / "counts.json").read_text()) == [EPOCHS] * SAMPLES
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        "--pace sync",
+        pytest.param("--pace sync --servers 1", marks=pytest.mark.long),
+        pytest.param("--pace bounded:1", marks=pytest.mark.long),
+    ],
+)
+def test_added_worker_trains_in_the_current_epoch(options: str, runner: Runner) -> None:
+    running = start_and_add_worker(runner, *options.split())
+    with paused_at(runner, running, AFTER_JOIN):
+        pass
+    assert_each_sample_counted_once(running.end())
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("restarts", ["0", "1"])
+@pytest.mark.parametrize("rank", [1, 2])
+def test_death_after_a_join_loses_no_sample(rank: int, restarts: str, runner: Runner) -> None:
+    running = start_and_add_worker(runner, "--max-restarts", restarts, "--min-workers", "1")
+    with paused_at(runner, running, AFTER_JOIN):
+        os.kill(int((runner.cwd / f"pid-{rank}").read_text()), signal.SIGKILL)
+    assert_each_sample_counted_once(running.end())
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("workers", ["2", "3"])
+def test_resume_after_a_join_loses_no_sample(workers: str, runner: Runner) -> None:
+    running = start_and_add_worker(runner)
+    with paused_at(runner, running, AFTER_JOIN):
+        running.signal(signal.SIGINT)
+    assert not (running.end().directory / "counts.json").exists()
+    assert_each_sample_counted_once(runner.paceline("resume", "--workers", workers, "--json"))
+
+
+@pytest.mark.long
+def test_worker_that_cannot_get_a_share_says_when_it_trains(runner: Runner) -> None:
+    ended = start_and_add_worker(runner, args=("list",)).end()
+    assert "worker 2 gets no batches before epoch 2, since the loader is no plain DataLoader" in ended.err
+    assert_each_sample_counted_once(ended)
