@@ -345,7 +345,7 @@ class BatchTracker:
         self._has_asked_for_shard = True
         job = self._context.job
         with self._context.lock:
-            obstacles = {
+            reasons = {
                 "the loader is no plain DataLoader with a length": not can_end_early,
                 "the run has --balance or --split-batches": job.balance or job.split_batches,
                 "the script reads batches ahead, or reads several loaders at once": run_state.loader_keeps_shards[
@@ -353,11 +353,11 @@ class BatchTracker:
                 ],
                 "too many workers have joined in this epoch": not shardings.has_room_for_join(loader, epoch),
             }
-            obstacle = "" if is_early else next((text for text, applies in obstacles.items() if applies), "")
-            if not obstacle and run_state.drained_epochs[loader] <= epoch:
+            reason = "" if is_early else next((text for text, applies in reasons.items() if applies), "")
+            if not reason and run_state.drained_epochs[loader] <= epoch:
                 shardings.request_reshard(loader, epoch, WORKER_JOINED)
-        if obstacle:
-            text = f"worker {self._rank} gets no batches before epoch {self._progress.epoch + 1}, since {obstacle}"
+        if reason:
+            text = f"worker {self._rank} gets no batches before epoch {self._progress.epoch + 1}, since {reason}"
             self._context.channel.send(messages.UserNotice(text, "note"))
 
     def wait_for_more_batches(self, loader: int, can_end_early: bool = False, is_early: bool = False) -> bool:

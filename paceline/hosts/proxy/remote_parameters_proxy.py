@@ -207,8 +207,9 @@ class ProxyOptimizer(ProxyGradientReceiver):
             self.new_group = self._membership.agree_on_group(step)
             return
         states = self._context.run_state.worker_state
-        has_left = any(states[worker] == EXITED for worker in self._allreduce_ranks)
-        if has_left or not {*self._membership.contributors_of(step)} <= {*self._expected_ranks}:
+        contributors = {*self._membership.contributors_of(step)}
+        has_left = any(states[worker] == EXITED for worker in self._allreduce_ranks if worker not in contributors)
+        if has_left or not contributors <= {*self._expected_ranks}:
             self._have_workers_changed = True
             opt_out_of_aggregation(self.dist_optimizer.memory, self._context)
 

@@ -267,7 +267,7 @@ def test_worker_that_exits_first_is_not_reported_lost(monkeypatch: pytest.Monkey
 
     def look(self: Any, dist_optimizer: Any, *, finished: bool) -> None:
         nonlocal num_checks
-        if dist_optimizer.is_in_allreduce and self._rank == 1:
+        if dist_optimizer.is_in_allreduce and self.rank == 1:
             num_checks += 1
             assert num_checks < steps or has_left.wait(20)
         check(self, dist_optimizer, finished=finished)
