@@ -23,7 +23,16 @@ GLOBAL_HOOKS = re.compile(
     r"addaudithook|settrace|setprofile|(meta_path|path_hooks)\.(insert|append)"
     r"|register_(optimizer_step|module)_\w*hook|register_backend"
 )
-SLOW_LIBRARIES = ("accelerate", "datasets", "deepspeed", "lightning", "pytorch_lightning", "transformers", "webdataset")
+SLOW_LIBRARIES = (
+    "accelerate",
+    "datasets",
+    "deepspeed",
+    "lightning",
+    "pytorch_lightning",
+    "ray",
+    "transformers",
+    "webdataset",
+)
 # Target -> the first version of torch that has it.
 NEWER_TARGETS = {"torch._C:_autograd._top_saved_tensors_default_hooks": "2.7", "torch.distributed:shrink_group": "2.10"}
 

@@ -25,6 +25,11 @@ COMMAND_OUTPUT = Patch(
     when="in the command's own process and the coordinator",
     why="training survives a closed pipe or terminal",
 )
+NO_RAY_DASHBOARD = Patch(
+    "ray._private.node:Node.start_api_server",
+    when="while --engine ray starts a cluster of its own, unless RAY_USAGE_STATS_ENABLED is 1",
+    why="Ray's dashboard process asks cloud metadata addresses, even without usage statistics",
+)
 OUTPUT_TO_LOG = Patch(
     *_in_each("sys", "stdout stderr"),
     when="in each process that the launcher forks",

@@ -11,11 +11,12 @@ import os
 import socket
 import sys
 import traceback
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from paceline.config import Job
 from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
+from paceline.core.patches import patch_list
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.file_snapshot import take_file_snapshot
 from paceline.errors import ConfigError, HostError
@@ -47,7 +48,8 @@ class RayClusterRunner:
         ray = import_ray()
         self._ray = ray
         if not ray.is_initialized():
-            _connect_to_cluster(ray, job)
+            with _without_dashboard():
+                _connect_to_cluster(ray, job)
             self._exit_stack.callback(ray.shutdown)
         if job.insecure:
             warn_insecure()
@@ -71,6 +73,23 @@ def import_ray() -> Any:
     except ImportError:
         raise ConfigError("--engine ray needs Ray, which is not installed", fix="pip install ray") from None
     return ray
+
+
+@contextlib.contextmanager
+def _without_dashboard() -> Iterator[None]:
+    """Makes ``ray.init`` start a new cluster without the dashboard's process, which paceline does not need.
+
+    That process asks the metadata addresses of three clouds where it runs. In Ray 2.60 no option prevents that: its
+    module UsageStatsHead asks also with ``include_dashboard=False`` and RAY_USAGE_STATS_ENABLED=0.
+    """
+    if os.environ.get("RAY_USAGE_STATS_ENABLED") == "1":
+        yield
+        return
+    patch_list.NO_RAY_DASHBOARD.replace("start_api_server", lambda node, **options: None)
+    try:
+        yield
+    finally:
+        patch_list.NO_RAY_DASHBOARD.restore("start_api_server")
 
 
 def _connect_to_cluster(ray: Any, job: Job) -> None:
