@@ -23,7 +23,12 @@ from paceline.cli.terminal.output import create_screen, print_json, print_table
 from paceline.config import DEPRECATED_OPTION, FIELD_ALIASES, Job, option_name
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.sandboxed_run import describe_sandbox
-from paceline.starters.ssh.ssh_hosts import hosts_of_worker_processes, local_names_and_addresses, threads_per_worker
+from paceline.starters.ssh.ssh_hosts import (
+    hosts_of_worker_processes,
+    local_names_and_addresses,
+    thread_limit,
+    threads_per_worker,
+)
 from paceline.system.host_limits import usable_cores
 
 ALWAYS_SHOWN_OPTIONS = ("workers", "pace", "threads")  # options that are shown even if they have their default value
@@ -138,13 +143,14 @@ def _format_threads_by_host(hosts: Sequence[str]) -> str:
     For remote hosts it gives a fraction, because it does not connect to them to count their cores.
     """
     local_names = local_names_and_addresses()
+    limit = thread_limit()
     texts = []
     for host in dict.fromkeys(hosts):
         count = hosts.count(host)
         remote_threads = "as many as it has cores" if count == 1 else f"1/{count} of its cores"
-        texts.append(
-            f"{threads_per_worker(None, usable_cores(), count) if host in local_names else remote_threads} on {host}"
-        )
+        remote_threads += f" (at most {limit})" if limit else ""
+        local_threads = threads_per_worker(None, usable_cores(), count, limit)
+        texts.append(f"{local_threads if host in local_names else remote_threads} on {host}")
     return ", ".join(texts)
 
 

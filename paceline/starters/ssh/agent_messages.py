@@ -34,6 +34,7 @@ class RunHostDescription(msgspec.Struct, frozen=True):
     args: tuple[str, ...]
     run_directory: str = msgspec.field(name="directory")  # the run's directory
     run_directory_in_copy: str = ""  # its absolute path, if the script was copied to the machine
+    max_threads: int = 0  # the limit of OMP_NUM_THREADS for each process; 0: none
 
 
 class AgentConfig(msgspec.Struct, frozen=True):

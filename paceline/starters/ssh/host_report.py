@@ -31,6 +31,7 @@ def report(root: str, files: list[str], paths: list[str], address: str, port: in
     fields: dict[str, Any] = {"address": address, "own": ssh_connection[2]}
     fields["missing"] = [path for path in paths if not os.path.exists(path)]
     fields["kills_at_logout"] = logind_kills_at_logout()
+    fields["omp_num_threads"] = os.environ.get("OMP_NUM_THREADS", "")
     fields["files"] = dict.fromkeys(files, "")
     for name in files:
         with suppress(OSError), open(name, "rb") as file:

@@ -222,6 +222,7 @@ class SshClusterRunner:
                 args=tuple(map(setup.translate_path_in_argument, program.args)),
                 run_directory=setup.remote_path(str(directory)),
                 run_directory_in_copy=setup.remote_path(os.path.abspath(directory)) if setup.sync_report else "",
+                max_threads=ssh_hosts.thread_limit(setup.report.omp_num_threads),
             )
             for name in self._host_names
             for setup in [self._setup_by_host[name]]

@@ -61,6 +61,7 @@ class HostReport(msgspec.Struct, frozen=True):
     paceline_version: str = msgspec.field(default="", name="paceline")
     host_id: str = msgspec.field(default="", name="host")  # the host ID that ``host_id()`` returns on this host
     cores: int = 1
+    omp_num_threads: str = ""  # OMP_NUM_THREADS in this host's SSH sessions
     kills_at_logout: bool = False  # True if logind kills the user's processes when their SSH session ends
 
 
@@ -132,10 +133,16 @@ def local_names_and_addresses() -> set[str]:
     return addresses | {"localhost", socket.gethostname()}
 
 
-def threads_per_worker(requested: int | None, cores: int, workers: int) -> int:
+def threads_per_worker(requested: int | None, cores: int, workers: int, max_threads: int = 0) -> int:
     """Returns the number of threads for each of a host's workers: ``requested`` if given, else an equal share of
-    cores."""
-    return requested or max(1, cores // workers)
+    cores, at most ``max_threads`` (0: no limit)."""
+    return requested or max(1, min(cores // workers, max_threads or cores))
+
+
+def thread_limit(remote_omp_num_threads: str = "") -> int:
+    """Returns the lower of OMP_NUM_THREADS here and on a host; 0 if neither is set."""
+    texts = (os.environ.get("OMP_NUM_THREADS", ""), remote_omp_num_threads)
+    return min((max(int(text), 1) for text in texts if text.isdecimal()), default=0)
 
 
 def manual_copy_command(host: str, *paths: str, root: str = "/") -> str:

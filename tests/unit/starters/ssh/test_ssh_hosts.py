@@ -28,6 +28,7 @@ from paceline.starters.ssh.ssh_hosts import (
     manual_copy_command,
     parse_worker_hosts,
     ssh_connection_error,
+    thread_limit,
     threads_per_worker,
 )
 
@@ -225,3 +226,12 @@ def test_scale_hosts_refuses_run_that_cannot_continue_there(options: dict, messa
     job = Job("train", **{"engine": "ssh", "hosts": "a,b", "workers": 2, "max_workers": 2} | options)
     with pytest.raises(UsageError, match=message):
         move_job_to_hosts(job, "a,b,c")
+
+
+@pytest.mark.parametrize(("here", "there", "threads"), [("", "", 4), ("1", "", 1), ("3", "2", 2), ("16", "", 4)])
+def test_threads_are_at_most_omp_num_threads_of_either_machine(
+    monkeypatch: pytest.MonkeyPatch, here: str, there: str, threads: int
+) -> None:
+    monkeypatch.setenv("OMP_NUM_THREADS", here)
+    assert threads_per_worker(None, 8, 2, thread_limit(there)) == threads
+    assert threads_per_worker(5, 8, 2, thread_limit(there)) == 5
