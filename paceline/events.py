@@ -59,10 +59,12 @@ class RunInfo(msgspec.Struct, kw_only=True):
 
 
 class Started(msgspec.Struct, frozen=True, tag="started"):
-    """Event: all processes have started, and the workers are running the user's script."""
+    """Event: all processes have started, and the workers are running the user's script. ``step``: the step of the
+    checkpoint from which they continue; 0 in a new run."""
 
     directory: str
     processes: list[Process]
+    step: int = 0
 
 
 class Wrapped(msgspec.Struct, frozen=True, tag="wrapped"):
@@ -81,7 +83,8 @@ class Epoch(msgspec.Struct, frozen=True, tag="epoch", omit_defaults=True):
 
     ``samples_done``: the samples of this epoch that were trained before the run was resumed. ``last_epoch``: the
     epoch with which the script's ``for epoch in range(...)`` ends; None if it has no such loop.
-    ``workers``: the number of workers; 0 if it was not recorded.
+    ``workers``: the number of workers; 0 if it was not recorded. ``shards``: the number of workers that begin the
+    epoch, each with ``steps`` batches; 0 if unknown, or if the number of steps does not depend on it.
     """
 
     time_s: float
@@ -90,6 +93,7 @@ class Epoch(msgspec.Struct, frozen=True, tag="epoch", omit_defaults=True):
     samples_done: int = 0
     last_epoch: int | None = None
     workers: int = 0
+    shards: int = 0
 
 
 class AutomaticCheckpoint(msgspec.Struct, frozen=True, tag="checkpoint"):
@@ -120,6 +124,7 @@ class Metric(msgspec.Struct, frozen=True, tag="metric"):
     dropped: int = 0
     values: dict[str, float | None] = {}  # None stands for NaN and infinity
     gradients: dict[str, float | None] = {}  # norm of each layer's gradient, on steps where it was measured
+    contributors: int = 0  # number of gradients in each step of this line; 0 if unknown
 
 
 def is_after_epoch(metric: Metric) -> bool:

@@ -193,7 +193,8 @@ class ScaleRequest(Message, frozen=True, tag=41):
 
 class HostStatusChanged(Message, frozen=True, tag=60):
     """Reports that the host of worker ``rank`` is lost or is back (``--hosts``). The launcher answers with
-    ScaleResponse. It refuses until the run has added the worker again, or has stopped waiting for it."""
+    ScaleResponse. It refuses until the run has added the worker again, or has stopped waiting for it.
+    A rank of a script for torchrun is back on ``host``, to which it has moved."""
 
     rank: NonNegativeInt
     host: str

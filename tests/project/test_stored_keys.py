@@ -60,7 +60,7 @@ KEYS: dict[Any, str] = {
     CheckpointCopyStarted: "size_bytes reused",
     VariableSnapshotChunk: "rank size_bytes offset data",
     RanksWithVariableSnapshots: "ranks",
-    RunHostDescription: "name host cores script args directory run_directory_in_copy",
+    RunHostDescription: "name host cores script args directory run_directory_in_copy max_threads",
     CachedAutoConfig: "asked options why measured",
     RunInfo: "run status argv seed pace workers servers engine git versions machines processes started exit_code "
     "worker_times fingerprint",
@@ -68,9 +68,9 @@ KEYS: dict[Any, str] = {
     Summary: "run status pace workers servers steps samples seconds samples_per_s loss waiting bytes_sent epochs "
     "reason exit_code staleness dropped values cpu_s cpu_s_per_1000 energy_j energy_j_per_1000 energy_from slow_worker",
     Wrapped: "time_s parameters size_bytes optimizer groups reason",
-    Epoch: "time_s epoch steps samples_done last_epoch workers",
+    Epoch: "time_s epoch steps samples_done last_epoch workers shards",
     Metric: "step epoch time_s loss samples computing_s waiting_s exchanging_s bytes_sent staleness dropped values "
-    "gradients",
+    "gradients contributors",
     Notice: "time_s kind text role rank ends_run",
 }
 

@@ -13,10 +13,12 @@ from paceline.errors import PacelineError
 from paceline.events import Epoch, Metric, Output, Record, RunInfo, Started, Summary, Wrapped
 
 
-def metric(step: int, *, loss: float | None = 2.0, time_s: float | None = None, samples: int = 32) -> Metric:
+def metric(
+    step: int, *, loss: float | None = 2.0, time_s: float | None = None, samples: int = 32, epoch: int = 1
+) -> Metric:
     return Metric(
         step=step,
-        epoch=1,
+        epoch=epoch,
         time_s=step / 10 if time_s is None else time_s,
         loss=loss,
         samples=samples,

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from paceline.cli.commands.run import create_console
-from paceline.cli.commands.run_monitor import follow_run, request_stop
+from paceline.cli.commands.run_monitor import describe_wait, follow_run, request_stop
 from paceline.cli.commands.runs import resume_command, run_name_for_command_line
 from paceline.cli.parsing.options import Flags, OutputFlags, resolve_options, runs_root_directory
 from paceline.cli.terminal import formatting
@@ -39,6 +39,7 @@ def attach_run(arguments: Sequence[str], flags: Flags) -> int:
     console.log(
         f"run {formatting.format_path_relative_to_cwd(directory)}; Ctrl-C leaves it alone, `paceline stop` stops it"
     )
+    console.log(describe_wait(run))
     # A shell starts background jobs with SIGINT ignored.
     with handle_signals([signal.SIGINT], InterruptCounter().raise_on_new_stop_signal):
         try:
@@ -109,6 +110,7 @@ def _restart_agent_to_rejoin(run: RunDirectoryContents) -> bool:
     for agent_directory in run.agent_dirs_of_unfinished_run if run.summary is None else ():
         if (config := load_agent_config(agent_directory)) is None or not Path(config.working_directory).is_dir():
             continue
+        print(f"waiting for this machine to join run {directory.name} again", file=sys.stderr, flush=True)
         with (agent_directory / "hand.log").open("wb") as log:
             agent = start_module_process(
                 AGENT_MODULE, config, cwd=config.working_directory, stdout=log, stderr=log, start_new_session=True

@@ -16,16 +16,26 @@ from paceline.cli.commands.runs import run_name_for_command_line
 from paceline.core.launcher.awaited_hosts import AwaitedHostsReader
 from paceline.core.launcher.control_socket import send_control_request
 from paceline.core.launcher.interrupts import InterruptCounter
-from paceline.errors import HostError, Interrupted, PacelineError, UsageError
-from paceline.events import Epoch, LoggedEvent, Metric, Output, Record, Summary
+from paceline.errors import HostError, Interrupted, PacelineError, UsageError, format_names
+from paceline.events import Epoch, LoggedEvent, LongWait, Metric, Output, Record, Summary
 from paceline.protocol import messages
-from paceline.report.run_directories import is_running, read_run_directory
-from paceline.run_lock import agent_directories
+from paceline.report.run_directories import RunDirectoryContents, is_running, read_run_directory
+from paceline.run_lock import agent_directories, is_locked
 from paceline.system.signals import handle_signals
 
 _POLL_INTERVAL_S = 0.2
 _EVENT_DECODER = msgspec.json.Decoder[LoggedEvent](LoggedEvent)
 _METRIC_DECODER = msgspec.json.Decoder(Metric)
+
+
+def describe_wait(run: RunDirectoryContents) -> str:
+    """Returns what must happen before the progress of a run moves on: ``waiting for the first step``."""
+    if (silent := AwaitedHostsReader(run.directory).poll_long_wait()) is not None:
+        return f"waiting for {format_names(silent.whom)}"
+    step = "the first step" if run.last_metric is None else f"a step after step {run.last_metric.step:,}"
+    if is_locked(run.directory) or not run.coordinator_host:
+        return f"waiting for {step}"
+    return f"waiting for {step} from the coordinator, last seen on {run.coordinator_host}"
 
 
 def follow_run(directory: Path, watch: Callable[[Record], None]) -> Summary:
@@ -53,6 +63,8 @@ def follow_run(directory: Path, watch: Callable[[Record], None]) -> Summary:
             # Skips records written before we attached, except epochs and metrics, which the progress line needs
             if not is_first or isinstance(record, Epoch | Metric):
                 watch(record)
+        if is_first:
+            watch(LongWait((), 0.0))  # draws the latest step, also if no other one follows
         if printed := decoder.decode(output.read_new_bytes()):
             watch(Output(printed))
         if (waiting := awaited_hosts.poll_long_wait()) is not None:

@@ -120,8 +120,7 @@ class Console:
                 self.progress.add_metric(record)
                 self._last_step_time_s = self._clock()
                 self._needs_redraw = True
-                if self._current_long_wait is not None and self._current_long_wait.is_for_hosts:
-                    self._current_long_wait = None
+                self._current_long_wait = None
                 self._draw_progress_if_due(self._last_step_time_s)
             case Output():
                 self._print_script_output(record.text)
@@ -149,7 +148,7 @@ class Console:
             case Epoch():  # programs read the plain lines, whose form depends only on the options
                 self.progress.reset_epoch_progress(msgspec.structs.replace(record, last_epoch=None))
             case Started():
-                self.progress = RunProgress(self._job)
+                self.progress = RunProgress(self._job, record.step)
                 self._current_long_wait = None  # the run may have restarted
                 self._silent_hosts = ()
                 if record.directory != self.run_directory:
@@ -381,7 +380,10 @@ def _progress_line_fields(
     """Returns the items of the progress line, such as loss, speed and ETA. ``with_logged``: include the values from
     ``run.log``. ``with_bytes_sent``: include the bytes sent."""
     fraction = progress.fraction_done
-    items = [f"{formatting.format_percent(fraction):>5}" if fraction is not None else f"step {progress.steps_done:,}"]
+    if fraction is None:
+        items = [f"step {progress.steps_done:,.0f}"]
+    else:  # is not rounded up to 100 %
+        items = [f"{formatting.format_percent(fraction if fraction == 1 else min(fraction, 0.99)):>5}"]
     if progress.loss is not None:
         items.append(f"loss {formatting.format_loss(progress.loss)}")
     if with_logged:

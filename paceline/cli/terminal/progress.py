@@ -6,7 +6,7 @@
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from statistics import median
@@ -24,13 +24,13 @@ LOSS_EMA_DECAY = 0.95  # decay of the loss's exponential moving average, which t
 class ProgressLineData:
     """The content of the progress line.
 
-    ``label`` names what the bar measures, such as "epoch 2/5"; ``num_steps_in_epoch`` and ``total_steps`` are its
+    ``label`` names what the bar measures, such as "epoch 2/5"; ``steps_done`` and ``total_steps`` are its
     finished and total steps. ``eta_s``: the seconds until the run ends, or until the epoch ends if ``is_epoch_eta``.
     """
 
     label: str
-    steps_done: int
-    total_steps: int | None
+    steps_done: float
+    total_steps: float | None
     loss: float | None
     samples_per_s: float
     bytes_sent: int
@@ -45,17 +45,23 @@ class ProgressLineData:
 
 class RunProgress:
     """Tracks a run's progress. ``add_metric`` takes each step's metrics; ``compute_progress_line_data`` returns the
-    data to display."""
+    data to display. ``resume_step``: the step from which the run continues.
 
-    def __init__(self, job: Job) -> None:
+    An epoch is measured in *full steps*, in which each of its shards gives a batch. So a step of two of three workers
+    counts 2/3, and the bar stays true when workers leave or join in the middle of an epoch.
+    """
+
+    def __init__(self, job: Job, resume_step: int = 0) -> None:
         self._max_epochs = job.epochs
         self._max_steps = job.steps
         self._is_ddp_script = job.is_ddp_script
         self._steps_per_record = job.pace.local_steps if job.pace.averages_parameters else 1
         self.num_parameters = 0  # total number of parameters of the models that the script passed to ``run.wrap``
         self._epoch = int(not job.is_ddp_script)
-        self._epoch_steps_done = 0
+        self._full_steps_by_epoch = defaultdict[int, float](float)
         self._steps_per_epoch: int | None = None
+        self._num_shards = 0
+        self._step_weight = 1.0  # the latest step, in full steps
         self._job_max_epochs = job.epochs
         self._last_epoch_record: Epoch | None = None
         self._recent_epoch_times_s = deque[float](maxlen=_NUM_TIMED_EPOCHS)  # each with its evaluation
@@ -65,7 +71,7 @@ class RunProgress:
         # as finished steps.
         self._epoch_samples_before_resume = 0
         self._last_step_end_time_s = 0.0
-        self._step = 0
+        self._step = resume_step
         self._total_samples = 0
         self._bytes_sent = 0
         self._loss_ema = 0.0
@@ -85,7 +91,8 @@ class RunProgress:
     def reset_epoch_progress(self, record: Epoch) -> None:
         self._epoch = record.epoch
         self._steps_per_epoch = record.steps
-        self._epoch_steps_done = 0
+        self._num_shards = record.shards
+        self._full_steps_by_epoch[record.epoch] = 0.0
         self._epoch_samples_before_resume = record.samples_done
         previous, self._last_epoch_record = self._last_epoch_record, record
         self._num_epoch_records += 1
@@ -109,16 +116,8 @@ class RunProgress:
         if not self._num_step_records:
             self._first_step_end_time_s = metric.time_s
             self._step = max(metric.step - self._steps_per_record, 0)  # above 0 if the run continues from a checkpoint
-        if self._is_ddp_script:  # its steps tell the epoch, if it reads a DataLoader
-            self._epoch = max(self._epoch, metric.epoch)
-        self._epoch_steps_done += metric.step - self._step
-        # Converts the samples from before the resume into steps. Uses the current number of samples per step, because
-        # the number of workers may have changed.
-        if self._epoch_samples_before_resume and metric.samples:
-            self._epoch_steps_done += round(
-                self._epoch_samples_before_resume / metric.samples * (metric.step - self._step)
-            )
-            self._epoch_samples_before_resume = 0
+        if metric.step != self._step:  # else the line only adds the samples of a dead worker
+            self._count_epoch_steps(metric)
         if 0 < self._num_step_records < WARM_UP_STEPS:  # earlier warm-up steps would make the first ETAs far too long
             self._recent_time_samples_steps = deque([(self._last_step_end_time_s, self._total_samples, self._step)])
         self._last_step_end_time_s = metric.time_s
@@ -135,6 +134,26 @@ class RunProgress:
         if not self._recent_time_samples_steps:
             self._recent_time_samples_steps.append((self._last_step_end_time_s, self._total_samples, self._step))
 
+    def _count_epoch_steps(self, metric: Metric) -> None:
+        self._epoch = metric.epoch or self._epoch  # only worker 0 reports an epoch's start, and it may be lost
+        steps = metric.step - self._step
+        if steps < 0:  # the run has returned to a checkpoint
+            steps = self._steps_per_record
+            self._recent_time_samples_steps.clear()
+        done = self._full_steps_by_epoch[self._epoch]
+        is_last_step = done + steps == self._steps_per_epoch and self._step_weight == 1  # it may lack some batches
+        if self._num_shards and metric.contributors and not is_last_step:
+            self._step_weight = metric.contributors / self._num_shards
+        elif not self._num_shards:
+            self._step_weight = 1.0
+        full_steps = steps * self._step_weight
+        # Converts the samples from before the resume into steps. Uses the current number of samples per step, because
+        # the number of workers may have changed.
+        if self._epoch_samples_before_resume and metric.samples:
+            done += round(self._epoch_samples_before_resume / metric.samples * full_steps)
+            self._epoch_samples_before_resume = 0
+        self._full_steps_by_epoch[self._epoch] = done + full_steps
+
     def compute_progress_line_data(self) -> ProgressLineData:
         """Returns the content of the progress line, with mean speeds over the last seconds."""
         since_s, samples, steps = self._recent_time_samples_steps[0] if self._recent_time_samples_steps else (0.0, 0, 0)
@@ -145,7 +164,7 @@ class RunProgress:
         eta_s = None
         is_epoch_eta = False
         if total is not None and steps_per_s > 0:
-            epoch_remaining = max(total - done, 0)
+            epoch_remaining = max(total - done, 0) / (1 if label == "steps" else self._step_weight)
             remaining_s = self._remaining_s_per_limit(epoch_remaining, steps_per_s)
             eta_s = min(remaining_s, default=epoch_remaining / steps_per_s)
             is_epoch_eta = not remaining_s
@@ -184,7 +203,7 @@ class RunProgress:
         """The fraction of time, 0 to 1, in which workers wait for each other or exchange gradients or parameters."""
         return self._total_wait_and_exchange_s / self._total_step_time_s if self._total_step_time_s > 0 else 0.0
 
-    def _remaining_s_per_limit(self, epoch_remaining: int, steps_per_s: float) -> list[float]:
+    def _remaining_s_per_limit(self, epoch_remaining: float, steps_per_s: float) -> list[float]:
         """Returns the seconds left until each limit that is known: the last epoch, and --steps. ``epoch_remaining``:
         the steps left in the current epoch."""
         remaining_s = []
@@ -195,15 +214,21 @@ class RunProgress:
             remaining_s.append(max(self._max_steps - self._step, 0) / steps_per_s)
         return remaining_s
 
-    def _bar_label_and_counts(self) -> tuple[str, int, int | None]:
-        """Returns a label, the finished steps and the total steps. Counts the steps of the epoch, or of the whole run
-        if the epoch's length is unknown and --steps is set."""
+    def _bar_label_and_counts(self) -> tuple[str, float, float | None]:
+        """Returns a label, the finished steps and the total steps. Counts the full steps of the epoch, or the steps of
+        the whole run if the epoch's length is unknown and --steps is set. An epoch that outlasts its length has no total.
+        """
         if self._steps_per_epoch is None and self._max_steps is not None:
             return "steps", self._step, self._max_steps
+        if self._step and (not self._num_step_records or self._epoch_samples_before_resume):
+            return "resuming", self._step, None
         if self._is_ddp_script:
             return f"epoch {self._epoch}" if self._epoch else "training", self._step, None
         label = f"epoch {self._epoch}" + (f"/{self._max_epochs}" if self._max_epochs is not None else "")
-        total = self._steps_per_epoch
-        if total is not None and self._max_steps is not None:
-            total = min(total, self._epoch_steps_done + max(self._max_steps - self._step, 0))
-        return label, self._epoch_steps_done, total
+        done = round(self._full_steps_by_epoch[self._epoch], 6)
+        total: float | None = self._steps_per_epoch
+        if total is None or done > total:
+            return label, done, None
+        if self._max_steps is not None:
+            total = min(total, done + max(self._max_steps - self._step, 0) * self._step_weight)
+        return label, done, total

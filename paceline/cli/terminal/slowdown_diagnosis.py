@@ -33,7 +33,7 @@ def explain_waiting(job: Job, summary: Summary, cores: int, *, has_lost_worker: 
             f"a step of {count_with_plural_noun(batches, 'batch', 'es')} cannot be divided equally among {job.workers} "
             f"workers"
         )
-    if summary.slow_worker:
+    if summary.slow_worker or has_lost_worker:
         return summary.slow_worker
     step_s = summary.seconds / summary.steps
     if step_s < SHORT_STEP_S:

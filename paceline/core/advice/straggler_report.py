@@ -17,8 +17,9 @@ def straggler_advice(workers: Mapping[int, TimeBreakdown], option: str = "--bala
 
     ``option`` is the name to show for the ``--balance`` option.
     """
+    # Only computing counts: a slow exchange is due to the network or to a fault, and smaller batches do not help.
     step_s = {
-        worker: breakdown.busy_s / breakdown.steps
+        worker: (breakdown.busy_s - breakdown.exchanging_s) / breakdown.steps
         for worker, breakdown in workers.items()
         if breakdown.steps >= MIN_STEPS
     }

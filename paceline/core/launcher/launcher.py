@@ -272,7 +272,9 @@ class Launcher:
                 self._scale_handler.current_epoch = epoch_index + 1
                 self._scale_handler.has_sharded_stream = max(self._run_state.stream_readings) >= READ_BY_SHARD
                 last_epoch = None if remaining is None else epoch_index + 1 + remaining
-                self._reporter.write(events.Epoch(self._reporter.elapsed_s(), epoch_index + 1, steps, 0, last_epoch))
+                shards = 0 if self._job.batches_per_step else self._worker_monitor.num_training_workers
+                time_s = self._reporter.elapsed_s()
+                self._reporter.write(events.Epoch(time_s, epoch_index + 1, steps, 0, last_epoch, shards=shards))
             case messages.Interrupt(num_ctrl_c_presses=num_requests):
                 self._stop_workers_on_interrupt(num_requests)
             case _:
@@ -342,6 +344,9 @@ class Launcher:
                 self._interrupt_counter.record_stop_signal(signal.SIGINT)
             return messages.ScaleResponse()
         if isinstance(request, messages.HostStatusChanged):
+            if self._job.is_ddp_script and request.is_reconnected:
+                self._reporter.move_worker(request.rank, request.host)
+                return messages.ScaleResponse()
             if self._job.is_ddp_script:
                 return self._free_rank_of_lost_host(request)
             return self._add_or_drop_remote_worker(request)
@@ -517,7 +522,8 @@ class Launcher:
         self._last_hang_check_time_s = now_s
         self._shared_segments.try_undo_unfinished_writes()  # undoes a dead worker's unfinished writes to shared memory
         alive = self._processes.live_pid_by_process
-        waiting = self._long_wait_detector.poll_long_wait(alive, self._watchdog_clock_s)
+        steps = sum(times.steps for times in self._reporter.metrics_merger.time_breakdown_by_worker.values())
+        waiting = self._long_wait_detector.poll_long_wait(alive, steps, self._watchdog_clock_s)
         if self._awaited_hosts is not None:
             waiting = self._awaited_hosts.poll_long_wait() or waiting
         if waiting is not None:

@@ -72,6 +72,7 @@ class RunReporter(RunRecorder):
         self._recent_gradient_norms: deque[Mapping[str, float | None]] = deque(maxlen=_NORM_HISTORY_LENGTH)
         self._has_warned_of_full_disk = False
         self._has_checkpoint = documents is not None
+        self._resume_step = steps or 0
         self.worker_hosts: Sequence[str] = ()  # by rank; empty if the workers are local, or their machines unknown
         self._next_worker_times_s = time.monotonic() + _WORKER_TIMES_INTERVAL_S
         self._shown_warnings = set[str]()
@@ -117,7 +118,7 @@ class RunReporter(RunRecorder):
     def report_run_started(self) -> None:
         self._rank0_log_file = self._rank0_log_path.open("rb")
         self._rank0_log_file.seek(self._rank0_log_start_offset)
-        self.write(events.Started(str(self.directory), list(self.run_info.processes)))
+        self.write(events.Started(str(self.directory), list(self.run_info.processes), self._resume_step))
 
     def report_optimizer_wrapped(self, what: str, size_bytes: int) -> str:
         """Reports that an optimizer was wrapped, and how much shared memory it uses. Returns the backend that averages
@@ -211,6 +212,9 @@ class RunReporter(RunRecorder):
             for rank, total in sorted(self.metrics_merger.time_breakdown_by_worker.items())
         ]
 
+    def move_worker(self, rank: int, host: str) -> None:
+        self.worker_hosts = [*self.worker_hosts[:rank], host, *self.worker_hosts[rank + 1 :]]
+
     def _worker_host(self, rank: int) -> str:
         if self._job.engine == "local":
             return "localhost"
@@ -251,7 +255,7 @@ class RunReporter(RunRecorder):
         job = self._job
         if not (job.balance or job.batches_per_step or job.is_ddp_script) and balance_conflict(job) is None:
             option = "PACELINE_BALANCE=1" if self._job.engine == "torchrun" else "--balance"
-            self.straggler_advice = straggler_advice(self.metrics_merger.time_breakdown_by_worker, option)
+            self.straggler_advice = straggler_advice(self.metrics_merger.undisturbed_time_breakdowns, option)
         if self._rank0_log_file is not None:
             self.show_new_rank0_output(is_final=True)
             self._rank0_log_file.close()

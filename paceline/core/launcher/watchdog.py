@@ -195,21 +195,25 @@ class LongWaitDetector:
         self._run_state = run_state
         self._is_wait_shown = False
         self._waiting_since_s = 0.0
-        self._last_total_trained_samples = 0
+        self._last_num_steps = 0.0
 
-    def poll_long_wait(self, alive: Collection[ProcessKey], now_s: float) -> LongWait | None:
-        """Returns what the progress line should say, or None if there is no long wait and none has just ended."""
+    def poll_long_wait(self, alive: Collection[ProcessKey], num_steps: float, now_s: float) -> LongWait | None:
+        """Returns what the progress line should say, or None if there is no long wait and none has just ended.
+        ``num_steps``: the sum of the steps that the workers have reported."""
         run_state = self._run_state
-        samples = sum(self._run_state.trained_samples)
         workers = [rank for role, rank in alive if role == "worker" and run_state.worker_state[rank] != EXITED]
         awaited = [f"worker {rank}" for rank in sorted(workers) if run_state.is_blocking_other_workers(rank)]
         servers = sorted(rank for role, rank in alive if role == "server")
         awaited = awaited or [
             f"server {rank}" for rank in servers if run_state.is_blocking_other_workers(run_state.max_workers + rank)
         ]
-        if not awaited or samples != self._last_total_trained_samples:
+        # A worker that joins does not hold up training, and a dead one may have left its wait in the run's state.
+        is_held_up = any(
+            run_state.wait_reasons[rank] == AWAITS_PEERS and not run_state.joining[rank] for rank in workers
+        )
+        if not (awaited and is_held_up) or num_steps != self._last_num_steps:
             self._waiting_since_s = now_s
-            self._last_total_trained_samples = samples
+            self._last_num_steps = num_steps
         was_shown, self._is_wait_shown = self._is_wait_shown, now_s >= self._waiting_since_s + _LONG_WAIT_S
         if self._is_wait_shown:
             return LongWait(tuple(awaited), now_s - self._waiting_since_s)

@@ -49,6 +49,15 @@ class WorkerMonitor:
                 statuses.append(self._training_status(rank, recent_steps, now_s))
         return statuses
 
+    @property
+    def num_training_workers(self) -> int:
+        """The number of workers among which an epoch that begins now is divided."""
+        run_state = self._run_state
+        return sum(
+            not (run_state.permanently_lost[rank] or run_state.leaving[rank] or run_state.joining[rank])
+            for rank in range(run_state.rank_limit)
+        )
+
     def _state_outside_training(self, rank: int, *, is_alive: bool) -> WorkerState | None:
         """Returns None if the worker takes part in training."""
         run_state = self._run_state

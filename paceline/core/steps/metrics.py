@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterator
+from copy import deepcopy
 from dataclasses import astuple, dataclass, field
 
 from paceline.events import Metric
@@ -128,6 +129,8 @@ class MetricsMerger:
         self.first_step_start_s: float | None = None
         # Rank -> time spent computing, waiting and exchanging.
         self.time_breakdown_by_worker: dict[int, TimeBreakdown] = {}
+        # The same until the first death of a worker: later times include its replay, and the waits for it.
+        self.undisturbed_time_breakdowns = self.time_breakdown_by_worker
         self.dropped_gradients_by_worker: dict[int, int] = {}  # worker -> number of its gradients that came too late
 
     def add_rows(self, rows: bytes, worker: int) -> None:
@@ -172,6 +175,7 @@ class MetricsMerger:
     def record_worker_death(self, worker: int, trained_samples: int = 0) -> None:
         """Called when a worker has died, so its missing metrics will never come."""
         self._has_missing_reports = True
+        self.undisturbed_time_breakdowns = deepcopy(self.undisturbed_time_breakdowns)
         self.add_unreported_samples(worker, trained_samples)
         self.stop_waiting_for_worker(worker)
 
@@ -267,6 +271,7 @@ class MetricsMerger:
             dropped=round(merged.total("dropped")),
             values=self._pop_logged_values(step),
             gradients=self._pop_grad_norms(step),
+            contributors=merged.num_contributors,
         )
 
     def _pop_logged_values(self, step: int) -> dict[str, float | None]:

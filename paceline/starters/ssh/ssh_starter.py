@@ -220,9 +220,8 @@ class SshStarter:
         num_processes = self._host_by_rank.count(host_index) or len(
             job.servers_on(self._server_hosts.index(host_index))
         )
-        task = self._tasks.make_task(
-            process, Script(Path(host.script), host.args), threads_per_worker(job.threads, host.cores, num_processes)
-        )
+        threads = threads_per_worker(job.threads, host.cores, num_processes, host.max_threads)
+        task = self._tasks.make_task(process, Script(Path(host.script), host.args), threads)
         if process.role == "server" or job.stages > 1:
             return task
         if job.is_ddp_script:
@@ -316,6 +315,7 @@ class SshStarter:
 
     def _report_move(self, launcher: LauncherClient, rank: int, former_host: int) -> None:
         old, new = map(self._agents.host_name, (former_host, self._host_by_rank[rank]))
+        launcher.enqueue(messages.HostStatusChanged(rank, new, is_reconnected=True))
         launcher.notify_user(f"worker {rank} moves from {old} to {new}, and uses that machine's files")
         if not rank:
             what = f"the files that worker 0 has written on {old} are missing, unless {new} shares them"

@@ -1,22 +1,24 @@
 """Claims about where a run stands, from its records alone."""
 
 import pytest
+from msgspec.structs import replace
 
+from paceline.cli.terminal.console import format_plain_progress
 from paceline.cli.terminal.progress import WARM_UP_STEPS, RunProgress
 from paceline.config import Job
 from paceline.events import Epoch, Metric
 from tests.support.fake_engine import metric
 
 
-def feed_steps(progress: RunProgress, first: int, last: int) -> None:
+def feed_steps(progress: RunProgress, first: int, last: int, epoch: int = 1, contributors: int = 0) -> None:
     for step in range(first, last + 1):
-        progress.add_metric(metric(step))
+        progress.add_metric(replace(metric(step, epoch=epoch), contributors=contributors))
 
 
 def test_rate_and_eta_use_record_times() -> None:
     progress = RunProgress(Job("train", epochs=3))
     progress.reset_epoch_progress(Epoch(0.0, 2, 200))
-    feed_steps(progress, 1, 50)  # ten rounds of 32 samples a second
+    feed_steps(progress, 1, 50, epoch=2)  # ten rounds of 32 samples a second
     standing = progress.compute_progress_line_data()
 
     assert standing.label == "epoch 2/3"
@@ -71,7 +73,7 @@ def test_epoch_total_is_capped_by_step_limit() -> None:
 def test_eta_falls_back_to_epoch_end() -> None:
     progress = RunProgress(Job("train"))
     progress.reset_epoch_progress(Epoch(0.0, 2, 200))
-    feed_steps(progress, 1, 50)
+    feed_steps(progress, 1, 50, epoch=2)
     assert progress.compute_progress_line_data().eta_s == pytest.approx(15)
 
 
@@ -128,7 +130,7 @@ def test_script_loop_that_trains_twice_per_iteration_gives_no_run_eta() -> None:
     progress = RunProgress(Job("train"))
     for epoch, last_epoch in ((1, 5), (2, 6), (3, 6)):
         progress.reset_epoch_progress(Epoch(0.0, epoch, 200, last_epoch=last_epoch))
-    feed_steps(progress, 1, 50)
+    feed_steps(progress, 1, 50, epoch=3)
     standing = progress.compute_progress_line_data()
     assert (standing.label, standing.is_epoch_eta) == ("epoch 3", True)
 
@@ -144,5 +146,54 @@ def test_eta_includes_time_between_epochs() -> None:
     progress = RunProgress(Job("train", epochs=5))
     for epoch, time_s in ((1, 0.0), (2, 90.0), (3, 120.0)):  # an epoch trains for 20 s, and evaluates for 10 s
         progress.reset_epoch_progress(Epoch(time_s, epoch, 200))
-    feed_steps(progress, 1, 50)
+    feed_steps(progress, 1, 50, epoch=3)
     assert progress.compute_progress_line_data().eta_s == pytest.approx(15 + 2 * 30)
+
+
+def shown(progress: RunProgress) -> str:
+    return " ".join(format_plain_progress(progress.compute_progress_line_data()).split())
+
+
+@pytest.mark.parametrize(
+    "workers_by_step", [[3] * 20 + [2] * 120, [3] * 20 + [1] * 40 + [4] * 50], ids=["loss", "join"]
+)
+def test_bar_is_share_of_trained_batches_while_workers_change(workers_by_step: list[int]) -> None:
+    progress = RunProgress(Job("train"))
+    progress.reset_epoch_progress(Epoch(0.0, 1, 100, shards=3))
+    for step, workers in enumerate(workers_by_step, 1):
+        assert "100 %" not in shown(progress)
+        feed_steps(progress, step, step, contributors=workers)
+        assert progress.compute_progress_line_data().fraction_done == pytest.approx(sum(workers_by_step[:step]) / 300)
+    assert "100 %" in shown(progress)
+
+
+def test_epoch_whose_last_step_lacks_batches_ends_at_100_percent() -> None:
+    progress = RunProgress(Job("train"))
+    progress.reset_epoch_progress(Epoch(0.0, 1, 3, shards=2))
+    feed_steps(progress, 1, 2, contributors=2)
+    feed_steps(progress, 3, 3, contributors=1)
+    assert "100 %" in shown(progress)
+
+
+def test_epoch_that_outlasts_its_length_shows_step() -> None:
+    progress = RunProgress(Job("train"))
+    progress.reset_epoch_progress(Epoch(0.0, 1, 10))
+    feed_steps(progress, 1, 12)
+    assert shown(progress).startswith("epoch 1 step 12 ")
+
+
+def test_epochs_advance_without_worker_0() -> None:
+    progress = RunProgress(Job("train"))
+    progress.reset_epoch_progress(Epoch(0.0, 1, 10, shards=2))
+    feed_steps(progress, 1, 10, contributors=2)
+    feed_steps(progress, 11, 20, epoch=2, contributors=1)
+    assert shown(progress).startswith("epoch 2 50 % ")
+
+
+def test_resumed_run_shows_step_of_checkpoint_until_it_trains() -> None:
+    progress = RunProgress(Job("train"), resume_step=300)
+    assert shown(progress) == "resuming step 300"
+    progress.reset_epoch_progress(Epoch(0.0, 2, 200, samples_done=100 * 32))
+    assert shown(progress) == "resuming step 300"
+    feed_steps(progress, 301, 302, epoch=2)
+    assert shown(progress).startswith("epoch 2 51 % ")

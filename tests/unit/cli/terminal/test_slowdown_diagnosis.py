@@ -36,6 +36,7 @@ def test_waiting_for_lost_host_is_not_blamed_on_network() -> None:
     end = msgspec.structs.replace(summary(job, Path("runs/a")), waiting=0.5, bytes_sent=1000)
     assert "exchange gradients" in explain_waiting(job, end, cores=2)
     assert explain_waiting(job, end, cores=2, has_lost_worker=True) == ""
+    assert explain_waiting(Job("train", workers=2), end, cores=2, has_lost_worker=True) == ""
 
 
 def test_speed_below_one_process_is_explained() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from paceline.core.advice.straggler_report import MIN_STEPS, straggler_advice
-from paceline.core.steps.metrics import TimeBreakdown
+from paceline.core.steps.metrics import MetricsMerger, StepMetricsRow, TimeBreakdown
 
 
 def time_breakdowns(*seconds_a_step: float, steps: int = 100) -> dict[int, TimeBreakdown]:
@@ -39,3 +39,18 @@ def test_straggler_is_named(workers: dict[int, TimeBreakdown], expected: str) ->
 @pytest.mark.parametrize(("workers", "is_faster"), [((1, 1.9), False), ((1, 2.1), True), ((1, 1, 1.6), True)])
 def test_report_shows_if_run_is_faster_without_straggler(workers: tuple[float, ...], is_faster: bool) -> None:
     assert ("without worker" in straggler_advice(time_breakdowns(*workers))) == is_faster
+
+
+def test_slow_exchange_is_not_blamed_on_worker() -> None:
+    workers = {0: TimeBreakdown(100, 100.0, 200.0), 1: TimeBreakdown(100, 300.0, 0.0, exchanging_s=200.0)}
+    assert straggler_advice(workers) == ""
+
+
+@pytest.mark.parametrize(("before_s", "after_s", "is_named"), [(1.0, 3.0, False), (3.0, 1.0, True)])
+def test_only_steps_before_death_are_judged(before_s: float, after_s: float, is_named: bool) -> None:
+    merger = MetricsMerger(0.0)
+    for step_s in (before_s, after_s):
+        merger.add_rows(StepMetricsRow(steps=100, computing_s=100.0, waiting_s=100 * (step_s - 1)).pack(), 0)
+        merger.add_rows(StepMetricsRow(steps=100, computing_s=100 * step_s).pack(), 1)
+        merger.record_worker_death(1)
+    assert bool(straggler_advice(merger.undisturbed_time_breakdowns)) == is_named

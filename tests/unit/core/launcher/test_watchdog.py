@@ -206,10 +206,17 @@ def test_process_may_exit_while_threads_are_listed(tmp_path: Path, monkeypatch: 
 
 def test_long_wait_is_reported_until_step_ends(fake_host: FakeProcFs) -> None:
     waits, alive = LongWaitDetector(fake_host.run_state), [("worker", 0), WORKER]
-    assert waits.poll_long_wait(alive, 10.0) is None
+    assert waits.poll_long_wait(alive, 0, 10.0) is None
     fake_host.run_state.wait_reasons[0] = AWAITS_PEERS
-    assert waits.poll_long_wait(alive, 11.0) is None
-    assert waits.poll_long_wait(alive, 15.0) == LongWait(("worker 1",), 5.0)
-    fake_host.run_state.trained_samples[0] += 4
-    assert waits.poll_long_wait(alive, 16.0) == LongWait((), 0.0)
-    assert waits.poll_long_wait(alive, 17.0) is None
+    assert waits.poll_long_wait(alive, 0, 11.0) is None
+    assert waits.poll_long_wait(alive, 0, 15.0) == LongWait(("worker 1",), 5.0)
+    assert waits.poll_long_wait(alive, 1, 16.0) == LongWait((), 0.0)
+    assert waits.poll_long_wait(alive, 1, 17.0) is None
+
+
+def test_only_worker_that_trains_is_not_awaited(fake_host: FakeProcFs) -> None:
+    waits = LongWaitDetector(fake_host.run_state)
+    fake_host.run_state.wait_reasons[0] = AWAITS_PEERS
+    assert not any(waits.poll_long_wait([("worker", 0), WORKER], step, float(step)) for step in range(10))
+    # Worker 0 has died in its wait, and worker 1 takes a long step.
+    assert not any(waits.poll_long_wait([WORKER], 10, float(now_s)) for now_s in range(10, 20))
