@@ -49,6 +49,11 @@ SCALE_OPTIONS = {
     "--servers K": "new number of parameter servers",
     "--hosts LIST": "all machines to continue on, if the run was started with --hosts",
 }
+CLEAN_OPTIONS = {
+    "--older-than DAYS": "delete only what has not changed for so many days; 0: any age [default: 7]",
+    "--hosts LIST": "also look on these machines, besides those of the runs",
+    "--yes": "delete without asking",
+}
 PEER_OPTION = {
     "--peer HOST[:PORT]": "also predict the speed with a second machine, which runs paceline doctor --listen"
 }

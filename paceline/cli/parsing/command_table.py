@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from paceline.cli.parsing.command_options import (
+    CLEAN_OPTIONS,
     COMPARE_SHARED_OPTIONS,
     COMPARE_SWEEP_OPTIONS,
     CONFIG_OPTION,
@@ -138,6 +139,19 @@ Examples:
   paceline runs compare train-sync train-async
   paceline runs compare runs/20260131-0900-train-sync /data/runs/old --json""",
         required_args=("RUN",),
+    ),
+    "clean": Command(
+        "paceline.cli.commands.clean:clean",
+        "Delete old runs, and what paceline has left on other machines.",
+        options={"Options": CLEAN_OPTIONS | RUN_DIR_OPTION},
+        epilogue="""\
+Lists the runs, and their directories and the copy of Python on the machines of
+--hosts. Then asks before it deletes. A running run and its copies are kept.
+
+Examples:
+  paceline clean
+  paceline clean --older-than 0 --hosts 10.0.0.7
+  paceline clean --older-than 30 --yes""",
     ),
     "dashboard": Command(
         "paceline.cli.commands.dashboard:show_dashboard",
@@ -469,7 +483,7 @@ COMMAND_GROUPS = {
     "Several machines": ("attach", "stop", "key", "export"),
     "Several data owners": ("join",),
     "Large embeddings": ("embeddings",),
-    "Checks and settings": ("check", "doctor", "config", "completion"),
+    "Checks and settings": ("check", "doctor", "clean", "config", "completion"),
 }
 
 

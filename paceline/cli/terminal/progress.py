@@ -216,8 +216,8 @@ class RunProgress:
 
     def _bar_label_and_counts(self) -> tuple[str, float, float | None]:
         """Returns a label, the finished steps and the total steps. Counts the full steps of the epoch, or the steps of
-        the whole run if the epoch's length is unknown and --steps is set. An epoch that outlasts its length has no total.
-        """
+        the whole run if the epoch's length is unknown and --steps is set. An epoch that outlasts its length has no
+        total."""
         if self._steps_per_epoch is None and self._max_steps is not None:
             return "steps", self._step, self._max_steps
         if self._step and (not self._num_step_records or self._epoch_samples_before_resume):

@@ -93,7 +93,7 @@ class ProjectFilesToSync:
         if environment is not None:
             groups[_short_hash(sys.prefix)] = list(environment.files)
         request: dict[str, object] = {
-            "from": re.sub(r"[^\w.@-]", "_", f"{getpass.getuser()}@{socket.gethostname()}"),
+            "from": copy_name(),
             "groups": {key: [file.sync_request_tuple for file in files] for key, files in groups.items()},
             "data": [relative_path_in_remote_copy(path) for path in self.data_paths],
             "folders": sorted(
@@ -107,6 +107,11 @@ class ProjectFilesToSync:
             "version": os.path.basename(sysconfig.get_path("stdlib")),
         }
         return request, {file.remote_path: file for files in groups.values() for file in files}
+
+
+def copy_name() -> str:
+    """Returns the name of this user's and this machine's directory in the cache of other machines."""
+    return re.sub(r"[^\w.@-]", "_", f"{getpass.getuser()}@{socket.gethostname()}")
 
 
 def _contains_any_path(directory: str, paths: Iterable[str]) -> bool:

@@ -142,7 +142,7 @@ def probe_and_sync_hosts(
 def _check_imports_on_host(host: str, python: Sequence[str], files: Sequence[str]) -> None:
     """Imports the packages of paceline and of the script's ``files`` on a host. Raises ConfigError, HostError."""
     program = f"import {', '.join([*_COMPILED_DEPENDENCIES, *imported_third_party_packages(files)])}\n"
-    process = _run_over_ssh(host, quote_command_for_any_shell(*python, "-P", "-"), program.encode())
+    process = run_over_ssh(host, quote_command_for_any_shell(*python, "-P", "-"), program.encode())
     if process.returncode:
         explain = (
             ssh_hosts.ssh_connection_error
@@ -165,7 +165,7 @@ def fetch_host_report(host: str, python: Sequence[str], requirements: HostRequir
     # Login scripts may print before the report, in any encoding, and without a line end.
     print_report = f"import json\nprint('\\n' + json.dumps(report{requirements.host_report_call_args!r}))\n"
     program = f"{Path(host_report.__file__).read_text()}\n{print_report}"
-    process = _run_over_ssh(host, quote_command_for_any_shell(*python, "-P", "-"), program.encode())
+    process = run_over_ssh(host, quote_command_for_any_shell(*python, "-P", "-"), program.encode())
     with suppress(IndexError, msgspec.DecodeError):
         return msgspec.json.decode(process.stdout.splitlines()[-1], type=HostReport)
     if process.returncode == ssh_hosts.SSH_ERROR_EXIT_CODE:
@@ -173,7 +173,7 @@ def fetch_host_report(host: str, python: Sequence[str], requirements: HostRequir
     return None
 
 
-def _run_over_ssh(host: str, command: str, stdin_data: bytes) -> subprocess.CompletedProcess[bytes]:
+def run_over_ssh(host: str, command: str, stdin_data: bytes) -> subprocess.CompletedProcess[bytes]:
     """Runs a command on a host, with ``stdin_data`` as its input. Raises ConfigError, HostError."""
     start_s = time.monotonic()
     variables = os.environ | ssh_hosts.NO_PASSWORD_PROMPT_ENV

@@ -1,0 +1,195 @@
+"""``paceline clean``: lists old runs, and what they have left on other machines, and deletes them after asking."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Collection, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+from typing import TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from paceline.cli.parsing.options import Flags, int_option, runs_root_directory
+from paceline.cli.terminal import formatting
+from paceline.cli.terminal.output import create_screen, print_error, print_table
+from paceline.errors import HostError, PacelineError, UsageError
+from paceline.report.run_directories import UNFINISHED_STATUSES, RunDirectoryContents, list_runs
+from paceline.starters.ssh import leftovers, ssh_hosts
+from paceline.starters.ssh.file_sync import copy_name
+from paceline.starters.ssh.ssh_paths import run_over_ssh
+
+T = TypeVar("T")
+_DAY_S = 86_400
+_DEFAULT_DAYS = 7
+_HERE = "localhost"
+
+
+class Leftover(msgspec.Struct, frozen=True):
+    """A directory on some machine: that of a run, or the copy of this machine's Python and scripts."""
+
+    path: str
+    run: str  # the run's absolute path on this machine; "" for a copy
+    size_bytes: int
+    age_s: float  # since the last change of a file
+    why_kept: str  # "" if it may be deleted
+    running_names: list[str]  # the runs that hold a lock in it
+
+
+def clean(arguments: Sequence[str], flags: Flags) -> int:
+    """Returns the exit code of HostError if a machine has not answered, or a directory could not be deleted."""
+    days = int_option(flags, "older_than", _DEFAULT_DAYS)
+    if days < 0:
+        raise UsageError(f"--older-than is {days}; it must be 0 or more days", options={"older_than": _DEFAULT_DAYS})
+    runs = {os.path.abspath(run.directory): run for run in list_runs(runs_root_directory(flags))}
+    named_hosts = [_remote_hosts(flags.get("hosts")), *map(_hosts_of_run, runs.values())]
+    hosts = list(dict.fromkeys(host for names in named_hosts for host in names))
+    found = {_HERE: [Leftover(**leftovers.inspect_directory(path, path)) for path in runs]}
+    found |= _ask_hosts(hosts, list(runs))
+    found = decide_what_to_keep(found, runs, days)
+    _print_leftovers(found, runs)
+    doomed = {host: [each for each in listed if not each.why_kept] for host, listed in found.items()}
+    doomed = {host: listed for host, listed in doomed.items() if listed}
+    errors = []
+    if not doomed:
+        print("Nothing to delete.")
+    elif "yes" in flags or _confirm([each for listed in doomed.values() for each in listed]):
+        # This machine is last: its runs are the only record of the other machines.
+        for host in reversed(doomed):
+            errors += _delete(host, doomed[host])
+    for error in errors:
+        print_error(error, sys.stderr)
+    return HostError.exit_code if errors or not set(hosts) <= set(found) else 0
+
+
+def decide_what_to_keep(
+    found: Mapping[str, Sequence[Leftover]], runs: Mapping[str, RunDirectoryContents], days: int
+) -> dict[str, list[Leftover]]:
+    """Adds the reasons that one machine alone cannot know. ``found`` lacks the machines that have not answered.
+
+    A run is kept or deleted on all machines together. A run that may be alive keeps the copies on all its machines:
+    one that was lost needs its copy to join again.
+    """
+    everywhere = [each for listed in found.values() for each in listed]
+    running_names = {name for each in everywhere for name in each.running_names}
+    young = f"changed in the last {formatting.count_with_plural_noun(days, 'day')}"
+    why_by_run = dict[str, str]()
+    why_by_host = dict[str, str]()
+    for path, run in runs.items():
+        parts = [each for each in everywhere if each.run == path]
+        why = _why_possibly_alive(run, parts, running_names, found)
+        if why:
+            why_by_host |= dict.fromkeys(_hosts_of_run(run), f"run {run.name} may need it")
+        elif run.info is None:
+            why = "its run.json cannot be read"
+        elif any(each.age_s < days * _DAY_S for each in parts if not each.why_kept) and days:
+            why = young
+        why_by_run[path] = why or next((each.why_kept for each in parts if each.why_kept), "")
+
+    def why_kept(host: str, leftover: Leftover) -> str:
+        if leftover.run:
+            return why_by_run[leftover.run]
+        return leftover.why_kept or why_by_host.get(host) or (young if days and leftover.age_s < days * _DAY_S else "")
+
+    return {host: [replace(each, why_kept=why_kept(host, each)) for each in listed] for host, listed in found.items()}
+
+
+def _why_possibly_alive(
+    run: RunDirectoryContents, parts: Sequence[Leftover], running_names: Collection[str], answered: Collection[str]
+) -> str:
+    if run.status in UNFINISHED_STATUSES or run.name in running_names or any(each.running_names for each in parts):
+        return leftovers.RUNNING
+    silent = [host for host in _hosts_of_run(run) if host not in answered]
+    return f"may be running on {silent[0]}" if silent and run.summary is None else ""
+
+
+def _hosts_of_run(run: RunDirectoryContents) -> list[str]:
+    with suppress(UsageError):
+        return _remote_hosts(run.read_setting("hosts"))
+    return []
+
+
+def _remote_hosts(text: object) -> list[str]:
+    if not isinstance(text, str):
+        return []
+    local_names = ssh_hosts.local_names_and_addresses()
+    return [host for host in ssh_hosts.parse_worker_hosts(text) if host not in local_names]
+
+
+def _ask_hosts(hosts: Sequence[str], run_paths: list[str]) -> dict[str, list[Leftover]]:
+    """Returns what each machine has. Prints an error for each that does not answer, and leaves it out."""
+    if hosts:
+        print(f"asking {', '.join(hosts)} ...", flush=True)
+    found = {}
+    with ThreadPoolExecutor(max(len(hosts), 1)) as threads:
+        call = f"find_leftovers({copy_name()!a}, {run_paths!a})"
+        answers = {host: threads.submit(_call_on_host, host, call, list[Leftover]) for host in hosts}
+        for host, answer in answers.items():
+            try:
+                found[host] = answer.result()
+            except PacelineError as error:
+                print_error(error, sys.stderr)
+    return found
+
+
+def _call_on_host(host: str, call: str, result_type: type[T]) -> T:
+    """Evaluates a call of a function of ``leftovers.py`` on another machine. Raises ConfigError, HostError."""
+    # Login scripts may print before the answer, without a line end.
+    program = f"{Path(leftovers.__file__).read_text()}\nimport json\nprint('\\n' + json.dumps({call}))\n"
+    process = run_over_ssh(host, "python3 -I -X utf8 -", program.encode())
+    output = process.stderr.decode(errors="replace")
+    if process.returncode == ssh_hosts.SSH_ERROR_EXIT_CODE:
+        raise ssh_hosts.ssh_connection_error(host, output)
+    with suppress(IndexError, msgspec.DecodeError):
+        return msgspec.json.decode(process.stdout.splitlines()[-1], type=result_type)
+    why = output.strip().rpartition("\n")[2]
+    raise HostError(f"{host} cannot tell what paceline has left there", why=why, fix=f"ssh {host} python3 --version")
+
+
+def _print_leftovers(found: Mapping[str, Sequence[Leftover]], runs: Mapping[str, RunDirectoryContents]) -> None:
+    rows = [
+        (
+            formatting.format_path_relative_to_cwd(Path(each.path)) if host == _HERE else f"{host}:{each.path}",
+            f"run, {runs[each.run].status}" if each.run else "copy, with the runs and results in it",
+            f"keep: {each.why_kept}" if each.why_kept else "delete",
+            str(max(int(each.age_s // _DAY_S), 0)),
+            formatting.format_bytes(each.size_bytes),
+        )
+        for host, listed in found.items()
+        for each in listed
+    ]
+    if rows:
+        print_table(create_screen(), ("directory", "content", "action", "days old", "size"), rows, num_numeric=2)
+
+
+def _describe_total(listed: Sequence[Leftover]) -> str:
+    size = formatting.format_bytes(sum(each.size_bytes for each in listed))
+    return f"{len(listed)} {'directory' if len(listed) == 1 else 'directories'} ({size})"
+
+
+def _confirm(doomed: Sequence[Leftover]) -> bool:
+    """Asks the user. Raises UsageError without a terminal."""
+    if not (sys.stdin.isatty() and sys.stdout.isatty()):
+        raise UsageError("nothing was deleted", why="there is no terminal on which to ask you", options={"yes": True})
+    with suppress(EOFError):
+        question = f"Delete {_describe_total(doomed)}, including checkpoints and models? [y/N] "
+        if input(question).strip().lower() in ("y", "yes"):
+            return True
+    print("Nothing was deleted.")
+    return False
+
+
+def _delete(host: str, doomed: Sequence[Leftover]) -> list[PacelineError]:
+    runs_by_path = {each.path: each.run for each in doomed}
+    try:
+        if host == _HERE:
+            reasons = leftovers.delete_directories(runs_by_path)
+        else:
+            reasons = _call_on_host(host, f"delete_directories({runs_by_path!a})", dict[str, str])
+    except PacelineError as error:
+        return [error]
+    print(f"{host}: deleted {_describe_total([each for each in doomed if each.path not in reasons])}")
+    return [HostError(f"{path} on {host} was not deleted", why=reason) for path, reason in reasons.items()]

@@ -1,0 +1,131 @@
+"""Inspects and deletes the directories that runs leave on a machine: their own, and the copy of Python and scripts.
+
+``paceline clean`` calls these functions here, and sends the text of this file to the other machines. So the file needs
+only the standard library of Python 3.7. No function follows a symbolic link in or at such a directory.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import glob
+import os
+import shutil
+import struct
+import time
+from contextlib import ExitStack, suppress
+from typing import Any
+
+RUNNING = "running"
+_FLOCK = struct.Struct("hhqqi4x")  # as in run_lock.py
+_START_TIMEOUT_S = 3600.0  # a run may need so long from the update of a copy to its first process there
+
+
+def find_leftovers(copy_name: str, run_paths: list[str]) -> list[dict[str, Any]]:
+    """Describes what another machine has left here. ``copy_name``: the name of its copy in the cache. ``run_paths``:
+    the absolute paths of its runs, which have the same path here, or are in the copy or in ~/runs."""
+    cache = os.environ.get("XDG_CACHE_HOME", "")
+    cache = os.path.realpath(cache if os.path.isabs(cache) else os.path.expanduser("~/.cache"))
+    copy = os.path.join(cache, "paceline", copy_name)
+    runs = {
+        candidate: path
+        for path in run_paths
+        for candidate in (path, os.path.join(os.path.expanduser("~/runs"), os.path.basename(path)))
+        if os.path.isdir(os.path.join(candidate, "hands"))
+    }
+    found = [inspect_directory(path, run) for path, run in runs.items()]
+    if os.path.isdir(os.path.join(copy, "lists")):
+        found.append(inspect_directory(copy))
+    return found
+
+
+def inspect_directory(path: str, run: str = "") -> dict[str, Any]:
+    """Returns the fields of ``Leftover``. ``run``: the run that the directory belongs to; "" for a copy."""
+    size_bytes = 0
+    changed_s = 0.0
+    run_directories = []
+    errors: list[OSError] = []
+    is_link = os.path.islink(path) or (not run and os.path.realpath(path) != path)
+    why_kept = "behind a symbolic link" if is_link else ""
+    for directory, directory_names, file_names in () if is_link else os.walk(path, onerror=errors.append):
+        if os.path.ismount(directory):
+            why_kept = "has a mount point"
+            directory_names.clear()
+        if directory == path or "hands" in directory_names:
+            run_directories.append(directory)
+        for name in (".", *file_names):
+            with suppress(FileNotFoundError):
+                status = os.lstat(os.path.join(directory, name))
+                size_bytes += status.st_size // max(status.st_nlink if name != "." else 1, 1)
+                changed_s = max(changed_s, status.st_mtime)
+    locks = [lock for directory in run_directories for lock in _lock_files(directory)]
+    if errors:
+        why_kept = "not readable"
+    if not (run or is_link) and _may_be_starting(path, locks):
+        why_kept = "a run may be starting"
+    if _has_process(path):
+        why_kept = "a process uses it"
+    try:
+        running = [lock for lock in locks if _is_locked(lock)]
+    except OSError:
+        running = []
+        why_kept = "its locks cannot be checked"
+    return {
+        "path": path,
+        "run": run,
+        "size_bytes": size_bytes,
+        "age_s": time.time() - changed_s if changed_s else 0.0,
+        "why_kept": RUNNING if running else why_kept,
+        "running_names": [os.path.basename(lock.rsplit("/hands/", 1)[0]) for lock in running],
+    }
+
+
+def delete_directories(runs_by_path: dict[str, str]) -> dict[str, str]:
+    """Deletes each directory unless it has come into use. Returns, for each that is still there, the reason."""
+    reasons = {}
+    for path, run in runs_by_path.items():
+        try:
+            # The directory is gone already if machines share a file system.
+            reason = os.path.lexists(path) and (inspect_directory(path, run)["why_kept"] or _delete_locked(path))
+        except OSError as error:
+            reason = str(error)
+        if reason:
+            reasons[path] = reason
+    return reasons
+
+
+def _delete_locked(path: str) -> None:
+    """Holds a run's lock meanwhile, so that nobody resumes it."""
+    with ExitStack() as opened:
+        with suppress(FileNotFoundError):
+            descriptor = os.open(os.path.join(path, "lock"), os.O_RDWR | os.O_NOFOLLOW)
+            opened.callback(os.close, descriptor)
+            fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        shutil.rmtree(path, ignore_errors=True)  # NFS keeps the open file, and so its directory
+    if os.path.lexists(path):
+        shutil.rmtree(path)
+
+
+def _lock_files(run_directory: str) -> list[str]:
+    return [path for name in ("lock", "hands/*/lock") for path in glob.glob(glob.escape(run_directory) + "/" + name)]
+
+
+def _is_locked(path: str) -> bool:
+    with open(path, "rb") as file:
+        lock = fcntl.fcntl(file, fcntl.F_GETLK, _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0))
+    return bool(_FLOCK.unpack(lock)[0] != fcntl.F_UNLCK)
+
+
+def _may_be_starting(copy: str, locks: list[str]) -> bool:
+    """True if the copy was updated a short while ago, and no run has begun in it since."""
+    updated_s = os.lstat(os.path.join(copy, "lists")).st_mtime
+    return time.time() - updated_s < _START_TIMEOUT_S and all(os.lstat(lock).st_mtime < updated_s for lock in locks)
+
+
+def _has_process(directory: str) -> bool:
+    """True if a process's program or working directory is in the directory."""
+    prefix = os.path.realpath(directory) + "/"
+    for link in (*glob.glob("/proc/[0-9]*/exe"), *glob.glob("/proc/[0-9]*/cwd")):
+        with suppress(OSError):
+            if (os.readlink(link) + "/").startswith(prefix):
+                return True
+    return False
