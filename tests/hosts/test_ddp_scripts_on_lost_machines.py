@@ -53,6 +53,8 @@ def test_rank_of_lost_host_moves(machines: Machines, oracle: Oracle, script: str
     ended = running.end()
     assert ended.code == 0, ended.out + ended.err
     assert "worker 1 moves from 10.77.0.2 to 10.77.0.1" in machines.events(0)
+    (run,) = machines.disks[0].glob("runs/*/run.json")
+    assert json.loads(run.read_text())["worker_times"][1]["host"] == "10.77.0.1"
     assert_ranks_match(machines, [0, 0, 2], expected)
     assert local_ranks(machines) == {(rank, "0", "1", rank) for rank in "012"}
 

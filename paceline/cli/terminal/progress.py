@@ -146,13 +146,13 @@ class RunProgress:
             self._step_weight = metric.contributors / self._num_shards
         elif not self._num_shards:
             self._step_weight = 1.0
-        full_steps = steps * self._step_weight
         # Converts the samples from before the resume into steps. Uses the current number of samples per step, because
         # the number of workers may have changed.
         if self._epoch_samples_before_resume and metric.samples:
-            done += round(self._epoch_samples_before_resume / metric.samples * full_steps)
+            line_steps = min(steps, self._steps_per_record)  # the lines of some steps may be lost
+            done += round(self._epoch_samples_before_resume / metric.samples * line_steps * self._step_weight)
             self._epoch_samples_before_resume = 0
-        self._full_steps_by_epoch[self._epoch] = done + full_steps
+        self._full_steps_by_epoch[self._epoch] = done + steps * self._step_weight
 
     def compute_progress_line_data(self) -> ProgressLineData:
         """Returns the content of the progress line, with mean speeds over the last seconds."""
@@ -227,7 +227,7 @@ class RunProgress:
         label = f"epoch {self._epoch}" + (f"/{self._max_epochs}" if self._max_epochs is not None else "")
         done = round(self._full_steps_by_epoch[self._epoch], 6)
         total: float | None = self._steps_per_epoch
-        if total is None or done > total:
+        if total is None or done >= total + 1:
             return label, done, None
         if self._max_steps is not None:
             total = min(total, done + max(self._max_steps - self._step, 0) * self._step_weight)

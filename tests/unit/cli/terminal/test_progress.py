@@ -197,3 +197,14 @@ def test_resumed_run_shows_step_of_checkpoint_until_it_trains() -> None:
     assert shown(progress) == "resuming step 300"
     feed_steps(progress, 301, 302, epoch=2)
     assert shown(progress).startswith("epoch 2 51 % ")
+
+
+@pytest.mark.parametrize("next_step", [21, 40], ids=["steps are repeated", "lines are lost"])
+def test_attached_bar_continues_after_takeover(next_step: int) -> None:
+    progress = RunProgress(Job("train"))
+    progress.reset_epoch_progress(Epoch(0.0, 1, 100, shards=3))
+    feed_steps(progress, 1, 37, contributors=3)
+    progress.reset_epoch_progress(Epoch(9.0, 1, 150, samples_done=30 * 32, shards=2))
+    assert shown(progress).startswith("resuming step 37 ")
+    feed_steps(progress, next_step, next_step, contributors=2)
+    assert progress.compute_progress_line_data().fraction_done == pytest.approx(0.21, abs=0.02)
