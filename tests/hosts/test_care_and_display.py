@@ -30,7 +30,7 @@ def namespaces() -> None:
 
 
 @needs_ssh
-def test_clean_spares_run_after_takeover_and_deletes_it_at_its_end(
+def test_clean_keeps_run_after_takeover_and_deletes_finished_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("OMP_NUM_THREADS", "1")

@@ -140,19 +140,6 @@ Examples:
   paceline runs compare runs/20260131-0900-train-sync /data/runs/old --json""",
         required_args=("RUN",),
     ),
-    "clean": Command(
-        "paceline.cli.commands.clean:clean",
-        "Delete old runs, and what paceline has left on other machines.",
-        options={"Options": CLEAN_OPTIONS | RUN_DIR_OPTION},
-        epilogue="""\
-Lists the runs, and their directories and the copy of Python on the machines of
---hosts. Then asks before it deletes. A running run and its copies are kept.
-
-Examples:
-  paceline clean
-  paceline clean --older-than 0 --hosts 10.0.0.7
-  paceline clean --older-than 30 --yes""",
-    ),
     "dashboard": Command(
         "paceline.cli.commands.dashboard:show_dashboard",
         "Show charts of running or finished runs in a browser.",
@@ -445,6 +432,19 @@ Examples:
   paceline embeddings
   paceline embeddings clicks users --output users.safetensors
   paceline embeddings clicks --output clicks.safetensors""",
+    ),
+    "clean": Command(
+        "paceline.cli.commands.clean:clean",
+        "Delete old runs, and what paceline has left on other machines.",
+        options={"Options": CLEAN_OPTIONS | RUN_DIR_OPTION},
+        epilogue="""\
+Lists the runs, and their directories and the copy of Python on the machines of
+--hosts. Then asks before it deletes. A running run and its copies are kept.
+
+Examples:
+  paceline clean
+  paceline clean --older-than 0 --hosts 10.0.0.7
+  paceline clean --older-than 30 --yes""",
     ),
     "config": Command("", "Show the value of each option, and where it was set.", "COMMAND"),
     "config show": Command(

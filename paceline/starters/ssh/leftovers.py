@@ -83,13 +83,16 @@ def delete_directories(runs_by_path: dict[str, str]) -> dict[str, str]:
     """Deletes each directory unless it has come into use. Returns, for each that is still there, the reason."""
     reasons = {}
     for path, run in runs_by_path.items():
+        if not os.path.lexists(path):  # machines may share a file system
+            continue
         try:
-            # The directory is gone already if machines share a file system.
-            reason = os.path.lexists(path) and (inspect_directory(path, run)["why_kept"] or _delete_locked(path))
+            reason = inspect_directory(path, run)["why_kept"]
+            if reason:
+                reasons[path] = reason
+            else:
+                _delete_locked(path)
         except OSError as error:
-            reason = str(error)
-        if reason:
-            reasons[path] = reason
+            reasons[path] = str(error)
     return reasons
 
 

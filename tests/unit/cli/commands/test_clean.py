@@ -106,7 +106,7 @@ def test_copy_is_kept_while_run_starts_or_runs_in_it() -> None:
 @pytest.mark.parametrize(
     ("running_on_b", "is_kept"), [([], False), (["a"], True), (None, True)], ids=["ended", "taken over", "no answer"]
 )
-def test_run_that_may_live_elsewhere_keeps_its_directory_and_copies(
+def test_run_that_may_be_running_remotely_keeps_directory_and_copies(
     running_on_b: list[str] | None, is_kept: bool
 ) -> None:
     run = make_run("a", status="running")

@@ -167,7 +167,7 @@ def test_bar_is_share_of_trained_batches_while_workers_change(workers_by_step: l
     assert "100 %" in shown(progress)
 
 
-def test_epoch_whose_last_step_lacks_batches_ends_at_100_percent() -> None:
+def test_epoch_with_partial_last_step_ends_at_100_percent() -> None:
     progress = RunProgress(Job("train"))
     progress.reset_epoch_progress(Epoch(0.0, 1, 3, shards=2))
     feed_steps(progress, 1, 2, contributors=2)
@@ -175,7 +175,7 @@ def test_epoch_whose_last_step_lacks_batches_ends_at_100_percent() -> None:
     assert "100 %" in shown(progress)
 
 
-def test_epoch_that_outlasts_its_length_shows_step() -> None:
+def test_epoch_longer_than_expected_shows_step() -> None:
     progress = RunProgress(Job("train"))
     progress.reset_epoch_progress(Epoch(0.0, 1, 10))
     feed_steps(progress, 1, 12)
