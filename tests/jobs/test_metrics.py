@@ -98,6 +98,7 @@ def test_losses_are_sample_weighted_and_durations_averaged() -> None:
             computing_s=1.5,
             waiting_s=0.75,
             exchanging_s=0.375,
+            contributors=2,
         )
     ]
 
