@@ -15,7 +15,7 @@ from paceline.core.process.process_context import ProcessContext
 from paceline.hosts.allreduce.multi_host_push import MultiHostPusher
 from paceline.protocol.hosts import host_aggregation_rules
 from paceline.protocol.hosts.server_protocol import is_remote_server, next_fetch_id
-from paceline.protocol.sync_steps import IntColumn, Waiting
+from paceline.protocol.sync_steps import Waiting
 
 _POLL_INTERVAL_S = 0.1  # seconds between checks whether the run was stopped, while waiting for a server on another host
 
@@ -48,7 +48,7 @@ class AggregatingPusher:
         fetch_local_gradient: Callable[[], None],
         *,
         use_all_gather: bool,
-        deaths: IntColumn,
+        deaths: host_aggregation_rules.DeathCounts,
     ) -> None:
         self._deaths = deaths
         self._memory = memory

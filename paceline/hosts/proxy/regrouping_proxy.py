@@ -38,9 +38,6 @@ class GroupMembership:
         num_deaths = self._run_state.num_deaths[worker] - self._deaths_at_start[worker]
         return num_deaths or int(self._memory.group_generations[worker] != self._generation)
 
-    def __len__(self) -> int:
-        return len(self._deaths_at_start)
-
     def contributors_of(self, step: int) -> list[int]:
         slots = self._memory.worker_slots
         return [worker for worker in range(self._run_state.rank_limit) if slots[worker].has_pushed_gradient(step)]

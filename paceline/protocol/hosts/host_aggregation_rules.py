@@ -26,6 +26,10 @@ from paceline.protocol import sync_steps
 from paceline.protocol.sync_steps import NORM_IDS_PER_STEP, IntColumn, RunStateView, Waiting, is_excluded
 
 
+class DeathCounts(Protocol):
+    def __getitem__(self, worker: int, /) -> int: ...
+
+
 class HostSlot(Protocol):
     def aggregator_rank(self, step: int) -> int | None:
         """Returns the worker that stores the host's averaged gradient. None if this worker's gradient is not in it."""
@@ -56,7 +60,7 @@ def check_can_aggregate(
     step: int,
     members: Sequence[int],
     statuses: IntColumn,
-    deaths: IntColumn,
+    deaths: DeathCounts,
     run_state: RunStateView,
     norm_id: int | None = None,
 ) -> bool | Waiting:
@@ -72,7 +76,7 @@ def check_can_aggregate(
     return True
 
 
-def is_group_intact(members: Sequence[int], statuses: IntColumn, deaths: IntColumn) -> bool:
+def is_group_intact(members: Sequence[int], statuses: IntColumn, deaths: DeathCounts) -> bool:
     """True while these workers can average their gradients: none has died or left."""
     return not any(deaths[member] or statuses[member] == STATUS_OPTED_OUT for member in members)
 
