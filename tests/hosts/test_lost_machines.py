@@ -56,7 +56,7 @@ def test_first_host_is_lost_and_rejoins(three_hosts: Machines) -> None:
     three_hosts.await_coordinator(1, 2)
     watching.wait_for_output("waiting for 10.77.0.1")
     watching.wait_for_output("10.77.0.1 is lost; 10.77.0.2 continues after step")
-    assert [status(three_hosts, machine) for machine in range(3)] == ["lost", "running", "running"]
+    assert [status(three_hosts, machine) for machine in range(3)] == ["unknown", "running", "running"]
     three_hosts.hosts[0].plug()
     again = three_hosts.paceline(0, "attach")
     three_hosts.await_coordinator(1, 0, 2)

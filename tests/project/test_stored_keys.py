@@ -30,6 +30,7 @@ from paceline.starters.copies.saved_runs import SavedRunDescription
 from paceline.starters.copies.store_commits import StoreCommit, StoredBlock
 from paceline.starters.copies.variable_copies import RanksWithVariableSnapshots, VariableSnapshotChunk
 from paceline.starters.ssh.agent_messages import AgentConfig, RunHostDescription
+from paceline.starters.ssh.remote_hosts import RemoteHost, RunHosts
 
 KEYS: dict[Any, str] = {
     TrainedBatches: "epoch workers assign seed done first before deal size is_shared_alike cuts is_uncut has_old_order",
@@ -60,7 +61,9 @@ KEYS: dict[Any, str] = {
     CheckpointCopyStarted: "size_bytes reused",
     VariableSnapshotChunk: "rank size_bytes offset data",
     RanksWithVariableSnapshots: "ranks",
-    RunHostDescription: "name host cores script args directory run_directory_in_copy",
+    RunHostDescription: "name host cores script args directory attach_command",
+    RunHosts: "session_id hostname display_name working_directory others",
+    RemoteHost: "name host_index python_command working_directory run_directory",
     CachedAutoConfig: "asked options why measured",
     RunInfo: "run status argv seed pace workers servers engine git versions machines processes started exit_code "
     "worker_times fingerprint",

@@ -7,20 +7,30 @@ import shlex
 import signal
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 
+from paceline.cli.commands.remote_runs import (
+    RunState,
+    fetch_results,
+    hosts_to_ask,
+    print_to_stderr,
+    read_run_states,
+    stop_remote_run,
+)
 from paceline.cli.commands.run import create_console
-from paceline.cli.commands.run_monitor import follow_run, request_stop
+from paceline.cli.commands.run_monitor import follow_run, request_stop, require_summary
 from paceline.cli.commands.runs import resume_command, run_name_for_command_line
 from paceline.cli.parsing.options import Flags, OutputFlags, resolve_options, runs_root_directory
 from paceline.cli.terminal import formatting
 from paceline.cli.terminal.console import format_result_line
-from paceline.cli.terminal.output import print_error
+from paceline.cli.terminal.output import create_screen, print_error
 from paceline.core.launcher.interrupts import InterruptCounter
 from paceline.errors import HostError, PacelineError, UsageError
 from paceline.events import Summary
 from paceline.report.run_directories import RunDirectoryContents, find_run, is_running, list_runs, read_run_directory
+from paceline.starters.ssh.remote_hosts import load_run_hosts
 from paceline.system.signals import handle_signals
 
 _POLL_INTERVAL_S = 0.05
@@ -32,7 +42,16 @@ def attach_run(arguments: Sequence[str], flags: Flags) -> int:
     """Runs ``paceline attach``: shows a run's progress until it ends. Returns its exit code, or 0 after Ctrl-C."""
     run = _named_or_latest_run(arguments, flags)
     directory = run.directory
-    if not is_running(directory) and not _restart_agent_to_rejoin(run):
+    if hosts_to_ask(run) is not None:
+        state = fetch_results(run)
+        if state.status not in ("running", "unknown"):
+            return _print_result(
+                directory, require_summary(state, print_to_stderr), partial(create_screen().print, soft_wrap=True)
+            )
+        if not _restart_agent_to_rejoin(run):
+            raise state.explain()
+        print_to_stderr(state.format_warning() if state.error else "the run continues; this machine joins it again")
+    elif not is_running(directory) and not _restart_agent_to_rejoin(run):
         raise _not_running_error(run)
     job = resolve_options({}, {}, str(directory / "config.toml")).to_job(run.name)
     console = create_console(job, OutputFlags())
@@ -47,7 +66,13 @@ def attach_run(arguments: Sequence[str], flags: Flags) -> int:
             return 0
         finally:
             console.clear_progress_line()
-    console.log(*_result_and_resume_hint_lines(directory, summary))
+    return _print_result(directory, summary, console.log)
+
+
+def _print_result(directory: Path, summary: Summary, log: Callable[[str], None]) -> int:
+    """Returns the run's exit code."""
+    for line in _result_and_resume_hint_lines(directory, summary):
+        log(line)
     if summary.status == "failed":
         print_error(
             PacelineError(summary.reason, fix=f"paceline runs show {run_name_for_command_line(directory)}"), sys.stderr
@@ -57,13 +82,13 @@ def attach_run(arguments: Sequence[str], flags: Flags) -> int:
 
 def stop_run(arguments: Sequence[str], flags: Flags) -> int:
     run = _named_or_latest_run(arguments, flags)
-    if not is_running(run.directory):
+    if not is_running(run.directory) and not read_run_states([run])[0].is_running_remotely:
         raise _not_running_error(run)
-    request_stop(run.directory)
     print(f"stopping {run.name} after this step ...", flush=True)
-    while is_running(run.directory):
-        time.sleep(_POLL_INTERVAL_S)
-    summary = read_run_directory(run.directory).summary
+    state = stop_and_fetch_results(run)
+    if state.error is not None:
+        print_to_stderr(state.format_warning())
+    summary = state.run.summary
     lines = (
         ["stopped; no coordinator has answered"]
         if summary is None
@@ -73,6 +98,17 @@ def stop_run(arguments: Sequence[str], flags: Flags) -> int:
     return 0
 
 
+def stop_and_fetch_results(run: RunDirectoryContents) -> RunState:
+    """Stops a run, and waits for its end on all machines that answer."""
+    if is_running(run.directory):
+        request_stop(run.directory)
+    while is_running(run.directory):
+        time.sleep(_POLL_INTERVAL_S)
+    run = read_run_directory(run.directory)
+    stop_remote_run(run)
+    return fetch_results(run)
+
+
 def _named_or_latest_run(arguments: Sequence[str], flags: Flags) -> RunDirectoryContents:
     """Returns the run that the user names, else the newest run that is still active, else the newest run."""
     directory = runs_root_directory(flags)
@@ -80,10 +116,13 @@ def _named_or_latest_run(arguments: Sequence[str], flags: Flags) -> RunDirectory
     return active_runs[-1] if active_runs else find_run(directory, next(iter(arguments), None))
 
 
-def _not_running_error(run: RunDirectoryContents) -> UsageError:
+def _not_running_error(run: RunDirectoryContents) -> PacelineError:
+    state = read_run_states([run])[0]
+    if state.status == "unknown":
+        return state.explain()
     what = f"run {run.name!r} is not going on here"
     return UsageError(
-        what, why=f"its status is {run.status}", fix=f"paceline runs show {run_name_for_command_line(run.directory)}"
+        what, why=f"its status is {state.status}", fix=f"paceline runs show {run_name_for_command_line(run.directory)}"
     )
 
 
@@ -91,7 +130,7 @@ def _result_and_resume_hint_lines(directory: Path, summary: Summary) -> list[str
     run = read_run_directory(directory)
     lines = [format_result_line(summary)]
     engine = run.info.engine if run.info is not None else "local"
-    if summary.status != "done" and engine == "ssh":
+    if summary.status != "done" and engine == "ssh" and load_run_hosts(directory) is None:
         lines.append(f"Continue on {run.coordinator_host} with: paceline resume {run_name_for_command_line(directory)}")
     elif summary.status != "done" and (command := resume_command(directory, engine)):
         lines.append(f"Continue with: {command}")

@@ -13,7 +13,9 @@ import msgspec
 
 from paceline import config_file
 from paceline.cli.commands.dry_run import dry_run
+from paceline.cli.commands.remote_runs import fetch_results, hosts_to_ask, print_to_stderr
 from paceline.cli.commands.run import torchrun_command, train_and_report, train_via_ray_or_ssh, with_store_copy
+from paceline.cli.commands.runs import run_name_for_command_line
 from paceline.cli.parsing.options import Flags, OutputFlags, resolve_options, resolve_output_flags, runs_root_directory
 from paceline.cli.parsing.script import resolve_script
 from paceline.cli.terminal.console import Console
@@ -27,7 +29,7 @@ from paceline.core.process.entrypoint import MODULE_FLAG, Script
 from paceline.core.process.file_snapshot import SNAPSHOT_DOCUMENT, FileSnapshot, diff_file_snapshots, take_file_snapshot
 from paceline.errors import ConfigError, PacelineError, UsageError, format_names, format_warning
 from paceline.events import Summary
-from paceline.report.run_directories import RunDirectoryContents, find_run, is_running, list_runs
+from paceline.report.run_directories import RunDirectoryContents, find_run, is_running, list_runs, read_run_directory
 from paceline.run.local_launch import launch_locally
 from paceline.run_lock import is_locked, still_running_error
 from paceline.starters.copies.job_identity import JobIdentity, identify_saved_run, other_job_warning
@@ -65,10 +67,29 @@ def resume_run(arguments: Sequence[str], flags: Flags, engine: Callable[..., Sum
             why="torchrun must also start the continued run; or train on this machine alone with --engine local",
             fix=f"{RESUME_ENV_VAR}={run_files.name} {torchrun_command(job, program)}",
         )
+    if hosts_to_ask(run_files) is not None:
+        run_files = _fetch_newest_checkpoint(run_files, job)
     checkpoint = _load_checkpoint(run_files)
     if show.dry_run:
         return dry_run(job, program, settings, show)
     return train_from_checkpoint(job, program, show, engine, checkpoint, is_done=run_files.status == "done")
+
+
+def _fetch_newest_checkpoint(run_files: RunDirectoryContents, job: Job) -> RunDirectoryContents:
+    """Fetches what other machines have trained. If that fails, the run continues only on other hosts than before."""
+    state = fetch_results(run_files)
+    if state.is_running_remotely:
+        raise state.explain()
+    if state.status == "done" and not CheckpointStore(run_files.directory).list_checkpoint_paths():
+        what = f"run {run_files.name!r} has finished on another machine"
+        raise UsageError(what, fix=f"paceline runs show {run_name_for_command_line(run_files.directory)}")
+    if state.error is not None:
+        if job.engine == "ssh" and job.hosts == run_files.read_setting("hosts"):
+            error = state.explain()
+            error.fix += "; if that machine is gone for good, name the remaining ones with --hosts"
+            raise error
+        print_to_stderr(state.format_warning())
+    return read_run_directory(run_files.directory)
 
 
 def train_from_checkpoint(

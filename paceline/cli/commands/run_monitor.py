@@ -12,12 +12,13 @@ from pathlib import Path
 
 import msgspec
 
+from paceline.cli.commands.remote_runs import RunState, fetch_results
 from paceline.cli.commands.runs import run_name_for_command_line
 from paceline.core.launcher.awaited_hosts import AwaitedHostsReader
 from paceline.core.launcher.control_socket import send_control_request
 from paceline.core.launcher.interrupts import InterruptCounter
 from paceline.errors import HostError, Interrupted, PacelineError, UsageError
-from paceline.events import Epoch, LoggedEvent, Metric, Output, Record, Summary
+from paceline.events import Epoch, LoggedEvent, Metric, Notice, Output, Record, Summary
 from paceline.protocol import messages
 from paceline.report.run_directories import is_running, read_run_directory
 from paceline.run_lock import agent_directories
@@ -61,13 +62,28 @@ def follow_run(directory: Path, watch: Callable[[Record], None]) -> Summary:
             break
         is_first = False
         time.sleep(_POLL_INTERVAL_S)
-    summary = read_run_directory(directory).summary
+
+    def log(text: str) -> None:
+        watch(Notice(0.0, "machine", text))
+
+    summary = require_summary(fetch_results(read_run_directory(directory), log), log)
+    watch(summary)
+    return summary
+
+
+def require_summary(state: RunState, log: Callable[[str], None]) -> Summary:
+    """Returns the summary of a run that has ended. Raises HostError if it is lost or its state is unknown."""
+    directory = state.run.directory
+    summary = state.run.summary
+    if state.is_running_remotely or (state.error is not None and summary is None):
+        raise state.explain()
+    if state.error is not None:
+        log(state.format_warning())
     if summary is None:
         why = "its coordinator was killed, or no other machine of the run has answered"
         raise HostError(
             f"run {directory.name!r} is lost", why=why, fix=f"paceline resume {run_name_for_command_line(directory)}"
         )
-    watch(summary)
     return summary
 
 

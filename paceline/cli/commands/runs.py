@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 from rich.text import Text
 
+from paceline.cli.commands.remote_runs import RunState, fetch_results, print_to_stderr, read_run_states
 from paceline.cli.parsing.options import Flags, runs_root_directory
 from paceline.cli.terminal import formatting
 from paceline.cli.terminal.console import format_batches_per_step_and_audit, format_energy_and_cpu_line
@@ -23,58 +24,68 @@ from paceline.report.run_directories import RunDirectoryContents, find_run, list
 STATUS_STYLES = {"done": "green", "failed": "red", "interrupted": "yellow", "lost": "red", "unreadable": "red"}
 _EARLY_END_PHRASES = {"failed": "has failed", "interrupted": "was interrupted", "lost": "was lost"}
 MAX_NOTICES_SHOWN = 5
+_LIST_TIMEOUT_S = 4.0  # how long ``runs list`` waits for other machines
 
 
 def show_run_list(arguments: Sequence[str], flags: Flags) -> int:
     directory = runs_root_directory(flags)
     screen = create_screen()
-    runs = list_runs(directory)
+    states = read_run_states(list_runs(directory), timeout_s=_LIST_TIMEOUT_S)
     if "json" in flags:
-        print_json([_run_summary_row(run) for run in runs])
+        print_json([_run_summary_row(state) for state in states])
         return 0
-    if not runs:
+    if not states:
         screen.print(f"No runs in {directory.absolute()} yet. Start one: paceline run train.py", soft_wrap=True)
         return 0
     rows = [
         (
-            run.name,
-            Text(run.status, STATUS_STYLES.get(run.status, "")),
+            row["run"],
+            Text(row["status"], STATUS_STYLES.get(row["status"], "")),
             row["pace"] or "-",
             "-" if row["workers"] is None else str(row["workers"]),
             "-" if row["steps"] is None else f"{row['steps']:,}",
             formatting.format_loss(row["loss"]),
             formatting.format_rate(row["samples_per_s"] or 0.0),
         )
-        for run, row in zip(runs, map(_run_summary_row, runs), strict=True)
+        for row in map(_run_summary_row, states)
     ]
     print_table(screen, ("run", "status", "pace", "workers", "steps", "loss", "samples/s"), rows, num_numeric=4)
-    for run in reversed(runs):
-        if run.status == "lost" and run.agent_dirs_of_unfinished_run and run.read_setting("standby") != "none":
-            line = (
-                f"{run.name} may continue on its other machines. Look for it: paceline attach "
-                f"{run_name_for_command_line(run.directory)}"
-            )
-            screen.print(line, soft_wrap=True)
-            break
-        if command := _resume_command_if_unfinished(run):
-            screen.print(f"{run.name} {_EARLY_END_PHRASES[run.status]}. Continue it: {command}", soft_wrap=True)
-            break
+    if advice := next(filter(None, map(_format_advice, reversed(states))), ""):
+        screen.print(advice, soft_wrap=True)
     return 0
 
 
+def _format_advice(state: RunState) -> str:
+    """Returns a sentence with the command to type next, or "" if the run needs none."""
+    run = state.run
+    attach = f"paceline attach {run_name_for_command_line(run.directory)}"
+    if state.error is not None:
+        what = "has results" if state.status == "done" else "may continue"
+        return f"{run.name} {what} on its other machines ({state.error.what}). Look for it: {attach}"
+    if state.host is not None and state.is_running_remotely:
+        return f"{run.name} continues on {state.host.name}. Join it: {attach}"
+    if state.host is not None:
+        return f"{run.name} has ended on {state.host.name}. Fetch its results: {attach}"
+    command = _resume_command_if_unfinished(run)
+    return command and f"{run.name} {_EARLY_END_PHRASES[run.status]}. Continue it: {command}"
+
+
 def show_run(arguments: Sequence[str], flags: Flags) -> int:
-    run = find_run(runs_root_directory(flags), next(iter(arguments), None))
+    state = fetch_results(find_run(runs_root_directory(flags), next(iter(arguments), None)))
+    run = state.run
+    if state.error is not None:
+        print_to_stderr(state.format_warning())
     screen = create_screen()
     if "json" in flags:
         info = msgspec.to_builtins(run.info) if run.info is not None else None
         summary = msgspec.to_builtins(run.summary) if run.summary is not None else None
-        print_json({**_run_summary_row(run), "directory": str(run.directory), "info": info, "summary": summary})
+        print_json({**_run_summary_row(state), "directory": str(run.directory), "info": info, "summary": summary})
         return 0
     if run.info is None and run.summary is None:
         why = f"run.json and summary.json in {run.directory} are damaged"
         raise UsageError(f"run {run.name!r} cannot be read", why=why, fix="paceline runs list")
     screen.print(run.name, style="bold", soft_wrap=True)
-    print_table(screen, (), [(Text(name, "dim"), value) for name, value in _run_detail_rows(run)])
+    print_table(screen, (), [(Text(name, "dim"), value) for name, value in _run_detail_rows(state)])
     return 0
 
 
@@ -101,11 +112,12 @@ def _resume_command_if_unfinished(run: RunDirectoryContents) -> str:
     return resume_command(run.directory, run.info.engine)
 
 
-def _run_summary_row(run: RunDirectoryContents) -> dict[str, Any]:
+def _run_summary_row(state: RunState) -> dict[str, Any]:
+    run = state.run
     source = run.summary or run.info
     return {
         "run": run.name,
-        "status": run.status,
+        "status": state.status,
         **{key: getattr(source, key, None) for key in ("pace", "workers", "servers")},
         "steps": run.num_steps,
         "loss": run.latest_loss,
@@ -113,14 +125,16 @@ def _run_summary_row(run: RunDirectoryContents) -> dict[str, Any]:
     }
 
 
-def _run_detail_rows(run: RunDirectoryContents) -> list[tuple[str, str]]:
+def _run_detail_rows(state: RunState) -> list[tuple[str, str]]:
+    run = state.run
     summary = run.summary
     info = run.info
     exit_code = f" (exit code {summary.exit_code})" if summary and summary.exit_code else ""
-    rows = [("status", f"{run.status}{exit_code}"), ("reason", summary.reason if summary else "")]
-    if run.status in _EARLY_END_PHRASES:
+    rows = [("status", f"{state.status}{exit_code}"), ("reason", summary.reason if summary else "")]
+    if state.status in _EARLY_END_PHRASES:
         rows.append(("continue", _resume_command_if_unfinished(run) or "not possible: there is no checkpoint"))
     if info is not None:
+        coordinator = run.coordinator_host if state.host is None else state.host.name
         servers = f", {formatting.count_with_plural_noun(info.servers, 'server')}" if info.servers else ""
         workers = formatting.count_with_plural_noun(info.workers, "worker")
         rows += [
@@ -128,7 +142,7 @@ def _run_detail_rows(run: RunDirectoryContents) -> list[tuple[str, str]]:
             ("script", _format_script_if_not_in_argv(run, info.argv)),
             ("started", info.started or "-"),
             ("processes", f"{workers}{servers}, pace {info.pace}, engine {info.engine}"),
-            ("coordinator", run.coordinator_host if info.engine == "ssh" else ""),
+            ("coordinator", coordinator if info.engine == "ssh" else ""),
             ("step", _format_batches_per_step(run)),
             ("seed", str(info.seed)),
             ("versions", ", ".join(f"{name} {version}" for name, version in info.versions.items()) or "-"),

@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Sequence
 
 from paceline import errors
-from paceline.cli.commands.resume import check_working_directory
+from paceline.cli.commands.attach import stop_and_fetch_results
+from paceline.cli.commands.remote_runs import read_run_states, was_taken_over
+from paceline.cli.commands.resume import check_working_directory, resume_run
 from paceline.cli.commands.run import create_ssh_runner
+from paceline.cli.commands.runs import run_name_for_command_line
 from paceline.cli.parsing.options import Flags, int_option, resolve_options, runs_root_directory
 from paceline.cli.parsing.script import resolve_script
+from paceline.cli.terminal.safe_stdio import ignore_stdio_write_errors
 from paceline.core.launcher.control_socket import send_control_request
 from paceline.errors import HostError, UsageError
-from paceline.protocol.messages import AnyMessage, ScaleRequest, ScaleResponse
+from paceline.protocol.messages import ScaleRequest, ScaleResponse
 from paceline.report.run_directories import RunDirectoryContents, find_run, is_running
 from paceline.starters.ssh.scale_hosts import move_job_to_hosts, request_new_hosts
 
@@ -26,7 +31,11 @@ def scale_run(arguments: Sequence[str], flags: Flags) -> int:
         why = "HOST:N in --hosts starts N workers on a machine" if option == "workers" else "change one after the other"
         raise UsageError(f"--{option} cannot be given with --hosts", why=why, options={option: None})
     else:
-        response = _change_hosts(run, str(flags["hosts"]))
+        hosts = str(flags["hosts"])
+        _sync_new_hosts(run, hosts)
+        if was_taken_over(run) or not is_running(run.directory):
+            return _move_run_back(run, hosts)
+        response = request_new_hosts(run.directory, hosts)
     if not isinstance(response, ScaleResponse):
         raise HostError(f"run {run.name!r} answers {type(response).__name__}")
     if response.error_class:
@@ -41,12 +50,28 @@ def scale_run(arguments: Sequence[str], flags: Flags) -> int:
     return 0
 
 
-def _change_hosts(run: RunDirectoryContents, hosts: str) -> AnyMessage:
-    """Copies to the hosts what they lack while the run still trains, then asks the run to move."""
-    if not is_running(run.directory):
-        raise UsageError(f"run {run.name!r} is not going on", fix=f"paceline resume {run.name} --hosts {hosts}")
+def _sync_new_hosts(run: RunDirectoryContents, hosts: str) -> None:
+    """Copies to the hosts what they lack, while the run still trains."""
+    if not is_running(run.directory) and not (state := read_run_states([run])[0]).is_running_remotely:
+        if state.status == "unknown":
+            raise state.explain()
+        command = "runs show" if state.status == "done" else f"resume --hosts {shlex.quote(hosts)}"
+        fix = f"paceline {command} {run_name_for_command_line(run.directory)}"
+        raise UsageError(f"run {run.name!r} is not going on", why=f"its status is {state.status}", fix=fix)
     settings = resolve_options({}, {}, str(run.directory / "config.toml"))
     job = move_job_to_hosts(settings.to_job(run.name), hosts)
     check_working_directory(run, settings.script, ["scale", "--hosts", hosts])
     create_ssh_runner(job, resolve_script((), settings)).sync_hosts(print)
-    return request_new_hosts(run.directory, hosts)
+
+
+def _move_run_back(run: RunDirectoryContents, hosts: str) -> int:
+    """Stops a run that was taken over, and continues it in this process: its coordinator has no SSH access."""
+    ignore_stdio_write_errors()
+    print(f"{run.name} was taken over. It saves a checkpoint, and this command continues it on {hosts}", flush=True)
+    state = stop_and_fetch_results(run)
+    if state.error is not None:
+        raise state.explain()
+    if state.status == "done":
+        print(f"{run.name} has finished meanwhile")
+        return 0
+    return resume_run([str(run.directory)], {"hosts": hosts})

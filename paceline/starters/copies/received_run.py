@@ -9,7 +9,8 @@ from __future__ import annotations
 import itertools
 import os
 import shutil
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -23,7 +24,7 @@ from paceline.errors import ConfigError, HostError
 from paceline.events import RunInfo
 from paceline.protocol.messages import NonNegativeInt
 from paceline.run_lock import is_locked, still_running_error
-from paceline.starters.copies.run_replication import ReplicaReceiver, ReplicationMessage
+from paceline.starters.copies.run_replication import CheckpointCopyFinished, ReplicaReceiver, ReplicationMessage
 from paceline.starters.copies.saved_runs import (
     RUN_ID_FILE,
     TIMESTAMP_LENGTH,
@@ -65,24 +66,41 @@ def store_received_run(
         )
         if is_locked(directory):
             raise still_running_error(directory)
-        staging = CheckpointStore(directory).incoming_directory
-        try:
-            shutil.rmtree(staging, ignore_errors=True)  # removes files that a killed process has left
-            staging.mkdir(parents=True)
-            receiver = ReplicaReceiver(
-                staging, staging / "incoming", lambda samples: None, may_fill_disk=may_fill_disk, earlier_copy=directory
-            )
-            for message in messages:
-                receiver.handle_message(message)
+        with _stage_run(directory, messages, may_fill_disk=may_fill_disk) as staging:
             _commit_staged_run(run, staging, directory, location.script_path)
-        finally:
-            shutil.rmtree(staging, ignore_errors=True)
     except OSError as error:
         raise HostError(
             f"a copy of run {run.name!r} cannot be written to {location.runs_directory}: {error.strerror or error}",
             fix="free some space, or choose another directory on that node: export PACELINE_RUN_DIR=DIR",
         ) from None
     return directory
+
+
+def update_original_run(directory: Path, messages: Iterable[object]) -> None:
+    """Stores what another machine has added to a run that began here. Keeps this machine's settings. The caller must
+    have locked ``directory``. Raises OSError, ConfigError, HostError, InvalidMessageError."""
+    with _stage_run(directory, messages, may_fill_disk=True) as staging:
+        (staging / "config.toml").unlink(missing_ok=True)
+        _move_staged_files(staging, directory)
+
+
+@contextmanager
+def _stage_run(directory: Path, messages: Iterable[object], *, may_fill_disk: bool) -> Iterator[Path]:
+    """Stores the messages up to ``CheckpointCopyFinished`` in a temporary directory, and yields it."""
+    staging = CheckpointStore(directory).incoming_directory
+    try:
+        shutil.rmtree(staging, ignore_errors=True)  # removes files that a killed process has left
+        staging.mkdir(parents=True)
+        receiver = ReplicaReceiver(
+            staging, staging / "incoming", lambda samples: None, may_fill_disk=may_fill_disk, earlier_copy=directory
+        )
+        for message in messages:
+            receiver.handle_message(message)
+            if isinstance(message, CheckpointCopyFinished):
+                break
+        yield staging
+    finally:
+        shutil.rmtree(staging, ignore_errors=True)
 
 
 def find_existing_copy(directory: Path, run_id: str, name: str) -> Path | None:
@@ -101,10 +119,7 @@ def _create_run_directory(runs_directory: Path, run: RunCopyStarted) -> Path:
 
 
 def _commit_staged_run(run: RunCopyStarted, staging: Path, directory: Path, script: Path) -> None:
-    """Moves the received files into ``directory``, unless one is missing. The receiver has verified the checkpoint.
-
-    The checkpoint is moved last, since a run's other files may be newer than its checkpoint, but never older.
-    """
+    """Moves the received files into ``directory``, unless one is missing. The receiver has verified the checkpoint."""
     checkpoint = next(iter(CheckpointStore(staging).list_checkpoint_paths()), None)
     if (checkpoint and step_from_checkpoint_path(checkpoint)) != run.step:
         raise ConfigError(f"the copy of run {run.name!r} does not have the announced checkpoint")
@@ -113,26 +128,35 @@ def _commit_staged_run(run: RunCopyStarted, staging: Path, directory: Path, scri
     for name in ("run.json", "config.toml"):
         if not (staging / name).exists():
             raise ConfigError(f"the copy of run {run.name!r} has no {name}")
-    keep = config_file.load_config(staging / "config.toml").get("keep")
+    config_file.load_config(staging / "config.toml")  # raises if it is damaged
     _adapt_settings_to_this_host(staging, script)
     # restores the start time, which orders runs that began in the same minute
     os.utime(staging / "config.toml", ns=(run.start_time_ns, run.start_time_ns))
+    _move_staged_files(staging, directory)
+
+
+def _move_staged_files(staging: Path, directory: Path) -> None:
+    """Moves the checkpoint last, since a run's other files may be newer than its checkpoint, but never older."""
+    checkpoint = next(iter(CheckpointStore(staging).list_checkpoint_paths()), None)
+    is_done = read_final_step_if_done(staging) is not None
     paths = [path for pattern in ("*", "logs/*", f"{VARIABLES_DIRECTORY}/*") for path in staging.glob(pattern)]
     files = [path.relative_to(staging) for path in paths if path.is_file()]
     for file in files:
         fsync_path(staging / file)
-    shutil.rmtree(directory / VARIABLES_DIRECTORY, ignore_errors=True)
+    if checkpoint is not None or is_done:
+        shutil.rmtree(directory / VARIABLES_DIRECTORY, ignore_errors=True)
     if not (staging / "summary.json").exists():
         (directory / "summary.json").unlink(missing_ok=True)
     # run.json is moved last, since a directory with this file counts as a run
     for file in sorted(files, key=lambda file: file.name == "run.json"):
         (directory / file).parent.mkdir(exist_ok=True)
         (staging / file).replace(directory / file)
+    keep = config_file.load_config(directory / "config.toml").get("keep")
     checkpoints = CheckpointStore(directory, max(keep, 1) if isinstance(keep, int) else 2)
-    if checkpoint is None:
-        checkpoints.clear()
-    else:
+    if checkpoint is not None:
         checkpoints.add_received_checkpoint(checkpoint)
+    elif is_done:
+        checkpoints.clear()
 
 
 def _adapt_settings_to_this_host(directory: Path, script: Path) -> None:

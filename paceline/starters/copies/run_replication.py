@@ -452,6 +452,11 @@ class ReplicaReceiver:
         self._next_offset_by_file[path] = fragment.offset + len(fragment.data)
 
 
+def is_replicated_file(name: str) -> bool:
+    """True if ``RunFileSender`` copies this file of a run's directory."""
+    return name in (*_REWRITTEN_FILES, *_RESUME_SIDECAR_FILES) or bool(_APPEND_ONLY_FILE_PATTERN.fullmatch(name))
+
+
 def stored_row_files(directory: Path) -> dict[str, str]:
     """Returns the SHA-256 of each file of embedding rows in a run's newest checkpoint. Raises HostError."""
     checkpoints = CheckpointStore(directory).list_checkpoint_paths()

@@ -67,6 +67,7 @@ from paceline.starters.ssh.agent_messages import (
     WorkerExited,
     load_agent_config,
 )
+from paceline.starters.ssh.remote_hosts import record_session, record_takeover
 from paceline.starters.ssh.standby_worker import StandbyWorkerHandle
 from paceline.starters.ssh.worker_notices import HostLost, ShutdownStarted
 from paceline.starters.ssh.worker_processes import WORKER_MODULE, ProcessTracker, WorkerStarter
@@ -443,6 +444,7 @@ class Agent:
         self._replica_senders.add(sender)
 
     def _start_failover_coordinator(self, lost_host: int) -> None:
+        record_takeover(self._agent_directory)
         worker_socket = self._standby_worker.request_checkpoint_and_exit(self._worker_processes)
         self._worker_processes.kill()
         if self._replication_link is not None:
@@ -522,6 +524,7 @@ def main(coordinator_fd: int = -1) -> NoReturn:
             config = _load_or_init_config(config)
             exit_stack.enter_context(lock_run_directory(agent_directory(config.run_directory, config.host_index)))
             config.save()
+            record_session(agent_directory(config.run_directory, config.host_index), config.session_id)
             address = _choose_listen_address(config)[0]
             port = decode_job(config.encoded_job).port
             exit_stack.enter_context(serve_shared_port(address, port, config.session_id))

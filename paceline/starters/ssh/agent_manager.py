@@ -25,6 +25,7 @@ from paceline.starters.ssh.agent_messages import (
     AgentCoordinatorChannel,
     AgentNotice,
     ClusterView,
+    RunHostDescription,
     WorkerExited,
 )
 from paceline.starters.ssh.ssh_hosts import is_ssh_server_overloaded, never_connected_error
@@ -33,6 +34,12 @@ from paceline.starters.ssh.worker_processes import ProcessTracker
 # A function that starts a machine's agent process over SSH.
 AgentStarter = Callable[[AgentConfig], subprocess.Popen[bytes]]
 RESTART_DELAY_S = 2.0  # pause before a worker or a machine's agent is started again
+
+
+def describe_standby(coordinator_name: str, standby: RunHostDescription) -> str:
+    """The console puts no newline into a line with the label ``command``, however narrow the terminal is."""
+    text = f"if {coordinator_name} is lost, {standby.display_name} continues the run"
+    return f"{text}; to watch it there:\n  command  {standby.attach_command}" if standby.attach_command else text
 
 
 class AgentManager:
@@ -152,9 +159,7 @@ class AgentManager:
         if view.standby_host not in (None, self._announced_standby_host):
             assert view.standby_host is not None
             self._announced_standby_host = view.standby_host
-            standby = self._config.hosts[view.standby_host]
-            where = standby.run_directory_in_copy and f" in {standby.run_directory_in_copy}"
-            launcher.notify_user(f"if {local_name} is lost, {standby.display_name} continues the run{where}")
+            launcher.notify_user(describe_standby(local_name, self._config.hosts[view.standby_host]))
         if view.is_stop_requested and not previous.is_stop_requested:
             launcher.enqueue(messages.Interrupt(1))
         self.failover_host_name = (

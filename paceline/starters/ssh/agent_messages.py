@@ -33,7 +33,7 @@ class RunHostDescription(msgspec.Struct, frozen=True):
     script: str
     args: tuple[str, ...]
     run_directory: str = msgspec.field(name="directory")  # the run's directory
-    run_directory_in_copy: str = ""  # its absolute path, if the script was copied to the machine
+    attach_command: str = ""  # the shell command that shows the run on the machine, from any directory
 
 
 class AgentConfig(msgspec.Struct, frozen=True):

@@ -104,6 +104,7 @@ class ProjectFilesToSync:
             ),
             "python": environment.interpreter_path if environment else "",
             "packages": environment.package_directories if environment else [],
+            "libraries": environment.libpython_directory if environment else "",
             "version": os.path.basename(sysconfig.get_path("stdlib")),
         }
         return request, {file.remote_path: file for files in groups.values() for file in files}

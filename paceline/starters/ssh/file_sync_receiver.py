@@ -14,6 +14,7 @@ from __future__ import annotations
 import json
 import os
 import platform
+import shlex
 import shutil
 import struct
 import sys
@@ -140,7 +141,8 @@ class SyncedTree:
                 os.utime(temporary_path, ns=(time_ns, time_ns))
 
     def create_symlinks_and_venv(self, request: dict[str, Any]) -> None:
-        """Creates the virtual environment. Symlinks this host's own data, and its files next to the script."""
+        """Creates the virtual environment, with a command ``paceline``. Symlinks this host's own data, and its files
+        next to the script."""
         for directory in request["folders"]:
             self._make_parent_dirs_for_target(directory + "/any")
             with suppress(OSError):  # most hosts do not have the script's directory at its original path
@@ -163,6 +165,12 @@ class SyncedTree:
         )
         with _atomic_replace(os.path.join(environment, "bin", "python")) as temporary_path:
             os.symlink(python, temporary_path)
+        command = [os.path.join(environment, "bin", "python"), "-P", "-m", "paceline"]
+        if request["libraries"]:
+            command = ["env", "LD_LIBRARY_PATH=" + self._path_inside_copy(request["libraries"]), *command]
+        script = "#!/bin/sh\nexec " + " ".join(map(shlex.quote, command)) + ' "$@"\n'
+        _write_text_atomically(os.path.join(environment, "bin", "paceline"), script)
+        os.chmod(os.path.join(environment, "bin", "paceline"), 0o755)
 
     def _path_inside_copy(self, path: str) -> str:
         """Returns where a file of the other machine is here. Raises ValueError if that is outside of the copy."""

@@ -48,7 +48,7 @@ def request_new_hosts(run_directory: Path, hosts: str) -> messages.AnyMessage:
                 return send_control_request(directory / _SOCKET_DIRECTORY, messages.ScaleRequest(hosts=hosts))
     raise UsageError(
         f"run {run_directory.name!r} is not coordinated on this machine",
-        fix="run this command on the coordinator's machine, which `paceline runs show` names",
+        fix="run this command on the machine where you started the run",
     )
 
 
@@ -74,9 +74,9 @@ class ScaleHostsListener:
             job = move_job_to_hosts(self._job, hosts or "")
             if not self._has_ssh_access:
                 raise UsageError(
-                    "the machines of this run cannot change after a takeover",
+                    "after a takeover, only the run's first machine can change its machines",
                     why="the new coordinator was not started by you, and has no SSH keys",
-                    fix=f"paceline stop; paceline resume --hosts {hosts}",
+                    fix=f"run this command there; or here: paceline stop; paceline resume --hosts {hosts}",
                 )
             if self.new_job is not None or not launcher.try_request(messages.StopForRestart()):
                 raise UsageError("the run is starting or ending", why="try again in a moment")

@@ -6,7 +6,9 @@ supervisor --> ssh_starter.py --> the machines' agents (agent.py) --> the worker
 from __future__ import annotations
 
 import os
+import platform
 import secrets
+import shlex
 import socket
 import subprocess
 import sys
@@ -20,6 +22,7 @@ import msgspec
 from paceline.config import NEVER, Job
 from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
 from paceline.core.launcher.recorder import create_run_directory
+from paceline.core.launcher.run_files import write_errors_as_host_error
 from paceline.core.launcher.run_local import python_hash_seed
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.file_snapshot import FileSnapshot
@@ -40,6 +43,7 @@ from paceline.starters.run_supervisor import describe_restart, latest_checkpoint
 from paceline.starters.ssh import agent, host_report, ssh_hosts
 from paceline.starters.ssh.agent_messages import AgentConfig, AgentCoordinatorChannel, RunHostDescription
 from paceline.starters.ssh.port_check import require_open_ports
+from paceline.starters.ssh.remote_hosts import RemoteHost, RunHosts
 from paceline.starters.ssh.ssh_coordinator import (
     AGENT_EXIT_TIMEOUT_S,
     CoordinatorSteppedDownError,
@@ -178,6 +182,7 @@ class SshClusterRunner:
         self, program: Script, watch: Callable[[Record], None], argv: Sequence[str], notice: str
     ) -> Summary:
         config = self._build_agent_config(self._job, program, argv)
+        self._save_hosts(config)
         self._exit_stack.enter_context(use_shared_port(self._coordinator_address, self._job.port, config.session_id))
         parent_socket, child_socket = socket.socketpair()
         self._agent_port_socket.close()  # releases the reserved port, at which this machine's agent will listen
@@ -221,7 +226,9 @@ class SshClusterRunner:
                 script=setup.remote_path(str(program.path)),
                 args=tuple(map(setup.translate_path_in_argument, program.args)),
                 run_directory=setup.remote_path(str(directory)),
-                run_directory_in_copy=setup.remote_path(os.path.abspath(directory)) if setup.sync_report else "",
+                attach_command=shlex.join(
+                    [*setup.paceline_command, "attach", setup.remote_path(os.path.abspath(directory))]
+                ),
             )
             for name in self._host_names
             for setup in [self._setup_by_host[name]]
@@ -248,6 +255,25 @@ class SshClusterRunner:
             ),
             file_snapshot=self._file_snapshot,
         )
+
+    def _save_hosts(self, config: AgentConfig) -> None:
+        """Saves how later commands reach the machines that may take over. Raises HostError."""
+        can_take_over = config.has_standby and sum(map(bool, config.host_by_rank)) >= config.min_workers
+        others = tuple(
+            RemoteHost(
+                name,
+                index,
+                tuple(setup.python_command),
+                setup.remote_path(os.getcwd()),
+                setup.remote_path(os.path.abspath(config.run_directory)),
+            )
+            for index, name in enumerate(self._host_names)
+            for setup in [self._setup_by_host[name]]
+            if index and can_take_over
+        )
+        hosts = RunHosts(config.session_id, platform.node(), config.hosts[0].display_name, os.getcwd(), others)
+        with write_errors_as_host_error(config.run_directory):
+            hosts.save(config.run_directory)
 
     def _start_remote_agent(self, config: AgentConfig) -> subprocess.Popen[bytes]:
         """Starts the agent process of another machine over SSH."""

@@ -43,6 +43,13 @@ class HostPythonAndPaths:
     python_command: Sequence[str] = (sys.executable,)  # the command that starts Python on the host
     sync_report: FileSyncReport | None = None
 
+    @property
+    def paceline_command(self) -> list[str]:
+        """The command ``paceline`` on the host. A copy of Python has it beside ``python``."""
+        if list(self.python_command) == [sys.executable]:
+            return [sys.executable, "-P", "-m", "paceline"]
+        return [os.path.join(os.path.dirname(self.python_command[-1]), "paceline")]
+
     def remote_path(self, path: str) -> str:
         """Returns where a file or directory of this machine is on the host."""
         return self.sync_report.remote_path(path) if self.sync_report is not None and os.path.isabs(path) else path

@@ -1,0 +1,135 @@
+"""Runs on another machine of a ``--hosts`` run, where the first machine starts it over SSH (``remote_runs.py``).
+
+Describes this machine's copies of runs, stops a run, or sends its results.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from paceline.core.checkpoint.checkpoint_format import step_from_checkpoint_path
+from paceline.core.checkpoint.checkpoints import CheckpointStore
+from paceline.core.launcher.control_socket import send_control_request
+from paceline.errors import UsageError
+from paceline.events import Metric, Summary
+from paceline.protocol import messages
+from paceline.report.run_directories import is_running, read_run_directory
+from paceline.run_lock import COORDINATOR_FILE, agent_directory
+from paceline.starters.copies.run_replication import CheckpointCopyFinished, RunFileSender
+from paceline.starters.copies.script_files import ScriptFilesFinished, iter_script_file_messages
+from paceline.starters.ssh.remote_hosts import RemoteHost, begin_answer, send_answer, session_start_ns, takeover_time_ns
+
+_EXIT_TIME_NS = 60 * 10**9  # a script may still write for so long after the run's summary
+
+
+class RunReference(msgspec.Struct, frozen=True):
+    session_id: str
+    host: RemoteHost
+
+
+class DescribeRuns(msgspec.Struct, frozen=True, tag=1):
+    """The answer is a list with a ``RunCopy`` for each run, or None if this machine has no copy."""
+
+    runs: list[RunReference]
+    should_stop: bool = False
+
+
+class SendResults(msgspec.Struct, frozen=True, tag=2):
+    """The answer is the messages of ``run_replication.py`` if ``with_run``, and then those of ``script_files.py``."""
+
+    run: RunReference
+    with_run: bool
+    with_checkpoint: bool
+
+
+class RunCopy(msgspec.Struct, frozen=True):
+    """Describes a run as one machine has it."""
+
+    is_running: bool
+    is_coordinator: bool  # True if this machine coordinates the run, or was the last that did
+    checkpoint_step: int  # -1 if there is no checkpoint
+    summary: Summary | None = None
+    last_metric: Metric | None = None
+
+    @property
+    def is_done(self) -> bool:
+        return self.summary is not None and self.summary.status == "done"
+
+
+def main() -> None:
+    """Answers the request on stdin."""
+    request = msgspec.json.decode(sys.stdin.buffer.read(), type=DescribeRuns | SendResults)
+    begin_answer()
+    if isinstance(request, SendResults):
+        _send_results(request)
+    else:
+        send_answer([_describe_run(run, should_stop=request.should_stop) for run in request.runs])
+
+
+def _find_copy(run: RunReference) -> tuple[Path, int] | None:
+    """Returns the run's directory, and when this machine joined the session. The agent may have chosen ``~/runs``."""
+    requested = Path(run.host.run_directory)
+    for directory in (requested, Path.home() / "runs" / requested.name):
+        if (start_ns := session_start_ns(agent_directory(directory, run.host.host_index), run.session_id)) is not None:
+            return directory, start_ns
+    return None
+
+
+def _describe_run(run: RunReference, *, should_stop: bool) -> RunCopy | None:
+    if (found := _find_copy(run)) is None:
+        return None
+    directory, start_ns = found
+    agent = agent_directory(directory, run.host.host_index)
+    if should_stop:
+        with suppress(UsageError):  # the run has ended
+            send_control_request(agent, messages.Interrupt(1))
+    is_active = is_running(directory)  # before the summary is read: the run may end meanwhile
+    contents = read_run_directory(directory)
+    has_ended = not is_active and start_ns <= _summary_time_ns(directory)  # an older summary is of an earlier session
+    is_coordinator = False
+    with suppress(OSError):
+        is_coordinator = (agent / COORDINATOR_FILE).read_text() == run.host.name
+    summary = contents.summary if has_ended else None
+    return RunCopy(is_active, is_coordinator, newest_checkpoint_step(directory), summary, contents.last_metric)
+
+
+def _summary_time_ns(directory: Path) -> float:
+    """Returns infinity if there is no summary."""
+    with suppress(OSError):
+        return (directory / "summary.json").stat().st_mtime_ns
+    return math.inf
+
+
+def newest_checkpoint_step(directory: Path) -> int:
+    """Returns -1 if the run has no checkpoint."""
+    return max(map(step_from_checkpoint_path, CheckpointStore(directory).list_checkpoint_paths()), default=-1)
+
+
+def _send_results(request: SendResults) -> None:
+    if (found := _find_copy(request.run)) is None:
+        sys.exit("the run has been deleted")
+    directory, start_ns = found
+    end_ns = _summary_time_ns(directory)
+    if request.with_run:
+        sender = RunFileSender(directory, send_answer)
+        step = None
+        for checkpoint in CheckpointStore(directory).list_checkpoint_paths()[-1:] if request.with_checkpoint else ():
+            step = step_from_checkpoint_path(checkpoint)
+            sender.send_checkpoint_files(checkpoint)
+            sender.send_variable_snapshots()
+        sender.send_run_files(with_summary=start_ns <= end_ns)
+        send_answer(CheckpointCopyFinished(step, samples=0))
+    host = request.run.host
+    if (takeover_ns := takeover_time_ns(agent_directory(directory, host.host_index))) is None:
+        send_answer(ScriptFilesFinished())
+        return
+    stop_ns = end_ns + _EXIT_TIME_NS if takeover_ns <= end_ns else math.inf
+    for message in iter_script_file_messages(
+        {"work": Path(host.working_directory), "run": directory}, takeover_ns, stop_ns
+    ):
+        send_answer(message)

@@ -1,0 +1,272 @@
+"""Finds out what has become of a ``--hosts`` run that another machine may have taken over, and fetches its results.
+
+Only the first machine can ask, since only it has SSH access. ``remote_run_copy.py`` answers.
+"""
+
+from __future__ import annotations
+
+import shlex
+import shutil
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import msgspec
+
+from paceline.cli.commands import remote_run_copy
+from paceline.cli.commands.remote_run_copy import (
+    DescribeRuns,
+    RunCopy,
+    RunReference,
+    SendResults,
+    newest_checkpoint_step,
+)
+from paceline.cli.terminal.formatting import format_path_relative_to_cwd
+from paceline.cli.terminal.output import create_screen
+from paceline.errors import HostError, PacelineError, UsageError, WorkersLost, format_names, format_warning
+from paceline.protocol.hosts.link_session import InvalidMessageError
+from paceline.report.plots import plot_loss
+from paceline.report.run_directories import RunDirectoryContents, is_running, read_run_directory
+from paceline.run_lock import AGENT_CONFIG_FILE, agent_directory, lock_run_directory
+from paceline.starters.copies.received_run import update_original_run
+from paceline.starters.copies.run_replication import ReplicationMessage
+from paceline.starters.copies.script_files import FetchedFiles, ScriptFileMessage, store_script_files
+from paceline.starters.ssh.remote_hosts import (
+    RemoteHost,
+    RunHosts,
+    call_over_ssh,
+    load_run_hosts,
+    session_start_ns,
+    takeover_time_ns,
+)
+
+_ANSWER_TIMEOUT_S = 15.0
+_TRANSFER_TIMEOUT_S = 60.0  # time limit for each message of a transfer
+_AGENT_EXIT_TIMEOUT_S = 30.0  # how long the other machines may still be busy after a run has ended here
+_POLL_INTERVAL_S = 0.5
+
+Answer = RunCopy | PacelineError | None  # None: the machine has no copy of the run
+
+
+@dataclass(frozen=True)
+class RunState:
+    """A run as all its machines know it.
+
+    ``status``: as in ``RunDirectoryContents``, or "unknown". ``host``, ``copy``: the machine on which the run is
+    running, or which has newer results than this one. ``error``: why a machine that may know more cannot be asked, or
+    why the results cannot be fetched.
+    """
+
+    run: RunDirectoryContents
+    status: str
+    host: RemoteHost | None = None
+    copy: RunCopy | None = None
+    error: PacelineError | None = None
+
+    @property
+    def is_running_remotely(self) -> bool:
+        return self.copy is not None and self.copy.is_running
+
+    def explain(self) -> PacelineError:
+        """Returns the error for a command that needs the run on this machine."""
+        name = self.run.name
+        if self.host is not None and self.is_running_remotely:
+            fix = f"paceline stop {shlex.quote(format_path_relative_to_cwd(self.run.directory))}"
+            return UsageError(f"run {name!r} is still running", why=f"it continues on {self.host.name}", fix=fix)
+        assert self.error is not None
+        what = f"the results of run {name!r} are not all on this machine"
+        if self.status == "unknown":
+            what = f"the state of run {name!r} is unknown: another machine may have continued it"
+        return HostError(what, why="; ".join(filter(None, (self.error.what, self.error.why))), fix=self.error.fix)
+
+    def format_warning(self) -> str:
+        error = self.explain()
+        return format_warning(error.what, why=error.why, fix=error.fix)
+
+
+def print_to_stderr(line: str) -> None:
+    create_screen(is_stderr=True).print(line, soft_wrap=True)
+
+
+def was_taken_over(run: RunDirectoryContents) -> bool:
+    """True if this is the run's first machine, and has seen ``paceline run`` replaced as the coordinator."""
+    if (hosts := load_run_hosts(run.directory)) is None or not hosts.others:
+        return False
+    has_taken_back = takeover_time_ns(agent_directory(run.directory, 0)) is not None
+    return has_taken_back or _has_followed_other_host(run, hosts)
+
+
+def _has_followed_other_host(run: RunDirectoryContents, hosts: RunHosts) -> bool:
+    return run.coordinator_host not in ("", hosts.display_name)
+
+
+def hosts_to_ask(run: RunDirectoryContents) -> RunHosts | None:
+    """Returns the run's machines if the others may know more than this one, else None."""
+    hosts = load_run_hosts(run.directory)
+    if hosts is None or not hosts.others or run.info is None or run.info.engine != "ssh" or is_running(run.directory):
+        return None
+    has_missed_end = run.status != "done" and bool(run.agent_dirs_of_unfinished_run)
+    may_be_cut_off = run.summary is not None and run.summary.exit_code == WorkersLost.exit_code
+    return hosts if has_missed_end or may_be_cut_off or _has_followed_other_host(run, hosts) else None
+
+
+def read_run_states(
+    runs: Sequence[RunDirectoryContents], *, timeout_s: float = _ANSWER_TIMEOUT_S, should_stop: bool = False
+) -> list[RunState]:
+    """Asks all machines at once, each over one connection. ``should_stop``: also asks them to stop the runs."""
+    hosts_by_run = [hosts_to_ask(run) for run in runs]
+    references = [
+        [RunReference(hosts.session_id, host) for host in hosts.others] if hosts else [] for hosts in hosts_by_run
+    ]
+    groups = dict[object, list[RunReference]]()
+    for reference in (reference for of_run in references for reference in of_run):
+        groups.setdefault((reference.host.name, reference.host.python_command), []).append(reference)
+    answers = dict[RunReference, Answer]()
+    with ThreadPoolExecutor(max(len(groups), 1)) as threads:
+        for answered in threads.map(lambda group: _ask(DescribeRuns(group, should_stop), timeout_s), groups.values()):
+            answers |= answered
+    return [
+        combine_answers(run, {reference.host: answers[reference] for reference in of_run})
+        if of_run
+        else _local_state(run)
+        for run, of_run in zip(runs, references, strict=True)
+    ]
+
+
+def _ask(request: DescribeRuns, timeout_s: float) -> Mapping[RunReference, Answer]:
+    host = request.runs[0].host
+    try:
+        with closing(call_over_ssh(host, remote_run_copy.__name__, request, timeout_s=timeout_s)) as frames:
+            return dict(zip(request.runs, msgspec.msgpack.decode(next(frames), type=list[RunCopy | None]), strict=True))
+    except PacelineError as error:
+        return dict.fromkeys(request.runs, error)
+    except (ValueError, RecursionError) as error:
+        invalid = HostError(f"{host.name} has sent an invalid answer", why=str(error), fix=f"ssh {host.name} true")
+        return dict.fromkeys(request.runs, invalid)
+
+
+def _local_state(run: RunDirectoryContents) -> RunState:
+    """A machine that has missed the run's end and cannot ask does not know that the run is lost."""
+    agents = run.agent_dirs_of_unfinished_run if run.status == "lost" else []
+    if not agents or load_run_hosts(run.directory) or (agents[0].name == "0" and run.read_setting("standby") == "none"):
+        return RunState(run, run.status)
+    error = HostError("this machine cannot ask the others", fix="on another machine of the run: paceline runs list")
+    return RunState(run, "unknown", error=error)
+
+
+def combine_answers(run: RunDirectoryContents, answers: Mapping[RemoteHost, Answer]) -> RunState:
+    """Returns the state of a run that is not running on this machine."""
+    copies = {host: answer for host, answer in answers.items() if isinstance(answer, RunCopy)}
+    error = next((answer for answer in answers.values() if isinstance(answer, PacelineError)), None)
+
+    def sort_key(host: RemoteHost) -> tuple[int, ...]:
+        copy = copies[host]
+        has_result = copy.is_coordinator and copy.summary is not None
+        return (
+            has_result and copy.is_done,
+            copy.is_running,
+            copy.is_done,
+            has_result,
+            copy.checkpoint_step,
+            copy.is_coordinator,
+        )
+
+    if (host := max(copies, key=sort_key, default=None)) is not None:
+        copy = copies[host]
+        remote_run = replace(run, summary=copy.summary, last_metric=copy.last_metric)
+        if copy.is_running:
+            return RunState(remote_run, "running", host, copy)
+        if copy.is_coordinator and copy.summary is not None:
+            return RunState(remote_run, copy.summary.status, host, copy)
+        is_newer = copy.is_done or copy.is_coordinator or copy.checkpoint_step > newest_checkpoint_step(run.directory)
+        if is_newer and run.status != "done":
+            status = copy.summary.status if copy.summary else "lost"
+            return RunState(remote_run, "unknown" if error and status != "done" else status, host, copy, error)
+    return RunState(run, "unknown" if error and run.status != "done" else run.status, error=error)
+
+
+def stop_remote_run(run: RunDirectoryContents) -> None:
+    """Stops a run on the other machines, and waits until none that answers is running it."""
+    state = read_run_states([run], should_stop=True)[0]
+    while state.is_running_remotely:
+        time.sleep(_POLL_INTERVAL_S)
+        state = read_run_states([run])[0]
+
+
+def fetch_results(run: RunDirectoryContents, log: Callable[[str], None] = print_to_stderr) -> RunState:
+    """Returns the run's state. If the run has ended on another machine, first fetches its summary, its checkpoint and
+    the files that the script wrote. Once that has succeeded, the machines are not asked again."""
+    if (hosts := hosts_to_ask(run)) is None:
+        return _local_state(run)
+    log(f"asking {format_names(host.name for host in hosts.others)} about run {run.name} ...")
+    deadline_s = time.monotonic() + (_AGENT_EXIT_TIMEOUT_S if run.summary and was_taken_over(run) else 0.0)
+    while (state := read_run_states([run])[0]).is_running_remotely:
+        if time.monotonic() >= deadline_s:
+            return state
+        time.sleep(_POLL_INTERVAL_S)
+    try:
+        with lock_run_directory(run.directory):
+            if state.host is not None and state.copy is not None:
+                _download(run.directory, hosts, state.host, state.copy, log)
+            if state.error is None:
+                msgspec.structs.replace(hosts, others=()).save(run.directory)
+                (agent_directory(run.directory, 0) / AGENT_CONFIG_FILE).unlink(missing_ok=True)
+    except PacelineError as error:
+        return replace(state, error=error)
+    except (OSError, InvalidMessageError, ValueError, RecursionError) as error:
+        where = f"{state.host.name}:{state.host.working_directory}" if state.host else "the other machines"
+        failure = HostError(f"they cannot be stored: {error}", fix=f"try again, or copy them yourself from {where}")
+        return replace(state, error=failure)
+    return RunState(read_run_directory(run.directory), state.status, error=state.error)
+
+
+def _download(directory: Path, hosts: RunHosts, host: RemoteHost, copy: RunCopy, log: Callable[[str], None]) -> None:
+    """Raises PacelineError, OSError, InvalidMessageError, ValueError."""
+    is_shared = session_start_ns(agent_directory(directory, host.host_index), hosts.session_id) is not None
+    local_step = newest_checkpoint_step(directory)
+    with_checkpoint = copy.is_done or copy.checkpoint_step >= local_step
+    request = SendResults(RunReference(hosts.session_id, host), not is_shared, with_checkpoint)
+    log(f"fetching the results from {host.name}:{host.working_directory} ...")
+    with closing(call_over_ssh(host, remote_run_copy.__name__, request, timeout_s=_TRANSFER_TIMEOUT_S)) as frames:
+        if not is_shared:
+            update_original_run(directory, _decode(frames, ReplicationMessage, directory))
+        if not with_checkpoint:
+            log(f"note: this machine's checkpoint of step {local_step:,} is kept, as {host.name} has no later one")
+        messages = _decode(frames, ScriptFileMessage, directory)
+        files = store_script_files(messages, {"work": Path(hosts.working_directory), "run": directory})
+    plot_loss(directory)
+    for line in _describe_files(files, host):
+        log(line)
+
+
+def _decode(frames: Iterator[bytes], message_types: object, directory: Path) -> Iterator[object]:
+    """Raises OSError before the disk is full, since logs and metrics come without a size."""
+    decoder = msgspec.msgpack.Decoder(message_types)
+    disk = shutil.disk_usage(directory)
+    received_bytes = 0
+    for frame in frames:
+        received_bytes += len(frame)
+        if disk.total and received_bytes > 0.9 * disk.free:
+            raise OSError(f"they need more than the free {disk.free / 1e6:,.1f} MB")
+        yield decoder.decode(frame)
+
+
+def _describe_files(files: FetchedFiles, host: RemoteHost) -> Iterator[str]:
+    if files.placed:
+        yield f"fetched {format_names(map(format_path_relative_to_cwd, files.placed))}"
+    if files.held_back:
+        yield format_warning(
+            f"files from {host.name} are not at their places: "
+            f"{format_names(map(format_path_relative_to_cwd, files.held_back))}",
+            why="paceline replaces no file that differs, adds no Python module, and writes through no link",
+            fix="compare them with your own, and move those that you want",
+        )
+    if files.skipped:
+        yield format_warning(
+            f"not fetched: {format_names(files.skipped)}",
+            why="they were changed after the run's end, or cannot be read",
+            fix=f"copy those that you want from {host.name}:{host.working_directory}",
+        )

@@ -1,0 +1,161 @@
+"""Lets the first machine of a ``--hosts`` run reach the others after ``paceline run`` has ended.
+
+``paceline run`` saves how to start paceline on each machine. A later command calls a module there over SSH, which
+answers with frames on its standard output.
+"""
+
+from __future__ import annotations
+
+import os
+import platform
+import socket
+import struct
+import subprocess
+import sys
+import tempfile
+from collections.abc import Generator
+from contextlib import suppress
+from io import BufferedIOBase
+from pathlib import Path
+
+import msgspec
+
+from paceline.core.launcher.run_files import replace_file_atomically
+from paceline.errors import HostError
+from paceline.run_lock import agent_directory
+from paceline.starters.shell_quoting import quote_command_for_any_shell
+from paceline.starters.ssh import ssh_hosts
+from paceline.system.spawn import python_call_command
+
+_HOSTS_FILE = "hosts.json"  # in the directory of the first machine's agent
+_SESSION_FILE = "session"  # in each agent's directory: the session ID, which is new after each resume
+_TAKEOVER_FILE = "takeover"  # in an agent's directory: created at its first takeover of that session
+_ANSWER_MARKER = b"paceline: answer\n"  # separates the answer from the output of login scripts
+_MAX_LOGIN_LINES = 1000
+_FRAME_LENGTH = struct.Struct("!I")
+_MAX_FRAME_BYTES = 1 << 24
+
+
+class RemoteHost(msgspec.Struct, frozen=True):
+    """Another machine of the run. The command and the paths are valid there."""
+
+    name: str  # as in --hosts
+    host_index: int
+    python_command: tuple[str, ...]
+    working_directory: str
+    run_directory: str
+
+
+class RunHosts(msgspec.Struct, frozen=True):
+    """What the first machine saves. ``others`` is empty if none can take over, or their results have been fetched."""
+
+    session_id: str
+    hostname: str  # of the first machine: others may share the run's directory
+    display_name: str  # of the first machine
+    working_directory: str
+    others: tuple[RemoteHost, ...]
+
+    def save(self, run_directory: Path) -> None:
+        """Raises OSError."""
+        agent_directory(run_directory, 0).mkdir(parents=True, exist_ok=True)
+        replace_file_atomically(agent_directory(run_directory, 0) / _HOSTS_FILE, [msgspec.json.encode(self)])
+
+
+def load_run_hosts(run_directory: Path) -> RunHosts | None:
+    """Returns None unless this machine has started the run with ``--hosts``."""
+    with suppress(OSError, ValueError):
+        hosts = msgspec.json.decode((agent_directory(run_directory, 0) / _HOSTS_FILE).read_bytes(), type=RunHosts)
+        return hosts if hosts.hostname == platform.node() else None
+    return None
+
+
+def record_session(directory: Path, session_id: str) -> None:
+    """Saves in an agent's directory which session it belongs to. Ignores errors."""
+    if session_start_ns(directory, session_id) is None:
+        with suppress(OSError):
+            (directory / _TAKEOVER_FILE).unlink(missing_ok=True)
+            (directory / _SESSION_FILE).write_text(session_id)
+
+
+def session_start_ns(directory: Path, session_id: str) -> int | None:
+    """Returns when the agent of ``directory`` joined this session; None if it has not."""
+    path = directory / _SESSION_FILE
+    with suppress(OSError, ValueError):
+        return path.stat().st_mtime_ns if path.read_text() == session_id else None
+    return None
+
+
+def record_takeover(directory: Path) -> None:
+    with suppress(OSError):
+        (directory / _TAKEOVER_FILE).touch(exist_ok=False)
+
+
+def takeover_time_ns(directory: Path) -> int | None:
+    """Returns when the agent of ``directory`` first took over in its session; None if it has not."""
+    with suppress(OSError):
+        return (directory / _TAKEOVER_FILE).stat().st_mtime_ns
+    return None
+
+
+def call_over_ssh(host: RemoteHost, module: str, request: object, *, timeout_s: float) -> Generator[bytes]:
+    """Calls ``main`` of ``module`` on a machine, with ``request`` as JSON on its stdin. Yields the answer's frames.
+
+    Raises HostError if the connection ends or is silent for ``timeout_s``. Close the generator after the last frame.
+    """
+    command = quote_command_for_any_shell(*python_call_command(module, "main", python=host.python_command))
+    reader, writer = socket.socketpair()  # unlike a pipe, a socket has a time limit
+    reader.settimeout(timeout_s)
+    with reader, reader.makefile("rb") as stream, tempfile.TemporaryFile() as stdin, tempfile.TemporaryFile() as stderr:
+        stdin.write(msgspec.json.encode(request))
+        stdin.seek(0)
+        try:
+            with writer:
+                ssh = subprocess.Popen(
+                    [*ssh_hosts.SSH_COMMAND, host.name, command],
+                    stdin=stdin,
+                    stdout=writer.fileno(),
+                    stderr=stderr,
+                    env=os.environ | ssh_hosts.NO_PASSWORD_PROMPT_ENV,
+                )
+        except FileNotFoundError:
+            raise ssh_hosts.ssh_not_installed_error() from None
+        fix = f"ssh {host.name} true"
+        try:
+            yield from _read_frames(stream)
+            exit_code = ssh.wait(timeout_s)
+        except (OSError, subprocess.TimeoutExpired):
+            raise HostError(f"{host.name} has not answered within {timeout_s:g} s", fix=fix) from None
+        except ValueError as error:
+            raise HostError(f"{host.name} has sent an invalid answer", why=str(error), fix=fix) from None
+        finally:
+            ssh.kill()
+            ssh.wait()
+        stderr.seek(max(stderr.seek(0, os.SEEK_END) - 4096, 0))
+        output = stderr.read().decode(errors="replace")
+    if exit_code == ssh_hosts.SSH_ERROR_EXIT_CODE:
+        raise ssh_hosts.ssh_connection_error(host.name, output)
+    raise HostError(f"paceline on {host.name} has ended early", why=output.strip().rpartition("\n")[2], fix=fix)
+
+
+def _read_frames(stream: BufferedIOBase) -> Generator[bytes]:
+    """Yields frames until the stream ends. Raises ValueError, OSError."""
+    if not any(stream.readline(4096) == _ANSWER_MARKER for _ in range(_MAX_LOGIN_LINES)):
+        return
+    while len(header := stream.read(_FRAME_LENGTH.size)) == _FRAME_LENGTH.size:
+        (size_bytes,) = _FRAME_LENGTH.unpack(header)
+        if size_bytes > _MAX_FRAME_BYTES:
+            raise ValueError(f"a message of {size_bytes} bytes was announced")
+        if len(frame := stream.read(size_bytes)) == size_bytes:
+            yield frame
+
+
+def begin_answer() -> None:
+    """Called by the module on the other machine, before ``send_answer``."""
+    sys.stdout.buffer.write(b"\n" + _ANSWER_MARKER)
+
+
+def send_answer(message: object) -> None:
+    """Sends a message as a frame of MessagePack."""
+    frame = msgspec.msgpack.encode(message)
+    sys.stdout.buffer.write(_FRAME_LENGTH.pack(len(frame)) + frame)
+    sys.stdout.buffer.flush()

@@ -1,0 +1,100 @@
+"""Claims about commands on the first machine, after the standby has taken over a run of `--hosts`."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import signal
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from paceline.events import Notice, read_records
+from tests.support.hosts.machines import COUNTING_SCRIPT, Machines, start_machines
+from tests.support.hosts.namespaces import Host, unavailable_reason
+from tests.support.hosts.scripts import ENDLESS_TRAIN_SCRIPT
+from tests.support.hosts.ssh_server import REMOTE_USER, SERVER, remote_user_home, ssh_server, trust
+from tests.support.processes.runner import Runner
+
+pytestmark = [
+    pytest.mark.timeout(600),
+    pytest.mark.long,
+    pytest.mark.skipif(SERVER is None or not shutil.which("ssh"), reason="sshd is not installed (openssh-server)"),
+]
+
+SAVING_SCRIPT = COUNTING_SCRIPT + '    open("model" + ".pt", "w").write(f"{epoch} epochs")\n'
+
+
+@pytest.fixture
+def machines(tmp_path: Path) -> Iterator[Machines]:
+    """Two machines. The second has taken over, and the first has no network."""
+    if why := unavailable_reason():
+        pytest.skip(why)
+    with start_machines(2, tmp_path) as machines:
+        for disk in machines.disks:
+            (disk / "train.py").write_text(SAVING_SCRIPT)
+        machines.run()
+        machines.lose(0)
+        machines.await_coordinator(1)
+        yield machines
+
+
+def status(machines: Machines) -> str:
+    (run,) = json.loads(machines.paceline(0, "runs", "list", "--json").end().out)
+    return str(run["status"])
+
+
+def test_run_that_standby_has_finished_is_fetched(machines: Machines) -> None:
+    result = machines.finish()
+    assert status(machines) == "unknown"
+    machines.hosts[0].plug()
+    machines.wait(lambda: status(machines) == "done", "an answer")
+    attached = machines.paceline(0, "attach").end()
+    assert (attached.code, "done in" in attached.out, "warning" in attached.err) == (0, True, False), attached.err
+    assert (machines.disks[0] / "model.pt").read_text() == f"{result['epochs']} epochs"
+    machines.hosts[0].unplug()
+    assert status(machines) == "done"
+
+
+def test_scale_moves_run_back_without_losing_a_step(machines: Machines) -> None:
+    machines.hosts[0].plug()
+    machines.wait(lambda: status(machines) == "running", "an answer")
+    assert "it continues on 10.77.0.2" in machines.paceline(0, "resume").end().err
+    scaled = machines.paceline(0, "scale", "--hosts", "localhost,10.77.0.2")
+    scaled.wait_for_output("continues after step")
+    machines.await_coordinator(0, 1)
+    machines.finish()
+    assert (scaled.end().code, machines.max_rollback(1) <= 0) == (0, True)
+
+
+def test_machine_that_has_joined_again_fetches_files_at_end(machines: Machines) -> None:
+    machines.hosts[0].plug()
+    attached = machines.paceline(0, "attach")
+    machines.await_coordinator(1, 0)
+    machines.finish()
+    assert (attached.end().code, (machines.disks[0] / "model.pt").exists()) == (0, True)
+
+
+def test_printed_command_works_for_user_who_has_only_the_copy(
+    runner: Runner, hosts: tuple[Host, Host], tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    runner.write("forever.py", ENDLESS_TRAIN_SCRIPT)
+    keys = tmp_path_factory.mktemp("keys")
+    friend = f"{REMOTE_USER}@{hosts[1].address}"
+    with remote_user_home() as home, ssh_server(hosts[1], keys, private_directory=runner.cwd, home=home) as path:
+        trust(hosts[1], keys)
+        words = ("-m", "paceline", "run", "--hosts", f"localhost,{friend}", "forever.py")
+        running = runner.start_in(hosts[0].exec_prefix, *words, PATH=path)
+        running.wait_for_output("' attach '")
+        (events,) = runner.cwd.glob("runs/*/events.jsonl")
+        (text,) = (notice.text for notice in read_records(events, Notice) if "  command  " in notice.text)
+        ssh = [*hosts[0].exec_prefix, f"{keys}/bin/ssh", friend, text.partition("  command  ")[2]]
+        with subprocess.Popen(ssh, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True) as attached:
+            assert attached.stdout is not None
+            first_line = attached.stdout.readline()
+            running.signal(signal.SIGINT)
+            running.end()
+            attached.communicate()
+        assert ("Ctrl-C leaves it alone" in first_line, attached.returncode) == (True, 130)
