@@ -62,11 +62,23 @@ def test_scale_moves_run_back_without_losing_a_step(machines: Machines) -> None:
     machines.hosts[0].plug()
     machines.wait(lambda: status(machines) == "running", "an answer")
     assert "it continues on 10.77.0.2" in machines.paceline(0, "resume").end().err
+    attached = machines.paceline(0, "attach")
+    machines.await_coordinator(1, 0)
     scaled = machines.paceline(0, "scale", "--hosts", "localhost,10.77.0.2")
     scaled.wait_for_output("continues after step")
     machines.await_coordinator(0, 1)
     machines.finish()
-    assert (scaled.end().code, machines.max_rollback(1) <= 0) == (0, True)
+    assert (scaled.end().code, attached.end().code, machines.max_rollback(1) <= 0) == (0, 130, True)
+
+
+def test_run_is_stopped_over_ssh_and_resumed_from_fetched_checkpoint(machines: Machines) -> None:
+    machines.hosts[0].plug()
+    machines.wait(lambda: status(machines) == "running", "an answer")
+    assert "Continue with: paceline resume" in machines.paceline(0, "stop").end().out
+    resumed = machines.paceline(0, "resume")
+    machines.await_coordinator(0, 1)
+    machines.finish()
+    assert (resumed.end().code, machines.max_rollback(1) <= 0) == (0, True)
 
 
 def test_machine_that_has_joined_again_fetches_files_at_end(machines: Machines) -> None:

@@ -17,7 +17,6 @@ from paceline.cli.commands.remote_runs import (
     hosts_to_ask,
     print_to_stderr,
     read_run_states,
-    stop_remote_run,
 )
 from paceline.cli.commands.run import create_console
 from paceline.cli.commands.run_monitor import follow_run, request_stop, require_summary
@@ -30,6 +29,7 @@ from paceline.core.launcher.interrupts import InterruptCounter
 from paceline.errors import HostError, PacelineError, UsageError
 from paceline.events import Summary
 from paceline.report.run_directories import RunDirectoryContents, find_run, is_running, list_runs, read_run_directory
+from paceline.starters.shell_quoting import quote_command_for_any_shell
 from paceline.starters.ssh.remote_hosts import load_run_hosts
 from paceline.system.signals import handle_signals
 
@@ -49,7 +49,7 @@ def attach_run(arguments: Sequence[str], flags: Flags) -> int:
                 directory, require_summary(state, print_to_stderr), partial(create_screen().print, soft_wrap=True)
             )
         if not _restart_agent_to_rejoin(run):
-            raise state.explain()
+            raise _cannot_join_error(state)
         print_to_stderr(state.format_warning() if state.error else "the run continues; this machine joins it again")
     elif not is_running(directory) and not _restart_agent_to_rejoin(run):
         raise _not_running_error(run)
@@ -82,10 +82,12 @@ def _print_result(directory: Path, summary: Summary, log: Callable[[str], None])
 
 def stop_run(arguments: Sequence[str], flags: Flags) -> int:
     run = _named_or_latest_run(arguments, flags)
-    if not is_running(run.directory) and not read_run_states([run])[0].is_running_remotely:
+    if not is_running(run.directory) and hosts_to_ask(run) is None:
         raise _not_running_error(run)
     print(f"stopping {run.name} after this step ...", flush=True)
     state = stop_and_fetch_results(run)
+    if state.status == "unknown" and state.run.summary is None and hosts_to_ask(state.run) is not None:
+        raise state.explain()
     if state.error is not None:
         print_to_stderr(state.format_warning())
     summary = state.run.summary
@@ -104,9 +106,7 @@ def stop_and_fetch_results(run: RunDirectoryContents) -> RunState:
         request_stop(run.directory)
     while is_running(run.directory):
         time.sleep(_POLL_INTERVAL_S)
-    run = read_run_directory(run.directory)
-    stop_remote_run(run)
-    return fetch_results(run)
+    return fetch_results(read_run_directory(run.directory), should_stop=True)
 
 
 def _named_or_latest_run(arguments: Sequence[str], flags: Flags) -> RunDirectoryContents:
@@ -114,6 +114,14 @@ def _named_or_latest_run(arguments: Sequence[str], flags: Flags) -> RunDirectory
     directory = runs_root_directory(flags)
     active_runs = [] if arguments else [run for run in list_runs(directory) if is_running(run.directory)]
     return active_runs[-1] if active_runs else find_run(directory, next(iter(arguments), None))
+
+
+def _cannot_join_error(state: RunState) -> PacelineError:
+    if (host := state.host) is None or not state.is_running_remotely:
+        return state.explain()
+    command = quote_command_for_any_shell(*host.python_command, "-P", "-m", "paceline", "attach", host.run_directory)
+    what = f"run {state.run.name!r} continues on {host.name}, and this machine has left it"
+    return UsageError(what, fix=shlex.join(["ssh", "-t", host.name, command]))
 
 
 def _not_running_error(run: RunDirectoryContents) -> PacelineError:

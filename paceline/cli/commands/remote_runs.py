@@ -10,7 +10,7 @@ import shutil
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -28,9 +28,8 @@ from paceline.cli.terminal.formatting import format_path_relative_to_cwd
 from paceline.cli.terminal.output import create_screen
 from paceline.errors import HostError, PacelineError, UsageError, WorkersLost, format_names, format_warning
 from paceline.protocol.hosts.link_session import InvalidMessageError
-from paceline.report.plots import plot_loss
 from paceline.report.run_directories import RunDirectoryContents, is_running, read_run_directory
-from paceline.run_lock import AGENT_CONFIG_FILE, agent_directory, lock_run_directory
+from paceline.run_lock import AGENT_CONFIG_FILE, COORDINATOR_FILE, agent_directory
 from paceline.starters.copies.received_run import update_original_run
 from paceline.starters.copies.run_replication import ReplicationMessage
 from paceline.starters.copies.script_files import FetchedFiles, ScriptFileMessage, store_script_files
@@ -47,6 +46,7 @@ _ANSWER_TIMEOUT_S = 15.0
 _TRANSFER_TIMEOUT_S = 60.0  # time limit for each message of a transfer
 _AGENT_EXIT_TIMEOUT_S = 30.0  # how long the other machines may still be busy after a run has ended here
 _POLL_INTERVAL_S = 0.5
+_FETCH_LOCK_FILE = "fetch.lock"  # ``attach`` and ``stop`` both fetch when a run ends
 
 Answer = RunCopy | PacelineError | None  # None: the machine has no copy of the run
 
@@ -188,43 +188,57 @@ def combine_answers(run: RunDirectoryContents, answers: Mapping[RemoteHost, Answ
     return RunState(run, "unknown" if error and run.status != "done" else run.status, error=error)
 
 
-def stop_remote_run(run: RunDirectoryContents) -> None:
-    """Stops a run on the other machines, and waits until none that answers is running it."""
-    state = read_run_states([run], should_stop=True)[0]
-    while state.is_running_remotely:
-        time.sleep(_POLL_INTERVAL_S)
-        state = read_run_states([run])[0]
-
-
-def fetch_results(run: RunDirectoryContents, log: Callable[[str], None] = print_to_stderr) -> RunState:
+def fetch_results(
+    run: RunDirectoryContents, log: Callable[[str], None] = print_to_stderr, *, should_stop: bool = False
+) -> RunState:
     """Returns the run's state. If the run has ended on another machine, first fetches its summary, its checkpoint and
-    the files that the script wrote. Once that has succeeded, the machines are not asked again."""
+    the files that the script wrote. Once that has succeeded, the machines are not asked again.
+
+    ``should_stop``: stops the run on the other machines, and waits for that.
+    """
     if (hosts := hosts_to_ask(run)) is None:
         return _local_state(run)
+    import fcntl  # imported late, since Windows does not have it
+
     log(f"asking {format_names(host.name for host in hosts.others)} about run {run.name} ...")
-    deadline_s = time.monotonic() + (_AGENT_EXIT_TIMEOUT_S if run.summary and was_taken_over(run) else 0.0)
-    while (state := read_run_states([run])[0]).is_running_remotely:
-        if time.monotonic() >= deadline_s:
-            return state
-        time.sleep(_POLL_INTERVAL_S)
+    with ExitStack() as exit_stack:
+        with suppress(OSError):  # a file system without locks
+            lock = exit_stack.enter_context((agent_directory(run.directory, 0) / _FETCH_LOCK_FILE).open("a"))
+            fcntl.flock(lock, fcntl.LOCK_EX)
+        run = read_run_directory(run.directory)
+        if hosts_to_ask(run) is None:  # another command has fetched the results meanwhile
+            return _local_state(run)
+        deadline_s = time.monotonic() + (_AGENT_EXIT_TIMEOUT_S if run.summary and was_taken_over(run) else 0.0)
+        while (state := read_run_states([run], should_stop=should_stop)[0]).is_running_remotely:
+            if time.monotonic() >= deadline_s and not should_stop:
+                return state
+            time.sleep(_POLL_INTERVAL_S)
+        return _store_results(state, hosts, log)
+
+
+def _store_results(state: RunState, hosts: RunHosts, log: Callable[[str], None]) -> RunState:
+    directory = state.run.directory
     try:
-        with lock_run_directory(run.directory):
-            if state.host is not None and state.copy is not None:
-                _download(run.directory, hosts, state.host, state.copy, log)
-            if state.error is None:
-                msgspec.structs.replace(hosts, others=()).save(run.directory)
-                (agent_directory(run.directory, 0) / AGENT_CONFIG_FILE).unlink(missing_ok=True)
+        if state.host is not None and state.copy is not None:
+            _download(directory, hosts, state.host, state.copy, log)
+            if state.copy.is_coordinator:
+                (agent_directory(directory, 0) / COORDINATOR_FILE).write_text(state.host.name)
+        if state.error is None:
+            msgspec.structs.replace(hosts, others=()).save(directory)
+            (agent_directory(directory, 0) / AGENT_CONFIG_FILE).unlink(missing_ok=True)
     except PacelineError as error:
         return replace(state, error=error)
     except (OSError, InvalidMessageError, ValueError, RecursionError) as error:
         where = f"{state.host.name}:{state.host.working_directory}" if state.host else "the other machines"
         failure = HostError(f"they cannot be stored: {error}", fix=f"try again, or copy them yourself from {where}")
         return replace(state, error=failure)
-    return RunState(read_run_directory(run.directory), state.status, error=state.error)
+    return RunState(read_run_directory(directory), state.status, error=state.error)
 
 
 def _download(directory: Path, hosts: RunHosts, host: RemoteHost, copy: RunCopy, log: Callable[[str], None]) -> None:
     """Raises PacelineError, OSError, InvalidMessageError, ValueError."""
+    from paceline.report.plots import plot_loss
+
     is_shared = session_start_ns(agent_directory(directory, host.host_index), hosts.session_id) is not None
     local_step = newest_checkpoint_step(directory)
     with_checkpoint = copy.is_done or copy.checkpoint_step >= local_step

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from paceline import errors
 from paceline.cli.commands.attach import stop_and_fetch_results
-from paceline.cli.commands.remote_runs import read_run_states, was_taken_over
+from paceline.cli.commands.remote_runs import hosts_to_ask, read_run_states, was_taken_over
 from paceline.cli.commands.resume import check_working_directory, resume_run
 from paceline.cli.commands.run import create_ssh_runner
 from paceline.cli.commands.runs import run_name_for_command_line
@@ -33,7 +33,7 @@ def scale_run(arguments: Sequence[str], flags: Flags) -> int:
     else:
         hosts = str(flags["hosts"])
         _sync_new_hosts(run, hosts)
-        if was_taken_over(run) or not is_running(run.directory):
+        if was_taken_over(run) or hosts_to_ask(run) is not None:
             return _move_run_back(run, hosts)
         response = request_new_hosts(run.directory, hosts)
     if not isinstance(response, ScaleResponse):
