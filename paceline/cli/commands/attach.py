@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 
 from paceline.cli.commands.remote_runs import (
-    RunState,
+    KnownRunState,
     fetch_results,
     hosts_to_ask,
     print_to_stderr,
@@ -100,7 +100,7 @@ def stop_run(arguments: Sequence[str], flags: Flags) -> int:
     return 0
 
 
-def stop_and_fetch_results(run: RunDirectoryContents) -> RunState:
+def stop_and_fetch_results(run: RunDirectoryContents) -> KnownRunState:
     """Stops a run, and waits for its end on all machines that answer."""
     if is_running(run.directory):
         request_stop(run.directory)
@@ -116,7 +116,7 @@ def _named_or_latest_run(arguments: Sequence[str], flags: Flags) -> RunDirectory
     return active_runs[-1] if active_runs else find_run(directory, next(iter(arguments), None))
 
 
-def _cannot_join_error(state: RunState) -> PacelineError:
+def _cannot_join_error(state: KnownRunState) -> PacelineError:
     if (host := state.host) is None or not state.is_running_remotely:
         return state.explain()
     command = quote_command_for_any_shell(*host.python_command, "-P", "-m", "paceline", "attach", host.run_directory)

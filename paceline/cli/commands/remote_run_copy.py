@@ -20,8 +20,8 @@ from paceline.events import Metric, Summary
 from paceline.protocol import messages
 from paceline.report.run_directories import is_running, read_run_directory
 from paceline.run_lock import COORDINATOR_FILE, agent_directory
+from paceline.starters.copies.result_files import ScriptFilesFinished, iter_script_file_messages
 from paceline.starters.copies.run_replication import CheckpointCopyFinished, RunFileSender
-from paceline.starters.copies.script_files import ScriptFilesFinished, iter_script_file_messages
 from paceline.starters.ssh.remote_hosts import RemoteHost, begin_answer, send_answer, session_start_ns, takeover_time_ns
 
 _EXIT_TIME_NS = 60 * 10**9  # a script may still write for so long after the run's summary
@@ -40,7 +40,7 @@ class DescribeRuns(msgspec.Struct, frozen=True, tag=1):
 
 
 class SendResults(msgspec.Struct, frozen=True, tag=2):
-    """The answer is the messages of ``run_replication.py`` if ``with_run``, and then those of ``script_files.py``."""
+    """The answer is the messages of ``run_replication.py`` if ``with_run``, and then those of ``result_files.py``."""
 
     run: RunReference
     with_run: bool

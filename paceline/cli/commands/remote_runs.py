@@ -31,8 +31,8 @@ from paceline.protocol.hosts.link_session import InvalidMessageError
 from paceline.report.run_directories import RunDirectoryContents, is_running, read_run_directory
 from paceline.run_lock import AGENT_CONFIG_FILE, COORDINATOR_FILE, agent_directory
 from paceline.starters.copies.received_run import update_original_run
+from paceline.starters.copies.result_files import FetchedFiles, ScriptFileMessage, store_script_files
 from paceline.starters.copies.run_replication import ReplicationMessage
-from paceline.starters.copies.script_files import FetchedFiles, ScriptFileMessage, store_script_files
 from paceline.starters.ssh.remote_hosts import (
     RemoteHost,
     RunHosts,
@@ -52,7 +52,7 @@ Answer = RunCopy | PacelineError | None  # None: the machine has no copy of the 
 
 
 @dataclass(frozen=True)
-class RunState:
+class KnownRunState:
     """A run as all its machines know it.
 
     ``status``: as in ``RunDirectoryContents``, or "unknown". ``host``, ``copy``: the machine on which the run is
@@ -115,7 +115,7 @@ def hosts_to_ask(run: RunDirectoryContents) -> RunHosts | None:
 
 def read_run_states(
     runs: Sequence[RunDirectoryContents], *, timeout_s: float = _ANSWER_TIMEOUT_S, should_stop: bool = False
-) -> list[RunState]:
+) -> list[KnownRunState]:
     """Asks all machines at once, each over one connection. ``should_stop``: also asks them to stop the runs."""
     hosts_by_run = [hosts_to_ask(run) for run in runs]
     references = [
@@ -148,16 +148,16 @@ def _ask(request: DescribeRuns, timeout_s: float) -> Mapping[RunReference, Answe
         return dict.fromkeys(request.runs, invalid)
 
 
-def _local_state(run: RunDirectoryContents) -> RunState:
+def _local_state(run: RunDirectoryContents) -> KnownRunState:
     """A machine that has missed the run's end and cannot ask does not know that the run is lost."""
     agents = run.agent_dirs_of_unfinished_run if run.status == "lost" else []
     if not agents or load_run_hosts(run.directory) or (agents[0].name == "0" and run.read_setting("standby") == "none"):
-        return RunState(run, run.status)
+        return KnownRunState(run, run.status)
     error = HostError("this machine cannot ask the others", fix="on another machine of the run: paceline runs list")
-    return RunState(run, "unknown", error=error)
+    return KnownRunState(run, "unknown", error=error)
 
 
-def combine_answers(run: RunDirectoryContents, answers: Mapping[RemoteHost, Answer]) -> RunState:
+def combine_answers(run: RunDirectoryContents, answers: Mapping[RemoteHost, Answer]) -> KnownRunState:
     """Returns the state of a run that is not running on this machine."""
     copies = {host: answer for host, answer in answers.items() if isinstance(answer, RunCopy)}
     error = next((answer for answer in answers.values() if isinstance(answer, PacelineError)), None)
@@ -178,19 +178,19 @@ def combine_answers(run: RunDirectoryContents, answers: Mapping[RemoteHost, Answ
         copy = copies[host]
         remote_run = replace(run, summary=copy.summary, last_metric=copy.last_metric)
         if copy.is_running:
-            return RunState(remote_run, "running", host, copy)
+            return KnownRunState(remote_run, "running", host, copy)
         if copy.is_coordinator and copy.summary is not None:
-            return RunState(remote_run, copy.summary.status, host, copy)
+            return KnownRunState(remote_run, copy.summary.status, host, copy)
         is_newer = copy.is_done or copy.is_coordinator or copy.checkpoint_step > newest_checkpoint_step(run.directory)
         if is_newer and run.status != "done":
             status = copy.summary.status if copy.summary else "lost"
-            return RunState(remote_run, "unknown" if error and status != "done" else status, host, copy, error)
-    return RunState(run, "unknown" if error and run.status != "done" else run.status, error=error)
+            return KnownRunState(remote_run, "unknown" if error and status != "done" else status, host, copy, error)
+    return KnownRunState(run, "unknown" if error and run.status != "done" else run.status, error=error)
 
 
 def fetch_results(
     run: RunDirectoryContents, log: Callable[[str], None] = print_to_stderr, *, should_stop: bool = False
-) -> RunState:
+) -> KnownRunState:
     """Returns the run's state. If the run has ended on another machine, first fetches its summary, its checkpoint and
     the files that the script wrote. Once that has succeeded, the machines are not asked again.
 
@@ -216,7 +216,7 @@ def fetch_results(
         return _store_results(state, hosts, log)
 
 
-def _store_results(state: RunState, hosts: RunHosts, log: Callable[[str], None]) -> RunState:
+def _store_results(state: KnownRunState, hosts: RunHosts, log: Callable[[str], None]) -> KnownRunState:
     directory = state.run.directory
     try:
         if state.host is not None and state.copy is not None:
@@ -232,7 +232,7 @@ def _store_results(state: RunState, hosts: RunHosts, log: Callable[[str], None])
         where = f"{state.host.name}:{state.host.working_directory}" if state.host else "the other machines"
         failure = HostError(f"they cannot be stored: {error}", fix=f"try again, or copy them yourself from {where}")
         return replace(state, error=failure)
-    return RunState(read_run_directory(directory), state.status, error=state.error)
+    return KnownRunState(read_run_directory(directory), state.status, error=state.error)
 
 
 def _download(directory: Path, hosts: RunHosts, host: RemoteHost, copy: RunCopy, log: Callable[[str], None]) -> None:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import msgspec
 
-from paceline.cli.commands.remote_runs import RunState, fetch_results
+from paceline.cli.commands.remote_runs import KnownRunState, fetch_results
 from paceline.cli.commands.runs import run_name_for_command_line
 from paceline.core.launcher.awaited_hosts import AwaitedHostsReader
 from paceline.core.launcher.control_socket import send_control_request
@@ -71,7 +71,7 @@ def follow_run(directory: Path, watch: Callable[[Record], None]) -> Summary:
     return summary
 
 
-def require_summary(state: RunState, log: Callable[[str], None]) -> Summary:
+def require_summary(state: KnownRunState, log: Callable[[str], None]) -> Summary:
     """Returns the summary of a run that has ended. Raises HostError if it is lost or its state is unknown."""
     directory = state.run.directory
     summary = state.run.summary

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 from rich.text import Text
 
-from paceline.cli.commands.remote_runs import RunState, fetch_results, print_to_stderr, read_run_states
+from paceline.cli.commands.remote_runs import KnownRunState, fetch_results, print_to_stderr, read_run_states
 from paceline.cli.parsing.options import Flags, runs_root_directory
 from paceline.cli.terminal import formatting
 from paceline.cli.terminal.console import format_batches_per_step_and_audit, format_energy_and_cpu_line
@@ -55,7 +55,7 @@ def show_run_list(arguments: Sequence[str], flags: Flags) -> int:
     return 0
 
 
-def _format_advice(state: RunState) -> str:
+def _format_advice(state: KnownRunState) -> str:
     """Returns a sentence with the command to type next, or "" if the run needs none."""
     run = state.run
     attach = f"paceline attach {run_name_for_command_line(run.directory)}"
@@ -112,7 +112,7 @@ def _resume_command_if_unfinished(run: RunDirectoryContents) -> str:
     return resume_command(run.directory, run.info.engine)
 
 
-def _run_summary_row(state: RunState) -> dict[str, Any]:
+def _run_summary_row(state: KnownRunState) -> dict[str, Any]:
     run = state.run
     source = run.summary or run.info
     return {
@@ -125,7 +125,7 @@ def _run_summary_row(state: RunState) -> dict[str, Any]:
     }
 
 
-def _run_detail_rows(state: RunState) -> list[tuple[str, str]]:
+def _run_detail_rows(state: KnownRunState) -> list[tuple[str, str]]:
     run = state.run
     summary = run.summary
     info = run.info

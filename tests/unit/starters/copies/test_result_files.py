@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from paceline.protocol.hosts.link_session import InvalidMessageError
-from paceline.starters.copies.script_files import (
+from paceline.starters.copies.result_files import (
     FetchedFiles,
     Root,
     ScriptFileChunk,
