@@ -13,6 +13,7 @@ from typing import TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from paceline.cli.commands.remote_runs import hosts_to_ask
 from paceline.cli.parsing.options import Flags, int_option, runs_root_directory
 from paceline.cli.terminal import formatting
 from paceline.cli.terminal.output import create_screen, print_error, print_table
@@ -81,6 +82,8 @@ def decide_what_to_keep(
     for path, run in runs.items():
         parts = [each for each in everywhere if each.run == path]
         why = _why_possibly_alive(run, parts, running_names, found)
+        if not why and hosts_to_ask(run):
+            why = "results may be elsewhere: paceline runs show fetches them"
         if why:
             why_by_host |= dict.fromkeys(_hosts_of_run(run), f"run {run.name} may need it")
         elif run.info is None:
