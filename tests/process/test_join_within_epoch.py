@@ -34,6 +34,7 @@ if "list" in sys.argv:
     loader = list(job({SAMPLES}, size=1)[2])
 optimizer, loader = run.wrap(optimizer, loader)
 open(f"pid-{{run.rank}}", "w").write(str(os.getpid()))
+iteration = 0
 for epoch in range({EPOCHS}):
     for index, (numbers,) in enumerate(loader):
         is_last = index + 1 == len(loader)
@@ -45,7 +46,10 @@ for epoch in range({EPOCHS}):
         if run.rank == 0 and os.path.exists("has-trained"):
             stand({AFTER_JOIN})
         optimizer.step()
+        iteration += 1
     assert is_last
+    if "compare" in sys.argv and not epoch:
+        assert run.step - iteration in (0, 1), "a worker with a shorter shard misses the last step"
 if run.is_main:
     (run.directory / "counts.json").write_text(json.dumps(counts.detach().tolist()))
 """
@@ -75,7 +79,8 @@ def assert_each_sample_counted_once(ended: CommandResult) -> None:
     ],
 )
 def test_added_worker_trains_in_the_current_epoch(options: str, runner: Runner) -> None:
-    running = start_and_add_worker(runner, *options.split())
+    """At ``sync`` it also continues the others' count of iterations."""
+    running = start_and_add_worker(runner, *options.split(), args=("compare",) if "sync" in options else ())
     with paused_at(runner, running, AFTER_JOIN):
         pass
     assert_each_sample_counted_once(running.end())

@@ -367,6 +367,8 @@ class ScriptLoopTracker:
         )
 
     def wait_for_more_batches(self, loader: int, *, can_end_early: bool = False, is_early: bool = False) -> bool:
+        if self.script_variables is not None and self._loop_state.pending_join is not None:
+            self.script_variables.save_snapshot_for_joining_worker(loader)
         self.leased_schedules.on_batches_exhausted(loader, is_epoch_over=False)
         with self._keep_graph_valid():
             has_more = self._loop_calls.wait_for_more_batches(loader, can_end_early, is_early)

@@ -250,6 +250,17 @@ class ScriptVariables:
         if is_due and not self.roles.has_unknown_prefetcher and self._saver.is_between_steps(loop):
             self._save_snapshot_if_allowed(loop)
 
+    def save_snapshot_for_joining_worker(self, loader: int) -> None:
+        """Ignores the time budget: a worker that copies an older snapshot would count its steps behind the others."""
+        loop = self._outer_loop
+        if (
+            loop
+            and self.is_outer_loader(loader)
+            and self._saver.is_between_steps(loop)
+            and self._can_save_snapshot(loop)
+        ):
+            self.restart.save_snapshot(loop)
+
     def end_loop(self, loader: int, *, exited_early: bool, had_gradient: bool) -> None:
         """``exited_early``: the script has left its loop by ``break`` or an exception."""
         self.roles.open_loop_by_loader.pop(loader, None)
