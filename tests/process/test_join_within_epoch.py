@@ -23,6 +23,7 @@ import json
 import os
 import sys
 
+import torch
 from counting import job, mark
 from standing import stand
 
@@ -32,7 +33,7 @@ run = paceline.init()
 counts, optimizer, loader = job({SAMPLES}, size=1, shuffle=True)
 if "list" in sys.argv:
     loader = list(job({SAMPLES}, size=1)[2])
-optimizer, loader = run.wrap(optimizer, loader)
+optimizer, loader, validation = run.wrap(optimizer, loader, job(30, size=1)[2])
 open(f"pid-{{run.rank}}", "w").write(str(os.getpid()))
 iteration = 0
 for epoch in range({EPOCHS}):
@@ -47,6 +48,9 @@ for epoch in range({EPOCHS}):
             stand({AFTER_JOIN})
         optimizer.step()
         iteration += 1
+        if "evaluate" in sys.argv and index % 100 == 50:
+            with torch.no_grad():
+                assert run.sum(sum(len(numbers) for (numbers,) in validation)) == 30
     assert is_last
     if "compare" in sys.argv and not epoch:
         assert run.step - iteration in (0, 1), "a worker with a shorter shard misses the last step"
@@ -107,7 +111,16 @@ def test_resume_after_a_join_loses_no_sample(workers: str, runner: Runner) -> No
 
 
 @pytest.mark.long
+def test_evaluation_within_the_epoch_of_a_join_reads_each_sample_once(runner: Runner) -> None:
+    running = start_and_add_worker(runner, args=("evaluate",))
+    with paused_at(runner, running, AFTER_JOIN):
+        pass
+    assert_each_sample_counted_once(running.end())
+
+
+@pytest.mark.long
 def test_worker_that_cannot_get_a_share_says_when_it_trains(runner: Runner) -> None:
-    ended = start_and_add_worker(runner, args=("list",)).end()
+    """Meanwhile, the others' evaluations leave no shard to it."""
+    ended = start_and_add_worker(runner, args=("list", "evaluate")).end()
     assert "worker 2 gets no batches before epoch 2, since the loader is no plain DataLoader" in ended.err
     assert_each_sample_counted_once(ended)

@@ -61,6 +61,26 @@ class EpochSharding:
         self._shard_assignment_by_loader[loader] = assignment
         return assignment.shard_index >= 0
 
+    def divide_inner_evaluation(self, loader: int, training_loader: int) -> None:
+        """Leaves out the workers that have joined within the open epoch, as ``run.sum`` does there. Each of them reads
+        all the data, so that its own sum is complete, too."""
+        if training_loader not in self._epoch_and_sharding_ids:
+            return
+        epoch = self._epoch_and_sharding_ids[training_loader][0]
+        with self._lock:
+            history = self._run_state.sharding_state.sharding_history(training_loader, epoch)
+        if history is None:
+            return
+        ranks = [
+            rank
+            for rank in self._ranks_sharing_epoch(include_leaving=True)
+            if rank in history.initial_shard_owners
+            and self._run_state.epoch_id_at_join[rank] != make_epoch_id(training_loader, epoch)
+        ]
+        self._shard_assignment_by_loader[loader] = (
+            ShardAssignment(ranks.index(self._rank), len(ranks)) if self._rank in ranks else ShardAssignment(0, 1)
+        )
+
     def _get_or_create_shard_history(self, loader: int, epoch: int) -> ShardingHistory | None:
         shardings = self._run_state.sharding_state
         with self._lock:

@@ -297,6 +297,13 @@ class EpochTracker(BatchTracker):
         has_shard = self._epoch_sharding.assign_shard(
             loader, loader_epoch, is_training=latest.in_training_mode and is_trained and not is_unsynced
         )
+        outer = self._training_loader
+        if (
+            not (latest.in_training_mode and is_trained)
+            and outer is not None
+            and outer in self.active_loaders - {loader}
+        ):
+            self._epoch_sharding.divide_inner_evaluation(loader, outer)
         if latest.in_training_mode:
             must_finish = has_shard and self._epoch_sharding.must_finish_shard_to_leave(loader)
             if self._run_state.leaving[self._rank] and not (must_finish or self._loaders_with_unfinished_shard):

@@ -186,6 +186,8 @@ class RunState(TrackedRunState):
     _join_words = _journaled_array_field(lambda workers, _: num_join_words(workers))
     # For a worker that waits at the end of its shard: how many of the shard's batches it has read, or ``ALL_BATCHES``.
     batches_at_end_of_shard = _shared_array_field()
+    # For a worker that got its first shard within an epoch: the ID of that epoch.
+    epoch_id_at_join = _shared_array_field()
     # Nonzero if the script's workers cannot end their shards early: it reads ahead, or reads several loaders at once.
     loader_keeps_shards = _shared_array_field(MAX_LOADERS)
     _finished_epochs = _shared_array_field(lambda workers, _: MAX_LOADERS * workers)

@@ -246,5 +246,8 @@ class DeadWorkerReconciler:
             for worker in range(run_state.rank_limit)
             if run_state.worker_state[worker] != EXITED and is_at_end_of_shard(worker, loader, epoch, run_state)
         ]
+        for worker in workers:
+            if not history.has_shard(worker):
+                run_state.epoch_id_at_join[worker] = make_epoch_id(loader, epoch - 1)
         batches_done = (*history.batches_done_in_past_shardings(latest), counts)
         run_state.sharding_state.reshard_after_join(loader, epoch - 1, batches_done, workers)
