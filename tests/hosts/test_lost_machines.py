@@ -242,7 +242,7 @@ def test_partitioned_standby_does_not_disturb_run(three_hosts: Machines) -> None
     three_hosts.await_coordinator(0, 1, 2)
     three_hosts.finish()
     ended = running.end()
-    assert (ended.code, "continues the run;" in ended.out) == (0, False)
+    assert (ended.code, "has trained on more samples" in ended.out) == (0, False)
 
 
 def test_mutually_unreachable_hosts_are_reported(three_hosts: Machines) -> None:
