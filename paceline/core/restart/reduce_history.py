@@ -13,9 +13,12 @@ import weakref
 from collections import defaultdict
 from contextlib import suppress
 from pathlib import Path
+from typing import TYPE_CHECKING
 
-from paceline.core.memory.reduce_buffer import ReduceValues
 from paceline.system.system_calls import reserve_disk_space
+
+if TYPE_CHECKING:
+    from paceline.core.memory.reduce_buffer import ReduceValues
 
 FILE_NAME = "sums"
 # Header of one stored ``run.sum`` result: ID of the calling script line, step, 1 if that line already had a result in
@@ -86,6 +89,9 @@ class ReduceHistory:
         return total
 
     def _load_results(self, end: int) -> None:
+        # Imported late, since it needs numpy, and `paceline runs` imports this module.
+        from paceline.core.memory.reduce_buffer import ReduceValues
+
         while self._read_offset < end:
             call_site_id, _, is_repeat_call, num_integers, num_floats = _HEADER.unpack(
                 os.pread(self._fd, _HEADER.size, self._read_offset)
