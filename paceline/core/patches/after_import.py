@@ -14,20 +14,23 @@ from paceline.core.patches import patch_list
 
 
 def call_after_import(callbacks: Mapping[str, Callable[[Any], None]]) -> None:
-    """Calls each callback with the module of its name: at once if that is imported, else right after its import."""
+    """Calls each callback with the module of its name: at once if that is imported, else right after its import. It
+    replaces an earlier callback that still waits for the same module."""
     pending = dict(callbacks)
     for name in pending.keys() & sys.modules.keys():
         pending.pop(name)(sys.modules[name])
-    patch_list.LIBRARY_IMPORTS.register("meta_path.insert", 0, _AfterImportFinder(pending))
+    _finder.callbacks.update(pending)
+    if _finder not in sys.meta_path:
+        patch_list.LIBRARY_IMPORTS.register("meta_path.insert", 0, _finder)
 
 
 class _AfterImportFinder(MetaPathFinder):
-    def __init__(self, callbacks: dict[str, Callable[[Any], None]]) -> None:
-        self._callbacks = callbacks
+    def __init__(self) -> None:
+        self.callbacks: dict[str, Callable[[Any], None]] = {}
         self._is_searching = False
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        if name not in self._callbacks or self._is_searching:
+        if name not in self.callbacks or self._is_searching:
             return None
         self._is_searching = True
         try:
@@ -39,7 +42,10 @@ class _AfterImportFinder(MetaPathFinder):
 
             def execute_and_adapt(module: ModuleType) -> None:
                 execute(module)
-                self._callbacks[name](module)
+                self.callbacks[name](module)
 
             spec.loader.exec_module = execute_and_adapt  # type: ignore[method-assign]
         return spec
+
+
+_finder = _AfterImportFinder()
