@@ -8,10 +8,8 @@ The jobs of ``paceline export`` use this module. It joins the run as ``paceline.
 from __future__ import annotations
 
 import os
-import signal
 import sys
 from collections.abc import Sequence
-from typing import Any
 
 from paceline.cli.parsing.options import env_var_name
 from paceline.cli.parsing.script import resolve_new_run
@@ -41,7 +39,6 @@ def main(arguments: Sequence[str]) -> None:
     except PacelineError as error:
         print_error(error, sys.stderr)
         sys.exit(error.exit_code)
-    _reserve_sigterm()
     ranks_per_node = int(os.environ["LOCAL_WORLD_SIZE"])
     host_by_rank = [str(rank // ranks_per_node) for rank in range(int(os.environ["WORLD_SIZE"]))]
     rank = os.environ["RANK"]
@@ -53,19 +50,6 @@ def main(arguments: Sequence[str]) -> None:
         # Raise an error, because only exceptions are reported to the coordinator. Without one, it would treat the
         # script as finished.
         raise ScriptError(f"worker {rank}: the script exited with {request.code!r}") from None
-
-
-def _reserve_sigterm() -> None:
-    """Keeps the script from replacing paceline's SIGTERM handler, which saves a checkpoint. Lightning's handler would
-    end the script with exit code 0, as if training were done."""
-    set_handler = signal.signal
-    worker_pid = os.getpid()
-
-    def set_other_handler(signalnum: int, handler: Any) -> Any:
-        is_reserved = signalnum == signal.SIGTERM and os.getpid() == worker_pid
-        return signal.getsignal(signalnum) if is_reserved else set_handler(signalnum, handler)
-
-    patch_list.DEFERRED_SIGNALS.replace("signal", set_other_handler)
 
 
 if __name__ == "__main__":

@@ -73,6 +73,8 @@ class Coordinator:
         self.stop_reason = ""  # why training has ended; empty while training continues
         self._has_failed = False
         self._is_interrupt_requested = False
+        self.was_interrupted = False  # True if the run was asked to stop while a script was still running
+        self.has_lost_worker_in_stop = False
         self._has_warned_unwrapped = False
         self._workers = {rank: _WorkerStatus() for rank in range(workers)}
         # Data owner -> how many times in a row its process has died.
@@ -102,12 +104,6 @@ class Coordinator:
     def joining_workers(self) -> set[int]:
         """The workers that were added to the running job and do not train yet."""
         return {rank for rank, worker in self._workers.items() if worker.is_joining}
-
-    @property
-    def was_interrupted(self) -> bool:
-        """True if Ctrl-C has ended training early."""
-        is_any_lost = any(worker.is_permanently_lost for worker in self._workers.values())
-        return self._is_interrupt_requested and (self.stop_reason == messages.INTERRUPTED or is_any_lost)
 
     @property
     def _have_all_workers_exited(self) -> bool:
@@ -146,6 +142,9 @@ class Coordinator:
                 return self._add_worker(rank)
             case messages.Interrupt() if not self._is_interrupt_requested:
                 self._is_interrupt_requested = True
+                self.was_interrupted = self.stop_reason == messages.INTERRUPTED or not all(
+                    worker.script_finished or worker.process_exited for worker in self._workers.values()
+                )
                 if self._has_warned_unwrapped and not self._num_memory_requests:
                     return [ShowMessage("interrupt", "stopping without a checkpoint")]
                 return [ShowMessage("interrupt", "stopping after this step and saving a checkpoint")]
@@ -260,7 +259,9 @@ class Coordinator:
             # Restart the worker only if it has trained before and no worker has raised this exception yet, since the
             # host may then be at fault rather than the script.
             exception = failure.what.partition(" raised ")[2]
-            if (
+            # A signal to all processes also ends the script's children, which the script may report as an error.
+            is_stopping = self._is_interrupt_requested and self.stop_reason != messages.INTERRUPTED
+            if not is_stopping and (
                 exception in self._seen_exception_texts
                 or not worker.has_made_progress
                 or not self._max_restarts
@@ -328,6 +329,7 @@ class Coordinator:
         ):
             return replacement_effects("worker", rank, what, outcome)
         worker.is_permanently_lost = True
+        self.has_lost_worker_in_stop = self._is_interrupt_requested
         num_remaining = sum(not (other.is_permanently_lost or other.is_leaving) for other in self._workers.values())
         if worker.is_joining:
             worker.is_joining = False

@@ -96,7 +96,8 @@ class TrainingEnded(Message, frozen=True, tag=6):
 
 class ProcessFailed(Message, frozen=True, tag=7):
     """The script has raised an exception, or the process cannot continue. ``error_class``: the name of a class in
-    errors.py. ``exit_code``: the exit code that the script has chosen, or 0."""
+    errors.py. ``exit_code``: the exit code that the script has chosen, minus the signal that has stopped the run,
+    or 0."""
 
     error_class: str
     what: str

@@ -11,6 +11,7 @@ import os
 import socket
 import sys
 import threading
+from collections.abc import Callable
 from pathlib import Path
 from typing import NoReturn
 
@@ -22,7 +23,9 @@ from paceline.core.data.seeds import seed_all
 from paceline.core.process import main_module
 from paceline.core.process import process_context as contexts
 from paceline.core.process.gpu_assignment import assign_gpu
+from paceline.core.process.script_children import kill_children_on_death
 from paceline.core.process.snapshot_reads import install_snapshot_reads
+from paceline.core.process.worker_signals import set_up_started_process
 from paceline.errors import ConfigError, PacelineError, ScriptError
 from paceline.extensions.layouts.hosts.stage_runner import MultiHostPipeline, StageConfig, StageScriptRunner
 from paceline.hosts.allreduce.topology import Topology
@@ -41,12 +44,14 @@ _FINAL_FLUSH_TIMEOUT_S = 2.0  # time limit for sending the last output
 _LOCAL_DATA_REASON = "with --data own, each machine reads its own files, except for modules"
 
 
-def main(parent_pid: int, agent_fd: int = -1) -> NoReturn:
+def main(parent_pid: int, agent_fd: int = -1, is_host_shutting_down: Callable[[], bool] | None = None) -> NoReturn:
     """Runs the worker, pipeline stage or server described on standard input. Exits when ``parent_pid`` does.
 
     ``agent_fd``: file descriptor of the socket on which this machine's agent may request a last checkpoint, or -1.
     """
     die_with_parent(parent_pid)
+    set_up_started_process(is_host_shutting_down)
+    kill_children_on_death()
     task = msgspec.json.decode(sys.stdin.buffer.read(), type=RemoteProcessTask)
     endpoint = task.endpoint
     try:

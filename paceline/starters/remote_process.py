@@ -23,7 +23,9 @@ from paceline.core.memory.channel import ChannelClosedError
 from paceline.core.memory.run_state import RunAbortedError
 from paceline.core.patches import patch_list
 from paceline.core.process.loader_processes import shield_loaders_from_sigterm
+from paceline.core.process.script_children import keep_children_after_exit
 from paceline.core.process.user_traceback import format_user_traceback
+from paceline.core.process.worker_signals import reserve_signals
 from paceline.errors import HostError, PacelineError
 from paceline.hosts.allreduce.topology import Topology
 from paceline.hosts.links.idle_reports import start_idle_reporter
@@ -126,7 +128,7 @@ class WorkerExitHandler:
         self._may_be_restarted = may_be_restarted
         self._sigterm_delay_s = sigterm_delay_s
         self._interrupt_counter = InterruptCounter()
-        self._has_received_sigterm = False
+        self._sigterm_timer: threading.Timer | None = None
         self._worker_pid = os.getpid()
         self._exit_code = 0
 
@@ -137,36 +139,34 @@ class WorkerExitHandler:
         self._original_excepthook = sys.excepthook
         patch_list.REPORTED_EXCEPTION.replace("excepthook", self._report_uncaught_exception)
         atexit.register(self._finish_worker_at_exit)
-        if threading.current_thread() is not threading.main_thread():
-            return
-        if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
-            signal.signal(signal.SIGINT, self._stop_run_on_sigint)
-        if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL and self._sigterm_delay_s is not None:
-            signal.signal(signal.SIGTERM, self._schedule_stop_on_sigterm)
+        reserve_signals({signal.SIGINT: self._stop_run_on_sigint})
+        if self._sigterm_delay_s is not None:
+            reserve_signals({signal.SIGTERM: self._schedule_stop_on_sigterm})
 
     def _stop_run_on_sigint(self, signum: int, frame: FrameType | None) -> None:
-        """First Ctrl-C: all workers stop after the same step. Second: this process exits at once. Also runs in child
-        processes that the script has forked, such as a DataLoader's, since torchrun sends signals to all."""
+        """First Ctrl-C: all workers stop after the same step. Second: this process exits at once."""
         if not self._interrupt_counter.record_stop_signal(signum):
             return
-        is_worker = os.getpid() == self._worker_pid
-        if is_worker and self._coordinator is not None:
+        if self._coordinator is not None:
             self._coordinator.forward_interrupt()
         if self._interrupt_counter.num_stop_requests > 1:
-            if is_worker:
-                self._worker.abandon()  # ends the worker without waiting for the coordinator's answer
+            self._worker.abandon()  # ends the worker without waiting for the coordinator's answer
             raise KeyboardInterrupt
 
     def _schedule_stop_on_sigterm(self, signum: int, frame: FrameType | None) -> None:
         """Handles SIGTERM: asks all workers to stop after the same step. SLURM and Kubernetes send SIGTERM about 30 s
         before they stop a host. Launchers also send SIGTERM to all processes after one has died. So the stop request is
         delayed, to let the coordinator notice such a death first."""
-        if not self._has_received_sigterm and self._sigterm_delay_s is not None:
-            self._has_received_sigterm = True
+        if self._sigterm_timer is None and self._sigterm_delay_s is not None and not self._worker.finished:
             keywords = {"may_restart": self._may_be_restarted}
-            timer = threading.Timer(self._sigterm_delay_s, self._worker.on_sigterm, kwargs=keywords)
-            timer.daemon = True
-            timer.start()
+            self._sigterm_timer = threading.Timer(self._sigterm_delay_s, self._worker.on_sigterm, kwargs=keywords)
+            self._sigterm_timer.daemon = True
+            self._sigterm_timer.start()
+
+    def _wait_for_stop_request(self) -> None:
+        """Lets the coordinator learn of a SIGTERM before it learns of the script's end."""
+        if self._sigterm_timer is not None and not self._worker.finished:
+            self._sigterm_timer.join()
 
     def _report_uncaught_exception(
         self, kind: type[BaseException], error: BaseException, trace: TracebackType | None
@@ -190,6 +190,7 @@ class WorkerExitHandler:
                 "ScriptError", f"worker {self._worker.rank} raised {last_line}", traceback=text
             )
         with contextlib.suppress(SystemExit, PacelineError, KeyboardInterrupt):
+            self._wait_for_stop_request()
             self._worker.report_exception(failure)
 
     def _finish_worker_at_exit(self) -> None:
@@ -205,7 +206,9 @@ class WorkerExitHandler:
             os._exit(code)
 
     def finish_worker(self) -> int:
+        has_failed = self._worker.finished
         try:
+            self._wait_for_stop_request()
             self._worker.finish()
         except SystemExit:
             return STOPPED_EXIT_CODE
@@ -214,4 +217,6 @@ class WorkerExitHandler:
         except PacelineError as error:  # for example, the disk for the trained weights is full
             self.report_error_to_coordinator(error)
             return 1
+        if not has_failed:
+            keep_children_after_exit()
         return self._exit_code

@@ -37,14 +37,6 @@ def process_state(proc: Path, pid: int) -> str:
     return (_read_proc_stat(proc / str(pid)) or ("", [""]))[1][0]
 
 
-def has_signal_handler(pid: int, signum: int) -> bool:
-    try:
-        caught = Path(f"/proc/{pid}/status").read_text().partition("SigCgt:")[2].split()[0]
-    except (OSError, IndexError):
-        return False
-    return bool(int(caught, 16) >> (signum - 1) & 1)
-
-
 def stopped_child_name(proc: Path, pid: int) -> str:
     """Returns the name of a child process, at any depth, that is stopped by a signal, or ""."""
     child_stats = filter(None, map(_read_proc_stat, islice(_walk_process_tree(proc, pid), 1, None)))

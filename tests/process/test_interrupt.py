@@ -107,6 +107,10 @@ def test_sigterm_to_single_worker_ends_only_that_worker(runner: Runner) -> None:
     os.kill(next(p["pid"] for p in info["processes"] if (p["role"], p["rank"]) == ("worker", 1)), signal.SIGTERM)
     running.wait_for_output("was killed by SIGTERM; another takes its place")
     running.wait_for_output("worker 1 trains again")
+    other = next(p["pid"] for p in info["processes"] if (p["role"], p["rank"]) == ("worker", 0))
+    assert other in running.descendant_pids()
+    running.signal(signal.SIGTERM)
+    assert [event["rank"] for event in running.end().events if event.get("kind") == "died"] == [1]
 
 
 def test_ctrl_c_followed_by_sigterm_saves_checkpoint(runner: Runner) -> None:

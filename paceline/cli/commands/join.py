@@ -32,8 +32,8 @@ def join_run(arguments: Sequence[str], flags: Flags) -> NoReturn:
     if not Path(script).exists():
         raise UsageError(f"script {script!r} does not exist")
     from paceline.core.data.seeds import seed_all
-    from paceline.core.launcher.forked_process import run_exit_handlers
     from paceline.core.process import main_module
+    from paceline.core.process.script_children import run_exit_handlers
     from paceline.extensions.columns.columns_module import print_message
     from paceline.extensions.columns.owner_secret import load_or_create_secret
     from paceline.extensions.columns.party_channels import EncryptedTransport

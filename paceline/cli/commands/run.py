@@ -34,6 +34,7 @@ from paceline.cli.terminal.progress import RunProgress
 from paceline.cli.terminal.slowdown_diagnosis import explain_waiting
 from paceline.config import Job
 from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
+from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.launcher.merge_traces import TRACE_FILE_NAME
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.file_snapshot import take_file_snapshot
@@ -346,7 +347,10 @@ def _interrupted_error_with_resume(failure: PacelineError, console: Console, job
     if console.run_directory is None:
         return Interrupted(f"Stopped{cause}.")
     if command := resume_command(Path(console.run_directory), job.engine):
-        return Interrupted(f"Stopped{cause}. Continue with: {command}")
+        last_checkpoint = CheckpointStore(Path(console.run_directory)).list_checkpoint_paths()[-1]
+        step = int(last_checkpoint.name.split("-")[1])
+        saved = f" The last checkpoint is of step {step}: {failure.why}." if failure.why else ""
+        return Interrupted(f"Stopped{cause}.{saved} Continue with: {command}")
     has_trained = console.summary is not None and console.summary.steps > 0
     why = failure.why
     if not has_trained:

@@ -76,7 +76,7 @@ class WorkerCheckpointer:
     @property
     def should_save_on_error(self) -> bool:
         """True if a checkpoint would be worth saving if the script raised an exception now."""
-        return self._timer.should_save_on_error
+        return self._timer.should_save_on_error or self._run_state.is_interrupted
 
     @property
     def should_request_timed_save(self) -> bool:

@@ -24,7 +24,7 @@ from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.interpreter.epoch_loop import count_remaining_epochs
 from paceline.core.interpreter.loop_counters import divides_by_loop_index
 from paceline.core.interpreter.stack_frames import is_in_next_without_stop_handler
-from paceline.core.process.script_signals import call_deferred_handlers
+from paceline.core.process.worker_signals import call_deferred_handlers
 from paceline.core.restart.initial_weights import InitialWeights
 from paceline.core.restart.restart_states import ReplayState
 from paceline.core.restart.script_variables import ScriptVariables

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import errno
 import importlib
 import io
-import multiprocessing.process
 import multiprocessing.spawn
-import multiprocessing.util
 import os
-import signal
 import socket
 import sys
 import threading
@@ -37,9 +33,15 @@ from paceline.core.process.gpu_assignment import assign_gpu
 from paceline.core.process.loader_processes import shield_loaders_from_sigterm
 from paceline.core.process.process_config import ProcessConfig
 from paceline.core.process.process_context import ProcessContext
-from paceline.core.process.script_signals import SigtermHandler, patch_signal_to_defer_handlers
+from paceline.core.process.script_children import (
+    exit_forks_at_end,
+    keep_children_after_exit,
+    kill_children_on_death,
+    run_exit_handlers,
+)
 from paceline.core.process.snapshot_reads import install_snapshot_reads
 from paceline.core.process.user_traceback import format_user_traceback
+from paceline.core.process.worker_signals import set_up_local_worker
 from paceline.core.restart.script_files import install_file_tracker
 from paceline.core.worker.file_write_tracker import install_file_write_guards
 from paceline.core.worker.local_runtime import LocalRuntime
@@ -88,8 +90,8 @@ def main(
         )
         run_state = context.run_state
         if role == "worker" and role not in config.role_overrides:
-            # Replace the SIG_IGN that this process inherited from the forkserver.
-            signal.signal(signal.SIGTERM, SigtermHandler(lambda: run_state.is_interrupted))
+            set_up_local_worker(run_state, rank)
+            kill_children_on_death()
         if role != "party":
             run_state.register_process(rank if role == "worker" else run_state.max_workers + rank)
         contexts.current_context = context
@@ -133,7 +135,6 @@ def _run_worker_script(forked: ForkArguments) -> None:
     assign_gpu(context.rank * context.job.stages, config.script, config.args)
     install_file_write_guards(context)
     install_file_tracker(context)
-    patch_signal_to_defer_handlers()
     shield_loaders_from_sigterm()
     seed_hugging_face_streams(context.job)
     if context.rank == 0 and not context.job.is_ddp_script:
@@ -152,41 +153,16 @@ def _run_worker_script(forked: ForkArguments) -> None:
 
 
 def run_user_program(forked: ForkArguments) -> None:
-    """Runs the user's script or function. If the script forks, the child process exits here instead of returning, since
-    only the worker itself may report the script's end.
-    """
+    """Runs the user's script or function."""
     config = forked.config
-    worker_pid = os.getpid()
-    try:
-        if config.main_module_data is not None:
-            assert forked.payload_fd is not None
+    if config.main_module_data is not None:
+        assert forked.payload_fd is not None
+        with exit_forks_at_end():
             _call_launched_function(forked.context.rank, config.main_module_data, forked.payload_fd)
-        elif forked.context.job.is_ddp_script:
-            main_module.run_ddp_script(
-                config.script, config.args, forked.context.rank, [""] * forked.context.job.workers
-            )
-        else:
-            main_module.run_as_main(config.script, config.args)
-    finally:
-        if os.getpid() != worker_pid:
-            _exit_child_forked_by_script(sys.exception())
-
-
-def _exit_child_forked_by_script(error: BaseException | None) -> NoReturn:
-    """Ends a process that the script has forked, with the exit status that Python would give it."""
-    code = error.code if isinstance(error, SystemExit) else None if error is None else 1
-    try:
-        if error is not None and not isinstance(error, SystemExit):
-            traceback.print_exception(error)
-        elif code is not None and not isinstance(code, int):
-            sys.stderr.write(f"{code}\n")
-        children = {child for child in multiprocessing.process._children if child._parent_pid == os.getpid()}  # type: ignore[attr-defined]
-        # Forget the inherited child processes, or this fork's exit handlers would end the worker's children.
-        patch_list.FORKED_CHILDREN.replace("_children", children)
-        run_exit_handlers()
-        sys.stdout.flush()
-    finally:
-        os._exit(0 if code is None else code & 0xFF if isinstance(code, int) else 1)
+    elif forked.context.job.is_ddp_script:
+        main_module.run_ddp_script(config.script, config.args, forked.context.rank, [""] * forked.context.job.workers)
+    else:
+        main_module.run_as_main(config.script, config.args)
 
 
 def report_script_error_exit(context: ProcessContext, code: object) -> None:
@@ -222,6 +198,7 @@ def use_worker_sys_path(config: ProcessConfig) -> None:
 def _report_script_finished(context: ProcessContext) -> None:
     """Reports to the launcher that the script has ended, even if the script never called ``paceline.init``."""
     (contexts.current_worker or LocalRuntime(context)).finish()
+    keep_children_after_exit()
 
 
 def _call_launched_function(rank: int, main: dict[str, Any], payload_fd: int) -> None:
@@ -235,13 +212,6 @@ def _call_launched_function(rank: int, main: dict[str, Any], payload_fd: int) ->
     # (docs/design/links-and-security.md). os.pread does not move the file position, which all workers share.
     function, args = ForkingPickler.loads(os.pread(payload_fd, os.fstat(payload_fd).st_size, 0))
     function(rank, *args)
-
-
-def run_exit_handlers() -> None:
-    """Joins threads and child processes and runs atexit functions, as Python does after a script."""
-    threading._shutdown()  # type: ignore[attr-defined]
-    multiprocessing.util._exit_function()  # type: ignore[attr-defined]
-    atexit._run_exitfuncs()
 
 
 def _run_and_report_errors(forked: ForkArguments) -> int:

@@ -15,8 +15,8 @@ import socket
 
 from paceline.core.memory.channel import Channel, ChannelClosedError
 from paceline.core.process.sandboxed_run import enter_sandbox
-from paceline.core.process.script_signals import PREEMPTION_SIGNALS
 from paceline.core.process.standard_input import SharedStdin
+from paceline.core.process.worker_signals import JOB_SIGNALS
 from paceline.protocol import messages
 from paceline.system import allocator
 from paceline.system.prctl import die_with_parent, set_process_name
@@ -30,7 +30,7 @@ def main(descriptor: int, parent_pid: int) -> None:
     set_process_name("paceline:zygote")
     allocator.remove_malloc_tunables(os.environ)
     # The launcher handles these signals.
-    for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, *PREEMPTION_SIGNALS):
+    for signum in JOB_SIGNALS:
         signal.signal(signum, signal.SIG_IGN)
     channel = Channel(socket.socket(fileno=descriptor))
     stdin = SharedStdin()

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from types import FrameType
 
-from paceline.core.process.script_signals import PREEMPTION_SIGNALS
+from paceline.core.process.worker_signals import PREEMPTION_SIGNALS
 from paceline.system.signals import handle_signals
 
 DEBOUNCE_S = 0.5  # signals within this many seconds of a stop request count as the same request

@@ -134,7 +134,8 @@ class Launcher:
                 self._run_event_loop_once()
             self._checkpoint_writer.close(keep_only_last=not self._job.keeps_checkpoints)
             if self._coordinator.was_interrupted:
-                self._record_first_failure("launcher", 0, _INTERRUPTED_FAILURE)
+                why = "a worker ended before its step was finished" if self._coordinator.has_lost_worker_in_stop else ""
+                self._record_first_failure("launcher", 0, msgspec.structs.replace(_INTERRUPTED_FAILURE, why=why))
             failure = self._first_failure
             if failure is not None and failure[0] == "worker":
                 failure = (*failure[:2], self._cross_worker_checks.explain_file_conflict_failure(*failure[1:]))
@@ -544,7 +545,7 @@ class Launcher:
             self._abort_run(self._first_failure[2])  # ends the parameter servers
         while self._interrupt_counter.pending_preemption_signals:
             signum = self._interrupt_counter.pending_preemption_signals.popleft()
-            if not self._processes.forward_signal_to_scripts(signum):
+            if not self._processes.forward_signal_to_scripts(signum, self._run_state.script_signal_masks):
                 self._interrupt_counter.record_stop_signal(signum)
         if self._interrupt_counter.num_stop_requests > self._num_handled_interrupts:
             self._stop_workers_on_interrupt(self._interrupt_counter.num_stop_requests)
@@ -562,7 +563,7 @@ class Launcher:
         self._processes.set_kill_deadline(self._hang_detector.graceful_stop_timeout_s if num_requests == 1 else 0.0)
 
     def _kill_all_processes(self) -> None:
-        if self._num_handled_interrupts == 1:
+        if self._num_handled_interrupts == 1 and not self._run_state.stop_overdue[0]:
             self._reporter.show_notice(
                 "interrupt",
                 f"workers have not stopped within {self._hang_detector.graceful_stop_timeout_s:.0f} s; ending them",
@@ -572,7 +573,18 @@ class Launcher:
             if self._num_handled_interrupts > 1:
                 why = "a second Ctrl-C or signal ended the workers immediately"
             self._record_first_failure("launcher", 0, msgspec.structs.replace(_INTERRUPTED_FAILURE, why=why))
-        self._processes.kill_all()
+        if self._num_handled_interrupts == 1 and self._call_overdue_script_handlers():
+            self._processes.extend_kill_deadline(self._hang_detector.graceful_stop_timeout_s)
+        else:
+            self._processes.kill_all()
+
+    def _call_overdue_script_handlers(self) -> bool:
+        """Lets scripts that take no further step handle the stop signal, once. Returns True if any script does."""
+        run_state = self._run_state
+        if run_state.stop_overdue[0]:
+            return False
+        run_state.stop_overdue[0] = 1
+        return self._processes.forward_signal_to_scripts(run_state.interrupt_signal, run_state.script_signal_masks)
 
     def _fail_run_on_forkserver_exit(self, status: int) -> None:
         what = f"the process that starts workers (pid {self._forkserver_process.pid}) {describe_exit_status(status)}"

@@ -14,7 +14,6 @@ from pathlib import Path
 from paceline.core.launcher.watchdog import ProcessKey
 from paceline.core.memory.channel import Channel, ChannelClosedError
 from paceline.protocol import messages
-from paceline.system.process_stats import descendant_pids, has_signal_handler
 
 FORKSERVER_KEY: ProcessKey = ("zygote", 0)
 
@@ -128,10 +127,13 @@ class RunProcesses:
 
     # --- signals ---
 
-    def forward_signal_to_scripts(self, signum: int) -> bool:
+    def forward_signal_to_scripts(self, signum: int, script_signal_masks: Sequence[int]) -> bool:
         """Sends a signal to the workers whose scripts handle the signal. Returns False if no script does."""
-        workers = [pid for (role, _), pid in self.live_pid_by_process.items() if role == "worker"]
-        pids = [pid for pid in workers if has_signal_handler(pid, signum)]
+        pids = [
+            pid
+            for (role, rank), pid in self.live_pid_by_process.items()
+            if role == "worker" and script_signal_masks[rank] >> signum & 1
+        ]
         for pid in pids:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signum)
@@ -140,6 +142,9 @@ class RunProcesses:
     def set_kill_deadline(self, timeout_s: float) -> None:
         """Schedules all processes to be killed ``timeout_s`` from now, unless an earlier deadline is set."""
         self._kill_deadline_s = min(self._kill_deadline_s or 2**62, time.monotonic() + timeout_s)
+
+    def extend_kill_deadline(self, timeout_s: float) -> None:
+        self._kill_deadline_s = time.monotonic() + timeout_s
 
     @property
     def is_past_kill_deadline(self) -> bool:
@@ -153,9 +158,5 @@ class RunProcesses:
             self.kill(role, rank)
 
     def kill(self, role: str, rank: int) -> None:
-        """Kills a process. Sends SIGCONT to its child processes, since a stopped child process could not notice the
-        death of its parent and exit."""
-        pid = self.live_pid_by_process[role, rank]
-        for target_pid, signum in [(pid, signal.SIGKILL), *((child, signal.SIGCONT) for child in descendant_pids(pid))]:
-            with contextlib.suppress(ProcessLookupError, PermissionError):
-                os.kill(target_pid, signum)
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(self.live_pid_by_process[role, rank], signal.SIGKILL)

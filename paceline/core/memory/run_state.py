@@ -160,9 +160,12 @@ class RunState(TrackedRunState):
     worker_record_headers = _shared_array_field()
     # Number of the script's collectives that this rank has entered (``lockstep.py``).
     num_all_gathers = _shared_array_field()
+    script_signal_masks = _shared_array_field()  # bit N is set if the script has a handler for signal N
     # Process ID of a worker that torchrun or Ray has started on this host, else 0.
     externally_started_pids = _shared_array_field()
 
+    # 1 once the launcher no longer expects a checkpoint from the workers that it has asked to stop
+    stop_overdue = _shared_array_field(1)
     num_exclusions = _shared_array_field(1)
     # 1 if ``excluded``, the set of workers that steps do not wait for, must be recomputed when the lock is released.
     # Stays 1 while any worker waits at the end of an epoch.

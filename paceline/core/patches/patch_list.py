@@ -51,11 +51,20 @@ SCRIPT_ARGUMENTS = Patch(
     when="in each process in which paceline starts the script",
     why="the script gets its own arguments, as from python",
 )
-DEFERRED_SIGNALS = Patch(
+RESERVED_SIGNALS = Patch(
     *_in_each("signal", "signal getsignal"),
-    when=f"{_IN_LOCAL_WORKERS}, and in an exported job's unchanged script",
-    why="the script's handlers of SIGUSR1 and SIGUSR2 run between steps, since they may end the script; in an exported "
-    "job, SIGTERM saves a checkpoint instead of calling the script's handler",
+    when="in each worker",
+    why="the script's handlers run between steps, and after the checkpoint of a stop, since they may end the script",
+)
+SIGNAL_TRACEBACKS = Patch(
+    "faulthandler:register",
+    when=_IN_LOCAL_WORKERS,
+    why="a SIGUSR1 or SIGUSR2 that prints a traceback does not stop the run",
+)
+DETACHED_RESOURCE_TRACKER = Patch(
+    "multiprocessing.util:spawnv_passfds",
+    when="in each worker",
+    why="Python's resource tracker is not killed with a dead worker's children, so that it frees their shared memory",
 )
 REPORTED_EXIT = Patch(
     "os:_exit",

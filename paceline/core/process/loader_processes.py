@@ -5,13 +5,13 @@ The training workers then finish their step, for which they may need another bat
 
 from __future__ import annotations
 
+import multiprocessing
 import os
-import signal
 import threading
 import time
 import weakref
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from multiprocessing.connection import wait
 from typing import Any
@@ -21,6 +21,7 @@ from torch.utils.data._utils import signal_handling
 from torch.utils.data.dataloader import DataLoader, _MultiProcessingDataLoaderIter
 
 from paceline.core.patches import patch_list
+from paceline.core.process.worker_signals import blocked_job_signals, shield_from_job_signals
 from paceline.system.system_calls import pidfd_open
 
 _POLL_INTERVAL_S = 0.2
@@ -33,8 +34,11 @@ def shield_loaders_from_sigterm() -> None:
     def shielded_init(iterator: Any, loader: DataLoader[Any]) -> None:
         user_init_fn = loader.worker_init_fn
         loader.worker_init_fn = partial(_init_loader_process, user_init_fn, os.getpid())
+        # Other start methods may start multiprocessing's own forkserver, which would keep the signals blocked.
+        is_fork = (loader.multiprocessing_context or multiprocessing).get_start_method() == "fork"
         try:
-            original_init(iterator, loader)
+            with blocked_job_signals() if is_fork else nullcontext():
+                original_init(iterator, loader)
         finally:
             loader.worker_init_fn = user_init_fn
         for process in iterator._workers:
@@ -44,10 +48,7 @@ def shield_loaders_from_sigterm() -> None:
 
 
 def _init_loader_process(user_init_fn: Callable[[int], None] | None, parent_pid: int, worker_id: int) -> None:
-    """Makes a DataLoader process ignore SIGTERM, then calls the script's ``worker_init_fn`` (``user_init_fn``). Uses an
-    empty handler, because programs started by the data set would inherit SIG_IGN.
-    """
-    signal.signal(signal.SIGTERM, lambda *_: None)
+    shield_from_job_signals()
     exit_with_process(parent_pid)  # torch's watchdog does not notice if the parent dies during this function
     if user_init_fn is not None:
         user_init_fn(worker_id)

@@ -20,6 +20,7 @@ from types import ModuleType
 
 from paceline.core.patches import patch_list
 from paceline.core.process.entrypoint import MODULE_FLAG
+from paceline.core.process.script_children import exit_forks_at_end
 
 
 def run_as_main(script: str, args: Sequence[str]) -> None:
@@ -29,16 +30,17 @@ def run_as_main(script: str, args: Sequence[str]) -> None:
     main = ModuleType("__main__")
     sys.modules["__main__"] = main
     vars(main)["__builtins__"] = builtins
-    if script == MODULE_FLAG:
-        runpy._run_module_as_main(args[0])  # type: ignore[attr-defined]
-    elif get_importer(script) is not None:
-        runpy._run_module_as_main("__main__", alter_argv=False)  # type: ignore[attr-defined]
-    else:
-        file = os.path.abspath(script)
-        vars(main).update(__file__=file, __cached__=None, __loader__=SourceFileLoader("__main__", file))
-        with io.open_code(file) as source:
-            content = source.read()
-        exec(compile(content, file, "exec", dont_inherit=True), vars(main))
+    with exit_forks_at_end():
+        if script == MODULE_FLAG:
+            runpy._run_module_as_main(args[0])  # type: ignore[attr-defined]
+        elif get_importer(script) is not None:
+            runpy._run_module_as_main("__main__", alter_argv=False)  # type: ignore[attr-defined]
+        else:
+            file = os.path.abspath(script)
+            vars(main).update(__file__=file, __cached__=None, __loader__=SourceFileLoader("__main__", file))
+            with io.open_code(file) as source:
+                content = source.read()
+            exec(compile(content, file, "exec", dont_inherit=True), vars(main))
 
 
 def run_ddp_script(script: str, args: Sequence[str], local_rank: int, host_by_rank: Sequence[str]) -> None:

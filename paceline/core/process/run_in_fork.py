@@ -28,6 +28,7 @@ import torch
 
 from paceline.core.memory.channel import ChannelClosedError
 from paceline.core.process.loader_processes import exit_with_process
+from paceline.core.process.worker_signals import shield_from_job_signals
 from paceline.errors import ConfigError
 from paceline.system.prctl import die_with_parent
 from paceline.system.process_stats import measure_activity
@@ -197,7 +198,7 @@ def fork_with_pipe() -> tuple[int, int]:
 
 
 def _fork(tie_to_parent: Callable[[int], None]) -> int:
-    """Forks a child that ignores Ctrl-C and can use torch's threads. Returns its PID, or 0 in the child.
+    """Forks a child that ignores stop signals and can use torch's threads. Returns its PID, or 0 in the child.
 
     ``tie_to_parent``: pass ``die_with_parent`` to end the child when the calling thread ends, or ``exit_with_process``
     to end it when this process ends.
@@ -208,7 +209,7 @@ def _fork(tie_to_parent: Callable[[int], None]) -> int:
         return pid
     try:
         tie_to_parent(parent_pid)
-        signal.signal(signal.SIGINT, signal.SIG_IGN)
+        shield_from_job_signals()
         torch.set_num_threads(num_threads)
     except BaseException:  # noqa: BLE001  the child must never act as its parent
         try:

@@ -9,14 +9,13 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Sequence
-from contextlib import suppress
 from typing import Any, Protocol
 
 from paceline.core.checkpoint.worker_checkpointer import WorkerCheckpointer
 from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.core.exchange.synchronizer import ACTION_SAVE, ACTION_STOP, StepResult
 from paceline.core.process.process_context import ProcessContext
-from paceline.core.process.script_signals import call_script_handler
+from paceline.core.process.worker_signals import interrupt_script
 from paceline.core.steps.worker_progress import WorkerProgress
 from paceline.protocol import messages
 from paceline.protocol.stopping import LOSS_CHECK_INTERVAL, StopRules
@@ -343,11 +342,10 @@ class TrainingTermination:
         passes ``with_shared_state`` saves the shared state; later calls do nothing."""
         job = self._job
         is_wanted = job.copies_last_step or (job.keeps_checkpoints and self._checkpointer.embedding_step_by_optimizer)
-        if (
-            is_wanted
-            and self._progress.num_global_updates
-            and not (self._run_state.is_interrupted or self.has_left_run)
-        ):
+        if self._run_state.is_interrupted:  # the script may reach its end before a step could stop it
+            is_cut_short = self._run_state.stop_overdue[0] or any(self._run_state.permanently_lost)
+            is_wanted = self.global_end_status != _INTERRUPTED and not is_cut_short
+        if is_wanted and self._progress.num_global_updates and not self.has_left_run:
             if with_shared_state and not self._progress.is_synchronous:
                 for dist_optimizer in self._dist_optimizers:
                     dist_optimizer.refresh_parameters()  # brings the step count up to date with other workers' steps
@@ -361,9 +359,7 @@ class TrainingTermination:
         if self._is_interrupt_pending:
             self._checkpointer.save_if_due()
             self._is_interrupt_pending = False
-            with suppress(SystemExit):  # ignores the exit code of the script's handler: the run sets its own
-                call_script_handler(self._run_state.interrupt_signal)
-            raise KeyboardInterrupt
+            interrupt_script(self._run_state.interrupt_signal)
 
     def warn_or_exit_on_step_after_end(self) -> None:
         """Handles an ``optimizer.step()`` that comes after the end of training and has no effect.

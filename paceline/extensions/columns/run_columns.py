@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import signal
 import sys
 import time
 from collections.abc import Callable, Sequence
@@ -19,7 +18,9 @@ from paceline.core.data.seeds import seed_all
 from paceline.core.launcher.forked_process import ForkArguments, run_user_program
 from paceline.core.process.entrypoint import PARTIES_DIRECTORY
 from paceline.core.process.process_context import ProcessContext
+from paceline.core.process.script_children import kill_children_on_death
 from paceline.core.process.table_scalings import SavedScaling, record_table_scalings
+from paceline.core.process.worker_signals import set_up_started_process
 from paceline.errors import ConfigError, UsageError
 from paceline.extensions.columns.party_endpoints import decode_party_endpoints
 
@@ -67,7 +68,8 @@ def run_party_process(forked: ForkArguments) -> None:
     """Entry point of the process that holds one table. Runs the user's script up to its ``run.columns`` call for that
     table; that call then serves the workers. Raises UsageError if the script has no such call."""
     seed_all(forked.context.job.seed)
-    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    set_up_started_process()
+    kill_children_on_death()
     try:
         run_user_program(forked)
     except SystemExit as exit_request:

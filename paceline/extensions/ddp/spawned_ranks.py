@@ -28,6 +28,7 @@ from paceline.core.data.seeds import seed_all
 from paceline.core.patches import patch_list
 from paceline.core.process.entrypoint import MODULE_FLAG
 from paceline.core.process.main_module import run_as_main, script_import_directory
+from paceline.core.process.script_children import exit_forks_at_end
 from paceline.core.process.user_traceback import is_user_file, is_user_module
 from paceline.core.variables.rng_states import global_rng_states, global_rngs, set_rng_state
 from paceline.errors import ConfigError, UsageError, format_names, format_warning
@@ -190,7 +191,8 @@ class SpawnRunner:
             function, *args = decode_value(order.call, tensors)
             versions = [tensor._version for tensor in tensors]
             try:
-                function(worker.rank, *args)
+                with exit_forks_at_end():
+                    function(worker.rank, *args)
             except SystemExit as request:
                 if request.code or worker.runtime.finished:  # a plain ``sys.exit(0)`` ends only this rank's function
                     raise

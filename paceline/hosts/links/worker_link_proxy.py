@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import queue
+import signal
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
@@ -195,6 +196,7 @@ class WorkerConnection:
                                 "the worker is restarted together with another missing worker"
                             )
                         self._launcher_channel.send(messages.Interrupt(1))
+                        self._run_state.set_interrupt(signal.SIGTERM)  # in time for a script that is ending
                     case Disconnected(reason=reason):
                         self._disconnect_reason = f"{reason}, then "
                     case Reconnected():

@@ -111,7 +111,8 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
                 raise  # the script has ended, so this process reports the error
             failure = messages.ProcessFailed.from_error(error)
         except KeyboardInterrupt:
-            failure = messages.ProcessFailed("Interrupted", "the run was asked to stop")
+            signum = self._runtime.context.run_state.interrupt_signal
+            failure = messages.ProcessFailed("Interrupted", "the run was asked to stop", exit_code=-signum)
         except SystemExit:
             if request.call.is_call_to(RpcMethods.report_exception):
                 raise

@@ -42,9 +42,9 @@ from paceline.protocol import messages
 from paceline.protocol.hosts import remote_messages
 from paceline.protocol.hosts.rpc_methods import RemoteProcessInfo, RpcCall, RpcMethods, make_rpc_stub
 from paceline.system.map_via_proc import host_id
+from paceline.system.signals import cancel_kill_on_peer_close, kill_on_peer_close
 from paceline.system.system_calls import wait_readable
 
-_F_SETSIG = 10  # the command F_SETSIG, which CPython's fcntl module lacks
 _UCRED_STRUCT = struct.Struct("3i")  # layout of the kernel's struct ucred: pid, uid, gid
 _HANDOFF_TIMEOUT_S = 5.0  # how long a worker and its proxy wait for each other on their Unix socket
 _POLL_INTERVAL_S = 1.0
@@ -179,6 +179,7 @@ class AdoptedWorker:
             os.kill(os.getpid(), signal.SIGKILL)
         with suppress(ChannelClosedError):
             self.context.channel.send(messages.Interrupt(1))
+        self.context.run_state.set_interrupt(signal.SIGTERM)  # the script may end before the launcher does this
 
     def finish(self) -> None:
         if not self.finished:
@@ -218,23 +219,14 @@ class AdoptedWorker:
     def _report_exit(self, exit_status: bytes) -> None:
         """Reports the worker's end to its proxy. From then on, this process is not killed when the proxy exits."""
         self.finished = True
-        _kill_self_on_peer_close(self._proxy_socket, disable=True)
+        cancel_kill_on_peer_close(self._proxy_socket.fileno())
         with suppress(OSError):
             self._proxy_socket.send(exit_status)
         self._proxy_socket.close()
 
 
-def _kill_self_on_peer_close(sock: socket.socket, *, disable: bool = False) -> None:
-    """Makes the kernel kill this process when the other end of the socket closes. ``disable``: undoes that."""
-    import fcntl  # imported here, since Windows does not have this module
-
-    flags = fcntl.fcntl(sock, fcntl.F_GETFL)
-    if disable:
-        fcntl.fcntl(sock, fcntl.F_SETFL, flags & ~os.O_ASYNC)
-        return
-    fcntl.fcntl(sock, _F_SETSIG, signal.SIGKILL)
-    fcntl.fcntl(sock, fcntl.F_SETOWN, os.getpid())
-    fcntl.fcntl(sock, fcntl.F_SETFL, flags | os.O_ASYNC)
+def _kill_self_on_peer_close(sock: socket.socket) -> None:
+    kill_on_peer_close(sock.fileno(), os.getpid())
     poll = select.poll()
     poll.register(sock, select.POLLRDHUP)
     if poll.poll(0):  # the other end closed before the kernel was told to kill this process

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NoReturn
 
 import msgspec
 import torch
@@ -11,6 +11,7 @@ import torch
 from paceline.config import Job
 from paceline.core.checkpoint.script_state import ScriptState
 from paceline.core.params.packing import TensorsByKey
+from paceline.core.process.worker_signals import interrupt_script
 from paceline.core.steps.call_site import describe_blocking_call
 from paceline.core.steps.termination import FinalWeightsWriter
 from paceline.errors import ConfigError, HostError, PacelineError
@@ -103,7 +104,7 @@ class RpcClient:
                 self._apply_mirror_step(commit.dist_optimizer, commit.command, commit.checkpoint_metadata)
             self._apply_status(response.status)
         if response.failure is not None:
-            raise _failure_to_exception(response.failure)
+            _raise_failure(response.failure)
         try:
             return msgspec.convert(response.value, call.return_type)
         except msgspec.ValidationError as error:
@@ -280,7 +281,7 @@ class RpcClient:
                 dist_optimizer.enable_overlap(lambda: self.withholds_gradients)
 
 
-def _failure_to_exception(failure: messages.ProcessFailed) -> BaseException:
-    return {"Interrupted": KeyboardInterrupt(), "SystemExit": SystemExit(0)}.get(
-        failure.error_class
-    ) or failure.as_error()
+def _raise_failure(failure: messages.ProcessFailed) -> NoReturn:
+    if failure.error_class == "Interrupted":
+        interrupt_script(-failure.exit_code)
+    raise SystemExit(0) if failure.error_class == "SystemExit" else failure.as_error()

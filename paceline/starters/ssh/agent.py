@@ -145,7 +145,7 @@ class Agent:
         """Blocks until the run is over for this machine."""
         threading.Thread(target=self._maintain_replication_link, daemon=True).start()
         signal.signal(signal.SIGTERM, lambda *_: self._callback_queue.put(self._begin_shutdown_on_sigterm))
-        signal.signal(signal.SIGHUP, signal.SIG_IGN)  # systemd sends SIGHUP after SIGTERM; workers inherit this setting
+        signal.signal(signal.SIGHUP, signal.SIG_IGN)  # systemd sends SIGHUP after SIGTERM
         self._write_coordinator_host_file()
         # A machine that only coordinates needs no forkserver.
         if self._host_index or 0 in self._agent_config.host_by_rank:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import signal
 import socket
 import threading
 from contextlib import suppress
@@ -10,7 +9,6 @@ from typing import NoReturn
 
 import msgspec
 
-from paceline.core.process.script_signals import SigtermHandler
 from paceline.hosts.links.lost_hosts import report_lost_host
 from paceline.starters import remote_entrypoint
 from paceline.starters.ssh.worker_notices import HostLost, ShutdownStarted, WorkerNotice
@@ -26,8 +24,7 @@ def main(parent_pid: int, notices_fd: int, standby_fd: int = -1) -> NoReturn:
     threading.Thread(target=_read_notices, args=(notices, shutdown_event), name="paceline-agent", daemon=True).start()
     # When the machine shuts down, ignore SIGTERM and finish the step. Otherwise the other workers would wait until this
     # worker's death is noticed.
-    signal.signal(signal.SIGTERM, SigtermHandler(shutdown_event.is_set))
-    remote_entrypoint.main(parent_pid, standby_fd)
+    remote_entrypoint.main(parent_pid, standby_fd, shutdown_event.is_set)
 
 
 def _read_notices(notices: socket.socket, shutdown_event: threading.Event) -> None:

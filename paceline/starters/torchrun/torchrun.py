@@ -34,6 +34,7 @@ from msgspec.structs import replace
 from paceline.core.process.file_snapshot import PROGRAM_SUFFIXES, diff_file_snapshots
 from paceline.core.process.gpu_assignment import assign_gpu_or_warn
 from paceline.core.process.process_context import ProcessContext
+from paceline.core.process.script_children import kill_children_on_death
 from paceline.core.process.snapshot_reads import install_snapshot_reads
 from paceline.core.worker.worker import Worker
 from paceline.errors import ConfigError, HostError, PacelineError, format_names, format_warning
@@ -181,6 +182,9 @@ def _connect_in_assigned_role(
         REMOTE_DEATH_DETECTION_S if rank.may_be_restarted and not rank.is_single_host else LOCAL_DEATH_DETECTION_S
     )
     owned_coordinator = coordinator if rank.rank == 0 else None
+    # torchrun starts each rank in a new session. Any other process group may hold the user's shell, or other ranks.
+    if os.getsid(0) == os.getpid():
+        kill_children_on_death()
     WorkerExitHandler(
         worker, owned_coordinator, sigterm_delay_s=sigterm_delay_s, may_be_restarted=rank.may_be_restarted
     ).install()

@@ -67,12 +67,15 @@ def offline_ray(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.Mo
 
 
 @pytest.fixture
-def cluster(offline_ray: None, request: pytest.FixtureRequest) -> Iterator[Any]:
+def cluster(offline_ray: None, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     """A cluster whose head has ``HEAD_CPUS`` of the test's module."""
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
         from ray.cluster_utils import Cluster
 
+        # Keeps Ray 2.60 on loopback. It reads the variable when it is imported.
+        monkeypatch.setenv("RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER", "0")
+        monkeypatch.setattr("ray._private.ray_constants.ENABLE_RAY_CLUSTER", False)
         made = Cluster(initialize_head=True, head_node_args=node_options(request.module.HEAD_CPUS))
         yield made
         made.shutdown()

@@ -369,13 +369,19 @@ def test_no_replacement_after_user_stop() -> None:
 
 
 @pytest.mark.parametrize("reasons", [[], ["out of data"], ["interrupted"], ["out of data", "interrupted"]])
-def test_ctrl_c_after_finish_is_no_interruption(reasons: list[str]) -> None:
+def test_ctrl_c_interrupts_however_scripts_end(reasons: list[str]) -> None:
     coordinator = Coordinator(2, 0)
     effects(coordinator, messages.Interrupt(1))
     for rank, reason in enumerate(reasons):
         coordinator.handle(MessageReceived("worker", rank, messages.TrainingEnded(reason)))
     effects(coordinator, finished(0), finished(1))
-    assert coordinator.was_interrupted == ("interrupted" in reasons)
+    assert coordinator.was_interrupted
+
+
+def test_ctrl_c_after_all_scripts_finished_is_no_interruption() -> None:
+    coordinator = Coordinator(2, 0)
+    effects(coordinator, finished(0), finished(1), messages.Interrupt(1))
+    assert not coordinator.was_interrupted
 
 
 RANKS = st.integers(0, 2)

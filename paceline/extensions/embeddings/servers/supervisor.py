@@ -27,7 +27,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from paceline.core.process.script_signals import PREEMPTION_SIGNALS
+from paceline.core.process.worker_signals import JOB_SIGNALS
 from paceline.extensions.embeddings.servers import server_sockets
 from paceline.extensions.embeddings.servers.embedding_messages import ServerFiles
 from paceline.extensions.embeddings.servers.memory_files import MemoryFileHolder
@@ -64,7 +64,7 @@ def main() -> NoReturn:
     if os.fork():  # detach from the parent worker, which may be killed together with its children
         os._exit(0)
     # Ignore termination signals: the embedding servers must stay up until the last checkpoint is written.
-    for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, *PREEMPTION_SIGNALS):
+    for signum in JOB_SIGNALS:
         signal.signal(signum, signal.SIG_IGN)
     config = msgspec.json.decode(sys.stdin.buffer.readline(), type=SupervisorConfig)
     if sys.stdin.buffer.readline().strip() == ALREADY_RUNNING_MESSAGE:

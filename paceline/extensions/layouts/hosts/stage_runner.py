@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import atexit
 import os
-import signal
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
@@ -25,6 +24,7 @@ from torch import nn, optim
 from paceline.core.checkpoint.script_state import ScriptState
 from paceline.core.memory import disk_tensors
 from paceline.core.params.optimizers import inner_optimizers
+from paceline.core.process.worker_signals import shield_from_job_signals
 from paceline.core.steps import clipping
 from paceline.core.worker.extension import Extension
 from paceline.errors import ConfigError, HostError
@@ -258,7 +258,6 @@ class StageScriptRunner(_WrappedObjectRecorder):
         from paceline.extensions.layouts.hosts.remote_stage import serve_remote_stage
 
         self._disk_parameters_context.close()
-        for signum in (signal.SIGINT, signal.SIGTERM):  # the stage ignores these signals; it ends when its worker ends
-            signal.signal(signum, signal.SIG_IGN)
+        shield_from_job_signals()  # the stage ends when its worker ends
         serve_remote_stage(self.stage_config.stage_index, model, self._optimizers, self._channels)
         sys.exit(0)
