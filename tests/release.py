@@ -25,6 +25,8 @@ from tests.versions import ENVIRONMENTS, check, find_conda
 
 DIST = ROOT / "dist"
 CHANGELOG = ROOT / "CHANGELOG.md"
+VERSION_FILE = ROOT / "paceline" / "__init__.py"
+VERSION = paceline.__version__.partition(".dev")[0]  # between releases, the version is the next one with ".dev0"
 
 
 def main(names: Sequence[str]) -> int:
@@ -33,6 +35,7 @@ def main(names: Sequence[str]) -> int:
         print(blocker, file=sys.stderr)
         return 2
     CHANGELOG.write_text(date_changelog(CHANGELOG.read_text(encoding="utf-8")), encoding="utf-8")
+    VERSION_FILE.write_text(remove_dev_suffix(VERSION_FILE.read_text(encoding="utf-8")), encoding="utf-8")
     source, wheel = _build()
     with tempfile.TemporaryDirectory() as directory:
         with tarfile.open(source) as packed:
@@ -50,24 +53,27 @@ def main(names: Sequence[str]) -> int:
 
 
 def date_changelog(changelog: str) -> str:
-    """Gives the section of what is unreleased the version and today's date."""
+    """Gives the section of the unreleased version today's date."""
     today = datetime.date.today().isoformat()
-    return changelog.replace("\n## Unreleased\n", f"\n## {paceline.__version__} - {today}\n", 1)
+    return changelog.replace(f"\n## {VERSION} - unreleased\n", f"\n## {VERSION} - {today}\n", 1)
+
+
+def remove_dev_suffix(source: str) -> str:
+    return source.replace(f'__version__ = "{paceline.__version__}"', f'__version__ = "{VERSION}"', 1)
 
 
 def remaining_steps(source: Path, wheel: Path) -> str:
-    version = paceline.__version__
     steps = [
-        f"git commit --all --message 'Release {version}' && git tag v{version} && git push --tags origin HEAD",
+        f"git commit --all --message 'Release {VERSION}' && git tag v{VERSION} && git push --tags origin HEAD",
         f".venv/bin/twine upload dist/{source.name} dist/{wheel.name}",
-        "write the next version in paceline/__init__.py",
+        "write the next version as X.Y.0.dev0 in paceline/__init__.py, and as '## X.Y.0 - unreleased' in CHANGELOG.md",
     ]
     if "urls" not in tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]:
         # PyPI shows the README without the files that it links to.
         steps.insert(
             0, "write the repository's address in pyproject.toml ([project.urls]) and before the README's links"
         )
-    return "\n".join([f"paceline {version} is built and checked. Left to do:", *(f"  {step}" for step in steps)])
+    return "\n".join([f"paceline {VERSION} is built and checked. Left to do:", *(f"  {step}" for step in steps)])
 
 
 def _release_blocker(names: Sequence[str], found: int) -> str:
@@ -76,10 +82,11 @@ def _release_blocker(names: Sequence[str], found: int) -> str:
         return f"error: unknown environment; there are {', '.join(environment.name for environment in ENVIRONMENTS)}"
     if find_conda() is None:
         return "error: there is no conda here\nfix:   install micromamba, as mamba.readthedocs.io describes"
-    if others := [line for line in _git("status", "--porcelain") if not line.endswith(" CHANGELOG.md")]:
+    rewritten = (" CHANGELOG.md", " paceline/__init__.py")  # by an earlier attempt
+    if others := [line for line in _git("status", "--porcelain") if not line.endswith(rewritten)]:
         return "error: the packages would hold what is not committed\nfix:   commit or remove it:\n" + "\n".join(others)
-    if _git("tag", "--list", f"v{paceline.__version__}"):
-        return f"error: {paceline.__version__} is released\nfix:   write the next version in paceline/__init__.py"
+    if _git("tag", "--list", f"v{VERSION}"):
+        return f"error: {VERSION} is released\nfix:   write the next version in paceline/__init__.py"
     return ""
 
 

@@ -146,7 +146,9 @@ def test_changelog_releases_begin_with_five_lines() -> None:
     assert releases
     for release in releases:
         title, summary, *_ = release.split("\n\n")
-        assert [line[:2] for line in summary.splitlines()] == ["- "] * 5, title
+        lines = summary.splitlines()
+        num_lines = min(len(lines), 5) if title.endswith(" - unreleased") else 5
+        assert [line[:2] for line in lines] == ["- "] * num_lines, title
 
 
 def test_both_languages_show_same_scripts() -> None:
