@@ -1,4 +1,4 @@
-"""A run that the released version saved continues, and ends where that version would have ended it."""
+"""A run that a released version saved continues, and ends where that version would have ended it."""
 
 from __future__ import annotations
 
@@ -15,9 +15,40 @@ from torch import nn
 
 import paceline
 from tests.support.paths import ROOT
+from tests.support.processes.resumes import resume_run
 from tests.support.processes.runner import Runner
+from tests.support.released_version import COMMITS, Release
 
 RELEASED = Path(__file__).with_name("released")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize(("version", "pace"), [("0.3.0", "sync"), ("0.4.0", "local:3:nesterov")])
+def test_resumed_run_of_release_matches_undisturbed_run(
+    version: str, pace: str, release: Release, runner: Runner
+) -> None:
+    script = (RELEASED / "train.py").read_text()
+    options = ("--workers", "2", "--pace", pace)
+    stop = ("--steps", "30", "--checkpoint-every", "30")  # in the third of six epochs
+    undisturbed = runner.start_run(script, *options, PYTHONPATH=str(release(version))).end()
+    assert undisturbed.code == 0, undisturbed.err
+    stopped = runner.start_run(script, *options, *stop, PYTHONPATH=str(release(version))).end()
+    assert (stopped.code, stopped.summary["steps"]) == (0, 30), stopped.err
+    assert stopped.info["versions"]["paceline"] == "0.3.0"  # 0.4.0 calls itself so too
+    resumed = resume_run(runner, stopped, "--steps", "999")
+    assert resumed.code == 0, resumed.err
+    actual, expected = ([float(line) for line in run.log(0).splitlines()[-4:]] for run in (resumed, undisturbed))
+    assert actual == pytest.approx(expected, rel=1e-12)
+
+
+@pytest.mark.slow
+def test_run_of_first_checkpoint_format_resumes(runner: Runner) -> None:
+    shutil.copytree(RELEASED, runner.cwd, dirs_exist_ok=True)
+    ended = runner.paceline("resume", "--json", "--steps", "999", "format1")
+    assert ended.code == 0, ended.err
+    log = (runner.cwd / "format1" / "logs" / "worker-0.log").read_text()
+    assert float(log.splitlines()[-1]) == pytest.approx(10.140406152838592, rel=1e-12)  # that version's undisturbed run
 
 
 @pytest.mark.parametrize(
@@ -50,12 +81,28 @@ def test_run_of_version_0_2_resumes_to_same_result(run: str, workers: int, expec
     assert float(log.splitlines()[-1]) == pytest.approx(expected, rel=1e-12)
 
 
-def test_model_exported_by_version_0_2_gives_same_output() -> None:
+def exported_model_output(path: Path) -> float:
+    """Returns the number that 0.2/modes.py prints, computed from the model that it has exported."""
     model = nn.ModuleDict({"top": nn.Linear(3, 1).double(), "table": paceline.Embedding(3, dtype=torch.float64)})
-    paceline.open_model(model, RELEASED / "0.2" / "exported.safetensors")
+    paceline.open_model(model, path)
     inputs = torch.randn(120, 3, dtype=torch.float64, generator=torch.Generator().manual_seed(7))
     outputs = model["top"](inputs + model["table"](torch.arange(120) % 17 * 10**12))
-    assert outputs.abs().sum().item() == pytest.approx(78.41341090782899, rel=1e-12)
+    return outputs.abs().sum().item()
+
+
+def test_model_exported_by_version_0_2_gives_same_output() -> None:
+    output = exported_model_output(RELEASED / "0.2" / "exported.safetensors")
+    assert output == pytest.approx(78.41341090782899, rel=1e-12)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("version", COMMITS)
+def test_model_exported_by_release_gives_same_output(version: str, release: Release, runner: Runner) -> None:
+    script = (RELEASED / "0.2" / "modes.py").read_text()
+    ended = runner.start_run(script, "--workers", "2", args=["embedding"], PYTHONPATH=str(release(version))).end()
+    assert ended.code == 0, ended.err
+    expected = float(ended.log(0).splitlines()[-1])
+    assert exported_model_output(runner.cwd / "exported.safetensors") == pytest.approx(expected, rel=1e-12)
 
 
 # A user's script: paceline itself never unpickles.

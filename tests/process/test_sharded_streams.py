@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-from pathlib import Path
 
 import pytest
 
@@ -16,6 +15,7 @@ from tests.support.processes.shard_streams import (
     reads_per_epoch,
     write_job,
 )
+from tests.support.released_version import Release
 from tests.support.sharded_streams import write_parquet, write_tar
 
 long, slow = pytest.mark.long, pytest.mark.slow
@@ -157,9 +157,9 @@ def test_library_stream_survives_kill_and_resume(runner: Runner, library: str, p
 @long
 @pytest.mark.parametrize("processes", ["0", "2"])
 @pytest.mark.parametrize("library", ["datasets", "webdataset"])
-def test_epoch_of_released_version_is_continued(runner: Runner, release: Path, library: str, processes: str) -> None:
+def test_epoch_of_released_version_is_continued(runner: Runner, release: Release, library: str, processes: str) -> None:
     variables = write_library_data(runner, library, processes)
-    assert paceline(runner, "run --workers 2", STOP="0:40", PYTHONPATH=str(release), **variables).code != 0
+    assert paceline(runner, "run --workers 2", STOP="0:40", PYTHONPATH=str(release("0.3.0")), **variables).code != 0
     assert paceline(runner, "resume", STOP="1:20", **variables).code != 0
     ended = paceline(runner, "resume", **variables)
     assert_each_sample_once(ended)

@@ -1,26 +1,36 @@
-"""The released version, for tests that resume what it has saved."""
+"""Released versions from git's history, for tests that resume what they save.
+
+Since 0.3.0 a checkpoint holds absolute paths, so these runs are made anew. Older ones are in tests/process/released.
+"""
 
 from __future__ import annotations
 
 import subprocess
 import sys
+from collections.abc import Callable
+from functools import cache
 from pathlib import Path
 
 import pytest
 
 from tests.support.paths import ROOT
 
-RELEASE = "0da4e716"
+Release = Callable[[str], Path]
+
+COMMITS = {"0.3.0": "0da4e716", "0.4.0": "a27f7059"}
 
 
 @pytest.fixture(scope="session")
-def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A directory with the package and the test scripts as they were released. Put it in PYTHONPATH."""
-    directory = tmp_path_factory.mktemp("release")
-    command = ["git", "archive", RELEASE, "paceline", "tests/support/ddp/scripts"]
+def release(tmp_path_factory: pytest.TempPathFactory) -> Release:
+    """``release(version)`` returns a directory with that version's package and test scripts. Put it in PYTHONPATH."""
+    return cache(lambda version: _extract_commit(COMMITS[version], tmp_path_factory.mktemp("release")))
+
+
+def _extract_commit(commit: str, directory: Path) -> Path:
+    command = ["git", "archive", commit, "paceline", "tests/support/ddp/scripts"]
     archive = subprocess.run(command, cwd=ROOT, capture_output=True)
     if archive.returncode:
-        pytest.skip(f"this checkout lacks the commit {RELEASE}")
+        pytest.skip(f"this checkout lacks the commit {commit}; a shallow clone needs git fetch --unshallow")
     subprocess.run(["tar", "x", "-C", directory], input=archive.stdout, check=True)
     command = [sys.executable, "-c", "import paceline; print(paceline.__file__)"]
     imported = subprocess.check_output(command, cwd=directory.parent, env={"PYTHONPATH": str(directory)}, text=True)

@@ -15,6 +15,7 @@ from tests.support.ddp.outcomes import Outcome, read_outcome
 from tests.support.processes import pause_points
 from tests.support.processes.resumes import resume_run
 from tests.support.processes.runner import Runner
+from tests.support.released_version import Release
 
 pytestmark = [pytest.mark.timeout(400), pytest.mark.long]
 
@@ -90,6 +91,25 @@ def test_stop_and_resume_matches_python(script: str, number: int, runner: Runner
         events.wait_for_output("stopping after this step")
     stopped = running.end()
     assert "Continue with: paceline resume" in stopped.err
+    assert_matches_torchrun(resume_run(runner, stopped), python(script), faults)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("script", NUM_RANKS)
+def test_run_of_version_0_4_resumes_and_matches_python(
+    script: str, release: Release, runner: Runner, python: Python
+) -> None:
+    copy_script(runner.cwd, script)
+    pause_points.prepare(runner, [17])
+    faults = "0:before_step:17:pause"
+    variables = {"FAULTS": faults, "PYTHONPATH": str(release("0.4.0"))}
+    running = runner.start_run(script, "--workers", str(NUM_RANKS[script]), **variables)
+    with pause_points.paused_at(runner, running, 17) as events:
+        running.signal(signal.SIGINT)
+        events.wait_for_output("stopping after this step")
+    stopped = running.end()
+    assert stopped.code == 130, stopped.err
+    assert stopped.info["versions"]["paceline"] == "0.3.0"  # as 0.4.0 calls itself
     assert_matches_torchrun(resume_run(runner, stopped), python(script), faults)
 
 
