@@ -63,8 +63,9 @@ _COMMANDS_WITH_SCRIPT = (
 # options with these names; the exception is --workers, which some scripts use for their DataLoader.
 FLAGS_ALLOWED_AFTER_SCRIPT = {
     *("--workers", "--min-workers", "--max-workers", "--servers", "--max-servers", "--servers-apart", "--server-hosts"),
-    *("--hosts", "--pace", "--assign", "--staleness-damping", "--hang-timeout", "--return-timeout"),
+    *("--hosts", "--pace", "--assign", "--staleness-damping", "--hang-timeout", "--reconnect-timeout"),
 }
+FLAGS_ALLOWED_AFTER_SCRIPT |= {former for former, flag in FORMER_FLAGS.items() if flag in FLAGS_ALLOWED_AFTER_SCRIPT}
 _SIMILARITY_CUTOFF = 0.83  # difflib's cutoff for a misspelt option: finds a missing, added or swapped letter
 
 _DEFAULT_SUBCOMMANDS = {"runs": "runs list", "config": "config show"}
