@@ -8,7 +8,7 @@ the parameter ``weight`` holds only the rows that were looked up, and ``weight.g
 from __future__ import annotations
 
 import os
-from typing import Any, NoReturn, Self
+from typing import Any, Self
 
 import torch
 import torch.nn.functional as F
@@ -140,6 +140,13 @@ class Embedding(TableModule):
     def extra_repr(self) -> str:
         return f"{self.embedding_dim}, rows={len(self.window.row_source):,}"
 
+    def __getattr__(self, name: str) -> Tensor | nn.Module:
+        # ``torch.jit.script`` reads this attribute only from the modules that it compiles (torch 2.13,
+        # ``infer_concrete_type_builder``). It would call ``__prepare_scriptable__`` on ignored modules too.
+        if name == "__jit_ignored_attributes__":
+            raise graph_capture_error()
+        return super().__getattr__(name)
+
     def __setattr__(self, name: str, value: Any) -> None:
         if name == "weight" and value is not self._parameters.get(name, value):
             is_tied = isinstance(value, GuardedEmbeddingWeight)
@@ -155,10 +162,6 @@ class Embedding(TableModule):
     def __reduce_ex__(self, protocol: Any) -> Any:
         """Raises ConfigError, which tells the user why this module cannot be saved whole or deep-copied."""
         return self.window.row_source.__reduce_ex__(protocol)
-
-    def __prepare_scriptable__(self) -> NoReturn:
-        """Raises an error under ``torch.jit.script``, which calls this method on every submodule."""
-        raise graph_capture_error()
 
     @run_uncompiled
     def _fetch_rows(self, ids: Tensor) -> tuple[Tensor, Tensor, int | None]:

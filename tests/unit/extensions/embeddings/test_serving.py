@@ -177,6 +177,28 @@ def test_graph_capture_is_refused_with_a_way_that_works(capture: Any, table: Any
     assert torch.equal(top(served[0](ids)), model(ids))
 
 
+class RankerWithIgnoredTable(nn.Module):
+    __jit_ignored_attributes__ = ("table",)
+
+    def __init__(self, table: nn.Module) -> None:
+        super().__init__()
+        self.table = table
+        self.top = nn.Linear(2, 1)
+
+    def forward(self, vectors: torch.Tensor) -> torch.Tensor:
+        return torch.sigmoid(self.top(vectors))
+
+
+@pytest.mark.parametrize("table", [paceline.Embedding, paceline.EmbeddingBag])
+@pytest.mark.filterwarnings("ignore:.*torch.jit")
+def test_jit_script_works_with_ignored_table(table: Any) -> None:
+    ids = IDS[:12].view(4, 3)
+    for ignored in (table(2), nn.Sequential(table(2))):
+        model = RankerWithIgnoredTable(ignored).eval()
+        expected = model(model.table(ids))
+        assert torch.equal(torch.jit.script(model)(model.table(ids)), expected)
+
+
 @pytest.mark.parametrize("table", [paceline.Embedding, paceline.EmbeddingBag])
 def test_compile_works_unless_it_needs_one_graph(table: Any) -> None:
     model = nn.Sequential(table(2), nn.Linear(2, 1))
