@@ -18,6 +18,7 @@ DDP_SCRIPT_LABELS = {
     "plain": "plain script",  # a script of no other kind; it may use any library for distributed training
 }
 
+UNEXPECTED_INIT_MESSAGE = "the script calls paceline.init, but was started as a script without paceline"
 _DIVIDES_DATA = "the script divides its data among the ranks itself"
 FIXED_WORLD_SIZE_REASON = "the script divides its data by WORLD_SIZE, so the number of workers cannot change"
 _ALL_RANKS_STEP = "all ranks of the script take their steps together: the paces sync and local:H work"

@@ -12,6 +12,7 @@ from typing import Any, NoReturn
 
 import msgspec
 
+from paceline.cli.commands.corrected_options import RestartRequestError
 from paceline.cli.commands.resume import (
     RESUME_ENV_VAR,
     RESUME_LAST,
@@ -22,6 +23,7 @@ from paceline.cli.commands.resume import (
 )
 from paceline.cli.commands.run import train_and_report, with_store_copy
 from paceline.cli.parsing.options import resolve_options, resolve_output_flags
+from paceline.cli.parsing.script_kind import find_option_asked_by_script
 from paceline.cli.terminal.console import Console
 from paceline.cli.terminal.output import print_error
 from paceline.cli.terminal.safe_stdio import ignore_stdio_write_errors
@@ -76,7 +78,11 @@ def main() -> NoReturn:
     config = msgspec.json.decode(sys.stdin.buffer.read(), type=CoordinatorConfig)
     ignore_stdio_write_errors()
     with contextlib.ExitStack() as exit_stack:
-        code = _run_coordinator(config, exit_stack)
+        try:
+            code = _run_coordinator(config, exit_stack)
+        except RestartRequestError as request:  # the ranks start the new run: see ``torchrun_rank.py``
+            request.print_note()
+            code = UsageError.exit_code
     sys.exit(code)
 
 
@@ -145,7 +151,13 @@ def _run_coordinator(config: CoordinatorConfig, exit_stack: contextlib.ExitStack
         supervisor = Supervisor(
             starter, job, program, argv=[str(program.path), *program.args], files=config.file_snapshot
         )
-        return supervisor.run(resume, on_record)
+        try:
+            return supervisor.run(resume, on_record)
+        except UsageError as error:
+            options = find_option_asked_by_script(error)
+            if options == {"script_kind": "wrap"} and "script_kind" in config.init_options:
+                raise RestartRequestError(error.what, options) from None
+            raise
 
     def before_training(console: Console) -> None:
         consoles.append(console)

@@ -5,7 +5,14 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 
-from paceline.cli.commands.resume import RESUME_ENV_VAR, RESUME_LAST, resume_checkpoint_from_env, train_from_checkpoint
+from paceline.cli.commands.corrected_options import run_with_corrected_options
+from paceline.cli.commands.resume import (
+    RESUME_ENV_VAR,
+    RESUME_LAST,
+    is_resuming_wrap_run,
+    resume_checkpoint_from_env,
+    train_from_checkpoint,
+)
 from paceline.cli.commands.run import TrainingEngine, run_script
 from paceline.cli.parsing.options import Flags, options_set_to_auto, resolve_output_flags
 from paceline.cli.parsing.script import resolve_new_run
@@ -22,6 +29,11 @@ def resolve_and_run(arguments: Sequence[str], flags: Flags, engine: TrainingEngi
 
     With ``--copy-to`` and PACELINE_RESUME=last, continues the job's newest run if it is unfinished.
     """
+    return run_with_corrected_options(lambda corrected: _resume_or_start(arguments, corrected, engine), flags)
+
+
+def _resume_or_start(arguments: Sequence[str], given_flags: Flags, engine: TrainingEngine) -> int:
+    flags = given_flags
     if measured := options_set_to_auto(flags, os.environ):
         from paceline.cli.planning.auto_config import resolve_auto_options  # imported late: most runs need no planning
 
@@ -34,6 +46,8 @@ def resolve_and_run(arguments: Sequence[str], flags: Flags, engine: TrainingEngi
             identity = identify_job(job, program, take_file_snapshot(program), measured)
             require_store_driver(job.copy_to)
             fetch_run_if_newer(job.copy_to, LocalRunPaths(job.run_dir, program.path), identity)
+            if job.is_ddp_script and is_resuming_wrap_run(settings, program):
+                return _resume_or_start(arguments, {**given_flags, "script_kind": "wrap"}, engine)
             if checkpoint := resume_checkpoint_from_env(os.environ, program.path, job.run_dir, identity):
                 return train_from_checkpoint(job, program, show, engine, checkpoint)
     return run_script(arguments, flags, engine)

@@ -34,7 +34,12 @@ _REPLAY_NOTICE = "the script repeats its last steps; what it prints there is lef
 def run_script(script: str, args: Sequence[str], local_rank: int, host_by_rank: Sequence[str]) -> None:
     """Runs a torchrun script as one rank. ``host_by_rank``: empty if unknown; each rank then counts as a host."""
     with _torchrun_environment(local_rank, host_by_rank) as worker:
-        SpawnRunner(worker, script, args).run()
+        try:
+            SpawnRunner(worker, script, args).run()
+        finally:
+            # The script may have caught the error, to log it and exit.
+            if contexts.refused_init_error is not None and not worker.log.num_steps:
+                raise contexts.refused_init_error
 
 
 @contextmanager

@@ -10,6 +10,7 @@ from dataclasses import fields
 from typing import TYPE_CHECKING, Any, cast
 
 from paceline.config import Job, check_option_names, translate_old_options
+from paceline.config_ddp_scripts import UNEXPECTED_INIT_MESSAGE
 from paceline.core.checkpoint import schedulers
 from paceline.core.checkpoint.script_setup import hash_script_and_args
 from paceline.core.interpreter.loop_counters import read_loop_counters
@@ -72,11 +73,12 @@ def init(**options: Any) -> Run:
             fix="move the program's code under: if __name__ == '__main__':",
         )
     if current_run is None and contexts.current_worker is not None:
-        raise UsageError(
-            "the script calls paceline.init, but was started as a script without paceline",
+        contexts.refused_init_error = UsageError(
+            UNEXPECTED_INIT_MESSAGE,
             why="--script-kind says so, or else the script's own files do not import paceline",
             fix="paceline run --script-kind wrap SCRIPT",
         )
+        raise contexts.refused_init_error
     if current_run is None:
         if contexts.ray_assigned_role is not None:
             create_run_for_role(*contexts.ray_assigned_role)

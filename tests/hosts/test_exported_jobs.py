@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import re
+import secrets
 import signal
 import subprocess
 from collections.abc import Iterator
@@ -20,7 +21,11 @@ from tests.support.ddp.commands import Oracle
 from tests.support.ddp.commands import oracle as oracle
 from tests.support.ddp.gates import Gate, assert_ranks_match
 from tests.support.hosts import namespaces, slurm
+from tests.support.hosts.namespaces import Host
 from tests.support.hosts.slurm import SlurmNodes, make_slurm_nodes, start_slurm
+from tests.support.hosts.torchrun_command import torchrun
+from tests.support.processes import dynamic_import
+from tests.support.processes.runner import Runner
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.long]
 STOPPING = "stopping after this step"
@@ -56,6 +61,19 @@ def assert_continued(nodes: SlurmNodes, first: int, step: int) -> None:
 def assert_counted_once(nodes: SlurmNodes, first: int) -> None:
     result = json.loads((nodes.shared_directory / f"result-{first}").read_text())
     assert result["counts"] == [result["epochs"]]
+
+
+@pytest.mark.parametrize("rendezvous", ["static", "c10d"])
+def test_wrap_in_dynamic_import_trains_on_two_nodes(runner: Runner, hosts: tuple[Host, Host], rendezvous: str) -> None:
+    dynamic_import.write_project(runner)
+    script = ("--max-restarts=0", "-m", "paceline.cli.torchrun_rank", "train.py")
+    key = secrets.token_hex(32)
+    first, second = (
+        runner.start_in(host.exec_prefix, *torchrun(rendezvous, node, hosts), *script, PACELINE_JOB_KEY=key)
+        for node, host in enumerate(hosts)
+    )
+    dynamic_import.assert_trained(first.end())
+    assert second.end().code == 0
 
 
 # --- SLURM ---

@@ -14,6 +14,7 @@ import pytest
 from tests.support.hosts.namespaces import Host
 from tests.support.hosts.scripts import ENDLESS_TRAIN_SCRIPT, TRAIN_SCRIPT
 from tests.support.hosts.ssh_server import REMOTE_USER, SERVER, processes_on, remote_user_home, ssh_server, trust
+from tests.support.processes import dynamic_import
 from tests.support.processes.runner import Runner, RunningCommand
 
 pytestmark = [
@@ -48,6 +49,12 @@ def await_no_processes(hosts: tuple[Host, Host]) -> None:
     until_s = time.monotonic() + 60
     while left := [process for host in hosts for process in processes_on(host) if "[listener]" not in process]:
         assert time.monotonic() < until_s, left
+
+
+def test_wrap_in_dynamic_import_trains_on_two_hosts(runner: Runner, hosts: tuple[Host, Host], ssh_path: str) -> None:
+    dynamic_import.write_project(runner)
+    dynamic_import.assert_trained(start(runner, hosts, ssh_path, "--port", "31000", "train.py").end())
+    await_no_processes(hosts)
 
 
 @pytest.mark.slow

@@ -88,6 +88,8 @@ def _export_slurm_or_k8s_job(target: str, arguments: Sequence[str], flags: Flags
             job, _SLURM_PORTS if target == "slurm" else range(_K8S_TORCHRUN_PORT, _K8S_TORCHRUN_PORT + 1)
         )
     user_options = [option for option, source in settings.sources.items() if source != "default"]
+    if job.script_kind == "plain" and not settings.is_set_by_user("script_kind"):
+        user_options.remove("script_kind")  # lets the job correct the kind if the script calls ``paceline.init``
     user_options = list(
         dict.fromkeys("server_hosts" if option == DEPRECATED_OPTION else option for option in user_options)
     )

@@ -6,6 +6,7 @@ import os
 import shlex
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -16,7 +17,14 @@ from paceline.cli.commands.dry_run import dry_run
 from paceline.cli.commands.remote_runs import fetch_results, hosts_to_ask, print_to_stderr
 from paceline.cli.commands.run import torchrun_command, train_and_report, train_via_ray_or_ssh, with_store_copy
 from paceline.cli.commands.runs import run_name_for_command_line
-from paceline.cli.parsing.options import Flags, OutputFlags, resolve_options, resolve_output_flags, runs_root_directory
+from paceline.cli.parsing.options import (
+    Flags,
+    OutputFlags,
+    RunOptions,
+    resolve_options,
+    resolve_output_flags,
+    runs_root_directory,
+)
 from paceline.cli.parsing.script import resolve_script
 from paceline.cli.terminal.console import Console
 from paceline.cli.terminal.formatting import count_with_plural_noun
@@ -33,9 +41,9 @@ from paceline.protocol.coordinator import NEVER_WRAPPED_CHECKPOINT_REASON, NEVER
 from paceline.report.run_directories import RunDirectoryContents, find_run, is_running, list_runs, read_run_directory
 from paceline.run.local_launch import launch_locally
 from paceline.run_lock import is_locked, still_running_error
-from paceline.starters.copies.job_identity import JobIdentity, identify_saved_run, other_job_warning
+from paceline.starters.copies.job_identity import JobIdentity, identify_job, identify_saved_run, other_job_warning
 from paceline.starters.copies.object_store import require_store_driver
-from paceline.starters.copies.saved_runs import run_matches_script
+from paceline.starters.copies.saved_runs import latest_saved_run, run_matches_script
 from paceline.starters.copies.store_download import fetch_run
 from paceline.store_address import check_store_address, is_address
 
@@ -148,6 +156,29 @@ def resume_checkpoint_from_env(
         file=sys.stderr,
     )
     return None
+
+
+def is_resuming_wrap_run(settings: RunOptions, program: Script) -> bool:
+    """True if the script looks plain, but has called ``run.wrap`` in the run that PACELINE_RESUME selects on this
+    machine. Prints a note if so."""
+    if settings.is_set_by_user("script_kind") or settings.values.get("script_kind", "plain") != "plain":
+        return False
+    requested = os.environ.get(RESUME_ENV_VAR, "")
+    with suppress(PacelineError):  # ``resume_checkpoint_from_env`` reports the error later
+        job = settings.to_job(program.name)
+        if requested == RESUME_LAST:
+            # Ignore the options: some follow from the kind, and ``paceline.init`` may set others.
+            if identity := identify_job(job, program, take_file_snapshot(program)):
+                identity = JobIdentity({"args": identity.settings["args"]}, identity.fingerprint)
+            latest = latest_saved_run(job.run_dir, program.path, identity)
+            requested = latest.name if latest is not None and latest.final_step is None else ""
+        if requested:
+            run_files = find_run(job.run_dir, requested)
+            has_wrapped = run_files.read_setting("script_kind") in (None, "wrap")
+            if has_wrapped and run_matches_script(run_files.directory, program.path):
+                print_to_stderr(f"note: {program.name} is taken to call run.wrap, as it did in run {run_files.name!r}")
+                return True
+    return False
 
 
 def checkpoint_run_directory(checkpoint: LoadedCheckpoint) -> Path:

@@ -6,13 +6,14 @@ import os
 import shlex
 import signal
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING, Protocol
 
+from paceline.cli.commands.corrected_options import RestartRequestError, find_correctable_options
 from paceline.cli.commands.dry_run import dry_run
 from paceline.cli.commands.run_monitor import follow_run_with_interrupts
 from paceline.cli.commands.runs import resume_command, run_name_for_command_line
@@ -117,7 +118,7 @@ class ExtraResultOutput:
 
 def run_script(arguments: Sequence[str], flags: Flags, engine: TrainingEngine = launch_locally) -> int:
     """Runs ``paceline run``. ``arguments``: the script and its arguments; if empty, --config must name the script.
-    ``cli/run_command.py`` has already replaced each ``auto`` in ``flags``."""
+    ``cli/run_command.py`` has already replaced each ``auto`` in ``flags``, and handles RestartRequestError."""
     show = resolve_output_flags(flags, os.environ)
     settings, program = resolve_new_run(arguments, flags)
     job = settings.to_job(program.name)
@@ -125,31 +126,22 @@ def run_script(arguments: Sequence[str], flags: Flags, engine: TrainingEngine = 
     if show.dry_run:
         return dry_run(job, program, settings, show)
     require_store_driver(job.copy_to)
+    correctable = find_correctable_options(job, settings)
     if job.engine != "local":
-        return train_via_ray_or_ssh(job, program, show)
-    try:
-        return train_and_report(job, program, show, _with_restart_request(with_store_copy(engine), settings))
-    except _RestartRequestError as request:
-        what, options = request.args
-    words = " ".join(f"{option_to_flag(option)} {value}" for option, value in options.items())
-    sys.stderr.write(f"note: {what}\nnote: it starts again from its first line; to start it only once, add {words}\n")
-    return run_script(arguments, {**flags, **options}, engine)
+        return train_via_ray_or_ssh(job, program, show, correctable=correctable)
+    return train_and_report(job, program, show, with_restart_request(with_store_copy(engine), correctable))
 
 
-class _RestartRequestError(Exception):
-    """Requests a restart of the run. Carries a worker's error message, and the options that avoid the error."""
-
-
-def _with_restart_request(engine: TrainingEngine, settings: RunOptions) -> TrainingEngine:
-    """Returns an engine that raises _RestartRequestError if the script needs an option that the user has not set."""
+def with_restart_request(engine: TrainingEngine, correctable: Collection[str]) -> TrainingEngine:
+    """Returns an engine that raises RestartRequestError if the script needs another value of one of these options."""
 
     def train(job: Job, program: Script, *, watch: Callable[[Record], None], argv: Sequence[str]) -> Summary:
         try:
             return engine(job, program, watch=watch, argv=argv)
         except UsageError as error:
-            options = find_option_asked_by_script(error) if job.is_ddp_script else {}
-            if any(settings.sources[option] in ("default", "the script") for option in options):
-                raise _RestartRequestError(error.what, options) from None
+            options = find_option_asked_by_script(error)
+            if any(option in correctable for option in options):
+                raise RestartRequestError(error.what, options) from None
             raise
 
     return train
@@ -186,9 +178,10 @@ def train_via_ray_or_ssh(
     resume: LoadedCheckpoint | None = None,
     *,
     before_training: Callable[[Console], None] = lambda console: None,
+    correctable: Collection[str] = (),
 ) -> int:
     """Trains with workers that Ray or SSH starts, and returns the exit code. ``resume``: the checkpoint to continue
-    from."""
+    from. ``correctable``: as in ``with_restart_request``."""
     from paceline.starters.ray.ray import RayClusterRunner
     from paceline.starters.ssh.ssh_coordinator import CoordinatorSteppedDownError
 
@@ -206,7 +199,9 @@ def train_via_ray_or_ssh(
             return follow_run_with_interrupts(stepped_down.run_directory, watch)
 
     try:
-        return train_and_report(job, program, show, engine, before_training=open_cluster)
+        return train_and_report(
+            job, program, show, with_restart_request(engine, correctable), before_training=open_cluster
+        )
     finally:
         cluster.close()
 

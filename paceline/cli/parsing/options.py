@@ -201,6 +201,9 @@ class RunOptions:
     script: str | None = None  # path of the script, if the --config file names one
     args: tuple[str, ...] = ()
 
+    def is_set_by_user(self, option: str) -> bool:
+        return self.sources[option] not in ("default", "the script")
+
     def to_job(self, name: str) -> Job:
         try:
             return Job(name=name, **self.values)

@@ -11,13 +11,15 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 
+from paceline.cli.commands.corrected_options import RestartRequestError, run_with_corrected_options
 from paceline.cli.commands.run import create_console, require_local_engine
-from paceline.cli.parsing.options import Flags, resolve_output_flags
+from paceline.cli.parsing.options import Flags, RunOptions, resolve_output_flags
 from paceline.cli.parsing.script import resolve_new_run
 from paceline.cli.planning.check_trial import run_trial
 from paceline.cli.terminal.formatting import count_with_plural_noun
 from paceline.cli.terminal.output import print_json
 from paceline.config import Job
+from paceline.config_ddp_scripts import UNEXPECTED_INIT_MESSAGE
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.sandboxed_run import describe_sandbox
 from paceline.errors import Interrupted, ScriptError, UsageError
@@ -29,6 +31,10 @@ _MIN_STEPS = 3  # one step before the fault, one with the fault, and one to comp
 
 def run_check(arguments: Sequence[str], flags: Flags) -> int:
     """Runs ``paceline check``. Returns 0 if all trials agree, else 1."""
+    return run_with_corrected_options(partial(_run_trials, arguments), flags)
+
+
+def _run_trials(arguments: Sequence[str], flags: Flags) -> int:
     show = resolve_output_flags(flags, os.environ)
     settings, program = resolve_new_run(arguments, flags)
     job = settings.to_job(program.name)
@@ -40,7 +46,7 @@ def run_check(arguments: Sequence[str], flags: Flags) -> int:
     console.log(f"checking {program.name} with {count_with_plural_noun(job.workers, 'worker')}; {describe_sandbox()}")
     max_steps = job.steps
     job = replace(job, steps=None, copy_to=None, track=None, check_first_step="off")
-    steps, is_whole = _count_steps(job, program, max_steps)
+    steps, is_whole = _count_steps(job, program, settings, max_steps)
     fault_step = 2 * steps // 3
     # Use a single worker for the kill trial: other workers would keep training while the killed one is replaced, which
     # changes the weights. A torchrun script needs no such change, since its other workers wait.
@@ -74,10 +80,12 @@ def run_check(arguments: Sequence[str], flags: Flags) -> int:
     return 0 if all(verdict.agrees for verdict in verdicts.values()) else 1
 
 
-def _count_steps(job: Job, program: Script, max_steps: int | None) -> tuple[int, bool]:
+def _count_steps(job: Job, program: Script, settings: RunOptions, max_steps: int | None) -> tuple[int, bool]:
     """Returns (the number of steps that the trials compare, True if the script ends after these steps)."""
     limit = {"fault_step": max_steps} if max_steps else {"fault_after_s": TRAINING_S}
     result = run_trial(job, program, partial(Trial, fault="interrupt", **limit), resumes=False)
+    if result.error == UNEXPECTED_INIT_MESSAGE and not settings.is_set_by_user("script_kind"):
+        raise RestartRequestError(result.error, {"script_kind": "wrap"})
     if result.exit_code != Interrupted.exit_code:
         _require_success(result)
     is_whole = result.exit_code == 0

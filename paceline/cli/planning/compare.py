@@ -13,13 +13,15 @@ from pathlib import Path
 from statistics import fmean, stdev
 from typing import Any
 
-from paceline.cli.commands.run import TrainingEngine, create_console, require_local_engine
+from paceline.cli.commands.corrected_options import run_with_corrected_options
+from paceline.cli.commands.run import TrainingEngine, create_console, require_local_engine, with_restart_request
 from paceline.cli.parsing.options import (
     Flags,
     OutputFlags,
     int_option,
     option_to_flag,
     parse_option_value,
+    resolve_options,
     resolve_output_flags,
     runs_root_directory,
 )
@@ -46,8 +48,14 @@ MAX_SEEDS = 100
 
 def run_compare(arguments: Sequence[str], flags: Flags, engine: TrainingEngine = launch_locally) -> int:
     """Runs ``paceline compare``. Checks the options of all runs before the first begins."""
+    return run_with_corrected_options(lambda corrected: _train_and_compare(arguments, corrected, engine), flags)
+
+
+def _train_and_compare(arguments: Sequence[str], flags: Flags, engine: TrainingEngine) -> int:
     show = resolve_output_flags(flags, os.environ)
     jobs, program = build_comparison_jobs(arguments, flags)
+    if not resolve_options(_common_flags(flags), os.environ).is_set_by_user("script_kind"):
+        engine = with_restart_request(engine, {"script_kind"})
     finished_runs, stopped_directory, failure = _train_jobs_sequentially(jobs, program, show, engine)
     if not finished_runs:
         raise failure or Diverged("training diverged in every run", fix="lower the learning rate in the script")
@@ -134,8 +142,7 @@ def build_comparison_jobs(arguments: Sequence[str], flags: Flags) -> tuple[list[
     The jobs are ordered by seed, so an interrupted comparison has about equally many runs of each configuration. Raises
     UsageError, ConfigError.
     """
-    common = {name: value for name, value in flags.items() if name not in ("pace", "workers", "seeds")}
-    settings, program = resolve_new_run(arguments, common)
+    settings, program = resolve_new_run(arguments, _common_flags(flags))
     is_sync = bool(settings.values.get("batches_per_step") or settings.values.get("audit"))
     default_paces = DDP_SCRIPT_PACES if settings.values.get("script_kind") in DDP_SCRIPT_LABELS else DEFAULT_PACES
     paces = parse_option_list("pace", flags.get("pace", "sync" if is_sync else default_paces))
@@ -160,6 +167,10 @@ def build_comparison_jobs(arguments: Sequence[str], flags: Flags) -> tuple[list[
         suggestion = {"workers": "2,4"} if is_sync else {"pace": default_paces}
         raise UsageError("there is only one way to train, so nothing to compare", options=suggestion)
     return jobs, program
+
+
+def _common_flags(flags: Flags) -> Flags:
+    return {name: value for name, value in flags.items() if name not in ("pace", "workers", "seeds")}
 
 
 def parse_option_list(option: str, text: str) -> list[Any]:

@@ -13,6 +13,7 @@ from paceline.core.memory.channel import Channel
 from paceline.core.memory.process_lock import InterProcessLock
 from paceline.core.memory.run_state import RunState
 from paceline.core.process.process_config import ProcessConfig, RoleOverride, decode_job
+from paceline.errors import UsageError
 from paceline.system import segment
 
 
@@ -79,5 +80,6 @@ current_context: ProcessContext | None = None
 # For ``paceline.init`` in a process that Ray has started: (this worker or pipeline stage, the worker's other stages).
 ray_assigned_role: tuple[Any, Any] | None = None
 current_worker: CurrentWorker | None = None  # this process's worker; None until the script calls paceline.init
+refused_init_error: UsageError | None = None  # set if a script that was started for torchrun calls paceline.init
 is_importing_main = False  # True while a worker imports the launching program's main module (run/launch.py)
 is_memory_dry_run = False  # True while the script runs only to estimate its memory (run/memory_dry_run.py)

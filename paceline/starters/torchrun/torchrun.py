@@ -27,7 +27,7 @@ from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 from msgspec.structs import replace
 
@@ -66,6 +66,18 @@ _COMPARE_ONLY_REASON = "torchrun starts the script, so paceline can only compare
 RankRole: TypeAlias = "tuple[Worker | ProcessContext | StageScriptRunner, MultiHostPipeline | None]"
 
 
+class JoinedRun(NamedTuple):
+    """The run in which this process is a worker. ``store``: torch's store."""
+
+    rank: TorchrunEnvironment
+    coordinator: TorchrunCoordinatorHandle
+    store: Any
+    worker: RemoteWorker | AdoptedWorker
+
+
+joined_run: JoinedRun | None = None
+
+
 def join_torchrun_job(options: Mapping[str, Any]) -> RankRole:
     """Makes this process a worker, or a pipeline stage of a worker. Rank 0 also starts the coordinator. Blocks until
     all ranks have called this function.
@@ -83,7 +95,7 @@ def join_torchrun_job(options: Mapping[str, Any]) -> RankRole:
     except ConfigError as error:
         _report_startup_failure(rank, error)
         raise
-    store = _connect_to_store(rank.run_id)
+    store = connect_to_store(rank.run_id)
     local_report = rendezvous.RankHostAndKeyReport(host_id(), user_key.fingerprint if user_key else "")
     while True:
         has_started = False
@@ -127,6 +139,7 @@ def _connect_in_assigned_role(
     ``join_torchrun_job`` does."""
     from torch.distributed.distributed_c10d import PrefixStore
 
+    global joined_run
     job = coordinator.job_id
     hosts = coordinator.host_by_rank
     workers = coordinator.worker_ranks
@@ -175,6 +188,7 @@ def _connect_in_assigned_role(
         key,
         topology,
     )
+    joined_run = JoinedRun(rank, coordinator, store, worker)
     _warn_if_files_differ(coordinator, worker)
     stages = None if stage_config is None else MultiHostPipeline(stage_config)
     sigterm_delay_s = (
@@ -225,7 +239,7 @@ def _report_startup_failure(rank: TorchrunEnvironment, error: ConfigError) -> No
     if rank.is_single_host:
         return
     with suppress(PacelineError, RuntimeError):  # the other ranks may not have started, or may have ended
-        store = _connect_to_store(rank.run_id, rendezvous.WAIT_NOTICE_DELAY_S)
+        store = connect_to_store(rank.run_id, rendezvous.WAIT_NOTICE_DELAY_S)
         if rank.rank == 0:
             torchrun_coordinator.publish_startup_failure(store, rank, HostError(f"rank 0 failed: {error.what}"))
         else:
@@ -237,7 +251,7 @@ def _report_startup_failure(rank: TorchrunEnvironment, error: ConfigError) -> No
             )
 
 
-def _connect_to_store(run_id: str, timeout_s: float = rendezvous.JOIN_TIMEOUT_S) -> Any:
+def connect_to_store(run_id: str, timeout_s: float = rendezvous.JOIN_TIMEOUT_S) -> Any:
     """Returns the store that ``init_process_group`` would use: the store of torchrun's agent, or one that rank 0
     serves. Its values survive restarts."""
     from torch.distributed.distributed_c10d import PrefixStore

@@ -98,6 +98,15 @@ def test_script_for_torchrun_is_started_through_paceline(
         assert parsed.training_script_args == words[4:]
 
 
+@pytest.mark.parametrize("target", ["slurm", "k8s --image a", "k8s --image a --kind rayjob"])
+@pytest.mark.parametrize("given", [[], ["--script-kind=plain"]])
+def test_plain_kind_is_exported_only_if_given(
+    workdir: Path, capsys: pytest.CaptureFixture[str], target: str, given: list[str]
+) -> None:
+    (workdir / "train.py").write_text("import importlib\n")
+    assert ("plain" in run_export(capsys, *target.split(), *given, "train.py")) == bool(given)
+
+
 def test_train_job_asks_for_kind_of_absent_script(workdir: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run_command_line(["export", "k8s", "--image", "a", "/app/train.py"]) == 0
     assert "add --script-kind ddp" in capsys.readouterr().err

@@ -59,7 +59,7 @@ def test_rendezvous_wait_explains_how_to_train_alone(
         monkeypatch.setenv(name, value)
     monkeypatch.setattr(rendezvous, "WAIT_NOTICE_DELAY_S", 0.0)
     with pytest.raises(HostError, match="could not connect"):
-        torchrun._connect_to_store("", timeout_s=0.1)
+        torchrun.connect_to_store("", timeout_s=0.1)
     stderr = capsys.readouterr().err
     assert f"waiting for the other processes at 127.0.0.1:{port}, since WORLD_SIZE is 4" in stderr
     assert "env -u WORLD_SIZE" in stderr

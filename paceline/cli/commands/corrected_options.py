@@ -1,0 +1,42 @@
+"""Starts a command again if its script, once it runs, needs another kind or number of workers than paceline assumed."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+
+from paceline.cli.parsing.options import Flags, RunOptions, option_to_flag
+from paceline.config import Job
+
+
+class RestartRequestError(Exception):
+    """Requests a new run. ``what``: a worker's error message. ``options``: the options that avoid this error."""
+
+    def __init__(self, what: str, options: dict[str, str]) -> None:
+        super().__init__(what)
+        self.what = what
+        self.options = options
+
+    def print_note(self) -> None:
+        words = " ".join(f"{option_to_flag(option)} {value}" for option, value in self.options.items())
+        sys.stderr.write(
+            f"note: {self.what}\nnote: it starts again from its first line; to start it only once, add {words}\n"
+        )
+
+
+def run_with_corrected_options(command: Callable[[Flags], int], flags: Flags) -> int:
+    """Returns ``command(flags)``. After a RestartRequestError, calls the command again with the requested options."""
+    while True:
+        try:
+            return command(flags)
+        except RestartRequestError as request:
+            request.print_note()
+            flags = {**flags, **request.options}
+
+
+def find_correctable_options(job: Job, settings: RunOptions) -> set[str]:
+    """Returns the options that the script may correct. The user has set none of them."""
+    if not job.is_ddp_script:
+        return set()
+    options = ("script_kind", "workers") if job.engine == "local" else ("script_kind",)
+    return {option for option in options if not settings.is_set_by_user(option)}
