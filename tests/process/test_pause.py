@@ -17,19 +17,19 @@ def process_state(pid: int) -> str:
     return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
 
 
-def group_members(group: int) -> list[int]:
-    """The processes of a group."""
+def session_members(session: int) -> list[int]:
     found = []
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit():
             try:
-                if os.getpgid(int(entry.name)) == group:
+                if os.getsid(int(entry.name)) == session:
                     found.append(int(entry.name))
             except ProcessLookupError:
                 pass
     return found
 
 
+@pytest.mark.no_fork_server  # whose idle copy would be in the session too
 @pytest.mark.long
 def test_ctrl_z_stops_and_continues_all_processes(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(TRAIN.replace("for (x,) in loader:", "for (x,) in [*loader] * 200:"))
@@ -40,7 +40,7 @@ def test_ctrl_z_stops_and_continues_all_processes(tmp_path: Path) -> None:
         os.kill(run.pid, signal.SIGTSTP)
         assert os.WIFSTOPPED(os.waitpid(run.pid, os.WUNTRACED)[1])
         forkserver = int(Path(f"/proc/{run.pid}/task/{run.pid}/children").read_text().split()[0])
-        workers = group_members(forkserver)
+        workers = session_members(forkserver)
         assert len(workers) == 3
         ends_s = time.monotonic() + scaled_timeout(10)
         while {process_state(pid) for pid in workers} != {"T"}:
