@@ -42,7 +42,7 @@ export PIP_ROOT_USER_ACTION := ignore
 # Images of containers forbid Python to keep what it has compiled. Here every process of a run would compile all of paceline.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup demo test ci long newest versions release check lint types format simulate groups defaults \
+.PHONY: help setup demo test ci hosts long trackers newest versions release check lint types format simulate groups defaults \
   elsewhere gpu docs soak machines fuzz bench clean
 
 help: ## list the targets
@@ -66,20 +66,34 @@ test: $(READY) ## run the tests
 	@echo "starting $$(($$(nproc) + 2)) processes, which import PyTorch and all tests: the first results come within a minute"
 	@$(PYTEST) $(ARGS)
 
-ci: $(LIBRARIES) ## the tests that CI runs after test: SSH, torchrun, Ray, other libraries, and a rotating part of long
-	@$(PYTEST) -m ci $(ARGS)
+HOST_TESTS := tests/hosts tests/starters
 
-long: $(LIBRARIES) ## all tests that test leaves out, then groups, defaults, elsewhere and newest: over an hour
-	@$(INSTALL) -qq -e '.[test-trackers]'
-	@$(PYTEST) -m long $(ARGS)
-	@$(if $(ARGS),,$(MAKE) --no-print-directory groups defaults elsewhere newest)
+ci: $(LIBRARIES) ## what CI adds to test on one machine: the slow tests, other libraries, and a rotating part of long
+	@$(PYTEST) -m ci $(HOST_TESTS:%=--ignore %) $(ARGS)
 
-# A second environment that sees the packages of .venv, and has newer ones in front of them.
+# Only one test a core: a virtual machine that gets no CPU time misses its heartbeats, and counts as lost.
+hosts: $(LIBRARIES) ## what CI adds to test on several machines: SSH, torchrun, Ray, and a rotating part of long
+	@$(PYTEST) --numprocesses $$(nproc) -m ci $(HOST_TESTS) $(ARGS)
+
+long: $(LIBRARIES) ## all tests that test leaves out, then groups, defaults, elsewhere, trackers and newest: over an hour
+	@$(PYTEST) -m "long and not trackers" $(ARGS)
+	@$(if $(ARGS),,$(MAKE) --no-print-directory groups defaults elsewhere trackers newest)
+
+# Makes a second environment that sees the packages of .venv, and has its own in front of them.
+MAKE_OVERLAY = $(BIN)/python -m venv --clear --without-pip $(1); \
+	$(BIN)/python -c 'import os, sys; print(os.getcwd(), *(p for p in sys.path if p.endswith("site-packages")), sep="\n")' \
+	  > "$$(echo $(1)/lib/python*/site-packages)/pinned.pth"
+TRACKERS := .cache/trackers
 NEWEST := .cache/newest
 
+# Not in .venv, where other libraries would find the trackers and log to them in later tests.
+trackers: $(READY) ## the tests of --track with the real TensorBoard, W&B, MLflow and Trackio
+	@$(call MAKE_OVERLAY,$(TRACKERS))
+	@$(TRACKERS)/bin/python -m pip install -qq --no-compile -c constraints.txt -e '.[test-trackers]'
+	@$(TRACKERS)/bin/python -m pytest -m trackers tests/unit/report/test_trackers.py $(ARGS)
+
 newest: $(LIBRARIES) ## unchanged scripts with the newest Transformers, Accelerate and Lightning, if newer than the pinned
-	@$(BIN)/python -m venv --clear --without-pip $(NEWEST)
-	@printf '%s\n' "$$PWD" "$$PWD"/.venv/lib/python*/site-packages > "$$(echo $(NEWEST)/lib/python*/site-packages)/pinned.pth"
+	@$(call MAKE_OVERLAY,$(NEWEST))
 	@$(NEWEST)/bin/python -m pip install -qq --upgrade -c <(grep '^torch==' constraints.txt) transformers accelerate lightning
 	@if ls $(NEWEST)/lib/python*/site-packages | grep dist-info; then \
 	  $(NEWEST)/bin/python -m pytest --numprocesses 2 -m slow tests/process/ddp $(ARGS); \

@@ -2,6 +2,7 @@
 
 import gc
 import os
+import re
 import resource
 from collections.abc import Iterator
 from contextlib import nullcontext
@@ -50,6 +51,7 @@ settings.load_profile("paceline")
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--no-fork-server", action="store_true", help="start a new interpreter for every Python process")
+    parser.addoption("--one-in", type=int, metavar="N", help="run only about one case in N, in rotation")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -97,9 +99,14 @@ def _timeout_s(item: pytest.Item) -> float:
 
 
 @pytest.hookimpl(tryfirst=True)  # before -m selects
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     rotation.mark(items, rotation.rotation())
+    if config.option.one_in:
+        group = set(rotation.select_group((item.nodeid for item in items), config.option.one_in, rotation.rotation()))
+        config.hook.pytest_deselected(items=[item for item in items if item.nodeid not in group])
+        items[:] = [item for item in items if item.nodeid in group]
 
 
-def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    terminalreporter.line(f"{rotation.VARIABLE}={rotation.rotation()} selects the same tests again")
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
+    if config.option.one_in or re.search(r"\b(ci|rotating)\b", config.option.markexpr):
+        terminalreporter.line(f"{rotation.VARIABLE}={rotation.rotation()} selects the same tests again")

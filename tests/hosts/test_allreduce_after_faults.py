@@ -29,7 +29,7 @@ def machines(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Machine
         yield started
 
 
-@pytest.mark.parametrize("machines", [4, 5, 6], indirect=True)
+@pytest.mark.parametrize("machines", [pytest.param(4, marks=pytest.mark.slow), 5, 6], indirect=True)
 def test_machines_allreduce_after_loss_and_return(machines: Machines) -> None:
     """Five machines and more use a ring, so five change their algorithm twice."""
     everyone = range(len(machines.hosts))

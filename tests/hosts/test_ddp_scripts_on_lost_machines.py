@@ -42,7 +42,9 @@ def local_ranks(machines: Machines) -> set[tuple[str, ...]]:
     return {tuple(json.loads(line)) for line in (machines.shared_directory / "ranks").read_text().splitlines()}
 
 
-@pytest.mark.parametrize(("script", "fault"), [("ddp_loop.py", "lose"), ("trainer.py", "shut_down")])
+@pytest.mark.parametrize(
+    ("script", "fault"), [pytest.param("ddp_loop.py", "lose", marks=pytest.mark.slow), ("trainer.py", "shut_down")]
+)
 def test_rank_of_lost_host_moves(machines: Machines, oracle: Oracle, script: str, fault: str) -> None:
     expected = oracle(script, 3)
     gate = Gate(machines, script, step=17)

@@ -87,7 +87,7 @@ def assert_each_sample_counted_once(ended: CommandResult) -> None:
 )
 def test_added_worker_trains_in_the_current_epoch(options: str, runner: Runner) -> None:
     """At ``sync`` it also continues the others' count of iterations, and their schedule."""
-    running = start_and_add_worker(runner, *options.split(), args=("compare",) if "sync" in options else ())
+    running = start_and_add_worker(runner, *options.split(), args=("compare",) if "sync" in options.split() else ())
     with paused_at(runner, running, AFTER_JOIN):
         pass
     assert_each_sample_counted_once(running.end())

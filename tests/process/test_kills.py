@@ -32,9 +32,8 @@ def test_random_kills_count_each_sample_once_per_epoch(options: str, runner: Run
     ended = kills.run(runner, *given, samples=SAMPLES, epochs=EPOCHS, kills=KILLS, chance=0.03, seed=1)
     assert ended.code == 0, ended.err
     assert json.loads((ended.directory / "counts.json").read_text()) == [EPOCHS] * SAMPLES
-    if (
-        "sync" not in options and "local" not in options
-    ):  # where a step whose workers were all killed at once is not reported
+    pace = options.split()[1].partition(":")[0]
+    if pace not in ("sync", "local"):  # these do not report a step whose workers were all killed at once
         assert ended.json_output["samples"] == SAMPLES * EPOCHS
     died = [event for event in ended.events if event.get("kind") == "died"]
     assert died

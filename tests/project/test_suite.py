@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
-import ast
+import json
+import math
 import re
+import subprocess
+import sys
+from collections import Counter
+from pathlib import Path
 
 import pytest
 
 from tests.support.paths import ROOT
-from tests.support.rotation import CI_LONG_SHARE, TEST_SHARE, window
+from tests.support.rotation import MAX_CASES, NUM_GROUPS, TARGETS, Tier, assign_tiers, select_group, select_rotating
 
 TESTS = ROOT / "tests"
 _IMPORT_OF_A_TEST = re.compile(r"^ *(?:from|import) tests\b.*\b(?:test_\w+|conftest)\b.*", re.MULTILINE)
@@ -31,24 +36,91 @@ def test_support_code_and_tests_are_in_separate_directories() -> None:
     assert [path for path in others if "released" not in path.parts] == []  # but for the scripts of stored runs
 
 
-@pytest.mark.parametrize("share", [TEST_SHARE, CI_LONG_SHARE])
-@pytest.mark.parametrize("count", [1, 2, 9, 100])
-def test_rotation_selects_every_case_equally_often(count: int, share: float) -> None:
-    names = [f"case {number}" for number in range(count)]
-    taken = [name for start in range(count) for name in window(names, share, start)]
-    assert set(taken) == set(names)
-    assert len({taken.count(name) for name in names}) == 1
+def make_cases(test: str, count: int, *markers: str) -> dict[str, set[str]]:
+    return {f"tests/{test}[{number}]": set(markers) for number in range(count)}
 
 
-@pytest.mark.parametrize(("heading", "markers"), [("What `make test` proves", set()), ("What CI adds", {"slow"})])
-def test_documented_tests_always_run(heading: str, markers: set[str]) -> None:
-    page = (ROOT / "docs" / "guarantees.md").read_text(encoding="utf-8")
-    named = re.findall(r"`(tests/\S+\.py)::(\w+)`", page.partition(f"## {heading}")[2].partition("\n## ")[0])
-    assert named
-    for file, name in named:
-        body = ast.parse((ROOT / file).read_text(encoding="utf-8")).body
-        (test,) = (node for node in body if isinstance(node, ast.FunctionDef) and node.name == name)
-        of_module = [node for node in body if ast.unparse(node).startswith("pytestmark")]
-        of_test = [node for node in test.decorator_list if "parametrize" not in ast.unparse(node)]
-        found = set(re.findall(r"mark\.(long|slow)\b", " ".join(map(ast.unparse, [*of_module, *of_test]))))
-        assert found == markers or "slow" in found & markers, name
+@pytest.mark.parametrize(
+    ("directory", "markers", "expected"),
+    [
+        ("unit", "", {Tier.TEST: 16}),
+        ("unit", "sampled", {Tier.TEST: 2, Tier.SAMPLED: 14}),
+        ("process", "", {Tier.TEST: 1, Tier.SAMPLED: 15}),
+        ("process", "slow", {Tier.CI: 16}),
+        ("process", "slow sampled", {Tier.CI: 1, Tier.SAMPLED: 15}),
+        ("process", "long sampled", {Tier.LONG: 16}),
+        ("starters", "long", {Tier.LONG_HOSTS: 16}),
+        ("process", "long downloads", {Tier.DOWNLOADS: 16}),
+    ],
+)
+def test_tiers_follow_markers(directory: str, markers: str, expected: dict[Tier, int]) -> None:
+    assert Counter(assign_tiers(make_cases(f"{directory}/a.py::test", 16, *markers.split())).values()) == expected
+
+
+def test_slow_case_of_unmarked_test_always_runs_in_ci() -> None:
+    cases = make_cases("process/a.py::test", 2) | {"tests/process/a.py::test[other]": {"slow"}}
+    assert list(assign_tiers(cases).values()) == [Tier.TEST, Tier.SAMPLED, Tier.CI]
+
+
+@pytest.mark.parametrize("marker", ["sampled", "long"])
+def test_selection_survives_new_tests(marker: str) -> None:
+    cases = make_cases("unit/a.py::test_old", 300, marker)
+    before = assign_tiers(cases)
+    after = assign_tiers(make_cases("unit/a.py::test_new", 50, marker) | cases)
+    assert before.items() <= after.items()
+    for turn in range(47190, 47200):
+        assert select_rotating(after, turn) & cases.keys() == select_rotating(before, turn)
+
+
+def test_rotating_targets_reach_every_case() -> None:
+    cases = make_cases("jobs/a.py::test", 100)
+    for index, target in enumerate(TARGETS):
+        num_groups = int(target.partition("--one-in=")[2] or 1)
+        turns = range(index, len(TARGETS) * num_groups, len(TARGETS))
+        assert sorted(case for turn in turns for case in select_group(cases, num_groups, turn)) == sorted(cases)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_ci_reaches_every_case_and_always_runs_documented_tests(tmp_path: Path) -> None:
+    """These claims share a test, because each needs the collection of all tests."""
+    command = [sys.executable, "-m", "tests.support.list_cases", str(tmp_path / "cases.json")]
+    collected = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+    assert collected.returncode == 0, collected.stdout + collected.stderr
+    cases = json.loads((tmp_path / "cases.json").read_text())
+    tiers = assign_tiers({case: set(markers) for case, markers in cases.items()})
+
+    for heading, allowed in (("What `make test` proves", {Tier.TEST}), ("What CI adds", {Tier.TEST, Tier.CI})):
+        always = {name for case in tiers if tiers[case] in allowed for name in (case, case.partition("[")[0])}
+        assert list_documented_tests(heading) - always == set()
+
+    unreached = {case for case in tiers if tiers[case] not in (Tier.TEST, Tier.CI)}
+    for tier, num_groups in NUM_GROUPS.items():
+        own = {case: tier for case in tiers if tiers[case] == tier}
+        max_cases = MAX_CASES.get(tier, len(own))
+        largest_group = max(len(select_group(own, num_groups, turn)) for turn in range(num_groups))
+        for turn in range(num_groups * math.ceil(largest_group / max_cases)):
+            selected = select_rotating(own, turn)
+            assert len(selected) <= max_cases
+            unreached -= selected
+    assert {(case.partition("::")[0], tiers[case]) for case in unreached} == {
+        ("tests/unit/report/test_trackers.py", Tier.TRACKERS),  # the file that `make trackers` runs
+        ("tests/process/test_pythons.py", Tier.DOWNLOADS),
+    }
+
+
+def test_every_promise_of_readme_has_documented_test() -> None:
+    rows = [line for line in read_section("README.md", "Promises").splitlines() if line.startswith("| ")][1:]
+    numbers = re.findall(r"\(promise (\d+)\) \| `tests/", (ROOT / "docs/guarantees.md").read_text(encoding="utf-8"))
+    assert rows
+    assert set(map(int, numbers)) == set(range(1, len(rows) + 1))
+
+
+def list_documented_tests(heading: str) -> set[str]:
+    tests = set(re.findall(r"`(tests/\S+\.py::[^`]+)`", read_section("docs/guarantees.md", heading)))
+    assert tests
+    return tests
+
+
+def read_section(page: str, heading: str) -> str:
+    return (ROOT / page).read_text(encoding="utf-8").partition(f"## {heading}")[2].partition("\n## ")[0]

@@ -1,8 +1,10 @@
-"""Decides which tests `make test` and CI take for this code, where they cannot afford all.
+"""Decides which test cases `make test` runs, which CI always adds, and which CI runs in rotation.
 
-Both take a window of a shuffled list, and the committed content of paceline/ sets where the window starts. So every
-test has its turn, but a merge, a rebase or a change of the manual selects the tests that the change has passed.
-`make long` runs all that `make test` leaves out.
+The first two sets depend only on the tests' markers. All other cases are divided into groups by a hash of their names,
+and the committed content of paceline/ selects a group. So a rebase, a change of the manual or a new test does not make
+CI select other groups than those that the change has passed.
+
+    python -m tests.support.rotation    # prints the arguments of the `make` that ends CI at this commit
 """
 
 from __future__ import annotations
@@ -10,20 +12,34 @@ from __future__ import annotations
 import math
 import os
 import subprocess
-from collections.abc import Sequence
-from zlib import crc32
+from collections.abc import Iterable, Mapping, Sequence
+from enum import StrEnum, auto
+from hashlib import sha256
 
 import pytest
 
 from tests.support.paths import ROOT
 
+
+class Tier(StrEnum):
+    """Says when a test case runs."""
+
+    TEST = auto()  # in `make test`
+    CI = auto()  # in every run of CI
+    SAMPLED = auto()  # in rotation: a further case of a test that always runs
+    LONG = auto()  # in rotation
+    LONG_HOSTS = auto()  # in rotation: a long case for several machines
+    TRACKERS = auto()  # in rotation, by `make trackers`
+    DOWNLOADS = auto()  # never in CI
+
+
 VARIABLE = "TEST_ROTATION"
-TEST_SHARE = 1 / 8  # of the cases of a test that is ``sampled``, or that trains a whole run
-CI_WHOLE_RUN_SHARE = 1 / 3
-CI_LONG_SHARE = 1 / 200
+NUM_GROUPS = {Tier.SAMPLED: 8, Tier.LONG: 100, Tier.LONG_HOSTS: 50}
+MAX_CASES = {Tier.LONG: 30, Tier.LONG_HOSTS: 4}  # in one run of CI; the cases of a larger group take turns
+# CI runs one of these. Their number shares no factor with --one-in, or some groups would never be selected.
+TARGETS = ("trackers", "defaults ARGS=--one-in=5", "elsewhere ARGS=--one-in=11")
 _WHOLE_RUNS = ("tests/jobs/", "tests/process/")
-# The long tests of these directories take minutes each, and depend on the timeouts of sshd, Ray, SLURM and torchrun.
-_NOT_ROTATING = ("tests/hosts/", "tests/starters/")
+_HOSTS = ("tests/hosts/", "tests/starters/")
 
 
 def rotation() -> int:
@@ -39,43 +55,74 @@ def rotation() -> int:
     return int(tree.stdout[:5], 16)
 
 
-def window(names: Sequence[str], share: float, start: int) -> set[str]:
-    """Returns this share of the names, rounded up. A smaller share with the same ``start`` is a subset."""
-    shuffled = sorted(names, key=lambda name: crc32(name.encode()))
-    return {shuffled[(start + step) % len(names)] for step in range(math.ceil(share * len(names)))}
-
-
-def mark(items: Sequence[pytest.Item], start: int) -> None:
-    """Marks each test case that `make test` does not run as ``long``, and also as ``ci`` if `make ci` runs it."""
-    long = [item.nodeid for item in items if _is_long(item) and not item.get_closest_marker("downloads")]
-    in_test = set[str]()
-    in_ci = window([name for name in long if not name.startswith(_NOT_ROTATING)], CI_LONG_SHARE, start)
-    tests: dict[str, list[pytest.Item]] = {}
+def mark(items: Sequence[pytest.Item], turn: int) -> None:
+    """Marks each case that `make test` leaves out as ``long``, and also as ``ci`` if CI runs it in this turn."""
+    tiers = assign_tiers({item.nodeid: read_markers(item) for item in items})
+    rotating = select_rotating(tiers, turn)
     for item in items:
-        if not _is_long(item):
-            tests.setdefault(item.nodeid.partition("[")[0], []).append(item)
-    for cases in tests.values():
-        names, (test_share, ci_share) = [case.nodeid for case in cases], _shares(cases[0])
-        in_test |= window(names, test_share, start)
-        in_ci |= window(names, ci_share, start)
-    for item in items:
-        if item.nodeid not in in_test:
+        if tiers[item.nodeid] != Tier.TEST:
             item.add_marker(pytest.mark.long)
-            if item.nodeid in in_ci:
-                item.add_marker(pytest.mark.ci)
+        if tiers[item.nodeid] == Tier.CI or item.nodeid in rotating:
+            item.add_marker(pytest.mark.ci)
+        if item.nodeid in rotating:
+            item.add_marker(pytest.mark.rotating)
 
 
-def _is_long(item: pytest.Item) -> bool:
-    """True if the case, its test or its module is marked ``long``. A test marked ``slow`` overrides its module."""
-    markers = {marker.name for marker in item.own_markers}
-    return "long" in markers or ("slow" not in markers and item.get_closest_marker("long") is not None)
+def read_markers(item: pytest.Item) -> set[str]:
+    """Returns the names of the case's markers. ``slow`` on a case or a test overrides ``long`` on its module."""
+    markers = {marker.name for marker in item.iter_markers()}
+    own = {marker.name for marker in item.own_markers}
+    return markers - {"long"} if "slow" in own and "long" not in own else markers
 
 
-def _shares(item: pytest.Item) -> tuple[float, float]:
-    """Returns the shares of a test's cases that `make test` runs, and that CI runs with those."""
-    is_sampled = item.get_closest_marker("sampled") is not None
-    if item.get_closest_marker("slow"):
-        return 0, (TEST_SHARE if is_sampled else 1)
-    if is_sampled:
-        return TEST_SHARE, TEST_SHARE
-    return (TEST_SHARE, CI_WHOLE_RUN_SHARE) if item.nodeid.startswith(_WHOLE_RUNS) else (1, 1)
+def assign_tiers(markers_by_case: Mapping[str, set[str]]) -> dict[str, Tier]:
+    """Returns each case's tier, which depends on no other test. The cases must be in the order of collection."""
+    tiers: dict[str, Tier] = {}
+    sampled: dict[tuple[str, Tier], list[str]] = {}
+    for case, markers in markers_by_case.items():
+        tier = _tier_from_markers(case, markers)
+        is_whole_run = tier == Tier.TEST and case.startswith(_WHOLE_RUNS)
+        if is_whole_run or (tier in (Tier.TEST, Tier.CI) and "sampled" in markers):
+            sampled.setdefault((case.partition("[")[0], tier), []).append(case)
+            tier = Tier.SAMPLED
+        tiers[case] = tier
+    for (test, tier), cases in sampled.items():
+        if tier == Tier.CI or test.startswith(_WHOLE_RUNS):
+            tiers[cases[0]] = tier
+        else:
+            tiers |= dict.fromkeys(sorted(cases, key=_hash)[: math.ceil(len(cases) / NUM_GROUPS[Tier.SAMPLED])], tier)
+    return tiers
+
+
+def select_rotating(tiers: Mapping[str, Tier], turn: int) -> set[str]:
+    """Returns the rotating cases of this turn. Consecutive turns go through all of them."""
+    selected = set[str]()
+    for tier, num_groups in NUM_GROUPS.items():
+        group = select_group((case for case in tiers if tiers[case] == tier), num_groups, turn)
+        size = min(len(group), MAX_CASES.get(tier, len(group)))
+        start = turn // num_groups * size
+        selected.update(group[(start + step) % len(group)] for step in range(size))
+    return selected
+
+
+def select_group(cases: Iterable[str], num_groups: int, turn: int) -> list[str]:
+    """Returns about one case in ``num_groups``. A case's group depends only on its name."""
+    return sorted((case for case in cases if _hash(case) % num_groups == turn % num_groups), key=_hash)
+
+
+def _tier_from_markers(case: str, markers: set[str]) -> Tier:
+    if "downloads" in markers:
+        return Tier.DOWNLOADS
+    if "trackers" in markers:
+        return Tier.TRACKERS
+    if "long" in markers:
+        return Tier.LONG_HOSTS if case.startswith(_HOSTS) else Tier.LONG
+    return Tier.CI if "slow" in markers else Tier.TEST
+
+
+def _hash(case: str) -> int:
+    return int.from_bytes(sha256(case.encode()).digest()[:8])
+
+
+if __name__ == "__main__":
+    print(TARGETS[rotation() % len(TARGETS)])

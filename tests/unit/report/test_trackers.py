@@ -156,7 +156,7 @@ def test_missing_tracker_error_gives_install_command(monkeypatch: pytest.MonkeyP
     assert raised.value.fix == "pip install wandb"
 
 
-@pytest.mark.long
+@pytest.mark.trackers
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize(
     ("name", "pattern"),
@@ -168,6 +168,6 @@ def test_missing_tracker_error_gives_install_command(monkeypatch: pytest.MonkeyP
     ],
 )
 def test_real_trackers_write_local_files(name: str, pattern: str) -> None:
-    pytest.importorskip(name, reason=f"{name} is not installed (make long installs it)")
+    pytest.importorskip(name, reason=f"{name} is not installed (make trackers installs it)")
     assert not run_two_steps(name).warnings
     assert len(glob.glob(pattern)) == 1
