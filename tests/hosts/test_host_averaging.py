@@ -50,6 +50,7 @@ def start(runner: Runner, hosts: tuple[Host, Host], *script: str, **variables: s
     return [runner.start_in(where, *script, RANK=str(rank), **place) for rank, where in enumerate(inside)]
 
 
+@pytest.mark.slow
 def test_host_averaging_matches_single_process(runner: Runner, hosts: tuple[Host, Host]) -> None:
     runner.write("train.py", CLIPS)
     runner.write("four.py", LEAVES)

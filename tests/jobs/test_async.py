@@ -165,6 +165,8 @@ def test_log_replay_is_bitwise_identical(name: str, servers: int, pace: Pace) ->
         assert_same_bits(result, expected)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("servers", [0, 2])
 def test_log_replay_of_unscheduled_run_is_bitwise_identical(servers: int) -> None:
     workers, model, data = 4, make_model(), make_data(BATCH * 60)

@@ -63,6 +63,7 @@ def test_missing_gradient_holds_back_bucket() -> None:
     assert len(started) == 1
 
 
+@pytest.mark.slow
 def test_overlap_matches_shared_memory_for_any_gradient_change(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -306,12 +306,14 @@ def test_loop_without_steps_gets_each_batch_once() -> None:
     )
 
 
+@pytest.mark.slow
 def test_result_matches_v_workers_without_option() -> None:
     assert reproducible_result(ShortLastBatch, (1, 2, BATCHES_PER_STEP)) == rounded(
         train_on_workers(ShortLastBatch, BATCHES_PER_STEP, batches_per_step=None)
     )
 
 
+@pytest.mark.slow
 def test_shuffled_epochs_match_v_workers_without_option() -> None:
     class Shuffles(Script):
         def make_loader(self) -> Any:
@@ -409,6 +411,7 @@ def test_mirror_gets_parameters_after_script_has_changed_them(mirrored_steps: li
     assert mirrored_steps == [step for step in range(1, 13) if step != 4]
 
 
+@pytest.mark.slow
 def test_audited_host_has_no_mirror(mirrored_steps: list[int]) -> None:
     _assert_two_hosts_match_one_worker(Adam, ("", "b"), audit=0.5)
     assert not mirrored_steps
@@ -418,6 +421,7 @@ def test_clip_option_clips_averaged_gradient() -> None:
     assert reproducible_result(Script, clip=0.5) == rounded(Clips().train_reference())
 
 
+@pytest.mark.slow
 def test_batch_norm_ends_each_step_with_mean_of_batches() -> None:
     class Statistics(BatchNorm):
         def result(self) -> Any:
@@ -432,11 +436,14 @@ def test_batch_norm_ends_each_step_with_mean_of_batches() -> None:
     assert (mean, steps) == (rounded(expected.tolist()), 6)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("script", [Script, ShortLastBatch, Stream])
 def test_split_batches_match_single_process(script: type[Script]) -> None:
     assert reproducible_result(script, split_batches=True) == rounded(script().train_reference(1))
 
 
+@pytest.mark.slow
 def test_steps_option_counts_steps_not_batches() -> None:
     class TwoSteps(Script):
         epochs = 1

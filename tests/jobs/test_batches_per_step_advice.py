@@ -284,6 +284,7 @@ def mismatches(warnings: list[str]) -> list[str]:
     return [text for text in warnings if re.search("computes wrongly|different gradients", text.partition("\n")[0])]
 
 
+@pytest.mark.slow
 def test_flipped_bit_changes_result_without_audit() -> None:
     assert train_on_workers(make_bit_flip_script(range(1, 2), times=1), 2) != train_on_workers(RIGHT, 2)
 

@@ -44,11 +44,15 @@ def test_cpu_and_device_train_together(pace: Pace) -> None:
     assert_matches_cpu(MIXED, pace=pace)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("pace", [Local(4), Local(3, outer_momentum=0.5)], ids=str)
 def test_devices_of_several_hosts_train_together(pace: Pace) -> None:
     assert_matches_cpu(MIXED, pace=pace, elsewhere=True)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.usefixtures("_by_gloo")
 @pytest.mark.parametrize("devices", [(DEVICE,), MIXED], ids=str)
 def test_process_groups_average_device_gradients(devices: tuple[str, ...]) -> None:

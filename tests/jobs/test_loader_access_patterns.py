@@ -75,6 +75,7 @@ def test_single_shuffled_batches_differ_each_time(workers: int, pace: Pace) -> N
             assert len(set(itertools.chain(*step))) == 4 * workers
 
 
+@pytest.mark.slow
 def test_single_batches_of_two_loaders_differ_each_time() -> None:
     def body(run: Any) -> tuple[int, int]:
         weight = Weight()

@@ -315,6 +315,7 @@ def test_zipped_loaders_restart_on_all_workers(first: int, second: int) -> None:
         assert pairs == [min(len(range(rank, first, 2)), len(range(rank, second, 2)))] * 3
 
 
+@pytest.mark.slow
 def test_loader_can_be_rewrapped_every_epoch() -> None:
     def body(run: Any) -> tuple[int, float]:
         weight = Weight()

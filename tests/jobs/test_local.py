@@ -133,6 +133,8 @@ def test_averaging_works_with_more_workers(workers: int, servers: int) -> None:
             assert_close(result, expected, 1e-11)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("servers", [0, 1])
 @pytest.mark.parametrize("workers", [1, 3])
 def test_period_doubles_on_all_workers_after_same_average(workers: int, servers: int) -> None:

@@ -224,6 +224,7 @@ def test_step_waits_for_earlier_unreported_steps() -> None:
     assert steps(merger) == [1, 2]
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.lists(st.integers(0, 4), unique=True, min_size=1, max_size=5), max_size=12),
     st.integers(0, 2**30),

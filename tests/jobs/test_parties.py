@@ -186,6 +186,8 @@ KILL_POINTS = [
 ]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("workers", [1, 2])
 def test_killed_party_changes_nothing(tmp_path: Path, workers):
     live, points = party(tmp_path, KILL_POINTS)
@@ -233,6 +235,7 @@ def test_party_can_have_separate_optimizer_and_be_frozen(tmp_path: Path, workers
     check(found[0], train({"weather": build("weather")()}, lambda *items: items))
 
 
+@pytest.mark.slow
 def test_features_and_labels_stay_with_owner(tmp_path: Path):
     with ExitStack() as opened:
         proxies = []

@@ -156,6 +156,8 @@ def test_prefetch_hook_keeps_results_and_lengths_at_sync(options: dict[str, Any]
         assert lengths == baseline
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("read", [iter, prefetching(1), read_all_first, skip_first_batch])
 def test_read_ahead_is_detected_only_if_script_prefetches(read: Any) -> None:
     expected = run_job(lambda run: train_with_reader(run, read, 29, 4))

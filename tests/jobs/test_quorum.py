@@ -96,6 +96,7 @@ def test_late_push_is_dropped_and_worker_gets_latest_parameters(servers: int) ->
     assert results[1] == [([1, 1, 0], True), ([1, 2, 1], True)]
 
 
+@pytest.mark.slow
 @settings(max_examples=15)
 @given(
     st.integers(2, 4).flatmap(

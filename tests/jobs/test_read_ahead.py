@@ -68,6 +68,8 @@ def test_prefetching_workers_match_single_process(adds_up: str) -> None:
         assert result == pytest.approx(alone, abs=1e-12)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize(("workers", "elsewhere"), [(2, False), (3, False), (2, True)])
 def test_repeated_steps_on_batch_each_weigh_samples(workers: int, elsewhere: bool) -> None:
     alone = train(None, iter, 39, workers * BATCH, steps=3)

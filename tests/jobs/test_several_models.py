@@ -125,6 +125,7 @@ def train_single_process(*objects: Any) -> Any:
     return objects
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("servers", [0, 2])
 @pytest.mark.parametrize("workers", [1, 2, 3])
@@ -219,6 +220,7 @@ def test_final_local_steps_are_averaged_without_loader(ends: str, servers: int) 
         assert ends != "at a barrier" or [before for _, before in results] == [-12.0] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("servers", [0, 1])
 @pytest.mark.parametrize("pace", ["sync", "local:3"])
@@ -256,6 +258,7 @@ def test_two_optimizers_stop_after_equal_steps(servers: int) -> None:
     assert run_job(body, steps=3, servers=servers, elsewhere=False) == [[3.0, 3.0]] * 2
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("pace", ["sync", "quorum:3", "bounded:1", "async"])
 def test_step_limit_stops_later_model(pace: str) -> None:

@@ -163,6 +163,7 @@ def test_workers_match_single_process_on_global_batch(name: str, workers: int, s
                 torch.testing.assert_close(actual[param][key], dense, rtol=1e-10, atol=1e-10)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", BY_ROWS)
 def test_shard_count_does_not_change_result(name: str) -> None:
@@ -241,6 +242,8 @@ def test_uneven_batches_are_weighted_by_samples(servers: int) -> None:
     assert_close(run_job(body, workers=2, servers=servers)[0], alone)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("servers", [0, 2])
 def test_table_without_gradient_is_not_stepped(servers: int) -> None:
     """If the gradient is None on all workers, no step is counted for the table. If one worker has a gradient, the

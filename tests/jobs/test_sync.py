@@ -147,6 +147,8 @@ def test_workers_seeded_differently_start_equal() -> None:
         assert_same_bits(result, [t.detach() for t in expected])
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("servers", [0, 1])
 def test_uneven_last_step_keeps_optimizer_state(servers: int) -> None:
     """Shares are divided anew when a worker is out of data. Moments and step counts must move with them."""

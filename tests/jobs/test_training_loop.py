@@ -82,6 +82,7 @@ def test_epoch_after_stop_has_one_batch_and_no_updates() -> None:
     assert result["end"] == 12  # 11 batches for 2 workers are 6 rounds an epoch
 
 
+@pytest.mark.slow
 def test_until_loss_and_patience_end_all_workers_together() -> None:
     falling = run_job(loop(20), workers=3, until_loss=1e9)
     assert {result["end"] for result in falling} == {4}  # the first look is at the end of the first epoch

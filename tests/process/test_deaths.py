@@ -196,6 +196,7 @@ def test_killed_worker_0_is_reported(state: str, servers: str, runner: Runner) -
     assert_death_reported(ended, "worker", 0, "was killed by SIGKILL")
 
 
+@pytest.mark.slow
 def test_killed_server_is_reported(runner: Runner) -> None:
     ended = runner.run(DYING, "--restarts", "0", "--servers", "2", args=["server", ""])
     assert_death_reported(ended, "server", 1, "was killed by SIGKILL")
@@ -322,6 +323,7 @@ if run.is_main:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", ["", *(pytest.param(one, marks=LONG) for one in ("--servers 1", "--pace local:1"))])
 def test_worker_can_join_between_steps_of_two_optimizers(options: str, runner: Runner) -> None:
     runner.write("counting.py", kills.COUNTING_MODULE)

@@ -105,6 +105,8 @@ if kind == "pushes":
 """
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("kind", "message"),
     [
@@ -152,6 +154,7 @@ def test_split_batches_are_compared_with_whole_batch(kind: str, message: str, ru
     assert message in ended.out + ended.err
 
 
+@pytest.mark.slow
 def test_per_sample_values_stay_local_with_hash_assignment(runner: Runner) -> None:
     ended = runner.run(SCRIPT, "--workers", "2", "--assign", "hash", args=["values of samples"])
     assert "weights" in ended.out

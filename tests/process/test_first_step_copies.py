@@ -83,6 +83,8 @@ def verdict(ended: CommandResult) -> str:
     return str(text)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("mode", ["rb", "r+b"])
 def test_open_file_rows_are_trained_once(mode: str, runner: Runner) -> None:
     ended = runner.run(SCRIPT, "--workers", "2", args=[mode])

@@ -56,6 +56,7 @@ def assert_same_results(ended: CommandResult) -> None:
     assert line.partition(" ")[2] == str(HISTORY)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("victim", ["0", "1"])
 @pytest.mark.parametrize("where", ["training", "evaluating", "deciding"])

@@ -58,6 +58,8 @@ WRAPPED = f"import paceline{PARTS}model, optimizer, loader = paceline.init().wra
 DDP = f"torch.distributed.init_process_group(){PARTS}model = torch.nn.parallel.DistributedDataParallel(model)"
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("setup", "expected"),
     [(WRAPPED, "Module.zero_grad"), (DDP, "DistributedDataParallel.forward")],

@@ -153,6 +153,7 @@ while True:
 """
 
 
+@pytest.mark.slow
 def test_worker_killed_holding_lock_ends_run(runner: Runner) -> None:
     options = ["--pace", "async", "--workers", "2", "--servers", "1", "--assign", "round_robin"]
     ended = runner.run(ENDLESS, *options, args=["dies"])

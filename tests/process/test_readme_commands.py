@@ -77,6 +77,7 @@ def _shorten(script: str) -> str:
     return script.replace("range(1, 21)", "range(1, 7)")
 
 
+@pytest.mark.slow
 @pytest.mark.no_fork_server
 def test_first_output_matches_tutorial(runner: Runner) -> None:
     """Only numbers differ, and the first epochs may already be better or worse."""
@@ -102,6 +103,8 @@ def test_every_first_step_and_method_of_the_examples_is_run() -> None:
     assert set(readme.table_commands(examples)) <= SHORTENING_OPTIONS.keys()
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "command", [*IN_MAKE_TEST, *(pytest.param(command, marks=pytest.mark.long) for command in IN_MAKE_LONG)]
 )

@@ -513,6 +513,7 @@ def test_ctrl_c_lets_all_optimizers_step_on_last_batch(runner: Runner) -> None:
     assert ended.out.splitlines()[0] == "16.0 16.0"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pace", ["sync", pytest.param("async", marks=pytest.mark.long)])
 def test_ctrl_c_ends_script_running_after_last_epoch(pace: str, runner: Runner) -> None:
     runner.write("counting.py", kills.COUNTING_MODULE)

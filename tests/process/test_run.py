@@ -276,6 +276,7 @@ def ordinary(tmp_path_factory: pytest.TempPathFactory) -> CommandResult:
     return ended
 
 
+@pytest.mark.slow
 def test_ordinary_script_works_and_can_exit_early(ordinary: CommandResult) -> None:
     ended = ordinary
     cores = f"{len(os.sched_getaffinity(0))} cores"  # not one for all workers, as OMP_PROC_BIND would have it
@@ -341,6 +342,7 @@ def test_values_logged_after_epoch_belong_to_epoch_and_run(options: tuple[str, .
     assert sum(metric["samples"] for metric in ended.metrics) == ended.summary["samples"] == 10 * last
 
 
+@pytest.mark.slow
 def test_run_without_steps_records_evaluation(runner: Runner) -> None:
     ended = runner.run(LOGS_AFTER_EPOCH, "--workers", "2", "--steps", "0")
     assert ended.code == 0, ended.err

@@ -124,6 +124,8 @@ print("rate", optimizer.param_groups[0]["lr"])
 """
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("workers", "place", "then"),
     [("2", "0", "evaluates"), pytest.param("2", "1", "evaluates", marks=pytest.mark.long), ("1", "0", "")],

@@ -38,6 +38,8 @@ if kind == "rebuilt" and not isinstance(tests.batch_sampler, torch.utils.data.Ba
 """
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("kind", "why", "fix"),
     [

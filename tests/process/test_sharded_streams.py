@@ -32,6 +32,7 @@ def start(runner: Runner, command: str, **variables: str):
     return runner.start("-m", "paceline", verb, *options, *script, **variables)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "processes"),
     [

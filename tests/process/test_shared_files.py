@@ -24,6 +24,7 @@ run.barrier()
 """
 
 
+@pytest.mark.slow
 def test_log_and_directory_shared_by_workers_are_explained(runner: Runner) -> None:
     ended = runner.run(SCRIPT)
     assert ended.code == 1

@@ -72,6 +72,7 @@ def test_worker_0_replacement_continues_from_same_state(servers: str, runner: Ru
     assert last == f"worker 0 of {steps} steps has counted {steps}, scheduler 30"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "pace", ["local:2", *(pytest.param(pace, marks=pytest.mark.long) for pace in ("quorum:1", "async", "bounded:1"))]
 )
@@ -114,6 +115,7 @@ while second.item() <= 3:
 """
 
 
+@pytest.mark.slow
 def test_replacement_does_not_push_dead_workers_gradient(runner: Runner) -> None:
     """All gradients are -1, so each step adds 1 to the sum of the parameters, whoever takes part in it."""
     ended = runner.run(IN_TURN, "--workers", "2", "--save-variables", "0")  # no step is replayed

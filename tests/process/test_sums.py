@@ -239,6 +239,7 @@ for epoch in range(3):
 """
 
 
+@pytest.mark.slow
 def test_worker_added_during_evaluation_waits_for_sum(runner: Runner) -> None:
     os.mkfifo(runner.cwd / "has-come")
     ended = runner.run(ADDED_IN_EVALUATION, "--workers", "1")

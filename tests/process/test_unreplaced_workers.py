@@ -135,6 +135,7 @@ if run.is_main:
 """
 
 
+@pytest.mark.slow
 def test_next_worker_saves_model_without_worker_0(runner: Runner) -> None:
     runner.write("counting.py", COUNTING_MODULE)
     ended = runner.run(WITHOUT_WORKER_0, "--workers", "3", "--restarts", "0", "--min-workers", "2")

@@ -8,6 +8,7 @@ from tests.support.processes.runner import Runner
 from tests.support.processes.unwrapped_script import SCRIPT
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     ("wraps", "expected"),
@@ -83,6 +84,7 @@ AFTER_THE_WRAPS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("what", AFTER_THE_WRAPS)
 def test_omissions_after_wrap_warn(what: str, runner: Runner) -> None:
@@ -119,6 +121,7 @@ def train(optimizer, batches=lambda: loader):
     assert all(text.startswith(f"warning: {begins}") for text, begins in zip(warnings, expected, strict=True)), warnings
 
 
+@pytest.mark.slow
 def test_ignored_script_options_warn(runner: Runner) -> None:
     asking = SCRIPT.replace("paceline.init()", "paceline.init(pace='local:2', steps=5, seed=0, epochs=9)")
     ended = runner.run(asking, "--workers", "1", "--epochs", "1", args=["optimizer,loader"])
@@ -192,6 +195,7 @@ print("rate", scheduler.get_last_lr()[0])
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("order", "rate"), [("before", 0.05), pytest.param("behind", 0.0, marks=pytest.mark.long)])
 def test_schedule_created_before_sharding_warns(order: str, rate: float, runner: Runner) -> None:
     ended = runner.run(SCHEDULED, "--workers", "2", args=[order])

@@ -258,6 +258,7 @@ def test_election_invariant_holds(claim: Callable[[Kind], None]) -> None:
     claim(LeaderElection)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", MUTANTS)
 def test_election_mutant_is_caught(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     right, wrong, claim = MUTANTS[name]

@@ -13,7 +13,7 @@ from tests.simulation.plans import GROUPS, WORLDS
 from tests.simulation.world import World
 
 SEEDS = 1200  # ``make simulate`` plays more
-DEFAULT_SEEDS = 200  # of these; ``make long`` plays the others
+DEFAULT_SEEDS = 100  # of these; ``make long`` plays the others
 BLOCK = 100
 EXPECTED_EVENTS = (
     "killed under the lock",

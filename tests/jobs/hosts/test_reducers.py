@@ -69,6 +69,7 @@ def test_gradients_are_averaged_within_host_first(places: tuple[str, ...], seen:
     assert (seen.aggregated_pushes, seen.left) == (rounds, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("places", ONE_OF_THEM)
 @pytest.mark.parametrize("bytes_", [(64, 128), (gradient_buckets.BUCKET_BYTES, dense_buffers.MAX_SHARD_BYTES)])
@@ -84,6 +85,7 @@ def test_uneven_epochs_and_missing_or_modified_gradients_work(
     assert not seen.left
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("places", ONE_OF_THEM)
 @pytest.mark.parametrize("bad", [None, 0, 1, 2])
@@ -96,6 +98,7 @@ def test_evaluations_and_nonfinite_gradients_work(
     assert not seen.left
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("places", ONE_OF_THEM)
 @pytest.mark.parametrize("assign", ["lease", "round_robin"])
@@ -139,6 +142,8 @@ def test_norm_is_global_and_average_is_clipped(name: str, as_one: bool, seen: Tr
     assert seen.norms
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("places", ONE_OF_THEM)
 def test_clip_option_uses_same_norm(places: tuple[str, ...], seen: TrafficCounts) -> None:
     multi_host, single_host = run_remote_and_local(train_irregular_steps, places, clip=0.2)
@@ -147,6 +152,7 @@ def test_clip_option_uses_same_norm(places: tuple[str, ...], seen: TrafficCounts
     assert not seen.left
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bad", [0, pytest.param(2, marks=pytest.mark.long)])
 def test_norm_excludes_nonfinite_gradients(bad: int, seen: TrafficCounts) -> None:
     multi_host, single_host = run_remote_and_local(
@@ -189,6 +195,7 @@ def test_clipping_on_only_some_workers_raises(without: int) -> None:
         )
 
 
+@pytest.mark.slow
 def test_step_can_be_skipped_after_norm(seen: TrafficCounts) -> None:
     multi_host, single_host = run_remote_and_local(train_skipping_steps, PLACEMENTS["3"])
     assert multi_host == pytest.approx(single_host, rel=1e-12, abs=1e-12)
@@ -228,6 +235,7 @@ def test_rows_of_earlier_step_do_not_count_again(places: tuple[str, ...]) -> Non
     assert multi_host == pytest.approx(single_host, rel=1e-12, abs=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("rank", [1, pytest.param(2, marks=pytest.mark.long)])  # who has connected tries again for long
 @pytest.mark.parametrize("kind", ["GradientShard", "AveragedShard", "GradientsSent", "AveragesSent"])
@@ -293,6 +301,7 @@ def test_worker_that_exits_first_is_not_reported_lost(monkeypatch: pytest.Monkey
     assert (seen.aggregated_pushes, seen.left, num_checks) == (steps, 0, steps)
 
 
+@pytest.mark.slow
 def test_unreachable_host_causes_fallback_to_coordinator(monkeypatch: pytest.MonkeyPatch, seen: TrafficCounts) -> None:
     """This holds even if that host has left again before the others check: they do not wait for a link that has
     ended."""
@@ -321,6 +330,7 @@ def test_unreachable_host_causes_fallback_to_coordinator(monkeypatch: pytest.Mon
     assert seen.aggregated_pushes == 0
 
 
+@pytest.mark.slow
 def test_gradients_count_after_fallback_before_first_step(monkeypatch: pytest.MonkeyPatch) -> None:
     """Worker 0 hears that another host is not in the average just before it maps the coordinator's memory."""
     is_whole = ProxyOptimizer.is_group_intact.fget

@@ -76,12 +76,14 @@ def test_new_groups_match_single_host(places: tuple[str, ...], options: dict[str
     assert (joins[True] >= 2 * len(places), joins[False]) == (True, 0)
 
 
+@pytest.mark.slow
 def test_most_steps_after_a_cut_are_all_reduced(seen: TrafficCounts) -> None:
     run_remote_and_local(lambda run: train_with_cuts(run, cut_steps=[2]), PLACEMENTS["3"])
     assert seen.left == 3
     assert seen.aggregated_pushes >= NUM_EPOCHS * 8 - 6
 
 
+@pytest.mark.slow
 def test_compressed_gradients_keep_hosts_equal(joins: Counter[bool], monkeypatch: pytest.MonkeyPatch) -> None:
     def body(run: Any) -> list[float]:
         net = with_fixed_weights(nn.Linear(128, 128))
@@ -102,6 +104,7 @@ def test_compressed_gradients_keep_hosts_equal(joins: Counter[bool], monkeypatch
     assert joins[True] == 6
 
 
+@pytest.mark.slow
 def test_training_continues_if_a_host_cannot_connect_again(
     joins: Counter[bool], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -62,6 +62,7 @@ def test_remote_workers_overlap_sending_with_backward(hosts: tuple[str, str]) ->
     assert apart == [(values, True) for values in here]
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("hosts", PLACES.values(), ids=PLACES)
 @pytest.mark.parametrize("how", [{"norm": True}, {"clip": True}], ids=str)
@@ -296,6 +297,7 @@ def test_evaluation_can_have_any_number_of_batches(monkeypatch: pytest.MonkeyPat
     assert run_job(body, elsewhere=True, hosts=("", "b")) == [10_000] * 2
 
 
+@pytest.mark.slow
 def test_parameters_are_stable_between_forward_and_backward() -> None:
     """Also if the script logs very often there, or reads another loader."""
 
@@ -317,6 +319,8 @@ def test_parameters_are_stable_between_forward_and_backward() -> None:
     assert run_job(body, elsewhere=True, **_plain({"pace": "async"})) == [True, True]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("hosts", PLACES.values(), ids=PLACES)
 def test_mid_epoch_evaluation_has_no_weight(hosts: tuple[str, ...]) -> None:
     """It has one batch, which the script still has when it trains on, and it computes gradients nobody asks for."""
@@ -387,6 +391,7 @@ def test_next_worker_becomes_main_if_worker_0_is_lost() -> None:
     assert run_job(body, elsewhere=True, hosts=("", "b")) == [(True, True), (False, True)]
 
 
+@pytest.mark.slow
 def test_training_stops_after_same_step() -> None:
     for pace in ("sync", "bounded:1", "local:4"):
         job_options = _plain({"pace": pace, "steps": 10})

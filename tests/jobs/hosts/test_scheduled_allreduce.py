@@ -83,6 +83,8 @@ def test_hosts_match_one_process(places: tuple[str, ...], sent: list[RoundValues
     assert {message.step for message in sent} == {*range(1, NUM_STEPS + 1)}
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 def test_all_hosts_repeat_only_the_chunk_that_one_has_changed(sent: list[RoundValues]) -> None:
     def body(run: Any) -> list[float]:
         def change(net: nn.Sequential, step: int) -> None:
@@ -96,6 +98,8 @@ def test_all_hosts_repeat_only_the_chunk_that_one_has_changed(sent: list[RoundVa
     assert {(message.step, message.chunk) for message in sent if message.is_repeat} == {(4, 0)}
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 def test_changing_weights_give_the_weighted_mean_and_are_not_guessed_twice(sent: list[RoundValues]) -> None:
     def body(run: Any) -> list[float]:
         net = model()
@@ -121,6 +125,7 @@ SCRIPTS: dict[str, Callable[[Any], list[float]]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("places", [THREE, ("", "b", "b", "c")], ids=["3", "1+2+1"])
 @pytest.mark.parametrize("script", SCRIPTS)
@@ -133,6 +138,8 @@ def test_irregular_scripts_match_single_host(
     assert not seen.left
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 def test_each_sample_counts_once_per_epoch(sent: list[RoundValues]) -> None:
     assert run_job(count, workers=5, elsewhere=True, hosts=FIVE) == [[float(EPOCHS)] * SAMPLES] * 5
     assert sent

@@ -73,6 +73,8 @@ def test_sync_steps_match_bitwise_with_batch_norm_and_clipping(how: dict[str, bo
     assert there == run_locally(lambda run: train(run, OPTIMIZER_FACTORIES["adam"], **how))
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("bucket_bytes", [64, gradient_buckets.BUCKET_BYTES])
 def test_overlapped_gradients_do_not_count_before_step(bucket_bytes: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Passes are uneven, too: a worker that comes back from the end of one asks the servers for what it has missed."""
@@ -132,6 +134,7 @@ def test_worker_has_all_pushes_at_epoch_end(pace: str, servers: int) -> None:
             assert all(epoch <= value <= min(epoch + 1, 40) for value in values), (epoch, values)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("options", [{}, {"staleness_damping": True}, {"compensate": 0.1}, {"clip": 0.5}], ids=str)
 def test_single_async_worker_matches_local(options: dict[str, Any]) -> None:
@@ -151,6 +154,8 @@ def test_single_async_worker_matches_local_with_rows(kind: Callable[..., optim.O
     assert run_on_separate_hosts(body, workers=1, pace="async") == run_locally(body, workers=1, pace="async")
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("pace", ["sync", "async"])
 def test_optimizer_state_is_exposed_and_loaded(pace: str) -> None:
     def body(run: Any) -> tuple[float, float]:
@@ -172,6 +177,8 @@ def test_optimizer_state_is_exposed_and_loaded(pace: str) -> None:
     assert run_on_separate_hosts(body, pace="sync") == run_locally(body, pace="sync")
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("pace", ["sync", "async"])
 def test_loaded_model_state_reaches_all(pace: str) -> None:
     """The optimizer's state does not change."""
@@ -208,6 +215,7 @@ def test_nonfinite_gradient_is_dropped() -> None:
     assert run_on_separate_hosts(body) == run_locally(body)
 
 
+@pytest.mark.slow
 def test_two_optimizers_have_separate_ranges() -> None:
     def body(run: Any) -> list[float]:
         net = with_fixed_weights(nn.Sequential(nn.Linear(6, 8), nn.Linear(8, 1)).to(torch.float64))
@@ -239,6 +247,8 @@ def test_store_is_stepped_by_coordinator() -> None:
     assert run_on_separate_hosts(body, pace="async") == run_locally(body, pace="async")
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("codec", ["none", "int8"])
 def test_nonfinite_gradients_count_on_no_server(codec: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """This includes gradients that servers got before the step. With a codec, gradients of 64 bits are sent

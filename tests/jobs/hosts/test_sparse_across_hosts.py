@@ -103,6 +103,7 @@ def test_model_can_be_only_a_table(
     assert not seen.left
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("places", [PLACEMENTS["2+2"], PLACEMENTS["3"]], ids=["2+2", "3"])
 @pytest.mark.parametrize("bad", [0, 1, 2])
@@ -122,6 +123,7 @@ def test_nonfinite_rows_are_not_averaged(bad: int, places: tuple[str, ...], seen
     assert (seen.aggregated_pushes, seen.left) == (5, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("places", [PLACEMENTS["2+2"], PLACEMENTS["3"]], ids=["2+2", "3"])
 @pytest.mark.parametrize("without", [0, 1, 2])
@@ -146,6 +148,8 @@ def test_worker_without_rows_sends_no_stale_rows(without: int, places: tuple[str
     assert (seen.aggregated_pushes, seen.left) == (3, 0)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("places", [PLACEMENTS["2+2"], PLACEMENTS["3"]], ids=["2+2", "3"])
 def test_clipped_rows_go_through_coordinator(places: tuple[str, ...], seen: TrafficCounts) -> None:
     """The norm is that of the averaged gradient, and rows that were multiplied since then differ from those that were
@@ -169,6 +173,8 @@ def test_clipped_rows_go_through_coordinator(places: tuple[str, ...], seen: Traf
     assert (seen.aggregated_pushes, seen.norms, seen.left) == (2, 2, 0)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", ["SparseRowsFragment", "GradientsSent"])
 def test_link_broken_during_send_falls_back_to_star(
     kind: str, monkeypatch: pytest.MonkeyPatch, seen: TrafficCounts
@@ -213,6 +219,7 @@ def test_out_of_range_rows_are_not_stepped(number: int, monkeypatch: pytest.Monk
     assert seen.left == 3
 
 
+@pytest.mark.slow
 def test_workers_do_not_wait_for_failed_reducer(monkeypatch: pytest.MonkeyPatch, seen: TrafficCounts) -> None:
     average, averages = SparseAllGather.compute_average, 0
 
@@ -230,6 +237,7 @@ def test_workers_do_not_wait_for_failed_reducer(monkeypatch: pytest.MonkeyPatch,
     assert seen.left == 3
 
 
+@pytest.mark.slow
 def test_partitioned_hosts_train_through_coordinator(monkeypatch: pytest.MonkeyPatch, seen: TrafficCounts) -> None:
     monkeypatch.setattr(peers.PeerLinks, "wait_for_links", lambda self: False)
     multi_host, single_host = run_remote_and_local(train_on_sentences, PLACEMENTS["2+2"])
@@ -237,6 +245,8 @@ def test_partitioned_hosts_train_through_coordinator(monkeypatch: pytest.MonkeyP
     assert (seen.aggregated_pushes, seen.left) == (0, 0)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize(("places", "averages"), [(PLACEMENTS["2+2"], 6), (PLACEMENTS["4"], 0)], ids=["2+2", "4"])
 def test_two_optimizers_use_separate_backends(places: tuple[str, ...], averages: int, seen: TrafficCounts) -> None:
     """Rows go to all hosts. Dense gradients of two hosts go from one to the other, those of more hosts in shares."""
@@ -260,6 +270,7 @@ def test_two_optimizers_use_separate_backends(places: tuple[str, ...], averages:
     assert (seen.aggregated_pushes, seen.averages, seen.left) == (12, averages, 0)
 
 
+@pytest.mark.slow
 def test_each_sample_counts_once(seen: TrafficCounts) -> None:
     def body(run: Any) -> list[float]:
         counts = nn.Embedding(SAMPLES, 1, sparse=True, dtype=torch.float64, _weight=torch.zeros(SAMPLES, 1).double())
@@ -400,6 +411,8 @@ def test_incomplete_rows_are_rejected(pieces: list[tuple[reduce_scatter.SparseRo
         parts.validate_and_record_fragment(1, last, size_bytes)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("places", [PLACEMENTS["2+2"], PLACEMENTS["3"]], ids=["2+2", "3"])
 def test_many_rows_arrive_in_fragments(
     places: tuple[str, ...], monkeypatch: pytest.MonkeyPatch, seen: TrafficCounts

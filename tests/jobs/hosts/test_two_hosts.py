@@ -54,6 +54,7 @@ def test_two_hosts_match_single_host_bitwise(
     assert (seen.aggregated_pushes, seen.left) == (EPOCHS * SAMPLES // 4 // len(places), 0)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("places", PLACEMENTS.values(), ids=PLACEMENTS)
 @pytest.mark.parametrize("bucket_bytes", [64, gradient_buckets.BUCKET_BYTES])
@@ -69,6 +70,7 @@ def test_uneven_epochs_and_missing_or_modified_gradients_work(
     assert not seen.left
 
 
+@pytest.mark.slow
 def test_mirror_waiter_polls_coordinator_only_when_responsive(
     monkeypatch: pytest.MonkeyPatch, seen: TrafficCounts
 ) -> None:
@@ -105,6 +107,8 @@ def test_each_sample_counts_once_per_epoch(places: tuple[str, ...], assign: str,
     assert there == [[float(EPOCHS)] * SAMPLES] * len(places)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("how", [{"norm": True}, {"clip": True}], ids=str)
 def test_batch_norm_and_clipping_match_single_host(how: dict[str, bool], seen: TrafficCounts) -> None:
     # Not Adam: a bias before batch norm has a gradient of nothing but rounding, and Adam makes a step of it.
@@ -238,6 +242,7 @@ def test_norm_is_global_and_average_is_clipped(
     assert seen.norms
 
 
+@pytest.mark.slow
 def test_gradients_sent_for_norm_are_not_resent(seen: TrafficCounts) -> None:
     run_job(
         lambda run: train_with_clipping(run, _clips(lambda rank: 0.5)),
@@ -260,6 +265,8 @@ def test_clip_option_matches_clipping_in_script(places: tuple[str, ...], seen: T
     assert two_hosts != pytest.approx(run_job(train_irregular_steps, workers=len(places))[0], rel=1e-3)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("bad", [0, 2, 3])
 def test_norm_excludes_nonfinite_gradients(bad: int, seen: TrafficCounts) -> None:
     two_hosts, single_host = run_remote_and_local(
@@ -270,6 +277,8 @@ def test_norm_excludes_nonfinite_gradients(bad: int, seen: TrafficCounts) -> Non
     assert not seen.left
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("without", range(4))
 def test_clipping_on_only_some_workers_raises(without: int) -> None:
     how = _clips(lambda rank: 0.5)
@@ -282,12 +291,14 @@ def test_clipping_on_only_some_workers_raises(without: int) -> None:
         )
 
 
+@pytest.mark.slow
 def test_step_can_be_skipped_after_norm(seen: TrafficCounts) -> None:
     two_hosts, single_host = run_remote_and_local(train_skipping_steps, PLACEMENTS["2+2"])
     assert two_hosts == pytest.approx(single_host, rel=1e-12, abs=1e-12)
     assert not seen.left
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("places", PLACEMENTS.values(), ids=PLACEMENTS)
 def test_clipping_after_stop_does_not_hang(places: tuple[str, ...]) -> None:
@@ -296,6 +307,7 @@ def test_clipping_after_stop_does_not_hang(places: tuple[str, ...]) -> None:
     assert two_hosts == pytest.approx(single_host, rel=1e-12, abs=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("places", PLACEMENTS.values(), ids=PLACEMENTS)
 def test_two_optimizers_are_clipped_by_one_norm(places: tuple[str, ...], seen: TrafficCounts) -> None:

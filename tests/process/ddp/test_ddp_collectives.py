@@ -11,6 +11,7 @@ from tests.support.processes.runner import Runner
 pytestmark = pytest.mark.timeout(400)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("num_ranks", "faults"),
     [

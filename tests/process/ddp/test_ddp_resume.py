@@ -29,6 +29,7 @@ def kill_launcher(runner: Runner, script: str, *, checkpoint_step: int, kill_ste
     return running.end()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "script",
     [script if script == "ddp_loop.py" else pytest.param(script, marks=pytest.mark.long) for script in SCRIPTS],

@@ -36,6 +36,7 @@ def test_workers_match_single_process_sparse_embedding(runner: Runner, options: 
     assert "warning" not in ended.out + ended.err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "pace", ["sync", *(pytest.param(pace, marks=long) for pace in ("async", "quorum:2", "bounded:2"))]
 )

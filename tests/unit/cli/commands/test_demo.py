@@ -52,6 +52,7 @@ def test_demo_examples_exist(name: str) -> None:
     assert "paceline.init()" in path.read_text()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["linear", "digits"])
 def test_demo_example_runs_once_with_two_workers(name: str) -> None:
     engine = FakeEngine()
@@ -172,6 +173,7 @@ def test_speedup_is_in_json(capsys: pytest.CaptureFixture[str]) -> None:
     assert answer["one_process_samples_per_s"] == pytest.approx(100)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("flags", "factor"), [({"workers": "3"}, 3), ({"split_batches": True}, 1), ({"batches_per_step": "4"}, 1)]
 )

@@ -38,6 +38,7 @@ def test_runs_list_keeps_full_names_on_narrow_screen(
     ]
 
 
+@pytest.mark.slow
 def test_runs_list_as_json(runs: Path, capsys: pytest.CaptureFixture[str]) -> None:
     show_run_list([], {"json": True})
     rows = json.loads(capsys.readouterr().out)
@@ -52,6 +53,7 @@ def test_runs_list_reports_no_runs(tmp_path: Path, capsys: pytest.CaptureFixture
     assert capsys.readouterr().out.endswith("/absent yet. Start one: paceline run train.py\n")
 
 
+@pytest.mark.slow
 def test_runs_show_matches_run_files(runs: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert show_run(["train"], {}) == 0
     lines = [line.split(maxsplit=1) for line in capsys.readouterr().out.splitlines()]
@@ -63,6 +65,7 @@ def test_runs_show_matches_run_files(runs: Path, capsys: pytest.CaptureFixture[s
     assert shown["plot"] == "runs/20260131-0901-train-sync/plots/loss.png"
 
 
+@pytest.mark.slow
 def test_runs_show_gives_exit_code_of_failure(runs: Path, capsys: pytest.CaptureFixture[str]) -> None:
     show_run(["other"], {})
     assert "failed (exit code 1)" in capsys.readouterr().out
@@ -85,6 +88,7 @@ def test_runs_show_gives_resume_command_for_failed_run(runs: Path, capsys: pytes
     assert f"paceline resume {directory.name}\n" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_runs_show_as_json(runs: Path, capsys: pytest.CaptureFixture[str]) -> None:
     show_run([], {"json": True})
     shown = json.loads(capsys.readouterr().out)
@@ -99,6 +103,7 @@ def test_runs_show_reports_unreadable_run(tmp_path: Path) -> None:
         show_run(["broken"], {"run_dir": str(tmp_path)})
 
 
+@pytest.mark.slow
 def test_runs_show_names_script_of_resumed_run(runs: Path, capsys: pytest.CaptureFixture[str]) -> None:
     directory = runs / "20260131-0901-train-sync"
     (directory / "config.toml").write_text(config_file.dump_config(Job("train"), "train.py", ("--note", "a b")))

@@ -58,7 +58,11 @@ def test_script_env_has_only_variables_of_accelerate() -> None:
 
 
 @pytest.mark.parametrize(
-    "parser_path", ["torch.distributed.run:get_args_parser", "accelerate.commands.launch:launch_command_parser"]
+    "parser_path",
+    [
+        "torch.distributed.run:get_args_parser",
+        pytest.param("accelerate.commands.launch:launch_command_parser", marks=pytest.mark.slow),
+    ],
 )
 def test_table_has_every_flag_of_installed_launcher(parser_path: str) -> None:
     pytest.importorskip(parser_path.partition(":")[0])

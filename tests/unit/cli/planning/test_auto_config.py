@@ -81,6 +81,7 @@ def test_auto_pace_is_async_only_if_clearly_faster(stale: float, pace: str) -> N
     assert not machine.tried
 
 
+@pytest.mark.slow
 def test_auto_takes_one_process_if_workers_gain_only_by_larger_batch(capsys: pytest.CaptureFixture[str]) -> None:
     machine = FakeHost({1: 10, 2: 20})
     machine.large_batch_gain = 2.5

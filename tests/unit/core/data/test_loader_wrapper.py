@@ -387,6 +387,7 @@ def test_any_source_yields_each_sample_once(name: str, assign: str, size: int) -
             assert sorted(all_samples(by_rank)) == list(range(size))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SOURCES)
 def test_any_source_round_robin_matches_single_worker(name: str) -> None:
     alone = sharded_epochs(lambda: SOURCES[name](26), 1, epochs=2)
@@ -394,6 +395,7 @@ def test_any_source_round_robin_matches_single_worker(name: str) -> None:
     assert [interleave(by_rank) for by_rank in together] == [by_rank[0] for by_rank in alone]
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("assign", ASSIGN_MODES)
 @pytest.mark.parametrize("name", SOURCES)

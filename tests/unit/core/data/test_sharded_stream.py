@@ -43,6 +43,7 @@ def batches_of(loader, data_shard, log, skip=0):
     return (batch.tolist() for batch in read_by_shard(loader, data_shard, log, skip))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(60))
 def test_each_sample_counts_once_through_kills_and_new_shardings(seed: int) -> None:
     chance, log, trained, records = random.Random(seed), SharedLog(), [], ()
@@ -72,6 +73,7 @@ def test_each_sample_counts_once_through_kills_and_new_shardings(seed: int) -> N
     assert sorted(trained) == [*range(shards[-1].stop)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("drop_last", [False, True])
 def test_replacement_gets_the_batches_of_the_undisturbed_worker(drop_last: bool) -> None:
     stream, log, data_shard = Stream(ranges([7, 12, 0, 30, 5] * 8)), SharedLog(), DataShard(1, 2, "round_robin", 3)

@@ -174,6 +174,7 @@ def test_many_metrics_are_flushed_automatically(make_recorder: MakeRecorder) -> 
 VALUES = st.dictionaries(st.text(max_size=5), st.floats(), max_size=3)
 
 
+@pytest.mark.slow
 @settings(max_examples=50, suppress_health_check=[HealthCheck.function_scoped_fixture])  # each makes a run of its own
 @given(st.lists(st.tuples(st.floats() | st.none(), VALUES), max_size=5))
 def test_logged_values_round_trip(make_recorder: MakeRecorder, logged: list[Any]) -> None:
@@ -292,6 +293,7 @@ def test_resumed_epoch_reports_trained_samples(make_recorder: MakeRecorder) -> N
     assert [one.samples_done for one in shown if isinstance(one, events.Epoch)] == [3 * 8, 0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("resume_step", "steps_per_epoch"), [(12_000, 50), (9_000, 7_000), (3, 50), (11_999, 20_000)])
 def test_long_resumed_run_matches_undisturbed_run(
     make_recorder: MakeRecorder, resume_step: int, steps_per_epoch: int

@@ -107,6 +107,7 @@ def as_bytes(tensor: torch.Tensor) -> torch.Tensor:
     return flat.reshape(-1).view(torch.uint8)
 
 
+@pytest.mark.slow
 @settings(max_examples=50)
 @given(specs())
 def test_regions_do_not_overlap(spec: OptimizerSpec) -> None:

@@ -139,6 +139,7 @@ def _average(gradients: Sequence[Sequence[torch.Tensor]], weights: Sequence[floa
     return averaged
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
 def test_step_recovers_from_sigkill(optimizer: str) -> None:
     """A process steps shared memory again and again; what it has begun is gone on with here, until that was the midst

@@ -136,6 +136,7 @@ def test_polled_file_shows_changes() -> None:
     assert project.worker()[0] == "no\nyes\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("script", "name", "text"),
     [

@@ -173,6 +173,7 @@ RESTORED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_function", [False, True])
 @pytest.mark.parametrize("case", RESTORED)
 def test_restart_restores_variables(case, in_function, tmp_path, monkeypatch):

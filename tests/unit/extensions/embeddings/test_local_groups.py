@@ -90,6 +90,7 @@ CHANGES: dict[str, tuple[Callable[[Training], object], int]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [optim.SGD, optim.Adagrad])
 @pytest.mark.parametrize("change", CHANGES)
 def test_grouped_tables_equal_separate_tables(change: str, kind: Any) -> None:

@@ -25,6 +25,7 @@ from tests.support.embeddings.stores import (
 RECORD_BYTES = 72  # of SPEC with Adagrad
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_compiled", [True, False])
 @pytest.mark.parametrize("spec", [SPEC, replace(SPEC, admission_threshold=2, expire_steps=9)], ids=["plain", "admit"])
 def test_spilled_store_equals_store_in_memory(spec, is_compiled, monkeypatch: pytest.MonkeyPatch) -> None:

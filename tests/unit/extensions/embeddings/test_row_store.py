@@ -169,6 +169,7 @@ def test_row_mean_is_independent_of_other_ids() -> None:
         assert torch.equal(row, terms[0] + terms[1] + terms[2])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_compiled", [True, False])
 @pytest.mark.parametrize("spec", [SPEC, replace(SPEC, admission_threshold=2, expire_steps=3)], ids=["plain", "admit"])
 def test_group_equals_separate_tables(spec: Any, is_compiled: bool, monkeypatch: pytest.MonkeyPatch) -> None:

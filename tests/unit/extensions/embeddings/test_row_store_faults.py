@@ -164,6 +164,7 @@ def test_killed_restore_can_be_repeated(tmp_path: Path) -> None:
     assert all(results)
 
 
+@pytest.mark.slow
 def test_kills_detect_rows_written_before_commit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     commit = row_table.RowTableFiles.commit
 

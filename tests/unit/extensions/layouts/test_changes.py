@@ -95,6 +95,7 @@ EDITS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("edit", EDITS)
 def test_layers_use_tensors_assigned_by_script(edit: str) -> None:
@@ -192,6 +193,7 @@ def test_batch_with_different_control_flow_is_computed_once() -> None:
     assert len(notices) == 1
 
 
+@pytest.mark.slow
 def test_layers_that_start_mixing_samples_get_unsplit_batch(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("paceline.extensions.layouts.pipelined_model._RECHECK_BATCH_INDICES", {4})
 

@@ -160,12 +160,14 @@ class Decoder(nn.Module):
         return x
 
 
+@pytest.mark.slow
 def test_extra_input_tensors_get_gradients() -> None:
     difference, (notice,) = compare_with_one_process(Decoder(), steps(batches(8, WIDTH), square_loss), 3)
     assert difference < 1e-10
     assert "stage 2: layers." in notice
 
 
+@pytest.mark.slow
 def test_autograd_grad_returns_requested_gradients() -> None:
     """Of the input alone, as adversarial training does, of single parameters, with other weights, and with a hook."""
 

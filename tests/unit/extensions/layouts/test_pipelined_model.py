@@ -30,6 +30,7 @@ from tests.support.layouts.models import _one_thread as _one_thread
 pytestmark = pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stages", [2, 4])
 def test_transformer_trains_as_in_one_process(stages: int) -> None:
     """Tied weights, masks, ignored labels, two outputs in the loss, batches of any size: also as many samples as
@@ -268,6 +269,7 @@ class KeepsAuxOutputs(nn.Module):
         return self.layers(x)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "stages", "words", "fix"),
     [

@@ -241,6 +241,7 @@ def test_upload_cut_at_any_write_leaves_store_as_it_was(faulty: str, run: Path, 
     assert read_files(fetch_run(faulty, tmp_path / "whole")[0]) == read_files(run)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("conditions", ["obeyed", "refused", "ignored"])
 def test_copy_works_with_any_conditional_write(conditions: str, limited: LimitedS3, run: Path, tmp_path: Path) -> None:
     limited.conditions = conditions
@@ -256,6 +257,7 @@ def test_copy_works_with_any_conditional_write(conditions: str, limited: Limited
     assert read_files(fetch_run(LIMITED, tmp_path / "second")[0]) == read_files(run)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("method", "expected"), [("PUT", "cannot write to"), ("GET", "cannot list")])
 def test_missing_permission_is_named_at_start(method: str, expected: str, limited: LimitedS3, run: Path) -> None:
     limited.is_denied = lambda requested, key: requested == method
@@ -264,6 +266,7 @@ def test_missing_permission_is_named_at_start(method: str, expected: str, limite
     uploader.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_denied_at_start", [True, False])
 def test_denied_deletes_are_named_once(is_denied_at_start: bool, limited: LimitedS3, run: Path, tmp_path: Path) -> None:
     warnings = list[str]()
@@ -277,6 +280,7 @@ def test_denied_deletes_are_named_once(is_denied_at_start: bool, limited: Limite
     assert fetch_step(LIMITED, tmp_path / "second") == 6
 
 
+@pytest.mark.slow
 def test_key_renewed_during_upload_is_used(limited: LimitedS3, run: Path, tmp_path: Path) -> None:
     limited.is_denied = lambda method, key: "/blocks/" in key and limited.renew_key("second")
     StoreWriter(LIMITED, run, PROGRAM).write(save(run, 5))
@@ -284,6 +288,7 @@ def test_key_renewed_during_upload_is_used(limited: LimitedS3, run: Path, tmp_pa
     assert read_files(fetch_run(LIMITED, tmp_path / "second")[0]) == read_files(run)
 
 
+@pytest.mark.slow
 def test_commit_of_unknown_outcome_keeps_blocks(limited: LimitedS3, run: Path, tmp_path: Path) -> None:
     """The store takes the commit, and then answers no more requests but deletes."""
     limited.is_denied = lambda method, key: method != "DELETE" and any("/commits/" in key for key in limited.objects)

@@ -77,6 +77,7 @@ def assert_weather_table(table: Table) -> None:
     assert table.remark.tolist() == ["calm, cold", "", "Zoë"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "data",
     [

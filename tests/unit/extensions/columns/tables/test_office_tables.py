@@ -25,6 +25,7 @@ def read(directory: Path, data: str | bytes, **options: Any) -> Any:
     return paceline.read_table(path, **options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
@@ -134,6 +135,7 @@ def test_ambiguous_date_error_names_option(tmp_path: Path) -> None:
     assert str(read(tmp_path, text, dayfirst=False).day[0])[:10] == "2024-01-02"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "text",
     [

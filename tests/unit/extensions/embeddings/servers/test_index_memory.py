@@ -17,6 +17,7 @@ from tests.fuzz.embedding_conversations import OPEN, QUERY, gradient, new_server
 from tests.support.embeddings.requests import send_request
 
 
+@pytest.mark.slow
 def test_memory_warning_is_issued_once_before_index_doubles(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(row_store, "_budget_of_process", MemoryBudget(14_000_000))
     table, size = paceline.Embedding(1), 100_000

@@ -122,6 +122,7 @@ def test_checkpoint_writes_changed_rows_and_links_the_others(training: Training)
     assert training.save() < 1000
 
 
+@pytest.mark.slow
 def test_number_of_files_is_bounded_without_writing_all_rows(training: Training) -> None:
     training.save()
     for start in range(2 * MAX_ROW_FILES):
@@ -130,6 +131,7 @@ def test_number_of_files_is_bounded_without_writing_all_rows(training: Training)
         assert len(training.row_files) <= MAX_ROW_FILES
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_changed", [300, 900, 1500, NUM_ROWS])
 def test_files_have_at_most_twice_the_rows(training: Training, num_changed: int) -> None:
     generator = np.random.default_rng(0)
