@@ -33,8 +33,11 @@ INSTALL_RAY = $(BIN)/python -c 'import importlib.util, sys; sys.exit(not importl
 	|| { echo "installing Ray, for the measurements with it"; \
 	  $(INSTALL) -qq -e '.[ray]'; }
 
+# nproc would print OMP_NUM_THREADS, if that is set.
+CORES = $$(env -u OMP_NUM_THREADS nproc)
+
 # Two processes more than cores: tests that start processes wait for half of their time.
-PYTEST = $(BIN)/python -m pytest --numprocesses $$(($$(nproc) + 2)) --dist worksteal
+PYTEST = $(BIN)/python -m pytest --numprocesses $$(($(CORES) + 2)) --dist worksteal
 
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
 export PIP_ROOT_USER_ACTION := ignore
@@ -63,7 +66,7 @@ test: $(READY) ## run the tests
 	  echo "installing Debian's iproute2: some tests make two hosts of network namespaces with it, and skip without"; \
 	  $(APT_INSTALL) iproute2 >/dev/null || echo "iproute2 could not be installed"; \
 	fi
-	@echo "starting $$(($$(nproc) + 2)) processes, which import PyTorch and all tests: the first results come within a minute"
+	@echo "starting $$(($(CORES) + 2)) processes, which import PyTorch and all tests: the first results come within a minute"
 	@$(PYTEST) $(ARGS)
 
 HOST_TESTS := tests/hosts tests/starters
@@ -73,7 +76,7 @@ ci: $(LIBRARIES) ## what CI adds to test on one machine: the slow tests, other l
 
 # Only one test a core: a virtual machine that gets no CPU time misses its heartbeats, and counts as lost.
 hosts: $(LIBRARIES) ## what CI adds to test on several machines: SSH, torchrun, Ray, and a rotating part of long
-	@$(PYTEST) --numprocesses $$(nproc) -m ci $(HOST_TESTS) $(ARGS)
+	@$(PYTEST) --numprocesses $(CORES) -m ci $(HOST_TESTS) $(ARGS)
 
 long: $(LIBRARIES) ## all tests that test leaves out, then groups, defaults, elsewhere, trackers and newest: over an hour
 	@$(PYTEST) -m "long and not trackers" $(ARGS)

@@ -4,6 +4,7 @@ import gc
 import os
 import re
 import resource
+import signal
 from collections.abc import Iterator
 from contextlib import nullcontext
 from pathlib import Path
@@ -75,6 +76,15 @@ def pytest_collection() -> Iterator[None]:
 def pytest_runtest_call(item: pytest.Item) -> Iterator[None]:
     with fork_server.bypassed() if item.get_closest_marker("no_fork_server") else nullcontext():
         return (yield)
+
+
+@pytest.fixture(autouse=True)
+def _restore_sigint() -> Iterator[None]:
+    """The command's ``main`` leaves SIGINT ignored. The runs of later tests would inherit that, and could not use the
+    tests' fork server."""
+    handler = signal.getsignal(signal.SIGINT)
+    yield
+    signal.signal(signal.SIGINT, handler)
 
 
 @pytest.fixture
