@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+import paceline
 from tests.support.paths import ROOT
 from tests.support.rotation import MAX_CASES, NUM_GROUPS, TARGETS, Tier, assign_tiers, select_group, select_rotating
 
@@ -114,6 +115,14 @@ def test_every_promise_of_readme_has_documented_test() -> None:
     numbers = re.findall(r"\(promise (\d+)\) \| `tests/", (ROOT / "docs/guarantees.md").read_text(encoding="utf-8"))
     assert rows
     assert set(map(int, numbers)) == set(range(1, len(rows) + 1))
+
+
+def test_every_release_has_documented_resume() -> None:
+    headings = re.findall(r"^## (\d+\.\d+\.\d+)", (ROOT / "CHANGELOG.md").read_text(encoding="utf-8"), re.MULTILINE)
+    releases = [version for version in headings if not paceline.__version__.startswith(version)]
+    page = (ROOT / "docs/guarantees.md").read_text(encoding="utf-8")
+    assert releases
+    assert [version for version in releases if f"| a run of {version} resumes | `tests/" not in page] == []
 
 
 def list_documented_tests(heading: str) -> set[str]:
