@@ -2,7 +2,9 @@
 
 import gc
 import os
+import re
 import resource
+import signal
 from collections.abc import Iterator
 from contextlib import nullcontext
 from pathlib import Path
@@ -50,6 +52,7 @@ settings.load_profile("paceline")
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--no-fork-server", action="store_true", help="start a new interpreter for every Python process")
+    parser.addoption("--one-in", type=int, metavar="N", help="run only about one case in N, in rotation")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -75,6 +78,15 @@ def pytest_runtest_call(item: pytest.Item) -> Iterator[None]:
         return (yield)
 
 
+@pytest.fixture(autouse=True)
+def _restore_sigint() -> Iterator[None]:
+    """The command's ``main`` leaves SIGINT ignored. The runs of later tests would inherit that, and could not use the
+    tests' fork server."""
+    handler = signal.getsignal(signal.SIGINT)
+    yield
+    signal.signal(signal.SIGINT, handler)
+
+
 @pytest.fixture
 def runner(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Runner]:
     """Starts processes in a folder of the test's own, and kills those that are left at the test's end. Each may take
@@ -97,9 +109,14 @@ def _timeout_s(item: pytest.Item) -> float:
 
 
 @pytest.hookimpl(tryfirst=True)  # before -m selects
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     rotation.mark(items, rotation.rotation())
+    if config.option.one_in:
+        group = set(rotation.select_group((item.nodeid for item in items), config.option.one_in, rotation.rotation()))
+        config.hook.pytest_deselected(items=[item for item in items if item.nodeid not in group])
+        items[:] = [item for item in items if item.nodeid in group]
 
 
-def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    terminalreporter.line(f"{rotation.VARIABLE}={rotation.rotation()} selects the same tests again")
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
+    if config.option.one_in or re.search(r"\b(ci|rotating)\b", config.option.markexpr):
+        terminalreporter.line(f"{rotation.VARIABLE}={rotation.rotation()} selects the same tests again")
