@@ -153,7 +153,6 @@ def test_file_without_lookup_options_takes_those_of_the_model(ssh_path: Path) ->
     torch.testing.assert_close(served(IDS[None]), table(IDS[None]).sum(1))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("table", [paceline.Embedding, paceline.EmbeddingBag])
 @pytest.mark.parametrize(
     "capture",
@@ -178,7 +177,6 @@ def test_graph_capture_is_refused_with_a_way_that_works(capture: Any, table: Any
     assert torch.equal(top(served[0](ids)), model(ids))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("table", [paceline.Embedding, paceline.EmbeddingBag])
 def test_compile_works_unless_it_needs_one_graph(table: Any) -> None:
     model = nn.Sequential(table(2), nn.Linear(2, 1))
