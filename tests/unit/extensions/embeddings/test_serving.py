@@ -153,7 +153,6 @@ def test_file_without_lookup_options_takes_those_of_the_model(ssh_path: Path) ->
     torch.testing.assert_close(served(IDS[None]), table(IDS[None]).sum(1))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("table", [paceline.Embedding, paceline.EmbeddingBag])
 @pytest.mark.parametrize(
     "capture",
@@ -200,7 +199,6 @@ def test_jit_script_works_with_ignored_table(table: Any) -> None:
         assert torch.equal(torch.jit.script(model)(model.table(ids)), expected)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("table", [paceline.Embedding, paceline.EmbeddingBag])
 def test_compile_works_unless_it_needs_one_graph(table: Any) -> None:
     model = nn.Sequential(table(2), nn.Linear(2, 1))
