@@ -11,6 +11,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 
+import msgspec
+
 from paceline.cli.commands.corrected_options import RestartRequestError, run_with_corrected_options
 from paceline.cli.commands.run import create_console, require_local_engine
 from paceline.cli.parsing.options import Flags, RunOptions, resolve_output_flags
@@ -53,7 +55,8 @@ def _run_trials(arguments: Sequence[str], flags: Flags) -> int:
     kill_job = job if job.is_ddp_script else replace(job, workers=1, min_workers=None, max_workers=None)
     # A single worker needs more steps to finish the script. ``exit_step`` stops a restarted script that never ends.
     trial = partial(Trial, compared_step=steps, exit_step=2 * job.workers * steps + 2 if is_whole else steps)
-    console.log(f"{'steps':19}{steps:,}{', the whole script' * is_whole}; each fault comes in step {fault_step:,}")
+    extent = "the script then runs to its end" if is_whole else "later steps are not tried, unless you raise --steps"
+    console.log(f"{'steps':19}worker 0 is compared in step {steps:,}, after one fault in step {fault_step:,}; {extent}")
     baselines: dict[int, list[TrialResult]] = {}
     verdicts = {}
     for label, case_job, fault in (("Ctrl-C and resume", job, "interrupt"), ("killed worker", kill_job, "kill")):
@@ -70,13 +73,14 @@ def _run_trials(arguments: Sequence[str], flags: Flags) -> int:
         if fault == "kill" and result.named and not (verdict.agrees or result.exit_code or job.is_ddp_script):
             cause = f"other results, and the run has named {', '.join(result.named)}"
             verdict = compare(run_trial(case_job, program, partial(with_fault, has_no_replay=True)))
-            verdict = (
-                Verdict(True, f"{cause}; if no batch must be replayed, {verdict.text}") if verdict.agrees else verdict
-            )
+            if verdict.agrees:
+                verdict = Verdict(True, f"{cause}; if no batch must be replayed, {verdict.text}", verdict.not_compared)
         console.log(f"{label:19}{verdict.text}{' (with 1 worker)' * (case_job.workers < job.workers)}")
+        if verdict.not_compared:
+            console.log(f"{'  not compared':19}{'; '.join(verdict.not_compared)}")
         verdicts[fault] = verdict
     if show.json:
-        print_json({"steps": steps, **{fault: {"agrees": v.agrees, "text": v.text} for fault, v in verdicts.items()}})
+        print_json({"steps": steps, "fault_step": fault_step, "runs_to_end": is_whole, **msgspec.to_builtins(verdicts)})
     return 0 if all(verdict.agrees for verdict in verdicts.values()) else 1
 
 
@@ -92,7 +96,9 @@ def _count_steps(job: Job, program: Script, settings: RunOptions, max_steps: int
     if (is_whole or max_steps) and result.steps < _MIN_STEPS:
         fix = "train longer; a script calls run.wrap(model, optimizer, loader), unless it is for torchrun"
         raise UsageError(f"paceline check needs {_MIN_STEPS} steps, and the script has taken {result.steps}", fix=fix)
-    return max(result.steps, _MIN_STEPS), is_whole
+    # In a loop over counted steps, workers with fewer batches in each epoch go on after worker 0 has ended.
+    steps = min(result.steps, result.steps_of_worker_0) if is_whole else result.steps
+    return max(steps, _MIN_STEPS), is_whole
 
 
 def _compare_with_baselines(

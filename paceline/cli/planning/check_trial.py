@@ -23,11 +23,19 @@ from paceline.config_file import dump_config
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.sandboxed_run import enter_sandbox, hide_sandbox_from_script, sandboxed
 from paceline.errors import HostError, Interrupted
-from paceline.protocol.restart_check import STATE_FILE, TRIAL_ENV_VAR, ScriptChecksums, Trial, TrialResult
+from paceline.protocol.restart_check import (
+    FAULT_FILE,
+    STATE_FILE,
+    STEPS_FILE,
+    TRIAL_ENV_VAR,
+    ScriptChecksums,
+    Trial,
+    TrialResult,
+)
 from paceline.system.spawn import python_call_command
 
 _CONFIG_FILE = "config.toml"
-_RESULT_FILE = "result.json"
+_RESULT_FILE = "result.msgpack"
 _NAMING_LINE = re.compile(r"may differ from an uninterrupted run in (.*)|may print other values of (.*) than")
 
 
@@ -45,7 +53,7 @@ def run_trial(job: Job, program: Script, make_trial: Callable[[str], Trial], *, 
         if ended.returncode:
             reason = ended.stderr.decode(errors="replace").strip().rpartition("\n")[2]
             raise HostError("a trial of paceline check could not be run", why=reason)
-        return msgspec.json.decode((directory / _RESULT_FILE).read_bytes(), type=TrialResult)
+        return msgspec.msgpack.decode((directory / _RESULT_FILE).read_bytes(), type=TrialResult)
 
 
 def train_in_sandbox(resumes: int) -> None:
@@ -63,16 +71,24 @@ def train_in_sandbox(resumes: int) -> None:
     with suppress(ValueError):
         summary = json.loads(ended.stdout.rstrip().rpartition("\n")[2])
     lists = ["".join(match).split(" and ")[0] for match in _NAMING_LINE.findall(ended.stderr)]
-    state_path = directory / STATE_FILE
+    state = _read_if_present(directory / STATE_FILE)
+    files = _hash_files_written_since(start_s)
     result = TrialResult(
         exit_code=ended.returncode,
         error=summary.get("error") or "",
         steps=summary.get("steps") or 0,
         named=[*dict.fromkeys(name.strip("`") for names in lists for name in names.split(", "))],
-        state=msgspec.json.decode(state_path.read_bytes(), type=ScriptChecksums) if state_path.exists() else None,
-        files=_hash_files_written_since(start_s),
+        state=msgspec.msgpack.decode(state, type=ScriptChecksums) if state else None,
+        files={name: digest for name, (digest, _) in files.items()},
+        file_sizes={name: size_bytes for name, (_, size_bytes) in files.items()},
+        fault_step=int(_read_if_present(directory / FAULT_FILE) or 0),
+        steps_of_worker_0=len(_read_if_present(directory / STEPS_FILE)),
     )
-    (directory / _RESULT_FILE).write_bytes(msgspec.json.encode(result))
+    (directory / _RESULT_FILE).write_bytes(msgspec.msgpack.encode(result))
+
+
+def _read_if_present(path: Path) -> bytes:
+    return path.read_bytes() if path.exists() else b""
 
 
 def _run_paceline(*arguments: str) -> subprocess.CompletedProcess[str]:
@@ -80,16 +96,16 @@ def _run_paceline(*arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
 
 
-def _hash_files_written_since(start_s: float) -> dict[str, str]:
-    """Hashes the files below the current directory that were written since ``start_s``. Skips hidden directories and
-    caches."""
+def _hash_files_written_since(start_s: float) -> dict[str, tuple[str, int]]:
+    """Returns hash and size of each file below the current directory that was written since ``start_s``. Skips hidden
+    directories and caches."""
     hashes = {}
     for parent, directories, names in os.walk("."):
         directories[:] = sorted(name for name in directories if not name.startswith((".", "__pycache__")))
         for path in (Path(parent, name) for name in sorted(names)):
             with suppress(OSError):
                 if path.is_file() and path.stat().st_ctime >= start_s:
-                    hashes[os.fsencode(path).decode(errors="replace")] = _hash_file(path)
+                    hashes[os.fsencode(path).decode(errors="replace")] = _hash_file(path), path.stat().st_size
     return hashes
 
 

@@ -68,11 +68,14 @@ def _tensor_checksum(tensor: torch.Tensor) -> int:
         return 0
     if tensor.is_cpu and tensor.nbytes <= _MAX_FULL_CHECKSUM_BYTES:
         return _full_checksum(as_byte_array(tensor))
+    return zlib.crc32(as_byte_array(sample_elements(tensor)).data)
+
+
+def sample_elements(tensor: torch.Tensor) -> torch.Tensor:
+    """Returns some elements of a tensor that is not empty, from the same places in every process."""
     values = tensor.detach().view(-1) if tensor.is_contiguous() else tensor.detach()
     indices = np.unravel_index(_sample_indices(tensor.numel()), values.shape)
-    return zlib.crc32(
-        as_byte_array(values[tuple(torch.tensor(axis_indices, device=tensor.device) for axis_indices in indices)]).data
-    )
+    return values[tuple(torch.tensor(axis_indices, device=tensor.device) for axis_indices in indices)]
 
 
 def _array_checksum(array: np.ndarray[Any, Any]) -> int:

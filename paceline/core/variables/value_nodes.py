@@ -47,6 +47,7 @@ CYCLE = "cycle"  # a back-reference inside a value that contains itself
 IGNORED = "ignored"  # holds no script state, such as a function, a progress bar, or an object that the run restores
 OPAQUE = "opaque"  # a library's object or a generator: compared, but not saved
 DELETED = "deleted"
+_STATELESS_TYPE_NAMES = ("builtins.range", "builtins.slice", "torch.device", "torch.dtype")
 
 
 def diff_values(
@@ -151,3 +152,9 @@ def contains_kind(value: DescribedValue, kind: str) -> bool:
     return isinstance(value, ValueNode) and (
         value.kind == kind or any(contains_kind(item, kind) for item in value.items)
     )
+
+
+def is_opaque_state(node: ValueNode) -> bool:
+    """True for an object that has visible state, which cannot be saved."""
+    is_loader = node.type_name.startswith("torch.utils.data.") and node.type_name.endswith(".DataLoader")
+    return node.kind == OPAQUE and bool(node.checksum) and not is_loader and node.type_name not in _STATELESS_TYPE_NAMES

@@ -6,18 +6,19 @@ import os
 import signal
 import time
 import zlib
-from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
 import msgspec
+import numpy as np
+import torch
 
 from paceline.core.epochs.script_loops import ScriptLoopTracker
 from paceline.core.interpreter.stack_frames import user_scopes_on_stack
 from paceline.core.params.flat_layout import checksum
 from paceline.core.process import process_context
 from paceline.core.variables import value_nodes
-from paceline.core.variables.checksums import is_plain_dense
+from paceline.core.variables.checksums import as_byte_array, is_plain_dense, sample_elements
 from paceline.core.variables.object_attributes import is_captured_library
 from paceline.core.variables.value_capture import ValueCapture
 from paceline.core.variables.value_nodes import DescribedValue, ValueNode
@@ -26,10 +27,11 @@ from paceline.core.variables.variable_uses import find_derived_names, parse_user
 from paceline.core.worker.extension import Extension
 from paceline.core.worker.runtime import WorkerRuntime
 from paceline.protocol import messages
-from paceline.protocol.restart_check import STATE_FILE, TRIAL_ENV_VAR, ScriptChecksums, Trial
+from paceline.protocol.restart_check import FAULT_FILE, STATE_FILE, STEPS_FILE, TRIAL_ENV_VAR, ScriptChecksums, Trial
 
 _UNCOMPARED_KINDS = (value_nodes.IGNORED, value_nodes.OPAQUE, value_nodes.CYCLE, value_nodes.MODEL_TENSOR)
 _MAX_PATH_LENGTH = 4
+_MAX_SAMPLED_VALUES = 256
 
 
 def probes_of_paceline_check(runtime: WorkerRuntime, loops: ScriptLoopTracker) -> list[Extension]:
@@ -45,6 +47,7 @@ class RestartProbe(Extension):
         self._runtime = runtime
         self._trial = trial
         self._first_step_s = 0.0
+        self._last_step = 0
 
     def before_grad_norm(self, index: int) -> None:
         # Die before clipping: a death between clipping and the step would count as an empty step.
@@ -53,9 +56,14 @@ class RestartProbe(Extension):
     def send_gradients(self, index: int, *, skip_gradient: bool) -> None:
         self._inject_fault_if_due()
         step = self._runtime.step_number + 1
+        if self._runtime.rank == 0 and step > self._last_step:
+            self._last_step = step
+            descriptor = os.open(Path(self._trial.directory, STEPS_FILE), os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
+            os.write(descriptor, b".")
+            os.close(descriptor)
         is_compared = self._runtime.rank == 0 and 0 < self._trial.compared_step <= step
         if is_compared and (path := self._claim_file(STATE_FILE)):
-            path.write_bytes(msgspec.json.encode(self._read_checksums()))
+            path.write_bytes(msgspec.msgpack.encode(self._read_checksums()))
         if 0 < self._trial.exit_step <= step:
             raise SystemExit(0)
 
@@ -69,9 +77,10 @@ class RestartProbe(Extension):
         batch, self._last_batch = self._last_batch, self._loops.num_batches_yielded
         is_first_on_batch = not batch or batch != self._last_batch
         variables = self._loops.script_variables
-        if trial.has_no_replay and variables is not None and not Path(trial.directory, "fault").exists():
+        if trial.has_no_replay and variables is not None and not Path(trial.directory, FAULT_FILE).exists():
             variables.time_budget.is_unlimited = self._runtime.step_number + 2 >= trial.fault_step
-        if is_due and is_first_on_batch and self._runtime.rank == 0 and self._claim_file("fault"):
+        if is_due and is_first_on_batch and self._runtime.rank == 0 and (path := self._claim_file(FAULT_FILE)):
+            path.write_text(str(self._runtime.step_number + 1))
             self._inject_fault()
 
     def _claim_file(self, name: str) -> Path | None:
@@ -101,32 +110,54 @@ class RestartProbe(Extension):
         view = VariablesView(
             user_scopes_on_stack(), ValueCapture([*trained, *(buffer for _, buffer in buffers)], set())
         )
-        variables = dict[str, int]()
+        state = ScriptChecksums()
         for (_, name), value in view.describe_live_variables().items():
-            for path, leaf_checksum in _leaf_checksums((name,), value):
-                # Add up the checksums, since several functions may have variables with the same name.
-                variables[path] = variables.get(path, 0) + leaf_checksum
-        derived = {}
+            _add_variable(state, (name,), value, view.value_capture)
         with suppress(Exception):  # the sources cannot be read
-            derived = {
-                name: sorted(names) for name, names in find_derived_names(parse_user_sources(view.scopes)).items()
-            }
-        return ScriptChecksums(
-            {f"{index}: {names.get(id(p), '')}": checksum(p) for index, p in enumerate(trained) if is_plain_dense(p)},
-            {name: checksum(buffer) for name, buffer in buffers if is_plain_dense(buffer)},
-            variables,
-            derived,
-        )
+            derived = find_derived_names(parse_user_sources(view.scopes))
+            state.derived_names = {name: sorted(names) for name, names in derived.items()}
+        parameters = [(f"{index}: {names.get(id(each), '')}", each) for index, each in enumerate(trained)]
+        for checksums, tensors in ((state.parameters, parameters), (state.buffers, buffers)):
+            for name, tensor in tensors:
+                if is_plain_dense(tensor):
+                    checksums[name] = checksum(tensor)
+                    state.sampled_values[name] = _sample_values(tensor)
+        state.unread_names += [
+            name for model in models for name, each in model.named_parameters() if not is_plain_dense(each)
+        ]
+        return state
 
 
-def _leaf_checksums(path: tuple[str, ...], value: DescribedValue) -> Iterator[tuple[str, int]]:
-    """Yields a checksum for each part of a value, by its dotted name. Leaves out objects of libraries such as
-    Lightning, whose private attributes change with a restart."""
+def _add_variable(state: ScriptChecksums, path: tuple[str, ...], value: DescribedValue, capture: ValueCapture) -> None:
+    """Adds a checksum for each part of a value, by its dotted name. Leaves out objects of libraries such as Lightning,
+    whose private attributes change with a restart."""
     name = ".".join(path[:_MAX_PATH_LENGTH])
+    original: object = value
     if not isinstance(value, ValueNode):
-        yield name, zlib.crc32(ascii(value).encode())
-    elif value.kind not in _UNCOMPARED_KINDS and not is_captured_library(value.type_name):
-        yield name, zlib.crc32(ascii((value.details, value.checksum)).encode(), zlib.crc32(value.data))
-        for key, item in value_nodes.children_by_key(value).items():
-            # The order of a set differs between processes.
-            yield from _leaf_checksums(path if value.type_name.endswith("set") else (*path, str(key)), item)
+        part_checksum = zlib.crc32(ascii(value).encode())
+    elif value.kind in _UNCOMPARED_KINDS and not value_nodes.is_opaque_state(value):
+        return
+    elif value.kind == value_nodes.OPAQUE or is_captured_library(value.type_name):
+        state.unread_names.append(".".join(path[:2]))
+        return
+    else:
+        original = capture.values_by_id.get(value.object_id)
+        content = value.checksum
+        if isinstance(original, torch.Tensor | np.ndarray):  # a summary's checksum covers only a sample
+            content = zlib.crc32(as_byte_array(original).data)
+        part_checksum = zlib.crc32(ascii((value.details, content)).encode(), zlib.crc32(value.data))
+    # Add up the checksums, since several functions may have variables with the same name.
+    state.variables[name] = state.variables.get(name, 0) + part_checksum
+    state.sampled_values.setdefault(name, []).extend(_sample_values(original))
+    is_set = isinstance(original, set | frozenset)  # whose order differs between processes
+    for key, item in value_nodes.children_by_key(value).items():
+        _add_variable(state, path if is_set else (*path, str(key)), item, capture)
+
+
+def _sample_values(value: object) -> list[float]:
+    if isinstance(value, np.ndarray | np.generic) and value.dtype.kind in "biuf":
+        return [float(each) for each in value.flat[:: value.size // _MAX_SAMPLED_VALUES + 1]]
+    if isinstance(value, torch.Tensor):
+        sample = sample_elements(value) if value.numel() > _MAX_SAMPLED_VALUES else value.detach().reshape(-1)
+        return [float(each.real) for each in sample.tolist()]
+    return [float(value)] if isinstance(value, float) or (isinstance(value, int) and abs(value) < 2**63) else []
