@@ -60,8 +60,8 @@ JOB_OPTIONS: OptionTable = {
         "--hang-timeout S": "replace a worker that blocks the others for S seconds [default: 600]",
     },
     "Restarted scripts": {
-        "--save-variables MB": "restore up to MB megabytes of the script's variables after a failure or a resume; "
-        "0: none [default: 256]",
+        "--save-variables MB": "restore up to MB megabytes of the script's variables, plus 8 times the model, after a "
+        "failure or a resume; 0: none [default: 256]",
         "--allow-changes": "resume although the data or the job differs from the checkpoint's in a way that may spoil "
         "the result [default: off]",
     },

@@ -15,11 +15,13 @@ from typing import Any
 import torch
 from torch.optim.lr_scheduler import LRScheduler
 
+from paceline.config import MAX_VARIABLES_MB
 from paceline.core.checkpoint import schedulers
 from paceline.core.checkpoint.script_state import LocalOptimizerState, ScriptState
 from paceline.core.exchange.average_buffers import ModelBuffers
 from paceline.core.params.packing import TensorsByKey, pack
 from paceline.core.params.serialization import deserialize, serialize
+from paceline.core.variables.model_copies import snapshot_limit_bytes
 from paceline.errors import ConfigError
 
 # A name for messages, the state, and the function that loads it.
@@ -30,7 +32,7 @@ _SETTINGS_LABEL = "the optimizer's settings"
 
 class SingleWorkerState:
     """Encodes and loads a worker's state, as a dict from each component's key to its bytes. Leaves out components that
-    do not fit into ``max_bytes``."""
+    do not fit into ``max_bytes`` and the room for copies of the model."""
 
     def __init__(
         self, script_state: ScriptState, dist_optimizers: Sequence[LocalOptimizerState], max_bytes: int
@@ -40,16 +42,21 @@ class SingleWorkerState:
         self._max_bytes = max_bytes
         # True to also save schedulers that only count steps. This is needed if no per-step record restores them.
         self.has_all_schedulers = False
+        self.too_large_names: list[str] = []  # the components that the last encoding has left out
 
     def encode_components(self) -> dict[str, bytes]:
         state = {}
-        remaining_bytes = self._max_bytes
-        for key, (_, value, _) in self._components().items():
+        self.too_large_names = []
+        parameters = (parameter for model in self._script_state.models for parameter in model.parameters())
+        remaining_bytes = snapshot_limit_bytes(self._max_bytes, parameters)
+        for key, (name, value, _) in self._components().items():
             tensors: TensorsByKey = {}
             with suppress(ConfigError):
                 document = pack(value, tensors, "")
                 size_bytes = sum(tensor.nbytes for tensor in tensors.values() if not tensor.is_sparse)
-                if size_bytes <= remaining_bytes and not any(tensor.is_sparse for tensor in tensors.values()):
+                if size_bytes > min(remaining_bytes, MAX_VARIABLES_MB << 20):
+                    self.too_large_names.append(name)
+                elif not any(tensor.is_sparse for tensor in tensors.values()):
                     state[key] = serialize(document, tensors)
                     remaining_bytes -= size_bytes
         return state

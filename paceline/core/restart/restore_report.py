@@ -55,7 +55,7 @@ class RestoreReport:
         serious = [name for name, use in uses.items() if use is VariableUse.TRAINING]
         for name in serious:
             del names[name]
-        return _quote_names(serious) if serious else ""
+        return quote_names(serious) if serious else ""
 
     def pop_message(self, subject: str, wrapped_models: Sequence[nn.Module] = ()) -> str:
         """Returns the text of the warning and the note, and clears the report. Returns "" if the report is empty."""
@@ -72,10 +72,10 @@ class RestoreReport:
             keeps = (_format_keep_call(name, scopes, wrapped_models) for name in serious if name in suggestions)
             fixes = ["a higher --save-variables"] if groups.get(value_restorer.TOO_LARGE_REASON) else []
             fixes += [*filter(None, keeps)][:1]
-            what = f"{subject} may differ from an uninterrupted run in {_quote_names(serious)}"
+            what = f"{subject} may differ from an uninterrupted run in {quote_names(serious)}"
             lines.append(format_warning(what, why=why, fix="; or ".join(fixes)))
         if printed := [name for name, use in use_by_name.items() if use is VariableUse.OUTPUT]:
-            lines.append(f"note: {subject} may print other values of {_quote_names(printed)} than an uninterrupted run")
+            lines.append(f"note: {subject} may print other values of {quote_names(printed)} than an uninterrupted run")
         return "\n".join(lines)
 
 
@@ -109,7 +109,7 @@ def _format_keep_call(name: str, scopes: Mapping[str, VariableScope], wrapped_mo
     return ""
 
 
-def _quote_names(names: Iterable[str]) -> str:
+def quote_names(names: Iterable[str]) -> str:
     return format_names([name if " " in name else f"`{name}`" for name in names])
 
 

@@ -122,7 +122,7 @@ class ScriptVariables:
         has_stepped = bool(self._last_step_epoch_by_loader)
         self.restart.begin_other_loop(loop, skip, has_stepped=has_stepped, will_train=will_train)
         if will_train:
-            self._save_snapshot_if_allowed(loop)
+            self._save_snapshot_if_allowed(loop, may_follow_evaluation=True)
             # A batch prefetched in the last epoch is still in flight.
             self._should_save_soon |= loader in self.roles.read_ahead_by_loader
         return skip
@@ -251,7 +251,7 @@ class ScriptVariables:
             or (budget.may_be_due and budget.is_due(self._runtime.step_number))
         )
         if is_due and not self.roles.has_unknown_prefetcher and self._saver.is_between_steps(loop):
-            self._save_snapshot_if_allowed(loop)
+            self._save_snapshot_if_allowed(loop, may_follow_evaluation=self._should_save_soon)
 
     def save_snapshot_for_joining_worker(self, loader: int) -> None:
         """Saves a snapshot regardless of the time budget: an old one would give the joining worker stale counters."""
@@ -307,14 +307,16 @@ class ScriptVariables:
         """True until a restarted script has saved its first snapshot. That snapshot is exempt from the time budget."""
         return self.restart.states.snapshot is not SnapshotState.NORMAL
 
-    def _save_snapshot_if_allowed(self, loop: OutermostLoaderLoop) -> None:
+    def _save_snapshot_if_allowed(self, loop: OutermostLoaderLoop, *, may_follow_evaluation: bool = False) -> None:
+        if not self._can_save_snapshot(loop) or self._runtime.finished:
+            return
         if (
-            self._can_save_snapshot(loop)
-            and not self._runtime.finished
-            and (self._must_save_snapshot or self._saver.time_budget.has_budget_left)
+            self._must_save_snapshot
+            or self._saver.time_budget.has_budget_left
+            or (may_follow_evaluation and self._saver.has_unsaved_model_copy())
         ):
             self.restart.save_snapshot(loop)
-            self._should_save_soon = False
+        self._should_save_soon = False
 
     def _can_save_snapshot(self, loop: OutermostLoaderLoop) -> bool:
         return loop.is_real_training and self.restart.can_save_snapshot

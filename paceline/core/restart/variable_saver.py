@@ -16,6 +16,9 @@ from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.interpreter.loop_positions import loop_positions
 from paceline.core.restart.log_files import LogFileTracker
 from paceline.core.restart.stored_variables import VariableSnapshotCalls
+from paceline.core.restart.unsaved_variables import UnsavedVariableNotices
+from paceline.core.variables.checksums import is_plain_dense
+from paceline.core.variables.model_copies import checksums_of_copies, copy_size_bytes, snapshot_limit_bytes
 from paceline.core.variables.rng_states import global_rng_states
 from paceline.core.variables.saved_variables import (
     EpochStart,
@@ -32,6 +35,7 @@ from paceline.core.variables.variable_changes import VariablesView, VariableTrac
 from paceline.errors import format_warning
 
 NO_LOADER = -1
+_LARGE_MODEL_BYTES = 4 << 20  # from this size on, writing a copy takes longer than reading the variables
 
 
 @dataclass
@@ -66,8 +70,8 @@ class LoaderDescriber(Protocol):
 
 
 class VariableSaver:
-    """Serializes the script's changed variables, up to ``limit_bytes``. ``notify_user`` prints a warning for the
-    user."""
+    """Serializes the script's changed variables, up to ``limit_bytes`` and the room for copies of the model.
+    ``notify_user`` takes a text and its kind."""
 
     def __init__(
         self,
@@ -76,7 +80,7 @@ class VariableSaver:
         dist_optimizers: Sequence[DistOptimizerBase],
         logs: LogFileTracker,
         limit_bytes: int,
-        notify_user: Callable[[str], None],
+        notify_user: Callable[[str, str], None],
     ) -> None:
         self._variable_calls = calls
         self._script_state = script_state
@@ -97,6 +101,8 @@ class VariableSaver:
         self.step: StepPosition | None = None  # set while taking a snapshot of a script that has no wrapped loader
         self.loaders: LoaderDescriber  # set before the first snapshot
         self._has_warned_of_read_error = False
+        self._unsaved_notices = UnsavedVariableNotices(notify_user)
+        self._saved_copy_checksums = set[int]()
 
     def _new_value_capture(self) -> ValueCapture:
         script_state = self._script_state
@@ -133,6 +139,17 @@ class VariableSaver:
         )
         return loop.is_waiting_for_batch and loop.batch_count_at_last_step == loop.num_batches and not has_local_steps
 
+    def has_unsaved_model_copy(self) -> bool:
+        """True if the script has copied a large model since the last snapshot. No replay could make that copy again."""
+        parameters = (parameter for model in self._script_state.models for parameter in model.parameters())
+        if copy_size_bytes(parameters) < _LARGE_MODEL_BYTES:
+            return False
+        try:
+            return not _find_copy_checksums(self.variables.current_view()) <= self._saved_copy_checksums
+        except Exception as error:  # noqa: BLE001  of the script's own objects
+            self.warn_of_error(error)
+            return False
+
     def save_snapshot(self, loop: OutermostLoaderLoop, step: int) -> None:
         start_s = time.thread_time()  # thread time excludes other programs on a busy host
         snapshot = self.take_snapshot(loop)
@@ -148,11 +165,12 @@ class VariableSaver:
         try:
             captured = self.variables.current_view()
             self.kept_state.has_all_schedulers = self.step is not None
+            limit_bytes = snapshot_limit_bytes(self._max_snapshot_bytes, captured.value_capture.model_tensors)
             saved = SavedVariables(
                 loop_id=loop.key,
                 num_batches=loop.num_batches,
                 is_loop_finished=loop.is_finished,
-                changes=self.variables.collect_changes(captured, self._max_snapshot_bytes),
+                changes=self.variables.collect_changes(captured, limit_bytes),
                 loop_positions=loop_positions(captured.scopes),
                 rng_states=[b"" if state in self.initial_rng_states else state for state in global_rng_states()],
                 source_checksum=source_checksum(captured.scopes.values()),
@@ -170,10 +188,15 @@ class VariableSaver:
                 stepless_call_sites=sorted(self.stepless_call_sites),
                 read_ahead=self.loaders.describe_read_ahead(loop.loader),
             )
-            return msgspec.msgpack.encode(saved)
+            snapshot = msgspec.msgpack.encode(saved)
+            if copy_size_bytes(captured.value_capture.model_tensors) >= _LARGE_MODEL_BYTES:
+                self._saved_copy_checksums = _find_copy_checksums(captured)
         except Exception as error:  # noqa: BLE001  of the script's own objects, or another thread has changed one
             self.warn_of_error(error)
             return b""
+        self._unsaved_notices.name_too_large(saved.changes, self.kept_state.too_large_names)
+        self._unsaved_notices.name_opaque(saved.changes)
+        return snapshot
 
     def warn_of_error(self, error: Exception) -> None:
         if not self._has_warned_of_read_error:
@@ -181,5 +204,11 @@ class VariableSaver:
             what = f"the script's variables could not be read: {type(error).__name__}: {error}"
             why = "after a failure or a resume, the script gets older values, or none"
             self._notify_user(
-                format_warning(what, why=why, fix="keep what matters with run.keep, and add --save-variables 0")
+                format_warning(what, why=why, fix="keep what matters with run.keep, and add --save-variables 0"),
+                "alarm",
             )
+
+
+def _find_copy_checksums(view: VariablesView) -> set[int]:
+    shapes = {tuple(tensor.shape) for tensor in view.value_capture.model_tensors if is_plain_dense(tensor)}
+    return set(checksums_of_copies(view.describe_live_variables().values(), shapes))

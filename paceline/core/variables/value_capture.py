@@ -46,6 +46,7 @@ _MAX_NODES = 10_000
 # A shared value is described once, but compared and encoded once for each path to it. Paths can grow exponentially.
 _MAX_REFERENCE_PATHS = 10 * _MAX_NODES
 _BYTES_PER_ITEM = 16  # bytes that each item of a container counts toward the size limit
+_MAX_MSGPACK_VALUE_BYTES = 2**32 - 1
 CONTAINER_TYPES = (dict, OrderedDict, defaultdict, Counter, list, tuple, set, frozenset, deque, torch.Size)
 _ARRAY_TYPES = (torch.Tensor, np.ndarray)
 _LEAF_TYPES = (np.generic, Enum, bytes, int, str, PurePath, *RNG_TYPES, *COUNTING_ITERATOR_TYPES)
@@ -152,7 +153,7 @@ class ValueCapture:
 
     def _charge_size_budget(self, size_bytes: int) -> None:
         self.remaining_byte_budget -= size_bytes
-        if self.remaining_byte_budget < 0:
+        if self.remaining_byte_budget < 0 or size_bytes > _MAX_MSGPACK_VALUE_BYTES:
             raise SizeLimitError
 
     def _describe_trivial(self, value: Any, identity: int) -> ValueNode | None:

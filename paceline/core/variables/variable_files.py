@@ -5,7 +5,6 @@ The position tells a restarted worker how many batches it had trained on after t
 
 from __future__ import annotations
 
-import errno
 import os
 import re
 import struct
@@ -77,8 +76,9 @@ def write_snapshot(path: Path, header: SnapshotHeader, snapshot: bytes | memoryv
 
 def append_to_snapshot(descriptor: int, size_bytes: int, data: bytes | memoryview) -> None:
     """Atomically appends ``data`` to the snapshot (``size_bytes`` long) in an open file. Raises OSError."""
-    if os.pwrite(descriptor, data, _HEADER_STRUCT.size + size_bytes) < len(data):
-        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+    written = 0
+    while written < len(data):  # Linux writes at most 2 GiB at once
+        written += os.pwrite(descriptor, memoryview(data)[written:], _HEADER_STRUCT.size + size_bytes + written)
     os.pwrite(descriptor, struct.pack("<Q", size_bytes + len(data)), len(_MAGIC))
 
 

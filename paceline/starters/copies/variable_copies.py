@@ -15,14 +15,13 @@ from typing import Annotated
 
 import msgspec
 
-from paceline.config import MAX_VARIABLES_MB
 from paceline.core.variables import variable_files
 from paceline.protocol.hosts.link_session import InvalidMessageError
 from paceline.protocol.messages import NonNegativeInt
 from paceline.starters.copies.disk_space import check_free_space
 
 _FRAGMENT_BYTES = 1 << 20
-_MAX_SNAPSHOT_BYTES = (MAX_VARIABLES_MB + 100) << 20  # 100 MB extra for the names and positions in a snapshot
+_MAX_SNAPSHOT_BYTES = 2**38  # as for any tensor that a link receives
 _Rank = Annotated[int, msgspec.Meta(ge=0, le=9999)]
 
 
