@@ -21,14 +21,14 @@ class ScriptFileTracker:
 
     def __init__(self, directory: Path) -> None:
         self.logs = LogFileTracker()
-        self._created_directories = CreatedDirectories(directory)
+        self.created_directories = CreatedDirectories(directory)
         self.write_protection: WriteProtection | None = None
 
     def start_write_protection(self, saved: SavedVariables | None) -> WriteProtection:
         """Starts protecting the run's files, if not started yet. Without a snapshot, protects all existing files."""
         if self.write_protection is None:
             logs, training_start_s = ((), 0.0) if saved is None else (saved.log_sizes, saved.training_start_s)
-            self.write_protection = WriteProtection(self.logs, self._created_directories, logs, training_start_s)
+            self.write_protection = WriteProtection(self.logs, self.created_directories, logs, training_start_s)
         return self.write_protection
 
 
