@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import signal
 from collections.abc import Callable, Iterator
 
 import pytest
@@ -13,6 +14,7 @@ from tests.support.ddp.commands import oracle as oracle
 from tests.support.ddp.outcomes import assert_close, assert_equal_parameters_on_all_ranks, read_outcome
 from tests.support.hosts.namespaces import Host
 from tests.support.hosts.ssh_server import SERVER, ssh_server, trust
+from tests.support.processes import pause_points
 from tests.support.processes.runner import CommandResult, Runner
 
 pytestmark = [
@@ -90,3 +92,23 @@ def test_object_collective_is_refused_with_insecure(runner: Runner, run_on_hosts
 def test_tensor_collectives_work_with_insecure(runner: Runner, run_on_hosts: RunOnHosts) -> None:
     runner.write("train.py", snippets.SETUP + "dist.all_reduce(torch.ones(1))\n" + snippets.TRAIN)
     assert_finished(run_on_hosts("--insecure", "train.py"))
+
+
+@pytest.mark.parametrize("options", [(), ("--checkpoint-every", "13")])
+def test_moving_average_survives_ctrl_c_on_two_hosts(
+    options: tuple[str, ...], hosts: tuple[Host, Host], runner: Runner, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    runner.write("train.py", snippets.COUNTING_SETUP[2] + snippets.MOVING_AVERAGE)
+    pause_points.prepare(runner, [14])
+    keys = tmp_path_factory.mktemp("keys")
+    command = ("run", "--hosts", f"localhost,{hosts[1].address}", "--standby", "none", *options, "train.py")
+    with ssh_server(hosts[1], keys, private_directory=tmp_path_factory.mktemp("unused")) as path:
+        trust(hosts[1], keys)
+        running = runner.start_in(hosts[0].exec_prefix, "-m", "paceline", *command, PATH=path)
+        with pause_points.paused_at(runner, running, 14) as events:
+            running.signal(signal.SIGINT)
+            events.wait_for_output("stopping after this step")
+        assert running.end().code == 130
+        resumed = runner.start_in(hosts[0].exec_prefix, "-m", "paceline", "resume", PATH=path).end()
+    assert (resumed.code, "warning:" in resumed.err) == (0, False), resumed.err
+    assert read_outcome(runner.cwd).ranks == pytest.approx([snippets.RIGHT_MOVING_AVERAGE] * 2)

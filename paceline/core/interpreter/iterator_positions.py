@@ -91,8 +91,13 @@ def set_iterator_position(counter: Any, target: int) -> bool:
 
 
 def rewind_iterator(counter: Any, target: int) -> None:
-    """Moves the iterator of a ``range``, list or tuple back to the position ``target``. Ignores other iterators."""
+    """Moves an ``itertools.count``, or the iterator of a ``range``, list or tuple, back to the position ``target``.
+    Ignores other iterators."""
     count = iterator_position(counter) - target
+    if count > 0 and type(counter) is itertools.count:
+        number = ctypes.c_ssize_t.from_address(id(counter) + object.__basicsize__)  # ``countobject.cnt``
+        if number.value == target + count:
+            number.value = target
     if count <= 0 or type(counter) not in COUNTING_ITERATOR_TYPES[3:]:
         return
     _, arguments, *index = counter.__reduce__()

@@ -52,15 +52,22 @@ def find_lower_counter(saved: Mapping[str, int], now: Mapping[str, int]) -> str 
 
 def find_exit_variables() -> set[str]:
     """Returns the variable names in the exit conditions of the ``for`` loops that the script is in."""
+    return {name for loop in _open_loops() if isinstance(loop, ast.For) for name in _names_that_end_loop(loop)}
+
+
+def can_loops_end_early() -> bool:
+    """True if the script is in a loop that a condition on its variables ends."""
+    return any(map(_names_that_end_loop, _open_loops()))
+
+
+def _open_loops() -> list[ast.While | ast.For]:
     frames = (scope.frame for scope in user_scopes_on_stack().values() if scope.frame is not None)
-    return {
-        name
+    return [
+        loop
         for frame in frames
         for loop in _loops(frame.f_code.co_filename)
-        if isinstance(loop, ast.For)
-        and frame.f_code.co_firstlineno <= loop.lineno < frame.f_lineno <= (loop.end_lineno or 0)
-        for name in _names_that_end_loop(loop)
-    }
+        if frame.f_code.co_firstlineno <= loop.lineno < frame.f_lineno <= (loop.end_lineno or 0)
+    ]
 
 
 def divides_by_loop_index() -> bool:

@@ -60,6 +60,8 @@ class LockstepRuntime:
         self._rank = runtime.rank
         self._history_fd = -1
         self._history_bytes = 0
+        if runtime.job.is_ddp_script:
+            runtime.checkpointer.get_variables_file_bytes = self._history_file_for_checkpoint
 
     @cached_property
     def _part_fds(self) -> list[list[int]]:
@@ -115,6 +117,11 @@ class LockstepRuntime:
         except OSError as error:
             raise self._storage_error(error) from None
         self._history_bytes += len(data)
+
+    def _history_file_for_checkpoint(self, new_history: tuple[int, memoryview] | None) -> bytes:
+        if new_history is not None:
+            self.replace_history(bytes(new_history[1]))
+        return self._runtime.stored_variables.snapshot_bytes_for_checkpoint(None)
 
     def _storage_error(self, error: OSError) -> HostError:
         return HostError(

@@ -1,7 +1,7 @@
 """The worker of a script that is written for torchrun: wraps its optimizers, and records or replays each of its steps.
 
 DistributedDataParallel.forward --> backward --> optimizer.step --> ReplayLog --> the run's synchronous step
-                                                      '--> ScriptSnapshotter, as often as the time budget allows
+                                                      '--> ScriptSnapshotter, for checkpoints and within a time budget
 """
 
 from __future__ import annotations
@@ -28,20 +28,21 @@ from paceline.core.restart.script_files import ScriptFileTracker
 from paceline.core.variables.saved_variables import SnapshotTimeBudget
 from paceline.core.worker.runtime import WorkerRuntime
 from paceline.core.worker.worker import Worker
-from paceline.errors import ConfigError, format_names, format_warning
+from paceline.errors import ConfigError, format_warning
+from paceline.extensions.ddp.evaluations import EvaluationRecorder
 from paceline.extensions.ddp.gradient_reads import AVERAGE_CALL, BackwardAverager
 from paceline.extensions.ddp.loader_positions import LoaderTracker
 from paceline.extensions.ddp.plain_models import PlainModels
 from paceline.extensions.ddp.refusals import refuse
 from paceline.extensions.ddp.replay_log import ReplayLog
+from paceline.extensions.ddp.replay_warnings import ReplayWarnings
 from paceline.extensions.ddp.replayed_files import FileLookups, NewFileHider, RepeatedLineRemover
 from paceline.extensions.ddp.script_snapshots import ScriptSnapshotter, texts_with_digits
-from paceline.extensions.ddp.torch_hooks import EvaluationDetector, live_optimizers
+from paceline.extensions.ddp.torch_hooks import live_optimizers
 from paceline.protocol.coordinator import NEVER_WRAPPED_WARNING
 
 MAX_RECORDED_OUTPUT_BYTES = 1 << 15  # size limit for recording one output tensor of a model
 _LOOKUPS_CALL = "the search for files"
-_SLOW_REPLAY_S = 60.0
 # Warn after this many backward passes without an optimizer; a script may compute a few gradients before it trains.
 _BACKWARD_PASSES_BEFORE_WARNING = 20
 _FLOAT_STRUCT = struct.Struct("<d")
@@ -57,6 +58,7 @@ class DdpWorker(Worker):
         self._lockstep = runtime.lockstep_calls
         self._grad_after_step_check = GradAfterStepCheck(runtime.show_notice, enabled=False)  # see gradient_reads.py
         runtime.script_state.is_restored_by_replay = True
+        runtime.script_state.take_variable_snapshot = self._history_for_checkpoint
         self.log = ReplayLog(runtime)
         self.models = list[nn.Module]()
         self.is_exact = self.job.pace.averages_gradients
@@ -68,8 +70,8 @@ class DdpWorker(Worker):
             self._gradient_averager = BackwardAverager(
                 self.log, self.job.workers, self.models, self._notify_of_gradient_reads
             )
-        self._evaluations = EvaluationDetector(self.models)
-        self._plain_models = PlainModels(self._before_plain_forward, self.remember_outputs)
+        self.evaluations = EvaluationRecorder(self.models, self.log)
+        self._plain_models = PlainModels(self._before_plain_forward, self.remember_outputs, self.evaluations)
         self._snapshotter = ScriptSnapshotter(
             self.models, self.dist_optimizers, self._loaders, self.job.save_variables << 20
         )
@@ -79,8 +81,11 @@ class DdpWorker(Worker):
         self._sync_step_by_index: dict[int, int] = {}
         # Optimizer index -> its first step since the workers last synchronized.
         self._first_local_step_by_index: dict[int, int] = {}
+        self._num_counted_steps = 0  # no failure can undo these steps
         self._num_registrations = 0
         self._must_snapshot = True
+        # The kind of the step that the script is in; None between steps, and once the step has a snapshot.
+        self._unsaved_step_kind: tuple[int, ...] | None = None
         self._snapshot_cost_s = 0.0
         self._last_step_s = time.monotonic()
         self._restored_step = 0
@@ -90,12 +95,14 @@ class DdpWorker(Worker):
         self._loss: Tensor | None = None
         self._has_replayed_gradients = False
         self._has_replayed_evaluation = False
-        self._has_warned_of_slow_replay = False
+        self._replay_warnings = ReplayWarnings(self.rank, runtime.show_notice)
         self._has_warned_of_unwrapped_step = False
         self._num_backward_passes = 0
         lookups = self.log.find_remembered(_LOOKUPS_CALL) if self.log.has_steps_to_replay else None
         first_lookups = None if lookups is None else msgspec.msgpack.decode(lookups, type=FileLookups)
-        self._file_hider = NewFileHider(first_lookups, self.log.training_start_s)
+        self._file_hider = NewFileHider(
+            first_lookups, self.log.training_start_s, files.created_directories.created_before_restart
+        )
         self._changed_texts = list[str]()
         self._start_s = time.time()
         self._line_remover: RepeatedLineRemover | None = None
@@ -195,7 +202,7 @@ class DdpWorker(Worker):
 
     def before_training_forward(self, inputs: Any, *, syncs_gradients: bool) -> None:
         self.wrap_new_optimizers()
-        self._evaluations.pause()
+        self.evaluations.pause()
         self._syncs_gradients = syncs_gradients
         with suppress(ConfigError):
             self._samples += count_samples(inputs)
@@ -204,8 +211,6 @@ class DdpWorker(Worker):
         if torch.is_grad_enabled():
             with suppress(ConfigError):
                 self._samples = self._samples or count_samples(inputs)
-        else:
-            self._evaluations.has_evaluated = True
 
     def remember_outputs(self, outputs: list[Tensor]) -> None:
         max_bytes = MAX_RECORDED_OUTPUT_BYTES if self.is_exact else 16
@@ -269,21 +274,28 @@ class DdpWorker(Worker):
             [each for each in self._plain_models.buffers() if each.nbytes <= MAX_RECORDED_OUTPUT_BYTES]
         )
         samples, loss, self._samples, self._loss = self._samples, self._loss, 0, None
+        # A replay skips only between steps of the same kind. That keeps it from skipping the registration of a model or
+        # an optimizer, and from confusing a normal step with one that a GradScaler dropped after an overflow.
+        step_kind = self._num_registrations, index, skip_gradient
         try:
             if self.log.is_replaying:
-                self._replay_step(index)
+                self._replay_step(index, step_kind)
                 return False
-            self._record_step(index, skip_gradient=skip_gradient)
+            self._record_step(index, step_kind)
             self._lockstep.report_batches(samples, self._loaders.epoch)
             result = super().step_optimizer(index, skip_gradient=skip_gradient)
+            inner = self.dist_optimizers[index].inner_optimizer
+            if self.runtime.loop_state.is_checkpoint_due and not (inner and inner.steps_since_sync):
+                self._take_snapshot(self._lockstep.replace_history)
             if loss is not None and index == max(self._sync_step_by_index, key=self._sync_step_by_index.__getitem__):
                 self.runtime.log(float(loss), {})
             return result
         finally:
-            self._evaluations.resume()
+            self._unsaved_step_kind = None
+            self.evaluations.after_step()
             self._last_step_s = time.monotonic()
 
-    def _record_step(self, index: int, *, skip_gradient: bool) -> None:
+    def _record_step(self, index: int, step_kind: tuple[int, ...]) -> None:
         if self._has_replayed_gradients:
             self._has_replayed_gradients = False
             reason = "it shares a backward pass with the step before, and was computed again with newer weights"
@@ -295,26 +307,46 @@ class DdpWorker(Worker):
         if inner is None or not inner.steps_since_sync:
             self._sync_step_by_index[index] = self._sync_step_by_index.get(index, 0) + 1
             self._first_local_step_by_index[index] = number
-        start_s = time.thread_time()
-        # A replay skips only between steps of the same kind. That keeps it from skipping the registration of a model or
-        # an optimizer, and from confusing a normal step with one that a GradScaler dropped after an overflow.
-        step_kind = self._num_registrations, index, skip_gradient
-        snapshot = self._snapshotter.take(self.log.num_calls, step_kind) if self._is_snapshot_due(number) else None
-        self.log.record_step(index, self._registration_by_index[index], self._sync_step_by_index[index], snapshot)
-        if snapshot is None:
-            self.log.flush()
-            return
-        self._clean_up_after_restart()
-        self.log.drop_large_results(AVERAGE_CALL, 2 * MAX_RECORDED_OUTPUT_BYTES)
+        outputs = self.evaluations.encode_outputs()
+        is_snapshot_due = self._is_snapshot_due(number)
+        self.log.record_step(index, self._registration_by_index[index], self._sync_step_by_index[index], outputs)
         unsynced = (
             self._first_local_step_by_index[other]
             for other, each in enumerate(self.dist_optimizers)
             if each.inner_optimizer is not None and each.inner_optimizer.steps_since_sync
         )
-        self._warn_if_replay_is_slow(self.log.compact(min(unsynced, default=number) - 1))
+        self._num_counted_steps = min(unsynced, default=number) - 1
+        self._unsaved_step_kind = step_kind
+        if is_snapshot_due:
+            self._take_snapshot(self._lockstep.replace_history)
+            self._clean_up_after_restart()
+        self.log.flush()
+
+    def _history_for_checkpoint(self) -> tuple[int, bytes] | None:
+        """Called while a checkpoint is saved, which a stop does within its step. Returns a new history unless the
+        current step has a snapshot. The caller stores it, since a remote worker cannot call its proxy here."""
+        histories = list[bytes]()
+        self._take_snapshot(histories.append)
+        return (0, histories[0]) if histories else None
+
+    def _take_snapshot(self, store_history: Callable[[bytes], None]) -> None:
+        """Adds a snapshot to the step that the script is in, unless that step has one."""
+        step_kind, self._unsaved_step_kind = self._unsaved_step_kind, None
+        if step_kind is None:
+            return
+        start_s = time.thread_time()
+        number = self.log.num_steps
+        self.log.drop_large_results(AVERAGE_CALL, 2 * MAX_RECORDED_OUTPUT_BYTES)
+        snapshot = self._snapshotter.take(self.log.num_calls, step_kind)
+        repeated_steps = self.log.add_snapshot(snapshot, self._num_counted_steps)
+        store_history(self.log.encode_for_storage())
         self._snapshot_cost_s = time.thread_time() - start_s
         self._must_snapshot = False
         self._budget.record_snapshot_cost(self._snapshot_cost_s, number)
+        assert self._first_step is not None
+        first_number, first_s = self._first_step
+        step_s = (time.monotonic() - first_s) / max(number - first_number, 1)
+        self._replay_warnings.after_snapshot(repeated_steps, step_s, self._snapshotter.unsaved_names)
 
     def _is_snapshot_due(self, number: int) -> bool:
         """True if step ``number`` should take a snapshot. One is due after an evaluation or a save, because a replay
@@ -324,28 +356,9 @@ class DdpWorker(Worker):
         return (
             self._must_snapshot
             or self.log.is_large
-            or ((self._evaluations.has_evaluated or self.log.has_new_barrier) and is_affordable)
+            or ((self.evaluations.has_evaluated or self.log.has_new_barrier) and is_affordable)
             or (self._budget.may_be_due and self._budget.is_due(number))
         )
-
-    def _warn_if_replay_is_slow(self, num_repeated_steps: int) -> None:
-        assert self._first_step is not None
-        first_number, first_s = self._first_step
-        step_s = (time.monotonic() - first_s) / max(self.log.num_steps - first_number, 1)
-        if (
-            num_repeated_steps * step_s > _SLOW_REPLAY_S
-            and num_repeated_steps > 100
-            and not self._has_warned_of_slow_replay
-        ):
-            self._has_warned_of_slow_replay = True
-            names = format_names(self._snapshotter.unsaved_names)
-            text = format_warning(
-                f"after a failure or a resume, worker {self.rank} would compute {num_repeated_steps:,} steps again",
-                why=f"its snapshots cannot hold {names}"
-                if names
-                else "its loops, loaders or models change as it trains",
-            )
-            self.runtime.show_notice(text)
 
     def average_local_steps(self) -> None:
         if any(each.inner_optimizer and each.inner_optimizer.steps_since_sync for each in self.dist_optimizers):
@@ -353,8 +366,8 @@ class DdpWorker(Worker):
 
     # --- replay ---
 
-    def _replay_step(self, index: int) -> None:
-        self._has_replayed_evaluation |= self._evaluations.has_evaluated
+    def _replay_step(self, index: int, step_kind: tuple[int, ...]) -> None:
+        self._has_replayed_evaluation |= self.evaluations.has_evaluated
         steps = self.log.replay_step(index)
         for step in steps:
             self._sync_step_by_index[step.optimizer_index] = step.sync_step
@@ -364,7 +377,7 @@ class DdpWorker(Worker):
                 self._restore_report = RestoreReport()
                 self._restored_step = self.log.num_steps
                 self._has_replayed_evaluation = False
-                self._snapshotter.restore(snapshot.state, self._restore_report, skips=len(steps) > 1)
+                self._snapshotter.restore(snapshot, step_kind, self._restore_report, skips=len(steps) > 1)
         if not self.log.has_steps_to_replay and (count := self.log.num_steps - self._restored_step):
             is_exact = (
                 self.has_true_outputs and self._plain_models.are_all_observed and not self._has_replayed_evaluation
@@ -389,6 +402,8 @@ class DdpWorker(Worker):
             return
         reason = "has another value at each start; if it names a directory, the earlier files are in the old one"
         self._restore_report.add_unrestored(self._changed_texts, reason, suggests_keep=False)
+        reason = "is a new directory; the earlier files are in that of the first start"
+        self._restore_report.add_unrestored(self._file_hider.find_renamed_directories(), reason, suggests_keep=False)
         self.log.end_replay()
         gradients = [(parameter, parameter.grad) for each in self.dist_optimizers for parameter in each.parameters]
         self._lockstep.join_after_replay(has_stepped)

@@ -5,6 +5,7 @@ A gap in the steps' numbers means that the replay skips ahead: the step after th
 
 from __future__ import annotations
 
+import itertools
 import struct
 from collections.abc import Iterable, Sequence
 from typing import TypeAlias
@@ -13,6 +14,9 @@ import msgspec
 from msgspec.structs import replace
 
 _SIZE_STRUCT = struct.Struct("<Q")
+# The steps before the latest snapshot keep this many bytes of tensors, and as many of evaluations' outputs. The whole
+# history is written again with each snapshot.
+MAX_EARLIER_VALUES_BYTES = 1 << 23
 
 
 class CallRecord(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=0):
@@ -49,6 +53,8 @@ class StepRecord(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=1):
     time_s: float  # when the step was taken, by ``time.time()``
     tensors: list[bytes]  # the small outputs, losses and buffers recorded since the previous step
     snapshot: ScriptSnapshot | None = None
+    # The models' outputs in evaluations since the previous step; None if they were not kept.
+    evaluation_outputs: list[bytes] | None = []
 
 
 HistoryRecord: TypeAlias = CallRecord | StepRecord
@@ -77,7 +83,7 @@ def decode_records(data: bytes) -> list[HistoryRecord]:
 
 def compact(records: Sequence[HistoryRecord], num_counted_steps: int) -> list[HistoryRecord]:
     """Shortens a history using its latest snapshot within the first ``num_counted_steps`` steps. Drops the steps that a
-    replay can skip, and the tensors and snapshots of earlier steps."""
+    replay can skip, the snapshots of earlier steps, and their values beyond a size limit."""
     snapshots = {
         record.number: record.snapshot
         for record in records
@@ -90,16 +96,37 @@ def compact(records: Sequence[HistoryRecord], num_counted_steps: int) -> list[Hi
     start = start if start < latest - 1 else latest  # a replay skips only if at least one step is left out
     kept = list[HistoryRecord]()
     previous = 0
+    tensor_bytes = 0
+    output_bytes = 0
     for record in records:
         if isinstance(record, CallRecord):
             if not start <= record.num_steps_before < latest:
                 kept.append(record)
         elif not start < record.number < latest:
-            is_needed = record.number in (1, latest) or record.number > latest or record.number != previous + 1
-            kept.append(record if is_needed else _without_values(record))
-            previous = record.number
+            step = record
+            if step.number != previous + 1:  # a replay skips the code before this step
+                step = replace(step, tensors=[], evaluation_outputs=[])
+            elif 1 < step.number < latest:
+                tensor_bytes += sum(map(len, step.tensors))
+                output_bytes += sum(map(len, step.evaluation_outputs or ()))
+                if step.tensors and tensor_bytes > MAX_EARLIER_VALUES_BYTES:
+                    step = replace(step, tensors=[])
+                if step.evaluation_outputs and output_bytes > MAX_EARLIER_VALUES_BYTES:
+                    step = replace(step, evaluation_outputs=None)
+                if step.snapshot is not None:
+                    step = replace(step, snapshot=replace(step.snapshot, state=b""))
+            kept.append(step)
+            previous = step.number
     return kept
 
 
-def _without_values(step: StepRecord) -> StepRecord:
-    return replace(step, tensors=[], snapshot=step.snapshot and replace(step.snapshot, state=b""))
+def find_repeated_steps(records: Sequence[HistoryRecord], num_counted_steps: int) -> list[StepRecord]:
+    """Returns the steps after the first that a replay of a compacted history computes to reach its latest snapshot."""
+    steps = [record for record in records if isinstance(record, StepRecord) and record.number <= num_counted_steps]
+    snapshots = [(step.number, step.snapshot) for step in steps if step.snapshot is not None]
+    if not snapshots:
+        return []
+    latest, last = snapshots[-1]
+    # ``compact`` leaves the step after this one only until the next snapshot.
+    stop = next((number for number, snapshot in snapshots if snapshot.can_skip_to(last)), latest)
+    return [step for before, step in itertools.pairwise(steps) if before.number + 1 == step.number <= stop]

@@ -21,6 +21,7 @@ from paceline.core.patches.patch import Patch
 from paceline.core.variables import value_nodes
 from paceline.core.variables.object_attributes import capture_library_state
 from paceline.core.variables.value_nodes import ValueNode
+from paceline.extensions.ddp.evaluations import EvaluationRecorder
 from paceline.extensions.ddp.refusals import refuse, refusing_function
 from paceline.extensions.ddp.replay_log import ReplayLog
 
@@ -57,6 +58,7 @@ _MACHINERY_PACKAGES = (
 
 class LibraryHooks(Protocol):
     log: ReplayLog
+    evaluations: EvaluationRecorder
     has_true_outputs: bool
 
     def wrap_new_optimizers(self) -> None: ...
@@ -209,6 +211,8 @@ def _adapt_lightning(hooks: LibraryHooks, package: Any) -> None:
         if torch.is_grad_enabled() and isinstance(value, torch.Tensor | float):
             value = torch.as_tensor(value).detach().clone()
             hooks.log.remember_tensors([value])
+        elif isinstance(value, torch.Tensor):
+            hooks.evaluations.remember_output(value)
         original_log(self, name, value, *args, **kwargs)
 
     checkpointer = import_module(f"{package.__name__}.callbacks").ModelCheckpoint

@@ -16,10 +16,17 @@ from torch import Tensor, nn
 
 from paceline.core.data.sample_count import iter_leaves
 from paceline.extensions.ddp.data_parallel import outside_compilation
+from paceline.extensions.ddp.evaluations import EvaluationRecorder
 
 
 class PlainModels:
-    def __init__(self, before_forward: Callable[[Any], None], remember_outputs: Callable[[list[Tensor]], None]) -> None:
+    def __init__(
+        self,
+        before_forward: Callable[[Any], None],
+        remember_outputs: Callable[[list[Tensor]], None],
+        evaluations: EvaluationRecorder,
+    ) -> None:
+        self._evaluations = evaluations
         self._before_forward = before_forward
         self._remember_outputs = remember_outputs
         self._models = list[nn.Module]()
@@ -71,6 +78,7 @@ class PlainModels:
         return output
 
     def _after_forward(self, model: nn.Module, output: Any) -> None:
+        self._evaluations.after_plain_forward(model, output)
         if torch.is_grad_enabled():
             self._uncalled_ids.discard(id(model))
             self._remember_outputs([leaf for leaf in iter_leaves(output) if isinstance(leaf, Tensor)])

@@ -162,17 +162,36 @@ class ReplayLog:
         for tensor in filter(is_plain_dense, tensors):
             if not self.is_replaying:
                 self._step_tensors.append(tensor.detach().clone())
-            elif self._replayed_tensors and len(data := self._replayed_tensors.popleft()) == tensor.nbytes:
-                tensor.data = tensor_from_bytes(data, tensor).to(tensor.device)
+            elif self._replayed_tensors:
+                overwrite_tensor(tensor, self._replayed_tensors.popleft())
+
+    @property
+    def next_evaluation_outputs(self) -> Sequence[bytes]:
+        """The recorded outputs of the evaluations before the next replayed step."""
+        return (self._steps_to_replay[0].evaluation_outputs or ()) if self._steps_to_replay else ()
 
     # --- steps ---
 
-    def record_step(self, index: int, registration: int, sync_step: int, snapshot: ScriptSnapshot | None) -> None:
+    def record_step(
+        self, index: int, registration: int, sync_step: int, evaluation_outputs: list[bytes] | None
+    ) -> None:
         tensors = [tensor_to_bytes(tensor) for tensor in self._step_tensors]
         self._step_tensors = []
         self.has_new_barrier = False
         self.num_steps += 1
-        self._append(StepRecord(self.num_steps, index, registration, sync_step, time.time(), tensors, snapshot))
+        self._append(
+            StepRecord(self.num_steps, index, registration, sync_step, time.time(), tensors, None, evaluation_outputs)
+        )
+
+    def add_snapshot(self, snapshot: ScriptSnapshot, num_counted_steps: int) -> list[StepRecord]:
+        """Adds a snapshot to the last step, and shortens the history, which must then be stored whole. Returns the
+        steps that a replay would repeat before its snapshot."""
+        records = [
+            replace(r, snapshot=snapshot) if isinstance(r, StepRecord) and r.number == self.num_steps else r
+            for r in self._records
+        ]
+        self._records = history.compact(records, num_counted_steps)
+        return history.find_repeated_steps(self._records, num_counted_steps)
 
     @property
     def is_large(self) -> bool:
@@ -189,14 +208,6 @@ class ReplayLog:
             else r
             for r in self._records
         ]
-
-    def compact(self, num_counted_steps: int) -> int:
-        """Shortens and stores the history. Returns how many steps a replay would repeat before the latest snapshot."""
-        self._records = history.compact(self._records, num_counted_steps)
-        self._save_all()
-        steps = [record for record in self._records if isinstance(record, StepRecord)]
-        counted = (n for n, step in enumerate(steps) if step.snapshot and step.number <= num_counted_steps)
-        return max(counted, default=0)
 
     @property
     def num_calls(self) -> tuple[int, int]:
@@ -234,11 +245,15 @@ class ReplayLog:
             self._size_bytes += len(data)
 
     def _save_all(self) -> None:
+        self._calls.replace_history(self.encode_for_storage())
+
+    def encode_for_storage(self) -> bytes:
+        """Returns the whole history. The caller must replace the stored history with it."""
         data = history.encode_records(self._records)
         self._unsaved = []
-        self._calls.replace_history(data)
         self._size_bytes = len(data)
         self._size_bytes_after_compaction = len(data)
+        return data
 
 
 def _load_history(runtime: WorkerRuntime) -> list[HistoryRecord]:
@@ -246,6 +261,13 @@ def _load_history(runtime: WorkerRuntime) -> list[HistoryRecord]:
         return history.decode_records(runtime.variable_calls.load_variables(runtime.rank))
     except ValueError as error:
         raise ConfigError(f"the stored history of worker {runtime.rank} is damaged: {error}") from None
+
+
+def overwrite_tensor(tensor: Tensor, data: bytes) -> None:
+    """Gives a tensor its recorded value, unless the sizes differ. The tensor keeps its autograd graph."""
+    if len(data) == tensor.nbytes and not isinstance(tensor, torch.nn.Parameter):
+        with torch.inference_mode(tensor.is_inference()):
+            tensor.data = torch.empty_like(tensor).copy_(tensor_from_bytes(data, tensor))
 
 
 def tensor_to_bytes(tensor: Tensor) -> bytes:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import stat
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Set
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -29,6 +29,10 @@ class FileLookups(msgspec.Struct, array_like=True):
     missing_paths: set[str] = set()
     # Directory -> its entries, for small directories that the script listed.
     names_by_directory: dict[str, set[str]] = {}
+    # Missing path -> how often it was not found. Listed directory, with a final slash -> how often it had its first
+    # entries.
+    count_by_path: dict[str, int] = {}
+    made_directories: set[str] = set()  # the arguments of ``os.mkdir``, relative to the working directory
 
     def was_missing(self, path: str) -> bool:
         directory, name = os.path.split(path)
@@ -42,9 +46,13 @@ class NewFileHider:
 
     Scripts for torchrun look for their own checkpoint and continue from it. A replay must begin as the first run did.
     The first process has no ``first_lookups``; it hides nothing and only records ``lookups``.
+
+    Also hides the output directories among ``run_directories``, so that a search for a free name ends as it did. Each
+    is hidden only as often as the first process missed it, since a rank may wait until another has made it.
     """
 
-    def __init__(self, first_lookups: FileLookups | None, start_s: float) -> None:
+    def __init__(self, first_lookups: FileLookups | None, start_s: float, run_directories: Set[str]) -> None:
+        self._run_directories = run_directories
         self._first_lookups = first_lookups
         self.lookups = FileLookups()
         self._start_s = start_s
@@ -53,12 +61,21 @@ class NewFileHider:
         patch_list.HIDDEN_FILES.wrap("stat", partial(self._hide_from_script, self._hiding_stat))
         patch_list.HIDDEN_FILES.wrap("listdir", partial(self._hide_from_script, self._hiding_listdir))
         patch_list.HIDDEN_FILES.wrap("scandir", partial(self._hide_from_script, self._hiding_scandir))
-        patch_list.HIDDEN_FILES.register("addaudithook", self._hide_from_open)
+        patch_list.HIDDEN_FILES.register("addaudithook", self._on_audit_event)
 
     def stop(self) -> None:
         self._is_active = False
         for name in ("stat", "listdir", "scandir"):
             patch_list.HIDDEN_FILES.unwrap(name)
+
+    def find_renamed_directories(self) -> list[str]:
+        """Returns the outermost directories that the script has made in place of those of its first start."""
+        made = self.lookups.made_directories
+        if self._first_lookups is None or not (omitted := self._first_lookups.made_directories - made):
+            return []
+        parents = set(map(os.path.dirname, omitted))
+        new = made - self._first_lookups.made_directories
+        return sorted(path for path in new if os.path.dirname(path) in parents and os.path.isdir(path))
 
     def _hide_from_script(
         self, hiding: Callable[..., Any], original: Callable[..., Any], path: Any = ".", **kwargs: Any
@@ -80,21 +97,46 @@ class NewFileHider:
         except OSError:
             return False
 
-    def _stat_and_record(self, path: Any, **options: Any) -> os.stat_result:
+    def _is_hidden_directory(self, path: str, lookup: str) -> bool:
+        """True if ``path`` is an output directory that the first process had not yet seen at this ``lookup``, a key of
+        ``count_by_path``. A directory with only files from before training, such as a download, stays visible."""
+        first = self._first_lookups
+        if first is None or self.lookups.count_by_path.get(lookup, 0) >= first.count_by_path.get(lookup, 0):
+            return False
+        is_made_later = first.was_missing(path) and os.path.relpath(path) not in self.lookups.made_directories
+        if not (is_made_later and os.path.realpath(path) in self._run_directories):
+            return False
         try:
+            return max(_file_times_s(path), default=self._start_s) >= self._start_s
+        except OSError:
+            return False
+
+    def _count_lookup(self, lookup: str) -> None:
+        self.lookups.count_by_path[lookup] = self.lookups.count_by_path.get(lookup, 0) + 1
+
+    def _stat_and_record(self, path: Any, **options: Any) -> os.stat_result:
+        absolute = os.path.abspath(os.fsdecode(path))
+        try:
+            if self._is_hidden_directory(absolute, absolute):
+                raise _hidden_file_error(path)
             return os.stat(path, **options)
         except FileNotFoundError:
-            if (
-                _is_recorded(path := os.path.abspath(os.fsdecode(path)))
-                and len(self.lookups.missing_paths) < _MAX_PATHS
-            ):
-                self.lookups.missing_paths.add(path)
+            if _is_recorded(absolute) and len(self.lookups.missing_paths) < _MAX_PATHS:
+                self.lookups.missing_paths.add(absolute)
+                self._count_lookup(absolute)
             raise
 
-    def _record_listing(self, path: Any, names: list[str]) -> None:
+    def _filter_and_record_listing(self, path: Any, names: list[str]) -> list[str]:
+        directory = os.path.abspath(path)
+        prefix = os.path.join(directory, "")
+        names = [n for n in names if not (self._is_new(prefix + n) or self._is_hidden_directory(prefix + n, prefix))]
         listings = self.lookups.names_by_directory
-        if _is_recorded(path := os.path.abspath(path)) and len(names) + sum(map(len, listings.values())) < _MAX_PATHS:
-            listings.setdefault(path, set(filter(str.isprintable, names)))
+        printable = set(filter(str.isprintable, names))
+        if _is_recorded(directory) and len(names) + sum(map(len, listings.values())) < _MAX_PATHS:
+            listings.setdefault(directory, printable)
+        if self._first_lookups is not None or listings.get(directory) == printable:
+            self._count_lookup(prefix)
+        return names
 
     def _hiding_stat(self, path: Any, **options: Any) -> os.stat_result:
         status = self._stat_and_record(path, **options)
@@ -102,10 +144,15 @@ class NewFileHider:
             raise _hidden_file_error(path)
         return status
 
-    def _hide_from_open(self, event: str, args: tuple[Any, ...]) -> None:
-        if not (self._is_active and event == "open" and isinstance(args[0], str) and isinstance(args[1], str)):
+    def _on_audit_event(self, event: str, args: tuple[Any, ...]) -> None:
+        # Leave out ``os.open``, which has no mode: ``tempfile`` calls it under a lock that ``_is_recorded`` needs.
+        if not (self._is_active and (event == "os.mkdir" or (event == "open" and isinstance(args[1], str)))):
             return
-        if not (_is_recorded(path := os.path.abspath(args[0])) and is_called_by_script()):
+        if not (isinstance(args[0], str) and _is_recorded(path := os.path.abspath(args[0]))):
+            return
+        if event == "os.mkdir" and len(self.lookups.made_directories) < _MAX_PATHS:
+            self.lookups.made_directories.add(os.path.relpath(path))
+        if not (event == "open" and is_called_by_script()):
             return
         try:
             is_file = stat.S_ISREG((self._stat_and_record if args[1] == "r" else os.stat)(path).st_mode)
@@ -117,15 +164,20 @@ class NewFileHider:
 
     def _hiding_listdir(self, path: Any) -> list[str]:
         self._stat_and_record(path)
-        self._record_listing(path, names := os.listdir(path))
-        return [name for name in names if not self._is_new(os.path.join(path, name))]
+        return self._filter_and_record_listing(path, os.listdir(path))
 
     def _hiding_scandir(self, path: Any) -> _DirectoryEntries:
         self._stat_and_record(path)
         with os.scandir(path) as scan:
-            entries = list(scan)
-        self._record_listing(path, [entry.name for entry in entries])
-        return _DirectoryEntries(iter([entry for entry in entries if not self._is_new(entry.path)]))
+            entries = {entry.name: entry for entry in scan}
+        return _DirectoryEntries(entries[name] for name in self._filter_and_record_listing(path, list(entries)))
+
+
+def _file_times_s(directory: str) -> Iterator[float]:
+    """Yields the modification times of all files below a directory."""
+    for name in os.listdir(directory):
+        status = os.lstat(path := os.path.join(directory, name))
+        yield from _file_times_s(path) if stat.S_ISDIR(status.st_mode) else [status.st_mtime]
 
 
 def _is_recorded(path: str) -> bool:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import zlib
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from types import FrameType, GeneratorType
@@ -41,10 +40,6 @@ class ScriptPosition:
     loop_counters: list[int] = field(default_factory=list)
     iterator_objects: list[Any] = field(default_factory=list)  # iterators that keep their position in attributes
     immovable_iterators: list[str] = field(default_factory=list)
-
-    @property
-    def site(self) -> int:
-        return zlib.crc32(repr(self.signature).encode())
 
     def has_generator(self, generator: GeneratorType[Any, Any, Any]) -> bool:
         return any(scope.frame is generator.gi_frame for scope in self.scopes.values())

@@ -11,6 +11,7 @@ import dataclasses
 import itertools
 import re
 import weakref
+import zlib
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import PurePath
 from types import GeneratorType, SimpleNamespace
@@ -27,6 +28,7 @@ from paceline.core.interpreter.loop_positions import LoopPositions, loop_positio
 from paceline.core.interpreter.stack_frames import VariableScope, user_scopes_on_stack
 from paceline.core.process.user_traceback import defining_module_name
 from paceline.core.restart.restore_report import RestoreReport, format_variable_path
+from paceline.core.steps.call_site import script_call_site
 from paceline.core.variables import value_nodes
 from paceline.core.variables.object_attributes import is_captured_library, state_attributes
 from paceline.core.variables.rng_states import global_rng_states, global_rngs, set_rng_state
@@ -126,10 +128,6 @@ class ScriptSnapshotter:
             *(format_variable_path(change.path) for change in changes if not _is_saved(change)),
             *self._hidden_iterators(view),
         ]
-        modes = [[module.training for module in model.modules()] for model in self._models]
-        trainable = [[parameter.requires_grad for parameter in model.parameters()] for model in self._models]
-        schedulers = [type(scheduler).__name__ for scheduler in find_schedulers(self._dist_optimizers)]
-        position.signature += [list(iterations), step_kind, modes, trainable, schedulers]
         saved = _SavedScript(
             changes,
             loop_positions(position.scopes),
@@ -138,8 +136,19 @@ class ScriptSnapshotter:
             global_rng_states(),
         )
         return ScriptSnapshot(
-            position.site, position.loop_counters, not self.unsaved_names, num_calls, msgspec.msgpack.encode(saved)
+            self._site(step_kind),
+            position.loop_counters,
+            not self.unsaved_names,
+            num_calls,
+            msgspec.msgpack.encode(saved),
         )
+
+    def _site(self, step_kind: tuple[int, ...]) -> int:
+        modes = [[module.training for module in model.modules()] for model in self._models]
+        trainable = [[parameter.requires_grad for parameter in model.parameters()] for model in self._models]
+        schedulers = [type(scheduler).__name__ for scheduler in find_schedulers(self._dist_optimizers)]
+        training = [list(self._loaders.open_iterations()), step_kind, modes, trainable, schedulers]
+        return zlib.crc32(repr(self._position.signature + training).encode())
 
     def _hidden_iterators(self, view: VariablesView) -> list[str]:
         """Returns the names of iterators in the script's variables whose position can be neither saved nor observed."""
@@ -158,29 +167,57 @@ class ScriptSnapshotter:
         process took one, so that both measure changes from the same values."""
         self._at_current_position(lambda: None)
 
-    def restore(self, state: bytes, report: RestoreReport, *, skips: bool) -> None:
-        """Restores the script from a snapshot's ``state``. ``skips``: True if the script jumps ahead to the snapshot's
+    def restore(
+        self, snapshot: ScriptSnapshot, step_kind: tuple[int, ...], report: RestoreReport, *, skips: bool
+    ) -> None:
+        """Restores the script's variables and loops. ``skips``: True if the script jumps ahead to the snapshot's
         step, False if it has reached that step by itself. Raises ConfigError."""
         try:
-            saved = msgspec.msgpack.decode(state, type=_SavedScript)
+            saved = msgspec.msgpack.decode(snapshot.state, type=_SavedScript)
         except (msgspec.DecodeError, RecursionError) as error:
             raise ConfigError(f"the stored snapshot of the script is damaged: {error}") from None
-        self._at_current_position(lambda: self._restore(saved, report, skips=skips))
 
-    def _restore(self, saved: _SavedScript, report: RestoreReport, *, skips: bool) -> None:
-        if skips:
-            # Restore variables first: samplers may read them.
-            self._variables.apply_changes(saved.changes, reset_other_changes=True)
-            iterations = list(self._loaders.open_iterations().values())
-            failed = restore_loop_positions(self._position.scopes, saved.loops, is_within_epoch=False)
-            if failed or len(iterations) != len(saved.loaders):
-                raise ConfigError(
-                    f"the restarted script cannot skip to its last step: {(*failed, 'a loader')[0]} is not as it was",
-                    why="the script was edited, or begins elsewhere than the first time",
-                    fix="resume with the unchanged script, or start a new run",
-                )
-            for reason in filter(None, map(TrackedBatches.move_to, iterations, saved.loaders)):
-                report.add_unrestored(["the rest of the epoch"], reason, suggests_keep=False)
+        def restore() -> None:
+            if skips:
+                self._move_loops(saved, report)
+            elif not self._is_at_position(saved):
+                is_movable = not (self._position.immovable_iterators or self._loaders.is_read_by_thread)
+                if not is_movable or self._site(step_kind) != snapshot.site:
+                    raise _other_position_error()
+                self._move_loops(saved, report)
+                view = self._variables.current_view()
+                view.describe_live_variables()
+                reason = "the replay took another path, and this position cannot be set"
+                report.add_unrestored(self._hidden_iterators(view), reason, suggests_keep=False)
+            self._restore_variables(saved, report)
+
+        self._at_current_position(restore)
+
+    def _is_at_position(self, saved: _SavedScript) -> bool:
+        def counters(loops: LoopPositions) -> list[list[list[int]]]:
+            return sorted(filter(any, loops.values()))
+
+        counts = [batches.position.num_batches for batches in self._loaders.open_iterations().values()]
+        # A thread reads ahead by chance, and an abandoned iteration stays open until it is garbage-collected.
+        is_comparable = len(counts) == len(saved.loaders) and not self._loaders.is_read_by_thread
+        are_loaders_equal = not is_comparable or counts == [target.num_batches for target in saved.loaders]
+        return are_loaders_equal and counters(loop_positions(self._position.scopes)) == counters(saved.loops)
+
+    def _move_loops(self, saved: _SavedScript, report: RestoreReport) -> None:
+        # Restore variables first: samplers may read them.
+        self._variables.apply_changes(saved.changes, reset_other_changes=True)
+        iterations = list(self._loaders.open_iterations().values())
+        failed = restore_loop_positions(self._position.scopes, saved.loops, is_within_epoch=False)
+        if failed or len(iterations) != len(saved.loaders):
+            raise ConfigError(
+                f"the restarted script cannot skip to its last step: {(*failed, 'a loader')[0]} is not as it was",
+                why="the script was edited, or begins elsewhere than the first time",
+                fix="resume with the unchanged script, or start a new run",
+            )
+        for reason in filter(None, map(TrackedBatches.move_to, iterations, saved.loaders)):
+            report.add_unrestored(["the rest of the epoch"], reason, suggests_keep=False)
+
+    def _restore_variables(self, saved: _SavedScript, report: RestoreReport) -> None:
         failures = self._variables.apply_changes(saved.changes, reset_other_changes=True)
         view = self._variables.current_view()
         for path, reason in failures.items():
@@ -229,6 +266,15 @@ class ScriptSnapshotter:
 
         names: list[str] = self._at_current_position(find)
         return names
+
+
+def _other_position_error() -> ConfigError:
+    return ConfigError(
+        f"the restarted script has repeated its steps, but its loops around {script_call_site()[1]} have other "
+        "counters than the first time, and cannot be set",
+        why="the script was edited, or a loop's length depends on the weights, a clock or unseeded random numbers",
+        fix="resume with the unchanged script, or start a new run",
+    )
 
 
 def texts_with_digits() -> dict[str, str]:

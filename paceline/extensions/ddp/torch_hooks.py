@@ -1,12 +1,12 @@
-"""Detects events for which torch has no hooks: new optimizers, backward passes, overflows and model evaluations."""
+"""Detects events for which torch has no hooks: new optimizers, backward passes and overflows."""
 
 from __future__ import annotations
 
 import itertools
 import weakref
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import partial, wraps
+from functools import wraps
 from typing import Any
 
 import torch
@@ -100,48 +100,3 @@ def hook_backward(before_backward: Callable[[Tensor, float], None]) -> None:
     patch_list.OBSERVED_BACKWARD.replace("backward", backward)
     patch_list.OBSERVED_BACKWARD.replace("scale", scale)
     patch_list.OBSERVED_BACKWARD.replace("_unscale_grads_", unscale)
-
-
-class EvaluationDetector:
-    """Notices if the script evaluates or saves one of ``models`` between a step and the next training forward pass.
-
-    If ``models`` is empty, as with one worker and no DistributedDataParallel, it watches all modules.
-    """
-
-    def __init__(self, models: Sequence[nn.Module]) -> None:
-        self._models = models
-        self._observed = list[nn.Module]()
-        self.has_evaluated = False
-        original_train = nn.Module.train
-        original_state_dict = nn.Module.state_dict
-
-        @wraps(original_train)
-        def train(module: nn.Module, mode: bool = True) -> nn.Module:
-            self.has_evaluated = self.has_evaluated or (not mode and (module in models or not models))
-            return original_train(module, mode)
-
-        @wraps(original_state_dict)
-        def state_dict(module: nn.Module, *args: Any, **kwargs: Any) -> Any:
-            self.has_evaluated = self.has_evaluated or module in models or not models
-            return original_state_dict(module, *args, **kwargs)
-
-        patch_list.OBSERVED_EVALUATIONS.replace("train", train)
-        patch_list.OBSERVED_EVALUATIONS.replace("state_dict", state_dict)
-
-    def resume(self) -> None:
-        """Starts watching the models after a step. Hooks into ``_compiled_call_impl``, as it is not copied or
-        pickled."""
-        self.pause()
-        self.has_evaluated = False
-        self._observed = [each for each in self._models if each._compiled_call_impl is None]
-        for model in self._observed:
-            vars(model)["_compiled_call_impl"] = partial(self._call_observed, model)
-
-    def pause(self) -> None:
-        while self._observed:
-            vars(self._observed.pop()).pop("_compiled_call_impl", None)
-
-    def _call_observed(self, model: nn.Module, *args: Any, **kwargs: Any) -> Any:
-        self.has_evaluated = True
-        self.pause()
-        return model(*args, **kwargs)

@@ -64,3 +64,44 @@ UNSUPPORTED = {
 GRAD_LINE = "        if _ == 2: print(getattr(module.weight, 'grad').norm())"  # not in the first step, nor plain
 READS_GRAD = SETUP.replace("        optimizer.step()", f"{GRAD_LINE}\n        optimizer.step()") + TRAIN
 GATHERS_OBJECTS = SETUP + "dist.all_gather_object([None, None], {'rank': rank})\n" + TRAIN
+
+# Each step adds 1 to the weight. Rank 0 pauses before step 14 (``pause_points.py``).
+_COUNTING_SETUP = """\
+import copy, glob, itertools, json, os
+import torch
+from standing import stand
+
+ONE = torch.ones(1, 1)
+rank = int(os.environ["RANK"])
+BATCH = ONE + rank - (int(os.environ["WORLD_SIZE"]) - 1) / 2  # its mean over the ranks is 1
+model = module = torch.nn.Linear(1, 1, bias=False)
+torch.nn.init.zeros_(module.weight)
+optimizer = torch.optim.SGD(module.parameters(), lr=1.0)
+
+
+def train_step():
+    optimizer.zero_grad()
+    (-model(BATCH).sum()).backward()
+    if rank == 0 and module.weight.item() == 13:
+        stand(14)
+    optimizer.step()
+
+
+def finish(result):
+    with open(f"result-{rank}.json", "w") as file:
+        json.dump(result, file)
+
+"""
+_DISTRIBUTE = """
+torch.distributed.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(module)
+"""
+COUNTING_SETUP = {1: _COUNTING_SETUP, 2: _COUNTING_SETUP + _DISTRIBUTE}  # by the number of ranks
+MOVING_AVERAGE = """
+average = torch.zeros(1, 1)
+for step in range(20):
+    train_step()
+    average.lerp_(module.weight.detach(), 0.1)
+finish(average.item())
+"""
+RIGHT_MOVING_AVERAGE = sum(0.1 * step * 0.9 ** (20 - step) for step in range(1, 21))

@@ -120,3 +120,9 @@ def test_rewound_iterator_gives_items_again(items):
         next(iterator)
     rewind_iterator(iterator, position)
     assert list(iterator) == list(items)[1:]
+
+
+def test_rewound_count_gives_numbers_again():
+    numbers = itertools.count(7)
+    rewind_iterator(numbers, 2)
+    assert [next(numbers), next(numbers)] == [2, 3]

@@ -7,6 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from paceline.extensions.ddp.history import (
+    MAX_EARLIER_VALUES_BYTES,
     CallRecord,
     HistoryRecord,
     ScriptSnapshot,
@@ -14,6 +15,7 @@ from paceline.extensions.ddp.history import (
     compact,
     decode_records,
     encode_records,
+    find_repeated_steps,
 )
 
 
@@ -77,3 +79,16 @@ def test_every_gap_can_be_skipped_and_other_steps_have_calls(
 def test_cut_history_is_refused(size: int) -> None:
     with pytest.raises(ValueError):
         decode_records(encode_records(record_run([None]))[:size])
+
+
+def test_repeated_steps_keep_values_up_to_size_limit() -> None:
+    values = [bytes(MAX_EARLIER_VALUES_BYTES // 2)]
+    records = [StepRecord(n, 0, 0, n, 0.0, values, snapshot_at(n), values) for n in range(1, 7)]
+    steps = find_repeated_steps(compact(compact(records, 5), 6), 6)
+    assert [step.number for step in steps if step.evaluation_outputs == step.tensors == values] == [2, 3, 6]
+    assert [step.number for step in steps if step.evaluation_outputs is None] == [4, 5]
+
+
+@pytest.mark.parametrize("num_steps", range(1, 6))
+def test_steps_of_one_site_do_not_count_as_repeated(num_steps: int) -> None:
+    assert find_repeated_steps(record_run([snapshot_at(1)] * num_steps), num_steps - 1) == []
