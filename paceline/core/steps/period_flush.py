@@ -34,35 +34,36 @@ class LocalStepFlusher:
         self._termination = termination
         self._after_sync_callback = after_sync
 
-    def flush_local_steps(self) -> None:
-        """Shares the result of pending local steps early. At ``--pace local``, waits for all workers with data left."""
+    def flush_local_steps(self, only_index: int | None = None) -> None:
+        """Shares the result of pending local steps early: of all optimizers, or of optimizer ``only_index``. At
+        ``--pace local``, waits for all workers with data left."""
         if not self._averages_parameters:
-            for index in self._unflushed_optimizer_indices():
+            for index in self._unflushed_optimizer_indices(only_index):
                 self._flush_optimizer(index)
             return
         run_state = self._run_state
         rank = self._rank
-        if self._unflushed_optimizer_indices():
+        if self._unflushed_optimizer_indices(only_index):
             run_state.wait_state[rank] = AWAITS_FINAL_AVERAGE
             run_state.notify(rank)
-            while (next_index := run_state.wait_until(self._next_optimizer_to_flush)) is not None:
+            while (next_index := run_state.wait_until(lambda: self._next_optimizer_to_flush(only_index))) is not None:
                 self._flush_optimizer(next_index)
             run_state.wait_state[rank] = NOT_WAITING
 
-    def _unflushed_optimizer_indices(self) -> list[int]:
-        return (
-            []
-            if self._termination.finished
-            else [
-                index
-                for index, dist_optimizer in enumerate(self._dist_optimizers)
-                if dist_optimizer.has_unsent_local_steps
-            ]
-        )
+    def _unflushed_optimizer_indices(self, only_index: int | None) -> list[int]:
+        termination = self._termination
+        # At ``--pace local``, one optimizer's average ends training, and the other optimizers' averages follow it.
+        if termination.has_raised_interrupt or (termination.finished and not self._averages_parameters):
+            return []
+        return [
+            index
+            for index, dist_optimizer in enumerate(self._dist_optimizers)
+            if dist_optimizer.has_unsent_local_steps and only_index in (None, index)
+        ]
 
-    def _next_optimizer_to_flush(self) -> int | Waiting | None:
+    def _next_optimizer_to_flush(self, only_index: int | None) -> int | Waiting | None:
         """Returns the index of the optimizer whose parameters to average next; None if no local steps are pending."""
-        pending = self._unflushed_optimizer_indices()
+        pending = self._unflushed_optimizer_indices(only_index)
         if not pending:
             return None
         for index, dist_optimizer in enumerate(self._dist_optimizers):

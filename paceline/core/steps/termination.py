@@ -77,8 +77,7 @@ class TrainingTermination:
         self._is_interrupt_pending = False  # True if Ctrl-C was pressed and KeyboardInterrupt is not raised yet
         self._end_time_s = 0.0
         self._num_steps_after_end = 0
-        self._final_batch_number = 0  # number of the batch during which training ended; 0 if there is none
-        self._may_finish_batch_after_end = job.pace.averages_gradients and context.gradient_pusher_class is None
+        self._final_batch_number = -1  # number of the batch during which training ended; -1 if there is none
         self._was_last_step_after_end = False  # True if training was over before this worker's last step was applied
         # Saves the trained weights at the end; None without ``--save-weights``.
         self.final_weights_writer: FinalWeightsWriter | None = None
@@ -99,12 +98,12 @@ class TrainingTermination:
         """True if optimizer ``index`` may still step although training has just ended.
 
         This lets a GAN finish its batch: another optimizer's step ended training on the current batch, and this
-        optimizer has not stepped since. Always False with workers on several hosts.
+        optimizer has not stepped since.
         """
-        in_batch = 0 < self._final_batch_number == self._progress.num_batches_read
         return (
-            in_batch
-            and self._may_finish_batch_after_end
+            self._final_batch_number == self._progress.num_batches_read
+            and self._pace.is_synchronous
+            and not self.has_raised_interrupt
             and self._progress.primary_optimizer.has_yet_to_step_after_primary(index)
         )
 

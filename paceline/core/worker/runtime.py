@@ -150,6 +150,9 @@ class WorkerRuntime(Protocol):
     def join_run_unless_replaying(self) -> bool:
         """True if the script really trains, False while it replays finished epochs. Joins the run first if needed."""
 
+    def may_finish_batch(self, index: int) -> bool:
+        """True if another optimizer's step has just ended training, and optimizer ``index`` may still take its own."""
+
     def may_step(self, index: int) -> bool:
         """Called before each step. Returns False if training is over, or the script replays finished epochs."""
 

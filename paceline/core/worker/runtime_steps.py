@@ -172,6 +172,9 @@ class RuntimeSteps(WorkerComponents):
             raise ConfigError(f"worker {self.rank} named a batch of a step, which needs --batches-per-step")
         return self.batch_gradients
 
+    def may_finish_batch(self, index: int) -> bool:
+        return self.termination.may_finish_batch_after_end(index)
+
     def may_step(self, index: int) -> bool:
         termination = self.termination
         self._has_just_joined = not self.fast_forward.has_joined and self.fast_forward.resume_checkpoint is None
@@ -258,9 +261,9 @@ class RuntimeSteps(WorkerComponents):
             self._record_synced_step(index, step_result)
         else:
             self.epoch_tracker.mark_loader_as_training()
-            reason = termination.local_step_stop_reason() if is_primary and self._pace.averages_parameters else None
+            reason = termination.local_step_stop_reason() if self._pace.averages_parameters else None
             if reason is not None:
-                self.local_step_flusher.flush_local_steps()
+                self.local_step_flusher.flush_local_steps(index)
                 if not termination.finished:
                     termination.end_training(reason)
         progress.send_metrics_if_due()

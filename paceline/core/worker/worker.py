@@ -214,7 +214,7 @@ class Worker:
         """Takes one step of optimizer ``index``, together with other workers as ``--pace`` says. Returns True if this
         worker's gradient was applied. ``skip_gradient``: True to take part without a gradient."""
         self.script_loops.before_step()
-        if self.runtime.finished:
+        if self.runtime.finished and not self.runtime.may_finish_batch(index):
             self.step_after_end_callback()
         self.zero_grad_tracker.forget_zero_grad(index)
         if (

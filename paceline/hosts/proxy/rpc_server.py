@@ -470,6 +470,7 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
                 index for index in updated if self._proxy_optimizer_by_index[index].has_lossy_parameters
             ],
             new_group_by_optimizer={stepped.index: stepped.new_group} if stepped and stepped.new_group else {},
+            optimizers_finishing_batch=[*filter(runtime.may_finish_batch, self._proxy_optimizer_by_index)],
             pending_join=epoch_tracker.pending_join,
             gradient_weights=runtime.gradient_weight_by_rank
             if self._context.job.layout != "none" or runtime.embedding_calls.reported_step_by_optimizer

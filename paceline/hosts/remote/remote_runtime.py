@@ -241,10 +241,14 @@ class RemoteRuntime(RpcClient):
     def join_run_unless_replaying(self) -> bool:
         return self.status.has_joined or self.proxy.join_run_unless_replaying()
 
+    def may_finish_batch(self, index: int) -> bool:
+        has_new_batch = any(each.is_call_to(RpcMethods.on_batch) for each in self._queued_notifications)
+        return index in self.status.optimizers_finishing_batch and not has_new_batch
+
     def may_step(self, index: int) -> bool:
         dist_optimizer = self.dist_optimizers[index]
         self._compute_time_s = self.channel.compute_time_s()
-        if self.finished:  # training has ended, so tell the proxy of this step, but send no gradient
+        if self.finished and not self.may_finish_batch(index):  # tell the proxy of this step, but send no gradient
             if dist_optimizer.bucket_hooks is not None:
                 # Remove the hooks: if the script continues, they would send gradients that are no longer needed.
                 dist_optimizer.bucket_hooks.remove_hooks()
@@ -347,7 +351,8 @@ class RemoteRuntime(RpcClient):
         self.notification_stub.report_local_step(dist_optimizer.index, skip_gradient, nonfinite_param)
         self._num_unreported_local_steps += dist_optimizer.index == 0
         steps = self.job.steps
-        if ends_period or self.is_notification_queue_full or (steps is not None and self.step_number >= steps):
+        is_last = self.finished or (steps is not None and self.step_number >= steps)
+        if ends_period or is_last or self.is_notification_queue_full:
             self.proxy.flush({e.index: e.take_changed_hyperparameters() for e in self.dist_optimizers})
 
     def averaged_gradient_norm(self, index: int, param_mask: bytes, norm_type: float) -> float:

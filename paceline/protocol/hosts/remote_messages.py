@@ -186,6 +186,7 @@ class RemoteStatus(msgspec.Struct, frozen=True, array_like=True):
     # Optimizer -> the members of a new all-reduce, which the worker must join or leave before its next step.
     new_group_by_optimizer: dict[int, list[NonNegativeInt]] = {}
     pending_join: PendingJoin | None = None
+    optimizers_finishing_batch: list[int] = []  # optimizers that may step once more, although training has ended
 
 
 class RpcResponse(RemoteMessage, frozen=True, tag=3):
