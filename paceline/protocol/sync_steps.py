@@ -67,6 +67,7 @@ AWAITS_RESHARD = 1 << 34
 # (``--pace quorum``).
 AWAITS_FINAL_AVERAGE = 1 << 62
 AWAITS_QUORUM = 1 << 63
+AWAITS_STOP = 2**64 - 1  # the worker waits for the others to stop (``stop_agreement.py``); no quorum waits for it
 
 
 class RunStateView(Protocol):

@@ -211,6 +211,8 @@ def _calls() -> list[Any]:
     proxy.count_checkpoint_steps()
     proxy.join_after_replay(True)
     proxy.average_local_steps({0: settings})
+    proxy.agree_to_stop(3)
+    proxy.stop_between_iterations({0: settings})
     return made
 
 
@@ -245,6 +247,8 @@ def _all_messages() -> list[Any]:
         remote_messages.ScriptOutput(b"text"),
         remote_messages.IdleReport(1.5),
         remote_messages.GetCallSite(),
+        remote_messages.ContinuePeriods(_STATE),
+        remote_messages.StopRequested(),
         remote_messages.SigtermReceived(True),
     ]
     notes = _notifications()

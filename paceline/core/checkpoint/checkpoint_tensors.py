@@ -20,7 +20,9 @@ import msgspec
 import torch
 from torch import nn, optim
 
+from paceline.config import Job
 from paceline.core.checkpoint.checkpoints import CheckpointStore
+from paceline.core.checkpoint.open_periods import PERIOD_FILE_PREFIX, find_periods_to_continue
 from paceline.core.checkpoint.sync_mode_conversion import convert_step_counts
 from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.core.memory.channel import Channel
@@ -173,13 +175,39 @@ def _remote_parameters(dist_optimizer: CheckpointableOptimizer) -> list[tuple[st
 
 class ResumeCheckpoint:
     """The checkpoint from which this run resumes. ``pace``: the synchronization mode of this run. Raises ConfigError if
-    the checkpoint is damaged."""
+    the checkpoint is damaged. With ``job``, undoes a stop's early average if that job can continue the period."""
 
-    def __init__(self, path: Path, pace: Pace) -> None:
+    def __init__(self, path: Path, pace: Pace, job: Job | None = None) -> None:
         self._checkpoint = CheckpointStore(path.parent.parent).load(path, with_embeddings=False)
         self.training_state: dict[str, Any] = convert_step_counts(pace, self._checkpoint.json_documents["state"])
         self._saved_pace = parse_pace(self.training_state["pace"])
         self._current_pace = pace
+        documents = self._checkpoint.json_documents
+        # Optimizer whose period continues -> the rank that has saved the shared state of the period's start.
+        self._period_rank_by_optimizer = {} if job is None else find_periods_to_continue(documents, job)
+        for index, rank in self._period_rank_by_optimizer.items():
+            shared = documents[f"{PERIOD_FILE_PREFIX}{rank}"][index]["shared"]
+            self.training_state["exchanges"][index]["steps"] = shared["steps"]
+
+    @property
+    def num_undone_averages(self) -> int:
+        primary = self.training_state.get("leading", (0,))[0]
+        return int(self.training_state.get("undone_averages", 0)) + (primary in self._period_rank_by_optimizer)
+
+    def open_periods(self, rank: int, dist_optimizers: Sequence[DistOptimizer]) -> dict[int, dict[str, Any]]:
+        """Returns worker ``rank``'s state in each optimizer's period, unless the run has ended that period since."""
+        return {
+            index: own
+            for index, dist_optimizer in enumerate(dist_optimizers)
+            if index in self._period_rank_by_optimizer
+            and dist_optimizer.step == self.training_state["exchanges"][index]["number"]
+            and (own := self._read_period(rank, index, "own"))
+        }
+
+    def _read_period(self, rank: int, index: int, key: str) -> Any:
+        stem = f"{PERIOD_FILE_PREFIX}{rank}"
+        periods = self._checkpoint.json_documents.get(stem)
+        return periods and periods[index] and unpack_state(periods[index][key], dict(self._iter_file_tensors(stem)))
 
     def has_worker_state(self, rank: int) -> bool:
         return f"worker-{rank}" in self._checkpoint.json_documents
@@ -262,6 +290,11 @@ class ResumeCheckpoint:
                     fix="resume with the unchanged script and model, or start a new run: paceline run",
                 )
         states = self._global_optimizer_states(index, dist_optimizer)
+        if index in self._period_rank_by_optimizer:
+            shared = self._read_period(self._period_rank_by_optimizer[index], index, "shared")
+            values |= {prefix + name: tensor for name, tensor in shared["weights"].items()}
+            named_states = {prefix + name: state for name, state in shared["states"].items()}
+            states = self._states_by_param_index(named_states, index, dist_optimizer)
         dist_optimizer.load_parameters_and_state(
             [values[name] for name, _ in shapes], [states.get(param_index, {}) for param_index in range(len(shapes))]
         )

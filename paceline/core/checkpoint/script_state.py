@@ -22,6 +22,7 @@ from paceline.core.checkpoint.embedding_manifest import EmbeddingManifest
 from paceline.core.checkpoint.kept_values import KeptValues, Values
 from paceline.core.checkpoint.script_setup import ResumeSetupChecker
 from paceline.core.exchange.average_buffers import ModelBuffers
+from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.params.packing import TensorsByKey, bytes_to_tensor, pack, unpack
 from paceline.core.process import table_scalings
 from paceline.errors import ConfigError
@@ -173,6 +174,14 @@ class ScriptState:
             self._load_optimizers_and_buffers(document, tensors, dist_optimizers)
         if with_rng:
             load_random_states(unpack(document["random"], tensors))
+
+    def continue_periods(
+        self, periods: dict[int, dict[str, Any]], dist_optimizers: Sequence[DistOptimizerBase]
+    ) -> None:
+        """Restores the worker's own weights and step count within a period of ``local:H``, by optimizer index."""
+        for index, dist_optimizer in enumerate(dist_optimizers):
+            if index in periods and dist_optimizer.inner_optimizer is not None:
+                dist_optimizer.inner_optimizer.load_state_dict(periods[index])
 
     def _load_optimizers_and_buffers(
         self, document: dict[str, Any], tensors: TensorsByKey, dist_optimizers: Sequence[LocalOptimizerState]

@@ -16,6 +16,7 @@ from typing import Any
 from paceline.core.checkpoint import checkpoint_tensors
 from paceline.core.checkpoint.checkpoint_format import EMBEDDING_FILE_PREFIX
 from paceline.core.checkpoint.checkpoint_schedule import CheckpointTimer
+from paceline.core.checkpoint.open_periods import PERIOD_FILE_PREFIX, OpenPeriods, pack_open_periods
 from paceline.core.checkpoint.script_state import VARIABLES_KEY, ScriptState
 from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.core.exchange.recent_steps import read_recent_steps
@@ -58,6 +59,7 @@ class WorkerCheckpointer:
         self._last_saved_checkpoint_id = 0
         self._should_save_shared_state = False
         self.script_state = script_state
+        self.open_periods: OpenPeriods = []  # set by a stop within a period of ``local:H``
         # Called with a new snapshot of the script's variables, or None. Returns the file content of the latest
         # snapshot.
         self.get_variables_file_bytes: Callable[[tuple[int, memoryview] | None], bytes] = lambda _: b""
@@ -139,8 +141,14 @@ class WorkerCheckpointer:
                 self.script_state.pack_state(self._dist_optimizers, tensors, with_rng=True) | self._get_extra_state()
             )
             groups = {name: tensors} | self._extract_variables_file(worker_state, tensors)
+            documents = {name: worker_state}
+            periods, self.open_periods = self.open_periods, []
+            if any(periods):
+                stem = f"{PERIOD_FILE_PREFIX}{self._context.rank}"
+                groups[stem] = {}
+                documents[stem] = pack_open_periods(periods, self._dist_optimizers, groups[stem])
             checkpoint_tensors.send_checkpoint_part(
-                self._context.channel, self._last_saved_checkpoint_id, 0, groups, {name: worker_state}
+                self._context.channel, self._last_saved_checkpoint_id, 0, groups, documents
             )
         except PacelineError as error:
             self._last_saved_checkpoint_id = max(self._due_checkpoint_id, self._last_saved_checkpoint_id)

@@ -243,7 +243,7 @@ class AsyncSynchronizer(Synchronizer):
                 0,
                 tuple(range(last_entry.num_members)),
             )
-        if max(run_state.end_status) or run_state.is_interrupted:
+        if max(run_state.end_status):
             return None
         quorum = check_quorum(self._quorum_size, log.ready_workers, run_state)
         if isinstance(quorum, Waiting):

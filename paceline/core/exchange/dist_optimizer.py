@@ -83,7 +83,7 @@ class DistOptimizer(DistOptimizerBase):
     @property
     def has_unsent_local_steps(self) -> bool:
         """True if this worker has taken local steps and not sent their result yet."""
-        return self.inner_optimizer is not None and self.inner_optimizer.steps_since_sync > 0
+        return self.num_unsent_local_steps > 0
 
     def attach_shared_memory(self, memory: OptimizerMemory, segment_id: int, on_step_entry: LogEntryCallback) -> None:
         """Connects this optimizer to its shared memory.

@@ -60,6 +60,10 @@ class DistOptimizerBase:
         return self.inner_optimizer
 
     @property
+    def num_unsent_local_steps(self) -> int:
+        return 0 if self.inner_optimizer is None else self.inner_optimizer.steps_since_sync
+
+    @property
     def has_shared_optimizer_state(self) -> bool:
         """False at ``--pace local``, where each worker's optimizer has a state of its own."""
         return self.global_optimizer is self.optimizer

@@ -10,8 +10,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+import torch
+
 from paceline.core.exchange.replica import ParameterReplica
-from paceline.core.exchange.synchronizer import ACTION_CONTINUE, PushMetadata
+from paceline.core.exchange.synchronizer import ACTION_CONTINUE, ACTION_STOP, PushMetadata
 from paceline.paces import Pace
 
 # Number of initial local steps in which the script is checked for modifying parameters.
@@ -79,6 +81,29 @@ class InnerOptimizer:
         )
         self.reset_for_next_sync_period()
         return push
+
+    def request_stop(self) -> None:
+        """Makes the next synchronization the run's last."""
+        self._action_after_step = ACTION_STOP
+
+    def state_dict(self) -> dict[str, Any]:
+        """Returns the progress of this period of ``local:H``, with a copy of the worker's own parameters."""
+        named = zip(self._replica.parameter_names, self._replica.parameters, strict=True)
+        return {
+            "steps": self.steps_since_sync,
+            "samples": None if self._has_no_valid_gradient else self._total_sample_weight,
+            "loss": self._loss_sum_and_samples,
+            "weights": {name: parameter.detach().to("cpu", copy=True) for name, parameter in named},
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.steps_since_sync = state["steps"]
+        self._has_no_valid_gradient = state["samples"] is None
+        self._total_sample_weight = state["samples"] or 0.0
+        self._loss_sum_and_samples = state["loss"]
+        with torch.no_grad():
+            for name, parameter in zip(self._replica.parameter_names, self._replica.parameters, strict=True):
+                parameter.copy_(state["weights"].get(name, parameter))
 
     def reset_for_next_sync_period(self) -> None:
         self._has_no_valid_gradient = True

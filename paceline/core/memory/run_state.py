@@ -160,12 +160,16 @@ class RunState(TrackedRunState):
     worker_record_headers = _shared_array_field()
     # Number of the script's collectives that this rank has entered (``lockstep.py``).
     num_all_gathers = _shared_array_field()
+    stop_positions = _shared_array_field()  # 1 + the position at which the worker waits to stop (``stop_agreement.py``)
     script_signal_masks = _shared_array_field()  # bit N is set if the script has a handler for signal N
     # Process ID of a worker that torchrun or Ray has started on this host, else 0.
     externally_started_pids = _shared_array_field()
 
     # 1 once the launcher no longer expects a checkpoint from the workers that it has asked to stop
     stop_overdue = _shared_array_field(1)
+    is_stop_agreed = _shared_array_field(1)
+    # Number of early averages at ``local:H`` that a resume has undone (``open_periods.py``). They keep their numbers.
+    num_undone_averages = _shared_array_field(1)
     num_exclusions = _shared_array_field(1)
     # 1 if ``excluded``, the set of workers that steps do not wait for, must be recomputed when the lock is released.
     # Stays 1 while any worker waits at the end of an epoch.
@@ -305,6 +309,7 @@ class RunState(TrackedRunState):
         if member < self.max_workers:
             self.current_batch[member] = 0
             self.nonfinite_history[member] = 0
+            self.stop_positions[member] = 0
             self.externally_started_pids[member] = adopted_pid
 
     @contextmanager

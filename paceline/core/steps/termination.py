@@ -153,7 +153,7 @@ class TrainingTermination:
         should_check_loss = (
             reason is None
             and self._stop_rules.needs_loss
-            and global_step % max(1, LOSS_CHECK_INTERVAL // interval) == 0
+            and (global_step - self._run_state.num_undone_averages[0]) % max(1, LOSS_CHECK_INTERVAL // interval) == 0
         )
         # Check the loss only if every worker took part in this step. A worker that has no data or has just joined would
         # miss the check, and then disagree with the others.
@@ -292,12 +292,12 @@ class TrainingTermination:
         """The highest end status of any worker: _INTERRUPTED (Ctrl-C), _DONE, or 0 if all still train."""
         return max(self._run_state.end_status)
 
-    def end_if_peers_ended(self, *, interrupt: bool = False) -> None:
+    def end_if_peers_ended(self, *, is_in_step: bool = False) -> None:
         """In asynchronous modes, ends training if another worker has ended it. After Ctrl-C, raises
         KeyboardInterrupt."""
-        status = self.global_end_status or (_INTERRUPTED if interrupt and self._run_state.is_interrupted else _TRAINING)
+        status = self.global_end_status
         if status and not self.finished:
-            self._was_last_step_after_end = interrupt and not self._progress.step_metrics.stepped
+            self._was_last_step_after_end = is_in_step and not self._progress.step_metrics.stepped
             self.stop_if_interrupted(status)
             self.end_training("", status)
             for dist_optimizer in self._dist_optimizers:

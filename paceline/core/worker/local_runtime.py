@@ -38,6 +38,7 @@ from paceline.core.worker.embedding_runtime import EmbeddingRuntime
 from paceline.core.worker.lockstep_runtime import LockstepRuntime
 from paceline.core.worker.runtime_steps import RuntimeSteps
 from paceline.core.worker.scalar_allreduce import ReduceRequest, ScalarReducer
+from paceline.core.worker.stop_barrier import StopBarrier
 from paceline.paces import Async
 from paceline.protocol import messages
 from paceline.protocol.lockstep import RankGoneError
@@ -72,6 +73,7 @@ class LocalRuntime(RuntimeSteps):
         self.exit_stack = ExitStack()  # resources to close when this worker has left the run
         self._scalar_reducer: ScalarReducer | None = None
         self.embedding_calls = EmbeddingRuntime(context, self.dist_optimizers)
+        self._stop_barrier = StopBarrier(self)
         self.lockstep_calls = LockstepRuntime(self)
         self.checkpointer.embedding_step_by_optimizer = self.embedding_calls.reported_step_by_optimizer
 
@@ -244,7 +246,7 @@ class LocalRuntime(RuntimeSteps):
         path = self.context.resume_checkpoint
         is_early = not self.fast_forward.has_joined or self.checkpointer.script_state.deferred_load_callback is not None
         if resumed is None and path is not None and is_early and not self._run_state.requested_checkpoint_step:
-            return ResumeCheckpoint(path, self._pace)
+            return ResumeCheckpoint(path, self._pace, None if self.has_joined else self.job)
         return resumed
 
     def _prepare_for_collective(self) -> None:
@@ -320,6 +322,22 @@ class LocalRuntime(RuntimeSteps):
         dist_optimizer.load_broadcaster.broadcast_or_queue_load(is_optimizer_state=is_optimizer_state)
 
     # --- the end ---
+
+    def stop_if_requested(self) -> None:
+        if self._run_state.is_interrupted and self.agree_to_stop(
+            sum(each.num_unsent_local_steps for each in self.dist_optimizers)
+        ):
+            self.stop_between_iterations()
+
+    def agree_to_stop(self, num_local_steps: int) -> bool:
+        return self._run_state.is_interrupted and self._stop_barrier.agree_to_stop(num_local_steps)
+
+    def stop_between_iterations(self) -> None:
+        try:
+            self._stop_barrier.stop()
+        except RankGoneError as error:
+            self.checkpointer.open_periods = []
+            self.lockstep_calls.stop_without_rank(error)
 
     def set_final_weights_writer(self, weights: FinalWeightsWriter) -> None:
         self.save_final_weights = weights.save_weights

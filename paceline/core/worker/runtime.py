@@ -150,6 +150,10 @@ class WorkerRuntime(Protocol):
     def join_run_unless_replaying(self) -> bool:
         """True if the script really trains, False while it replays finished epochs. Joins the run first if needed."""
 
+    def stop_if_requested(self) -> None:
+        """Called between two iterations of the script. After Ctrl-C, waits for the other workers, saves a checkpoint
+        and raises KeyboardInterrupt, unless this worker must take another step first."""
+
     def may_finish_batch(self, index: int) -> bool:
         """True if another optimizer's step has just ended training, and optimizer ``index`` may still take its own."""
 

@@ -23,6 +23,7 @@ from paceline.core.process.process_context import ProcessContext
 from paceline.core.steps.collectives import Collectives
 from paceline.core.steps.metrics import GRAD_NORM_METRIC_PREFIX
 from paceline.core.steps.nonfinite_check import NonfiniteCounter
+from paceline.core.steps.stop_points import MAX_STEPS_ON_BATCH
 from paceline.errors import ConfigError
 from paceline.protocol import messages
 from paceline.protocol.batch_claims import BatchClaim
@@ -30,8 +31,6 @@ from paceline.protocol.sync_steps import AWAITS_QUORUM, NOT_WAITING
 
 if TYPE_CHECKING:
     from paceline.core.worker.profiler import StepProfiler
-
-_MAX_STEPS_ON_BATCH = 20  # after Ctrl-C, a script may take up to this many steps to finish its current batch
 
 
 class RuntimeSteps(WorkerComponents):
@@ -188,9 +187,10 @@ class RuntimeSteps(WorkerComponents):
             return False
         if not self.epoch_tracker.num_loaders:
             # Save a due checkpoint and let workers join or leave. With loaders, this runs before each batch instead.
-            self.epoch_tracker.on_step_boundary()
+            is_within_iteration = self.progress.primary_optimizer.has_yet_to_step_after_primary(index)
+            self.epoch_tracker.on_step_boundary(should_save=not is_within_iteration)
         if not self.progress.is_synchronous and self._run_state.is_interrupted:
-            termination.end_if_peers_ended(interrupt=True)
+            termination.end_if_peers_ended(is_in_step=True)
         return True
 
     def _make_push_metadata(self, index: int, *, is_primary: bool, skip_gradient: bool) -> PushMetadata:
@@ -234,7 +234,7 @@ class RuntimeSteps(WorkerComponents):
             last_count = count
             count = 0
         self._steps_on_batch = batch, count + 1, last_count
-        return count + 1 < last_count <= _MAX_STEPS_ON_BATCH
+        return count + 1 < last_count <= MAX_STEPS_ON_BATCH
 
     def _num_samples_in_gradient(self, index: int) -> float:
         """Returns the number of samples behind this step's gradient."""
@@ -285,13 +285,13 @@ class RuntimeSteps(WorkerComponents):
         if not progress.is_synchronous:
             if is_primary:
                 progress.loss_since_last_stop_check = (0.0, 0.0)
-            self.termination.end_if_peers_ended(interrupt=True)
+            self.termination.end_if_peers_ended(is_in_step=True)
         elif is_primary:
             if self._run_state.is_recovery_pending:
                 self._membership.recover_and_serve_peers()
             self.termination.stop_or_save_after_sync_step(step_result)
-            # With loaders, KeyboardInterrupt is raised at the next batch instead.
-            if not self.epoch_tracker.num_loaders:
+            # With loaders, KeyboardInterrupt is raised at the next batch instead; else after the last optimizer's step.
+            if not self.epoch_tracker.num_loaders and len(self.dist_optimizers) == 1:
                 self.termination.raise_if_interrupted()
 
     def averaged_gradient_norm(self, index: int, param_mask: bytes, norm_type: float) -> float:
@@ -367,6 +367,8 @@ class RuntimeSteps(WorkerComponents):
             self.data_shard,
         )
         step_counts = self.progress.primary_optimizer.step_counts_for_checkpoint(self.progress.pushes_per_step)
+        if num_undone_averages := self._run_state.num_undone_averages[0]:
+            data_state["undone_averages"] = num_undone_averages
         return data_state | {"leading": step_counts, "hash_seed": os.environ.get("PYTHONHASHSEED")}
 
     def checkpoint_state_after_step(self, index: int, step: int) -> dict[str, Any]:

@@ -31,6 +31,7 @@ from paceline.core.params.optimizers import parameter_set
 from paceline.core.process.sandboxed_run import BATCH_FACTOR_ENV_VAR
 from paceline.core.steps import clipping
 from paceline.core.steps.sample_weights import ZeroGradTracker
+from paceline.core.steps.stop_points import StopPoints
 from paceline.core.variables.checksums import is_plain_dense
 from paceline.core.worker.extension import Extension
 from paceline.core.worker.restart_probe import probes_of_paceline_check
@@ -58,6 +59,8 @@ class Worker:
             self._run_checks_before_batch,
             LeasedSchedules(self.job, runtime.loop_state, is_restarted=bool(runtime.variable_calls.restart_reason)),
         )
+        self._stop_points = StopPoints(self.job.pace, self.dist_optimizers, runtime.stop_if_requested)
+        self.script_loops.after_trained_batch_callback = self._stop_points.before_next_batch
         self.zero_grad_tracker = ZeroGradTracker(
             self.dist_optimizers, runtime.on_zero_grad, self._run_checks_before_zero_grad
         )
@@ -139,6 +142,7 @@ class Worker:
         self.resume_setup_checker.add_loader(loader)
         if self.job.data == "shared":
             make_streams_repeatable(loader)
+        self._stop_points.has_loader = True
         index, shards = self._register_loader(loader)
         if self.job.data == "served" and self.job.workers > 1:
             from paceline.core.worker.dispatched_loaders import wrap_dispatched_loader
@@ -215,6 +219,7 @@ class Worker:
         worker's gradient was applied. ``skip_gradient``: True to take part without a gradient."""
         self.script_loops.before_step()
         if self.runtime.finished and not self.runtime.may_finish_batch(index):
+            self.runtime.stop_if_requested()
             self.step_after_end_callback()
         self.zero_grad_tracker.forget_zero_grad(index)
         if (
@@ -224,6 +229,7 @@ class Worker:
         ):
             self.script_loops.after_step()
             return False
+        self._stop_points.before_step(index)
         # This step trains on a real batch, so forget any dummy batch that another loader has yielded.
         self.script_loops.has_dummy_batch = False
         self.resume_setup_checker.before_real_step()
@@ -245,6 +251,7 @@ class Worker:
         if not skip_gradient:
             self._grad_after_step_check.watch_gradients(self.dist_optimizers[index].parameters)
         self.script_loops.after_step()
+        self._stop_points.after_step(index)
         return is_applied
 
     def _check_and_clip_gradients(self, index: int) -> None:

@@ -22,6 +22,7 @@ from paceline.protocol.hosts.remote_messages import STOPPED_EXIT_CODE as STOPPED
 ProxyRequest: TypeAlias = (
     remote_messages.GetScriptState
     | remote_messages.SetScriptState
+    | remote_messages.ContinuePeriods
     | remote_messages.SnapshotEmbeddings
     | remote_messages.GetInitialParameters
     | remote_messages.GetFinalWeights
@@ -49,6 +50,7 @@ class ProxyChannel:
         self.is_in_call = False  # True while the script is blocked in a call to the coordinator
         self.is_response_pending = False  # True while a call awaits its reply; no other call can be sent until then
         self.is_aborting = False  # True once this process was told to stop, or has lost the coordinator
+        self.is_stop_requested = False  # True after Ctrl-C or SIGTERM to the run
         self.link: Link  # set when the connection is made
         # while a thread holds this lock, a lost connection does not end the process
         self.exit_blocking_lock = threading.Lock()
@@ -61,6 +63,9 @@ class ProxyChannel:
         """Handles a message from the proxy, or the end of the link. If the run is over, prints why. The process then
         exits at the script's next call into paceline, or is killed after _KILL_GRACE_S if there is no such call."""
         match event:
+            case PeerMessage(message=remote_messages.StopRequested()):
+                self.is_stop_requested = True
+                return
             case PeerMessage(message=remote_messages.RpcResponse()) if self.is_script_finished:
                 self.finished = True  # the link is about to close, which is expected
             case PeerMessage(message=remote_messages.RunEnded(reason=reason)) if not self.finished:

@@ -133,6 +133,7 @@ class WorkerConnection:
         self._run_state = context.run_state
         self._launcher_channel = context.channel
         self._hang_timeout_s = context.job.hang_timeout
+        self._has_forwarded_stop = False
         self.worker_pidfd = -1  # descriptor (pidfd) of the worker's process, if it is on this host
         self.worker_uses_shared_memory = False  # True if the worker uses the coordinator's memory
 
@@ -173,9 +174,17 @@ class WorkerConnection:
         with self._run_state.report_waiting(AWAITS_SERVED_WORKER), self.raise_on_disconnect():
             self.link.flush()
 
+    def forward_stop_request(self) -> None:
+        """Tells the worker once that the run was asked to stop, if it was."""
+        if self._run_state.is_interrupted and not self._has_forwarded_stop:
+            self._has_forwarded_stop = True
+            with suppress(LinkEndedError):  # the end of the link also arrives as an event
+                self.link.send(remote_messages.StopRequested())
+
     def _receive_message(self, message_type: type[_MessageT]) -> _MessageT:
         with self._run_state.report_waiting(AWAITS_SERVED_WORKER):
             while True:
+                self.forward_stop_request()
                 event = poll_link_event(self.inbox, self._run_state)
                 if event is not None and event.link is not self.link:
                     if isinstance(event, PeerConnected):  # the worker was restarted: its new process needs a new proxy

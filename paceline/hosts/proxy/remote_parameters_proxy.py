@@ -48,6 +48,7 @@ _PARAMETER_SYNC_CALLS = (
     RpcMethods.join_run_unless_replaying,
     RpcMethods.join_after_replay,
     RpcMethods.average_local_steps,
+    RpcMethods.stop_between_iterations,
     RpcMethods.barrier,
     RpcMethods.broadcast,
     RpcMethods.wrap_loader,

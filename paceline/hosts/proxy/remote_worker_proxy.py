@@ -24,9 +24,10 @@ import msgspec
 
 from paceline.core.checkpoint.script_state import LocalOptimizerState, ScriptState
 from paceline.core.data.seeds import seed_all
+from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.launcher.forked_process import ForkArguments, report_script_error_exit, use_worker_sys_path
 from paceline.core.memory.run_state import AWAITS_CONNECTION
-from paceline.core.params.packing import TensorsByKey, unpack
+from paceline.core.params.packing import TensorsByKey, pack, unpack
 from paceline.core.process import process_context as contexts
 from paceline.core.process.process_context import ProcessContext
 from paceline.core.steps.call_site import report_call_site_on_wakeup
@@ -210,6 +211,14 @@ class _RemoteScriptState(ScriptState):
         document, received_tensors = self._channel.inbox.take_packed("kept", response.value)
         tensors.update(received_tensors)
         return dict(document)
+
+    def continue_periods(
+        self, periods: dict[int, dict[str, Any]], dist_optimizers: Sequence[DistOptimizerBase]
+    ) -> None:
+        super().continue_periods(periods, dist_optimizers)
+        tensors: TensorsByKey = {}
+        state = send_packed(self._channel.link, "periods", pack(periods, tensors, "periods"), tensors)
+        self._channel.call_worker(remote_messages.ContinuePeriods(state))
 
     def load_state(
         self,

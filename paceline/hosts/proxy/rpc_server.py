@@ -87,6 +87,7 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
                 request = self._channel.receive_request()
                 with self._channel.raise_on_disconnect():
                     response = self._handle_request(request)
+                self._channel.forward_stop_request()
                 with suppress(LinkEndedError) if self._is_script_finished else self._channel.raise_on_disconnect():
                     self._channel.link.send(response)
         finally:
@@ -301,6 +302,10 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
         self.flush(settings)
         self._runtime.lockstep_calls.average_local_steps()
 
+    def stop_between_iterations(self, settings: dict[int, bytes]) -> None:
+        self.flush(settings)
+        self._runtime.stop_between_iterations()
+
     def finish(self, has_read_rank: bool, has_store: bool, unwrapped_warnings: list[str]) -> None:
         self._runtime.unwrapped_check = UnwrappedCheck(
             self._context, script_read_rank=has_read_rank, has_store=has_store, remote_warnings=unwrapped_warnings
@@ -448,9 +453,7 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
             was_batch_applied_by_loader={
                 loader: result for loader, result in batches_applied.items() if result is not None
             },
-            num_local_steps_by_optimizer=[
-                0 if e.inner_optimizer is None else e.inner_optimizer.steps_since_sync for e in runtime.dist_optimizers
-            ],
+            num_local_steps_by_optimizer=[each.num_unsent_local_steps for each in runtime.dist_optimizers],
             changed_tables_by_optimizer=updated,
             has_averaged_buffers=buffers,
             mirror_step_by_optimizer=mirror_steps,

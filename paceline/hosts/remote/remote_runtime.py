@@ -434,6 +434,14 @@ class RemoteRuntime(RpcClient):
 
     # --- the end ---
 
+    def stop_if_requested(self) -> None:
+        optimizers = self.dist_optimizers
+        if self.channel.is_stop_requested and self.proxy.agree_to_stop(
+            sum(each.num_unsent_local_steps for each in optimizers)
+        ):
+            self._broadcast_loaded_parameters(optimizers)
+            self.proxy.stop_between_iterations({each.index: each.take_changed_hyperparameters() for each in optimizers})
+
     def set_final_weights_writer(self, weights: FinalWeightsWriter) -> None:
         self._final_weights_writer = weights
         if self.finished:

@@ -10,7 +10,7 @@ import torch
 
 from paceline.config import Job
 from paceline.core.checkpoint.script_state import ScriptState
-from paceline.core.params.packing import TensorsByKey
+from paceline.core.params.packing import TensorsByKey, unpack
 from paceline.core.process.worker_signals import interrupt_script
 from paceline.core.steps.call_site import describe_blocking_call
 from paceline.core.steps.termination import FinalWeightsWriter
@@ -165,6 +165,9 @@ class RpcClient:
                     return send_packed(self.channel.link, "kept", document, tensors)
             case remote_messages.SnapshotEmbeddings() if self.script_state.snapshot_embeddings is not None:
                 return self.script_state.snapshot_embeddings(request.checkpoint, request.recent_steps)
+            case remote_messages.ContinuePeriods():
+                periods = unpack(*self._inbox.take_packed("periods", request.state))
+                self.script_state.continue_periods(periods, self.dist_optimizers)
             case remote_messages.SetScriptState():
                 self.script_state.load_state(
                     *self._inbox.take_packed("keep", request.state), self.dist_optimizers, with_rng=request.include_rng
@@ -175,7 +178,7 @@ class RpcClient:
 
     def _send_request(self, call: RpcCall) -> None:
         notifications, self._queued_notifications = self._queued_notifications, []
-        if call.is_call_to(RpcMethods.all_gather, RpcMethods.save_history):
+        if call.is_call_to(RpcMethods.all_gather, RpcMethods.save_history, RpcMethods.agree_to_stop):
             # Keep reports of local steps queued: sending them would also send a model-sized update with each call.
             appends = [each for each in notifications if each.is_call_to(Notifications.append_history)]
             self._queued_notifications = [e for e in notifications if not e.is_call_to(Notifications.append_history)]
@@ -230,7 +233,8 @@ class RpcClient:
         for index in status.optimizers_leaving_allreduce:
             self._groups[index].leave_allreduce(self._get_optimizer(index))
         for dist_optimizer in self.dist_optimizers if must_discard else ():
-            dist_optimizer.pull()
+            if not dist_optimizer.num_unsent_local_steps:  # else the worker has just got its own weights back
+                dist_optimizer.pull()
         if has_ended and self._final_weights_writer is not None:
             self._final_weights_writer.snapshot_buffers()
 

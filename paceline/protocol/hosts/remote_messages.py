@@ -70,6 +70,16 @@ class GetScriptState(RemoteMessage, frozen=True, tag=60):
     include_rng: bool = False
 
 
+class ContinuePeriods(RemoteMessage, frozen=True, tag=75):
+    """Restores the worker's own weights within a period of ``local:H``. Answer: WorkerResponse."""
+
+    state: Any
+
+
+class StopRequested(RemoteMessage, frozen=True, tag=76):
+    """Tells the worker of Ctrl-C, since it makes no call during its local steps."""
+
+
 class SetScriptState(RemoteMessage, frozen=True, tag=61):
     """Replaces the state of objects in the worker's script, such as learning rate schedulers. Answer:
     WorkerResponse."""
@@ -224,6 +234,8 @@ ProxyToWorker: TypeAlias = (
     | RunEnded
     | GetScriptState
     | SetScriptState
+    | ContinuePeriods
+    | StopRequested
     | SnapshotEmbeddings
     | GetInitialParameters
     | GetFinalWeights

@@ -109,6 +109,9 @@ class RuntimeCalls(RuntimeNotifications, Protocol):
 
     def barrier(self) -> None: ...
 
+    def agree_to_stop(self, num_local_steps: NonNegativeInt) -> bool:
+        """After Ctrl-C, waits for the other workers. Returns False if this worker must take another step."""
+
 
 class ProxyNotifications(Protocol):
     """Calls that a remote worker makes to its proxy on the coordinator's host without waiting for an answer."""
@@ -302,6 +305,9 @@ class ProxyCalls(ProxyNotifications, Protocol):
     def join_after_replay(self, has_stepped: bool) -> None: ...
 
     def average_local_steps(self, settings: dict[NonNegativeInt, bytes]) -> None: ...
+
+    def stop_between_iterations(self, settings: dict[NonNegativeInt, bytes]) -> None:
+        """Follows ``agree_to_stop``: sends the local steps, saves a checkpoint, and interrupts the script."""
 
     # --- epochs: ``loader`` is the index of the loader ---
 

@@ -1,0 +1,80 @@
+"""Keeps what a stop within a period of ``local:H`` destroys by its early average, so that a resume can undo it.
+
+The checkpoint's model is the early average, which serves any resume. In addition, the files ``period-N`` have worker
+N's own weights, and one of them has the shared weights and the outer momentum from the period's start. A resume with
+the same workers and pace starts from these, and averages when the period would have ended.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, TypeAlias
+
+import torch
+
+from paceline.config import Job
+from paceline.core.exchange.dist_optimizer import DistOptimizer
+from paceline.core.params.packing import TensorsByKey, pack
+from paceline.paces import parse_pace
+
+PERIOD_FILE_PREFIX = "period-"
+# For each optimizer, None if the worker had no local steps. Else a dict with "own" (``InnerOptimizer.state_dict``),
+# "ranks" (the workers in the early average), and on one worker "shared".
+OpenPeriods: TypeAlias = list[dict[str, Any] | None]
+
+
+def copy_open_periods(dist_optimizers: Sequence[DistOptimizer], *, with_shared_state: bool) -> OpenPeriods:
+    """Copies the state of the open periods. Call it before the early average."""
+    periods: OpenPeriods = []
+    for dist_optimizer in dist_optimizers:
+        if dist_optimizer.inner_optimizer is None or not dist_optimizer.has_unsent_local_steps:
+            periods.append(None)
+            continue
+        dist_optimizer.load_broadcaster.broadcast_pending_load()
+        shared = {"shared": _copy_shared_state(dist_optimizer)} if with_shared_state else {}
+        periods.append({"own": dist_optimizer.inner_optimizer.state_dict()} | shared)
+    return periods
+
+
+def _copy_shared_state(dist_optimizer: DistOptimizer) -> dict[str, Any]:
+    return {
+        "steps": dist_optimizer.counters()["steps"],
+        "weights": {name: values.clone() for name, values in dist_optimizer.named_parameter_values()},
+        "states": {
+            name: {key: value.clone() for key, value in state.items() if isinstance(value, torch.Tensor)}
+            for name, state in dist_optimizer.named_optimizer_states()
+        },
+    }
+
+
+def pack_open_periods(periods: OpenPeriods, dist_optimizers: Sequence[DistOptimizer], tensors: TensorsByKey) -> Any:
+    """Returns the document of a worker's file, and adds its tensors to ``tensors``. Call it after the early average."""
+    completed = [
+        period and period | {"ranks": _ranks_in_last_average(dist_optimizer)}
+        for period, dist_optimizer in zip(periods, dist_optimizers, strict=True)
+    ]
+    return pack(completed, tensors, "periods")
+
+
+def _ranks_in_last_average(dist_optimizer: DistOptimizer) -> list[int]:
+    slots = dist_optimizer.memory.worker_slots
+    return [rank for rank, slot in enumerate(slots) if slot.has_pushed_gradient(dist_optimizer.step)]
+
+
+def find_periods_to_continue(documents: Mapping[str, Any], job: Job) -> dict[int, int]:
+    """Returns, for each optimizer whose period ``job`` continues, the rank whose file has the shared state.
+    ``documents``: the checkpoint's JSON files."""
+    state = documents["state"]
+    is_same_run = (parse_pace(state["pace"]), state["workers"]) == (job.pace, job.workers)
+    has_steps_left = job.steps is None or job.steps > state["step"]
+    # A script with run.wrap but no wrapped loader has computed its first gradient before it could get its own weights.
+    if not (is_same_run and has_steps_left and (state["loaders"] or job.is_ddp_script)):
+        return {}
+    files = {rank: documents.get(f"{PERIOD_FILE_PREFIX}{rank}") for rank in range(job.workers)}
+    rank_by_optimizer = {}
+    for index in range(len(state["exchanges"])):
+        periods = {rank: file[index] for rank, file in files.items() if file and file[index]}
+        for rank, period in periods.items():
+            if "shared" in period and period["ranks"] == [*periods]:
+                rank_by_optimizer[index] = rank
+    return rank_by_optimizer

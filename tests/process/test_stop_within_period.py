@@ -1,0 +1,55 @@
+"""Ctrl-C stops after the current step at every pace, and loses no step of an optimizer or a scheduler."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import pytest
+
+from tests.support.processes.runner import Runner
+from tests.support.processes.two_optimizers import assert_each_sample_and_step_counts_once, train
+
+slow = partial(pytest.param, marks=pytest.mark.slow)
+long = partial(pytest.param, marks=pytest.mark.long)
+
+
+@pytest.mark.parametrize(
+    ("script", "options", "stops"),
+    [
+        slow("wrap", "local:8:nesterov", (11,)),
+        slow("ddp", "local:8:nesterov", (11,)),
+        long("wrap", "local:8:nesterov", (1, 3, 16, 20, 40)),
+        long("ddp", "local:8:nesterov", (1, 3, 16, 20, 22)),
+        long("wrap", "local:8:nesterov --servers 1", (31,)),
+        long("ddp", "sync", (11,)),
+    ],
+    ids=str,
+)
+def test_resume_is_bit_exact(script: str, options: str, stops: tuple[int, ...], runner: Runner) -> None:
+    run = partial(train, runner.paceline, runner.cwd, script, f"--workers 2 --pace {options}")
+    assert run(stops=stops) == run()
+
+
+@pytest.mark.long
+def test_replacement_continues_period_of_checkpoint(runner: Runner) -> None:
+    run = partial(train, runner.paceline, runner.cwd, "ddp", "--workers 2 --pace local:8:nesterov")
+    kill = runner.write("kill-13", "")
+    counts = run(stops=(11,))[0]["counts"]
+    assert not kill.exists()
+    assert counts == run()[0]["counts"]
+
+
+@pytest.mark.parametrize("pace", [slow("async:8"), long("async"), long("bounded:1")])
+def test_async_stop_loses_no_step(pace: str, runner: Runner) -> None:
+    options = f"--workers 2 --assign round_robin --pace {pace}"
+    assert_each_sample_and_step_counts_once(train(runner.paceline, runner.cwd, "wrap", options, stops=(11,)))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("resume", "expected"), [("--workers 1", [1.5] * 22 + [2.0] * 18), ("--pace sync", [1.0] * 40)]
+)
+def test_other_run_resumes_from_early_average(resume: str, expected: list[float], runner: Runner) -> None:
+    """Each epoch adds 1 / (number of workers) to a sample's count."""
+    results = train(runner.paceline, runner.cwd, "wrap", "--workers 2 --pace local:8", stops=(11,), resume=resume)
+    assert results[0]["counts"] == [expected] * 2
