@@ -489,7 +489,10 @@ class EpochTracker(BatchTracker):
                 self._leases_by_loader[loader].release_leases(trained=True)
             return False
         steps = progress.num_worker_steps - latest.step_count_at_start
-        if steps:
+        # A resumed worker may have local steps from before the checkpoint.
+        if steps or (
+            latest.may_be_empty and latest.in_training_mode and loader in self._epoch_barrier.training_loaders
+        ):
             self._local_step_flusher.flush_local_steps()
         progress.queue_step_metrics()
         progress.discard_pending_loss()

@@ -175,10 +175,15 @@ class Membership:
             if is_applied:
                 fast_forward.discard_script_param_changes()
             self._restore_checkpoint(resumed)
+            self._continue_periods(resumed)
             self._termination.stop_if_step_limit_reached()
             return True
         for dist_optimizer in self._dist_optimizers:
             dist_optimizer.join(keeps_changes=keeps_changes)
+        job = self._context.job
+        path = self._context.resume_checkpoint
+        if job.pace.averages_parameters and path is not None and not run_state.requested_checkpoint_step:
+            self._continue_periods(ResumeCheckpoint(path, job.pace, job))
         if run_state.is_recovery_pending:
             self.recover_and_serve_peers()
         self._progress.refresh_step_count()
@@ -187,7 +192,6 @@ class Membership:
                 [w for w in range(run_state.rank_limit) if run_state.worker_state[w] != EXITED]
             )
         # A replayed torchrun script needs the other workers' state only if each worker has its own local optimizer.
-        job = self._context.job
         if self._termination.global_end_status or (job.is_ddp_script and job.pace.averages_gradients):
             self._state_transfer.cancel_request()
         else:
@@ -199,6 +203,11 @@ class Membership:
         self._progress.restart_compute_timer()
         self._termination.end_if_peers_ended()
         return True
+
+    def _continue_periods(self, resumed: ResumeCheckpoint) -> None:
+        self._run_state.num_undone_averages[0] = resumed.num_undone_averages
+        if periods := resumed.open_periods(self._rank, self._dist_optimizers):
+            self._checkpointer.script_state.continue_periods(periods, self._dist_optimizers)
 
     def _poll_dead_steps_done(self, synchronizer: Synchronizer, num_wakeups: int) -> object:
         return self._run_state.num_wakeups != num_wakeups or synchronizer.poll_dead_workers_steps_done()

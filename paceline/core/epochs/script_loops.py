@@ -105,6 +105,8 @@ class ScriptLoopTracker:
         # Called when a restarted script may have caught up.
         self.after_fast_forward_callback: Callable[[], object] = lambda: None
         self.before_loop_callback: Callable[[], None] = lambda: None
+        self.after_trained_batch_callback: Callable[[], None] = lambda: None
+        self._loaders_open_at_last_step = set[int]()
         self.has_trained = False  # True once the script has stepped, or finished a loop in training mode
         self.prefetch_tracker = PrefetchTracker(
             self._gradient_change_count, loop_calls.report_prefetched_samples, self._is_nested_loop
@@ -346,6 +348,8 @@ class ScriptLoopTracker:
         # Do not save a checkpoint during an evaluation inside a training batch: the saved script variables would be
         # from an earlier batch.
         is_within = self.script_variables is not None and self.script_variables.is_loop_within_training_batch(loader)
+        if loader in self._loaders_open_at_last_step and not is_within:
+            self.after_trained_batch_callback()
         self._loop_calls.on_step_boundary(self._loop_state.is_checkpoint_due and not is_within)
 
     def needs_dummy_batch(self, loader: int) -> bool:
@@ -430,6 +434,7 @@ class ScriptLoopTracker:
         gradient, its batches are not queued to be read again.
         """
         self._active_loaders.discard(loader)
+        self._loaders_open_at_last_step.discard(loader)
         self.epoch_override_by_loader.pop(loader, None)
         self.leased_schedules.end_loop(loader)
         had_dummy = self.has_dummy_batch or (not self._last_batch_is_real and self._last_loader == loader)
@@ -486,6 +491,7 @@ class ScriptLoopTracker:
             self.script_variables.loaderless_loop.before_gradient_use()
 
     def before_real_step(self) -> None:
+        self._loaders_open_at_last_step = set(self._active_loaders)
         if self.script_variables is not None and self.script_variables.loaderless_loop.is_active:
             self.script_variables.loaderless_loop.before_real_step()
 

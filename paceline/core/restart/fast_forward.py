@@ -29,7 +29,7 @@ class FastForward:
         self._rank = context.rank
         self._dist_optimizers = dist_optimizers
         resume = None if is_joiner else context.resume_checkpoint
-        self.resume_checkpoint = None if resume is None else ResumeCheckpoint(resume, context.job.pace)
+        self.resume_checkpoint = None if resume is None else ResumeCheckpoint(resume, context.job.pace, context.job)
         # True once this worker takes part in the run's steps.
         self.has_joined = not is_joiner and self.resume_checkpoint is None
         self._epochs_to_replay_by_loader: dict[int, int] = {}  # loader -> number of finished epochs left to replay

@@ -141,6 +141,7 @@ class LockstepRuntime:
     def average_local_steps(self) -> None:
         try:
             self._runtime.local_step_flusher.flush_local_steps()
+            self._runtime.termination.raise_if_interrupted()
         except RankGoneError as error:
             self.stop_without_rank(error)
 

@@ -256,7 +256,8 @@ class DdpWorker(Worker):
                 "optimizer.step() after a backward pass within no_sync",
                 fix="paceline run --pace local:8 ..., without no_sync",
             )
-        if self.runtime.finished:
+        if self.runtime.finished and not self.runtime.may_finish_batch(index):
+            self.runtime.stop_if_requested()
             raise SystemExit(0)  # ``--steps`` or ``--until-loss`` is reached
         if not self.log.num_steps:
             self._compare_start_of_script()
@@ -395,7 +396,9 @@ class DdpWorker(Worker):
         for parameter, gradient in gradients:  # restore the gradients: another optimizer may still need them
             parameter.grad = gradient
         for index in self._registration_by_index:
-            self._sync_step_by_index[index] = self._lockstep.count_pushed_steps(index)
+            is_within_period = self.dist_optimizers[index].num_unsent_local_steps > 0
+            self._sync_step_by_index[index] = self._lockstep.count_pushed_steps(index) + is_within_period
+            self._first_local_step_by_index[index] = self.log.num_steps + 1
         if self._files.write_protection is not None:
             self._files.write_protection.update_and_check_active()
         self._line_remover = RepeatedLineRemover(self._files, self.log.last_step_s)

@@ -78,6 +78,9 @@ class IsolatedRuntime(LocalRuntime):
 
     def barrier(self) -> None: ...
 
+    def agree_to_stop(self, num_local_steps: int) -> bool:
+        return False
+
     def broadcast(self, tensors: Sequence[tuple[str, torch.Tensor]], *, num_buffers: int = 0) -> NoReturn:
         _exit_on_collective()
 
