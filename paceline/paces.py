@@ -83,6 +83,11 @@ class Pace:
         return OUTER_OPTIMIZERS["average"]
 
     @property
+    def has_outer_step(self) -> bool:
+        """True if an outer learning rate or momentum makes the shared parameters differ from the workers' average."""
+        return self.averages_parameters and self.outer_sgd != (1.0, 0.0)
+
+    @property
     def sends_gradients(self) -> bool:
         """True if workers exchange the gradient of one step, not the result of several local steps."""
         return not self.averages_parameters and self.local_steps == 1

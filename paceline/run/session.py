@@ -233,7 +233,8 @@ class Run:
         return Values(**values) if self.worker is None else self.worker.runtime.script_state.keep(objects, values)
 
     def barrier(self) -> None:
-        """Blocks until every worker has called it. All workers must call ``barrier`` and ``wrap`` in the same order."""
+        """Blocks until every worker has called it. All workers must call ``barrier`` and ``wrap`` in the same order.
+        At ``local:H`` and ``async:H``, all workers have the same weights afterwards."""
         if self.worker is not None:
             self.worker.runtime_for_collective.barrier()
 

@@ -85,6 +85,10 @@ class DistOptimizer(DistOptimizerBase):
         """True if this worker has taken local steps and not sent their result yet."""
         return self.num_unsent_local_steps > 0
 
+    @property
+    def has_pending_load(self) -> bool:
+        return self.load_broadcaster.has_pending_load
+
     def attach_shared_memory(self, memory: OptimizerMemory, segment_id: int, on_step_entry: LogEntryCallback) -> None:
         """Connects this optimizer to its shared memory.
 
@@ -340,6 +344,11 @@ class DistOptimizer(DistOptimizerBase):
             return None
         self.load_broadcaster.broadcast_pending_load()
         return self._sync_and_pull(self.inner_optimizer.write_local_steps_result())
+
+    def pull_missed_local_steps(self) -> None:
+        """Copies the latest parameters if other workers have sent local steps since this worker last copied them."""
+        if self._pulled_version is not None and self._pulled_version[0] != self.step:
+            self.refresh_parameters()
 
     def _sync_and_pull(self, push: PushMetadata) -> StepResult:
         self.replica.write_hyperparameters(self.global_optimizer)

@@ -64,6 +64,11 @@ class DistOptimizerBase:
         return 0 if self.inner_optimizer is None else self.inner_optimizer.steps_since_sync
 
     @property
+    def has_pending_load(self) -> bool:
+        """True if the next ``step_optimizer`` begins by sharing parameters that the script has loaded."""
+        return False
+
+    @property
     def has_shared_optimizer_state(self) -> bool:
         """False at ``--pace local``, where each worker's optimizer has a state of its own."""
         return self.global_optimizer is self.optimizer

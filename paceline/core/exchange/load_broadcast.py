@@ -35,6 +35,9 @@ class LoadBroadcastOptimizer(Protocol):
     @property
     def has_shared_optimizer_state(self) -> bool: ...
 
+    @property
+    def has_unsent_local_steps(self) -> bool: ...
+
     def force_pull_parameters(self) -> None: ...
 
     def clear_local_optimizer_state(self) -> None: ...
@@ -54,6 +57,10 @@ class LoadedStateBroadcaster:
         # Sequence number of the load whose parameters are not shared yet, as counted by ``num_checkpoints_loaded``; 0
         # if there is none.
         self._unbroadcast_load_number = 0
+
+    @property
+    def has_pending_load(self) -> bool:
+        return self._unbroadcast_load_number > 0
 
     def _should_broadcast_load(self, *, is_optimizer_state: bool) -> bool:
         """Returns False for optimizer state at ``--pace local``, where each worker has its own optimizer."""
@@ -100,6 +107,10 @@ class LoadedStateBroadcaster:
                 dist_optimizer.replica.publish_optimizer_state(dist_optimizer.optimizer)
             else:
                 dist_optimizer.replica.publish_parameters()
+                # The outer momentum of ``local:H`` belongs to the old weights. Within a period, a load cannot be told
+                # from a script that puts its own weights back after an evaluation.
+                if not (dist_optimizer.has_shared_optimizer_state or dist_optimizer.has_unsent_local_steps):
+                    dist_optimizer.memory.state.clear()
 
         dist_optimizer.synchronizer.share_loaded_checkpoint(load_seq, write)
         if not self.sends_params_with_gradient:

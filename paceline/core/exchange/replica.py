@@ -131,7 +131,6 @@ class ParameterReplica:
         self.remote_loaded_parameters: Sequence[torch.Tensor] | None = None
         # A byte per parameter: 1 if its gradient is in shared memory; empty before the first write.
         self._has_grad_mask = b""
-        self._all_ones_mask = bytes([1]) * len(entries)
         # Indices of parameters whose gradients ``write_gradients_early`` has copied.
         self.early_written_grad_indices: set[int] = set()
         # Indices of parameters whose gradients ``write_gradients`` has copied.
@@ -486,7 +485,8 @@ class ParameterReplica:
                 self._dense_grad_views.values(), self.shared_parameters, self.parameters, strict=True
             ):
                 torch.sub(shared, local if local.is_cpu else view, out=view)
-        self.write_has_grad_mask(self._all_ones_mask)
+        # A parameter that no worker has changed, such as a frozen one, gets no gradient, so momentum does not move it.
+        self.write_has_grad_mask(bytes(map(_has_nonzero, self._dense_grad_views.values())))
 
     def write_hyperparameters(self, optimizer: optim.Optimizer) -> None:
         """Writes the optimizer's hyper-parameters to shared memory if a scheduler or the script has changed them."""
@@ -526,6 +526,11 @@ def _detach_from_shared_memory(value: object) -> object:
     if not isinstance(value, torch.Tensor):
         return value
     return densify(value.detach().clone() if value.device.type == "cpu" else value.detach())
+
+
+def _has_nonzero(values: torch.Tensor) -> bool:
+    """Reads only up to the first chunk with a nonzero value."""
+    return any(chunk.any() for chunk in values.reshape(-1).split(_COMPARE_CHUNK_NUMEL))
 
 
 def _equals_scaled(gradient: torch.Tensor, values: torch.Tensor, clip_coef: torch.Tensor) -> bool:

@@ -174,6 +174,11 @@ OBSERVED_MODELS = Patch(
     when="when a model is passed to run.wrap",
     why="the worker notices cleared gradients and loaded weights, without hooks that would be saved with the model",
 )
+SAVED_MODELS = Patch(
+    *_in_each("torch.nn", "Module._save_to_state_dict Module.__getstate__"),
+    when="in worker 0 at local:H and async:H",
+    why="the worker warns if the script saves weights that are not averaged",
+)
 PARAMETER_DATA = Patch(
     "torch.nn:Parameter.data",
     when="when an optimizer is wrapped",

@@ -199,7 +199,15 @@ class LocalRuntime(RuntimeSteps):
         self.collectives.broadcast(tensors, num_buffers=num_buffers)
 
     def barrier(self) -> None:
+        if self._pace.sends_gradients or not self.has_joined or self.fast_forward.are_steps_ignored:
+            self.collectives.barrier()
+            return
+        self.epoch_tracker.finish_loops_left_by_break()
+        self.local_step_flusher.flush_local_steps()
         self.collectives.barrier()
+        for dist_optimizer in self.dist_optimizers:
+            dist_optimizer.pull_missed_local_steps()
+        self.progress.refresh_step_count()
 
     def add_loader(self, loader: Any, num_shards: int) -> int:
         return self.register_loader(fingerprint_of_loader(loader), loader_batch_size(loader), num_shards)

@@ -15,6 +15,7 @@ from torch import Tensor, nn, optim
 
 from paceline.core.advice.duplicate_gradient_check import DuplicateGradientCheck
 from paceline.core.advice.grad_after_step_check import GradAfterStepCheck
+from paceline.core.advice.local_weights_check import LocalWeightsCheck
 from paceline.core.advice.shuffle_check import ManualShuffleCheck
 from paceline.core.checkpoint.script_setup import ResumeSetupChecker
 from paceline.core.data import sharded_stream
@@ -60,7 +61,8 @@ class Worker:
             LeasedSchedules(self.job, runtime.loop_state, is_restarted=bool(runtime.variable_calls.restart_reason)),
         )
         self._stop_points = StopPoints(self.job.pace, self.dist_optimizers, runtime.stop_if_requested)
-        self.script_loops.after_trained_batch_callback = self._stop_points.before_next_batch
+        self.script_loops.after_trained_batch_callback = self._after_trained_batch
+        self._local_weights_check = LocalWeightsCheck(self.job, self.rank, self.dist_optimizers, runtime.show_notice)
         self.zero_grad_tracker = ZeroGradTracker(
             self.dist_optimizers, runtime.on_zero_grad, self._run_checks_before_zero_grad
         )
@@ -210,6 +212,10 @@ class Worker:
         self.zero_grad_tracker.discount_batch_if_zeroed()
         self.runtime.warn_of_unwrapped_objects()
 
+    def _after_trained_batch(self) -> None:
+        self._local_weights_check.forget_reads()
+        self._stop_points.before_next_batch()
+
     def _run_checks_before_zero_grad(self) -> None:
         self._grad_after_step_check.warn_if_grads_were_read()
         self.script_loops.prefetch_tracker.detect_prefetch()
@@ -230,6 +236,7 @@ class Worker:
             self.script_loops.after_step()
             return False
         self._stop_points.before_step(index)
+        self._local_weights_check.before_step(index)
         # This step trains on a real batch, so forget any dummy batch that another loader has yielded.
         self.script_loops.has_dummy_batch = False
         self.resume_setup_checker.before_real_step()
@@ -251,6 +258,7 @@ class Worker:
         if not skip_gradient:
             self._grad_after_step_check.watch_gradients(self.dist_optimizers[index].parameters)
         self.script_loops.after_step()
+        self._local_weights_check.forget_reads()
         self._stop_points.after_step(index)
         return is_applied
 
@@ -329,6 +337,7 @@ class Worker:
         """Leaves the run when the script has ended."""
         if not self.runtime.is_closed:
             self._grad_after_step_check.warn_if_grads_were_read()
+            self._local_weights_check.warn_if_result_is_unaveraged()
             self.script_loops.end_open_loops()
             if self._step_claims is not None and not self.runtime.finished:
                 self._step_claims.warn_if_exited_mid_step()

@@ -203,7 +203,10 @@ class ProxyGradientReceiver:
                     vectors[vector].add_(latest[vector])  # the worker has sent its difference from the latest values
             with torch.no_grad():
                 for param_index, parameter in enumerate(parameters):
-                    parameter.copy_(self._received_gradients.dense_gradient(param_index))
+                    if mask[param_index : param_index + 1] == b"\0":  # unchanged, whatever a codec has rounded it to
+                        parameter.copy_(self.dist_optimizer.replica.shared_parameters[param_index])
+                    else:
+                        parameter.copy_(self._received_gradients.dense_gradient(param_index))
         elif has_update:
             self._assign_param_grads(mask, {})
         if nonfinite_param is not None:

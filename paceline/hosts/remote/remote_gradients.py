@@ -245,11 +245,11 @@ class RemoteGradientSender(DistOptimizerBase):
                 and not notification.skip_gradient
                 and notification.nonfinite_param is None
             ):
-                self._write_local_update()
+                mask = self._write_local_update()
                 self._send_buckets(self.full_vector_buckets)
                 self.reset_for_next_gradient()
                 notifications[index] = msgspec.structs.replace(
-                    notification, has_update=True, mask=bytes(self.replica.worker_slot.gradient_mask)
+                    notification, has_update=True, mask=mask
                 )
                 return
 
@@ -335,19 +335,23 @@ class RemoteGradientSender(DistOptimizerBase):
         if self.bucket_hooks is not None:
             self.bucket_hooks.reset_for_next_step()
 
-    def _write_local_update(self) -> None:
-        """Fills the send buffer after local steps: with parameters under ``--pace local``, otherwise with gradients."""
+    def _write_local_update(self) -> bytes:
+        """Fills the send buffer after local steps: with parameters under ``--pace local``, otherwise with gradients.
+        Returns a byte for each parameter: 1 if it has changed, or has a gradient."""
         assert self.inner_optimizer is not None
         if not self._pace.averages_parameters:
             self.inner_optimizer.reset_gradient_sum()
-            return
+            return bytes(self.replica.worker_slot.gradient_mask)
         entries = self.spec.param_layout.entries
         vectors = self.replica.worker_slot.gradient
         with torch.no_grad():
-            for entry, parameter in zip(entries, self.parameters, strict=True):
-                self.spec.param_layout.param_view(entry, vectors[entry.vector_name]).copy_(parameter)
+            mask = bytearray()
+            for entry, parameter, shared in zip(entries, self.parameters, self.replica.shared_parameters, strict=True):
+                own = self.spec.param_layout.param_view(entry, vectors[entry.vector_name]).copy_(parameter)
+                mask.append(not torch.equal(own, shared))
             for vector in () if self._compressor is None else self._compressor.compressed_vector_names:
                 vectors[vector].sub_(self.memory.params[vector])  # the parameters' change since the last average
+        return bytes(mask)
 
     def first_nonfinite_param(self) -> int | None:
         """Returns the index of the first parameter whose gradient has NaN or infinity; None if all are finite."""
