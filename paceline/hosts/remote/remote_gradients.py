@@ -248,9 +248,7 @@ class RemoteGradientSender(DistOptimizerBase):
                 mask = self._write_local_update()
                 self._send_buckets(self.full_vector_buckets)
                 self.reset_for_next_gradient()
-                notifications[index] = msgspec.structs.replace(
-                    notification, has_update=True, mask=mask
-                )
+                notifications[index] = msgspec.structs.replace(notification, has_update=True, mask=mask)
                 return
 
     def flush(self) -> None:

@@ -440,6 +440,9 @@ class RemoteRuntime(RpcClient):
             sum(each.num_unsent_local_steps for each in optimizers)
         ):
             self._broadcast_loaded_parameters(optimizers)
+            for each in optimizers:  # the call ends the period before it asks for a snapshot of the script's variables
+                if each.inner_optimizer is not None:
+                    each.inner_optimizer.reset_for_next_sync_period()
             self.proxy.stop_between_iterations({each.index: each.take_changed_hyperparameters() for each in optimizers})
 
     def set_final_weights_writer(self, weights: FinalWeightsWriter) -> None:
