@@ -58,6 +58,7 @@ class Collectives:
         # If True, ``open_optimizer_memory`` leaves the shared memory's file descriptor open, in ``open_memory_fd``.
         self.should_keep_memory_fd_open = False
         self.open_memory_fd = -1
+        self._reduce_memory: Any = None
         # False in a restarted worker until it joins the run.
         self.has_joined_run = not context.run_state.num_deaths[context.rank]
 
@@ -104,13 +105,15 @@ class Collectives:
 
     def request_reduce_memory(self, size: int, per_worker_regions: tuple[tuple[int, int, int], ...]) -> Any:
         """Returns the shared memory of ``run.sum``. Does not wait for other workers."""
+        if self._reduce_memory is not None:
+            return self._reduce_memory
         self._channel.send(
             messages.RequestMemory(messages.REDUCE_COLLECTIVE_ID, "sums", b"", size, "sums", per_worker_regions)
         )
         _, descriptor = self._receive_memory(messages.REDUCE_COLLECTIVE_ID)
-        memory = segment.attach(descriptor)
+        self._reduce_memory = segment.attach(descriptor)
         os.close(descriptor)
-        return memory
+        return self._reduce_memory
 
     def _receive_memory(self, collective_id: int) -> tuple[messages.MemoryGranted, int]:
         while True:
