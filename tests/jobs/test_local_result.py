@@ -130,6 +130,7 @@ def test_step_limit_reaches_both_optimizers(pace: str, hosts: tuple[str, ...]) -
     assert results == [pytest.approx([3.0 * (workers + 1)] * 2)] * workers
 
 
+@pytest.mark.sampled
 @here_and_remote
 @pytest.mark.parametrize("has_sum", [True, False])
 @pytest.mark.parametrize("pace", ["local:500", "async:500", "async", "bounded:1", "quorum:3", "sync"])

@@ -44,7 +44,8 @@ class StopBarrier:
         sums = self._sums
         with self._context.lock:
             run_state.stop_positions[self._rank] = position + 1
-            run_state.wait_state[self._rank] = AWAITS_STOP
+            if 0 < self._pace.quorum <= len(self._peers):  # such a quorum may leave this worker out in any step
+                run_state.wait_state[self._rank] = AWAITS_STOP
         self._context.notify_waiters()
         should_stop = run_state.wait_until(lambda: self._poll_agreement(position, sums))
         run_state.wait_state[self._rank] = NOT_WAITING
@@ -86,7 +87,11 @@ class StopBarrier:
         ranks = range(run_state.rank_limit)
         if self._context.job.is_ddp_script and any(run_state.worker_state[rank] for rank in ranks):
             return True  # no average is possible without this rank, and its replacement repeats the whole period
-        synchronizers = [each.step_synchronizer for each in self._components.dist_optimizers]
+        optimizers = self._components.dist_optimizers
+        is_in_quorum = self._pace.quorum and run_state.wait_state[self._rank] != AWAITS_STOP
+        if is_in_quorum and any(each.memory.update_log.ready_workers for each in optimizers):
+            return True
+        synchronizers = [each.step_synchronizer for each in optimizers]
         return any(each.is_awaited_by_worker(rank) for each in synchronizers if each for rank in ranks) or any(
             run_state.wait_state[peer] == AWAITS_FINAL_AVERAGE
             or run_state.end_status[peer]
