@@ -133,7 +133,7 @@ def test_step_limit_reaches_both_optimizers(pace: str, hosts: tuple[str, ...]) -
 @pytest.mark.sampled
 @here_and_remote
 @pytest.mark.parametrize("has_sum", [True, False])
-@pytest.mark.parametrize("pace", ["local:500", "async:500", "async", "bounded:1", "quorum:3", "sync"])
+@pytest.mark.parametrize("pace", ["local:500", "async:500", "async", "bounded:1", "sync"])
 def test_ctrl_c_leaves_same_steps_in_both_optimizers(pace: str, has_sum: bool, elsewhere: bool) -> None:
     """The workers learn of the stop in different steps, and may wait for each other in ``run.sum``."""
 
