@@ -8,6 +8,7 @@ the same workers and pace starts from these, and averages when the period would 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Any, TypeAlias
 
 import torch
@@ -59,6 +60,10 @@ def pack_open_periods(periods: OpenPeriods, dist_optimizers: Sequence[DistOptimi
 def _ranks_in_last_average(dist_optimizer: DistOptimizer) -> list[int]:
     slots = dist_optimizer.memory.worker_slots
     return [rank for rank, slot in enumerate(slots) if slot.has_pushed_gradient(dist_optimizer.step)]
+
+
+def has_open_period(checkpoint: Path, rank: int) -> bool:
+    return (checkpoint / f"{PERIOD_FILE_PREFIX}{rank}.json").exists()
 
 
 def find_periods_to_continue(documents: Mapping[str, Any], job: Job) -> dict[int, int]:

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from functools import partial
 
 from paceline.core.checkpoint.checkpoint_tensors import ResumeCheckpoint, SavedWorkerState
+from paceline.core.checkpoint.open_periods import has_open_period
 from paceline.core.epochs.batch_gradients import BatchGradients
 from paceline.core.epochs.epoch_barrier import EpochBarrier
 from paceline.core.epochs.worker_components import WorkerComponents
@@ -182,7 +183,7 @@ class Membership:
             dist_optimizer.join(keeps_changes=keeps_changes)
         job = self._context.job
         path = self._context.resume_checkpoint
-        if job.pace.averages_parameters and path is not None and not run_state.requested_checkpoint_step:
+        if path is not None and not run_state.requested_checkpoint_step and has_open_period(path, rank):
             self._continue_periods(ResumeCheckpoint(path, job.pace, job))
         if run_state.is_recovery_pending:
             self.recover_and_serve_peers()
