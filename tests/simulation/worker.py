@@ -601,11 +601,16 @@ class SimulatedShard:
 class Resumed:
     """A checkpoint, as core/checkpoint/checkpoint_tensors.py: of what is the scripts' own nothing is in it."""
 
+    num_undone_averages = 0
+
     def __init__(self, state: dict[str, Any]) -> None:
         self.training_state = state
 
     def has_worker_state(self, rank: int) -> bool:
         return False
+
+    def open_periods(self, *_: object) -> dict[int, object]:
+        return {}
 
     def worker_state(self, rank: int, dist_optimizers: Any) -> None:
         return None
