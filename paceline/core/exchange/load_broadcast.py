@@ -109,7 +109,8 @@ class LoadedStateBroadcaster:
                 dist_optimizer.replica.publish_parameters()
                 # The outer momentum of ``local:H`` belongs to the old weights. Within a period, a load cannot be told
                 # from a script that puts its own weights back after an evaluation.
-                if not (dist_optimizer.has_shared_optimizer_state or dist_optimizer.has_unsent_local_steps):
+                has_outer_momentum = not dist_optimizer.has_shared_optimizer_state and dist_optimizer.spec.state_items
+                if has_outer_momentum and not dist_optimizer.has_unsent_local_steps:
                     dist_optimizer.memory.state.clear()
 
         dist_optimizer.synchronizer.share_loaded_checkpoint(load_seq, write)
