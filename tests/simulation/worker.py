@@ -679,6 +679,7 @@ def spec_of(host: Host) -> Any:
         batches_per_step=0,
         max_workers=host.workers,
         max_servers=host.servers,
+        state_items=(),
         num_async_shards=host.parts,
         staleness_damping=False,
         delay_compensation=0,
