@@ -77,8 +77,7 @@ class TrainingTermination:
         self._is_interrupt_pending = False  # True if Ctrl-C was pressed and KeyboardInterrupt is not raised yet
         self._end_time_s = 0.0
         self._num_steps_after_end = 0
-        self._final_batch_number = 0  # number of the batch during which training ended; 0 if there is none
-        self._may_finish_batch_after_end = job.pace.averages_gradients and context.gradient_pusher_class is None
+        self._final_batch_number = -1  # number of the batch during which training ended; -1 if there is none
         self._was_last_step_after_end = False  # True if training was over before this worker's last step was applied
         # Saves the trained weights at the end; None without ``--save-weights``.
         self.final_weights_writer: FinalWeightsWriter | None = None
@@ -99,12 +98,12 @@ class TrainingTermination:
         """True if optimizer ``index`` may still step although training has just ended.
 
         This lets a GAN finish its batch: another optimizer's step ended training on the current batch, and this
-        optimizer has not stepped since. Always False with workers on several hosts.
+        optimizer has not stepped since.
         """
-        in_batch = 0 < self._final_batch_number == self._progress.num_batches_read
         return (
-            in_batch
-            and self._may_finish_batch_after_end
+            self._final_batch_number == self._progress.num_batches_read
+            and self._pace.is_synchronous
+            and not self.has_raised_interrupt
             and self._progress.primary_optimizer.has_yet_to_step_after_primary(index)
         )
 
@@ -154,7 +153,7 @@ class TrainingTermination:
         should_check_loss = (
             reason is None
             and self._stop_rules.needs_loss
-            and global_step % max(1, LOSS_CHECK_INTERVAL // interval) == 0
+            and (global_step - self._run_state.num_undone_averages[0]) % max(1, LOSS_CHECK_INTERVAL // interval) == 0
         )
         # Check the loss only if every worker took part in this step. A worker that has no data or has just joined would
         # miss the check, and then disagree with the others.
@@ -293,12 +292,12 @@ class TrainingTermination:
         """The highest end status of any worker: _INTERRUPTED (Ctrl-C), _DONE, or 0 if all still train."""
         return max(self._run_state.end_status)
 
-    def end_if_peers_ended(self, *, interrupt: bool = False) -> None:
+    def end_if_peers_ended(self, *, is_in_step: bool = False) -> None:
         """In asynchronous modes, ends training if another worker has ended it. After Ctrl-C, raises
         KeyboardInterrupt."""
-        status = self.global_end_status or (_INTERRUPTED if interrupt and self._run_state.is_interrupted else _TRAINING)
+        status = self.global_end_status
         if status and not self.finished:
-            self._was_last_step_after_end = interrupt and not self._progress.step_metrics.stepped
+            self._was_last_step_after_end = is_in_step and not self._progress.step_metrics.stepped
             self.stop_if_interrupted(status)
             self.end_training("", status)
             for dist_optimizer in self._dist_optimizers:

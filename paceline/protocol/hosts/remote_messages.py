@@ -70,6 +70,16 @@ class GetScriptState(RemoteMessage, frozen=True, tag=60):
     include_rng: bool = False
 
 
+class ContinuePeriods(RemoteMessage, frozen=True, tag=75):
+    """Restores the worker's own weights within a period of ``local:H``. Answer: WorkerResponse."""
+
+    state: Any
+
+
+class StopRequested(RemoteMessage, frozen=True, tag=76):
+    """Tells the worker of Ctrl-C, since it makes no call during its local steps."""
+
+
 class SetScriptState(RemoteMessage, frozen=True, tag=61):
     """Replaces the state of objects in the worker's script, such as learning rate schedulers. Answer:
     WorkerResponse."""
@@ -186,6 +196,7 @@ class RemoteStatus(msgspec.Struct, frozen=True, array_like=True):
     # Optimizer -> the members of a new all-reduce, which the worker must join or leave before its next step.
     new_group_by_optimizer: dict[int, list[NonNegativeInt]] = {}
     pending_join: PendingJoin | None = None
+    optimizers_finishing_batch: list[int] = []  # optimizers that may step once more, although training has ended
 
 
 class RpcResponse(RemoteMessage, frozen=True, tag=3):
@@ -223,6 +234,8 @@ ProxyToWorker: TypeAlias = (
     | RunEnded
     | GetScriptState
     | SetScriptState
+    | ContinuePeriods
+    | StopRequested
     | SnapshotEmbeddings
     | GetInitialParameters
     | GetFinalWeights
