@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import Protocol
 
 from paceline.protocol.messages import NonNegativeInt
+from paceline.protocol.sharding import ShardAssignment
 from paceline.protocol.stream_log import ShardClaimed, StreamLogEntry, StreamOpened
 
 
@@ -91,6 +92,18 @@ class LoopCalls(LoopNotifications, Protocol):
         ``can_end_early``: the loader can continue at once with another shard. ``is_early``: the worker has not read all
         of its shard, since another worker has joined.
         """
+
+    def begin_evaluation(
+        self, loader: NonNegativeInt, call_site_id: NonNegativeInt, can_reread: bool, was_len_called: bool
+    ) -> ShardAssignment | None:
+        """Returns this worker's shard of a loop in evaluation mode; None unless all workers have the same data.
+
+        ``can_reread``: the loader can be read again for another shard. ``was_len_called``: the script has called
+        ``len(loader)`` before its first evaluation.
+        """
+
+    def next_evaluation_shard(self, loader: NonNegativeInt) -> ShardAssignment | None:
+        """Waits at the end of a shard of an evaluation. Returns a missing worker's shard, or None to end the loop."""
 
     def end_loop(self, loader: NonNegativeInt, grad_version: int) -> None:
         """Ends an epoch or evaluation. After an epoch, waits until all workers have reached its end."""

@@ -68,6 +68,15 @@ def find_participants(
     return tuple(participants)
 
 
+def is_left_out(worker: int, training_epoch: int | None, first_epoch: int | None, run_state: RunStateView) -> bool:
+    """True if the next sum will not wait for the worker. ``training_epoch``: None for a sum between epochs.
+    ``first_epoch``: the first epoch in which the worker takes part in sums; None if that is not decided yet."""
+    if training_epoch is not None:
+        return first_epoch is None or first_epoch > training_epoch or _has_no_batches_left(worker, run_state)
+    is_gone = run_state.worker_state[worker] == EXITED or run_state.permanently_lost[worker] != 0
+    return is_gone and not _has_script_finished(worker, run_state)
+
+
 def _has_no_batches_left(worker: int, run_state: RunStateView) -> bool:
     has_died = run_state.num_deaths[worker] > run_state.reconciled_deaths[worker]
     return has_died or is_excluded(worker, run_state) or run_state.wait_state[worker] == AWAITS_FINAL_AVERAGE

@@ -187,6 +187,8 @@ def _calls() -> list[Any]:
     proxy.join_run_unless_replaying()
     proxy.before_first_fetch()
     proxy.needs_dummy_batch(0)
+    proxy.begin_evaluation(0, 7, True, False)
+    proxy.next_evaluation_shard(0)
     proxy.count_finished_calls()
     proxy.skip_finished_epochs(0, 2, 20, 64)
     proxy.skip_first_epochs(0, 2)

@@ -16,6 +16,7 @@ from tests.support.hosts.namespaces import Host
 from tests.support.hosts.scripts import COUNT_SCRIPT, counts
 from tests.support.hosts.torchrun_command import torchrun
 from tests.support.processes import pause_points
+from tests.support.processes.evaluating_script import EVALUATING_SCRIPT, WHOLE_RESULT, distinct_results
 from tests.support.processes.kills import COUNTING_MODULE
 from tests.support.processes.leased_schedule import LEASED_SCHEDULE_SCRIPT, assert_leased_schedule_ends_with_run
 from tests.support.processes.runner import Runner
@@ -50,6 +51,20 @@ def test_killed_coordinator_resumes_from_checkpoint(runner: Runner, hosts: tuple
     # After step 20, or later if worker 0 has trained without worker 1 for some steps.
     assert int(re.findall(r"continues after step (\d+)", ended.out)[-1]) >= newest >= 20
     assert counts(ended) == [3.0] * 64
+
+
+def test_evaluation_has_each_sample_once_after_remote_worker_is_killed(
+    runner: Runner, hosts: tuple[Host, Host]
+) -> None:
+    create_job_key_file(runner.cwd / "job.key")
+    runner.write("train.py", EVALUATING_SCRIPT)
+    command = ("train.py", "1", "within")
+    nodes = [
+        runner.start_in(host.exec_prefix, *torchrun("static", node, hosts), *command, PACELINE_JOB_KEY_FILE="job.key")
+        for node, host in enumerate(hosts)
+    ]
+    assert [node.end().code for node in reversed(nodes)] == [0, 0]
+    assert distinct_results(runner.cwd) == {WHOLE_RESULT}
 
 
 def test_leased_schedule_ends_with_run_after_remote_worker_is_killed(runner: Runner, hosts: tuple[Host, Host]) -> None:

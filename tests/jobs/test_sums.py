@@ -197,6 +197,24 @@ def test_endless_loader_has_epochs_of_declared_length(workers: int) -> None:
     assert run_job(body, workers=workers) == [[90] * 4] * workers
 
 
+@pytest.mark.parametrize("is_remote", [False, True])
+@pytest.mark.parametrize("pace", [Sync(), Async()], ids=str)
+def test_evaluation_includes_shards_of_workers_without_batches_left(pace: Pace, is_remote: bool) -> None:
+    def body(run: Any) -> list[list[int]]:
+        weight = torch.nn.Parameter(torch.zeros(()))
+        optimizer, train, valid = run.wrap(optim.SGD([weight], 0.1), [*torch.ones(8, 1)], [*torch.arange(14).split(2)])
+        evaluations = []
+        for batch in train:
+            (weight * batch).sum().backward()
+            optimizer.step()
+            with torch.no_grad():
+                evaluations.append(sorted(run.gather([int(sample) for samples in valid for sample in samples])))
+        return evaluations
+
+    results = run_job(body, workers=3, pace=pace, elsewhere=is_remote)
+    assert [samples for evaluations in results for samples in evaluations] == [list(range(14))] * 8
+
+
 def test_sum_in_uneven_loop_is_rejected() -> None:
     """The result within the loop would not be the same on all workers."""
 

@@ -10,7 +10,7 @@ from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from itertools import islice
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
@@ -22,6 +22,7 @@ from paceline.core.data.loader_iterator import CountedBatch, LeaseSource, Loader
 from paceline.core.data.sample_count import count_samples
 from paceline.core.data.seeds import iter_with_isolated_rng
 from paceline.core.data.split_batches import split_collated_batches
+from paceline.protocol.sharding import ShardAssignment
 from paceline.protocol.stream_log import StreamOpened
 
 T = TypeVar("T")
@@ -43,10 +44,14 @@ class BatchSharder(WorkerLoader):
         self.was_len_called = False  # True once the script has called ``len()`` on the wrapped loader
         # Index of the latest loop over this loader that used ``--batches-per-step``.
         self._last_batches_per_step_loop = -1
+        self._evaluation_shard: ShardAssignment | None = None  # the shard that the open evaluation reads now
+        self._was_len_called_before_evaluation: bool | None = None  # None until the first evaluation
+        self._last_evaluation: _FinishedEvaluation | None = None
 
     def _current_epoch_and_shard(self) -> tuple[int, DataShard]:
+        evaluation_shard = self._evaluation_shard if self._is_iterating else None
         return self._epoch_tracker.current_epoch(self._loader_id), self._data_shard.with_assignment(
-            self._epoch_tracker.shard_assignment(self._loader_id)
+            evaluation_shard or self._epoch_tracker.shard_assignment(self._loader_id)
         )
 
     @abstractmethod
@@ -79,6 +84,20 @@ class BatchSharder(WorkerLoader):
             else self._num_yielded_across_restarts
         )
 
+    def length_for_script(self) -> int:
+        """Returns ``len(self)``. From an evaluation until the next step, includes the batches that this worker has read
+        for others, as ``total / len(loader)`` needs."""
+        length = len(self)
+        last = self._last_evaluation
+        if last is None or last.num_steps != self._epoch_tracker.num_steps:
+            return length
+        return length if last.shards == [self._epoch_tracker.shard_assignment(self._loader_id)] else last.num_batches
+
+    def _reset_loop_state(self, leases: LeaseSource | None, *, is_dummy_loop: bool) -> None:
+        self._evaluation_shard = None
+        self._last_evaluation = None
+        super()._reset_loop_state(leases, is_dummy_loop=is_dummy_loop)
+
     @abstractmethod
     def make_step_reader(self) -> StepBatchReader:
         """Returns a reader that fetches the current epoch's batches by step and index. Raises ConfigError."""
@@ -88,7 +107,9 @@ class BatchSharder(WorkerLoader):
         epoch_tracker = self._epoch_tracker
         claimer = epoch_tracker.batch_claim_source(loader_id) if self._data_shard.batches_per_step else None
         if claimer is None:
-            yield from super()._training_batches()
+            read_shard = super()._training_batches
+            is_evaluation = epoch_tracker.was_last_loop_evaluation(loader_id)
+            yield from self._iter_evaluation(read_shard) if is_evaluation else read_shard()
             return
         epoch_tracker.prefetch_tracker.detect_all_batches_kept(loader_id)
         epoch_tracker.before_first_fetch()
@@ -100,6 +121,55 @@ class BatchSharder(WorkerLoader):
             lambda: epoch_tracker.on_batch_fetched(loader_id),
         )
         epoch_tracker.wait_for_more_batches(loader_id)
+
+    def _iter_evaluation(self, read_shard: Callable[[], Iterator[CountedBatch]]) -> Iterator[CountedBatch]:
+        """Yields this worker's shard, and then the shards of workers that will be missing from ``run.sum``."""
+        epoch_tracker = self._epoch_tracker
+        if self._was_len_called_before_evaluation is None:
+            self._was_len_called_before_evaluation = self.was_len_called
+        self._evaluation_shard = epoch_tracker.begin_evaluation(
+            self._loader_id,
+            can_reread=self.make_second_reader is not None,
+            was_len_called=self._was_len_called_before_evaluation,
+        )
+        shards = [self._evaluation_shard]
+        yield from read_shard()
+        while (shard := epoch_tracker.next_evaluation_shard(self._loader_id)) is not None:
+            self._evaluation_shard = shard
+            shards.append(shard)
+            yield from self._iter_without_drawing_seed(read_shard)
+        self._last_evaluation = _FinishedEvaluation(epoch_tracker.num_steps, self._num_yielded, shards)
+
+    def _read_inner_evaluation(self) -> Iterator[CountedBatch]:
+        reader = self._make_evaluation_reader()
+        return reader._iter_evaluation(lambda: reader.iter_shard(None))
+
+    def _read_replayed_evaluation(self) -> Iterator[CountedBatch]:
+        reader = self._make_evaluation_reader()
+        reader._evaluation_shard = ShardAssignment(0, 1)
+        if not self._is_iterating and length_or_none(self) is not None:
+            self._last_evaluation = _FinishedEvaluation(
+                self._epoch_tracker.num_steps, reader.exact_num_batches(), [reader._evaluation_shard]
+            )
+        return reader.iter_shard(None)
+
+    def _make_evaluation_reader(self) -> BatchSharder:
+        assert self.make_second_reader is not None
+        reader = self.make_second_reader()
+        assert isinstance(reader, BatchSharder)
+        # Unlike the open epoch, the evaluation includes the samples that are already trained on.
+        reader._data_shard = replace(self._data_shard, trained_before_resume=(), balanced_batch_sizes=None)
+        reader.make_second_reader = self.make_second_reader
+        reader.was_len_called = self.was_len_called
+        reader._is_dummy_loop = True
+        reader._is_iterating = True
+        return reader
+
+
+class _FinishedEvaluation(NamedTuple):
+    num_steps: int  # the script's steps before the evaluation
+    num_batches: int
+    shards: list[ShardAssignment | None]
 
 
 class StreamSharder(BatchSharder):

@@ -24,6 +24,7 @@ class LoaderHooks(Protocol):
     """The interface through which a wrapped loader talks to its worker. ``loader`` is always the loader's index."""
 
     prefetch_tracker: PrefetchTracker
+    num_steps: int
 
     @property
     def finished(self) -> bool:
@@ -38,6 +39,15 @@ class LoaderHooks(Protocol):
         """Called before ``start_loop`` while a loop over this loader is open. If the new loop is an evaluation within a
         training epoch, returns True if it needs all batches, and False if one dummy batch will do. Otherwise returns
         None."""
+
+    def start_replayed_evaluation(self) -> bool:
+        """Called before ``start_loop``. True for an evaluation between batches that a restarted script replays, if the
+        script uses sums. These return the worker's own values then, so the evaluation needs all workers' batches."""
+
+    def begin_evaluation(self, loader: int, *, can_reread: bool, was_len_called: bool) -> ShardAssignment | None:
+        """``LoopCalls`` (``protocol/loop_calls.py``) documents this method and the next one."""
+
+    def next_evaluation_shard(self, loader: int) -> ShardAssignment | None: ...
 
     def iter_second_loader_until_restored(
         self, loader: int, read_batches: Callable[[int], Iterator[CountedBatch]]
@@ -337,8 +347,13 @@ class WorkerLoader(ABC):
         loader_id = self._loader_id
         epoch_tracker = self._epoch_tracker
         if self.make_second_reader is not None:
+            if epoch_tracker.start_replayed_evaluation():
+                yield from (batch for batch, _ in self._read_replayed_evaluation())
+                return
             if self._is_iterating and (is_whole := epoch_tracker.start_inner_evaluation(loader_id)) is not None:
-                yield from islice((batch for batch, _ in self._read_uncounted(0)), None if is_whole else 1)
+                is_shared = is_whole and not self._is_dummy_loop
+                items = self._read_inner_evaluation() if is_shared else self._read_uncounted(0)
+                yield from islice((batch for batch, _ in items), None if is_whole else 1)
                 return
             if (yield from epoch_tracker.iter_second_loader_until_restored(loader_id, self._read_uncounted)):
                 return
@@ -414,6 +429,14 @@ class WorkerLoader(ABC):
         reader._is_dummy_loop = True
         return reader.iter_shard(None, skip)
 
+    def _read_inner_evaluation(self) -> Iterator[CountedBatch]:
+        """Yields this worker's batches of an evaluation on a loader whose training epoch is open."""
+        return self._read_uncounted(0)
+
+    def _read_replayed_evaluation(self) -> Iterator[CountedBatch]:
+        """Yields the batches of all workers."""
+        return self._read_uncounted(0)
+
     def _iter_dummy_batches(self, batch: Any) -> Iterator[Any]:
         """Yields a dummy batch once or twice. If the script relies on the epoch's length, yields it once for each batch
         of an epoch."""
@@ -482,11 +505,14 @@ class WorkerLoader(ABC):
         """Reopens the loader after the RNG states were restored. The loader draws its seed from a copy of torch's RNG,
         so the restored states stay unchanged."""
         self._num_yielded += skip
+        yield from self._iter_without_drawing_seed(lambda: self.iter_shard(None, skip))
+
+    def _iter_without_drawing_seed(self, read_batches: Callable[[], Iterator[CountedBatch]]) -> Iterator[CountedBatch]:
         generator = self.worker_seed_generator
         self.worker_seed_generator = torch.Generator()
         self.worker_seed_generator.set_state(torch.get_rng_state())
         try:
-            yield from self.iter_shard(None, skip)
+            yield from read_batches()
         finally:
             self.worker_seed_generator = generator
 

@@ -311,7 +311,7 @@ class WrappedLoader:
         caller = sys._getframe(1).f_globals.get("__name__", "")
         # Record that the script has called ``len()``. Calls by paceline and by progress bars do not count.
         self._paceline.was_len_called |= caller.partition(".")[0] not in ("paceline", "tqdm", "rich")
-        return len(self._paceline)
+        return self._paceline.length_for_script()
 
 
 @cache

@@ -11,6 +11,7 @@ from paceline.core.epochs.batch_sizes import BatchSizeBalancer
 from paceline.core.epochs.epoch_barrier import EpochBarrier
 from paceline.core.epochs.epoch_sharding import EpochSharding
 from paceline.core.epochs.membership import Membership
+from paceline.core.epochs.shared_evaluations import EvaluationLoop, SharedEvaluations
 from paceline.core.epochs.unsynced_epochs import UnsyncedEpochs
 from paceline.core.epochs.worker_components import WorkerComponents
 from paceline.core.memory.run_state import COLLECTIVES_LOADER_ID
@@ -54,6 +55,7 @@ class BatchTracker:
         self.resharded_on_resume: dict[int, TrainedBatches] = {}
         self._stream_log_by_loader: dict[int, StreamLog] = {}
         self._epoch_sharding = EpochSharding(context, components.leases)
+        self.evaluations = SharedEvaluations(context, components.progress)
         self._unsynced_epochs = UnsyncedEpochs()
         self._latest_loop_by_loader = self._unsynced_epochs.latest_loop_by_loader
         # True if this worker waited for the others and copied newer parameters the last time that it ran out of batches
@@ -221,6 +223,40 @@ class BatchTracker:
                 )
             )
 
+    # --- evaluations ---
+
+    @property
+    def is_within_training_epoch(self) -> bool:
+        return any(self._run_state.loader_trained[loader] for loader in self.active_loaders)
+
+    @property
+    def num_training_epochs(self) -> int:
+        """The number of epochs that this worker has finished, over all training loaders."""
+        trained = self._run_state.loader_trained
+        return sum(self._num_synced_epochs(loader) for loader in range(self.num_loaders) if trained[loader])
+
+    def begin_evaluation(
+        self, loader: int, call_site_id: int, can_reread: bool, was_len_called: bool
+    ) -> ShardAssignment | None:
+        is_data_shared = self._epoch_sharding.is_data_shared
+        outer = self.active_loaders - (set() if self._latest_loop_by_loader[loader].in_training_mode else {loader})
+        are_trained = [self._run_state.loader_trained[each] for each in outer]
+        shard = self.evaluations.begin(
+            EvaluationLoop(
+                loader,
+                self._epoch_sharding.evaluating_ranks(self._training_loader),
+                call_site_id,
+                self.num_training_epochs if any(are_trained) else None,
+                # A loop within another evaluation runs more often on some workers than on others.
+                can_reread=can_reread and is_data_shared and (any(are_trained) or not outer),
+                was_len_called=was_len_called,
+            )
+        )
+        return shard if is_data_shared else None
+
+    def next_evaluation_shard(self, loader: int) -> ShardAssignment | None:
+        return self.evaluations.next_shard(loader)
+
     # --- streams ---
 
     def choose_stream_reading(self, loader: int, num_shards: int) -> None:
@@ -289,6 +325,7 @@ class BatchTracker:
     def on_batch(self, loader: int, samples: int) -> None:
         if loader not in self._unsynced_epochs.cycled_short_loaders:
             if self._latest_loop_by_loader[loader].in_training_mode:
+                self.evaluations.forget_loops()
                 epoch_id, count = self._data_position_by_loader[loader]
                 count -= self._num_prefetched_by_loader.get(loader, 0)
                 self._script_counters.write_counter_record((epoch_id, max(count, 1)))

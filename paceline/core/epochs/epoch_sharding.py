@@ -65,21 +65,27 @@ class EpochSharding:
         """Shards an evaluation that runs inside a training epoch. Like ``run.sum``, leaves out workers that joined
         during this epoch. Each of those new workers reads all the data instead, so that it also gets the complete
         result."""
-        if training_loader not in self._epoch_and_sharding_ids:
-            return
+        if training_loader in self._epoch_and_sharding_ids:
+            ranks = self.evaluating_ranks(training_loader)
+            self._shard_assignment_by_loader[loader] = (
+                ShardAssignment(ranks.index(self._rank), len(ranks)) if self._rank in ranks else ShardAssignment(0, 1)
+            )
+
+    def evaluating_ranks(self, training_loader: int | None) -> tuple[int, ...]:
+        """Returns the workers that share an evaluation, which may run inside an epoch over ``training_loader``."""
+        ranks = self._ranks_sharing_epoch(include_leaving=True)
+        if training_loader is None or training_loader not in self._epoch_and_sharding_ids:
+            return ranks
         epoch = self._epoch_and_sharding_ids[training_loader][0]
         with self._lock:
             history = self._run_state.sharding_state.sharding_history(training_loader, epoch)
         if history is None:
-            return
-        ranks = [
+            return ranks
+        return tuple(
             rank
-            for rank in self._ranks_sharing_epoch(include_leaving=True)
+            for rank in ranks
             if rank in history.initial_shard_owners
             and self._run_state.epoch_id_at_join[rank] != make_epoch_id(training_loader, epoch)
-        ]
-        self._shard_assignment_by_loader[loader] = (
-            ShardAssignment(ranks.index(self._rank), len(ranks)) if self._rank in ranks else ShardAssignment(0, 1)
         )
 
     def _get_or_create_shard_history(self, loader: int, epoch: int) -> ShardingHistory | None:

@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from paceline.core.epochs.batch_tracker import BatchTracker
 from paceline.core.epochs.epoch_barrier import EpochBarrier
 from paceline.core.epochs.membership import Membership
+from paceline.core.epochs.shared_evaluations import EvaluationLoop
 from paceline.core.epochs.unsynced_epochs import MAX_EMPTY_EPOCHS, LoaderLoop
 from paceline.core.epochs.worker_components import WorkerComponents
 from paceline.core.interpreter.stack_frames import current_loop_reads_items
@@ -302,6 +303,7 @@ class EpochTracker(BatchTracker):
             loader, loader_epoch, is_training=latest.in_training_mode and is_trained and not is_unsynced
         )
         outer = self._training_loader
+        latest.ranks_at_start = self._epoch_sharding.evaluating_ranks(None if outer == loader else outer)
         if (
             not (latest.in_training_mode and is_trained)
             and outer is not None
@@ -405,6 +407,7 @@ class EpochTracker(BatchTracker):
         steps = self._progress.num_worker_steps
         latest = self._latest_loop_by_loader[loader]
         latest.was_single_batch_peek = latest.batch_count_at_last_batch == latest.batch_count_at_start + 1
+        self.evaluations.leave_loop(loader, was_peek=latest.was_single_batch_peek)
         if (
             latest.has_yielded_batch
             and latest.in_training_mode
@@ -471,7 +474,7 @@ class EpochTracker(BatchTracker):
         """Ends a loop over a loader, and counts an epoch if the script has trained. Returns True if the loop ends in a
         barrier.
 
-        A loop without an optimizer step is an evaluation. No worker waits at its end, since scripts evaluate in the
+        A loop without an optimizer step is an evaluation. It ends in no barrier, since scripts evaluate in the
         middle of training, and often only on worker 0. A worker that got no batches cannot tell whether the loop was
         training, so it waits to see whether the other workers train.
         """
@@ -515,6 +518,8 @@ class EpochTracker(BatchTracker):
                 and progress.batch_of_last_step_after_end <= latest.batch_count_at_start
             ):
                 progress.last_eval_start_batch = latest.batch_count_at_start
+                if latest.in_training_mode:
+                    self.evaluations.record_finished_loop(EvaluationLoop(loader, latest.ranks_at_start))
             self._context.notify_waiters()
             return False
         (

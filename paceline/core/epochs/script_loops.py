@@ -29,6 +29,7 @@ from paceline.core.restart.initial_weights import InitialWeights
 from paceline.core.restart.restart_states import ReplayState
 from paceline.core.restart.script_variables import ScriptVariables
 from paceline.core.restart.second_loaders import ReadBatchesFn
+from paceline.core.steps.call_site import script_call_site
 from paceline.core.steps.sample_weights import gradient_versions
 from paceline.core.variables.saved_variables import SecondLoaderPosition
 from paceline.protocol.loop_calls import LoopCalls
@@ -111,6 +112,7 @@ class ScriptLoopTracker:
         )
         self.has_iterated_loader = False  # True once the script has iterated over a wrapped loader
         self.num_batches_yielded = 0  # total number of batches that the script has received from all loaders
+        self.num_steps = 0  # how often the script has called ``optimizer.step()``
         self.has_dummy_batch = False  # True while the script computes on a dummy batch
         self._active_loaders: set[int] = set()  # loaders that the script is iterating over
         self._loaders_with_batch: set[int] = set()  # loaders of which this worker has read a batch in the current loop
@@ -182,6 +184,19 @@ class ScriptLoopTracker:
         if self.script_variables is not None:
             self.script_variables.before_inner_evaluation()
         return self.finished or not (self.is_on_dummy_batch or self.is_replaying_batches)
+
+    def start_replayed_evaluation(self) -> bool:
+        if self.script_variables is None or self._is_training_mode or self._replay_state is ReplayState.OFF:
+            return False
+        self.script_variables.before_inner_evaluation()  # ends the replay after its last step
+        sum_history_bytes, _ = self._loop_calls.count_finished_calls()
+        return (self.is_replaying_batches or self.has_dummy_batch) and sum_history_bytes > 0
+
+    def begin_evaluation(self, loader: int, *, can_reread: bool, was_len_called: bool) -> ShardAssignment | None:
+        return self._loop_calls.begin_evaluation(loader, script_call_site()[0], can_reread, was_len_called)
+
+    def next_evaluation_shard(self, loader: int) -> ShardAssignment | None:
+        return self._loop_calls.next_evaluation_shard(loader)
 
     def is_second_loader(self, loader: int) -> bool:
         return self.script_variables is not None and self.script_variables.is_second_loader(loader)
@@ -465,6 +480,7 @@ class ScriptLoopTracker:
         self.initial_weights.discard()
         self._loaders_stepped_in_last_loop |= {self._last_loader} & self._active_loaders
         self._has_stepped_on_last_batch = True
+        self.num_steps += 1
         if not self._last_batch_is_real:
             self._gradient_change_count()  # notices a dummy batch's gradients before the script clears them
         self.prefetch_tracker.detect_prefetch()

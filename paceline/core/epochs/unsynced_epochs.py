@@ -24,6 +24,7 @@ class LoaderLoop:
     start_grad_version: int  # version counter of the gradients when this loop began; every backward pass changes it
     previous_training_loader: int | None  # number of the loader that the script trained on before this loop
     batch_count_at_last_batch: int = 0  # like ``batch_count_at_start``, but counted up to this loop's latest batch
+    ranks_at_start: tuple[int, ...] = ()  # the workers that share the loop if it is an evaluation
     has_yielded_batch: bool = False
     was_single_batch_peek: bool = False  # True if the script took one batch and left, as ``next(iter(loader))`` does
     may_be_empty: bool = False  # True if the shard is empty, or this worker's dead predecessor had already begun it

@@ -25,7 +25,7 @@ from paceline.system.segment import MappedMemory, round_up_to_page
 MAX_REDUCE_BYTES = 1 << 16  # maximum size of the values that a worker can sum in one call
 _TEXT_BYTES = 256
 _WORDS_PER_CALL = 16  # number of 64-bit words that describe each worker's last call
-_NUM_CALLS, _CALL_SITE, _EPOCH, _IS_TRAINING, _NUM_INTEGERS, _NUM_FLOATS, _FIRST_EPOCH, _DEATHS, _TEXT_LENGTH = range(9)
+_NUM_CALLS, _CALL_SITE, _EPOCH, _IS_TRAINING, _NUM_INTEGERS, _NUM_FLOATS, _TEXT_LENGTH = range(7)
 
 
 @dataclass(frozen=True)
@@ -142,19 +142,6 @@ class ReduceBuffer:
 
     def read_input(self, worker: int) -> ReduceValues:
         return self._read_values(self._input_buffers[worker], worker)
-
-    # --- workers that join a running job ---
-
-    def first_included_epoch(self, worker: int, deaths: int) -> int | None:
-        """Returns the first epoch whose ``run.sum`` calls include the worker; None if not set since its last death."""
-        record = self._call_records[worker]
-        return record[_FIRST_EPOCH] if record[_DEATHS] == deaths else None
-
-    def set_first_included_epoch(self, worker: int, deaths: int, epoch: int) -> None:
-        """Sets the first epoch whose ``run.sum`` calls include the worker, valid until the worker dies again. Call this
-        method under the run's lock."""
-        self._call_records[worker][_FIRST_EPOCH] = epoch
-        self._call_records[worker][_DEATHS] = deaths
 
     # --- totals ---
 

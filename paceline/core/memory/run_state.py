@@ -17,6 +17,7 @@ from typing import TypeAlias, TypeVar, cast
 
 from paceline.core.data.load_balancing import BatchSizeTable
 from paceline.core.memory.atomics import atomic_view
+from paceline.core.memory.evaluation_table import EvaluationTable
 from paceline.core.memory.journal import JOURNAL_WORDS, JournaledArray, UndoJournal
 from paceline.core.memory.participants import ParticipantTracker, TrackedRunState
 from paceline.core.memory.sharding_state import NUM_STORED_EPOCHS, ShardingState, num_join_words, num_shard_owner_words
@@ -206,6 +207,7 @@ class RunState(TrackedRunState):
     _futex_counters = _shared_array_field(lambda workers, servers: (workers + servers + 1) * _CACHE_LINE_WORDS)
 
     _worker_record_words = _shared_array_field(lambda workers, _: words_needed(workers))
+    _evaluation_words = _shared_array_field(lambda workers, _: EvaluationTable.words_needed(workers))
     _early_stopping_words = _journaled_array_field(STOP_STATS_WORDS)
     _journal_words = _shared_array_field(JOURNAL_WORDS)
 
@@ -234,6 +236,7 @@ class RunState(TrackedRunState):
         self.participant_tracker = ParticipantTracker(self)
         self.early_stopping_stats = EarlyStoppingStats(self._early_stopping_words)
         self.worker_records = WorkerRecords(self.worker_record_headers, self._worker_record_words)
+        self.evaluation_table = EvaluationTable(self._evaluation_words, self.num_deaths, workers)
         self.sharding_state = ShardingState(
             self.sharding_ids,
             self.needs_reshard,

@@ -17,6 +17,7 @@ from paceline.core.steps.termination import WorkerExit
 from paceline.core.worker.runtime_steps import RuntimeSteps
 from paceline.errors import ConfigError, format_warning
 from paceline.protocol import messages
+from paceline.protocol.evaluation_shards import EvaluationPhase
 from paceline.protocol.reduce_participants import ReduceCall, ReduceMismatch, find_participants
 from paceline.protocol.sync_steps import EXITED, Waiting
 
@@ -61,6 +62,8 @@ class ScalarReducer:
         self._run_state = context.run_state
         self._lock = context.lock
         self._rank = context.rank
+        self._evaluations = runtime.epoch_tracker.evaluations
+        self._evaluation_table = context.run_state.evaluation_table
         max_workers = self._run_state.max_workers
         deaths = self._run_state.num_deaths[self._rank]
         memory = runtime.collectives.request_reduce_memory(
@@ -71,6 +74,7 @@ class ScalarReducer:
         with self._lock:
             self._memory.record_initial_file_size(self._result_history.size_bytes)
             self._memory.cancel_call(self._rank)
+            self._evaluations.replace_dead_workers_record()
         self._is_resumed = context.resume_checkpoint is not None and not deaths
         # True in a restarted or resumed worker, whose script may repeat ``run.sum`` calls that are already complete.
         self._may_replay_saved_results = self._is_resumed or deaths > 0
@@ -78,6 +82,7 @@ class ScalarReducer:
         self._last_call_by_site: dict[int, tuple[int, int]] = {}
         self._is_repeat_call = False  # True if the current ``run.sum`` line has already been called in this epoch
         self._warned_of_local_result = False
+        self._reported_lost_workers = set[int]()
         self._warned_of_write_error = False  # True once the user was warned that results cannot be saved
 
     def all_reduce(self, reduce_request: ReduceRequest) -> ReduceValues:
@@ -88,6 +93,7 @@ class ScalarReducer:
         if runtime.termination.has_left_run:
             raise WorkerExit
         runtime.epoch_tracker.finish_loops_left_by_break()
+        self._evaluations.before_sum()
         call = self._make_reduce_call(reduce_request)
         local_values = reduce_request.local_values
         self._is_repeat_call = self._record_call_site(reduce_request, call.epoch)
@@ -98,6 +104,7 @@ class ScalarReducer:
             call = self._make_reduce_call(reduce_request)
         if runtime.has_joined and (not runtime.join_run_unless_replaying() or self._has_only_dummy_batches()):
             local_values = local_values.zeros  # a dummy batch adds nothing
+        self._evaluation_table.set_phase(self._rank, EvaluationPhase.SUMMING)
         memory.submit_call(self._rank, call, reduce_request.call_description, local_values)
         self._reduce_if_all_arrived(call)
         self._run_state.notify(self._rank)
@@ -121,15 +128,11 @@ class ScalarReducer:
 
     def _make_reduce_call(self, reduce_request: ReduceRequest) -> ReduceCall:
         epoch_tracker = self._runtime.epoch_tracker
-        run_state = self._run_state
-        training_loaders = [loader for loader in range(epoch_tracker.num_loaders) if run_state.loader_trained[loader]]
-        epoch = sum(run_state.finished_epochs(loader)[self._rank] for loader in training_loaders)
-        open_loaders = epoch_tracker.active_loaders
-        if open_loaders:  # in a loop over a loader, perhaps an evaluation within an epoch
-            is_training = reduce_request.is_training or any(loader in training_loaders for loader in open_loaders)
+        if epoch_tracker.active_loaders:  # in a loop over a loader, perhaps an evaluation within an epoch
+            is_training = reduce_request.is_training or epoch_tracker.is_within_training_epoch
         else:  # without loaders, a script trains from its first step on
             is_training = not epoch_tracker.num_loaders and self._runtime.progress.num_worker_steps > 0
-        return ReduceCall(reduce_request.call_site_id, epoch, is_training)
+        return ReduceCall(reduce_request.call_site_id, epoch_tracker.num_training_epochs, is_training)
 
     def _record_call_site(self, reduce_request: ReduceRequest, epoch: int) -> bool:
         """True if the script has already called ``run.sum`` at this line in the same epoch."""
@@ -146,7 +149,7 @@ class ScalarReducer:
         run_state = self._run_state
 
         def first_epoch(worker: int) -> int:
-            epoch = memory.first_included_epoch(worker, run_state.num_deaths[worker])
+            epoch = self._evaluation_table.first_included_epoch(worker)
             return call.epoch + 1 if epoch is None else epoch
 
         return find_participants(
@@ -163,22 +166,13 @@ class ScalarReducer:
             with self._lock:
                 if self._memory.is_waiting_for_result(self._rank):
                     if call.is_training:
-                        self._admit_joiners_next_epoch(call.epoch)
+                        self._evaluations.admit_joiners_next_epoch(call.epoch)
                     participants = self._find_participants(call)
                     if isinstance(participants, tuple):
                         self._reduce_and_publish(call, participants)
         if isinstance(participants, ReduceMismatch) and self._memory.is_waiting_for_result(self._rank):
             raise self._mismatch_error(participants.worker)
         return isinstance(participants, tuple)
-
-    def _admit_joiners_next_epoch(self, epoch: int) -> None:
-        """Makes newly joined workers take part in the training loop's ``run.sum`` calls from the next epoch on.
-
-        Call it under the run's lock.
-        """
-        for worker, deaths in enumerate(self._run_state.num_deaths):
-            if self._memory.first_included_epoch(worker, deaths) is None:
-                self._memory.set_first_included_epoch(worker, deaths, epoch + 1)
 
     def _reduce_and_publish(self, call: ReduceCall, participants: tuple[int, ...]) -> None:
         """Adds up the numbers of all workers in ``participants``, and publishes the result. Needs the run's lock."""
@@ -197,9 +191,21 @@ class ScalarReducer:
             )
         except OSError as error:
             self._warn_of_write_error(error)
-        for worker in participants if not call.is_training else ():
-            memory.set_first_included_epoch(worker, self._run_state.num_deaths[worker], 0)
+        self._evaluations.warn_if_incomplete(memory.call_description(self._rank), participants)
+        for worker in participants:
+            self._evaluation_table.set_phase(worker, EvaluationPhase.IDLE)
+            if not call.is_training:
+                self._evaluation_table.set_first_included_epoch(worker, 0)
         memory.publish_result(participants, total, end)
+        if not call.is_training:
+            self._report_lost_workers(participants)
+
+    def _report_lost_workers(self, participants: tuple[int, ...]) -> None:
+        for worker in set(range(self._run_state.rank_limit)).difference(participants, self._reported_lost_workers):
+            if self._run_state.permanently_lost[worker]:
+                self._reported_lost_workers.add(worker)
+                text = f"note: run.sum, run.mean and run.gather lack what the lost worker {worker} had collected"
+                self._runtime.show_notice(f"{text} in its training loop", messages.SHOW_ONCE)
 
     def _warn_of_write_error(self, error: OSError) -> None:
         if not self._warned_of_write_error:
@@ -268,18 +274,16 @@ class ScalarReducer:
                 memory.results_file_size, reduce_request.call_site_id, whole_epoch=False
             )
         with self._lock:
-            self._admit_joiners_next_epoch(call.epoch)
-        first_step = memory.first_included_epoch(rank, run_state.num_deaths[rank])
+            self._evaluations.admit_joiners_next_epoch(call.epoch)
+        first_step = self._evaluation_table.first_included_epoch(rank)
         if first_step is not None and first_step <= call.epoch:
             return None
+        self._evaluations.warn_if_incomplete(f"worker {rank}'s {reduce_request.call_description}", [rank])
         if not self._warned_of_local_result and runtime.num_workers > 1:
             self._warned_of_local_result = True
-            runtime.show_notice(
-                f"note: until the next epoch, {reduce_request.call_description} gives the restarted worker {rank} only "
-                f"its own "
-                f"values",
-                "note",
-            )
+            text = f"until the next epoch, {reduce_request.call_description} gives the restarted worker {rank} only"
+            remedy = ", so it evaluates on all the data" if self._evaluation_table.num_taken_over(rank) else ""
+            runtime.show_notice(f"note: {text} its own values{remedy}", "note")
         return reduce_request.local_values
 
     def _wait_for_next_result(self, end: int) -> bool:

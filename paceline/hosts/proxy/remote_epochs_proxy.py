@@ -57,6 +57,8 @@ _CALLS_NEEDING_BATCHES = (
     RpcMethods.on_batch,
     RpcMethods.wait_for_more_batches,
     RpcMethods.needs_dummy_batch,
+    RpcMethods.begin_evaluation,
+    RpcMethods.next_evaluation_shard,
 )
 
 
