@@ -57,6 +57,8 @@ for epoch in range({EPOCHS}):
     if "compare" in sys.argv and not epoch:
         assert run.step - iteration in (0, 1), "a worker with a shorter shard misses the last step"
         assert schedule.last_epoch == iteration
+    if "schedule" in sys.argv:
+        assert len(set(run.gather([schedule.last_epoch, iteration]))) == 1
 if run.is_main:
     (run.directory / "counts.json").write_text(json.dumps(counts.detach().tolist()))
 """
@@ -123,7 +125,7 @@ def test_evaluation_within_the_epoch_of_a_join_reads_each_sample_once(runner: Ru
 
 @pytest.mark.long
 def test_worker_that_cannot_get_a_share_says_when_it_trains(runner: Runner) -> None:
-    """Meanwhile, the others' evaluations leave no shard to it."""
-    ended = start_and_add_worker(runner, args=("list", "evaluate")).end()
+    """Meanwhile, the others' evaluations leave no shard to it. Afterwards its scheduler is at their step."""
+    ended = start_and_add_worker(runner, args=("list", "evaluate", "schedule")).end()
     assert "worker 2 gets no batches before epoch 2, since the loader is no plain DataLoader" in ended.err
     assert_each_sample_counted_once(ended)

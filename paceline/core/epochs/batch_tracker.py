@@ -426,6 +426,9 @@ class BatchTracker:
             has_more = self._epoch_barrier.wait_at_end_of_shard(
                 loader, sharding, is_trained=is_trained
             ) and self._start_next_shard(loader)
+            is_new = self._has_asked_for_shard and self._fast_forward.loader_at_join == loader
+            if is_new and not (has_more or latest.has_yielded_batch or self._termination.global_end_status):
+                self._membership.refresh_script_state()  # the epoch has ended without a shard for this worker
         self._progress.record_wait_time(start_s)
         return has_more
 
