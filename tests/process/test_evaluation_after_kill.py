@@ -20,6 +20,8 @@ FURTHER_CASES = [
     ("", "1 late"),
     ("", "0 late same"),
     ("--workers 3", "2 training"),
+    ("--pace async:3", "1 within"),
+    ("--balance", "1 within same"),
     ("--servers 1", "1 within"),
     (f"--workers 3 {LOST}", "1 training"),
     (f"--workers 3 {LOST}", "0 after"),
