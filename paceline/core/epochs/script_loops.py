@@ -119,7 +119,7 @@ class ScriptLoopTracker:
         self._last_loader = -1
         self._last_batch_is_real = True
         self._has_stepped_on_last_batch = False
-        # Optimizers whose next step will be on a dummy batch that the script prefetched before its loop ended.
+        # Optimizers whose next step will be on a dummy batch of a loop that has ended: prefetched, or accumulated.
         self._optimizers_on_dummy_batch = set[int]()
         # Loaders from which the script fetched two dummy batches before it used the first.
         self._prefetching_loaders = set[int]()
@@ -436,10 +436,14 @@ class ScriptLoopTracker:
         # If this loop was an evaluation inside a real training batch, keep the gradients and the next step: they belong
         # to that batch.
         is_inner_evaluation = had_dummy and self._is_within_real_batch() and self._has_same_gradients(loader)
+        # A script that accumulates gradients may step on those of a repeated epoch after its loop.
+        has_leftover_gradient = not (
+            self.has_dummy_batch or self.stepped_in_last_loop(loader) or self._has_same_gradients(loader)
+        )
         if (
             had_dummy
             and not (exited_early or is_inner_evaluation)
-            and (loader in self._prefetching_loaders or self._has_no_gradient_yet(loader))
+            and (loader in self._prefetching_loaders or self._has_no_gradient_yet(loader) or has_leftover_gradient)
         ):
             self._optimizers_on_dummy_batch = set(range(len(self._dist_optimizers)))
         if (
