@@ -172,6 +172,22 @@ def test_each_sample_counts_once_per_epoch_and_model(pace: Pace, servers: int) -
         assert all(torch.equal(counts, torch.full_like(counts, 2)) for counts in found), found
 
 
+@pytest.mark.parametrize("quorum", [1, 2])
+def test_quorum_gives_each_sample_to_both_optimizers(quorum: int) -> None:
+    def body(run: Any) -> Tensors:
+        counts = [nn.Parameter(torch.zeros(60)) for _ in range(2)]
+        *optimizers, loader = run.wrap(*(optim.SGD([count], lr=1.0) for count in counts), DataLoader(range(60)))
+        for sample in loader:
+            for count, optimizer in zip(counts, optimizers, strict=True):
+                optimizer.zero_grad()
+                (-count[sample].sum()).backward()
+                optimizer.step()
+        return [count.detach().ceil() for count in counts]
+
+    for counts in run_job(body, workers=3, pace=parse_pace(f"quorum:{quorum}")):
+        assert torch.equal(torch.stack(counts), torch.ones(2, 60))
+
+
 @pytest.mark.parametrize(
     ("pace", "batches", "steps"),
     [("local:3", 11, (1, 1)), ("local:3", 11, (1, 2)), ("local:2", 7, (2, 1)), ("quorum:2", 13, (2, 1))],

@@ -99,6 +99,8 @@ class AsyncSynchronizer(Synchronizer):
                 return StepResult(log.param_version, (), 0.0, is_applied=False, is_finished=True)
             staleness = log.param_version - self._version
             is_late = self._quorum_size > 0 and staleness > 0
+            if push.is_batch_applied is not None:
+                is_late = not push.is_batch_applied
             entry = None
             if self._quorum_size and not is_late:
                 log.mark_ready(rank)

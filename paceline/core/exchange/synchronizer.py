@@ -21,6 +21,8 @@ class PushMetadata:
     loss x samples, samples) since the previous gradient. ``action_after_step``: what to do after the step:
     ACTION_CONTINUE, ACTION_SAVE (a checkpoint) or ACTION_STOP (after a checkpoint). ``num_local_steps``: number of
     local steps. ``data_position``: position in the data. ``clip_coef``: the clipping factor.
+    ``is_batch_applied``: at ``quorum``, whether another optimizer's gradient of the same batch was applied; None if
+    there was none. This gradient is then applied or dropped as that one was.
     """
 
     weight: float
@@ -29,6 +31,7 @@ class PushMetadata:
     num_local_steps: int = 1
     data_position: tuple[int, int] = (0, 0)
     clip_coef: float | None = None
+    is_batch_applied: bool | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,6 +26,7 @@ from paceline.core.steps.nonfinite_check import NonfiniteCounter
 from paceline.errors import ConfigError
 from paceline.protocol import messages
 from paceline.protocol.batch_claims import BatchClaim
+from paceline.protocol.batch_outcome import BatchOutcome
 from paceline.protocol.sync_steps import AWAITS_QUORUM, NOT_WAITING
 
 if TYPE_CHECKING:
@@ -71,6 +72,7 @@ class RuntimeSteps(WorkerComponents):
         self._step_nonfinite_loss_check = NonfiniteLossCheck(context, warn_threshold=16)
         self._epoch_nonfinite_loss_check = NonfiniteLossCheck(context, warn_threshold=3)
         self._steps_on_batch = 0, 0, 0  # (batch number, steps on this batch, steps on the previous batch)
+        self._batch_outcome = BatchOutcome()
         self._samples_at_last_step = 0  # number of samples read before the last optimizer step
         # True in the first step after joining mid-run, in which this worker's gradient counts as 0 samples.
         self._has_just_joined = False
@@ -123,11 +125,14 @@ class RuntimeSteps(WorkerComponents):
             push = replace(push, weight=0.0)
         if self._pace.quorum:
             self._run_state.wait_state[self.rank] = AWAITS_QUORUM + index
+            push = replace(push, is_batch_applied=self._batch_outcome.look_up(progress.num_batches_read, index))
         # ``dist_optimizer.push_and_pull`` sends the gradient, waits for other workers as ``--pace`` says, and copies
         # the new parameters. Returns None after a local step, which sends nothing.
         step_result = dist_optimizer.push_and_pull(push)
         if self._pace.quorum:
             self._run_state.wait_state[self.rank] = NOT_WAITING
+            if step_result is not None and progress.num_batches_read:
+                self._batch_outcome.record(progress.num_batches_read, index, is_applied=step_result.is_applied)
         if step_result is not None and (synchronizer := dist_optimizer.step_synchronizer) is not None:
             self.gradient_weight_by_rank = synchronizer.gradient_weight_by_rank(
                 step_result.step, step_result.contributors
