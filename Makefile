@@ -46,10 +46,10 @@ export PIP_ROOT_USER_ACTION := ignore
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help setup demo test ci hosts long trackers newest versions release check lint types format simulate groups defaults \
-  elsewhere gpu docs soak machines fuzz bench clean
+  combinations elsewhere gpu docs soak machines fuzz bench clean
 
 help: ## list the targets
-	@awk -F ':.*## ' '/^[a-z]+:.*## / {printf "  make %-9s %s\n", $$1, $$2}' $(firstword $(MAKEFILE_LIST))
+	@awk -F ':.*## ' '/^[a-z]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(firstword $(MAKEFILE_LIST))
 
 setup: $(TRAINS) ## make .venv (once; again when pyproject.toml or constraints.txt change)
 	@echo ".venv is ready"
@@ -69,7 +69,7 @@ test: $(READY) ## run the tests
 	@echo "starting $$(($(CORES) + 2)) processes, which import PyTorch and all tests: the first results come within a minute"
 	@$(PYTEST) $(ARGS)
 
-HOST_TESTS := tests/hosts tests/starters
+HOST_TESTS := tests/hosts tests/starters tests/combinations
 
 ci: $(LIBRARIES) ## what CI adds to test on one machine: the slow tests, other libraries, and a rotating part of long
 	@$(PYTEST) -m ci $(HOST_TESTS:%=--ignore %) $(ARGS)
@@ -77,6 +77,9 @@ ci: $(LIBRARIES) ## what CI adds to test on one machine: the slow tests, other l
 # Only one test a core: a virtual machine that gets no CPU time misses its heartbeats, and counts as lost.
 hosts: $(LIBRARIES) ## what CI adds to test on several machines: SSH, torchrun, Ray, and a rotating part of long
 	@$(PYTEST) --numprocesses $(CORES) -m ci $(HOST_TESTS) $(ARGS)
+
+combinations: $(READY) ## every pair of a kind of script, a pace, hosts, a loop and a fault; several hosts need root
+	@$(PYTEST) --numprocesses $(CORES) -m "" tests/combinations $(ARGS)
 
 long: $(LIBRARIES) ## all tests that test leaves out, then groups, defaults, elsewhere, trackers and newest: over an hour
 	@$(PYTEST) -m "long and not trackers" $(ARGS)

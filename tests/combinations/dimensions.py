@@ -1,0 +1,182 @@
+"""The values to combine, and the pairs of them that no run can have.
+
+A value is a dict. A key in capitals sets an option: ``PACE`` is ``PACELINE_PACE``. Any other key names a place in the
+template of ``script.py``, and has the code for that place. Ids leave out the values whose names begin with ``no_``.
+"""
+
+from itertools import product
+
+from tests.combinations.pairwise import Row
+
+_DDP = {
+    "imports": "import torch.distributed as dist",
+    "sampler": "sampler=DistributedSampler(samples)",
+    "wrap": """
+        forward = nn.parallel.DistributedDataParallel(model, find_unused_parameters=True)
+        validation = DataLoader(samples, 16, sampler=DistributedSampler(samples, shuffle=False))""",
+    "before_epoch": "loader.sampler.set_epoch(epoch)",
+    "sum": "dist.all_reduce(totals)",
+    "after_training": "dist.barrier()",
+}
+_COUNTED_LOOP = """
+    epoch, batches = -1, iter(())
+    for iteration in range(EPOCHS * STEPS * ACCUMULATION):
+        try:
+            batch = next(batches)
+        except StopIteration:
+            epoch += 1
+            $before_epoch
+            batches = iter(loader)
+            batch = next(batches)
+        position = divmod(iteration // ACCUMULATION, STEPS)
+        $train_on_batch
+        if (iteration + 1) % (STEPS * ACCUMULATION) == 0:
+            evaluations.append(evaluate(model, validation, rank, fold, position[0]))"""
+
+DIMENSIONS: dict[str, dict[str, dict[str, str]]] = {
+    "script": {
+        "wrap": {
+            "imports": "import paceline\nrun = paceline.init()",
+            "wrap": "_, loader, validation, *_ = run.wrap(model, loader, validation, *optimizers, *schedulers)",
+            "sum": "totals = run.sum(totals)",
+            "after_training": "if not IS_SYNCHRONOUS:\n    run.barrier()  # for steps after the last epoch's end",
+            "start": "main(run.rank)",
+        },
+        "plain": {"start": "main(0)"},
+        "ddp": _DDP | {"start": "dist.init_process_group('gloo')\nmain(dist.get_rank())"},
+        "spawn": _DDP
+        | {
+            "start": "torch.multiprocessing.spawn(main, nprocs=WORKERS)",
+            "in_main": "dist.init_process_group('gloo', rank=rank, world_size=WORKERS)",
+        },
+    },
+    "pace": {
+        "sync": {"PACE": "sync"},
+        "quorum": {"PACE": "quorum:{all_but_one}"},
+        "bounded": {"PACE": "bounded:2"},
+        "async": {"PACE": "async"},
+        "downpour": {"PACE": "async:3"},
+        "local": {"PACE": "local:3"},
+        "diloco": {"PACE": "local:3:nesterov"},
+    },
+    "hosts": {"1_host": {}, "2_hosts": {}, "5_hosts": {}},
+    "servers": {"no_servers": {}, "servers": {"SERVERS": "2"}},
+    "codec": {"no_codec": {}, "codec": {"CODEC": "int8"}},
+    "balance": {
+        "no_balance": {},
+        # Batch sizes change only if a worker has been slower for ten steps and a second.
+        "balance": {"BALANCE": "1", "before_batch": "time.sleep(0.03 / ACCUMULATION * len(batch) * (rank == 0))"},
+    },
+    "loop": {
+        "epochs": {},
+        # A worker that counts its own steps needs a fixed share of the batches.
+        "counted": {"loop": _COUNTED_LOOP, "ASSIGN": "round_robin"},
+        "break": {"settings": "UNUSED_STEPS = 2", "after_batch": "if index + 1 == STEPS * ACCUMULATION:\n    break"},
+        "folds": {"settings": "FOLDS = 2"},
+        "early_stop": {
+            "setup": "best = 0",
+            "epochs": "MAX_EPOCHS",
+            "after_epoch": """
+                if evaluations[-1]["score"] <= best:
+                    break
+                best = evaluations[-1]["score"]""",
+        },
+    },
+    "optimizers": {
+        "no_second_optimizer": {},
+        "2_optimizers": {"optimizers": "Adam(model[0].parameters()), SGD(model[1].parameters(), 0.01, momentum=0.9)"},
+    },
+    "accumulation": {
+        "no_accumulation": {},
+        "accumulation": {"settings": "ACCUMULATION = 2", "after_batches": "if num_pending:\n    $step"},
+    },
+    "scheduler": {
+        "no_scheduler": {},
+        "scheduler": {"schedulers": "LambdaLR(optimizer, lambda step: 0.98**step) for optimizer in optimizers"},
+    },
+    "moving average": {
+        "no_average": {},
+        "average": {
+            "setup": "average = torch.zeros(WIDTH)",
+            "after_step": "average.lerp_(model[1].layer.bias.detach(), 0.1)",
+            "result": "average=digest(average),",
+        },
+    },
+    "evaluation within the epoch": {
+        "no_inner_eval": {},
+        "inner_eval": {
+            "after_batch": """
+                if position[1] == 6 and not num_pending:
+                    evaluations.append(evaluate(model, validation, rank, fold, position[0]))"""
+        },
+    },
+    "layer frozen later": {
+        "no_freezing": {},
+        "freezing": {
+            "setup": "frozen = None",
+            "before_epoch": """
+                if epoch == 1:
+                    model[0].layer.requires_grad_(False)
+                if epoch == 2:  # the layer's last local steps are averaged by now
+                    frozen = digest(model[0].layer.weight)""",
+            "result": "frozen=[frozen, digest(model[0].layer.weight)],",
+        },
+    },
+    "fault": {
+        "ctrl_c": {"fault": "faults.press_ctrl_c"},
+        "sigterm": {"fault": "faults.terminate_all"},
+        "kill_first": {"fault": "faults.kill_worker", "settings": "FAULTY_RANK = 0"},
+        "kill_last": {"fault": "faults.kill_worker"},
+    },
+    # The epoch of the last fold, and the step in it. At a pace without periods, steps 4 and 5 are like any other.
+    "moment": {
+        "first_step": {"moment": "0, 0"},
+        "in_period": {"moment": "2, 4"},
+        "period_end": {"moment": "2, 5"},
+        "in_eval": {"moment": "2, 'evaluation'"},
+        "last_step": {"moment": "EPOCHS - 1, STEPS - 1"},
+    },
+}
+VALUES = {name: value for values in DIMENSIONS.values() for name, value in values.items()}
+
+_PACES = set(DIMENSIONS["pace"])
+UNWRAPPED = {"plain", "ddp", "spawn"}
+SYNCHRONOUS = {"sync", "local", "diloco"}
+KILLS = {"kill_first", "kill_last"}
+
+# Pair -> what paceline's error says
+REFUSED = {
+    **dict.fromkeys(product(UNWRAPPED, _PACES - SYNCHRONOUS), r"--pace \S+ does not work with this .*script"),
+    **dict.fromkeys(product(UNWRAPPED, ["servers"]), "--servers 2 does not work with this .*script"),
+    **dict.fromkeys(product(UNWRAPPED, ["balance"]), "--balance does not work with this .*script"),
+    **dict.fromkeys(product(_PACES - {"sync"}, ["balance"]), "balance does not work with pace"),
+}
+# Pair -> why it has no meaning
+MEANINGLESS = {
+    **dict.fromkeys(product(["plain"], ["2_hosts", "5_hosts", "codec", "kill_last"]), "a plain script is one process"),
+    ("1_host", "codec"): "a codec compresses only between hosts",
+}
+
+
+def has_leases(row: Row) -> bool:
+    """True if faster workers get more batches."""
+    return row.isdisjoint({*SYNCHRONOUS, "quorum", "counted"})
+
+
+def count_hosts(row: Row) -> int:
+    return next(int(name.partition("_")[0]) for name in DIMENSIONS["hosts"] if name in row)
+
+
+def count_workers(row: Row) -> int:
+    return 1 if "plain" in row else 3 if "1_host" in row else count_hosts(row)
+
+
+def collect_options(row: Row) -> dict[str, str]:
+    """Returns the row's options as environment variables."""
+    options = {key: text for name in row for key, text in VALUES[name].items() if key.isupper()}
+    all_but_one = max(count_workers(row) - 1, 1)
+    return {f"PACELINE_{key}": text.format(all_but_one=all_but_one) for key, text in options.items()}
+
+
+def format_id(row: Row) -> str:
+    return "-".join(name for name in VALUES if name in row and not name.startswith("no_"))

@@ -1,0 +1,75 @@
+"""What the manual promises of a row's results. Each function yields a sentence for each broken promise."""
+
+from collections.abc import Iterator
+from typing import Any
+
+from tests.combinations.dimensions import KILLS, SYNCHRONOUS, UNWRAPPED, count_workers, has_leases
+from tests.combinations.pairwise import Row
+from tests.combinations.script import BATCH_SIZE, EPOCHS, STEPS
+
+Results = dict[tuple[int, int], dict[str, Any]]  # by rank and fold
+
+
+def is_repeatable(row: Row) -> bool:
+    """True if the run must end with the bits of an undisturbed one (faults.md, torchrun-scripts.md)."""
+    if row & {"balance", "codec"}:
+        return False
+    return bool(row & UNWRAPPED and "sync" in row if row & KILLS else row & SYNCHRONOUS)
+
+
+def list_inexact_variables(row: Row) -> set[str]:
+    """Returns the variables of a restarted script that may differ if the run says so (design/variables.md)."""
+    names = {"average", "evaluations"} if row & KILLS else set()
+    return names if row & SYNCHRONOUS else names | {"num_steps"}
+
+
+def compare_bits(results: Results, undisturbed: Results) -> Iterator[str]:
+    for (rank, fold), result in results.items():
+        if names := [name for name in result if result[name] != undisturbed[rank, fold][name]]:
+            yield f"worker {rank}, fold {fold}: not as in the undisturbed run: {names}"
+
+
+def check_counts(row: Row, results: Results) -> Iterator[str]:
+    for (rank, fold), result in results.items():
+        problems = [*_check_samples(row, result), *_check_steps(row, result), *_check_evaluations(row, result)]
+        if result["weights"] != results[0, fold]["weights"]:
+            problems.append("the weights are not worker 0's")
+        if len(set(result.get("frozen", ()))) > 1:
+            problems.append("the frozen layer has changed")
+        yield from (f"worker {rank}, fold {fold}: {problem}" for problem in problems)
+
+
+def _check_samples(row: Row, result: dict[str, Any]) -> Iterator[str]:
+    """Each sample is trained on once per epoch, by each optimizer (guarantees.md)."""
+    expected = STEPS * BATCH_SIZE * count_workers(row) * (2 if "accumulation" in row else 1)
+    for half, epochs in enumerate(result["counts"]):  # an epoch has one digit for each sample
+        trained = [len(counts) - counts.count("0") for counts in epochs]
+        if repeated := sum(digit > "1" for counts in epochs for digit in counts):
+            yield f"half {half} of the model has trained on {repeated} samples more than once in an epoch"
+        if "quorum" in row and row & {"break", "counted"}:  # the script also counts the batches that come again
+            is_right = 0 < sum(trained) <= EPOCHS * expected
+        else:
+            is_right = trained[:EPOCHS] == [expected] * EPOCHS and not any(trained[EPOCHS:])
+        if not is_right:
+            yield f"half {half} of the model has trained on {trained} samples, not {expected} in {EPOCHS} epochs"
+
+
+def _check_steps(row: Row, result: dict[str, Any]) -> Iterator[str]:
+    """Counters are restored exactly (faults.md). With leases, schedulers follow all workers' batches (data.md)."""
+    is_fixed = row & {*SYNCHRONOUS, "counted", "break"}
+    own_steps = EPOCHS * STEPS if is_fixed else result.get("num_steps")
+    if result.get("num_steps", own_steps) != own_steps:
+        yield f"the script has counted {result['num_steps']} steps, not {own_steps}"
+    expected = EPOCHS * STEPS if has_leases(row) and "accumulation" not in row else own_steps
+    if expected is not None and set(result["schedulers"]) - {expected}:
+        yield f"the schedulers have taken {result['schedulers']} steps, not {expected}"
+
+
+def _check_evaluations(row: Row, result: dict[str, Any]) -> Iterator[str]:
+    if "evaluations" not in result:
+        return
+    missing = [int(evaluation["missing"]) for evaluation in result["evaluations"]]
+    most = EPOCHS * (2 if "inner_eval" in row else 1)
+    least = EPOCHS if has_leases(row) else most  # a slow worker's epoch may end before the evaluation within it
+    if any(missing) or not least <= len(missing) <= most:
+        yield f"the evaluations lack {missing} samples, not 0 in each of {most}"

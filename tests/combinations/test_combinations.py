@@ -1,0 +1,157 @@
+"""Every pair of a script's habits, a run's options and a fault keeps the manual's promises, or is refused by name.
+
+COMBINATIONS=7 chooses other rows that cover the same pairs. COMBINATIONS=ID,ID runs any rows, such as a failed one
+with fewer values.
+"""
+
+import json
+import os
+import re
+import shutil
+from collections.abc import Iterator
+from contextlib import closing
+from itertools import combinations, product
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from paceline.cli.main import run_command_line
+from tests.combinations import faults, oracles
+from tests.combinations.dimensions import (
+    DIMENSIONS,
+    KILLS,
+    MEANINGLESS,
+    REFUSED,
+    VALUES,
+    collect_options,
+    count_hosts,
+    count_workers,
+    format_id,
+)
+from tests.combinations.pairwise import Row, cover_pairs
+from tests.combinations.script import generate_script
+from tests.support.hosts.namespaces import Host, some_hosts, unavailable_reason
+from tests.support.processes.generated_scripts import names_in_warnings
+from tests.support.processes.runner import CommandResult, Runner
+
+SEED = 16  # chosen for few rows
+NUM_ROWS_IN_CI = 12  # the first rows have the most pairs
+TIMEOUT_S = 12  # for one start of a run
+
+# Values -> why the rows with all of them fail
+KNOWN_FAILURES: dict[str, str] = {}
+
+
+def complete_row(*names: str) -> Row:
+    """Returns these values, and the first one of each other dimension."""
+    return Row(names) | {next(iter(values)) for values in DIMENSIONS.values() if values.keys().isdisjoint(names)}
+
+
+def choose_rows(choice: str) -> list[Row]:
+    if choice.isdecimal():
+        return cover_pairs(DIMENSIONS.values(), REFUSED | MEANINGLESS, int(choice))
+    return [complete_row(*row_id.split("-")) for row_id in choice.split(",")]
+
+
+ROWS = choose_rows(os.environ.get("COMBINATIONS", str(SEED)))
+
+
+def make_cases() -> Iterator[Any]:
+    for index, row in enumerate(ROWS):
+        marks = [pytest.mark.slow if index < NUM_ROWS_IN_CI else pytest.mark.long]
+        if reasons := [why for names, why in KNOWN_FAILURES.items() if row.issuperset(names.split("-"))]:
+            marks.append(pytest.mark.xfail(reason="; ".join(reasons), strict=False))  # some depend on timing
+        yield pytest.param(row, id=format_id(row), marks=marks)
+
+
+def test_every_pair_occurs_or_is_refused_or_meaningless() -> None:
+    assert len(VALUES) == sum(map(len, DIMENSIONS.values())), "two dimensions have a value of the same name"
+    rows = choose_rows(str(SEED))
+    assert all(len(row.intersection(values)) == 1 for row in rows for values in DIMENSIONS.values())
+    pairs = [pair for first, second in combinations(DIMENSIONS.values(), 2) for pair in product(first, second)]
+    assert {pair for pair in pairs if not any(row.issuperset(pair) for row in rows)} == {*REFUSED, *MEANINGLESS}
+
+
+@pytest.mark.parametrize("pair", sorted(REFUSED), ids="-".join)
+def test_pair_is_refused_by_name(
+    pair: tuple[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    row = complete_row(*pair)
+    monkeypatch.chdir(tmp_path)
+    for name, value in collect_options(row).items():
+        monkeypatch.setenv(name, value)
+    Path("train.py").write_text(generate_script(row))
+    # With these options, paceline would else expect that one of a plain script's packages calls run.wrap.
+    kind = ["--script-kind", "plain"] if "plain" in row else []
+    assert run_command_line(["run", "--dry-run", "--workers", str(count_workers(row)), *kind, "train.py"]) == 2
+    assert re.search(REFUSED[pair], capsys.readouterr().err)
+
+
+@pytest.fixture
+def hosts(row: Row) -> Iterator[tuple[Host, ...]]:
+    if count_hosts(row) == 1:
+        yield ()
+    elif why := unavailable_reason():
+        pytest.skip(why)
+    else:
+        with some_hosts(count_hosts(row)) as namespaces:
+            yield namespaces
+
+
+@pytest.mark.parametrize("row", list(make_cases()))
+def test_row_keeps_promises_after_fault(row: Row, hosts: tuple[Host, ...], tmp_path: Path) -> None:
+    ended = train(row, hosts, tmp_path)
+    assert (tmp_path / "injected").is_symlink(), ended.out + ended.err
+    if row & KILLS:
+        results = read_results(row, ended)
+        restarted = [event["rank"] for event in ended.events if event.get("kind") == "died"]
+        assert restarted == [0 if "kill_first" in row else count_workers(row) - 1]
+    else:
+        assert ended.info["status"] == "interrupted", ended.out + ended.err
+        assert list(ended.directory.glob("checkpoints/step-*")), ended.out + ended.err
+        for path in tmp_path.glob("result-*.json"):
+            path.unlink()
+        results = read_results(row, train(row, hosts, tmp_path, resume=ended.directory.name))
+        restarted = list(range(count_workers(row)))
+    named = names_in_warnings("\n".join(event.get("text", "") for event in ended.events))
+    for rank, name in product(restarted, named & oracles.list_inexact_variables(row)):
+        del results[max(key for key in results if key[0] == rank)][name]  # in the last fold
+    problems = list(oracles.check_counts(row, results))
+    if oracles.is_repeatable(row):
+        (directory := tmp_path / "undisturbed").mkdir()
+        (directory / "injected").symlink_to("nothing")
+        problems += oracles.compare_bits(results, read_results(row, train(row, hosts, directory)))
+    if problems:
+        pytest.fail("\n".join([*problems, f"script and output: {tmp_path}"]), pytrace=False)
+
+
+def train(row: Row, hosts: tuple[Host, ...], directory: Path, *, resume: str = "") -> CommandResult:
+    """Starts a run, or resumes the one of that name, and waits for its end."""
+    if not resume:
+        (directory / "train.py").write_text(generate_script(row))
+        shutil.copy(faults.__file__, directory)
+    # The first-step check would run the script's fault in copies of the workers.
+    variables = collect_options(row) | {"PACELINE_CHECK_FIRST_STEP": "off"}
+    if hosts:
+        variables |= {"MASTER_ADDR": hosts[0].address, "PACELINE_JOB_KEY": "0123456789abcdef" * 4}
+        variables |= {"PACELINE_RESUME": resume} if resume else {}
+        # With restarts, ranks wait some seconds longer before they report a SIGTERM.
+        variables |= {"TORCHELASTIC_MAX_RESTARTS": "1" if row & KILLS else "0", "TORCHELASTIC_RESTART_COUNT": "0"}
+        kind = "wrap" if "wrap" in row else "unwrapped"
+        command = ["tests.combinations.ranks", kind, *(host.namespace for host in hosts)]
+    elif resume:
+        command = ["paceline", "resume", resume]
+    else:
+        command = ["paceline", "run", "--workers", str(count_workers(row)), "train.py"]
+    with closing(Runner(directory, TIMEOUT_S)) as runner:
+        ended = runner.start_in(hosts[0].exec_prefix if hosts else (), "-m", *command, **variables).end()
+    (directory / ("resume.log" if resume else "run.log")).write_text(ended.out + ended.err)
+    return ended
+
+
+def read_results(row: Row, ended: CommandResult) -> oracles.Results:
+    assert (ended.code, ended.info["status"]) == (0, "done"), ended.out + ended.err
+    by_rank = [json.loads((ended.cwd / f"result-{rank}.json").read_text()) for rank in range(count_workers(row))]
+    assert {len(folds) for folds in by_rank} == {2 if "folds" in row else 1}
+    return {(rank, fold): result for rank, folds in enumerate(by_rank) for fold, result in enumerate(folds)}
