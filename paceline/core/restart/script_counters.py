@@ -35,6 +35,7 @@ class CounterRecord(msgspec.Struct, array_like=True):
     user_values: dict[str, CounterValue] = {}
     # Only in checkpoints of version 0.2.0: the name of a script's variable -> (its first value, its current value).
     legacy_variables: dict[str, tuple[CounterValue, CounterValue]] = {}
+    period_start: CounterRecord | None = None  # the record from before the local steps that are not sent yet
 
 
 def epochs_finished_at_last_batch(run_state: RunState, worker: int) -> int:
@@ -65,6 +66,7 @@ class ScriptCounters:
             self._replaced_process_record = msgspec.msgpack.decode(encoded, type=CounterRecord)
             fast_forward.last_started_epoch_id = self._replaced_process_record.data_position[0]
         self._fast_forward = fast_forward
+        self._period_start: CounterRecord | None = None  # the last record that was written without unsent local steps
         self._hyperparams_after_replay: object = None  # the hyper-parameters at the end of the last replayed epoch
         self._scheduler_replayers: list[SchedulerReplayer] | None = None
         self._scheduler_refs: list[ref[LRScheduler]] = []
@@ -99,10 +101,15 @@ class ScriptCounters:
             self._scheduler_steps_per_step,
             user_values,
         )
+        if not any(dist_optimizer.has_unsent_local_steps for dist_optimizer in self._dist_optimizers):
+            self._period_start = record if position[0] else None
+        elif self._context.job.assign != "lease":  # with leases, a replacement does not get the same batches again
+            record.period_start = self._period_start
         self._replaced_process_record = None
         encoded = msgspec.msgpack.encode(record)
         if len(encoded) > MAX_RECORD_BYTES:  # only if the script has hundreds of variables or schedulers
             shorter = (
+                msgspec.structs.replace(record, period_start=None),
                 CounterRecord(
                     record.num_finished_epochs, position, record.scheduler_steps, record.scheduler_step_rates
                 ),
@@ -156,6 +163,8 @@ class ScriptCounters:
         if record is None:
             (load or self._load_last_hyperparameters)()
             return
+        if record.period_start is not None and not self._is_batch_trained(record.period_start):
+            record = record.period_start  # the local steps since then are lost, and this worker takes them again
         # Do this only on the first call: by the next call, a dummy batch will have changed the schedulers.
         if self._scheduler_replayers is None:
             self._scheduler_replayers = [
@@ -222,9 +231,7 @@ class ScriptCounters:
         """Returns how many steps each scheduler should have taken. Adds the steps for the last batch if that batch
         counts as trained on, because the record was written before the batch.
         """
-        rank = self._context.rank
-        epoch, batches = record.data_position
-        is_trained = epoch != 0 and num_trained_batches(self._context.run_state.data_positions, rank, epoch) >= batches
+        is_trained = self._is_batch_trained(record)
         # With leases, the number of steps between two batches varies; ``leased_schedules.py`` adds the missing steps.
         is_leased = self._context.job.assign == "lease" and not self._context.job.pace.averages_gradients
         return [
@@ -233,6 +240,12 @@ class ScriptCounters:
                 record.scheduler_steps, record.scheduler_step_rates or [0] * len(record.scheduler_steps), strict=True
             )
         ]
+
+    def _is_batch_trained(self, record: CounterRecord) -> bool:
+        """True if the batch before which the record was written counts as trained on."""
+        epoch, batches = record.data_position
+        positions = self._context.run_state.data_positions
+        return epoch != 0 and num_trained_batches(positions, self._context.rank, epoch) >= batches
 
     def _load_last_hyperparameters(self) -> None:
         """Restores the hyper-parameters of this worker's last step, unless the script has just set newer ones at the
