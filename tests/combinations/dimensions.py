@@ -39,7 +39,7 @@ DIMENSIONS: dict[str, dict[str, dict[str, str]]] = {
             "imports": "import paceline\nrun = paceline.init()",
             "wrap": "_, loader, validation, *_ = run.wrap(model, loader, validation, *optimizers, *schedulers)",
             "sum": "totals = run.sum(totals)",
-            "after_training": "if not IS_SYNCHRONOUS:\n    run.barrier()  # for steps after the last epoch's end",
+            "barrier": "run.barrier()",
             "start": "main(run.rank)",
         },
         "plain": {"start": "main(0)"},
@@ -52,7 +52,7 @@ DIMENSIONS: dict[str, dict[str, dict[str, str]]] = {
     },
     "pace": {
         "sync": {"PACE": "sync"},
-        "quorum": {"PACE": "quorum:{all_but_one}"},
+        "quorum": {"PACE": "quorum:{quorum}"},
         "bounded": {"PACE": "bounded:2"},
         "async": {"PACE": "async"},
         "downpour": {"PACE": "async:3"},
@@ -70,7 +70,7 @@ DIMENSIONS: dict[str, dict[str, dict[str, str]]] = {
     "loop": {
         "epochs": {},
         # A worker that counts its own steps needs a fixed share of the batches.
-        "counted": {"loop": _COUNTED_LOOP, "ASSIGN": "round_robin"},
+        "counted": {"loop": _COUNTED_LOOP, "ASSIGN": "round_robin", "after_training": "$barrier"},
         "break": {"settings": "UNUSED_STEPS = 2", "after_batch": "if index + 1 == STEPS * ACCUMULATION:\n    break"},
         "folds": {"settings": "FOLDS = 2"},
         "early_stop": {
@@ -88,7 +88,11 @@ DIMENSIONS: dict[str, dict[str, dict[str, str]]] = {
     },
     "accumulation": {
         "no_accumulation": {},
-        "accumulation": {"settings": "ACCUMULATION = 2", "after_batches": "if num_pending:\n    $step"},
+        "accumulation": {
+            "settings": "ACCUMULATION = 2",
+            "after_batches": "if num_pending:\n    $step",
+            "after_training": "$barrier",
+        },
     },
     "scheduler": {
         "no_scheduler": {},
@@ -174,8 +178,9 @@ def count_workers(row: Row) -> int:
 def collect_options(row: Row) -> dict[str, str]:
     """Returns the row's options as environment variables."""
     options = {key: text for name in row for key, text in VALUES[name].items() if key.isupper()}
-    all_but_one = max(count_workers(row) - 1, 1)
-    return {f"PACELINE_{key}": text.format(all_but_one=all_but_one) for key, text in options.items()}
+    # Dropped batches come again, so workers that count their own steps would end in different epochs.
+    quorum = count_workers(row) if "counted" in row else max(count_workers(row) - 1, 1)
+    return {f"PACELINE_{key}": text.format(quorum=quorum) for key, text in options.items()}
 
 
 def format_id(row: Row) -> str:

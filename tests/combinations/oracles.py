@@ -46,7 +46,7 @@ def _check_samples(row: Row, result: dict[str, Any]) -> Iterator[str]:
         trained = [len(counts) - counts.count("0") for counts in epochs]
         if repeated := sum(digit > "1" for counts in epochs for digit in counts):
             yield f"half {half} of the model has trained on {repeated} samples more than once in an epoch"
-        if "quorum" in row and row & {"break", "counted"}:  # the script also counts the batches that come again
+        if {"quorum", "break"} <= row:  # the script also counts the batches that come again
             is_right = 0 < sum(trained) <= EPOCHS * expected
         else:
             is_right = trained[:EPOCHS] == [expected] * EPOCHS and not any(trained[EPOCHS:])

@@ -8,7 +8,7 @@ They are float64, which no codec rounds.
 import re
 from textwrap import dedent
 
-from tests.combinations.dimensions import SYNCHRONOUS, VALUES, count_workers, has_leases
+from tests.combinations.dimensions import VALUES, count_workers, has_leases
 from tests.combinations.pairwise import Row
 
 EPOCHS = 4
@@ -139,7 +139,7 @@ _DEFAULTS = {
 
 def generate_script(row: Row) -> str:
     constants = {"EPOCHS": EPOCHS, "STEPS": STEPS, "BATCH_SIZE": BATCH_SIZE, "WORKERS": count_workers(row)}
-    constants |= {"HAS_LEASES": has_leases(row), "IS_SYNCHRONOUS": bool(row & SYNCHRONOUS)}
+    constants["HAS_LEASES"] = has_leases(row)
     defaults = _DEFAULTS | {"constants": "\n".join(f"{name} = {value}" for name, value in constants.items())}
 
     def fill(match: re.Match[str]) -> str:

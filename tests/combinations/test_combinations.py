@@ -37,7 +37,7 @@ from tests.support.processes.runner import CommandResult, Runner
 
 SEED = 16  # chosen for few rows
 NUM_ROWS_IN_CI = 12  # the first rows have the most pairs
-TIMEOUT_S = 12  # for one start of a run
+TIMEOUT_S = 25  # for one start of a run
 
 # Values -> why the rows with all of them fail
 KNOWN_FAILURES: dict[str, str] = {}

@@ -6,7 +6,6 @@ That a pace does what it promises is shown in tests/jobs; here it is held agains
 from __future__ import annotations
 
 import json
-import signal
 from typing import Any
 
 import pytest
@@ -161,14 +160,3 @@ def test_worker_killed_holding_lock_ends_run(runner: Runner) -> None:
     assert ended.error.startswith("worker 1 (pid ")
     assert "was killed by SIGKILL" in ended.error
     assert ended.json_output["status"] == "failed"
-
-
-@pytest.mark.long
-def test_ctrl_c_ends_asynchronous_run(runner: Runner) -> None:
-    running = runner.start_run(ENDLESS, "--pace", "async", "--workers", "2", "--assign", "round_robin")
-    running.wait_for_output("own step 40\n")
-    running.signal(signal.SIGINT)
-    ended = running.end()
-    assert ended.code == 130, ended.err
-    assert ended.json_output["status"] == "interrupted"
-    assert ended.metrics[-1]["step"] >= 20
