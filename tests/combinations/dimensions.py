@@ -16,6 +16,7 @@ _DDP = {
         validation = DataLoader(samples, 16, sampler=DistributedSampler(samples, shuffle=False))""",
     "before_epoch": "loader.sampler.set_epoch(epoch)",
     "sum": "dist.all_reduce(totals)",
+    "get_exact_weights": "dist.barrier()",  # with a codec; run.wrap does that at the end of each epoch
     "after_training": "dist.barrier()",
 }
 _COUNTED_LOOP = """
@@ -122,6 +123,7 @@ DIMENSIONS: dict[str, dict[str, dict[str, str]]] = {
                 if epoch == 1:
                     model[0].layer.requires_grad_(False)
                 if epoch == 2:  # the layer's last local steps are averaged by now
+                    $get_exact_weights
                     frozen = digest(model[0].layer.weight)""",
             "result": "frozen=[frozen, digest(model[0].layer.weight)],",
         },
