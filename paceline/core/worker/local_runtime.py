@@ -199,8 +199,12 @@ class LocalRuntime(RuntimeSteps):
         self.collectives.broadcast(tensors, num_buffers=num_buffers)
 
     def barrier(self) -> None:
-        if self._pace.sends_gradients or not self.has_joined or self.fast_forward.are_steps_ignored:
+        is_training = self.has_joined and not self.fast_forward.are_steps_ignored
+        if self._pace.sends_gradients or not is_training:
             self.collectives.barrier()
+            if is_training and not self.progress.is_synchronous:
+                for dist_optimizer in self.dist_optimizers:
+                    dist_optimizer.refresh_parameters()  # copies the steps that other workers took after this one
             return
         self.epoch_tracker.finish_loops_left_by_break()
         self.local_step_flusher.flush_local_steps()
