@@ -465,8 +465,8 @@ class ScriptLoopTracker:
         self.initial_weights.discard()
         self._loaders_stepped_in_last_loop |= {self._last_loader} & self._active_loaders
         self._has_stepped_on_last_batch = True
-        if not self._last_batch_is_real:
-            self._gradient_change_count()  # notices a dummy batch's gradients before the script clears them
+        if not self._last_batch_is_real or self._replay_state is not ReplayState.OFF:
+            self._gradient_change_count()  # notices a dummy or replayed batch's gradients before they are cleared
         self.prefetch_tracker.detect_prefetch()
         for loader in self._grad_version_at_loop_start:
             if (num_prefetched := self.prefetch_tracker.num_prefetched(loader)) != self._num_prefetched_by_loader.get(
