@@ -32,6 +32,10 @@ class AllReduce(Protocol):
         the average will not arrive, or if ``weights`` is empty. May be called again for the same step."""
         return False
 
+    def scale_residual(self, scale: float) -> None:
+        """With a codec, keeps only ``scale`` times this step's encoding error."""
+        return
+
     def cancel_step(self) -> None:
         """Skips averaging in this step. The worker sends its own gradient to the coordinator."""
 

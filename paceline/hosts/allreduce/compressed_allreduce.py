@@ -97,6 +97,6 @@ class CompressedReduceBuffers(DenseReduceBuffers):
                 gradients[index] = decoded
         return gradients
 
-    def commit_error_feedback(self, step: int) -> None:
+    def commit_error_feedback(self, step: int, scale: float) -> None:
         for feedback in self._error_feedback_by_shard.values():
-            feedback.commit_residual(step)
+            feedback.commit_residual(step, scale)

@@ -58,6 +58,7 @@ class WorkerCompressor(_BucketCompressor):
         super().__init__(codec, buckets, name, inbox, "difference")
         self._wait_until_delivered = flush
         self._step = 1
+        self._residual_scale = 1.0
         self._error_feedback_by_bucket = [ErrorFeedback(codec, bucket.stop - bucket.start) for bucket in self._buckets]
 
     def encode_gradients(self, buckets: Sequence[Bucket], vectors: FlatVectors) -> Iterator[NamedPayload]:
@@ -75,10 +76,15 @@ class WorkerCompressor(_BucketCompressor):
             feedback.encode(gradient, self._step, self._decode_buffer[: len(gradient)])
             yield f"coded/{self._tensor_name_prefix}/{index}", feedback.encoded_gradient
 
+    def scale_residual(self, scale: float) -> None:
+        """Keeps only ``scale`` times this step's encoding error."""
+        self._residual_scale = scale
+
     def end_step(self, *, applied: bool) -> None:
         """Ends an optimizer step. ``applied``: True if the step used this worker's gradient."""
         for feedback in self._error_feedback_by_bucket if applied else ():
-            feedback.commit_residual(self._step)
+            feedback.commit_residual(self._step, self._residual_scale)
+        self._residual_scale = 1.0
         self._step += 1
 
     def apply_parameter_deltas(self, parameters: FlatVectors) -> None:

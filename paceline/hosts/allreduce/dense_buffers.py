@@ -120,7 +120,7 @@ class DenseReduceBuffers:
             for member in self._reducer_ranks
         ]
 
-    def commit_error_feedback(self, step: int) -> None:
+    def commit_error_feedback(self, step: int, scale: float) -> None:
         """Called after optimizer step ``step``, which has used the averages. Only codecs need this."""
 
 

@@ -90,6 +90,9 @@ class HierarchicalAllReduce(AveragingSender):
         self._inter_host_allreduce.reduce_buckets((), is_final=True)
         return self._inter_host_allreduce.finish_average(step, weights)
 
+    def scale_residual(self, scale: float) -> None:
+        self._inter_host_allreduce.scale_residual(scale)
+
     def cancel_step(self) -> None:
         self._inter_host_allreduce.cancel_step()
 

@@ -97,6 +97,7 @@ class InterHostAllReduce:
         )
         self.has_ended = False
         self.is_enabled = False
+        self._residual_scale = 1.0
         # Gradient chunk -> the last step whose average was sent.
         self._last_sent_step_by_sub_bucket: dict[int, int] = {}
         self._last_sparse_sent_step = 0  # the last step whose sparse rows were sent
@@ -134,7 +135,8 @@ class InterHostAllReduce:
             self.is_enabled = is_enabled
             if step != self._reduce_scatter_tracker.step:
                 if self._reduce_scatter_tracker.is_average_usable:
-                    self._dense_buffers.commit_error_feedback(self._reduce_scatter_tracker.step)
+                    self._dense_buffers.commit_error_feedback(self._reduce_scatter_tracker.step, self._residual_scale)
+                self._residual_scale = 1.0
                 self._reduce_scatter_tracker.start_step(step)
                 self._result_ready_condition.notify_all()
                 self._notify_waiters()
@@ -230,6 +232,9 @@ class InterHostAllReduce:
                 else:
                     self._result_ready_condition.wait(_POLL_INTERVAL_S)
             return False
+
+    def scale_residual(self, scale: float) -> None:
+        self._residual_scale = scale
 
     def cancel_step(self) -> None:
         """Tells all hosts that this step's average will not be used, and waits until they have received the message."""

@@ -165,6 +165,9 @@ class ScheduledAllReduce:
                 self._start_attempt(chunk)
         self._start_attempt(self._last_chunk, stale_chunks=stale)
 
+    def scale_residual(self, scale: float) -> None:
+        """Does nothing, since this all-reduce has no codec."""
+
     def cancel_step(self) -> None:
         if self.is_enabled:
             with self._condition:

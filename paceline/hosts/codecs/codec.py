@@ -78,8 +78,10 @@ class ErrorFeedback:
         self.encoded_step = step
         self._codec.encode_with_residual(values, self.residual, self._next_residual, decoded, self.encoded_gradient)
 
-    def commit_residual(self, step: int) -> None:
-        """Called when step ``step`` was applied. ``encode`` then adds that step's error to the next gradient."""
+    def commit_residual(self, step: int, scale: float = 1.0) -> None:
+        """Called when step ``step`` was applied. ``encode`` adds ``scale`` times its error to the next gradient."""
         if self.encoded_step == step:
             self.residual, self._next_residual = self._next_residual, self.residual
             self.encoded_step = 0
+            if scale != 1.0:
+                self.residual.mul_(scale)
