@@ -24,6 +24,7 @@ from paceline.hosts.proxy.host_aggregation_proxy import AggregatingPusher, Proxy
 from paceline.hosts.proxy.regrouping_proxy import GroupMembership
 from paceline.hosts.servers.server_sharding import param_range_of_servers
 from paceline.network.tensor_inbox import TensorInbox
+from paceline.protocol import messages
 from paceline.protocol.hosts import mirror_messages
 from paceline.protocol.hosts.rpc_methods import OptimizerDescription, PushedGradientsInfo
 
@@ -66,6 +67,8 @@ class ProxyGradientReceiver:
             self._inbox, index, self._layout, self._worker_slot, in_slot=in_slot
         )
         self._codec = codec_registry.make_codec(job.codec)
+        if warning := codec_registry.uncompressed_dtypes_warning(job.codec, self._layout):
+            context.channel.send(messages.UserNotice(warning, messages.SHOW_ONCE))
         # Compresses parameters for the worker; None: no compression.
         self._compressor: CoordinatorCompressor | None = None
         self._create_compressor()

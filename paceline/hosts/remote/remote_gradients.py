@@ -30,6 +30,7 @@ from paceline.hosts.links.worker_link import ProxyChannel
 from paceline.hosts.servers.server_links import ShardedPushPull
 from paceline.network.link import LinkEndedError
 from paceline.network.tensor_inbox import CoalescingSender, send_range
+from paceline.protocol.hosts.clipped_residuals import ResidualScaler
 from paceline.protocol.hosts.rpc_methods import Notifications, PushedGradientsInfo
 
 # (name, tensor, start, stop): sends values ``[start, stop)``.
@@ -69,6 +70,7 @@ class RemoteGradientSender(DistOptimizerBase):
         self._coalescer = runtime.coalescer
         # Compresses gradients for the coordinator; None: no compression.
         self._compressor: WorkerCompressor | None = None
+        self._residual_scaler = ResidualScaler()
         # Sends gradients during backward; None: only ``step()`` sends them.
         self.bucket_hooks: BucketHooks | None = None
         self.uses_coordinator_memory = False
@@ -152,6 +154,10 @@ class RemoteGradientSender(DistOptimizerBase):
             return PushedGradientsInfo()
         clip_coef = self.clipping.reusable_clip_coef()
         if clip_coef is not None:
+            scale = self._residual_scaler.scale_after_step(clip_coef)
+            for encoder in (self._compressor, self.allreduce):
+                if encoder is not None:
+                    encoder.scale_residual(scale)
             return PushedGradientsInfo(
                 bytes(self.replica.worker_slot.gradient_mask), {}, self._can_aggregate, clip_coef, self.is_finite
             )

@@ -18,6 +18,7 @@ from paceline.config import CODECS, Job
 from paceline.core.exchange.optimizer_spec import build_optimizer_spec
 from paceline.hosts.allreduce import dense_buffers, gradient_buckets, reducers
 from paceline.paces import Async, Bounded, Local, Quorum
+from paceline.protocol.hosts.clipped_residuals import ResidualScaler
 from tests.support.jobs.driver import run_job
 from tests.support.jobs.host_traffic import TrafficCounts
 from tests.support.jobs.host_traffic import seen as seen
@@ -166,6 +167,34 @@ def test_clipping_uses_decoded_gradients(options: dict[str, Any]) -> None:
     here = run_job(body, elsewhere=False, **{key: options[key] for key in options.keys() - REMOTE_ONLY_OPTIONS})
     assert all(result == there[0] for result in there)
     assert torch.tensor(there[0]).norm().item() == pytest.approx(torch.tensor(here[0]).norm().item(), rel=0.01)
+
+
+@pytest.mark.parametrize("spikes", [[3], pytest.param([0, 4, 5], marks=pytest.mark.long)], ids=str)
+@pytest.mark.parametrize(
+    "way", [way if way in ("1+1", "star") else pytest.param(way, marks=pytest.mark.long) for way in CLIPPED]
+)
+def test_clipped_spike_does_not_reach_later_steps(way: str, spikes: list[int]) -> None:
+    def body(run: Any) -> list[int]:
+        generator = torch.Generator().manual_seed(run.rank)
+        layer = nn.Linear(300, 1, bias=False)
+        layer, optimizer = run.wrap(layer, optim.SGD(layer.parameters(), lr=0.1))
+        clipped = []
+        for step in range(8):
+            optimizer.zero_grad()
+            layer(torch.randn(300, generator=generator) * (100 if step in spikes else 0.01)).sum().backward()
+            if nn.utils.clip_grad_norm_(layer.parameters(), 1.0) > 1:
+                clipped.append(step)
+            optimizer.step()
+        return clipped
+
+    assert run_job(body, elsewhere=True, codec="int2", **CLIPPED[way])[0] == spikes
+
+
+def test_residual_stays_whole_if_all_steps_are_clipped_similarly() -> None:
+    scaler = ResidualScaler()
+    scales = [scaler.scale_after_step(clip_coef) for clip_coef in [0.1, 0.07] * 20]
+    assert set(scales[16:]) == {1.0}
+    assert scaler.scale_after_step(0.001) == pytest.approx(0.01)
 
 
 def test_coalesced_buckets_are_encoded_whole(monkeypatch: pytest.MonkeyPatch) -> None:
