@@ -20,11 +20,17 @@ import msgspec
 from paceline.core.checkpoint.checkpoint_format import EMBEDDING_FILE_PREFIX
 from paceline.core.checkpoint.checkpoints import CheckpointCleanupError, CheckpointStore
 from paceline.core.checkpoint.embedding_manifest import EmbeddingManifest, EmbeddingServerHandle
+from paceline.core.checkpoint.missing_workers import (
+    LOST_WORKERS_DOCUMENT,
+    find_missing_workers,
+    missing_workers_warning,
+)
 from paceline.core.checkpoint.safetensors import DTYPES, RawTensor
 from paceline.errors import PacelineError, format_warning
 from paceline.protocol import messages
 
 NotifyUser = Callable[[str, str], None]  # sends a message to the user; arguments: kind of message, text
+_SLOW_WRITE_S = 3.0  # the user is told if the end of a run waits longer for the disk
 
 
 @dataclass
@@ -35,6 +41,10 @@ class _PendingCheckpoint:
     step: int = 0
     tensors: dict[str, dict[str, RawTensor]] = field(default_factory=dict)
     json_documents: dict[str, Any] = field(default_factory=dict)
+
+    @property
+    def unsaved_ranks(self) -> list[int]:
+        return find_missing_workers(self.json_documents.keys(), self.json_documents)
 
     @property
     def has_script_state(self) -> bool:
@@ -66,9 +76,10 @@ class AsyncCheckpointWriter:
         self._has_last_save_failed = False  # True if the last automatic checkpoint could not be saved
         self._has_cleanup_failed = False  # True if deleting old checkpoints failed after the last save
         self._active_ranks = set(range(workers))
+        self._ranks_lost_in_stop = set[int]()
         self._incomplete_checkpoints: dict[int, _PendingCheckpoint] = {}
         self._last_complete_id = 0
-        self._queued_checkpoint: _PendingCheckpoint | None = None
+        self._queued_checkpoints = list[_PendingCheckpoint]()
         self._thread: threading.Thread | None = None
         # Connection to the embedding servers, if the run has any.
         self.embedding_servers: EmbeddingServerHandle | None = None
@@ -112,26 +123,35 @@ class AsyncCheckpointWriter:
             pending.missing_ranks.discard(rank)
         self._queue_complete_checkpoint()
 
+    def drop_worker(self, rank: int, *, is_run_stopping: bool) -> None:
+        """Called when a worker is lost for good. If the run trains on, that worker's state is not needed."""
+        if is_run_stopping and rank in self._active_ranks:
+            self._ranks_lost_in_stop.add(rank)
+        self.stop_waiting_for_worker(rank, finished=True)
+
     def poll(self, *, is_diverging: bool = False) -> None:
         """Tells the user which checkpoints were saved. Starts writing the next checkpoint if no write is in progress.
         ``is_diverging``: the loss is not finite, so an automatic checkpoint must not replace an earlier one."""
         if is_diverging and self.are_checkpoints_automatic:
-            self._queued_checkpoint = None
+            self._queued_checkpoints.clear()
         if self._thread is not None and not self._thread.is_alive():
             self._thread.join()
             self._thread = None
         while self._pending_reports:
             self._pending_reports.popleft()()
-        if self._thread is None and self._queued_checkpoint is not None:
-            self.before_write(self._queued_checkpoint.json_documents["state"])
-            self._thread = threading.Thread(target=self._write, args=(self._queued_checkpoint,))
-            self._queued_checkpoint = None
+        if self._thread is None and self._queued_checkpoints:
+            pending = self._queued_checkpoints.pop(0)
+            self.before_write(pending.json_documents["state"])
+            self._thread = threading.Thread(target=self._write, args=(pending,))
             self._thread.start()
 
     def close(self, *, keep_only_last: bool = False) -> None:
         """Blocks until all complete checkpoints are written. ``keep_only_last``: then deletes all but the last one."""
-        while self._thread is not None or self._queued_checkpoint is not None:
+        while self._thread is not None or self._queued_checkpoints:
             if self._thread is not None:
+                self._thread.join(_SLOW_WRITE_S)
+                if self._thread.is_alive():
+                    self._notify_user("interrupt", "waiting for the checkpoint to be written to disk")
                 self._thread.join()
             self.poll()
         self.poll()
@@ -146,14 +166,21 @@ class AsyncCheckpointWriter:
         ]
         if complete_ids:
             self._last_complete_id = max(complete_ids)
-            if self._incomplete_checkpoints[self._last_complete_id].has_script_state:
-                # Replaces any older checkpoint that is still waiting to be written.
-                self._queued_checkpoint = self._incomplete_checkpoints[self._last_complete_id]
+            self._queue_for_writing(self._incomplete_checkpoints[self._last_complete_id])
             self._incomplete_checkpoints = {
                 checkpoint_id: pending
                 for checkpoint_id, pending in self._incomplete_checkpoints.items()
                 if checkpoint_id > self._last_complete_id
             }
+
+    def _queue_for_writing(self, pending: _PendingCheckpoint) -> None:
+        """Replaces older checkpoints that are waiting to be written, but a whole one only by a whole one."""
+        if not pending.has_script_state:
+            return
+        if self._ranks_lost_in_stop:
+            pending.json_documents[LOST_WORKERS_DOCUMENT] = msgspec.json.encode(sorted(self._ranks_lost_in_stop))
+        kept = [older for older in self._queued_checkpoints if pending.unsaved_ranks and not older.unsaved_ranks]
+        self._queued_checkpoints = [*kept, pending]
 
     def _write(self, pending: _PendingCheckpoint) -> None:
         is_optional = self.are_checkpoints_automatic
@@ -164,6 +191,7 @@ class AsyncCheckpointWriter:
                 self._queue_notice("alarm", format_warning(error.what, fix=error.fix))
             self._has_last_save_failed = False
             self._has_cleanup_failed = True
+            self._warn_of_missing_workers(pending)
             return
         except PacelineError as error:
             if not (is_optional and self._has_last_save_failed):
@@ -176,6 +204,12 @@ class AsyncCheckpointWriter:
             self._pending_reports.append(partial(self._on_automatic_save, pending.step))
         else:
             self._queue_notice("checkpoint", f"checkpoint of step {pending.step} saved in {path}")
+        self._warn_of_missing_workers(pending)
+
+    def _warn_of_missing_workers(self, pending: _PendingCheckpoint) -> None:
+        if ranks := pending.unsaved_ranks:
+            paths = self._checkpoint_store.list_checkpoint_paths()
+            self._queue_notice("alarm", missing_workers_warning(pending.step, ranks, paths))
 
     def _queue_notice(self, kind: str, text: str) -> None:
         self._pending_reports.append(partial(self._notify_user, kind, text))

@@ -106,6 +106,21 @@ def embedding_file_hashes(path: Path) -> dict[str, str]:
     return {}
 
 
+def read_documents(path: Path, wanted: Collection[str]) -> tuple[list[str], dict[str, bytes]]:
+    """Returns the names of all documents of a checkpoint, and the JSON of the ``wanted`` ones among them. Reads no
+    tensors. Raises InvalidFileError."""
+    documents = {}
+    with _open_checkpoint(path) as (directory, manifest):
+        stems = [name.removesuffix(".json") for name in manifest.files if name.endswith(".json")]
+        for stem in {*stems} & {*wanted}:
+            name = f"{stem}.json"
+            file = manifest.files[name]
+            with _open_file(directory, name, file) as descriptor:
+                _verify_file(descriptor, name, file)
+                documents[stem] = os.pread(descriptor, file.size_bytes, 0)
+    return stems, documents
+
+
 def read_checkpoint(
     path: Path, warnings: list[str], with_embeddings: bool, verified: Collection[tuple[str, str]]
 ) -> LoadedCheckpoint:

@@ -42,6 +42,7 @@ from paceline.core.checkpoint.checkpoint_reader import (
     read_checkpoint,
     unusable_checkpoint_error,
 )
+from paceline.core.checkpoint.missing_workers import newest_whole_checkpoint, read_missing_workers
 from paceline.core.checkpoint.safetensors import (
     InvalidFileError,
     RawTensor,
@@ -64,7 +65,8 @@ class CheckpointCleanupError(HostError):
 
 
 class CheckpointStore:
-    """The checkpoints in ``run_directory``. Only the ``keep`` latest stay. Only one process at a time may write."""
+    """The checkpoints in ``run_directory``. Only the ``keep`` latest stay, and the newest whole one
+    (``missing_workers.py``). Only one process at a time may write."""
 
     def __init__(self, run_directory: Path, keep: int = 2) -> None:
         assert keep >= 1
@@ -104,7 +106,7 @@ class CheckpointStore:
         except OSError as error:
             raise self._make_write_error(step, _total_size_bytes(files), error, is_optional=is_optional) from None
         try:
-            self._delete_superseded(new)
+            self._delete_superseded(new, self._max_checkpoints)
         except OSError as error:
             raise CheckpointCleanupError(
                 f"the checkpoint {new} was saved, but older ones could not be deleted: {_error_text(error)}",
@@ -125,10 +127,11 @@ class CheckpointStore:
         return names
 
     def delete_all_but_last(self) -> None:
-        """Deletes all checkpoints but the last one, if this object has written one. Ignores errors."""
+        """Deletes all checkpoints but the last one and the last whole one, if this object has written any. Ignores
+        errors."""
         if self._last_written_path is not None:
             with contextlib.suppress(OSError, HostError):
-                self._delete([path for path in self.list_checkpoint_paths() if path != self._last_written_path])
+                self._delete_superseded(self._last_written_path, keep=1)
 
     def protect_from_cleanup(self) -> None:
         """Makes ``delete_all_unless_protected`` keep the checkpoints, in any process. Ignores errors."""
@@ -158,7 +161,7 @@ class CheckpointStore:
         fsync_path(directory)
         os.rename(directory, new)
         fsync_path(self.directory.parent)
-        self._delete_superseded(new)
+        self._delete_superseded(new, self._max_checkpoints)
 
     def list_checkpoint_paths(self) -> list[Path]:
         """Returns the directories of all checkpoints, oldest first, damaged ones included. Raises HostError."""
@@ -248,11 +251,13 @@ class CheckpointStore:
         link_or_copy(self._last_written_path / target.name, target)
         return self._last_written_files[target.name][0]
 
-    def _delete_superseded(self, new: Path) -> None:
+    def _delete_superseded(self, new: Path, keep: int) -> None:
         """Deletes old checkpoints, and those that ``new`` replaces because the run was resumed. Raises OSError."""
         existing = self.list_checkpoint_paths()
         earlier = [path for path in existing if parse_step_and_attempt(path)[0] < parse_step_and_attempt(new)[0]]
-        retained = {new, *earlier[max(len(earlier) - (self._max_checkpoints - 1), 0) :]}
+        retained = {new, *earlier[max(len(earlier) - (keep - 1), 0) :]}
+        if read_missing_workers(new) and (whole := newest_whole_checkpoint(existing[: existing.index(new)])):
+            retained.add(whole)
         self._delete([path for path in existing if path not in retained])
 
     def _delete(self, paths: Iterable[Path]) -> None:

@@ -23,7 +23,7 @@ from paceline.config import Job
 from paceline.config_conflicts import balance_conflict
 from paceline.core.advice.straggler_report import straggler_advice
 from paceline.core.launcher.recorder import RunRecorder
-from paceline.core.launcher.resume_progress import last_recorded_step, restarted_epoch_warning
+from paceline.core.launcher.resume_progress import last_recorded_step, missing_state_warning, restarted_epoch_warning
 from paceline.core.launcher.run_files import replace_or_overwrite
 from paceline.core.process.file_snapshot import job_fingerprint
 from paceline.core.process.process_config import ProcessConfig
@@ -81,6 +81,8 @@ class RunReporter(RunRecorder):
         self.add_process_to_run_info("front", os.getpid())
         if steps is not None:
             self.show_notice("resume", f"continues from the checkpoint of step {steps:,}")
+            if warning := missing_state_warning(Path(config.resume_checkpoint), steps, job):
+                self.warn(warning)
         if documents is not None and (warning := restarted_epoch_warning(documents["state"], job)):
             self.warn(warning)
 

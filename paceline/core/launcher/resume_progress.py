@@ -9,6 +9,8 @@ from typing import Any
 from paceline.config import Job
 from paceline.core.checkpoint import safetensors
 from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
+from paceline.core.checkpoint.checkpoints import CheckpointStore
+from paceline.core.checkpoint.missing_workers import missing_workers_warning, read_missing_workers
 from paceline.core.memory.run_state import RunState
 from paceline.core.positions.data_position import has_same_sharding, make_epoch_id, saved_batch_counts
 from paceline.core.positions.stream_logs import has_epoch_begun
@@ -36,6 +38,14 @@ def restarted_epoch_warning(state: dict[str, Any], job: Job) -> str:
         why="with --data own, the run cannot know what other workers than the checkpoint's have left to read",
         fix=f"to continue an epoch, keep its {state['workers']} workers; or let paceline divide the stream by shard",
     )
+
+
+def missing_state_warning(path: Path, step: int, job: Job) -> str:
+    """Returns a warning if the checkpoint at ``path`` lacks the state of one of the job's workers; else ""."""
+    ranks = [rank for rank in read_missing_workers(path) or () if rank < job.workers]
+    if not ranks:
+        return ""
+    return missing_workers_warning(step, ranks, CheckpointStore(path.parent.parent).list_checkpoint_paths())
 
 
 def restore_run_state(state: dict[str, Any], run_state: RunState, job: Job) -> None:

@@ -14,6 +14,7 @@ import msgspec
 from paceline.core.checkpoint.checkpoint_format import step_from_checkpoint_path
 from paceline.core.checkpoint.checkpoint_reader import embedding_file_hashes
 from paceline.core.checkpoint.checkpoints import CheckpointStore
+from paceline.core.checkpoint.missing_workers import read_missing_workers
 from paceline.core.launcher.run_files import replace_file_atomically
 from paceline.core.process.entrypoint import Script
 from paceline.errors import HostError, PacelineError, format_warning
@@ -126,11 +127,13 @@ class StoreWriter:
         committed = newest.blocks if newest else []
         self._block_by_sha256 = {block.sha256: block for block in committed if block.name in present}
         checkpoints, checkpoint_blocks = (newest.run.checkpoints, newest.checkpoint_blocks) if newest else ([], [])
+        should_keep_older = False  # a checkpoint that lacks a worker's state must not replace a whole one
         try:
             # Send the checkpoint first: the run may soon delete it, and the other files must not be older than it.
             if checkpoint:
                 path = CheckpointStore(self._directory).directory / checkpoint
                 checkpoints = [checkpoint]
+                should_keep_older = bool(read_missing_workers(path))
                 checkpoint_blocks = self._upload_checkpoint(number, path)
             file_blocks = [block for _, block in self._upload(number, _send_other_files)]
             run = msgspec.structs.replace(run, checkpoints=checkpoints)
@@ -148,6 +151,8 @@ class StoreWriter:
                 self._delete_failed_copy(number, committed)
             raise
         self._resumed_step = None
+        if should_keep_older:
+            return commit
         with self._warn_if_deleting_fails():  # the copy is complete, and the next upload retries the deletion
             unused = unused_blocks(target.list_blocks(), commit.blocks, number, self._writer_id)
             self._delete([old for old in numbers if old < number], unused)
@@ -158,7 +163,8 @@ class StoreWriter:
         newest, _ = self.open().read_newest_commit()
         used = committed + (newest.blocks if newest else [])
         superseded = [number] if newest and newest.number > number else []
-        self._delete(superseded, unused_blocks(self.open().list_blocks(), used, 0, self._writer_id))
+        uploaded = [name for name in self.open().list_blocks() if name.startswith(f"{number:08}-")]
+        self._delete(superseded, unused_blocks(uploaded, used, 0, self._writer_id))
 
     @contextmanager
     def _warn_if_deleting_fails(self) -> Iterator[None]:

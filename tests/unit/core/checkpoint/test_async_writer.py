@@ -12,10 +12,14 @@ import msgspec
 import pytest
 import torch
 
+from paceline.config import Job
 from paceline.core.checkpoint.async_writer import AsyncCheckpointWriter
 from paceline.core.checkpoint.checkpoint_tensors import send_checkpoint_part
 from paceline.core.checkpoint.checkpoints import CheckpointStore
+from paceline.core.checkpoint.missing_workers import read_missing_workers
+from paceline.core.launcher.resume_progress import missing_state_warning
 from paceline.core.memory.channel import Channel
+from tests.support.paths import ROOT
 
 
 class WriterHarness:
@@ -198,3 +202,57 @@ def test_failed_deletion_does_not_hide_failed_write(tmp_path: Path, monkeypatch:
     deletion, writing = (text for kind, text in job.notices if kind == "alarm")
     assert "older ones could not be deleted" in deletion
     assert "No space left" in writing
+
+
+def send_without_worker_1(job: WriterHarness, step: int, num_counted: int = 2) -> None:
+    job.send_part(0, step, {}, {"state": {"workers": num_counted}, "worker-0": {}}, step)
+    job.saver.stop_waiting_for_worker(1)
+
+
+def saved_steps(store: CheckpointStore) -> list[int]:
+    return [store.load(path).step for path in store.list_checkpoint_paths()]
+
+
+def test_checkpoint_without_worker_warns_and_keeps_whole_one(tmp_path: Path) -> None:
+    job = WriterHarness(tmp_path, is_automatic=True)
+    job.shared(0, 1, step=1)
+    for rank in (0, 1):
+        job.own(rank, 1)  # this checkpoint still waits for the disk when the next one arrives
+    for step in (2, 3):
+        send_without_worker_1(job, step)
+        job.saver.close(keep_only_last=True)
+        assert saved_steps(job.store) == [1, step]
+        _, warning = job.notices[-1]
+        assert warning.startswith(f"warning: the checkpoint of step {step} lacks the state of worker 1\n")
+        assert warning.endswith(f"step-0000000{step}")
+    job.send_all_parts(4)
+    job.saver.close(keep_only_last=True)
+    assert saved_steps(job.store) == [4]
+
+
+@pytest.mark.parametrize("is_run_stopping", [False, True])
+def test_lost_worker_is_missing_unless_run_trains_on(is_run_stopping: bool, tmp_path: Path) -> None:
+    job = WriterHarness(tmp_path)
+    job.saver.drop_worker(1, is_run_stopping=is_run_stopping)
+    send_without_worker_1(job, 5, num_counted=1)
+    job.saver.close()
+    assert read_missing_workers(job.store.load().path) == [1] * is_run_stopping
+
+
+def test_received_checkpoint_without_worker_keeps_whole_one(tmp_path: Path) -> None:
+    (tmp_path / "copy").mkdir()
+    copy = CheckpointStore(tmp_path / "copy", keep=1)
+    for step, workers in ((1, 1), (2, 1), (3, 2), (4, 2)):
+        documents = {"state": {"workers": workers}, "worker-0": {}}
+        copy.add_received_checkpoint(CheckpointStore(tmp_path).write(step, {}, documents))
+    assert saved_steps(copy) == [2, 4]
+
+
+def test_resume_names_worker_that_released_checkpoint_lacks(tmp_path: Path) -> None:
+    released = sorted(ROOT.glob("tests/process/released/**/checkpoints/step-*"))
+    assert [read_missing_workers(path) for path in released] == [[]] * len(released)
+    documents = CheckpointStore(ROOT / "tests/process/released/0.2/split_batches").load().json_documents
+    del documents["worker-1"]
+    path = CheckpointStore(tmp_path).write(40, {}, documents)
+    assert "step 40 lacks the state of worker 1\n" in missing_state_warning(path, 40, Job("train", workers=2))
+    assert not missing_state_warning(path, 40, Job("train", workers=1))

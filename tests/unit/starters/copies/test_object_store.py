@@ -169,6 +169,21 @@ def test_stored_row_files_are_neither_read_nor_sent_again(address: str, run: Pat
         assert read_files(fetch_run(address, tmp_path / f"copy-{step}")[0]) == expected
 
 
+def test_checkpoint_without_worker_leaves_whole_copy_in_store(faulty: str, run: Path, tmp_path: Path) -> None:
+    def fail(path: str) -> None:
+        raise OSError("the store is full")
+
+    writer = StoreWriter(faulty, run, PROGRAM)
+    writer.write(save(run, 5))
+    writer.write(CheckpointStore(run).write(6, {}, {"state": {"workers": 2}, "worker-0": {}}).name)
+    FaultyFileSystem.before_write = fail
+    with pytest.raises(HostError):
+        writer.write(save(run, 7))
+    assert fetch_step(faulty, tmp_path / "newest") == 6
+    max(tmp_path.glob("store/*/commits/*")).unlink()
+    assert fetch_step(faulty, tmp_path / "whole") == 5
+
+
 def test_commit_is_created_only_once(address: str, run: Path) -> None:
     writer = StoreWriter(address, run, PROGRAM)
     commit = writer.write(save(run, 5))

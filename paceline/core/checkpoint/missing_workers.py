@@ -1,0 +1,67 @@
+"""Finds the workers whose own state a checkpoint lacks. A checkpoint that lacks none is *whole*. Needs no torch.
+
+state.json counts the workers that the run had at the checkpoint, in every release. It does not count a worker that was
+lost before, so the launcher lists those that were lost as the run stopped in lost.json.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Annotated
+
+import msgspec
+
+from paceline.core.checkpoint.checkpoint_reader import read_documents
+from paceline.core.checkpoint.safetensors import InvalidFileError
+from paceline.errors import format_names, format_warning
+
+LOST_WORKERS_DOCUMENT = "lost"
+
+
+class _SavedPositions(msgspec.Struct, frozen=True):
+    places: tuple[int, ...] = ()  # two numbers for each rank that the run has ever had
+
+
+class _SavedWorkerCount(msgspec.Struct, frozen=True):
+    workers: Annotated[int, msgspec.Meta(le=2**16)] = 0
+    trained_batches: _SavedPositions = _SavedPositions()
+
+
+def find_missing_workers(names: Collection[str], documents: Mapping[str, bytes]) -> list[int]:
+    """Returns the ranks whose state is missing. ``names``: those of all the checkpoint's documents. ``documents``: the
+    JSON of at least state.json and lost.json, if these exist. Raises msgspec.DecodeError."""
+    state = msgspec.json.decode(documents.get("state", b"{}"), type=_SavedWorkerCount)
+    expected = msgspec.json.decode(documents.get(LOST_WORKERS_DOCUMENT, b"[]"), type=set[int])
+    if sum(name.startswith("worker-") for name in names) < state.workers:
+        expected.update(range(max(state.workers, len(state.trained_batches.places) // 2)))
+    return sorted(rank for rank in expected if f"worker-{rank}" not in names)
+
+
+def read_missing_workers(path: Path) -> list[int] | None:
+    """Returns the ranks whose state the checkpoint at ``path`` lacks; None if its documents cannot be read."""
+    with suppress(InvalidFileError, msgspec.DecodeError):
+        return find_missing_workers(*read_documents(path, ("state", LOST_WORKERS_DOCUMENT)))
+    return None
+
+
+def newest_whole_checkpoint(paths: Sequence[Path]) -> Path | None:
+    """``paths``: checkpoints, oldest first."""
+    return next((path for path in reversed(paths) if read_missing_workers(path) == []), None)
+
+
+def missing_workers_warning(step: int, ranks: Sequence[int], paths: Sequence[Path]) -> str:
+    """Returns the warning for the checkpoint of ``step``. ``paths``: all of the run's checkpoints, oldest first."""
+    fix = ""
+    whole = newest_whole_checkpoint(paths)
+    if whole is not None and (later := paths[paths.index(whole) + 1 :]):
+        command = shlex.join(["rm", "-r", *map(str, later)])
+        fix = f"to continue from the whole checkpoint {whole.name} instead, run this before a resume: {command}"
+    return format_warning(
+        f"the checkpoint of step {step} lacks the state of {format_names([f'worker {rank}' for rank in ranks])}",
+        why="the weights are complete, but a worker that has ended cannot save its random generators, variables and "
+        "buffers, nor its own optimizer at local:H. So further steps may differ from those of an uninterrupted run",
+        fix=fix,
+    )
