@@ -28,6 +28,26 @@ _LOW_WATERMARK_BYTES = 128 * 1024
 # The most TLS records that a connection sends under one key. RFC 8446 (5.5) allows 2^24.5 with AES-GCM. OpenSSL does
 # not count the records, and ``ssl`` cannot request a new key.
 MAX_TLS_RECORDS = 2**24
+_MIN_TRANSFER_BYTES = 1024  # heartbeats and acknowledgements are smaller
+
+
+class TransferDetector:
+    """Tells whether any link of this process carries data, even in the middle of a message."""
+
+    _total_bytes = 0  # needs no lock, since only a change matters
+
+    def __init__(self) -> None:
+        self._seen_bytes = self._total_bytes
+
+    def poll(self) -> bool:
+        """Returns True if data was sent or received since the last call."""
+        seen_bytes, self._seen_bytes = self._seen_bytes, self._total_bytes
+        return seen_bytes != self._seen_bytes
+
+    @classmethod
+    def record(cls, size_bytes: int) -> None:
+        if size_bytes >= _MIN_TRANSFER_BYTES:
+            cls._total_bytes += size_bytes
 
 
 def configure_socket(sock: socket.socket, timeout_s: float, ack_timeout_s: float) -> None:
@@ -75,6 +95,7 @@ class SendSocket:
     def _send(self, data: bytes | memoryview) -> None:
         self._num_tls_records += -(-len(data) // _TLS_RECORD_BYTES)
         self.sock.sendall(data)
+        TransferDetector.record(len(data))
 
     def close(self) -> None:
         """Waits until no thread writes, then closes the socket."""
@@ -111,6 +132,7 @@ class ReceiveSocket:
                 raise FrameError("encrypted data is damaged, or does not come from the peer") from error
             else:
                 self._on_bytes_received()
+                TransferDetector.record(count)
                 return count
 
     def _set_low_watermark(self, size_bytes: int) -> None:

@@ -244,6 +244,7 @@ def _all_messages() -> list[Any]:
         remote_messages.WorkerResponse(None, _FAILED),
         remote_messages.ScriptOutput(b"text"),
         remote_messages.IdleReport(1.5),
+        remote_messages.ActivityReport(is_transferring=True),
         remote_messages.GetCallSite(),
         remote_messages.SigtermReceived(True),
     ]

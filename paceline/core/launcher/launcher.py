@@ -29,6 +29,7 @@ from paceline.core.launcher.reporter import ProcessFailure, RunReporter
 from paceline.core.launcher.run_processes import FORKSERVER_KEY, RunProcesses
 from paceline.core.launcher.scale_handler import ScaleRequestValidator
 from paceline.core.launcher.shared_segments import SharedSegments
+from paceline.core.launcher.stop_monitor import StopMonitor
 from paceline.core.launcher.watchdog import DeadlockCheck, HangDetector, LongWaitDetector, ProcessKey
 from paceline.core.launcher.worker_monitor import WorkerMonitor
 from paceline.core.memory.channel import Channel
@@ -53,7 +54,6 @@ _RETRY_INTERVAL_S = 0.001
 _WORKER_STATUS_INTERVAL_S = 0.25
 _ABORT_GRACE_S = 2.0  # how long processes may take to stop after a failure, before they are killed
 _STOP_SERVERS_MESSAGE = messages.StopProcess("all workers have finished")  # makes parameter servers exit
-_INTERRUPTED_FAILURE = messages.ProcessFailed("Interrupted", "the run was asked to stop")
 
 
 class Launcher:
@@ -115,6 +115,7 @@ class Launcher:
         self._ranks_being_freed = set[int]()  # workers whose host is lost and whose proxy has been killed
         self._awaited_hosts = AwaitedHostsReader(reporter.directory) if job.engine == "ssh" else None
         self._hang_detector = HangDetector(run_state, job.hang_timeout, reporter.warn)
+        self._stop_monitor = StopMonitor(run_state, job.hang_timeout)
         logs = reporter.directory / "logs"
         num_processes = job.workers + job.servers + job.parties_here
         self._processes = RunProcesses(channel, logs, msgspec.msgpack.encode(config), descriptors, num_processes)
@@ -135,7 +136,7 @@ class Launcher:
             self._checkpoint_writer.close(keep_only_last=not self._job.keeps_checkpoints)
             if self._coordinator.was_interrupted:
                 why = "a worker ended before its step was finished" if self._coordinator.has_lost_worker_in_stop else ""
-                self._record_first_failure("launcher", 0, msgspec.structs.replace(_INTERRUPTED_FAILURE, why=why))
+                self._record_interruption(why)
             failure = self._first_failure
             if failure is not None and failure[0] == "worker":
                 failure = (*failure[:2], self._cross_worker_checks.explain_file_conflict_failure(*failure[1:]))
@@ -184,7 +185,7 @@ class Launcher:
         self._handle_hangs_and_deadlocks()
         self._handle_stop_requests()
         if self._processes.is_past_kill_deadline:
-            self._kill_all_processes()
+            self._processes.kill_all()
 
     def _show_worker_statuses_if_due(self) -> None:
         now_s = time.monotonic()
@@ -465,7 +466,7 @@ class Launcher:
                     self._record_first_failure(role, rank, failure)
                     if self._emergency_checkpoint.try_start_after_worker_loss(role, failure, self._reporter.trained_s):
                         self._drop_worker_permanently(rank)
-                        self._processes.set_kill_deadline(self._hang_detector.graceful_stop_timeout_s)
+                        self._stop_monitor.start(self._watchdog_clock_s)
                     else:
                         self._abort_run(failure)
                 case effects.StopServers():
@@ -494,11 +495,11 @@ class Launcher:
             backend = self._reporter.report_optimizer_wrapped(
                 request.description, self._shared_segments.size_bytes(request.collective_id)
             )
+            self._stop_monitor.has_model = True
             self._scale_handler.process_group_backend = backend or self._scale_handler.process_group_backend
 
     def _drop_worker_permanently(self, rank: int) -> None:
-        # Checkpoints no longer wait for this worker.
-        self._checkpoint_writer.stop_waiting_for_worker(rank, finished=True)
+        self._checkpoint_writer.drop_worker(rank, is_run_stopping=self._run_state.is_interrupted)
         self._mark_worker_dead(rank, permanent=True)
 
     def _mark_worker_dead(self, rank: int, *, permanent: bool) -> None:
@@ -532,6 +533,7 @@ class Launcher:
         if waiting is not None:
             self._reporter.write(waiting)
         if self._first_failure is not None or self._num_handled_interrupts:
+            self._enforce_stop_deadline(steps)
             return
         if (failure := self._deadlock_check.find_deadlock(alive, self._watchdog_clock_s)) is not None:
             self._handle_message("launcher", 0, failure)
@@ -560,23 +562,27 @@ class Launcher:
         self._checkpoint_writer.are_checkpoints_automatic = False
         self._run_state.set_interrupt(self._interrupt_counter.first_stop_signal or signal.SIGTERM)
         self._dispatch_to_coordinator(messages.Interrupt(num_requests))
-        self._processes.set_kill_deadline(self._hang_detector.graceful_stop_timeout_s if num_requests == 1 else 0.0)
+        if num_requests == 1:
+            self._stop_monitor.start(self._watchdog_clock_s)
+        else:
+            self._record_interruption("a second Ctrl-C or signal ended the workers immediately")
+            self._processes.set_kill_deadline(0.0)
 
-    def _kill_all_processes(self) -> None:
-        if self._num_handled_interrupts == 1 and not self._run_state.stop_overdue[0]:
-            self._reporter.show_notice(
-                "interrupt",
-                f"workers have not stopped within {self._hang_detector.graceful_stop_timeout_s:.0f} s; ending them",
-            )
-        if self._num_handled_interrupts:
-            why = "the workers did not stop in time"
-            if self._num_handled_interrupts > 1:
-                why = "a second Ctrl-C or signal ended the workers immediately"
-            self._record_first_failure("launcher", 0, msgspec.structs.replace(_INTERRUPTED_FAILURE, why=why))
+    def _enforce_stop_deadline(self, num_steps: float) -> None:
+        decision = self._stop_monitor.poll(self._processes.live_pid_by_process, num_steps, self._watchdog_clock_s)
+        if decision.notice:
+            self._reporter.show_notice("interrupt", decision.notice)
+        if not decision.is_overdue:
+            return
+        self._record_interruption("the workers did not stop in time")
         if self._num_handled_interrupts == 1 and self._call_overdue_script_handlers():
-            self._processes.extend_kill_deadline(self._hang_detector.graceful_stop_timeout_s)
+            self._stop_monitor.start(self._watchdog_clock_s)
         else:
             self._processes.kill_all()
+
+    def _record_interruption(self, why: str) -> None:
+        failure = messages.ProcessFailed("Interrupted", "the run was asked to stop", why)
+        self._record_first_failure("launcher", 0, failure)
 
     def _call_overdue_script_handlers(self) -> bool:
         """Lets scripts that take no further step handle the stop signal, once. Returns True if any script does."""

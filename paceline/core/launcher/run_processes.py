@@ -143,9 +143,6 @@ class RunProcesses:
         """Schedules all processes to be killed ``timeout_s`` from now, unless an earlier deadline is set."""
         self._kill_deadline_s = min(self._kill_deadline_s or 2**62, time.monotonic() + timeout_s)
 
-    def extend_kill_deadline(self, timeout_s: float) -> None:
-        self._kill_deadline_s = time.monotonic() + timeout_s
-
     @property
     def is_past_kill_deadline(self) -> bool:
         return self._kill_deadline_s is not None and time.monotonic() > self._kill_deadline_s

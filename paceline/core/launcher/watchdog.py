@@ -24,7 +24,6 @@ IDLE_WARNING_S = 30.0  # warn the user when a process that others wait for has b
 _POLL_INTERVAL_S = 10.0  # maximum seconds between two checks of a process's CPU time and I/O
 _MEDIAN_STEP_FACTOR = 20.0
 _LONGEST_STEP_FACTOR = 2.0
-_MIN_STOP_TIMEOUT_S = 10.0
 _LONG_WAIT_S = 3.0  # how long workers wait for a process before the progress line names it
 _DEADLOCK_SUSPICION_S = 3.0
 _CONFIRM_TIMEOUT_S = 1.0
@@ -130,13 +129,6 @@ class HangDetector:
             _MEDIAN_STEP_FACTOR * median_s,
             _LONGEST_STEP_FACTOR * max(self._run_state.longest_step_ns) / 1e9,
         )
-
-    @property
-    def graceful_stop_timeout_s(self) -> float:
-        """Seconds that workers may take to finish their step and save a checkpoint after Ctrl-C, before they are
-        killed. Grows with the longest step so far, including the script's work before that step, such as an evaluation.
-        """
-        return max(_MIN_STOP_TIMEOUT_S, _LONGEST_STEP_FACTOR * max(self._run_state.longest_step_ns) / 1e9)
 
     def _idle_hang_reason(self, process_key: ProcessKey, pid: int, now_s: float) -> str:
         """Returns why the process is stuck if it has been idle for ``hang_timeout_s``, else "". Warns the user before

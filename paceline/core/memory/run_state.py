@@ -200,6 +200,10 @@ class RunState(TrackedRunState):
 
     # For each worker, then for each server: what the process waits for (AWAITS_...), or 0 if it does not wait.
     wait_reasons = _shared_array_field(lambda workers, servers: workers + servers)
+    # For the proxy of each worker, then of each server: counters that grow while the remote process transfers data, and
+    # while it computes.
+    num_transfer_reports = _shared_array_field(lambda workers, servers: workers + servers)
+    num_compute_reports = _shared_array_field(lambda workers, servers: workers + servers)
     # dummy target: processes that are neither worker nor server write here instead of to ``wait_reasons``
     _dummy_wait_reason_word = _shared_array_field(1)
     # One futex counter per process; incrementing it wakes everyone who is waiting for that process.

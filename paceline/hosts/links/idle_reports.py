@@ -1,4 +1,4 @@
-"""Tells the coordinator how long a remote worker has been idle, so that the launcher can detect a hung worker.
+"""Tells the coordinator whether a remote worker is idle, so that a hung worker is detected and a busy one is awaited.
 
 Only the worker's host can tell whether the process is busy. A stopped process reports nothing, and its link times out.
 """
@@ -8,12 +8,15 @@ from __future__ import annotations
 import os
 import threading
 import time
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from paceline.core.process.process_context import ProcessContext
 from paceline.hosts.links.worker_link import ProxyChannel
-from paceline.network.link import Link, LinkEndedError
-from paceline.protocol.hosts.remote_messages import IdleReport
+from paceline.network.link import Link, LinkEndedError, LinkEvent, PeerMessage
+from paceline.network.tcp_connection import TransferDetector
+from paceline.protocol.hosts.remote_messages import ActivityReport, IdleReport
 from paceline.system.process_stats import ProcessActivity, measure_activity
 
 _POLL_INTERVAL_S = 1.0
@@ -27,11 +30,13 @@ class IdleTimer:
         self._idle_since_s = now_s
         self._last_poll_s = now_s
         self._last_activity = current_activity
+        self.was_active = False  # between the last two updates
 
     def update(self, now_s: float, current_activity: ProcessActivity, *, is_exempt: bool) -> float:
         """Returns how long the process has been idle. ``is_exempt``: True while the process waits for the coordinator,
         which does not count as idle."""
-        if is_exempt or current_activity.was_active_since(self._last_activity, now_s - self._last_poll_s):
+        self.was_active = current_activity.was_active_since(self._last_activity, now_s - self._last_poll_s)
+        if is_exempt or self.was_active:
             self._idle_since_s = now_s
         self._last_poll_s = now_s
         self._last_activity = current_activity
@@ -39,15 +44,51 @@ class IdleTimer:
 
 
 def start_idle_reporter(link: Link, channel: ProxyChannel) -> None:
-    """Starts a thread that reports the idle time until the link ends."""
+    """Starts a thread that reports activity and idle time until the link ends."""
     threading.Thread(target=_report_idle_time, args=(link, channel), name="paceline-idle", daemon=True).start()
 
 
 def _report_idle_time(link: Link, channel: ProxyChannel) -> None:
     idle = IdleTimer(time.monotonic(), measure_activity(_PROC, os.getpid()))
+    transfers = TransferDetector()
     pause = threading.Event()
     with suppress(LinkEndedError):
         while not (pause.wait(_POLL_INTERVAL_S) or channel.finished or link.end_reason):
             idle_s = idle.update(time.monotonic(), measure_activity(_PROC, os.getpid()), is_exempt=channel.is_in_call)
             if idle_s >= _POLL_INTERVAL_S:
                 link.send(IdleReport(idle_s))
+            if (is_transferring := transfers.poll()) or idle.was_active:
+                link.send(ActivityReport(is_transferring))
+
+
+@contextmanager
+def publish_activity(
+    context: ProcessContext, on_event: Callable[[LinkEvent], None]
+) -> Iterator[Callable[[LinkEvent], None]]:
+    """In a proxy: publishes the remote process's activity in the run state, even while the proxy's main thread is
+    blocked. Yields the handler to use in place of ``on_event``."""
+    run_state = context.run_state
+    member = context.rank if context.role == "worker" else run_state.max_workers + context.rank
+    closing = threading.Event()
+
+    def on_report_or_event(event: LinkEvent) -> None:
+        match event:
+            case PeerMessage(message=ActivityReport(is_transferring=True)):
+                run_state.num_transfer_reports[member] += 1
+            case PeerMessage(message=ActivityReport()):
+                run_state.num_compute_reports[member] += 1
+            case _:
+                on_event(event)
+
+    def publish_own_transfers() -> None:  # a report may be queued behind a large tensor
+        transfers = TransferDetector()
+        while not closing.wait(_POLL_INTERVAL_S):
+            run_state.num_transfer_reports[member] += transfers.poll()
+
+    thread = threading.Thread(target=publish_own_transfers, name="paceline-activity", daemon=True)
+    thread.start()
+    try:
+        yield on_report_or_event
+    finally:
+        closing.set()
+        thread.join()

@@ -13,6 +13,7 @@ from paceline.core.memory.channel import Channel, ChannelClosedError
 from paceline.core.memory.run_state import AWAITS_SERVED_WORKER, RunAbortedError, RunState
 from paceline.core.process.process_context import ProcessContext
 from paceline.errors import ConfigError, WorkersLost
+from paceline.hosts.links.idle_reports import publish_activity
 from paceline.hosts.links.proxy_endpoints import ProxyEndpoints
 from paceline.hosts.links.worker_link import ProxyRequest
 from paceline.network.job_key import JobKey
@@ -85,21 +86,22 @@ def listen_as_proxy(
     """Context manager: listens at a proxy's port, and closes all links at the end. ``message_types``: the valid
     messages. ``on_event`` handles messages and the ends of links. ``get_buffer`` returns memory for received data.
     Raises HostError."""
-    settings = LinkSettings(
-        identity=PeerIdentity(context.rank, "proxy"),
-        job_name=endpoints.job_name,
-        message_types=message_types,
-        on_event=on_event,
-        get_buffer=get_buffer,
-        credentials=None if key is None else TlsCredentials.issue(key),
-        insecure=endpoints.insecure,
-        limits=TENSOR_LINK_LIMITS,
-    )
-    listener = Listener(settings, endpoints.host, port, reuse_port=True)
-    try:
-        yield
-    finally:
-        listener.close_with_all_links()
+    with publish_activity(context, on_event) as on_report_or_event:
+        settings = LinkSettings(
+            identity=PeerIdentity(context.rank, "proxy"),
+            job_name=endpoints.job_name,
+            message_types=message_types,
+            on_event=on_report_or_event,
+            get_buffer=get_buffer,
+            credentials=None if key is None else TlsCredentials.issue(key),
+            insecure=endpoints.insecure,
+            limits=TENSOR_LINK_LIMITS,
+        )
+        listener = Listener(settings, endpoints.host, port, reuse_port=True)
+        try:
+            yield
+        finally:
+            listener.close_with_all_links()
 
 
 @contextmanager

@@ -210,6 +210,12 @@ class IdleReport(RemoteMessage, frozen=True, tag=64):
     idle_s: float
 
 
+class ActivityReport(RemoteMessage, frozen=True, tag=74):
+    """Reports that the worker's process has transferred data in the last second, or else that it has computed."""
+
+    is_transferring: bool
+
+
 class SigtermReceived(RemoteMessage, frozen=True, tag=68):
     """The worker's process got a SIGTERM, so all workers should stop after the same step and save a checkpoint."""
 
@@ -217,7 +223,9 @@ class SigtermReceived(RemoteMessage, frozen=True, tag=68):
     may_restart: bool
 
 
-WorkerToProxy: TypeAlias = RpcRequest | StepApplied | WorkerResponse | ScriptOutput | IdleReport | SigtermReceived
+WorkerToProxy: TypeAlias = (
+    RpcRequest | StepApplied | WorkerResponse | ScriptOutput | IdleReport | ActivityReport | SigtermReceived
+)
 ProxyToWorker: TypeAlias = (
     RpcResponse
     | RunEnded

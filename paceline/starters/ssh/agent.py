@@ -40,6 +40,7 @@ from paceline.events import Summary, read_records
 from paceline.network.link import Link, LinkEvent, PeerConnected, PeerMessage
 from paceline.network.port_acceptor import serve_shared_port
 from paceline.network.shared_port import FIRST_FIXED_NUMBER
+from paceline.network.tcp_connection import TransferDetector
 from paceline.protocol import messages
 from paceline.protocol.hosts.leader_election import NO_CHECKPOINT, ElectionHeartbeat, LeaderElection
 from paceline.run_lock import COORDINATOR_FILE, agent_directory, is_locked, lock_run_directory
@@ -81,7 +82,7 @@ _HANDOVER_POLL_INTERVAL_S = 0.02
 # the progress line shows that the run is waiting for a machine after this many ticks without its heartbeat
 _AWAITED_TICKS = 3
 _POLL_INTERVAL_S = 0.2
-_STATE_TRANSFER_TIMEOUT_S = 60.0  # time limit for sending the last checkpoint at a shutdown; systemd waits for 90 s
+_STATE_TRANSFER_TIMEOUT_S = 60.0  # how long sending the last checkpoint may stall at a shutdown; systemd waits for 90 s
 _FINAL_FLUSH_TIMEOUT_S = 3.0  # time limit for sending the last lines of the run's logs and metrics
 _UPLOAD_TIMEOUT_S = 3600.0  # time limit for the last upload of --copy-to, which ends earlier if the store stalls
 
@@ -138,6 +139,7 @@ class Agent:
         self._is_shutting_down = False  # True after SIGTERM
         # deadline for sending the last checkpoint at a shutdown; None until the transfer begins
         self._handover_copy_deadline_s: float | None = None
+        self._transfers = TransferDetector()
         if channel is not None:
             self._start_coordinator_reader(channel)
 
@@ -199,6 +201,8 @@ class Agent:
         """Acts on the election: takes over or steps down, ends an old coordinator's workers, and informs the other
         agents."""
         election = self._election
+        if self._handover_copy_deadline_s is not None and self._transfers.poll():
+            self._handover_copy_deadline_s = time.monotonic() + _STATE_TRANSFER_TIMEOUT_S
         if self._handover_copy_deadline_s is not None and (
             time.monotonic() > self._handover_copy_deadline_s or self._replica_senders.wait(0.0)
         ):

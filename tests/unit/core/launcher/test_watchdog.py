@@ -180,13 +180,6 @@ def test_step_timeout_grows_with_earlier_steps(fake_host: FakeProcFs, typical_s:
     assert overdue_reports(fake_host, SAME_BATCH, typical_s, longest_s) == []
 
 
-def test_ctrl_c_timeout_covers_longest_step(fake_host: FakeProcFs) -> None:
-    watch = fake_host.watch(600.0)
-    assert watch.graceful_stop_timeout_s == 10.0
-    fake_host.run_state.longest_step_ns[1] = 30 * 10**9
-    assert watch.graceful_stop_timeout_s == 60.0
-
-
 def test_process_may_exit_while_threads_are_listed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     FakeProcFs(tmp_path).show(7, "R", ticks=100)
 
