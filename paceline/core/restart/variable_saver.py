@@ -17,8 +17,10 @@ from paceline.core.interpreter.loop_positions import loop_positions
 from paceline.core.restart.log_files import LogFileTracker
 from paceline.core.restart.stored_variables import VariableSnapshotCalls
 from paceline.core.restart.unsaved_variables import UnsavedVariableNotices
-from paceline.core.variables.checksums import is_plain_dense
-from paceline.core.variables.model_copies import checksums_of_copies, copy_size_bytes, snapshot_limit_bytes
+from paceline.core.variables.model_copies import (
+    ModelCopyTracker,
+    snapshot_limit_bytes,
+)
 from paceline.core.variables.rng_states import global_rng_states
 from paceline.core.variables.saved_variables import (
     EpochStart,
@@ -35,7 +37,6 @@ from paceline.core.variables.variable_changes import VariablesView, VariableTrac
 from paceline.errors import format_warning
 
 NO_LOADER = -1
-_LARGE_MODEL_BYTES = 4 << 20  # from this size on, writing a copy takes longer than reading the variables
 
 
 @dataclass
@@ -102,7 +103,7 @@ class VariableSaver:
         self.loaders: LoaderDescriber  # set before the first snapshot
         self._has_warned_of_read_error = False
         self._unsaved_notices = UnsavedVariableNotices(notify_user)
-        self._saved_copy_checksums = set[int]()
+        self._model_copies = ModelCopyTracker(lambda: script_state.models)
 
     def _new_value_capture(self) -> ValueCapture:
         script_state = self._script_state
@@ -140,12 +141,8 @@ class VariableSaver:
         return loop.is_waiting_for_batch and loop.batch_count_at_last_step == loop.num_batches and not has_local_steps
 
     def has_unsaved_model_copy(self) -> bool:
-        """True if the script has copied a large model since the last snapshot. No replay could make that copy again."""
-        parameters = (parameter for model in self._script_state.models for parameter in model.parameters())
-        if copy_size_bytes(parameters) < _LARGE_MODEL_BYTES:
-            return False
         try:
-            return not _find_copy_checksums(self.variables.current_view()) <= self._saved_copy_checksums
+            return self._model_copies.has_unsaved_copy(self.variables.current_view)
         except Exception as error:  # noqa: BLE001  of the script's own objects
             self.warn_of_error(error)
             return False
@@ -189,8 +186,7 @@ class VariableSaver:
                 read_ahead=self.loaders.describe_read_ahead(loop.loader),
             )
             snapshot = msgspec.msgpack.encode(saved)
-            if copy_size_bytes(captured.value_capture.model_tensors) >= _LARGE_MODEL_BYTES:
-                self._saved_copy_checksums = _find_copy_checksums(captured)
+            self._model_copies.record_snapshot(captured)
         except Exception as error:  # noqa: BLE001  of the script's own objects, or another thread has changed one
             self.warn_of_error(error)
             return b""
@@ -207,8 +203,3 @@ class VariableSaver:
                 format_warning(what, why=why, fix="keep what matters with run.keep, and add --save-variables 0"),
                 "alarm",
             )
-
-
-def _find_copy_checksums(view: VariablesView) -> set[int]:
-    shapes = {tuple(tensor.shape) for tensor in view.value_capture.model_tensors if is_plain_dense(tensor)}
-    return set(checksums_of_copies(view.describe_live_variables().values(), shapes))

@@ -73,7 +73,7 @@ class DdpWorker(Worker):
         self.evaluations = EvaluationRecorder(self.models, self.log)
         self._plain_models = PlainModels(self._before_plain_forward, self.remember_outputs, self.evaluations)
         self._snapshotter = ScriptSnapshotter(
-            self.models, self.dist_optimizers, self._loaders, self.job.save_variables << 20
+            self.models, self.dist_optimizers, self._loaders, self.job.save_variables << 20, runtime.show_notice
         )
         self._budget = SnapshotTimeBudget()
         self._restore_report = RestoreReport()
@@ -358,6 +358,7 @@ class DdpWorker(Worker):
             self._must_snapshot
             or self.log.is_large
             or ((self.evaluations.has_evaluated or self.log.has_new_barrier) and is_affordable)
+            or (self.evaluations.has_evaluated and self._snapshotter.has_unsaved_model_copy())
             or (self._budget.may_be_due and self._budget.is_due(number))
         )
 

@@ -33,7 +33,12 @@ class ScriptSnapshot(msgspec.Struct, array_like=True, frozen=True, gc=False):
     loop_counters: list[int]  # the positions of those loops in the script that can only skip forward
     is_complete: bool  # True if the snapshot holds all the script's changes, so earlier steps need no replay
     num_calls: tuple[int, int]  # recorded calls so far: (rank-local calls, collectives)
-    state: bytes  # the encoded state of the script; emptied once no replay needs it
+    # The encoded state of the script, as ``split_state`` returns it; emptied once no replay needs it.
+    state: bytes | list[bytes]
+
+    @property
+    def joined_state(self) -> bytes:
+        return b"".join(self.state) if isinstance(self.state, list) else self.state
 
     def can_skip_to(self, later: ScriptSnapshot) -> bool:
         pairs = zip(self.loop_counters, later.loop_counters, strict=False)
@@ -60,6 +65,13 @@ class StepRecord(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=1):
 HistoryRecord: TypeAlias = CallRecord | StepRecord
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(HistoryRecord)
+
+
+def split_state(state: bytes, max_bytes: int = 2**31) -> bytes | list[bytes]:
+    """Splits a large state, since msgpack holds less than 4 GiB in one value."""
+    if len(state) <= max_bytes:
+        return state
+    return [state[start : start + max_bytes] for start in range(0, len(state), max_bytes)]
 
 
 def encode_records(records: Iterable[HistoryRecord]) -> bytes:

@@ -28,8 +28,10 @@ from paceline.core.interpreter.loop_positions import LoopPositions, loop_positio
 from paceline.core.interpreter.stack_frames import VariableScope, user_scopes_on_stack
 from paceline.core.process.user_traceback import defining_module_name
 from paceline.core.restart.restore_report import RestoreReport, format_variable_path
+from paceline.core.restart.unsaved_variables import UnsavedVariableNotices
 from paceline.core.steps.call_site import script_call_site
 from paceline.core.variables import value_nodes
+from paceline.core.variables.model_copies import ModelCopyTracker, snapshot_limit_bytes
 from paceline.core.variables.object_attributes import is_captured_library, state_attributes
 from paceline.core.variables.rng_states import global_rng_states, global_rngs, set_rng_state
 from paceline.core.variables.value_capture import ValueCapture
@@ -44,7 +46,7 @@ from paceline.core.variables.variable_changes import (
 )
 from paceline.errors import ConfigError
 from paceline.extensions.ddp.data_parallel import BUFFER_SYNC_ATTRIBUTE
-from paceline.extensions.ddp.history import ScriptSnapshot
+from paceline.extensions.ddp.history import ScriptSnapshot, split_state
 from paceline.extensions.ddp.libraries import is_library_machinery
 from paceline.extensions.ddp.loader_positions import LoaderPosition, LoaderTracker, TrackedBatches
 from paceline.extensions.ddp.script_position import ScriptPosition, find_script_position, is_suspended_in_script
@@ -69,11 +71,14 @@ class ScriptSnapshotter:
         dist_optimizers: Sequence[DistOptimizerBase],
         loaders: LoaderTracker,
         max_bytes: int,
+        show_notice: Callable[[str, str], None],
     ) -> None:
         self._models = models
         self._dist_optimizers = dist_optimizers
         self._loaders = loaders
         self._max_bytes = max_bytes
+        self._model_copies = ModelCopyTracker(lambda: models)
+        self._unsaved_notices = UnsavedVariableNotices(show_notice)
         self._position = ScriptPosition()  # set only inside ``_at_current_position``
         self._variables = VariableTracker(self._new_capture, self._scopes)
         self.unsaved_names: list[str] = []  # names of the values that the latest snapshot could not save
@@ -113,6 +118,11 @@ class ScriptSnapshotter:
 
     # --- saving ---
 
+    def has_unsaved_model_copy(self) -> bool:
+        return self._model_copies.has_unsaved_copy(
+            lambda: VariablesView(find_script_position().scopes, self._new_capture())
+        )
+
     def take(self, num_calls: tuple[int, int], step_kind: tuple[int, ...]) -> ScriptSnapshot:
         """Returns a snapshot of the script. A replay skips only between steps of the same ``step_kind``."""
         snapshot: ScriptSnapshot = self._at_current_position(lambda: self._take(num_calls, step_kind))
@@ -122,7 +132,11 @@ class ScriptSnapshotter:
         position = self._position
         view = self._variables.current_view()
         iterations = self._loaders.open_iterations()
-        changes = [each for each in self._variables.collect_changes(view, self._max_bytes) if not _is_machinery(each)]
+        parameters = (parameter for model in self._models for parameter in model.parameters())
+        limit_bytes = snapshot_limit_bytes(self._max_bytes, (*parameters, *view.value_capture.model_tensors))
+        changes = [each for each in self._variables.collect_changes(view, limit_bytes) if not _is_machinery(each)]
+        self._unsaved_notices.name_too_large(changes)
+        self._model_copies.record_snapshot(view)
         self.unsaved_names = [
             *position.immovable_iterators,
             *(format_variable_path(change.path) for change in changes if not _is_saved(change)),
@@ -140,7 +154,7 @@ class ScriptSnapshotter:
             position.loop_counters,
             not self.unsaved_names,
             num_calls,
-            msgspec.msgpack.encode(saved),
+            split_state(msgspec.msgpack.encode(saved)),
         )
 
     def _site(self, step_kind: tuple[int, ...]) -> int:
@@ -173,7 +187,7 @@ class ScriptSnapshotter:
         """Restores the script's variables and loops. ``skips``: True if the script jumps ahead to the snapshot's
         step, False if it has reached that step by itself. Raises ConfigError."""
         try:
-            saved = msgspec.msgpack.decode(snapshot.state, type=_SavedScript)
+            saved = msgspec.msgpack.decode(snapshot.joined_state, type=_SavedScript)
         except (msgspec.DecodeError, RecursionError) as error:
             raise ConfigError(f"the stored snapshot of the script is damaged: {error}") from None
 

@@ -25,7 +25,7 @@ from paceline.protocol.messages import MAX_WIRE_INT
 
 T = TypeVar("T")
 
-VERSION = 6  # version of the protocol between hosts
+VERSION = 7  # version of the protocol between hosts
 
 
 class LinkProtocolError(Exception):

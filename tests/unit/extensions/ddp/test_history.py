@@ -16,6 +16,7 @@ from paceline.extensions.ddp.history import (
     decode_records,
     encode_records,
     find_repeated_steps,
+    split_state,
 )
 
 
@@ -92,3 +93,9 @@ def test_repeated_steps_keep_values_up_to_size_limit() -> None:
 @pytest.mark.parametrize("num_steps", range(1, 6))
 def test_steps_of_one_site_do_not_count_as_repeated(num_steps: int) -> None:
     assert find_repeated_steps(record_run([snapshot_at(1)] * num_steps), num_steps - 1) == []
+
+
+def test_state_beyond_limit_of_one_value_is_stored_whole() -> None:
+    large = ScriptSnapshot(1, [], True, (0, 0), split_state(b"0123456789", max_bytes=4))
+    (step,) = decode_records(encode_records([StepRecord(1, 0, 0, 1, 0.0, [], large)]))
+    assert (len(step.snapshot.state), step.snapshot.joined_state) == (3, b"0123456789")
