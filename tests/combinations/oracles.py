@@ -42,9 +42,12 @@ def check_counts(row: Row, results: Results) -> Iterator[str]:
 def _check_samples(row: Row, result: dict[str, Any]) -> Iterator[str]:
     """Each sample is trained on once per epoch, by each optimizer (guarantees.md)."""
     expected = STEPS * BATCH_SIZE * count_workers(row) * (2 if "accumulation" in row else 1)
+    # A gradient that is dropped just before ``break`` is computed again in the next epoch (guarantees.md, Limits).
+    carried_over = expected // STEPS if {"quorum", "break"} <= row else 0
     for half, epochs in enumerate(result["counts"]):  # an epoch has one digit for each sample
         trained = [len(counts) - counts.count("0") for counts in epochs]
-        if repeated := sum(digit > "1" for counts in epochs for digit in counts):
+        repeated = [sum(digit > "1" for digit in counts) for counts in epochs]
+        if repeated[0] or max(repeated) > carried_over:
             yield f"half {half} of the model has trained on {repeated} samples more than once in an epoch"
         if {"quorum", "break"} <= row:  # the script also counts the batches that come again
             is_right = 0 < sum(trained) <= EPOCHS * expected
