@@ -41,7 +41,6 @@ TIMEOUT_S = 25  # for one start of a run
 
 # Values -> why the rows with all of them fail
 KNOWN_FAILURES = {
-    "wrap-async-2_hosts-counted-scheduler-kill_last": "a replaced remote worker gets another worker's scheduler",
     **dict.fromkeys(
         ["async-break-ctrl_c", "bounded-break-sigterm", "downpour-break-ctrl_c"],
         "a resume fails if only some workers had left the epoch by break",

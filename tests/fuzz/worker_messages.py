@@ -130,6 +130,7 @@ def _notifications() -> list[Any]:
     notes.report_gradient_fingerprint(3)
     notes.report_row_order_hashes("dataset.x", 3, 4)
     notes.report_batch_norm()
+    notes.report_scheduler_steps([7, 0])
     notes.set_clip_coef(0.5)
     notes.release_batch_claim()
     notes.append_history(b"\1")
@@ -251,6 +252,8 @@ def _all_messages() -> list[Any]:
         remote_messages.ActivityReport(is_transferring=True),
         remote_messages.GetCallSite(),
         remote_messages.ContinuePeriods(_STATE),
+        remote_messages.SnapshotSchedulers(),
+        remote_messages.SeekSchedulers([7, 0], False),
         remote_messages.StopRequested(),
         remote_messages.SigtermReceived(True),
     ]

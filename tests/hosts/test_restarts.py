@@ -78,3 +78,53 @@ def test_leased_schedule_ends_with_run_after_remote_worker_is_killed(runner: Run
     assert second.end().code == 0
     assert_leased_schedule_ends_with_run(first.end())
     assert (runner.cwd / "died-1").exists()
+
+
+# Worker 1 writes the learning rate of each of its steps, and dies once before a step.
+RATES_SCRIPT = """
+import os
+import signal
+import sys
+
+import torch
+from torch.utils.data import DataLoader
+
+import paceline
+
+death, epochs_per_scheduler = map(int, sys.argv[1:])
+model = torch.nn.Linear(1, 1)
+run = paceline.init()
+model, optimizer, loader = run.wrap(model, torch.optim.SGD(model.parameters(), lr=1.0), DataLoader(torch.ones(16, 1)))
+for epoch in range(3):
+    if epoch % epochs_per_scheduler == 0:
+        scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 0.5**step)
+    for x in loader:
+        if (run.rank, run.step) == (1, death) and not os.path.exists("died"):
+            open("died", "w").close()
+            os.kill(os.getpid(), signal.SIGKILL)
+        optimizer.zero_grad()
+        model(x).mean().backward()
+        before = run.step
+        optimizer.step()
+        if run.rank == 1 and run.step > before:  # else the script replays an epoch
+            with open("rates", "a") as file:
+                print(optimizer.param_groups[0]["lr"], file=file)
+        scheduler.step()
+"""
+
+
+@pytest.mark.parametrize(("death", "epochs_per_scheduler"), [(0, 3), (1, 3), (8, 3), (11, 3), (8, 1)])
+def test_lr_matches_undisturbed_run_after_remote_worker_is_killed(
+    runner: Runner, hosts: tuple[Host, Host], death: int, epochs_per_scheduler: int
+) -> None:
+    create_job_key_file(runner.cwd / "job.key")
+    runner.write("train.py", RATES_SCRIPT)
+    command = ("train.py", str(death), str(epochs_per_scheduler))
+    nodes = [
+        runner.start_in(host.exec_prefix, *torchrun("static", node, hosts), *command, PACELINE_JOB_KEY_FILE="job.key")
+        for node, host in enumerate(hosts)
+    ]
+    assert [node.end().code for node in reversed(nodes)] == [0, 0]
+    assert (runner.cwd / "died").exists()
+    rates = [float(rate) for rate in (runner.cwd / "rates").read_text().split()]
+    assert rates == [0.5 ** (step % (8 * epochs_per_scheduler)) for step in range(24)]

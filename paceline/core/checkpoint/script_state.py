@@ -56,6 +56,7 @@ class ScriptState:
 
     def __init__(self) -> None:
         self._kept_objects: list[Any] = []
+        self._scheduler_replayers: list[schedulers.SchedulerReplayer] | None = None
         self.kept_values = KeptValues()
         self.model_buffers: list[ModelBuffers] = []
         self.models: list[nn.Module] = []  # the wrapped models
@@ -223,6 +224,18 @@ class ScriptState:
     def find_schedulers(self, dist_optimizers: Sequence[schedulers.HasOptimizer]) -> list[LRScheduler]:
         """Returns the script's learning-rate schedulers, in the order of their creation."""
         return schedulers.find_schedulers(dist_optimizers, self._kept_objects)
+
+    def snapshot_schedulers(self, dist_optimizers: Sequence[schedulers.HasOptimizer]) -> None:
+        """Saves the states from which ``seek_schedulers`` steps forward. Does so only on the first call: by the next
+        call, a dummy batch will have changed the schedulers."""
+        if self._scheduler_replayers is None:
+            replayable = schedulers.replayable_schedulers(self.find_schedulers(dist_optimizers))
+            self._scheduler_replayers = [schedulers.SchedulerReplayer(scheduler) for scheduler in replayable]
+
+    def seek_schedulers(self, counts: list[int], *, has_old_rate: bool) -> None:
+        """Sets the schedulers of ``snapshot_schedulers`` to these step counts, matched from the latest backwards."""
+        for replayer, steps in zip(reversed(self._scheduler_replayers or []), reversed(counts), strict=False):
+            replayer.seek_to_step(steps, has_old_rate=has_old_rate)
 
     def stateful_class_names(self, dist_optimizers: Sequence[schedulers.HasOptimizer]) -> list[str]:
         """Returns the class names of the kept objects and schedulers whose state cannot be recomputed from a step

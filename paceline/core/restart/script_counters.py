@@ -13,7 +13,7 @@ from weakref import ref
 import msgspec
 from torch.optim.lr_scheduler import LRScheduler
 
-from paceline.core.checkpoint.schedulers import SchedulerReplayer, replayable_schedulers
+from paceline.core.checkpoint.schedulers import replayable_schedulers
 from paceline.core.checkpoint.script_state import ScriptState
 from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.core.memory.run_state import RunState
@@ -68,7 +68,7 @@ class ScriptCounters:
         self._fast_forward = fast_forward
         self._period_start: CounterRecord | None = None  # the last record that was written without unsent local steps
         self._hyperparams_after_replay: object = None  # the hyper-parameters at the end of the last replayed epoch
-        self._scheduler_replayers: list[SchedulerReplayer] | None = None
+        self.remote_scheduler_steps: list[int] = []  # in a proxy: the step counts that its worker has reported last
         self._scheduler_refs: list[ref[LRScheduler]] = []
         # (finished epochs, number of optimizers) at the last search for the script's schedulers
         self._scheduler_cache_key: tuple[int, int] | None = None
@@ -121,7 +121,7 @@ class ScriptCounters:
         self._context.run_state.worker_records.write(self._context.rank, encoded)
 
     def _count_scheduler_steps(self) -> list[int]:
-        counts = [scheduler.last_epoch for scheduler in self._top_level_schedulers()]
+        counts = self.remote_scheduler_steps or [scheduler.last_epoch for scheduler in self._top_level_schedulers()]
         steps, epochs, previous_counts = self._counts_at_last_step
         if len(self._scheduler_steps_per_step) != len(counts):  # the script has created or dropped a scheduler
             self._scheduler_steps_per_step = []
@@ -165,18 +165,14 @@ class ScriptCounters:
             return
         if record.period_start is not None and not self._is_batch_trained(record.period_start):
             record = record.period_start  # the local steps since then are lost, and this worker takes them again
-        # Do this only on the first call: by the next call, a dummy batch will have changed the schedulers.
-        if self._scheduler_replayers is None:
-            self._scheduler_replayers = [
-                SchedulerReplayer(scheduler)
-                for scheduler in replayable_schedulers(self._script_state.find_schedulers(self._dist_optimizers))
-            ]
-        (load or self._load_last_hyperparameters)()
         # With ``--batches-per-step``, schedulers follow the run's step count instead; ``advance_to_run_step`` sets
         # them.
         counts = [] if self._context.job.batches_per_step else self._target_scheduler_steps(record)
-        for replay, steps in zip(reversed(self._scheduler_replayers), reversed(counts), strict=False):
-            replay.seek_to_step(steps, has_old_rate=load is None and any(record.scheduler_step_rates))
+        if counts:
+            self._script_state.snapshot_schedulers(self._dist_optimizers)
+        (load or self._load_last_hyperparameters)()
+        if counts:
+            self._script_state.seek_schedulers(counts, has_old_rate=load is None and any(record.scheduler_step_rates))
         # If the replaced process had finished its epoch, the ``run.keep`` values copied from another worker are newer
         # than its own. In that case, restore only the values that still equal their initial value.
         is_latest = load is None or record.num_finished_epochs == self._progress.num_finished_epochs
@@ -194,12 +190,8 @@ class ScriptCounters:
         run_state = self._context.run_state
         schedulers = self._top_level_schedulers()
         values = self._script_state.kept_values
-        encoded = filter(None, map(run_state.worker_records.read, range(run_state.rank_limit)))
-        records = [msgspec.msgpack.decode(record, type=CounterRecord) for record in encoded]
-        records = [record for record in records if len(record.scheduler_steps) == len(schedulers)]
-        self._scheduler_steps_per_step = next(
-            (record.scheduler_step_rates for record in records if record.scheduler_step_rates), []
-        )
+        records = self._read_all_records(len(schedulers))
+        self._scheduler_steps_per_step = _first_known_rates(records)
         if load is not None:
             local_values = values.state_dict()
             load()
@@ -227,6 +219,13 @@ class ScriptCounters:
         is_known = bool(self._scheduler_steps_per_step) or any(record.data_position == position for record in records)
         return self._script_state.is_script_on_this_host and (is_known or not schedulers)
 
+    def _read_all_records(self, num_schedulers: int) -> list[CounterRecord]:
+        """Returns the records of all workers that have this many schedulers."""
+        run_state = self._context.run_state
+        encoded = filter(None, map(run_state.worker_records.read, range(run_state.rank_limit)))
+        records = [msgspec.msgpack.decode(record, type=CounterRecord) for record in encoded]
+        return [record for record in records if len(record.scheduler_steps) == num_schedulers]
+
     def _target_scheduler_steps(self, record: CounterRecord) -> list[int]:
         """Returns how many steps each scheduler should have taken. Adds the steps for the last batch if that batch
         counts as trained on, because the record was written before the batch.
@@ -234,11 +233,12 @@ class ScriptCounters:
         is_trained = self._is_batch_trained(record)
         # With leases, the number of steps between two batches varies; ``leased_schedules.py`` adds the missing steps.
         is_leased = self._context.job.assign == "lease" and not self._context.job.pace.averages_gradients
+        num_schedulers = len(record.scheduler_steps)
+        # A record from before the process's first step has no rates yet.
+        rates = record.scheduler_step_rates or _first_known_rates(self._read_all_records(num_schedulers))
         return [
             steps + (min(rate, 1) if is_leased else rate) * is_trained
-            for steps, rate in zip(
-                record.scheduler_steps, record.scheduler_step_rates or [0] * len(record.scheduler_steps), strict=True
-            )
+            for steps, rate in zip(record.scheduler_steps, rates or [0] * num_schedulers, strict=True)
         ]
 
     def _is_batch_trained(self, record: CounterRecord) -> bool:
@@ -270,6 +270,10 @@ class ScriptCounters:
             groups = optimizers.decode_hyperparameters(data) if data else []
             if len(groups) == len(dist_optimizer.optimizer.param_groups):
                 dist_optimizer.load_hyperparameters(groups)
+
+
+def _first_known_rates(records: Sequence[CounterRecord]) -> list[int]:
+    return next((record.scheduler_step_rates for record in records if record.scheduler_step_rates), [])
 
 
 def _is_recordable(value: object) -> bool:

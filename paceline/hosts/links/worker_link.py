@@ -22,6 +22,8 @@ from paceline.protocol.hosts.remote_messages import STOPPED_EXIT_CODE as STOPPED
 ProxyRequest: TypeAlias = (
     remote_messages.GetScriptState
     | remote_messages.SetScriptState
+    | remote_messages.SnapshotSchedulers
+    | remote_messages.SeekSchedulers
     | remote_messages.ContinuePeriods
     | remote_messages.SnapshotEmbeddings
     | remote_messages.GetInitialParameters

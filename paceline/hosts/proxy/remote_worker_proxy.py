@@ -22,6 +22,7 @@ from typing import Any, TypeAlias
 
 import msgspec
 
+from paceline.core.checkpoint.schedulers import HasOptimizer
 from paceline.core.checkpoint.script_state import LocalOptimizerState, ScriptState
 from paceline.core.data.seeds import seed_all
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
@@ -219,6 +220,12 @@ class _RemoteScriptState(ScriptState):
         tensors: TensorsByKey = {}
         state = send_packed(self._channel.link, "periods", pack(periods, tensors, "periods"), tensors)
         self._channel.call_worker(remote_messages.ContinuePeriods(state))
+
+    def snapshot_schedulers(self, dist_optimizers: Sequence[HasOptimizer]) -> None:
+        self._channel.call_worker(remote_messages.SnapshotSchedulers())
+
+    def seek_schedulers(self, counts: list[int], *, has_old_rate: bool) -> None:
+        self._channel.call_worker(remote_messages.SeekSchedulers(counts, has_old_rate))
 
     def load_state(
         self,

@@ -139,6 +139,9 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
     def on_zero_grad(self, index: int, current_batch: bool) -> None:
         self._runtime.on_zero_grad(self._get_optimizer(index).index, current_batch)
 
+    def report_scheduler_steps(self, counts: list[int]) -> None:
+        self._runtime.script_counters.remote_scheduler_steps = counts
+
     def report_sent_bytes(self, dist_optimizer: int, size_bytes: int) -> None:
         self._get_optimizer(dist_optimizer).add_sent_bytes(size_bytes)
 

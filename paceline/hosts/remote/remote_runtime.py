@@ -21,6 +21,7 @@ from torch import optim
 
 from paceline.config import Job
 from paceline.core.advice.unwrapped_check import UnwrappedCheck
+from paceline.core.checkpoint.schedulers import replayable_schedulers
 from paceline.core.data.batch_sharder import loader_batch_size
 from paceline.core.data.consumed_batches import TrainedBatches
 from paceline.core.data.data_shard import DataShard
@@ -73,6 +74,7 @@ class RemoteRuntime(RpcClient):
         # Indices of the data loaders whose current epoch has included an optimizer step.
         self._training_loader_indices: set[int] = set()
         self._compute_time_s = 0.0  # how long the script has computed before the current step
+        self._reported_scheduler_steps: list[int] = []
         notifications = self.notification_stub
         self.show_notice = notifications.show_notice
         self.on_zero_grad = notifications.on_zero_grad
@@ -319,6 +321,8 @@ class RemoteRuntime(RpcClient):
         is_due = call.is_call_to(RpcMethods.on_step_boundary) and (
             self.status.is_checkpoint_due or self.is_notification_queue_full
         )
+        if call.is_call_to(RpcMethods.on_batch, RpcMethods.wait_for_more_batches) and not self.job.batches_per_step:
+            is_due = self._report_scheduler_steps()
         if call.is_notification and not is_due:
             return self._queued_notifications.append(call)
         if call.is_call_to(RpcMethods.begin_loop):
@@ -333,6 +337,17 @@ class RemoteRuntime(RpcClient):
             if call.is_call_to(RpcMethods.end_loop):
                 self._send_param_edits_at_epoch_end()
         return self._call_proxy(call)
+
+    def _report_scheduler_steps(self) -> bool:
+        """Queues the schedulers' step counts, if they have changed. Returns True if they must be sent now: the script
+        has a new scheduler, whose count a replacement could not derive from the last report."""
+        schedulers = replayable_schedulers(self.script_state.find_schedulers(self.dist_optimizers))
+        counts = [scheduler.last_epoch for scheduler in schedulers]
+        reported, self._reported_scheduler_steps = self._reported_scheduler_steps, counts
+        if counts != reported:
+            self.notification_stub.report_scheduler_steps(counts)
+        is_new = len(counts) != len(reported) or any(now < then for now, then in zip(counts, reported, strict=True))
+        return is_new and not self._has_unreported_local_steps  # these would send a model-sized update
 
     def _send_param_edits_at_epoch_end(self) -> None:
         """Sends the parameters that the script itself has changed since the last step. Called at an epoch's end."""

@@ -168,6 +168,10 @@ class RpcClient:
             case remote_messages.ContinuePeriods():
                 periods = unpack(*self._inbox.take_packed("periods", request.state))
                 self.script_state.continue_periods(periods, self.dist_optimizers)
+            case remote_messages.SnapshotSchedulers():
+                self.script_state.snapshot_schedulers(self.dist_optimizers)
+            case remote_messages.SeekSchedulers():
+                self.script_state.seek_schedulers(request.counts, has_old_rate=request.has_old_rate)
             case remote_messages.SetScriptState():
                 self.script_state.load_state(
                     *self._inbox.take_packed("keep", request.state), self.dist_optimizers, with_rng=request.include_rng

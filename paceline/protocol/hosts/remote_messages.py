@@ -88,6 +88,17 @@ class SetScriptState(RemoteMessage, frozen=True, tag=61):
     include_rng: bool = False
 
 
+class SnapshotSchedulers(RemoteMessage, frozen=True, tag=77):
+    """Makes a replacement save its schedulers' states, before it gets another worker's. Answer: WorkerResponse."""
+
+
+class SeekSchedulers(RemoteMessage, frozen=True, tag=78):
+    """Sets a replacement's schedulers to the step counts of the process that it replaces. Answer: WorkerResponse."""
+
+    counts: list[int]
+    has_old_rate: bool
+
+
 class GetInitialParameters(RemoteMessage, frozen=True, tag=69):
     """Asks a worker for its parameters, which become the initial parameters of all workers. Answer: WorkerResponse,
     with optimizer state."""
@@ -242,6 +253,8 @@ ProxyToWorker: TypeAlias = (
     | RunEnded
     | GetScriptState
     | SetScriptState
+    | SnapshotSchedulers
+    | SeekSchedulers
     | ContinuePeriods
     | StopRequested
     | SnapshotEmbeddings

@@ -132,6 +132,9 @@ class ProxyNotifications(Protocol):
         """Reports that the script has zeroed the gradients of optimizer ``index`` without a step. ``current_batch``:
         True if that included the current batch's gradient."""
 
+    def report_scheduler_steps(self, counts: list[int]) -> None:
+        """Reports how many steps each learning-rate scheduler has taken, for a replacement of this worker."""
+
     def report_sent_bytes(self, dist_optimizer: NonNegativeInt, size_bytes: NonNegativeInt) -> None:
         """The worker has sent this many bytes of gradients to workers on other hosts since the last such call."""
 

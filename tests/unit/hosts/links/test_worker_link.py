@@ -19,6 +19,8 @@ PROXY_REQUESTS: list[ProxyRequest] = [
     remote_messages.GetFinalWeights(),
     remote_messages.GetCallSite(),
     remote_messages.ContinuePeriods(None),
+    remote_messages.SnapshotSchedulers(),
+    remote_messages.SeekSchedulers([7, 0], False),
     remote_messages.SnapshotEmbeddings(1, {}),
     mirror_messages.SendAverage(0, 1, [1.0]),
     mirror_messages.SendLocalGradient(0),
