@@ -508,7 +508,11 @@ class EpochTracker(BatchTracker):
             latest.may_be_empty and is_training_loader and (latest.in_training_mode or not latest.was_single_batch_peek)
         )
         if is_leased:
-            self._leases_by_loader[loader].release_leases(trained=trained, is_finished=self._termination.finished)
+            # If a restarted script has reached ``break`` in its replay, the batch that it has read is still untrained.
+            had_real_batch = latest.batch_count_at_last_batch > latest.batch_count_at_start
+            self._leases_by_loader[loader].release_leases(
+                trained=trained and had_real_batch, is_finished=self._termination.finished
+            )
         if latest.has_yielded_batch and not trained:
             self._training_loader = latest.previous_training_loader
             if untouched and self._peek_state_by_loader.get(loader, (0, None, None))[2] is None:
