@@ -73,6 +73,9 @@ class ScriptState:
         # True if replaying the script restores everything except each worker's optimizer state (``extensions/ddp/``).
         self.is_restored_by_replay = False
         self.take_variable_snapshot: Callable[[], tuple[int, bytes] | None] = lambda: None
+        # The state of ``LeasedSchedules`` (``core/epochs/leased_schedules.py``).
+        self.get_leased_schedules: Callable[[], dict[str, Any]] = dict
+        self.load_leased_schedules: Callable[[dict[str, Any]], None] = lambda _: None
 
     @property
     def kept_objects(self) -> Sequence[Any]:
@@ -122,6 +125,7 @@ class ScriptState:
             "kinds": [type(item).__qualname__ for item in objects],
             "values": pack(self.kept_values.state_dict(), tensors, "values"),
             "schedulers": schedulers.pack_scheduler_states(self.find_schedulers(dist_optimizers), tensors),
+            "leased_schedules": self.get_leased_schedules(),
             "settings": [
                 pack(dist_optimizer.hyperparameters, tensors, f"settings.{i}")
                 for i, dist_optimizer in enumerate(dist_optimizers)
@@ -168,6 +172,7 @@ class ScriptState:
         for item, state in zip(objects, document["objects"], strict=True):
             item.load_state_dict(unpack(state, tensors))
         self.kept_values.load_state_dict(unpack(document.get("values", {}), tensors))
+        self.load_leased_schedules(document.get("leased_schedules", {}))
         if document["settings"] and not dist_optimizers:
             self.deferred_load_callback = partial(self._load_optimizers_and_buffers, document, tensors, dist_optimizers)
         else:

@@ -9,8 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Protocol
+from typing import Any, Protocol
 
+import msgspec
 from torch.optim.lr_scheduler import LRScheduler
 
 from paceline.config import Job
@@ -52,6 +53,10 @@ class _SchedulerProgress:
     def is_per_batch(self) -> bool:
         return self.streak >= self.min_streak
 
+    @property
+    def skips_batches(self) -> bool:
+        return self.min_streak == _MIN_STREAK_AFTER_SKIP and not self.is_per_batch
+
 
 @dataclass
 class _LoaderProgress:
@@ -64,6 +69,22 @@ class _LoaderProgress:
     is_in_batch: bool = False  # True from the start of a batch until the script asks for the next
     # True if the script left the loop before it stepped the scheduler for the last batch.
     was_left_before_step: bool = False
+    was_left_by_break: bool = False
+    # The steps that ``break`` has left out: in all epochs before ``epoch``, and in the last of these.
+    num_left_out: int = 0
+    num_left_out_last: int = 0
+
+
+class _SavedProgress(msgspec.Struct, frozen=True):
+    """The part of ``_LoaderProgress`` that a restarted script cannot learn from its replayed epochs."""
+
+    epoch: int = 0
+    length: int | None = None
+    was_left_before_step: bool = False
+    was_left_by_break: bool = False
+    num_left_out: int = 0
+    num_left_out_last: int = 0
+    skipping_schedulers: tuple[int, ...] = ()  # indices, in the order of ``run.wrap``
 
 
 class LeasedSchedules:
@@ -79,6 +100,26 @@ class LeasedSchedules:
         self._progress_by_loader: dict[int, _LoaderProgress] = {}
         self._open_loaders: list[int] = []  # loaders with an open leased loop; the last one supplied the latest batch
         self._is_stepping = False
+        self._saved_by_loader: dict[str, _SavedProgress] = {}
+
+    def state_dict(self) -> dict[str, Any]:
+        current = {
+            str(loader): _SavedProgress(
+                progress.epoch,
+                progress.length,
+                progress.was_left_before_step,
+                progress.was_left_by_break,
+                progress.num_left_out,
+                progress.num_left_out_last,
+                tuple(index for index, state in enumerate(progress.schedulers.values()) if state.skips_batches),
+            )
+            for loader, progress in self._progress_by_loader.items()
+            if progress.epoch is not None
+        }
+        return dict(msgspec.to_builtins(self._saved_by_loader | current))
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._saved_by_loader = msgspec.convert(state, dict[str, _SavedProgress])
 
     def add_scheduler(self, scheduler: LRScheduler, step: Callable[[], None]) -> None:
         """Registers a wrapped scheduler. ``step``: a function that calls the scheduler's original ``step``."""
@@ -129,8 +170,9 @@ class LeasedSchedules:
         progress = self._progress_by_loader.setdefault(loader, _LoaderProgress())
         epoch = self._run.epoch(loader)
         if progress.epoch not in (None, epoch):
-            # After a ``break``, the length of an epoch is known only when all workers have left it.
-            length = -(-self._run.started_batch_counts(loader)[0] // self._num_workers) - progress.was_left_before_step
+            length = self._previous_epoch_length(loader)
+            progress.num_left_out_last = (progress.length or length) - length if progress.was_left_by_break else 0
+            progress.num_left_out += progress.num_left_out_last
             for state in progress.schedulers.values():
                 state.lag += length - progress.position
                 if not state.is_per_batch:
@@ -139,7 +181,7 @@ class LeasedSchedules:
             progress.batch_position = 0
         position = self._position(loader, is_batch_done=False)
         if progress.epoch is None and self._is_restarted:
-            self._align_restored_schedulers(progress, epoch, position)
+            self._align_restored_schedulers(loader, epoch, position)
         elif loader in self._open_loaders:
             self._end_batch(progress, position)
         else:
@@ -164,6 +206,7 @@ class LeasedSchedules:
             progress = self._progress_by_loader[loader]
             has_stepped = any(state.num_calls_in_batch for state in progress.schedulers.values())
             progress.was_left_before_step = progress.is_in_batch and not has_stepped
+            progress.was_left_by_break = progress.is_in_batch
             progress.is_in_batch = False
             for state in progress.schedulers.values():
                 state.num_calls_in_batch = 0
@@ -175,6 +218,12 @@ class LeasedSchedules:
         for scheduler, step in self._schedulers[len(progress.schedulers) :]:
             progress.schedulers[id(scheduler)] = _SchedulerProgress(scheduler, step, _num_steps(scheduler))
         return progress
+
+    def _previous_epoch_length(self, loader: int) -> int:
+        """Returns the run's steps in the previous epoch. After a ``break``, that is known only when all workers have
+        left the epoch."""
+        num_started = self._run.started_batch_counts(loader)[0]
+        return -(-num_started // self._num_workers) - self._progress_by_loader[loader].was_left_before_step
 
     def _position(self, loader: int, *, is_batch_done: bool) -> int:
         """Returns the step of the epoch to which this worker's batch belongs, or to which its next batch belongs if
@@ -219,22 +268,32 @@ class LeasedSchedules:
         finally:
             self._is_stepping = False
 
-    def _align_restored_schedulers(self, progress: _LoaderProgress, epoch: int, position: int) -> None:
+    def _align_restored_schedulers(self, loader: int, epoch: int, position: int) -> None:
         """Computes how many steps each restored scheduler is behind the run. Called before a restarted worker's first
         batch.
 
-        If a scheduler's restored step count shows that it does not step once per batch, the count is left unchanged.
+        A scheduler is left unchanged if it had skipped batches, or if its step count shows that it does not step once
+        per batch.
         """
+        progress = self._progress_by_loader[loader]
+        saved = self._saved_by_loader.get(str(loader), _SavedProgress())
         progress.position = position
         if progress.length is None or progress.first_epoch is None:
             return
-        for state in progress.schedulers.values():
-            if state.initial_epoch is None:
+        if saved.length == progress.length:
+            self._restore_left_out_steps(loader, saved, epoch)
+        for index, state in enumerate(progress.schedulers.values()):
+            if index in saved.skipping_schedulers:
+                state.min_streak = _MIN_STREAK_AFTER_SKIP
+            if state.initial_epoch is None or state.skips_batches:
                 continue
             steps = _num_steps(state.scheduler)
             initial_steps = state.initial_steps
             min_steps = initial_steps + (progress.first_epoch - state.initial_epoch) * progress.length
             epoch_start = initial_steps + (epoch - state.initial_epoch) * progress.length
+            if not state.initial_epoch:  # for a later scheduler, it is unknown which of these steps came before it
+                min_steps = max(min_steps - progress.num_left_out, initial_steps)
+                epoch_start -= progress.num_left_out
             if min_steps - _MAX_MISSING_STEPS <= steps <= epoch_start + progress.length:
                 state.lag = epoch_start + position - steps
                 # Treat the scheduler as per-batch if it has stepped on each batch of an epoch, and is still in use.
@@ -242,6 +301,16 @@ class LeasedSchedules:
                     state.streak = state.min_streak
                     state.scheduler.optimizer._opt_called = True  # type: ignore[attr-defined]  # else torch warns
                     self._catch_up(state)
+
+    def _restore_left_out_steps(self, loader: int, saved: _SavedProgress, epoch: int) -> None:
+        progress = self._progress_by_loader[loader]
+        progress.was_left_before_step = saved.was_left_before_step
+        progress.was_left_by_break = saved.was_left_by_break
+        progress.num_left_out_last = saved.num_left_out_last
+        # A resumed run has no count of an epoch that ended before the checkpoint, so assume that of the epoch before.
+        if saved.length and saved.was_left_by_break and self._run.started_batch_counts(loader)[0]:
+            progress.num_left_out_last = saved.length - self._previous_epoch_length(loader)
+        progress.num_left_out = saved.num_left_out + (epoch - saved.epoch) * progress.num_left_out_last
 
 
 def _num_steps(scheduler: LRScheduler) -> int:

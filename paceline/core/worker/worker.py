@@ -60,6 +60,8 @@ class Worker:
             self._run_checks_before_batch,
             LeasedSchedules(self.job, runtime.loop_state, is_restarted=bool(runtime.variable_calls.restart_reason)),
         )
+        runtime.script_state.get_leased_schedules = self.script_loops.leased_schedules.state_dict
+        runtime.script_state.load_leased_schedules = self.script_loops.leased_schedules.load_state_dict
         self._stop_points = StopPoints(self.job.pace, self.dist_optimizers, runtime.stop_if_requested)
         self.script_loops.after_trained_batch_callback = self._after_trained_batch
         self._local_weights_check = LocalWeightsCheck(self.job, self.rank, self.dist_optimizers, runtime.show_notice)
