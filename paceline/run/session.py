@@ -124,7 +124,7 @@ class Run:
         """The number of optimizer steps that the run has done; 0 if the script runs alone (``python train.py``)."""
         if self.worker is None:
             return 0
-        self.worker.resume_setup_checker.has_read_run_step = True
+        self.worker.resume_setup_checker.on_run_step_read(self.worker.runtime.step_number)
         # Discard the saved initial weights: a script that reads ``run.step`` may use it to skip a finished loop.
         self.worker.script_loops.initial_weights.discard()
         return self.worker.runtime.step_number

@@ -22,7 +22,7 @@ from tests.support.processes.generated_scripts import (
     names_in_warnings,
     parse_result,
 )
-from tests.support.processes.loop_scripts import LOOPS, RESULT, SETUP
+from tests.support.processes.loop_scripts import LOOP_FROM_RUN_STEP, LOOPS, RESULT, SETUP
 from tests.support.processes.runner import CommandResult, Runner
 
 pytestmark = pytest.mark.timeout(400)
@@ -104,10 +104,12 @@ def test_differences_after_kill_are_reported(pace: str, seed: int, hosts: tuple[
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("loop", ["reading ahead before backward", "two iterators that are made again", "no loader"])
+@pytest.mark.parametrize(
+    "loop", ["reading ahead before backward", "two iterators that are made again", "no loader", "from run.step"]
+)
 def test_resumed_loop_by_iterations_is_bit_exact(loop: str, hosts: tuple[Host, Host], runner: Runner) -> None:
     setup = SETUP.replace("parameters(), 0.5)", "parameters(), 1e9)")  # clipping may round differently after a resume
-    runner.write("train.py", setup + LOOPS[loop] + RESULT)
+    runner.write("train.py", setup + LOOPS[loop] + RESULT if loop in LOOPS else LOOP_FROM_RUN_STEP.format(optimizers=1))
     expected = re.findall(r"20 \[.*", job(runner, hosts, "sync", [], restarts=0).out)
     stopped = job(runner, hosts, "sync", [], restarts=0, PACELINE_CHECKPOINT_EVERY="9", PACELINE_STEPS="9")
     name = re.findall(r"^run runs/(.*)", stopped.out, re.MULTILINE)[0]

@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from tests.support.processes.loop_scripts import LOOPS, RESULT, SETUP
+from tests.support.processes.loop_scripts import LOOP_FROM_RUN_STEP, LOOPS, RESULT, SETUP
 from tests.support.processes.resumes import resume_run
 from tests.support.processes.runner import CommandResult, Runner
 
@@ -58,3 +58,21 @@ def test_replacement_counts_like_uninterrupted_worker_or_warns(loop: str, pace: 
     runner.write("16.fault", "kill")
     ended = runner.run(text, *options)
     assert last_line(ended) == expected or "all its variables" in ended.err, ended.err
+
+
+@pytest.mark.parametrize(
+    ("pace", "optimizers"),
+    [
+        pytest.param("local:4", 2, marks=pytest.mark.slow),
+        pytest.param("local:4", 1, marks=pytest.mark.long),
+        pytest.param("sync", 2, marks=pytest.mark.long),
+        pytest.param("sync", 1, marks=pytest.mark.long),
+    ],
+)
+def test_loop_from_run_step_resumes_bit_exactly(pace: str, optimizers: int, runner: Runner) -> None:
+    arguments = LOOP_FROM_RUN_STEP.format(optimizers=optimizers), "--pace", pace, "--check-first-step", "off"
+    expected = last_line(runner.run(*arguments))
+    runner.write("stop", "")
+    stopped = runner.run(*arguments)
+    assert stopped.code == 130, stopped.err
+    assert last_line(resume_run(runner, stopped)) == expected

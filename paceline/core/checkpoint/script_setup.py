@@ -17,11 +17,13 @@ from weakref import ref
 
 import msgspec
 from torch import optim
+from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader
 
 from paceline.config import Job
 from paceline.core.checkpoint import hyper_parameters as hyper
 from paceline.core.checkpoint import schedulers
+from paceline.core.checkpoint.loaderless_schedules import SchedulePosition, continue_schedule, schedule_position
 from paceline.core.checkpoint.resume_refusal import allow_changes_hint
 from paceline.core.data.batch_sharder import loader_batch_size
 from paceline.core.data.data_summary import summarize_loader
@@ -54,6 +56,7 @@ class SetupRecord(msgspec.Struct):
     epoch_length_factors: list[int] = msgspec.field(default=[], name="epoch_shape")
     loop_counters: dict[str, int] = {}  # see ``interpreter/loop_counters.py``
     call_site: int = 0  # checksum of the script's call stack at the checkpoint
+    schedules: list[SchedulePosition] = []  # see ``loaderless_schedules.py``
 
 
 @dataclass
@@ -118,6 +121,9 @@ class ResumeSetupChecker:
         self._resume_refusal_error: ConfigError | None = None
         self._shown_messages: set[str] = set()
         self.has_read_run_step = False  # True once the script has read ``run.step``, which may set its learning rate
+        # The schedulers that existed when the script first read ``run.step``; later ones may already add that step.
+        self._schedulers_to_continue: list[LRScheduler] = []
+        self._resumed_step = 0
         self.has_other_data = False  # True if a loader's data differs from the checkpoint's
         # Returns the loop counters to save in a checkpoint.
         self.read_loop_counters: Callable[[], dict[str, int]] = dict
@@ -137,6 +143,8 @@ class ResumeSetupChecker:
         if is_checkpoint:
             record.loop_counters = self.read_loop_counters()
             record.call_site = self.read_call_site()
+            if not (self._loader_summaries or self._job.is_ddp_script):
+                record.schedules = [*map(schedule_position, self._replayable_schedulers())]
         return dict(msgspec.to_builtins(record), loaders=list(self._loader_summaries))
 
     @property
@@ -183,6 +191,22 @@ class ResumeSetupChecker:
         self._loader_summaries.append(msgspec.to_builtins(summary, str_keys=True))
         self._compare_loader_to_checkpoint(index, summary)
 
+    def on_run_step_read(self, step: int) -> None:
+        if step and not self._resumed_step and self._saved_setup_record.schedules and self._job.pace.is_synchronous:
+            self._resumed_step = step
+            self._schedulers_to_continue = self._replayable_schedulers()
+        self.has_read_run_step = True
+
+    def _replayable_schedulers(self) -> list[LRScheduler]:
+        return schedulers.replayable_schedulers(schedulers.find_schedulers(self._tracked_optimizers))
+
+    def _continue_schedules(self) -> None:
+        positions, self._saved_setup_record.schedules = self._saved_setup_record.schedules, []
+        if len(positions) == len(self._schedulers_to_continue):
+            for scheduler, position in zip(self._schedulers_to_continue, positions, strict=True):
+                continue_schedule(scheduler, position, self._resumed_step)
+        self._schedulers_to_continue = []
+
     def record_hyperparams_before_loop(self) -> None:
         """Notes the values of optimizers that were wrapped since the last step. Called before each loop."""
         self._detect_training_start()
@@ -210,6 +234,8 @@ class ResumeSetupChecker:
         """Called before each step that is not replayed. At the first such step, refuses the resume if the script's loop
         counters are behind the checkpoint's."""
         saved = self._saved_setup_record
+        if saved.schedules:
+            self._continue_schedules()
         if not saved.loop_counters:
             return
         counters, saved.loop_counters = saved.loop_counters, {}

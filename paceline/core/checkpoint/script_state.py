@@ -149,8 +149,7 @@ class ScriptState:
         Raises ConfigError if the script now passes other objects to ``run.keep``.
         """
         if self.is_restored_by_replay:
-            for dist_optimizer, local_state in zip(dist_optimizers, document["own"], strict=False):
-                dist_optimizer.load_local_state(unpack(local_state, tensors))
+            self.load_local_states(document, tensors, dist_optimizers)
             return
         # Checkpoints of version 0.1.0 store only wrapped schedulers, and list them under "objects".
         objects = self._non_scheduler_objects() if "schedulers" in document else self._kept_objects
@@ -174,6 +173,13 @@ class ScriptState:
             self._load_optimizers_and_buffers(document, tensors, dist_optimizers)
         if with_rng:
             load_random_states(unpack(document["random"], tensors))
+
+    def load_local_states(
+        self, document: dict[str, Any], tensors: TensorsByKey, dist_optimizers: Sequence[LocalOptimizerState]
+    ) -> None:
+        """Restores only the state of the optimizers that take local steps."""
+        for dist_optimizer, local_state in zip(dist_optimizers, document["own"], strict=False):
+            dist_optimizer.load_local_state(unpack(local_state, tensors))
 
     def continue_periods(
         self, periods: dict[int, dict[str, Any]], dist_optimizers: Sequence[DistOptimizerBase]

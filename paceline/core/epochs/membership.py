@@ -162,7 +162,9 @@ class Membership:
         fast_forward.needs_peer_script_state = resumed is None
         for dist_optimizer in self._dist_optimizers:
             dist_optimizer.synchronizer.catch_up_step_count()
-            dist_optimizer.clear_gradients()
+            # Without a loader, a resumed worker joins in its first step, with a gradient of the checkpoint's weights.
+            if num_loaders or not fast_forward.is_resumed_without_loader:
+                dist_optimizer.clear_gradients()
         self._context.notify_waiters()
         if is_added:
             self._context.channel.send(messages.ProcessJoined(self._progress.num_finished_epochs + 1))
@@ -290,6 +292,9 @@ class Membership:
             loss, samples = document["look"]
             # JSON has null for NaN and infinity.
             progress.loss_since_last_stop_check = (math.nan if loss is None else loss, samples)
+            script_state = self._checkpointer.script_state
+            if self._fast_forward.is_resumed_without_loader and script_state.is_script_on_this_host:
+                script_state.load_local_states(document, tensors, self._dist_optimizers)  # no batch may ever follow
 
             def restore() -> None:
                 # Restore the RNG state only if this rank has saved it: two workers must not draw the same random

@@ -30,6 +30,10 @@ class FastForward:
         self._dist_optimizers = dist_optimizers
         resume = None if is_joiner else context.resume_checkpoint
         self.resume_checkpoint = None if resume is None else ResumeCheckpoint(resume, context.job.pace, context.job)
+        # True if the run resumes a script that uses ``run.wrap``, and had wrapped no loader at the checkpoint.
+        self.is_resumed_without_loader = self.resume_checkpoint is not None and not (
+            self.resume_checkpoint.training_state["loaders"] or context.job.is_ddp_script
+        )
         # True once this worker takes part in the run's steps.
         self.has_joined = not is_joiner and self.resume_checkpoint is None
         self._epochs_to_replay_by_loader: dict[int, int] = {}  # loader -> number of finished epochs left to replay

@@ -461,7 +461,10 @@ class ScriptRestart:
 
     def warn_of_step_without_loader(self) -> None:
         self.states.advance(RestartEvent.STEPPED_WITHOUT_LOADER)
-        reason = "they start over, as its main thread loops over no wrapped loader; only run.step continues"
+        reason = (
+            "they start over, as its main thread loops over no wrapped loader; run.step continues, "
+            "but random generators, run.keep, buffers and some schedulers may start over too"
+        )
         self._report.add_unrestored([ALL_VARIABLES_LABEL], reason, suggests_keep=False)
         self.flush_warnings()
 

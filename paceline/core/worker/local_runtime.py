@@ -151,6 +151,8 @@ class LocalRuntime(RuntimeSteps):
             # Releases any batch that a dead worker with this rank had claimed.
             dist_optimizer.memory.batch_claims.release_claim(self.rank)
         dist_optimizer.register_sibling_optimizers(self.dist_optimizers)
+        if self.fast_forward.is_resumed_without_loader and not self.has_joined and self._pace.averages_parameters:
+            self.progress.refresh_step_count()  # the script reads ``run.step`` before it joins in its first step
         return dist_optimizer
 
     def _record_async_step(self, dist_optimizer: DistOptimizer, index: int, entry: LogEntry) -> None:

@@ -326,6 +326,7 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
             "servers": self._wait_for_server_addresses(),
             "resumes": self._runtime.fast_forward.resume_checkpoint is not None,
             "restart": self._runtime.stored_variables.restart_reason,
+            "resumes_without_loader": self._runtime.fast_forward.is_resumed_without_loader,
             "setup": self._runtime.saved_setup_record,
             "scalings": table_scalings.saved_scalings,
             # The worker tries to open this file descriptor, to find out whether it can map the coordinator's memory.

@@ -102,6 +102,7 @@ class RemoteRuntime(RpcClient):
         self.variable_calls = RemoteVariableCalls(self, run_config["restart"])
         self.lockstep_calls = RemoteLockstepCalls(self)
         self.directory = Path(run_config["directory"])
+        self._is_resumed_without_loader = run_config["resumes_without_loader"]
         self.saved_setup_record = run_config["setup"]
         table_scalings.set_saved_scalings(run_config["scalings"])
         trained = msgspec.convert(run_config["trained"], tuple[tuple[TrainedBatches, ...], ...])

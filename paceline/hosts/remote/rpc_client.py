@@ -52,6 +52,7 @@ class RpcClient:
         self.channel = channel
         self._inbox = channel.inbox
         self.coalescer = CoalescingSender(channel.link)  # small tensors, to be sent together with the next call
+        self._is_resumed_without_loader = False
         self.status = remote_messages.RemoteStatus()
         self.proxy: RpcMethods = make_rpc_stub(self._call_proxy)
         self._queued_notifications: list[RpcCall] = []
@@ -205,8 +206,9 @@ class RpcClient:
     def _apply_status(self, status: remote_messages.RemoteStatus) -> None:
         """Copies the parameters and buffers sent with ``status``. Applies the coordinator's optimizer steps."""
         if status.has_joined and not self.status.has_joined:
-            for dist_optimizer in self.dist_optimizers:
-                dist_optimizer.clear_gradients()
+            if status.loader_epochs or not self._is_resumed_without_loader:  # as in ``Membership.join``
+                for dist_optimizer in self.dist_optimizers:
+                    dist_optimizer.clear_gradients()
             self._enable_overlap(self.dist_optimizers)
         has_ended = status.finished and not self.status.finished
         must_discard = status.num_param_edit_discards != self.status.num_param_edit_discards

@@ -264,3 +264,27 @@ for epoch in range(4):
     history.append(run.sum(epoch))
 """,
 }
+# Has no loader, and resumes by ``run.step``. Stops in step 12 if the file "stop" exists.
+LOOP_FROM_RUN_STEP = """
+import os, torch, paceline
+from paceline.core.process import process_context
+from paceline.protocol import messages
+
+run = paceline.init()
+model = torch.nn.ParameterList([torch.zeros(40_000) for _ in range({optimizers})])
+optimizers = [torch.optim.SGD([weight], 0.01, momentum=0.9) for weight in model]
+scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizers[0], 0.9)
+model, scheduler, *optimizers = run.wrap(model, scheduler, *optimizers)
+for step in range(run.step, 20):
+    model.zero_grad()
+    sum((weight - step - run.rank).square().sum() for weight in model).backward()
+    if (step, run.rank) == (11, 0) and os.path.exists("stop"):
+        os.unlink("stop")
+        process_context.current_context.channel.send(messages.Interrupt(1))
+        while not process_context.current_context.run_state.is_interrupted:
+            os.sched_yield()
+    for optimizer in optimizers:
+        optimizer.step()
+    scheduler.step()
+print(run.step, [weight[0].item() for weight in model], scheduler.last_epoch)
+"""
