@@ -229,12 +229,13 @@ class Run:
         """Saves objects and values in checkpoints, and restores them when the run is resumed or a worker is replaced.
 
         After ``kept = run.keep(best=0.0)``, read and set ``kept.best``. Objects need ``state_dict`` and
-        ``load_state_dict``. Wrapped objects are always saved. Raises ConfigError."""
+        ``load_state_dict``. Wrapped objects are always saved. A resume may not restore them if the script has no
+        wrapped loader. Raises ConfigError."""
         return Values(**values) if self.worker is None else self.worker.runtime.script_state.keep(objects, values)
 
     def barrier(self) -> None:
         """Blocks until every worker has called it. All workers must call ``barrier`` and ``wrap`` in the same order.
-        At ``local:H`` and ``async:H``, all workers have the same weights afterwards."""
+        Afterwards each worker has the weights that include all workers' steps, also their local steps."""
         if self.worker is not None:
             self.worker.runtime_for_collective.barrier()
 

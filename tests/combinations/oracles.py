@@ -31,6 +31,10 @@ def compare_bits(results: Results, undisturbed: Results) -> Iterator[str]:
 
 def check_counts(row: Row, results: Results) -> Iterator[str]:
     for (rank, fold), result in results.items():
+        if has_leases(row) and "break" in row and "accumulation" not in row:
+            # A scheduler follows the run only until its worker leaves the last epoch, so the last worker's decides.
+            counts = (other["schedulers"] for key, other in results.items() if key[1] == fold)
+            result = result | {"schedulers": max(counts)}
         problems = [*_check_samples(row, result), *_check_steps(row, result), *_check_evaluations(row, result)]
         if result["weights"] != results[0, fold]["weights"]:
             problems.append("the weights are not worker 0's")

@@ -39,31 +39,6 @@ SEED = 16  # chosen for few rows
 NUM_ROWS_IN_CI = 12  # the first rows have the most pairs
 TIMEOUT_S = 25  # for one start of a run
 
-# Values -> why the rows with all of them fail
-KNOWN_FAILURES = {
-    **dict.fromkeys(
-        ["async-break-ctrl_c", "bounded-break-sigterm", "downpour-break-ctrl_c"],
-        "a resume fails if only some workers had left the epoch by break",
-    ),
-    **dict.fromkeys(
-        ["async-counted", "bounded-counted", "async-accumulation"], "run.barrier does not copy the newest weights"
-    ),
-    **dict.fromkeys(["wrap-local-counted", "downpour-counted"], "run.barrier does not average local steps"),
-    **dict.fromkeys(
-        ["plain-diloco-2_optimizers-ctrl_c", "plain-local-2_optimizers-sigterm", "ddp-local-2_optimizers-ctrl_c"],
-        "a stop within a period is wrong with two optimizers",
-    ),
-    "quorum-2_optimizers": "a stop may come between the steps of two optimizers",
-    "async-accumulation-scheduler-sigterm": "a resumed scheduler is sometimes a step ahead of the script",
-    "diloco-freezing": "the outer momentum moves frozen weights",
-    **dict.fromkeys(
-        ["ddp-average-sigterm", "spawn-average-sigterm"], "a resume replays the steps since the last snapshot"
-    ),
-    **dict.fromkeys(
-        ["wrap-counted-kill_first", "wrap-inner_eval-kill_last"], "an evaluation lacks a killed worker's samples"
-    ),
-}
-
 
 def complete_row(*names: str) -> Row:
     """Returns these values, and the first one of each other dimension."""
@@ -82,8 +57,6 @@ ROWS = choose_rows(os.environ.get("COMBINATIONS", str(SEED)))
 def make_cases() -> Iterator[Any]:
     for index, row in enumerate(ROWS):
         marks = [pytest.mark.slow if index < NUM_ROWS_IN_CI else pytest.mark.long]
-        if reasons := [why for names, why in KNOWN_FAILURES.items() if row.issuperset(names.split("-"))]:
-            marks.append(pytest.mark.xfail(reason="; ".join(reasons), strict=False))  # some depend on timing
         yield pytest.param(row, id=format_id(row), marks=marks)
 
 
