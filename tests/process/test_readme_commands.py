@@ -66,7 +66,7 @@ IN_MAKE_LONG = {
 SHORTENING_OPTIONS = {**dict.fromkeys(IN_MAKE_TEST, ""), **IN_MAKE_LONG}
 PROGRAMS = {"paceline": ["-m", "paceline"], "python": [], "torchrun": ["-m", "torch.distributed.run"]}
 
-_NUMBER = re.compile(r"\d[\d.,:-]*( s\b)?")  # also a time, such as 7.1 s or 0:12, and a date
+_NUMBER = re.compile(r"\d[\d.,:-]*( s\b|dev\d+)?")  # also a time (7.1 s, 0:12), a date and a version (0.5.0.dev0)
 
 # Two such tests at once must not want one port, and a host's own name need not lead anywhere.
 TORCHRUN = {"PET_STANDALONE": "1", "PET_LOCAL_ADDR": "127.0.0.1", "GLOO_SOCKET_IFNAME": "lo"}
