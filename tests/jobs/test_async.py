@@ -239,7 +239,7 @@ def step_with_gradients(
             turns.take(run.rank)
             optimizer.step()
             seen.append(weight.tolist())
-            stale.append(local_runtime(run).progress.step_metrics.staleness)
+            stale.append(local_runtime(run).components.progress.step_metrics.staleness)
         local_runtime(run).leave_run()
     return seen, stale
 

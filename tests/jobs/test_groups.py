@@ -203,7 +203,7 @@ def test_workers_count_distinct_gpus() -> None:
 
     def body(run: Any) -> tuple[int, int]:
         run.wrap(optim.SGD([nn.Parameter(torch.ones(3))], lr=0.1))
-        count = local_runtime(run).collectives.count_distinct_across_workers
+        count = local_runtime(run).components.collectives.count_distinct_across_workers
         return count(f"GPU {run.rank}"), count("GPU 0" if run.rank else "")
 
     assert run_job(body, workers=3) == [(3, 1)] * 3

@@ -113,7 +113,7 @@ def test_every_worker_has_sample_count_of_step(pace: Pace, known: list[float]) -
         for (x,) in loader:
             model(x).sum().backward()
             optimizer.step()
-            found.append(local_runtime(run).progress.step_metrics.global_samples)
+            found.append(local_runtime(run).components.progress.step_metrics.global_samples)
         return found
 
     assert run_job(body, pace=pace) == [known, known]

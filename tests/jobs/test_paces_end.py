@@ -89,7 +89,7 @@ def script(
                         turns.take(run.rank)
                     before = run.worker.runtime.finished
                     optimizer.step()
-                    if before or local_runtime(run).progress.batch_dropped:  # then the batch comes again
+                    if before or local_runtime(run).components.progress.batch_dropped:  # then the batch comes again
                         continue
                     seen.steps[-1] += 1
                     leaving = leaves(run.rank, number, seen.steps[-1] - 1)
@@ -337,7 +337,7 @@ def test_worker_starting_after_stop_has_same_parameters(servers: int) -> None:
 
     def body(run: Any) -> WorkerRecord:
         if run.rank == 1:
-            run_state, collectives = local_runtime(run).context.run_state, local_runtime(run).collectives
+            run_state, collectives = local_runtime(run).context.run_state, local_runtime(run).components.collectives
             # Called before the worker copies the parameters for the first time.
             is_filled = collectives._wait_for_initial_values
             collectives._wait_for_initial_values = lambda: (

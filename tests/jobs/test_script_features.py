@@ -58,7 +58,7 @@ def test_float_buffers_are_averaged_and_counters_take_max(pace: Pace) -> None:
             for _ in loader:
                 model.weight.grad = torch.ones(1)
                 optimizer.step()
-                if not local_runtime(run).progress.batch_dropped:
+                if not local_runtime(run).components.progress.batch_dropped:
                     model.batches += 1 + run.rank
             between = model.mean.item()
         return model.mean.item(), int(model.batches), between

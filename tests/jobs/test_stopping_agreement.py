@@ -97,8 +97,8 @@ def step_and_record(run: Any, weight: Weight, seen: WorkerRecord) -> None:
     weight.step()
     if not before:
         seen.steps[-1].append(
-            local_runtime(run).progress.step_metrics.step
-            if local_runtime(run).progress.step_metrics.stepped
+            local_runtime(run).components.progress.step_metrics.step
+            if local_runtime(run).components.progress.step_metrics.stepped
             else run.step
         )
 
@@ -194,7 +194,7 @@ def test_interrupt_stops_all_workers_in_same_step(slow: tuple[int, int] | None, 
                     local_runtime(run).context.run_state.set_interrupt()
         except KeyboardInterrupt:
             seen.interrupted = True
-            seen.steps[-1].append(local_runtime(run).progress.step_metrics.step)
+            seen.steps[-1].append(local_runtime(run).components.progress.step_metrics.step)
         return seen
 
     results = run_job(body, servers=servers)

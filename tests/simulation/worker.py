@@ -85,7 +85,7 @@ class SimulatedWorkerProcess:
         runtime = LocalRuntime(context)
         worker = Worker(runtime)
         # Simulated scripts have no counters to restore after a death.
-        record: Any = runtime.script_counters
+        record: Any = runtime.components.script_counters
         record.write_counter_record = lambda *_: None
         record.restore = lambda load: load and load()
         model: Any = SimpleNamespace(training=True)
@@ -106,10 +106,16 @@ class SimulatedWorkerProcess:
             for loader in range(LOADERS):
                 self._ask(runtime, run_state)
                 tell = partial(runtime.epoch_tracker.publish_returned_batches, loader)
-                runtime.leases[loader] = SimulatedLeases(host, loader, run_state.journal, lock, rank, tell)
-                resumed = runtime._checkpoint_to_resume() if runtime.leases[loader].has_never_started_epoch else None
+                runtime.components.leases[loader] = SimulatedLeases(host, loader, run_state.journal, lock, rank, tell)
+                resumed = (
+                    runtime._checkpoint_to_resume()
+                    if runtime.components.leases[loader].has_never_started_epoch
+                    else None
+                )
                 if resumed is not None:  # as ``LocalRuntime._allocate_shared_lease_table``
-                    runtime.leases[loader].restore_from_checkpoint(*resumed.training_state["loaders"][loader]["ledger"])
+                    runtime.components.leases[loader].restore_from_checkpoint(
+                        *resumed.training_state["loaders"][loader]["ledger"]
+                    )
         loaders = [Loader(index, worker, plan, rank, self._claims) for index in range(LOADERS)]
         try:
             SimulatedScript(self._plan, self._claims, rank, worker, dist_optimizer, loaders, model).play(
@@ -122,13 +128,13 @@ class SimulatedWorkerProcess:
 
     def _open(self, runtime: LocalRuntime, dist_optimizer: SimulatedExchange, run_state: SimulatedRunState) -> None:
         """As ``LocalRuntime.register_optimizer`` and ``Collectives.open_optimizer_memory``."""
-        collectives = runtime.collectives
+        collectives = runtime.components.collectives
         self._ask(runtime, run_state)
         self._claims.starts(self._rank)
 
         def close(entry: LogEntry) -> None:
             self._claims.closes(entry)
-            runtime._record_async_step(dist_optimizer, 0, entry)
+            runtime.steps.record_async_step(dist_optimizer, 0, entry)
 
         dist_optimizer.attach_shared_memory(dist_optimizer.memory, 1, close)
         if dist_optimizer.step_synchronizer is not None:
@@ -142,11 +148,11 @@ class SimulatedWorkerProcess:
                 dist_optimizer.load_checkpoint_counters(resumed.training_state["exchanges"][0])
             collectives._mark_shared_memory_filled()
         dist_optimizer.pull_initial_parameters(-1)
-        runtime.progress.sample_counter.register_optimizer()
+        runtime.components.progress.sample_counter.register_optimizer()
 
     def _ask(self, runtime: LocalRuntime, run_state: SimulatedRunState) -> None:
         """As ``Collectives.allocate_shared``."""
-        collectives, rank = runtime.collectives, self._rank
+        collectives, rank = runtime.components.collectives, self._rank
         collectives.last_collective_id += 1
         passes = run_state.finished_epochs(COLLECTIVES_LOADER_ID)
         passes[rank] = max(passes[rank], collectives.last_collective_id)
@@ -216,7 +222,9 @@ class SimulatedScript:
                     last = loader.length() <= seen
                 # Nothing is trained on by who catches up, nor behind the end of training: by one that was added when
                 # all others had left.
-                if not (self._worker.runtime.fast_forward.are_steps_ignored or self._worker.runtime.finished):
+                if not (
+                    self._worker.runtime.components.fast_forward.are_steps_ignored or self._worker.runtime.finished
+                ):
                     self._claims.read(self._rank, batch)
                     self._claims.compute(self._rank)
                 self._parameter.backward(batch)
@@ -251,7 +259,10 @@ class SimulatedScript:
             self._claims.norm(self._rank, self._worker.averaged_gradient_norm(self._dist_optimizer, b"\1", 1.0))
         before = dict(self._dist_optimizer.memory.worker_slots[self._rank].param_copy)
         self._worker.step_optimizer(0)
-        if self._worker.runtime.progress.batch_dropped and not self._worker.runtime.fast_forward.are_steps_ignored:
+        if (
+            self._worker.runtime.components.progress.batch_dropped
+            and not self._worker.runtime.components.fast_forward.are_steps_ignored
+        ):
             after = self._dist_optimizer.memory.worker_slots[self._rank].param_copy
             assert after != before, f"a push of worker {self._rank} is dropped though it is not late"
         self._claims.step(self._rank)
@@ -299,7 +310,7 @@ class Loader(WorkerLoader):
                 and sharding.shard_index >= 0
                 and not self._worker.runtime.epoch_tracker.finished
             )
-            if is_trained and not self._worker.runtime.fast_forward.are_steps_ignored:
+            if is_trained and not self._worker.runtime.components.fast_forward.are_steps_ignored:
                 self._claims.shardings(self._rank, number, sharding)
             yield from ((batch, 1) for batch in assigned[skip:])
             return

@@ -71,11 +71,11 @@ def checkpoint_after_error(error: BaseException, runtime: LocalRuntime) -> None:
         or not is_complete
         or not runtime.has_joined
         or runtime.finished
-        or not runtime.checkpointer.should_save_on_error
+        or not runtime.components.checkpointer.should_save_on_error
     ):
         return
     with suppress(RunAbortedError, ChannelClosedError):
-        runtime.checkpointer.schedule_checkpoint(
-            runtime.progress.num_global_updates, runtime.step_number, with_shared_state=True
+        runtime.components.checkpointer.schedule_checkpoint(
+            runtime.components.progress.num_global_updates, runtime.step_number, with_shared_state=True
         )
-        runtime.checkpointer.save_if_due()
+        runtime.components.checkpointer.save_if_due()

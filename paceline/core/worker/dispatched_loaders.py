@@ -19,15 +19,15 @@ def wrap_dispatched_loader(
     assert isinstance(runtime, LocalRuntime), "--data served is for one machine"
     description = f"the batches of loader {index}"
     if runtime.rank:
-        _, path = runtime.collectives.allocate_shared("served", b"", 1, description)
+        _, path = runtime.components.collectives.allocate_shared("served", b"", 1, description)
         dispatched = DispatchedLoader(loader, index, loader_calls, path.decode(), runtime.rank)
         runtime.exit_stack.callback(dispatched.close)
         return dispatched
     dispatcher = BatchDispatcher(
         loader, index, count, lambda rank: replace(runtime.data_shard, rank=rank), seed=runtime.job.seed
     )
-    runtime.collectives.allocate_shared("served", dispatcher.socket_path.encode(), 1, description)
-    leases = runtime.leases.get(index)
+    runtime.components.collectives.allocate_shared("served", dispatcher.socket_path.encode(), 1, description)
+    leases = runtime.components.leases.get(index)
     dispatcher.accept_workers({w: leases.for_worker(w) if leases else None for w in range(1, runtime.job.workers)})
     runtime.exit_stack.callback(dispatcher.join)
     return dispatcher.make_loader_use_read_lock(

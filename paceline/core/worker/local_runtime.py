@@ -5,20 +5,29 @@ All workers run the same script, so they reach ``run.wrap`` calls and ends of ep
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
 import torch
 from torch import optim
 
+from paceline.core.advice.nonfinite_loss_check import NonfiniteLossCheck
+from paceline.core.advice.unwrapped_check import UnwrappedCheck
 from paceline.core.advice.weight_load_check import WeightLoadCheck
 from paceline.core.checkpoint.checkpoint_tensors import ResumeCheckpoint
 from paceline.core.checkpoint.resume_refusal import refuse_or_warn
 from paceline.core.checkpoint.script_state import ScriptState
 from paceline.core.data.batch_sharder import loader_batch_size
+from paceline.core.data.data_shard import DataShard
 from paceline.core.data.fingerprint import fingerprint_of_loader
+from paceline.core.epochs.epoch_barrier import EpochBarrier
+from paceline.core.epochs.epoch_tracker import EpochTracker
+from paceline.core.epochs.membership import Membership
+from paceline.core.epochs.worker_components import WorkerComponents
 from paceline.core.exchange import average_buffers as buffers
 from paceline.core.exchange.average_buffers import BufferAverager
 from paceline.core.exchange.dist_optimizer import DistOptimizer
@@ -26,6 +35,7 @@ from paceline.core.exchange.process_group_optimizer import ProcessGroupOptimizer
 from paceline.core.exchange.store_optimizer import StoreOptimizer
 from paceline.core.memory.reduce_buffer import ReduceValues
 from paceline.core.params.flat_layout import build_layout
+from paceline.core.positions import data_position
 from paceline.core.positions.leases import WorkerLeases
 from paceline.core.positions.leases import size_bytes as leases_bytes
 from paceline.core.process.process_context import ProcessContext
@@ -33,6 +43,7 @@ from paceline.core.restart.epoch_hashes import params_fingerprint
 from paceline.core.steps import determinism_errors, primary_optimizer
 from paceline.core.steps.call_site import describe_blocking_call
 from paceline.core.steps.collectives import Collectives, FetchRemoteValuesCallback
+from paceline.core.steps.metrics import GRAD_NORM_METRIC_PREFIX
 from paceline.core.steps.termination import FinalWeightsWriter, WorkerExit
 from paceline.core.worker.embedding_runtime import EmbeddingRuntime
 from paceline.core.worker.lockstep_runtime import LockstepRuntime
@@ -43,13 +54,13 @@ from paceline.paces import Async
 from paceline.protocol import messages
 from paceline.protocol.lockstep import RankGoneError
 from paceline.protocol.sync_steps import EXITED
-from paceline.protocol.update_log import LogEntry
 
 
-class LocalRuntime(RuntimeSteps):
+class LocalRuntime:
     """A worker's connection to the run through shared memory. Not thread-safe.
 
-    It implements the protocol ``WorkerRuntime`` (``runtime.py``), which documents the methods.
+    It implements the protocol ``WorkerRuntime`` (``runtime.py``), which documents the methods. ``steps`` takes the
+    optimizer steps, ``epoch_tracker`` follows the loops over loaders, and ``components`` holds what both use.
     """
 
     is_closed = False
@@ -65,21 +76,92 @@ class LocalRuntime(RuntimeSteps):
         ``script_state`` saves and restores the script's state; ``get_call_site`` returns the line where the script
         waits.
         """
-        collectives = Collectives(context, before_call=self._prepare_for_collective, get_call_site=get_call_site)
-        super().__init__(context, script_state or ScriptState(), collectives)
+        self.context = context
+        self.rank = context.rank
+        self.job = context.job
+        self.directory = context.directory
+        self._run_state = context.run_state
+        self.script_state = script_state or ScriptState()
+        self.components: WorkerComponents = WorkerComponents(
+            context,
+            self.script_state,
+            Collectives(context, before_call=self._prepare_for_collective, get_call_site=get_call_site),
+            after_sync=lambda index, step_result: self.steps.record_synced_step(index, step_result),
+            get_position=self._data_position_state_dict,
+            get_worker_state=lambda: self.epoch_tracker.state_dict(),
+        )
+        self.dist_optimizers = self.components.dist_optimizers
+        self._fast_forward = self.components.fast_forward
+        self._epoch_barrier = EpochBarrier(self.components)
+        self._membership = Membership(self.components, self._epoch_barrier)
+        self.epoch_tracker = EpochTracker(self.components, self._epoch_barrier, self._membership)
+        self.steps = RuntimeSteps(
+            self.components, self.epoch_tracker, self._membership, warn_of_unwrapped=self._warn_of_unwrapped
+        )
+        self.data_shard = replace(
+            DataShard.for_worker(context.job, context.rank, context.trained_batches),
+            balanced_batch_sizes=self.epoch_tracker.batch_balancer,
+        )
+        self._run_state.on_wakeup = self._membership.recover_and_serve_peers
+        # Warns of objects that were not wrapped; None if the script runs in another process.
+        self.unwrapped_check: UnwrappedCheck | None = None
+        self._epoch_nonfinite_loss_check = NonfiniteLossCheck(context, warn_threshold=3)
         self._weight_load_check = WeightLoadCheck(context)
         # Callback that saves the trained weights when the last worker ends. It gets {id(parameter): newest value}.
         self.save_final_weights: Callable[[dict[int, torch.Tensor]], None] | None = None
         self.exit_stack = ExitStack()  # resources to close when this worker has left the run
         self._scalar_reducer: ScalarReducer | None = None
         self.embedding_calls = EmbeddingRuntime(context, self.dist_optimizers)
-        self._stop_barrier = StopBarrier(self)
-        self.lockstep_calls = LockstepRuntime(self)
-        self.checkpointer.embedding_step_by_optimizer = self.embedding_calls.reported_step_by_optimizer
+        self._stop_barrier = StopBarrier(self.components)
+        self.lockstep_calls = LockstepRuntime(self.components, self.steps)
+        self.components.checkpointer.embedding_step_by_optimizer = self.embedding_calls.reported_step_by_optimizer
+        # The parts of ``WorkerRuntime`` that a member implements.
+        self.loop_calls = self.epoch_tracker
+        self.loop_state = self.epoch_tracker
+        self.variable_calls = self.components.stored_variables
+        self.claim_batch = self.epoch_tracker.claim_batch
+        self.may_finish_batch = self.components.termination.may_finish_batch_after_end
+        self.join_run_unless_replaying = self.steps.join_run_unless_replaying
+        self.may_step = self.steps.may_step
+        self.store_batch_gradient = self.steps.store_batch_gradient
+        self.set_clip_coef = self.steps.set_clip_coef
+        self.release_batch_claim = self.steps.release_batch_claim
+
+    @property
+    def step_number(self) -> int:
+        return self.components.progress.step_number
+
+    @property
+    def num_workers(self) -> int:
+        return self._run_state.desired_workers
+
+    @property
+    def is_main(self) -> bool:
+        return all(self._run_state.permanently_lost[worker] for worker in range(self.rank))
+
+    @property
+    def is_replaying(self) -> bool:
+        return self._fast_forward.is_replaying
+
+    @property
+    def has_joined(self) -> bool:
+        return self._fast_forward.has_joined
+
+    @property
+    def finished(self) -> bool:
+        return self.components.termination.finished
+
+    @property
+    def schedulers_frozen(self) -> bool:
+        return self.components.termination.schedulers_frozen
+
+    @property
+    def gradient_weight_by_rank(self) -> dict[int, float]:
+        return self.steps.gradient_weight_by_rank
 
     @property
     def saved_setup_record(self) -> Any:
-        resumed = self.fast_forward.resume_checkpoint
+        resumed = self._fast_forward.resume_checkpoint
         worker_state = None if resumed is None else resumed.worker_state(self.rank, ())
         return None if worker_state is None else worker_state[0].get("setup")
 
@@ -101,10 +183,14 @@ class LocalRuntime(RuntimeSteps):
         ``use_shared_memory``: no script uses these parameters, so they may be views of shared memory. If their values
         are on another host, ``fingerprint`` is their hash, and ``fetch`` copies them to this host.
         """
-        if self.batch_gradients is not None and self.dist_optimizers and replaces is None:
+        if self.components.batch_gradients is not None and self.dist_optimizers and replaces is None:
             raise determinism_errors.second_optimizer_error()
         backend = backend_for_optimizer(
-            optimizer, sparse_param_ids, self.context, self._pace, self.collectives.count_distinct_across_workers
+            optimizer,
+            sparse_param_ids,
+            self.context,
+            self.job.pace,
+            self.components.collectives.count_distinct_across_workers,
         )
         optimizer_class = ProcessGroupOptimizer if backend.group_backend else DistOptimizer
         dist_optimizer = optimizer_class(
@@ -113,19 +199,19 @@ class LocalRuntime(RuntimeSteps):
             sparse_param_ids,
             self.context,
             use_shared_views=use_shared_memory,
-            pace=self._pace,
+            pace=self.job.pace,
             reduce_backend=backend,
         )
         index = len(self.dist_optimizers) if replaces is None else replaces
         replaced = None if replaces is None else self.dist_optimizers[replaces]
         if replaced is not None:
             # Share pending local steps first, or they would be lost when the old shared memory is dropped.
-            self.local_step_flusher.flush_local_steps()
+            self.components.local_step_flusher.flush_local_steps()
 
         def on_attached() -> None:
             self.dist_optimizers[index : index + 1] = [dist_optimizer]
 
-        if index == 0 and replaces is None and not self.fast_forward.has_joined:
+        if index == 0 and replaces is None and not self.has_joined:
             # A restarted script may have loaded its own checkpoint before ``run.wrap``. If so, the epochs before that
             # checkpoint are skipped.
             self.epoch_tracker.skip_to_script_checkpoint(
@@ -134,58 +220,54 @@ class LocalRuntime(RuntimeSteps):
             )
         if index == 1 and replaces is None:
             self._share_primary_optimizer()
-        self.collectives.open_optimizer_memory(
+        self.components.collectives.open_optimizer_memory(
             dist_optimizer,
-            partial(self._record_async_step, dist_optimizer, index),
+            partial(self.steps.record_async_step, dist_optimizer, index),
             on_attached,
             self._checkpoint_to_resume,
             index,
             replaced,
             fetch=fetch,
         )
-        if self.fast_forward.has_joined and self._run_state.num_deaths[self.rank]:
+        if self.has_joined and self._run_state.num_deaths[self.rank]:
             dist_optimizer.join()  # in new shared memory, a rank that has ever died starts out as absent
         if replaces is None:
-            self.progress.sample_counter.register_optimizer()
-        if self.batch_gradients is not None and replaces is None:
+            self.components.progress.sample_counter.register_optimizer()
+        if self.components.batch_gradients is not None and replaces is None:
             # Releases any batch that a dead worker with this rank had claimed.
             dist_optimizer.memory.batch_claims.release_claim(self.rank)
         dist_optimizer.register_sibling_optimizers(self.dist_optimizers)
-        if self.fast_forward.is_resumed_without_loader and not self.has_joined and self._pace.averages_parameters:
-            self.progress.refresh_step_count()  # the script reads ``run.step`` before it joins in its first step
+        if self._fast_forward.is_resumed_without_loader and not self.has_joined and self.job.pace.averages_parameters:
+            # The script reads ``run.step`` before it joins in its first step.
+            self.components.progress.refresh_step_count()
         return dist_optimizer
-
-    def _record_async_step(self, dist_optimizer: DistOptimizer, index: int, entry: LogEntry) -> None:
-        """Counts the samples and the loss of an asynchronous step, when the step is appended to the log of steps."""
-        for member in entry.members:
-            self.reconciler.commit_data_position(member, dist_optimizer.memory.data_position(member))
-        if self.progress.primary_optimizer.is_primary(index):
-            self.termination.stop_or_save_after_async_step(entry)
 
     def _share_primary_optimizer(self) -> None:
         """Lets all workers agree on whose steps the run counts. Called when a second optimizer is wrapped."""
         resumed = self._checkpoint_to_resume()
-        memory, _ = self.collectives.allocate_shared(
+        memory, _ = self.components.collectives.allocate_shared(
             "leading", b"", primary_optimizer.SHARED_MEMORY_BYTES, "which optimizer leads"
         )
         saved_counts = None if resumed is None else resumed.training_state.get("leading")
         if saved_counts is not None:
             index, *counts = saved_counts
-            saved_counts = index, *(count * self.progress.pushes_per_step for count in counts)
-        self.progress.primary_optimizer.attach_memory(memory, self.collectives.last_collective_id, saved_counts)
+            saved_counts = index, *(count * self.components.progress.pushes_per_step for count in counts)
+        self.components.progress.primary_optimizer.attach_memory(
+            memory, self.components.collectives.last_collective_id, saved_counts
+        )
 
     def add_store(
         self, optimizer: optim.Optimizer, names: dict[int, str], fetch: FetchRemoteValuesCallback | None = None
     ) -> StoreOptimizer:
         dist_optimizer = StoreOptimizer(optimizer, names, set(), self.context, use_shared_views=True, pace=Async())
-        self.collectives.open_optimizer_memory(
-            dist_optimizer, lambda entry: None, lambda: self.stores.append(dist_optimizer), fetch=fetch
+        self.components.collectives.open_optimizer_memory(
+            dist_optimizer, lambda entry: None, lambda: self.components.stores.append(dist_optimizer), fetch=fetch
         )
         return dist_optimizer
 
     def register_buffers_to_average(self, tensors: Sequence[tuple[str, torch.Tensor]]) -> None:
         table = build_layout((name, 0, tensor) for name, tensor in tensors)
-        gradients = self.batch_gradients
+        gradients = self.components.batch_gradients
         members = self._run_state.max_workers
         averaged = self._epoch_barrier.buffer_averagers
         regions = buffers.lazily_reserved_regions(table, members)
@@ -194,26 +276,28 @@ class LocalRuntime(RuntimeSteps):
             members = gradients.batches_per_step + 1
             regions = ()
         size = buffers.buffer_shared_memory_bytes(table, members)
-        memory, _ = self.collectives.allocate_shared("buffers", b"", size, f"{len(tensors)} buffers", regions)
+        memory, _ = self.components.collectives.allocate_shared(
+            "buffers", b"", size, f"{len(tensors)} buffers", regions
+        )
         averaged.append(BufferAverager(memory, table, tensors, self.rank, members))
 
     def broadcast(self, tensors: Sequence[tuple[str, torch.Tensor]], *, num_buffers: int = 0) -> None:
-        self.collectives.broadcast(tensors, num_buffers=num_buffers)
+        self.components.collectives.broadcast(tensors, num_buffers=num_buffers)
 
     def barrier(self) -> None:
-        is_training = self.has_joined and not self.fast_forward.are_steps_ignored
-        if self._pace.sends_gradients or not is_training:
-            self.collectives.barrier()
-            if is_training and not self.progress.is_synchronous:
+        is_training = self.has_joined and not self._fast_forward.are_steps_ignored
+        if self.job.pace.sends_gradients or not is_training:
+            self.components.collectives.barrier()
+            if is_training and not self.components.progress.is_synchronous:
                 for dist_optimizer in self.dist_optimizers:
                     dist_optimizer.refresh_parameters()  # copies the steps that other workers took after this one
             return
         self.epoch_tracker.finish_loops_left_by_break()
-        self.local_step_flusher.flush_local_steps()
-        self.collectives.barrier()
+        self.components.local_step_flusher.flush_local_steps()
+        self.components.collectives.barrier()
         for dist_optimizer in self.dist_optimizers:
             dist_optimizer.pull_missed_local_steps()
-        self.progress.refresh_step_count()
+        self.components.progress.refresh_step_count()
 
     def add_loader(self, loader: Any, num_shards: int) -> int:
         return self.register_loader(fingerprint_of_loader(loader), loader_batch_size(loader), num_shards)
@@ -227,23 +311,23 @@ class LocalRuntime(RuntimeSteps):
         trained_batches = self.data_shard.trained_at_old_batch_size(index)
         if trained_batches is not None:
             self.epoch_tracker.resharded_on_resume[index] = trained_batches
-        self.progress.add_loader(index)
+        self.components.progress.add_loader(index)
         if self.job.data == "shared":
-            self._channel.send(messages.DataFingerprint(index, data_fingerprint))
+            self.context.channel.send(messages.DataFingerprint(index, data_fingerprint))
         if self.job.assign == "lease" and not self.epoch_tracker.is_read_by_shard(index):
             self._allocate_shared_lease_table(index)
         return index
 
     def _allocate_shared_lease_table(self, loader: int) -> None:
         workers = self._run_state.max_workers
-        memory, _ = self.collectives.allocate_shared(
+        memory, _ = self.components.collectives.allocate_shared(
             "ledger", b"", leases_bytes(workers), f"the ledger of loader {loader}"
         )
         on_returned = partial(self.epoch_tracker.publish_returned_batches, loader)
         leases = WorkerLeases(
-            memory, self.collectives.last_collective_id, self.context.lock, self.rank, workers, on_returned
+            memory, self.components.collectives.last_collective_id, self.context.lock, self.rank, workers, on_returned
         )
-        self.leases[loader] = leases
+        self.components.leases[loader] = leases
         resumed = self._checkpoint_to_resume() if leases.has_never_started_epoch else None
         if resumed is not None and loader < len(resumed.training_state["loaders"]):
             lease_table = resumed.training_state["loaders"][loader]["ledger"]
@@ -256,48 +340,48 @@ class LocalRuntime(RuntimeSteps):
         The first worker that needs the checkpoint reads it. That may be a new worker, if the others have died. Once
         there is a later checkpoint, no worker needs this one.
         """
-        resumed = self.fast_forward.resume_checkpoint
+        resumed = self._fast_forward.resume_checkpoint
         path = self.context.resume_checkpoint
-        is_early = not self.fast_forward.has_joined or self.checkpointer.script_state.deferred_load_callback is not None
+        is_early = not self.has_joined or self.script_state.deferred_load_callback is not None
         if resumed is None and path is not None and is_early and not self._run_state.requested_checkpoint_step:
-            return ResumeCheckpoint(path, self._pace, None if self.has_joined else self.job)
+            return ResumeCheckpoint(path, self.job.pace, None if self.has_joined else self.job)
         return resumed
 
     def _prepare_for_collective(self) -> None:
-        if self.termination.has_left_run:
+        if self.components.termination.has_left_run:
             raise WorkerExit
         self.epoch_tracker.finish_loops_left_by_break()
         self.epoch_tracker.wait_at_pending_barriers()
-        resumed = self.fast_forward.resume_checkpoint
+        resumed = self._fast_forward.resume_checkpoint
         has_more_to_wrap = resumed is not None and 0 < len(self.dist_optimizers) < len(
             resumed.training_state["exchanges"]
         )
         # If the replay is over, join the run before this collective call.
-        if self.fast_forward.is_replay_finished and not has_more_to_wrap:
+        if self._fast_forward.is_replay_finished and not has_more_to_wrap:
             self._membership.join(self.epoch_tracker.num_loaders)
-            self.fast_forward.restore_if_pending()
+            self._fast_forward.restore_if_pending()
         if not self.epoch_tracker.num_loaders:
             # Average the local steps now: a script without loaders never reaches the end of an epoch.
-            self.local_step_flusher.flush_local_steps()
-        self.progress.primary_optimizer.let_next_step_choose_primary()
+            self.components.local_step_flusher.flush_local_steps()
+        self.components.progress.primary_optimizer.let_next_step_choose_primary()
         for dist_optimizer in self.dist_optimizers:
             dist_optimizer.unblock_peers_while_idle()
 
     def step_optimizer(self, index: int, *, skip_gradient: bool) -> bool:
         try:
-            return super().step_optimizer(index, skip_gradient=skip_gradient)
+            return self.steps.step_optimizer(index, skip_gradient=skip_gradient)
         except RankGoneError as error:
             self.lockstep_calls.stop_without_rank(error)
 
     def averaged_gradient_norm(self, index: int, param_mask: bytes, norm_type: float) -> float:
         try:
-            return super().averaged_gradient_norm(index, param_mask, norm_type)
+            return self.steps.averaged_gradient_norm(index, param_mask, norm_type)
         except RankGoneError as error:
             self.lockstep_calls.stop_without_rank(error)
 
     def all_reduce_sum(self, reduce_request: ReduceRequest) -> ReduceValues:
-        self.progress.batch_count_at_last_sum = self.progress.num_batches_read
-        self._scalar_reducer = self._scalar_reducer or ScalarReducer(self)
+        self.components.progress.batch_count_at_last_sum = self.components.progress.num_batches_read
+        self._scalar_reducer = self._scalar_reducer or ScalarReducer(self.components, self.epoch_tracker, self.steps)
         return self._scalar_reducer.all_reduce(reduce_request)
 
     # --- what the script loads ---
@@ -312,7 +396,7 @@ class LocalRuntime(RuntimeSteps):
         self._share_or_revert_script_load(self.dist_optimizers[index], is_optimizer_state=True)
 
     def _share_or_revert_script_load(self, dist_optimizer: DistOptimizer, *, is_optimizer_state: bool) -> None:
-        if not self.fast_forward.has_joined and not self.epoch_tracker.has_iterated_loader and dist_optimizer.step:
+        if not self.has_joined and not self.epoch_tracker.has_iterated_loader and dist_optimizer.step:
             first = not is_optimizer_state and dist_optimizer is self.dist_optimizers[0]
             self.epoch_tracker.skip_to_script_checkpoint(
                 params_fingerprint(dist_optimizer.replica.loaded_parameters) if first else 0,
@@ -320,13 +404,13 @@ class LocalRuntime(RuntimeSteps):
             )
             dist_optimizer.load_broadcaster.revert_load(is_optimizer_state=is_optimizer_state)
             return
-        if self.fast_forward.is_replaying_param_changes and not (
-            self.fast_forward.may_have_caught_up
+        if self._fast_forward.is_replaying_param_changes and not (
+            self._fast_forward.may_have_caught_up
             and dist_optimizer.load_broadcaster.may_be_first_to_load(is_optimizer_state=is_optimizer_state)
         ):
             dist_optimizer.load_broadcaster.count_replayed_load(is_optimizer_state=is_optimizer_state)
             return
-        if self.fast_forward.last_replayed_loader is not None and dist_optimizer.load_broadcaster.may_be_first_to_load(
+        if self._fast_forward.last_replayed_loader is not None and dist_optimizer.load_broadcaster.may_be_first_to_load(
             is_optimizer_state=is_optimizer_state
         ):
             # Called only for its side effects: it joins the run, and waits for workers that are still in the epoch.
@@ -334,6 +418,107 @@ class LocalRuntime(RuntimeSteps):
         if not is_optimizer_state:
             self._weight_load_check.report_loaded_weights_hash(dist_optimizer)
         dist_optimizer.load_broadcaster.broadcast_or_queue_load(is_optimizer_state=is_optimizer_state)
+
+    # --- reports ---
+
+    def on_zero_grad(self, index: int, current_batch: bool) -> None:
+        self.epoch_tracker.finish_loops_left_by_break()
+        self.components.progress.sample_counter.discount_zeroed_samples(index, current_batch=current_batch)
+
+    def log(self, loss: float | None, values: dict[str, float]) -> None:
+        progress = self.components.progress
+        if self._fast_forward.are_steps_ignored or not self.has_joined:
+            return
+        self.epoch_tracker.finish_loops_left_by_break()
+        if self.epoch_tracker.is_between_epochs and not progress.step_metrics.stepped:
+            progress.log_after_epoch(loss, values if self.rank == 0 else {})
+            if loss is not None:
+                self._epoch_nonfinite_loss_check.record_loss(loss, self.step_number, progress.epoch)
+            return
+        if (self.finished and not progress.step_metrics.stepped) or (
+            progress.has_stepped_on_batch and progress.batch_dropped
+        ):
+            return
+        step = progress.step_metrics.step if progress.step_metrics.stepped else progress.step_number
+        if loss is not None:
+            progress.log_loss(loss)
+            self.steps.nonfinite_loss_check.record_loss(
+                loss, step + (not progress.step_metrics.stepped), progress.epoch
+            )
+        if values and (self.rank == 0 or next(iter(values)).startswith(GRAD_NORM_METRIC_PREFIX)):
+            self.context.channel.send(messages.ValuesLogged(step, values))
+
+    def show_notice(self, text: str, kind: str = "alarm") -> None:
+        self.context.channel.send(messages.UserNotice(text, kind))
+
+    def report_gradient_fingerprint(self, fingerprint: int) -> None:
+        if not self._run_state.num_deaths[self.rank]:
+            self.context.channel.send(
+                messages.GradientFingerprint(fingerprint, self.components.progress.num_batches_read > 0)
+            )
+
+    def report_row_order_hashes(self, column: str, row_set_hash: int, order_hash: int) -> None:
+        self.context.channel.send(messages.DataFingerprint(0, order_hash, column=column, row_set_hash=row_set_hash))
+
+    def report_batch_norm(self) -> None:
+        if self.epoch_tracker.batch_balancer is not None:
+            self.epoch_tracker.batch_balancer.warn_of_batch_norm()
+
+    def warn_of_unwrapped_objects(self) -> None:
+        if not self.dist_optimizers or (self.unwrapped_check is not None and self.unwrapped_check.is_check_due):
+            self._warn_of_unwrapped()
+
+    def _warn_of_unwrapped(self, *, at_end: bool = False) -> None:
+        """Warns the user about models, optimizers and loaders that the script has not wrapped."""
+        if self.unwrapped_check is None or self.rank or not self.has_joined or self.num_workers == 1:
+            return
+        is_stopped = self.finished or bool(self._run_state.is_interrupted)
+        for text in self.unwrapped_check.find_new_warnings(
+            self.dist_optimizers,
+            self.epoch_tracker.num_loaders,
+            self.components.progress,
+            at_end=at_end,
+            is_stopped=is_stopped,
+            reader_thread_id=self.epoch_tracker.reader_thread_id,
+            active_loaders=self.epoch_tracker.active_loaders,
+        ):
+            self.context.channel.send(messages.UserNotice(text))
+
+    # --- checkpoints ---
+
+    def _data_position_state_dict(self) -> dict[str, Any]:
+        """Returns, for a checkpoint, all workers' positions in their data and the run's step counts. Call it while
+        holding the run's lock, between two steps of this worker."""
+        self.components.reconciler.commit_all_data_positions()
+        data_state = data_position.data_state_dict(
+            self.context,
+            self.epoch_tracker.batch_size_by_loader,
+            self.components.leases,
+            self._epoch_barrier.training_loaders,
+            self.data_shard,
+        )
+        step_counts = self.components.progress.primary_optimizer.step_counts_for_checkpoint(
+            self.components.progress.pushes_per_step
+        )
+        if num_undone_averages := self._run_state.num_undone_averages[0]:
+            data_state["undone_averages"] = num_undone_averages
+        return data_state | {"leading": step_counts, "hash_seed": os.environ.get("PYTHONHASHSEED")}
+
+    def checkpoint_state_after_step(self, index: int, step: int) -> dict[str, Any]:
+        """Returns the ``state.json`` of a checkpoint after synchronous step ``step`` of optimizer ``index``.
+
+        Call it under the run's lock, after all workers have sent their gradients and before this one applies them.
+        """
+        primary = self.components.progress.primary_optimizer
+        memory = self.dist_optimizers[index].memory
+        for worker in range(self._run_state.rank_limit):
+            self.components.reconciler.commit_data_position(worker, memory.data_position(worker, step))
+        state = self._data_position_state_dict()
+        counts = [dist_optimizer.counters() for dist_optimizer in self.dist_optimizers]
+        counts[index]["number"] = step
+        if primary.is_primary(index):
+            state["leading"] = index, primary.to_global_step(step), step
+        return state | {"step": state["leading"][1], "exchanges": counts, "pace": str(self.job.pace)}
 
     # --- the end ---
 
@@ -350,21 +535,21 @@ class LocalRuntime(RuntimeSteps):
         try:
             self._stop_barrier.stop()
         except RankGoneError as error:
-            self.checkpointer.open_periods = []
+            self.components.checkpointer.open_periods = []
             self.lockstep_calls.stop_without_rank(error)
 
     def set_final_weights_writer(self, weights: FinalWeightsWriter) -> None:
         self.save_final_weights = weights.save_weights
-        self.termination.final_weights_writer = weights
+        self.components.termination.final_weights_writer = weights
         if self.finished:
             weights.snapshot_buffers()
 
     def flush_metrics(self) -> None:
-        self.progress.queue_step_metrics()
-        self.progress.send_metrics()
+        self.components.progress.queue_step_metrics()
+        self.components.progress.send_metrics()
 
     def finish(self) -> None:
-        if self.fast_forward.is_before_checkpoint and not (self.finished or self._run_state.is_interrupted):
+        if self._fast_forward.is_before_checkpoint and not (self.finished or self._run_state.is_interrupted):
             refuse_or_warn(
                 self,
                 "the resumed script has ended before it came to the checkpoint's position, and has trained nothing",
@@ -375,14 +560,14 @@ class LocalRuntime(RuntimeSteps):
         self._warn_of_unwrapped(at_end=True)
         for dist_optimizer in self.dist_optimizers:
             dist_optimizer.load_broadcaster.broadcast_pending_load()
-        self.checkpointer.save_if_due()
-        self.local_step_flusher.flush_local_steps()  # averages the local steps taken since the last epoch
+        self.components.checkpointer.save_if_due()
+        self.components.local_step_flusher.flush_local_steps()  # averages the local steps taken since the last epoch
         self.flush_metrics()
-        if self.profiler is not None:
-            self.profiler.write_trace()
+        if self.steps.profiler is not None:
+            self.steps.profiler.write_trace()
         is_last = self.leave_run()
-        self.termination.schedule_last_checkpoint(with_shared_state=is_last)
-        self.checkpointer.save_if_due()
+        self.components.termination.schedule_last_checkpoint(with_shared_state=is_last)
+        self.components.checkpointer.save_if_due()
         if is_last and self.save_final_weights is not None and not self._run_state.is_interrupted:
             for dist_optimizer in self.dist_optimizers:
                 with self.context.lock:
@@ -396,7 +581,7 @@ class LocalRuntime(RuntimeSteps):
             }
             self.save_final_weights(latest_values)
         self.exit_stack.close()
-        self._channel.send(messages.ScriptFinished())
+        self.context.channel.send(messages.ScriptFinished())
 
     def leave_run(self) -> bool:
         """Tells the other workers that this worker has left the run. Returns True if no worker is left."""
@@ -404,7 +589,7 @@ class LocalRuntime(RuntimeSteps):
         for dist_optimizer in self.dist_optimizers:
             dist_optimizer.prepare_to_leave()
         with self.context.lock:
-            self.reconciler.remove_worker(self.rank)
+            self.components.reconciler.remove_worker(self.rank)
             is_last = all(
                 run_state.worker_state[worker] == EXITED or run_state.permanently_lost[worker]
                 for worker in range(run_state.rank_limit)

@@ -12,6 +12,7 @@ import struct
 from functools import cached_property
 from typing import NoReturn, Protocol
 
+from paceline.core.epochs.worker_components import WorkerComponents
 from paceline.core.exchange.lockstep_synchronizer import LockstepSynchronizer
 from paceline.core.variables import variable_files
 from paceline.core.worker.runtime_steps import RuntimeSteps
@@ -54,22 +55,23 @@ class LockstepCalls(Protocol):
 class LockstepRuntime:
     """Implements ``LockstepCalls`` on the host that has the run's directory."""
 
-    def __init__(self, runtime: RuntimeSteps) -> None:
-        self._runtime = runtime
-        self._run_state = runtime.context.run_state
-        self._rank = runtime.rank
+    def __init__(self, components: WorkerComponents, steps: RuntimeSteps) -> None:
+        self._components = components
+        self._steps = steps
+        self._run_state = components.context.run_state
+        self._rank = components.context.rank
         self._history_fd = -1
         self._history_bytes = 0
-        if runtime.job.is_ddp_script:
-            runtime.checkpointer.get_variables_file_bytes = self._history_file_for_checkpoint
+        if components.context.job.is_ddp_script:
+            components.checkpointer.get_variables_file_bytes = self._history_file_for_checkpoint
 
     @cached_property
     def _part_fds(self) -> list[list[int]]:
         """For each rank, the two files that hold its part of a collective: one for even calls, one for odd calls."""
-        directory = self._runtime.directory / variable_files.VARIABLES_DIRECTORY
+        directory = self._components.context.directory / variable_files.VARIABLES_DIRECTORY
         directory.mkdir(exist_ok=True)
         flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW
-        ranks = range(self._runtime.job.workers)
+        ranks = range(self._components.context.job.workers)
         return [[os.open(directory / f"part-{rank}.{parity}", flags, 0o600) for rank in ranks] for parity in (0, 1)]
 
     def all_gather(self, call_id: int, data: bytes) -> list[bytes]:
@@ -91,8 +93,8 @@ class LockstepRuntime:
     def stop_without_rank(self, error: RankGoneError) -> NoReturn:
         """Raises ``error``. If the run is being stopped, saves the last step and raises KeyboardInterrupt instead."""
         if self._run_state.is_interrupted:
-            if self._runtime.has_joined and not self._runtime.finished:
-                self._runtime.termination.stop_after_last_complete_step()
+            if self._components.fast_forward.has_joined and not self._components.termination.finished:
+                self._components.termination.stop_after_last_complete_step()
             raise KeyboardInterrupt
         if any(self._run_state.permanently_lost):  # the launcher is about to stop the run
             self._run_state.wait_until(lambda: self._run_state.is_interrupted or Waiting(self._rank, "a rank is lost"))
@@ -100,9 +102,9 @@ class LockstepRuntime:
         raise error
 
     def replace_history(self, data: bytes) -> None:
-        path = variable_files.snapshot_path(self._runtime.directory, self._rank)
+        path = variable_files.snapshot_path(self._components.context.directory, self._rank)
         try:
-            header = variable_files.SnapshotHeader(len(data), self._runtime.step_number, 0, 0)
+            header = variable_files.SnapshotHeader(len(data), self._components.progress.step_number, 0, 0)
             variable_files.write_snapshot(path, header, data)
             if self._history_fd >= 0:
                 os.close(self._history_fd)
@@ -121,39 +123,39 @@ class LockstepRuntime:
     def _history_file_for_checkpoint(self, new_history: tuple[int, memoryview] | None) -> bytes:
         if new_history is not None:
             self.replace_history(bytes(new_history[1]))
-        return self._runtime.stored_variables.snapshot_bytes_for_checkpoint(None)
+        return self._components.stored_variables.snapshot_bytes_for_checkpoint(None)
 
     def _storage_error(self, error: OSError) -> HostError:
         return HostError(
             f"worker {self._rank} cannot store its collectives and steps: {error.strerror}",
-            fix=f"make room in {self._runtime.directory}",
+            fix=f"make room in {self._components.context.directory}",
         )
 
     def count_pushed_steps(self, index: int) -> int:
-        synchronizer = self._runtime.dist_optimizers[index].synchronizer
+        synchronizer = self._components.dist_optimizers[index].synchronizer
         assert isinstance(synchronizer, LockstepSynchronizer)
         return synchronizer.num_pushed_steps
 
     def count_checkpoint_steps(self) -> list[int] | None:
-        resumed = self._runtime.fast_forward.resume_checkpoint
+        resumed = self._components.fast_forward.resume_checkpoint
         return None if resumed is None else [counters["number"] for counters in resumed.training_state["exchanges"]]
 
     def join_after_replay(self, has_stepped: bool) -> None:
         if has_stepped:
-            self._runtime.progress.primary_optimizer.keep_primary()
-        self._runtime.join_run_unless_replaying()
-        self._runtime.fast_forward.restore_if_pending()
-        self._runtime.fast_forward.clear_restore_callback()
+            self._components.progress.primary_optimizer.keep_primary()
+        self._steps.join_run_unless_replaying()
+        self._components.fast_forward.restore_if_pending()
+        self._components.fast_forward.clear_restore_callback()
 
     def average_local_steps(self) -> None:
         try:
-            self._runtime.local_step_flusher.flush_local_steps()
-            self._runtime.termination.raise_if_interrupted()
+            self._components.local_step_flusher.flush_local_steps()
+            self._components.termination.raise_if_interrupted()
         except RankGoneError as error:
             self.stop_without_rank(error)
 
     def report_batches(self, samples: int, epoch: int) -> None:
-        progress = self._runtime.progress
+        progress = self._components.progress
         progress.samples_without_loader = samples
         progress.epoch = epoch
         if not progress.num_worker_steps:

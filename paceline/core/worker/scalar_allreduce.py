@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
+from paceline.core.epochs.epoch_tracker import EpochTracker
+from paceline.core.epochs.worker_components import WorkerComponents
 from paceline.core.memory import reduce_buffer
 from paceline.core.memory.reduce_buffer import MAX_REDUCE_BYTES, ReduceBuffer, ReduceValues
 from paceline.core.restart.reduce_history import ReduceHistory
@@ -56,17 +58,19 @@ def reduce_in_chunks(
 class ScalarReducer:
     """Adds up the numbers of ``run.sum`` and ``run.mean`` over all workers."""
 
-    def __init__(self, runtime: RuntimeSteps) -> None:
-        context = runtime.context
-        self._runtime = runtime
+    def __init__(self, components: WorkerComponents, epoch_tracker: EpochTracker, steps: RuntimeSteps) -> None:
+        context = components.context
+        self._components = components
+        self._epoch_tracker = epoch_tracker
+        self._steps = steps
         self._run_state = context.run_state
         self._lock = context.lock
         self._rank = context.rank
-        self._evaluations = runtime.epoch_tracker.evaluations
+        self._evaluations = self._epoch_tracker.evaluations
         self._evaluation_table = context.run_state.evaluation_table
         max_workers = self._run_state.max_workers
         deaths = self._run_state.num_deaths[self._rank]
-        memory = runtime.collectives.request_reduce_memory(
+        memory = components.collectives.request_reduce_memory(
             reduce_buffer.size_bytes(max_workers), reduce_buffer.per_worker_regions(max_workers)
         )
         self._memory = ReduceBuffer(memory, max_workers)
@@ -88,11 +92,10 @@ class ScalarReducer:
     def all_reduce(self, reduce_request: ReduceRequest) -> ReduceValues:
         """Returns the sum over all workers. Blocks until all have called it. Raises ConfigError if another worker waits
         in a different call, or its script has ended."""
-        runtime = self._runtime
         memory = self._memory
-        if runtime.termination.has_left_run:
+        if self._components.termination.has_left_run:
             raise WorkerExit
-        runtime.epoch_tracker.finish_loops_left_by_break()
+        self._epoch_tracker.finish_loops_left_by_break()
         self._evaluations.before_sum()
         call = self._make_reduce_call(reduce_request)
         local_values = reduce_request.local_values
@@ -102,7 +105,9 @@ class ScalarReducer:
                 return replayed
             # Rebuild the call, since this worker may have joined the run by now.
             call = self._make_reduce_call(reduce_request)
-        if runtime.has_joined and (not runtime.join_run_unless_replaying() or self._has_only_dummy_batches()):
+        if self._components.fast_forward.has_joined and (
+            not self._steps.join_run_unless_replaying() or self._has_only_dummy_batches()
+        ):
             local_values = local_values.zeros  # a dummy batch adds nothing
         self._evaluation_table.set_phase(self._rank, EvaluationPhase.SUMMING)
         memory.submit_call(self._rank, call, reduce_request.call_description, local_values)
@@ -119,27 +124,25 @@ class ScalarReducer:
 
     def _has_only_dummy_batches(self) -> bool:
         """True if this worker is new to the run, and its script has accumulated values only from dummy batches."""
-        runtime = self._runtime
         return (
-            runtime.fast_forward.had_dummy_batch
-            and not runtime.progress.num_batches_read
-            and runtime.stored_variables.is_new_worker
+            self._components.fast_forward.had_dummy_batch
+            and not self._components.progress.num_batches_read
+            and self._components.stored_variables.is_new_worker
         )
 
     def _make_reduce_call(self, reduce_request: ReduceRequest) -> ReduceCall:
-        epoch_tracker = self._runtime.epoch_tracker
-        if epoch_tracker.active_loaders:  # in a loop over a loader, perhaps an evaluation within an epoch
-            is_training = reduce_request.is_training or epoch_tracker.is_within_training_epoch
+        if self._epoch_tracker.active_loaders:  # in a loop over a loader, perhaps an evaluation within an epoch
+            is_training = reduce_request.is_training or self._epoch_tracker.is_within_training_epoch
         else:  # without loaders, a script trains from its first step on
-            is_training = not epoch_tracker.num_loaders and self._runtime.progress.num_worker_steps > 0
-        return ReduceCall(reduce_request.call_site_id, epoch_tracker.num_training_epochs, is_training)
+            is_training = not self._epoch_tracker.num_loaders and self._components.progress.num_worker_steps > 0
+        return ReduceCall(reduce_request.call_site_id, self._epoch_tracker.num_training_epochs, is_training)
 
     def _record_call_site(self, reduce_request: ReduceRequest, epoch: int) -> bool:
         """True if the script has already called ``run.sum`` at this line in the same epoch."""
         previous = self._last_call_by_site.pop(reduce_request.call_site_id, None)
-        if not self._runtime.epoch_tracker.active_loaders:
+        if not self._epoch_tracker.active_loaders:
             return False
-        steps = -1 if reduce_request.is_training else self._runtime.progress.num_worker_steps
+        steps = -1 if reduce_request.is_training else self._components.progress.num_worker_steps
         position = (epoch, steps)
         self._last_call_by_site[reduce_request.call_site_id] = position
         return position == previous
@@ -181,7 +184,7 @@ class ScalarReducer:
         for worker in participants[1:]:
             total += memory.read_input(worker)
         end = memory.results_file_size
-        step = self._runtime.step_number
+        step = self._components.progress.step_number
         # After the end of training, save the sum with the next step's number, so that a resumed run computes it again.
         if any(self._run_state.end_status):
             step += 1
@@ -205,11 +208,13 @@ class ScalarReducer:
             if self._run_state.permanently_lost[worker]:
                 self._reported_lost_workers.add(worker)
                 text = f"note: run.sum, run.mean and run.gather lack what the lost worker {worker} had collected"
-                self._runtime.show_notice(f"{text} in its training loop", messages.SHOW_ONCE)
+                self._components.context.channel.send(
+                    messages.UserNotice(f"{text} in its training loop", messages.SHOW_ONCE)
+                )
 
     def _warn_of_write_error(self, error: OSError) -> None:
         if not self._warned_of_write_error:
-            context = self._runtime.context
+            context = self._components.context
             text = format_warning(
                 f"the results of run.sum cannot be saved: {error.strerror}",
                 why="a restarted worker reads these results, to take the same decisions as the other workers",
@@ -241,13 +246,12 @@ class ScalarReducer:
 
         The result is the one that the other workers have saved, or else just this worker's own values.
         """
-        runtime = self._runtime
         memory = self._memory
         run_state = self._run_state
         rank = self._rank
-        self._result_history.skip_to_offset(runtime.epoch_tracker.skipped_sum_history_bytes)
-        while not runtime.has_joined:
-            is_dummy_batch = runtime.fast_forward.are_steps_ignored
+        self._result_history.skip_to_offset(self._epoch_tracker.skipped_sum_history_bytes)
+        while not self._components.fast_forward.has_joined:
+            is_dummy_batch = self._components.fast_forward.are_steps_ignored
             end = memory.results_file_size
             if (
                 saved := self._result_history.pop_result(end, reduce_request.call_site_id, whole_epoch=is_dummy_batch)
@@ -257,16 +261,16 @@ class ScalarReducer:
             # mid-run waits below until the others have saved the last epoch's sums. It must not join the run before
             # that, or the others would wait for it.
             if is_dummy_batch or (
-                runtime.fast_forward.has_epochs_to_replay
-                if runtime.fast_forward.is_added_worker
-                else runtime.is_replaying
+                self._components.fast_forward.has_epochs_to_replay
+                if self._components.fast_forward.is_added_worker
+                else self._components.fast_forward.is_replaying
             ):
                 return reduce_request.local_values
             if self._is_resumed:
                 return None  # wait for the others: in a resumed run, all workers repeat this call
             if run_state.worker_state[rank] == EXITED and self._wait_for_next_result(end):
                 continue
-            if run_state.worker_state[rank] == EXITED or not runtime.join_run_unless_replaying():
+            if run_state.worker_state[rank] == EXITED or not self._steps.join_run_unless_replaying():
                 return reduce_request.local_values
         call = self._make_reduce_call(reduce_request)
         if not call.is_training:
@@ -279,11 +283,11 @@ class ScalarReducer:
         if first_step is not None and first_step <= call.epoch:
             return None
         self._evaluations.warn_if_incomplete(f"worker {rank}'s {reduce_request.call_description}", [rank])
-        if not self._warned_of_local_result and runtime.num_workers > 1:
+        if not self._warned_of_local_result and run_state.desired_workers > 1:
             self._warned_of_local_result = True
             text = f"until the next epoch, {reduce_request.call_description} gives the restarted worker {rank} only"
             remedy = ", so it evaluates on all the data" if self._evaluation_table.num_taken_over(rank) else ""
-            runtime.show_notice(f"note: {text} its own values{remedy}", "note")
+            self._components.context.channel.send(messages.UserNotice(f"note: {text} its own values{remedy}", "note"))
         return reduce_request.local_values
 
     def _wait_for_next_result(self, end: int) -> bool:

@@ -20,7 +20,7 @@ def explain_failure(failure: ProcessFailed, runtime: LocalRuntime) -> ProcessFai
     if failure.why or (job.batches_per_step or job.workers) == 1 or job.data == "own":
         return failure
     has_no_group = _NO_PROCESS_GROUP_TEXT in what
-    progress = runtime.progress
+    progress = runtime.components.progress
     epoch_tracker = runtime.epoch_tracker
     is_unsummed = not epoch_tracker.active_loaders and progress.last_eval_start_batch >= max(
         progress.batch_count_at_last_sum, 0

@@ -269,7 +269,7 @@ class FirstStepCheck:
     def _worker_progress(self) -> WorkerProgress:
         runtime = self._worker.runtime
         assert isinstance(runtime, LocalRuntime), "only workers beside the coordinator are copied"
-        return runtime.progress
+        return runtime.components.progress
 
     def _isolate_fork_and_feed_batches(self, sharder: BatchSharder, *, allow_writes: bool) -> Iterator[Any]:
         """Runs in the fork of worker 0 that compares gradients. That process forks further copies, and only in those

@@ -149,9 +149,11 @@ class ForkGradientRecorder:
         worker.__class__ = IsolatedWorker
         runtime.__class__ = IsolatedRuntime
         vars(worker)["gradient_recorder"] = self
-        for store in runtime.stores:  # the fork must not touch ``run.store`` memory, which real workers share
+        for (
+            store
+        ) in runtime.components.stores:  # the fork must not touch ``run.store`` memory, which real workers share
             vars(store).update(push=_do_nothing, pull=_do_nothing, wait_until_applied=_do_nothing)
-        vars(runtime.collectives)["allocate_shared"] = _exit_on_collective
+        vars(runtime.components.collectives)["allocate_shared"] = _exit_on_collective
         _disable_amp_and_compile(self._record_if_loss_is_divided)
 
     def feed_batches(self, batches: Iterator[tuple[Any, float]]) -> Iterator[Any]:

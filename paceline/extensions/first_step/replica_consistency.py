@@ -71,7 +71,7 @@ class ReplicaConsistencyCheck:
         """Runs the check if it is due. Returns None in the worker, and the script's batches in its forked copy."""
         if self._gradient_recorder is not None:
             return self._gradient_recorder.feed_batches(iter(()))
-        epochs = self._runtime.progress.num_finished_epochs
+        epochs = self._runtime.components.progress.num_finished_epochs
         unwrapped_check = self._runtime.unwrapped_check
         first_step_check = self._first_step_check
         if epochs not in self._remaining_check_epochs or (
@@ -93,7 +93,7 @@ class ReplicaConsistencyCheck:
         except OSError as error:
             response = b""
             why = f"no copy could be started: {error.strerror}"
-        self._runtime.progress.exclude_grad_check_time()
+        self._runtime.components.progress.exclude_grad_check_time()
         sketch = decode_last_sketch(response) if isinstance(response, bytes) else None
         if sketch is None:
             self._attempts_remaining -= 1

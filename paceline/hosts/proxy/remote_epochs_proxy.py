@@ -99,7 +99,7 @@ class ProxyEpochHandler:
         return self._runtime.register_loader(fingerprint, batch_size, num_shards)
 
     def get_split_sizes(self, loader: int, epoch: int, sharding: int, global_batch: int) -> list[int]:
-        sizes = self._runtime.batch_balancer
+        sizes = self._runtime.epoch_tracker.batch_balancer
         sizes_of = (
             None
             if sizes is None
@@ -108,7 +108,7 @@ class ProxyEpochHandler:
         return [] if sizes_of is None else list(sizes_of(global_batch))
 
     def get_split_history(self, loader: int, epoch: int, sharding: int) -> list[tuple[int, list[int]]]:
-        sizes = self._runtime.batch_balancer
+        sizes = self._runtime.epoch_tracker.batch_balancer
         history = (
             () if sizes is None else sizes.batch_size_changes(self._validate_loader_index(loader), epoch, sharding)
         )
@@ -128,22 +128,22 @@ class ProxyEpochHandler:
         return self._get_lease_source(loader).start_lease()
 
     def current_epoch(self, loader: int) -> int:
-        return self._runtime.stored_variables.current_epoch(self._validate_loader_index(loader))
+        return self._runtime.variable_calls.current_epoch(self._validate_loader_index(loader))
 
     def num_missed_batches(self) -> int | None:
-        return self._runtime.stored_variables.num_batches_since_snapshot()
+        return self._runtime.variable_calls.num_batches_since_snapshot()
 
     def wait_for_peer_snapshot(self, loader: int) -> int | None:
-        return self._runtime.stored_variables.wait_for_peer_snapshot(self._validate_loader_index(loader))
+        return self._runtime.variable_calls.wait_for_peer_snapshot(self._validate_loader_index(loader))
 
     def forbid_replay(self) -> None:
-        self._runtime.stored_variables.forbid_replay()
+        self._runtime.variable_calls.forbid_replay()
 
     def allow_replay(self, loader: int, num_ahead: int) -> None:
-        self._runtime.stored_variables.allow_replay(self._validate_loader_index(loader), num_ahead)
+        self._runtime.variable_calls.allow_replay(self._validate_loader_index(loader), num_ahead)
 
     def set_muted(self, is_muted: bool) -> None:
-        self._runtime.stored_variables.set_replay_muted(is_muted)
+        self._runtime.variable_calls.set_replay_muted(is_muted)
 
     def _validate_loader_index(self, loader: Any) -> int:
         if not 0 <= loader < self._epoch_tracker.num_loaders:

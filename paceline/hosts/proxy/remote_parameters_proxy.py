@@ -62,7 +62,7 @@ def wrap_remote_optimizer(
 
     Returns the wrapper, and the (process ID, file descriptor) of the coordinator's memory if the worker maps it.
     """
-    collectives = runtime.collectives
+    collectives = runtime.components.collectives
     shares_memory = description.param_placement == mirror_messages.COORDINATOR_MEMORY
     index = (
         len(runtime.dist_optimizers)

@@ -140,7 +140,7 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
         self._runtime.on_zero_grad(self._get_optimizer(index).index, current_batch)
 
     def report_scheduler_steps(self, counts: list[int]) -> None:
-        self._runtime.script_counters.remote_scheduler_steps = counts
+        self._runtime.components.script_counters.remote_scheduler_steps = counts
 
     def report_sent_bytes(self, dist_optimizer: int, size_bytes: int) -> None:
         self._get_optimizer(dist_optimizer).add_sent_bytes(size_bytes)
@@ -157,7 +157,7 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
         proxy_optimizer.receive_gradients(pushed)
         proxy_optimizer.apply_parameter_edits(edits)
         proxy_optimizer.set_hyperparameters(settings)
-        self._runtime.progress.remote_compute_s = pushed.compute_time_s
+        self._runtime.components.progress.remote_compute_s = pushed.compute_time_s
         proxy_optimizer.before_step(pushed.group_host_key)
         is_applied = self._step_if_allowed(dist_optimizer, skip_gradient=skip_gradient)
         if self._runtime.has_joined:
@@ -180,7 +180,7 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
         proxy_optimizer.receive_gradients(pushed)
         proxy_optimizer.set_hyperparameters(settings)
         self.model_buffers.receive_buffers()
-        self._runtime.progress.remote_compute_s = pushed.compute_time_s
+        self._runtime.components.progress.remote_compute_s = pushed.compute_time_s
         return self._runtime.store_batch_gradient(skip_gradient=skip_gradient)
 
     def push_parameter_edits(self, dist_optimizer: int, edits: bytes) -> None:
@@ -265,15 +265,15 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
         snapshot = self._channel.inbox.take(VARIABLES_KEY, torch.uint8)
         if loader:  # ``loader`` is 0 for a script without a loader
             self._require_started_epoch(loader, self._loaders_past_replay)
-        self._runtime.stored_variables.save_variables(loader, snapshot.numpy().data)
+        self._runtime.variable_calls.save_variables(loader, snapshot.numpy().data)
 
     def load_variables(self, rank: int) -> None:
         send_tensor(
-            self._channel.link, VARIABLES_KEY, bytes_to_tensor(self._runtime.stored_variables.load_variables(rank))
+            self._channel.link, VARIABLES_KEY, bytes_to_tensor(self._runtime.variable_calls.load_variables(rank))
         )
 
     def load_finished_epoch_snapshot(self) -> None:
-        snapshot = self._runtime.stored_variables.load_finished_epoch_snapshot()
+        snapshot = self._runtime.variable_calls.load_finished_epoch_snapshot()
         send_tensor(self._channel.link, VARIABLES_KEY, bytes_to_tensor(snapshot))
 
     def all_gather(self, call_id: int) -> None:
@@ -327,9 +327,9 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
             "host": host_id(),
             "trained": self._context.trained_batches,
             "servers": self._wait_for_server_addresses(),
-            "resumes": self._runtime.fast_forward.resume_checkpoint is not None,
-            "restart": self._runtime.stored_variables.restart_reason,
-            "resumes_without_loader": self._runtime.fast_forward.is_resumed_without_loader,
+            "resumes": self._runtime.components.fast_forward.resume_checkpoint is not None,
+            "restart": self._runtime.variable_calls.restart_reason,
+            "resumes_without_loader": self._runtime.components.fast_forward.is_resumed_without_loader,
             "setup": self._runtime.saved_setup_record,
             "scalings": table_scalings.saved_scalings,
             # The worker tries to open this file descriptor, to find out whether it can map the coordinator's memory.
@@ -362,7 +362,7 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
         tensors = make_zero_tensors(entries)
         named = [(entry.name, tensor) for entry, tensor in zip(entries, tensors, strict=True)]
         fetch = partial(fetch_initial_values, self._channel, tensors)
-        copied = self._runtime.collectives.broadcast(named, checksums, fetch, num_buffers=num_buffers)
+        copied = self._runtime.components.collectives.broadcast(named, checksums, fetch, num_buffers=num_buffers)
         for position, index in enumerate(copied):
             send_tensor(self._channel.link, f"copied/{position}", tensors[index])
         return copied
@@ -411,7 +411,7 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
                 or dist_optimizer.should_send_parameters(
                     call,
                     has_waited=epoch_tracker.has_waited_for_peers,
-                    has_epochs_to_replay=runtime.fast_forward.has_epochs_to_replay,
+                    has_epochs_to_replay=runtime.components.fast_forward.has_epochs_to_replay,
                 )
             ):
                 continue
@@ -431,15 +431,16 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
             store.sent_bytes for store in self._stores
         )
         total = self._channel.inbox.received_bytes + sent
-        runtime.progress.step_metrics.bytes_sent += total - self._reported_traffic_bytes
+        runtime.components.progress.step_metrics.bytes_sent += total - self._reported_traffic_bytes
         self._reported_traffic_bytes = total
         # Buffers are averaged once more at the end of training, although the epoch count does not change then.
         is_averaged_again = runtime.finished and call.is_call_to(RpcMethods.end_loop)
-        is_batch_call = runtime.batch_gradients is not None and call.is_call_to(
+        is_batch_call = runtime.components.batch_gradients is not None and call.is_call_to(
             RpcMethods.claim_batch, RpcMethods.store_batch_gradient, RpcMethods.end_loop
         )
         buffers = self.model_buffers.send_averaged_buffers_if_due(
-            self._runtime.progress.num_finished_epochs, force=has_just_joined or is_averaged_again or is_batch_call
+            self._runtime.components.progress.num_finished_epochs,
+            force=has_just_joined or is_averaged_again or is_batch_call,
         )
         batches_applied = {
             loader: epoch_tracker.was_gradient_applied(loader) for loader in range(epoch_tracker.num_loaders)
@@ -468,10 +469,12 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
             is_main=runtime.is_main,
             has_joined=runtime.has_joined,
             is_replaying=runtime.is_replaying,
-            needs_script_state_restore=runtime.fast_forward.is_restore_pending,
-            num_param_edit_discards=runtime.fast_forward.num_param_change_discards,
-            is_checkpoint_due=runtime.checkpointer.is_due,
-            started_batch_counts={loader: epoch_tracker.started_batch_counts(loader) for loader in runtime.leases},
+            needs_script_state_restore=runtime.components.fast_forward.is_restore_pending,
+            num_param_edit_discards=runtime.components.fast_forward.num_param_change_discards,
+            is_checkpoint_due=runtime.components.checkpointer.is_due,
+            started_batch_counts={
+                loader: epoch_tracker.started_batch_counts(loader) for loader in runtime.components.leases
+            },
             server_wait_by_optimizer=server_waits,
             optimizers_sent_compressed=[
                 index for index in updated if self._proxy_optimizer_by_index[index].has_lossy_parameters

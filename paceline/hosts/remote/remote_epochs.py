@@ -3,27 +3,15 @@
 from __future__ import annotations
 
 from functools import cache
-from typing import Any, Protocol
+from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
-from paceline.config import Job
 from paceline.core.data.load_balancing import BatchSizeChanges, BatchSizesFn
+from paceline.hosts.remote.rpc_client import RpcClient
 from paceline.protocol.hosts import remote_messages
-from paceline.protocol.hosts.remote_messages import RemoteStatus
 from paceline.protocol.hosts.rpc_methods import RpcMethods
 from paceline.protocol.sharding import PendingJoin, ShardAssignment
-
-
-class RemoteRuntimeView(Protocol):
-    """The part of ``RemoteRuntime`` that ``RemoteLoopState`` uses."""
-
-    job: Job
-    status: RemoteStatus
-    proxy: RpcMethods
-
-    @property
-    def finished(self) -> bool: ...
 
 
 class RemoteLoopState:
@@ -32,8 +20,8 @@ class RemoteLoopState:
     Implements ``LoopState`` (``core/epochs/script_loops.py``).
     """
 
-    def __init__(self, runtime: RemoteRuntimeView) -> None:
-        self._runtime = runtime
+    def __init__(self, client: RpcClient) -> None:
+        self._client = client
         self._epoch_by_loader: list[int] = []
         self._was_batch_applied_by_loader: dict[int, bool] = {}
         self._prefetching_loaders: set[int] = set()
@@ -51,39 +39,39 @@ class RemoteLoopState:
 
     @property
     def finished(self) -> bool:
-        return self._runtime.finished
+        return self._client.status.finished
 
     @property
     def is_checkpoint_due(self) -> bool:
-        return self._runtime.status.is_checkpoint_due
+        return self._client.status.is_checkpoint_due
 
     @property
     def needs_restore(self) -> bool:
-        return self._runtime.status.needs_script_state_restore
+        return self._client.status.needs_script_state_restore
 
     @property
     def may_drop_gradients(self) -> bool:
-        return self._runtime.job.pace.quorum > 0
+        return self._client.job.pace.quorum > 0
 
     @property
     def pending_join(self) -> PendingJoin | None:
-        return self._runtime.status.pending_join
+        return self._client.status.pending_join
 
     def epoch(self, loader: int) -> int:
         return self._epoch_by_loader[loader] if loader < len(self._epoch_by_loader) else 0
 
     def shard_assignment(self, loader: int) -> ShardAssignment | None:
-        shardings = self._runtime.status.shardings
+        shardings = self._client.status.shardings
         return shardings[loader] if loader < len(shardings) else None
 
     def was_gradient_applied(self, loader: int) -> bool | None:
         return self._was_batch_applied_by_loader.pop(loader, None)
 
     def started_batch_counts(self, loader: int) -> tuple[int, int]:
-        return self._runtime.status.started_batch_counts.get(loader, (0, 0))
+        return self._client.status.started_batch_counts.get(loader, (0, 0))
 
     def leases(self, loader: int) -> _RemoteLeases:
-        return _RemoteLeases(self._runtime.proxy, loader, prefetches=loader in self._prefetching_loaders)
+        return _RemoteLeases(self._client.proxy, loader, prefetches=loader in self._prefetching_loaders)
 
 
 class RemoteBatchSizes:

@@ -7,13 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from typing import Any, Protocol, TypeAlias
+from typing import Any, TypeAlias
 
 import msgspec
 import torch
 from torch import optim
 
-from paceline.config import Job
 from paceline.core.exchange.clip_coef import ClipCoefTracker
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.exchange.replica import PrivateGradientBuffer
@@ -26,25 +25,15 @@ from paceline.hosts.allreduce.gradient_buckets import Bucket, BucketHooks, make_
 from paceline.hosts.allreduce.mirror import HostMirror
 from paceline.hosts.allreduce.placement import has_sparse_params
 from paceline.hosts.allreduce.sparse_allgather import view_encoded_sparse_gradient, write_sparse_gradient
-from paceline.hosts.links.worker_link import ProxyChannel
+from paceline.hosts.remote.rpc_client import RpcClient
 from paceline.hosts.servers.server_links import ShardedPushPull
 from paceline.network.link import LinkEndedError
-from paceline.network.tensor_inbox import CoalescingSender, send_range
+from paceline.network.tensor_inbox import send_range
 from paceline.protocol.hosts.clipped_residuals import ResidualScaler
 from paceline.protocol.hosts.rpc_methods import Notifications, PushedGradientsInfo
 
 # (name, tensor, start, stop): sends values ``[start, stop)``.
 OutgoingRange: TypeAlias = tuple[str, torch.Tensor, int, int]
-
-
-class RpcClientView(Protocol):
-    """The part of ``RpcClient`` that a remote worker's optimizers use."""
-
-    job: Job
-    rank: int
-    channel: ProxyChannel
-    coalescer: CoalescingSender
-    is_multi_host: bool
 
 
 class RemoteGradientSender(DistOptimizerBase):
@@ -55,19 +44,19 @@ class RemoteGradientSender(DistOptimizerBase):
 
     def __init__(
         self,
-        runtime: RpcClientView,
+        client: RpcClient,
         optimizer: optim.Optimizer,
         names: dict[int, str],
         sparse_param_ids: set[int],
         index: int,
     ) -> None:
-        job = runtime.job
+        job = client.job
         super().__init__(optimizer, names, sparse_param_ids, job, job.pace)
         self.index = index
-        self._rank = runtime.rank
+        self._rank = client.rank
         self._pace = job.pace
-        self._channel = runtime.channel
-        self._coalescer = runtime.coalescer
+        self._channel = client.channel
+        self._coalescer = client.coalescer
         # Compresses gradients for the coordinator; None: no compression.
         self._compressor: WorkerCompressor | None = None
         self._residual_scaler = ResidualScaler()

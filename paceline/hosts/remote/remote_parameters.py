@@ -28,7 +28,8 @@ from paceline.hosts.allreduce.mirror import HostMirror, Mirror
 from paceline.hosts.allreduce.send_buffer import PublishOnlyAllReduce
 from paceline.hosts.codecs import codec_registry
 from paceline.hosts.links.describe_optimizer import check_rebuildable
-from paceline.hosts.remote.remote_gradients import RemoteGradientSender, RpcClientView
+from paceline.hosts.remote.remote_gradients import RemoteGradientSender
+from paceline.hosts.remote.rpc_client import RpcClient
 from paceline.protocol.hosts import mirror_messages, remote_messages
 from paceline.system.map_via_proc import map_process_fd
 
@@ -39,16 +40,16 @@ class RemoteOptimizer(RemoteGradientSender):
 
     def __init__(
         self,
-        runtime: RpcClientView,
+        client: RpcClient,
         optimizer: optim.Optimizer,
         names: dict[int, str],
         sparse_param_ids: set[int],
         index: int,
     ) -> None:
         check_rebuildable(optimizer)
-        super().__init__(runtime, optimizer, names, sparse_param_ids, index)
-        self._is_multi_host = runtime.is_multi_host
-        self._codec = codec_registry.make_codec(runtime.job.codec)
+        super().__init__(client, optimizer, names, sparse_param_ids, index)
+        self._is_multi_host = client.is_multi_host
+        self._codec = codec_registry.make_codec(client.job.codec)
         self.mirror: Mirror | None = None
         # The number of times that the script has loaded parameters since they were last broadcast to all workers.
         self.num_loads_since_broadcast = 0

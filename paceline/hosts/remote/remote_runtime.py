@@ -9,7 +9,6 @@ next call, so an optimizer step is one round trip.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -19,7 +18,6 @@ import msgspec
 import torch
 from torch import optim
 
-from paceline.config import Job
 from paceline.core.advice.unwrapped_check import UnwrappedCheck
 from paceline.core.checkpoint.schedulers import replayable_schedulers
 from paceline.core.data.batch_sharder import loader_batch_size
@@ -33,7 +31,6 @@ from paceline.core.params import unsharded_step
 from paceline.core.params.flat_layout import build_layout, checksum, trainable_parameters
 from paceline.core.params.optimizers import parameter_set
 from paceline.core.process import table_scalings
-from paceline.core.process.process_config import decode_job
 from paceline.core.restart.epoch_hashes import params_fingerprint
 from paceline.core.steps import determinism_errors
 from paceline.core.steps.termination import FinalWeightsWriter
@@ -43,10 +40,11 @@ from paceline.hosts.allreduce.mirror import arithmetic_fingerprint
 from paceline.hosts.allreduce.topology import Topology
 from paceline.hosts.links.describe_optimizer import check_rebuildable, describe_optimizer, state_by_param_index
 from paceline.hosts.links.worker_link import STOPPED_EXIT_CODE, ProxyChannel
-from paceline.hosts.remote.remote_epochs import RemoteBatchSizes, RemoteLoopState
+from paceline.hosts.remote.remote_epochs import RemoteBatchSizes
 from paceline.hosts.remote.remote_lockstep import RemoteLockstepCalls
 from paceline.hosts.remote.remote_parameters import RemoteOptimizer
 from paceline.hosts.remote.remote_store import RemoteStore
+from paceline.hosts.remote.remote_training_state import RemoteTrainingState
 from paceline.hosts.remote.remote_variables import RemoteVariableCalls
 from paceline.hosts.remote.rpc_client import RpcClient
 from paceline.hosts.servers.server_links import ServerLinks, ShardedPushPull
@@ -58,24 +56,26 @@ from paceline.protocol.hosts.regrouping_rules import COORDINATOR_HOST_KEY
 from paceline.protocol.hosts.rpc_methods import PushedGradientsInfo, RpcMethods, make_rpc_stub
 
 
-class RemoteRuntime(RpcClient):
+class RemoteRuntime:
     """Gives a remote worker access to the run by calling its proxy process. Not thread-safe.
 
-    The methods are documented in ``WorkerRuntime`` (``core/worker/runtime.py``).
+    The methods are documented in ``WorkerRuntime`` (``core/worker/runtime.py``). ``client`` sends the calls, and
+    ``state`` applies the answers.
     """
 
     def __init__(self, channel: ProxyChannel, rank: int, topology: Topology) -> None:
-        """Registers with the proxy. Raises RankInUseError if the coordinator believes this rank's old process is
-        alive."""
-        super().__init__(channel, rank, topology)
+        self.client = RpcClient(channel, rank, topology)
+        self.rank = rank
+        self.job = self.client.job
+        self.channel = channel
+        self.proxy = self.client.proxy
         self.unwrapped_check: UnwrappedCheck | None = UnwrappedCheck(script_read_rank=True)
-        self.loop_state = RemoteLoopState(self)
         self.loop_calls = make_rpc_stub(self._send_loop_call)
         # Indices of the data loaders whose current epoch has included an optimizer step.
         self._training_loader_indices: set[int] = set()
         self._compute_time_s = 0.0  # how long the script has computed before the current step
         self._reported_scheduler_steps: list[int] = []
-        notifications = self.notification_stub
+        notifications = self.client.notification_stub
         self.show_notice = notifications.show_notice
         self.on_zero_grad = notifications.on_zero_grad
         self.report_gradient_fingerprint = notifications.report_gradient_fingerprint
@@ -85,26 +85,25 @@ class RemoteRuntime(RpcClient):
         self.set_clip_coef = notifications.set_clip_coef
         self.release_batch_claim = notifications.release_batch_claim
         self.claim_batch = self.proxy.claim_batch
-        run_config = self.proxy.get_run_config(topology.host_name(rank), os.getpid())
-        channel.is_accepted = True
-        self.job: Job = decode_job(run_config["job"])
-        self._is_late_joiner = not self.status.has_joined and not run_config["resumes"]
-        self.is_multi_host = topology.is_multi_host or self.job.servers_apart
+        run_config = self.client.run_config
         if self.job.batches_per_step and run_config["arithmetic"] != arithmetic_fingerprint():
             if self.job.audit:
                 raise determinism_errors.cannot_audit_error(rank, arithmetic_fingerprint(), run_config["arithmetic"])
             self.show_notice(
                 determinism_errors.different_cpu_warning(rank, arithmetic_fingerprint(), run_config["arithmetic"])
             )
-        self._groups.first.configure_gradient_averaging(self.job, run_config, is_late_joiner=self._is_late_joiner)
+        self.state = RemoteTrainingState(self.client, topology)
+        self.dist_optimizers = self.state.dist_optimizers
+        self.script_state = self.state.script_state
+        self.embedding_calls = self.state.embedding_calls
+        self.loop_state = self.state.loop_state
         servers: dict[int, tuple[str, int]] = {
             int(server): tuple(address) for server, address in run_config["servers"].items()
         }
         self._server_links = ServerLinks(channel.link, servers) if servers else None
-        self.variable_calls = RemoteVariableCalls(self, run_config["restart"])
-        self.lockstep_calls = RemoteLockstepCalls(self)
+        self.variable_calls = RemoteVariableCalls(self.client, run_config["restart"])
+        self.lockstep_calls = RemoteLockstepCalls(self.client, self.dist_optimizers)
         self.directory = Path(run_config["directory"])
-        self._is_resumed_without_loader = run_config["resumes_without_loader"]
         self.saved_setup_record = run_config["setup"]
         table_scalings.set_saved_scalings(run_config["scalings"])
         trained = msgspec.convert(run_config["trained"], tuple[tuple[TrainedBatches, ...], ...])
@@ -113,32 +112,32 @@ class RemoteRuntime(RpcClient):
 
     @property
     def num_workers(self) -> int:
-        return self.status.num_workers
+        return self.client.status.num_workers
 
     @property
     def is_main(self) -> bool:
-        return self.status.is_main
+        return self.client.status.is_main
 
     @property
     def is_replaying(self) -> bool:
-        return self.status.is_replaying
+        return self.client.status.is_replaying
 
     @property
     def finished(self) -> bool:
-        return self.status.finished
+        return self.client.status.finished
 
     @property
     def schedulers_frozen(self) -> bool:
-        return self.status.schedulers_frozen
+        return self.client.status.schedulers_frozen
 
     @property
     def gradient_weight_by_rank(self) -> dict[int, float]:
         """Each rank's coefficient in the last gradient average. Empty without ``--layout`` or embedding servers."""
-        return self.status.gradient_weights
+        return self.client.status.gradient_weights
 
     @property
     def step_number(self) -> int:
-        return self.status.step + self._num_unreported_local_steps
+        return self.client.status.step + self.client.num_unreported_local_steps
 
     # --- collectives ---
 
@@ -151,7 +150,7 @@ class RemoteRuntime(RpcClient):
         replaces: int | None = None,
     ) -> RemoteOptimizer:
         index = len(self.dist_optimizers) if replaces is None else replaces
-        dist_optimizer = RemoteOptimizer(self, optimizer, names, sparse_param_ids, index)
+        dist_optimizer = RemoteOptimizer(self.client, optimizer, names, sparse_param_ids, index)
         if self._server_links is not None:
             if replaces is not None:
                 raise ConfigError(
@@ -163,17 +162,17 @@ class RemoteRuntime(RpcClient):
                 dist_optimizer.index, dist_optimizer.spec, self._server_links
             )
         if replaces is None:
-            placement = self._groups.first.set_up_memory_and_allreduce(dist_optimizer)
+            placement = self.state.groups.first.set_up_memory_and_allreduce(dist_optimizer)
         else:  # the optimizer is rewrapped: from now on, this worker sends its own gradients, without an all-reduce
             if self.job.pace.averages_gradients:
-                self._groups[index].leave_allreduce(self.dist_optimizers[index])
+                self.state.groups[index].leave_allreduce(self.dist_optimizers[index])
             else:
                 self.proxy.flush({})  # sends the result of unsynchronized steps before the old wrapper is replaced
             placement = mirror_messages.PRIVATE_COPY
             dist_optimizer.allocate_memory(placement)
-        host_ranks, allreduce_ranks = self._groups.first.host_and_allreduce_ranks(dist_optimizer, placement)
+        host_ranks, allreduce_ranks = self.state.groups.first.host_and_allreduce_ranks(dist_optimizer, placement)
         description = describe_optimizer(optimizer, dist_optimizer.spec, sparse_param_ids)
-        fingerprint = 0 if self.status.has_joined else params_fingerprint(dist_optimizer.parameters)
+        fingerprint = 0 if self.client.status.has_joined else params_fingerprint(dist_optimizer.parameters)
         description = msgspec.structs.replace(
             description,
             param_placement=placement,
@@ -181,23 +180,23 @@ class RemoteRuntime(RpcClient):
             allreduce_ranks=allreduce_ranks,
             replaced_optimizer_index=replaces,
             fingerprint=fingerprint,
-            is_on_standby_host=self.standby_checkpointer is not None,
-            may_map_memory=dist_optimizer.may_join_group and self._groups.first.host_key == COORDINATOR_HOST_KEY,
+            is_on_standby_host=self.state.standby_checkpointer is not None,
+            may_map_memory=dist_optimizer.may_join_group and self.state.groups.first.host_key == COORDINATOR_HOST_KEY,
         )
         self.dist_optimizers[index : index + 1] = [dist_optimizer]
-        self._initial_values_sender = lambda: self._send_initial_values(dist_optimizer.parameters, optimizer)
+        self.state.initial_values_sender = lambda: self._send_values(dist_optimizer.parameters, optimizer)
         memory_handle = self.proxy.wrap_optimizer(description)
         if memory_handle is not None:
             dist_optimizer.map_coordinator_memory(memory_handle)
         dist_optimizer.pull_initial_parameters(lambda: self._fetch_optimizer_state(dist_optimizer))
-        if self.status.has_joined:
-            self._enable_overlap([dist_optimizer])
+        if self.client.status.has_joined:
+            self.state.enable_overlap([dist_optimizer])
         return dist_optimizer
 
     def add_store(self, optimizer: optim.Optimizer, names: dict[int, str]) -> RemoteStore:
         check_rebuildable(optimizer)
         spec, _ = build_optimizer_spec(optimizer, names, set(), self.job, Async())
-        self._initial_values_sender = lambda: self._send_initial_values(
+        self.state.initial_values_sender = lambda: self._send_values(
             [parameter for _, parameter in trainable_parameters(optimizer)], optimizer
         )
         store_index = self.proxy.wrap_store(describe_optimizer(optimizer, spec, set()))
@@ -205,8 +204,8 @@ class RemoteRuntime(RpcClient):
 
     def register_buffers_to_average(self, tensors: Sequence[tuple[str, torch.Tensor]]) -> None:
         layout = build_layout((name, 0, tensor) for name, tensor in tensors)
-        self._model_buffers.append(tensors)
-        self._send_model_buffers(len(self._model_buffers) - 1)
+        self.state.model_buffers.append(tensors)
+        self.state.send_model_buffers(len(self.state.model_buffers) - 1)
         self.proxy.wrap_buffers(msgspec.msgpack.encode(layout))
 
     def add_loader(self, loader: Any, num_shards: int) -> int:
@@ -219,13 +218,15 @@ class RemoteRuntime(RpcClient):
     def broadcast(self, tensors: Sequence[tuple[str, torch.Tensor]], *, num_buffers: int = 0) -> None:
         layout = build_layout((name, 0, tensor) for name, tensor in tensors)
         values = [tensor for _, tensor in tensors]
-        self._initial_values_sender = lambda: self._send_initial_values(values)
+        self.state.initial_values_sender = lambda: self._send_values(values)
         copied = set(self.proxy.broadcast(msgspec.msgpack.encode(layout), [*map(checksum, values)], num_buffers))
-        self._copy_from_inbox([value for param_index, value in enumerate(values) if param_index in copied], "copied")
+        self.state.copy_from_inbox(
+            [value for param_index, value in enumerate(values) if param_index in copied], "copied"
+        )
 
-    def _send_initial_values(self, values: Sequence[torch.Tensor], optimizer: optim.Optimizer | None = None) -> Any:
-        """Sends ``values`` and the optimizer's state to the proxy, as initial values for all workers. Returns the state
-        without its tensors."""
+    def _send_values(self, values: Sequence[torch.Tensor], optimizer: optim.Optimizer | None = None) -> Any:
+        """Sends ``values`` and the optimizer's state to the proxy, which shares them with all workers. Returns
+        the state without its tensors."""
         for param_index, value in enumerate(values):
             self.channel.send_tensor(f"value/{param_index}", value)
         return None if optimizer is None else self.channel.send_nested_dict("state", state_by_param_index(optimizer))
@@ -242,11 +243,11 @@ class RemoteRuntime(RpcClient):
     # --- the training loop ---
 
     def join_run_unless_replaying(self) -> bool:
-        return self.status.has_joined or self.proxy.join_run_unless_replaying()
+        return self.client.status.has_joined or self.proxy.join_run_unless_replaying()
 
     def may_finish_batch(self, index: int) -> bool:
-        has_new_batch = any(each.is_call_to(RpcMethods.on_batch) for each in self._queued_notifications)
-        return index in self.status.optimizers_finishing_batch and not has_new_batch
+        has_new_batch = any(each.is_call_to(RpcMethods.on_batch) for each in self.client.queued_notifications)
+        return index in self.client.status.optimizers_finishing_batch and not has_new_batch
 
     def may_step(self, index: int) -> bool:
         dist_optimizer = self.dist_optimizers[index]
@@ -260,9 +261,9 @@ class RemoteRuntime(RpcClient):
             return False
         if not self.join_run_unless_replaying():
             return False
-        if self.standby_checkpointer is not None:
-            self.standby_checkpointer.snapshot_if_step_repeats(index)
-        self._training_loader_indices.update(range(len(self.status.loader_epochs)))
+        if self.state.standby_checkpointer is not None:
+            self.state.standby_checkpointer.snapshot_if_step_repeats(index)
+        self._training_loader_indices.update(range(len(self.client.status.loader_epochs)))
         dist_optimizer.replica.check_parameters_not_moved()
         self._broadcast_loaded_parameters(self.dist_optimizers)
         return True
@@ -278,11 +279,11 @@ class RemoteRuntime(RpcClient):
         # With ``--batches-per-step``, no gradient is sent here: it was sent after each batch.
         pushed = dist_optimizer.push(skip_gradient=skip_gradient or dist_optimizer.spec.batches_per_step > 0)
         edits = self._send_parameter_edits(dist_optimizer)
-        host_key = self._groups.host_key_if_able_to_join(dist_optimizer)
+        host_key = self.state.groups.host_key_if_able_to_join(dist_optimizer)
         pushed = msgspec.structs.replace(pushed, compute_time_s=self._compute_time_s, group_host_key=host_key)
         is_applied = self.proxy.step_optimizer(index, skip_gradient, pushed, settings, edits)
-        self._groups[index].leave_allreduce_if_failed(dist_optimizer, finished=self.finished)
-        if group_scalars := self.status.param_group_scalars:
+        self.state.groups[index].leave_allreduce_if_failed(dist_optimizer, finished=self.finished)
+        if group_scalars := self.client.status.param_group_scalars:
             first_params = [
                 dist_optimizer.parameters[param_index]
                 for param_index in unsharded_step.first_param_index_per_group(dist_optimizer.spec.state_items)
@@ -291,7 +292,7 @@ class RemoteRuntime(RpcClient):
                 dist_optimizer.optimizer.param_groups, dict(zip(first_params, group_scalars, strict=False))
             )
         dist_optimizer.reset_for_next_gradient(skip_gradient=skip_gradient)
-        self._join_new_group_if_asked(dist_optimizer)
+        self.state.join_new_group_if_asked(dist_optimizer)
         self.channel.start_compute_timer()
         return is_applied
 
@@ -315,17 +316,17 @@ class RemoteRuntime(RpcClient):
 
     def _send_loop_call(self, call: Any) -> Any:
         """Sends the proxy a call about the loop over a data loader. A call that needs no answer is usually queued."""
-        if self.standby_checkpointer is not None and call.is_call_to(
+        if self.state.standby_checkpointer is not None and call.is_call_to(
             RpcMethods.on_step_boundary, RpcMethods.begin_loop, RpcMethods.end_loop
         ):
-            self.standby_checkpointer.snapshot_script_state()
+            self.state.standby_checkpointer.snapshot_script_state()
         is_due = call.is_call_to(RpcMethods.on_step_boundary) and (
-            self.status.is_checkpoint_due or self.is_notification_queue_full
+            self.client.status.is_checkpoint_due or self.client.is_notification_queue_full
         )
         if call.is_call_to(RpcMethods.on_batch, RpcMethods.wait_for_more_batches) and not self.job.batches_per_step:
             is_due = self._report_scheduler_steps()
         if call.is_notification and not is_due:
-            return self._queued_notifications.append(call)
+            return self.client.queued_notifications.append(call)
         if call.is_call_to(RpcMethods.begin_loop):
             self._training_loader_indices.discard(call.loader)
             if call.is_training:
@@ -337,7 +338,7 @@ class RemoteRuntime(RpcClient):
             self._broadcast_loaded_parameters(self.dist_optimizers)
             if call.is_call_to(RpcMethods.end_loop):
                 self._send_param_edits_at_epoch_end()
-        return self._call_proxy(call)
+        return self.client.call_proxy(call)
 
     def _report_scheduler_steps(self) -> bool:
         """Queues the schedulers' step counts, if they have changed. Returns True if they must be sent now: the script
@@ -346,14 +347,14 @@ class RemoteRuntime(RpcClient):
         counts = [scheduler.last_epoch for scheduler in schedulers]
         reported, self._reported_scheduler_steps = self._reported_scheduler_steps, counts
         if counts != reported:
-            self.notification_stub.report_scheduler_steps(counts)
+            self.client.notification_stub.report_scheduler_steps(counts)
         is_new = len(counts) != len(reported) or any(now < then for now, then in zip(counts, reported, strict=True))
-        return is_new and not self._has_unreported_local_steps  # these would send a model-sized update
+        return is_new and not self.client.has_unreported_local_steps  # these would send a model-sized update
 
     def _send_param_edits_at_epoch_end(self) -> None:
         """Sends the parameters that the script itself has changed since the last step. Called at an epoch's end."""
         for dist_optimizer in (
-            self.dist_optimizers if self.job.pace.averages_gradients and self.status.has_joined else ()
+            self.dist_optimizers if self.job.pace.averages_gradients and self.client.status.has_joined else ()
         ):
             if edits := self._send_parameter_edits(dist_optimizer):
                 self.proxy.push_parameter_edits(dist_optimizer.index, edits)
@@ -364,11 +365,11 @@ class RemoteRuntime(RpcClient):
         ends_period = dist_optimizer.inner_optimizer.step_locally(
             PushMetadata(-1.0 if skip_gradient or nonfinite_param is not None else 1.0, (0.0, 0.0), ACTION_CONTINUE)
         )
-        self.notification_stub.report_local_step(dist_optimizer.index, skip_gradient, nonfinite_param)
-        self._num_unreported_local_steps += dist_optimizer.index == 0
+        self.client.notification_stub.report_local_step(dist_optimizer.index, skip_gradient, nonfinite_param)
+        self.client.num_unreported_local_steps += dist_optimizer.index == 0
         steps = self.job.steps
         is_last = self.finished or (steps is not None and self.step_number >= steps)
-        if ends_period or is_last or self.is_notification_queue_full:
+        if ends_period or is_last or self.client.is_notification_queue_full:
             self.proxy.flush({e.index: e.take_changed_hyperparameters() for e in self.dist_optimizers})
 
     def averaged_gradient_norm(self, index: int, param_mask: bytes, norm_type: float) -> float:
@@ -392,16 +393,15 @@ class RemoteRuntime(RpcClient):
         evaluation and then restore its own.
         """
         self.dist_optimizers[index].num_loads_since_broadcast += 1
-        if not self.status.has_joined:
+        if not self.client.status.has_joined:
             # this worker has not joined yet, so the run's parameters overwrite the loaded ones
             self._broadcast_loaded_parameters([self.dist_optimizers[index]])
 
     def _broadcast_loaded_parameters(self, dist_optimizers: Sequence[RemoteOptimizer]) -> None:
         """Broadcasts the parameters that the script has loaded, unless the script has since restored the old values."""
         for dist_optimizer in dist_optimizers:
-            if dist_optimizer.take_load_needs_broadcast(has_joined=self.status.has_joined):
-                for param_index, parameter in enumerate(dist_optimizer.parameters):
-                    self.channel.send_tensor(f"value/{param_index}", parameter)
+            if dist_optimizer.take_load_needs_broadcast(has_joined=self.client.status.has_joined):
+                self._send_values(dist_optimizer.parameters)
                 num_undone_loads = dist_optimizer.num_loads_since_broadcast - 1
                 dist_optimizer.num_loads_since_broadcast = 0
                 self.proxy.load_checkpoint(dist_optimizer.index, True, None, num_undone_loads)
@@ -410,7 +410,7 @@ class RemoteRuntime(RpcClient):
         self._broadcast_loaded_parameters(self.dist_optimizers)
         dist_optimizer = self.dist_optimizers[index]
         if not dist_optimizer.has_shared_optimizer_state:
-            if not self.status.has_joined:
+            if not self.client.status.has_joined:
                 # Report the load without sending the state: the script may be resuming from its own checkpoint.
                 self.proxy.load_checkpoint(index, False, None)
             return
@@ -423,15 +423,15 @@ class RemoteRuntime(RpcClient):
     def _fetch_optimizer_state(self, dist_optimizer: RemoteOptimizer) -> None:
         response = self.proxy.get_optimizer_state(dist_optimizer.index)
         trained = parameter_set(dist_optimizer.optimizer)
-        for parameter, values in self._inbox.take_optimizer_state("shown", response, dist_optimizer.parameters):
+        for parameter, values in self.channel.inbox.take_optimizer_state("shown", response, dist_optimizer.parameters):
             if parameter in trained:  # skips parameters that the script has removed from the optimizer
                 dist_optimizer.optimizer.state[parameter] = values
 
     # --- reports ---
 
     def log(self, loss: float | None, values: dict[str, float]) -> None:
-        self.notification_stub.log(loss, values)
-        if self.is_notification_queue_full:
+        self.client.notification_stub.log(loss, values)
+        if self.client.is_notification_queue_full:
             self.proxy.flush({})
 
     def _check_lr_schedule(self, *, at_end: bool) -> None:
@@ -441,7 +441,7 @@ class RemoteRuntime(RpcClient):
             lr = self.dist_optimizers[0].optimizer.param_groups[0].get("lr")
             step = self.step_number + 1
             self.unwrapped_check.lr_schedule_check.record_lr(lr, batch=step, step=step)
-        epochs = max(self.status.loader_epochs, default=0)
+        epochs = max(self.client.status.loader_epochs, default=0)
         if warning := self.unwrapped_check.remote_lr_schedule_warning(self.job, epochs=epochs, at_end=at_end):
             self.show_notice(warning)
 
@@ -462,7 +462,7 @@ class RemoteRuntime(RpcClient):
             self.proxy.stop_between_iterations({each.index: each.take_changed_hyperparameters() for each in optimizers})
 
     def set_final_weights_writer(self, weights: FinalWeightsWriter) -> None:
-        self._final_weights_writer = weights
+        self.state.final_weights_writer = weights
         if self.finished:
             weights.snapshot_buffers()
 
@@ -496,7 +496,7 @@ class RemoteRuntime(RpcClient):
 
     def report_exception(self, failure: messages.ProcessFailed) -> None:
         """Reports that the script has ended with this exception."""
-        self._queued_notifications = []
+        self.client.queued_notifications = []
         self.channel.is_script_finished = True
         self.proxy.report_exception(failure)
         self._disconnect()
@@ -504,6 +504,6 @@ class RemoteRuntime(RpcClient):
     def abandon(self) -> None:
         """Ends the worker without waiting for the coordinator's answer."""
         self.channel.finished = True
-        self._groups.stop()
+        self.state.groups.stop()
         if self._server_links is not None:
             self._server_links.close_links()

@@ -13,8 +13,6 @@ class RemoteVariableCalls:
     """Implements ``VariableSnapshotCalls`` (``core/restart/stored_variables.py``)."""
 
     def __init__(self, rpc_client: RpcClient, restart: str) -> None:
-        self._channel = rpc_client.channel
-        self._proxy = rpc_client.proxy
         self.restart_reason = restart
         self.current_epoch = rpc_client.proxy.current_epoch
         self.num_batches_since_snapshot = rpc_client.proxy.num_missed_batches
@@ -28,16 +26,16 @@ class RemoteVariableCalls:
         self._rpc_client.notification_stub.set_muted(is_muted)
 
     def save_variables(self, loader: int, snapshot: bytes) -> None:
-        self._channel.send_tensor(VARIABLES_KEY, bytes_to_tensor(snapshot))
-        self._proxy.save_variables(loader)
+        self._rpc_client.channel.send_tensor(VARIABLES_KEY, bytes_to_tensor(snapshot))
+        self._rpc_client.proxy.save_variables(loader)
 
     def load_variables(self, rank: int) -> bytes:
-        self._proxy.load_variables(rank)
+        self._rpc_client.proxy.load_variables(rank)
         return self._take_snapshot_bytes()
 
     def load_finished_epoch_snapshot(self) -> bytes:
-        self._proxy.load_finished_epoch_snapshot()
+        self._rpc_client.proxy.load_finished_epoch_snapshot()
         return self._take_snapshot_bytes()
 
     def _take_snapshot_bytes(self) -> bytes:
-        return self._channel.inbox.take(VARIABLES_KEY, torch.uint8).numpy().tobytes()
+        return self._rpc_client.channel.inbox.take(VARIABLES_KEY, torch.uint8).numpy().tobytes()

@@ -41,7 +41,9 @@ class RemoteWorker:
         ``agent``: the socket on which this host's agent process requests the checkpoint. Call this before the script
         runs.
         """
-        self._runtime.standby_checkpointer = StandbyCheckpointer(self._runtime, agent, files)
+        self._runtime.state.standby_checkpointer = StandbyCheckpointer(
+            self._runtime.client, self._runtime.script_state, self._runtime.dist_optimizers, agent, files
+        )
 
     def log_output(self, data: bytes) -> None:
         """Sends the script's output to the worker's log on the coordinator's host. Any thread may call this."""

@@ -15,7 +15,7 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, NoReturn, Protocol
+from typing import Any, NoReturn
 
 import msgspec
 import torch
@@ -30,8 +30,9 @@ from paceline.core.process.file_snapshot import SNAPSHOT_DOCUMENT, FileSnapshot
 from paceline.core.restart import reduce_history
 from paceline.errors import ConfigError, HostError
 from paceline.hosts.allreduce.mirror import Mirror
-from paceline.hosts.links.worker_link import STOPPED_EXIT_CODE, ProxyChannel
+from paceline.hosts.links.worker_link import STOPPED_EXIT_CODE
 from paceline.hosts.remote.remote_parameters import RemoteOptimizer
+from paceline.hosts.remote.rpc_client import RpcClient
 from paceline.protocol.hosts import mirror_messages
 
 _STEP_BOUNDARY_TIMEOUT_S = 5.0  # how long to wait for the script to get from ``optimizer.step()`` to the next batch
@@ -41,16 +42,6 @@ _REASON_LOST_EMBEDDINGS = "a part of the embeddings' rows was on the lost machin
 _REASON_STALE_MIRROR = "this machine's copy of the parameters was not at the last step"
 
 
-class StandbyRuntime(Protocol):
-    """The part of ``RpcClient`` that ``StandbyCheckpointer`` uses."""
-
-    channel: ProxyChannel
-    script_state: ScriptState
-    dist_optimizers: list[RemoteOptimizer]
-
-    def unblock_pending_step(self, step: int) -> None: ...
-
-
 class StandbyCheckpointer:
     """Writes a checkpoint of the last step from this worker's memory when the coordinator's machine is lost.
 
@@ -58,8 +49,17 @@ class StandbyCheckpointer:
     with an empty line on success, else with the reason, and then exits.
     """
 
-    def __init__(self, runtime: StandbyRuntime, agent: socket.socket, files: FileSnapshot) -> None:
-        self._runtime = runtime
+    def __init__(
+        self,
+        client: RpcClient,
+        script_state: ScriptState,
+        dist_optimizers: list[RemoteOptimizer],
+        agent: socket.socket,
+        files: FileSnapshot,
+    ) -> None:
+        self._client = client
+        self._script_state = script_state
+        self._dist_optimizers = dist_optimizers
         self._agent_socket = agent
         self._file_snapshot = files.without_contents()
         # The position in the data after the last step applied here.
@@ -97,7 +97,7 @@ class StandbyCheckpointer:
 
     def _capture_script_state(self) -> tuple[dict[str, Any], TensorsByKey]:
         tensors: TensorsByKey = {}
-        return self._runtime.script_state.pack_state(self._runtime.dist_optimizers, tensors), tensors
+        return self._script_state.pack_state(self._dist_optimizers, tensors), tensors
 
     def _serve_checkpoint_request(self) -> None:
         with self._agent_socket.makefile("rb") as lines:
@@ -106,7 +106,7 @@ class StandbyCheckpointer:
 
     def _write_and_exit(self, directory: Path) -> NoReturn:
         failure_reason = ""
-        with self._runtime.channel.exit_blocking_lock:
+        with self._client.channel.exit_blocking_lock:
             try:
                 self.write(directory)
             except Exception as error:  # noqa: BLE001  also of the script's ``state_dict``
@@ -118,14 +118,13 @@ class StandbyCheckpointer:
     def write(self, directory: Path) -> None:
         """Writes the checkpoint. Raises HostError if this machine lacks some of the last step's state, or if writing
         fails."""
-        runtime = self._runtime
         metadata = self._last_step_metadata
-        if runtime.script_state.snapshot_embeddings is not None:
+        if self._script_state.snapshot_embeddings is not None:
             raise HostError(_REASON_LOST_EMBEDDINGS)
-        if metadata is None or any(dist_optimizer.mirror is None for dist_optimizer in runtime.dist_optimizers):
+        if metadata is None or any(dist_optimizer.mirror is None for dist_optimizer in self._dist_optimizers):
             raise HostError(_REASON_NO_MIRROR)
         mirrors = [
-            dist_optimizer.mirror for dist_optimizer in runtime.dist_optimizers if dist_optimizer.mirror is not None
+            dist_optimizer.mirror for dist_optimizer in self._dist_optimizers if dist_optimizer.mirror is not None
         ]
         state = msgspec.json.decode(metadata.state_json)
         if (
@@ -133,7 +132,7 @@ class StandbyCheckpointer:
             or len(self._reduce_history_file_copy) < metadata.reduce_history_size_bytes
         ):
             raise HostError(_REASON_STALE_MIRROR)
-        groups = checkpoint_tensors.model_and_optimizer_tensors(runtime.dist_optimizers, runtime.script_state.models)
+        groups = checkpoint_tensors.model_and_optimizer_tensors(self._dist_optimizers, self._script_state.models)
         worker_state, tensors = self._wait_for_script_state(state["step"])
         worker_state |= {"random": pack(get_random_states(), tensors, "random"), "look": [0.0, 0.0], "pass_samples": {}}
         files = {stem: _to_safetensors_entries(group) for stem, group in (groups | {"worker-0": tensors}).items()}
@@ -154,7 +153,7 @@ class StandbyCheckpointer:
         """
         deadline_s = time.monotonic() + _STEP_BOUNDARY_TIMEOUT_S
         while self._script_snapshot is None and time.monotonic() < deadline_s:
-            self._runtime.unblock_pending_step(step)
+            self._client.unblock_pending_step(step)
             time.sleep(_POLL_INTERVAL_S)
         return self._script_snapshot or self._capture_script_state()
 

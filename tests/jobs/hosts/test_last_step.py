@@ -28,7 +28,9 @@ def test_checkpoint_has_script_state_of_last_step(reads: str, tmp_path: Path) ->
     def body(run: Any) -> None:
         runtime = runtimes[run.rank] = run.worker.runtime
         if run.rank == 1:
-            runtime.standby_checkpointer = StandbyCheckpointer(runtime, peer_socket, FileSnapshot())
+            runtime.state.standby_checkpointer = StandbyCheckpointer(
+                runtime.client, runtime.script_state, runtime.dist_optimizers, peer_socket, FileSnapshot()
+            )
         weight, kept = torch.nn.Parameter(torch.zeros(2)), run.keep(steps=0)
         optimizer = run.wrap(torch.optim.SGD([weight], lr=0.1))
         batches: Any = torch.ones(STEPS + 2, 2)
@@ -44,7 +46,7 @@ def test_checkpoint_has_script_state_of_last_step(reads: str, tmp_path: Path) ->
                 is_in_next.wait()
                 while not runtimes[1].channel.is_response_pending:
                     pass
-                runtimes[1].standby_checkpointer.write(tmp_path)
+                runtimes[1].state.standby_checkpointer.write(tmp_path)
                 saved = CheckpointStore(tmp_path).load()
                 assert (saved.step, saved.json_documents["worker-0"]["values"]) == (STEPS, {"steps": STEPS})
             optimizer.step()

@@ -12,6 +12,7 @@ from torch.utils.data import DataLoader
 
 from paceline.hosts.allreduce import gradient_buckets, peers
 from paceline.hosts.remote.host_aggregation import HostAggregator
+from paceline.hosts.remote.remote_runtime import RemoteRuntime
 from paceline.protocol.hosts import regrouping_rules
 from tests.support.jobs.driver import run_job
 from tests.support.jobs.host_traffic import TrafficCounts, run_remote_and_local
@@ -41,8 +42,12 @@ def joins(monkeypatch: pytest.MonkeyPatch) -> Counter[bool]:
 
 
 def cut_link_of_first_host(run: Any) -> None:
-    groups = getattr(run.worker.runtime, "_groups", None)
-    if run.rank == 0 and groups is not None and (links := groups[0]._peer_links) is not None:
+    runtime = run.worker.runtime
+    if (
+        run.rank == 0
+        and isinstance(runtime, RemoteRuntime)
+        and (links := runtime.state.groups[0]._peer_links) is not None
+    ):
         links._links[1].abort("it is cut")
 
 

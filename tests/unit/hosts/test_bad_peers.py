@@ -337,7 +337,7 @@ def test_proxy_refuses_invalid_notifications(note: Callable[[Notifications], Non
         net, _, _ = run.wrap(
             net, optim.SGD(net.parameters(), lr=0.1), DataLoader(TensorDataset(torch.zeros(4, 2)), batch_size=2)
         )
-        note(run.worker.runtime.notification_stub)
+        note(run.worker.runtime.client.notification_stub)
         with pytest.raises(ConfigError) as refused:
             run.worker.runtime.proxy.barrier()
         return str(refused.value)
@@ -364,10 +364,9 @@ def test_worker_exits_with_reason_on_invalid_coordinator_data(status: remote_mes
     def body(run: Any) -> bool:
         net = nn.Linear(2, 1)
         net, _ = run.wrap(net, optim.SGD(net.parameters(), lr=0.1))
-        before = run.worker.runtime.status
+        client = run.worker.runtime.client
         with pytest.raises((HostError, ConfigError)):
-            run.worker.runtime._apply_status(status)
-        run.worker.runtime.status = before
+            client.on_status(status, client.status)
         return True
 
     assert run_job(body, workers=1, elsewhere=True, hosts=("b",)) == [True]
@@ -380,7 +379,7 @@ def test_impossible_average_is_refused(weights: list[float]) -> None:
         net, _ = run.wrap(net, optim.SGD(net.parameters(), lr=0.1))
         worker = run.worker.runtime
         with pytest.raises(HostError, match="asked for the average"):
-            worker._groups.first.handle_gradient_request(
+            worker.state.groups.first.handle_gradient_request(
                 mirror_messages.SendAverage(0, 1, weights), worker.dist_optimizers[0]
             )
         return True

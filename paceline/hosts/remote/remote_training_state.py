@@ -1,0 +1,203 @@
+"""Keeps a remote worker's optimizers, buffers and script state consistent with the run."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+
+from paceline.core.checkpoint.script_state import ScriptState
+from paceline.core.params.packing import TensorsByKey, unpack
+from paceline.core.steps.call_site import describe_blocking_call
+from paceline.core.steps.termination import FinalWeightsWriter
+from paceline.errors import HostError
+from paceline.hosts.allreduce.topology import Topology
+from paceline.hosts.links.worker_link import ProxyRequest
+from paceline.hosts.remote.host_aggregation import HostAggregator
+from paceline.hosts.remote.regrouping import AllReduceGroups
+from paceline.hosts.remote.remote_embedding_calls import RemoteEmbeddingCalls
+from paceline.hosts.remote.remote_epochs import RemoteLoopState
+from paceline.hosts.remote.remote_final_weights import send_final_weights
+from paceline.hosts.remote.remote_parameters import RemoteOptimizer
+from paceline.hosts.remote.rpc_client import RpcClient
+from paceline.hosts.remote.standby_checkpoint import StandbyCheckpointer
+from paceline.network.tensor_inbox import send_packed
+from paceline.protocol.hosts import mirror_messages, remote_messages
+from paceline.protocol.hosts.rpc_methods import Notifications, RpcCall, RpcMethods
+
+_CANNOT_CONNECT_TEXT = "could not connect with each other; for now, gradients pass through the coordinator's machine"
+
+
+class RemoteTrainingState:
+    """The state of a remote worker that its proxy reads and updates.
+
+    Sends the tensors that a call needs, serves the proxy's requests during the call, and applies the answer's status.
+    """
+
+    def __init__(self, client: RpcClient, topology: Topology) -> None:
+        """Sets the callbacks of ``client``. May wait for the other hosts, to join their all-reduce."""
+        self._client = client
+        self._is_late_joiner = not client.status.has_joined and not client.run_config["resumes"]
+        self.groups = AllReduceGroups(HostAggregator(client.rank, topology, client.channel, client.proxy), client.proxy)
+        self._new_group_by_optimizer = dict[int, list[int]]()
+        self.loop_state = RemoteLoopState(client)
+        self.embedding_calls = RemoteEmbeddingCalls(client.proxy)
+        # Sends the initial values of new tensors if the proxy asks.
+        self.initial_values_sender: Callable[[], Any] = lambda: None
+        # describes the file for the trained weights; None without ``--save-weights``
+        self.final_weights_writer: FinalWeightsWriter | None = None
+        self.dist_optimizers: list[RemoteOptimizer] = []
+        self.model_buffers: list[Sequence[tuple[str, torch.Tensor]]] = []
+        self.script_state = ScriptState()
+        # saves the last step if the coordinator is lost; None except on the backup machine
+        self.standby_checkpointer: StandbyCheckpointer | None = None
+        client.before_send = self._send_tensors_for_call
+        client.on_request = self._execute_proxy_request
+        client.on_status = self._apply_status
+        self.groups.first.configure_gradient_averaging(
+            client.job, client.run_config, is_late_joiner=self._is_late_joiner
+        )
+
+    def _send_tensors_for_call(self, call: RpcCall, notifications: list[RpcCall]) -> None:
+        # These two calls have already waited for the GPU, when they sent the gradients.
+        if not call.is_call_to(RpcMethods.step_optimizer, RpcMethods.grad_norm):
+            for dist_optimizer in self.dist_optimizers:
+                dist_optimizer.wait_for_device()
+        if call.is_call_to(RpcMethods.end_loop, RpcMethods.claim_batch, RpcMethods.store_batch_gradient) or any(
+            notification.is_call_to(Notifications.on_loop_break) for notification in notifications
+        ):
+            self.send_model_buffers()
+        for dist_optimizer in self.dist_optimizers:
+            if dist_optimizer.inner_optimizer is not None:
+                dist_optimizer.push_local_update(notifications)
+
+    def send_model_buffers(self, first_model: int = 0) -> None:
+        """Sends the buffers (such as BatchNorm statistics) of the wrapped models to the proxy, starting at model index
+        ``first_model``."""
+        for index in range(first_model, len(self.model_buffers)):
+            for position, (_, tensor) in enumerate(self.model_buffers[index]):
+                self._client.channel.send_tensor(f"buffers/{index}/{position}", tensor)
+
+    def _execute_proxy_request(self, request: ProxyRequest) -> Any:
+        """Does what the proxy requests, such as sending tensors. Returns the value for the reply."""
+        match request:
+            case mirror_messages.ApplyMirrorStep():
+                self._apply_mirror_step(request.dist_optimizer, request.command, request.checkpoint_metadata)
+            case mirror_messages.SendAverage() | mirror_messages.SendLocalGradient():
+                return self.groups[request.dist_optimizer].handle_gradient_request(
+                    request, self._get_optimizer(request.dist_optimizer)
+                )
+            case remote_messages.GetInitialParameters():
+                return self.initial_values_sender()
+            case remote_messages.GetFinalWeights() if self.final_weights_writer is not None:
+                return send_final_weights(
+                    self.final_weights_writer.named_tensors_to_save, self.dist_optimizers, self._client.channel
+                )
+            case remote_messages.GetCallSite():
+                return describe_blocking_call()
+            case remote_messages.GetScriptState():
+                tensors: TensorsByKey = {}
+                document = self.script_state.pack_state(self.dist_optimizers, tensors, with_rng=request.include_rng)
+                with self._client.channel.exit_on_disconnect():
+                    return send_packed(self._client.channel.link, "kept", document, tensors)
+            case remote_messages.SnapshotEmbeddings() if self.script_state.snapshot_embeddings is not None:
+                return self.script_state.snapshot_embeddings(request.checkpoint, request.recent_steps)
+            case remote_messages.ContinuePeriods():
+                periods = unpack(*self._client.channel.inbox.take_packed("periods", request.state))
+                self.script_state.continue_periods(periods, self.dist_optimizers)
+            case remote_messages.SnapshotSchedulers():
+                self.script_state.snapshot_schedulers(self.dist_optimizers)
+            case remote_messages.SeekSchedulers():
+                self.script_state.seek_schedulers(request.counts, has_old_rate=request.has_old_rate)
+            case remote_messages.SetScriptState():
+                self.script_state.load_state(
+                    *self._client.channel.inbox.take_packed("keep", request.state),
+                    self.dist_optimizers,
+                    with_rng=request.include_rng,
+                )
+                # The restored checkpoint may have changed buffers, such as those of BatchNorm.
+                self.send_model_buffers()
+        return None
+
+    def _apply_status(self, status: remote_messages.RemoteStatus, previous: remote_messages.RemoteStatus) -> None:
+        """Copies the parameters and buffers sent with ``status``. Applies the coordinator's optimizer steps."""
+        if status.has_joined and not previous.has_joined:
+            # As in ``Membership.join``.
+            if status.loader_epochs or not self._client.run_config["resumes_without_loader"]:
+                for dist_optimizer in self.dist_optimizers:
+                    dist_optimizer.clear_gradients()
+            self.enable_overlap(self.dist_optimizers)
+        must_discard = status.num_param_edit_discards != previous.num_param_edit_discards
+        self._new_group_by_optimizer |= status.new_group_by_optimizer
+        self.loop_state.update_from_status(status)
+        self.embedding_calls.merge_recent_steps(status.recent_steps)
+        for dist_optimizer, steps in zip(self.dist_optimizers, status.num_local_steps_by_optimizer, strict=False):
+            if dist_optimizer.inner_optimizer is not None and not (steps or self._client.has_unreported_local_steps):
+                dist_optimizer.inner_optimizer.reset_for_next_sync_period()
+        for index, awaited in status.server_wait_by_optimizer.items():
+            self._get_optimizer(index).pull_from_servers(awaited)
+        for index, sparse_params in status.changed_tables_by_optimizer.items():
+            self._get_optimizer(index).apply_received_parameters(
+                sparse_params, is_compressed=index in status.optimizers_sent_compressed
+            )
+        if status.has_averaged_buffers:
+            for index, tensors in enumerate(self.model_buffers):
+                self.copy_from_inbox([tensor.data for _, tensor in tensors], f"averaged/{index}")
+        for index, command in status.mirror_step_by_optimizer.items():
+            self._apply_mirror_step(index, command)
+        for index, announcement in status.sent_version_by_optimizer.items():
+            self.groups[index].pull_params_and_begin_step(self._get_optimizer(index), announcement)
+        for index in status.optimizers_leaving_allreduce:
+            self.groups[index].leave_allreduce(self._get_optimizer(index))
+        for dist_optimizer in self.dist_optimizers if must_discard else ():
+            if not dist_optimizer.num_unsent_local_steps:  # else the worker has just got its own weights back
+                dist_optimizer.pull()
+        if status.finished and not previous.finished and self.final_weights_writer is not None:
+            self.final_weights_writer.snapshot_buffers()
+
+    def _apply_mirror_step(
+        self,
+        index: int,
+        command: mirror_messages.ApplyStep,
+        checkpoint_metadata: mirror_messages.CheckpointMetadata | None = None,
+    ) -> None:
+        """Applies the coordinator's step to this host's copy of the parameters, too. Raises CallPendingError."""
+        dist_optimizer = self._get_optimizer(index)
+        if not self.groups[index].apply_mirror_step(dist_optimizer, command):
+            return
+        if self.standby_checkpointer is not None and checkpoint_metadata is not None:
+            self.standby_checkpointer.record_step_metadata(checkpoint_metadata)
+        # After an all-reduce between hosts, the proxy needs no acknowledgement of the step.
+        if dist_optimizer.is_in_allreduce:
+            if sent_bytes := self.groups[index].take_sent_bytes():
+                self._client.notification_stub.report_sent_bytes(index, sent_bytes)
+        # only the worker that receives other hosts' gradients acknowledges the step
+        elif dist_optimizer.host_mirror is None or dist_optimizer.host_mirror.is_local_root:
+            self._client.channel.send(mirror_messages.StepApplied(index, command.step))
+
+    def _get_optimizer(self, index: int) -> RemoteOptimizer:
+        if not 0 <= index < len(self.dist_optimizers):
+            raise HostError(
+                f"the coordinator referred to optimizer {index}; this worker has {len(self.dist_optimizers)}"
+            )
+        return self.dist_optimizers[index]
+
+    def copy_from_inbox(self, tensors: Sequence[torch.Tensor], name: str) -> None:
+        with torch.no_grad():
+            for position, tensor in enumerate(tensors):
+                tensor.copy_(self._client.channel.inbox.take(f"{name}/{position}", tensor.dtype, tensor.shape))
+
+    def join_new_group_if_asked(self, dist_optimizer: RemoteOptimizer) -> None:
+        if members := self._new_group_by_optimizer.pop(dist_optimizer.index, None):
+            self.groups.join(dist_optimizer, members)
+            if dist_optimizer.bucket_hooks is None:
+                dist_optimizer.enable_overlap(lambda: self._client.withholds_gradients)
+            if self._client.rank == members[0] and not dist_optimizer.index:
+                how = "all-reduce their gradients again" if dist_optimizer.is_in_allreduce else _CANNOT_CONNECT_TEXT
+                self._client.notification_stub.show_notice(f"the machines of {len(members)} workers {how}", "note")
+
+    def enable_overlap(self, dist_optimizers: Sequence[RemoteOptimizer]) -> None:
+        if self._client.is_multi_host and not self._is_late_joiner and self._client.job.pace.averages_gradients:
+            for dist_optimizer in dist_optimizers:
+                dist_optimizer.enable_overlap(lambda: self._client.withholds_gradients)
