@@ -56,10 +56,10 @@ def _shared_int_property(index: int) -> int:
     """Returns a property that reads and writes the 64-bit integer at index ``index`` of the shared run state."""
 
     def read(self: RunState) -> int:
-        return self._words[index]
+        return self.words[index]
 
     def write(self: RunState, value: int) -> None:
-        self._words[index] = value
+        self.words[index] = value
 
     return cast(int, property(read, write))
 
@@ -84,7 +84,7 @@ class _SharedArrayField:
         array = (
             run_state.journal.journaled_view(0, word_range.start, word_range.stop)
             if self._is_journaled
-            else run_state._words[word_range]
+            else run_state.words[word_range]
         )
         vars(run_state)[self._name] = array  # caches the words in the instance
         return array
@@ -230,7 +230,7 @@ class RunState(TrackedRunState):
     def _bind_memory(
         self, words: memoryview[int], floats: memoryview[float], address: int, workers: int, servers: int
     ) -> None:
-        self._words = words
+        self.words = words
         self._floats = floats
         self._address = address
         self.max_workers = workers
@@ -357,7 +357,7 @@ class RunState(TrackedRunState):
         lock.
         """
         index = self._futex_counters_start + member * _CACHE_LINE_WORDS
-        self._words[index] += 1
+        self.words[index] += 1
         futex.wake(self._address + index * 8)
 
     @property
@@ -394,7 +394,7 @@ class RunState(TrackedRunState):
         """
         self.finished_epochs(COLLECTIVES_LOADER_ID)[worker] = collectives
         # bypasses ``self.joining``, whose writes need the run's lock
-        self._words[self.layout["joining"].start + worker] = 1
+        self.words[self.layout["joining"].start + worker] = 1
         self.leaving[worker] = 0
         self.permanently_lost[worker] = 0
         self.num_deaths[worker] += 1
@@ -431,7 +431,7 @@ class RunState(TrackedRunState):
                 result = check()
                 continue
             index = self._futex_counters_start + result.awaited_rank * _CACHE_LINE_WORDS
-            seen = self._words[index]
+            seen = self.words[index]
             recheck = check()
             if isinstance(recheck, Waiting) and recheck.awaited_rank == result.awaited_rank:
                 self._local_wait_reason[0] = self.get_wait_reason()

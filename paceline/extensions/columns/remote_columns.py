@@ -4,6 +4,7 @@ data table. The sub-model's parameters take no memory in the worker."""
 from __future__ import annotations
 
 import weakref
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -143,7 +144,9 @@ class RemoteColumns(_RemoteSubmoduleProxy):
         if not needs_grad:
             return self._remote_forward(rows, needs_grad=False)[1].to(rows.device)
         anchor = torch.zeros((), requires_grad=True)  # autograd calls ``backward`` only if an input needs a gradient
-        activations: Tensor = _RemoteForwardFunction.apply(anchor, self, rows)  # type: ignore[no-untyped-call]
+        activations: Tensor = _RemoteForwardFunction.apply(  # type: ignore[no-untyped-call]
+            anchor, rows, self._remote_forward, self._remote_backward, self._forward_ids_to_free
+        )
         return activations
 
     def _remote_forward(self, rows: Tensor, *, needs_grad: bool) -> tuple[int, Tensor]:
@@ -315,15 +318,22 @@ class _PrefetchedForward:
 
 class _RemoteForwardFunction(torch.autograd.Function):
     @staticmethod
-    def forward(ctx: Any, anchor: Tensor, columns: RemoteColumns, rows: Tensor) -> Tensor:
-        request_id, activations = columns._remote_forward(rows, needs_grad=True)
-        ctx.columns = columns
+    def forward(
+        ctx: Any,
+        anchor: Tensor,
+        rows: Tensor,
+        remote_forward: Callable[..., tuple[int, Tensor]],
+        remote_backward: Callable[[int, Tensor], None],
+        forward_ids_to_free: list[int],
+    ) -> Tensor:
+        request_id, activations = remote_forward(rows, needs_grad=True)
+        ctx.remote_backward = remote_backward
         ctx.number = request_id
-        weakref.finalize(ctx, columns._forward_ids_to_free.append, request_id)  # called when autograd frees the graph
+        weakref.finalize(ctx, forward_ids_to_free.append, request_id)  # called when autograd frees the graph
         return activations.to(rows.device)
 
     @staticmethod
     @once_differentiable
-    def backward(ctx: Any, gradient: Tensor) -> tuple[None, None, None]:
-        ctx.columns._remote_backward(ctx.number, gradient)
-        return None, None, None
+    def backward(ctx: Any, gradient: Tensor) -> tuple[None, ...]:
+        ctx.remote_backward(ctx.number, gradient)
+        return None, None, None, None, None
