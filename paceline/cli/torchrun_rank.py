@@ -21,7 +21,6 @@ from paceline.cli.parsing.options import env_var_name
 from paceline.cli.parsing.script import resolve_new_run
 from paceline.cli.terminal.output import print_error
 from paceline.core.patches import patch_list
-from paceline.core.process import main_module
 from paceline.core.process import process_context as contexts
 from paceline.core.process.entrypoint import MODULE_FLAG, Script
 from paceline.core.process.script_children import keep_children_after_exit
@@ -70,7 +69,9 @@ def main(arguments: Sequence[str]) -> None:
     host_by_rank = [str(rank // ranks_per_node) for rank in range(int(os.environ["WORLD_SIZE"]))]
     rank = os.environ["RANK"]
     try:
-        main_module.run_ddp_script(script, program.args, int(os.environ["LOCAL_RANK"]), host_by_rank)
+        from paceline.run.ddp_script import run_script  # late: a script with ``run.wrap`` does not need it
+
+        run_script(script, program.args, int(os.environ["LOCAL_RANK"]), host_by_rank)
     except UsageError as error:
         if not (is_correctable and error is contexts.refused_init_error):
             raise

@@ -13,6 +13,7 @@ import sys
 import threading
 from collections.abc import Callable
 from pathlib import Path
+from pkgutil import resolve_name
 from typing import NoReturn
 
 import msgspec
@@ -36,6 +37,7 @@ from paceline.network.job_key import JobKey, job_key_from_env
 from paceline.network.key_value_store import KeyValueClient
 from paceline.starters.actor_task import RemoteProcessTask
 from paceline.starters.coordinator_address import local_address_for_peer
+from paceline.starters.entry_points import ENTRY_POINTS
 from paceline.starters.remote_process import WorkerExitHandler, connect_worker_to_proxy
 from paceline.system.prctl import die_with_parent, set_process_name
 
@@ -108,7 +110,9 @@ def main(parent_pid: int, agent_fd: int = -1, is_host_shutting_down: Callable[[]
     try:
         if worker.job.is_ddp_script:
             # Ray shows each actor only its own GPUs, so under Ray each actor counts as a host with one local rank.
-            main_module.run_ddp_script(task.script, task.args, task.local_rank, task.script_host_by_rank)
+            resolve_name(ENTRY_POINTS.ddp_script_runner)(
+                task.script, task.args, task.local_rank, task.script_host_by_rank
+            )
         else:
             main_module.run_as_main(task.script, task.args)
     except SystemExit as script_exit:

@@ -27,6 +27,7 @@ from paceline.core.restart import epoch_hashes, reduce_history
 from paceline.errors import Interrupted, PacelineError, WorkersLost
 from paceline.events import Record, Started, Summary
 from paceline.protocol.hosts.restart_policy import RestartPolicy
+from paceline.starters.entry_points import ENTRY_POINTS
 from paceline.starters.launcher_client import LauncherClient
 from paceline.starters.process_monitor import ProcessMonitor
 from paceline.starters.starter import Placement, Starter
@@ -121,6 +122,7 @@ class Supervisor:
                 return run_local(
                     placement.job,
                     self._program,
+                    entry_points=ENTRY_POINTS,
                     watch=on_record,
                     argv=self._argv,
                     resume=resume,

@@ -12,13 +12,13 @@ IMPORT_ROOT = str(Path(__file__).resolve().parents[2])  # the entry of ``sys.pat
 
 
 def python_call_command(
-    module: str, function: str, *arguments: int, python: Sequence[str] = (sys.executable,)
+    module: str, function: str, *arguments: int | str, python: Sequence[str] = (sys.executable,)
 ) -> list[str]:
     """Returns the command that calls ``function(*arguments)`` of ``module``. ``python``: the command to start Python.
 
     The new process finds paceline even if it is not installed. ``-P`` keeps the working directory out of ``sys.path``,
     so that a user's file such as ``random.py`` cannot replace a module that paceline imports.
     """
-    call = f"{function}({', '.join(map(str, arguments))})"
+    call = f"{function}({', '.join(map(repr, arguments))})"
     code = f"import sys; sys.path.append({IMPORT_ROOT!r}); from {module} import {function}; {call}"
     return [*python, "-P", "-c", code]

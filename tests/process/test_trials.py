@@ -67,10 +67,11 @@ from pathlib import Path
 from paceline.cli.planning import benchmark
 from paceline.cli.planning.plan_candidates import CandidateConfig
 from paceline.config import Job
-from paceline.core.launcher.run_local import run_local
 from paceline.core.process.entrypoint import Script
+from paceline.run.local_launch import launch_locally
 benchmark.TRIAL_DURATION_S = 0.1  # ends amid the training
-way = benchmark.benchmark_candidate(CandidateConfig("x", Job("train", workers=2)), Script(Path("train.py")), run_local)
+candidate = CandidateConfig("x", Job("train", workers=2))
+way = benchmark.benchmark_candidate(candidate, Script(Path("train.py")), launch_locally)
 if way.failure: raise way.failure
 print(way.samples_per_s, way.memory_bytes)
 """

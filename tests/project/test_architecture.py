@@ -4,12 +4,14 @@
 2. Directories of one layer do not import each other. Nor do two extensions, nor two starters.
 3. ``core/`` does not import ``protocol/hosts/``, and ``protocol/`` is pure.
 4. Within ``core/``, ``hosts/`` and ``cli/``, a subdirectory imports only from those before it.
-5. A module that is named in a string counts as imported, except for ``NAMED_IN_STRINGS``.
+5. A module that is named in a string counts as imported, except for ``NAMED_IN_STRINGS``. ``core/`` and the layers
+   below it have no exceptions.
 
 No files import each other in a cycle. Imports inside functions and under ``TYPE_CHECKING`` count like any other.
 """
 
 import ast
+import pkgutil
 import re
 import subprocess
 import sys
@@ -21,6 +23,7 @@ from pathlib import Path
 
 import pytest
 
+from paceline.starters.entry_points import ENTRY_POINTS
 from tests.support.paths import ROOT
 from tests.support.syntax_trees import package_trees
 
@@ -64,12 +67,7 @@ NAMED_IN_STRINGS = {
     "hosts/links/proxy_endpoints.py": ("hosts.proxy.remote_worker_proxy", "hosts.servers.remote_server_proxy"),
     "starters/ssh/agent.py": ("cli.failover_coordinator",),
     "starters/torchrun/torchrun_coordinator.py": ("cli.coordinator_process",),
-    # preloaded for the workers
-    "core/launcher/forkserver.py": ("run.initialization",),
-    # loaded before a script that is written for torchrun
-    "core/process/main_module.py": ("run.ddp_script",),
-    # loaded when a worker reports embedding servers
-    "core/launcher/embedding_server_monitor.py": ("extensions.embeddings.servers.embedding_hosts",),
+    "starters/entry_points.py": ("run.initialization", "run.ddp_script"),
     # loaded when a worker has placed embedding servers on machines without workers
     "hosts/servers/embedding_start.py": ("extensions.embeddings.servers.server_startup",),
     # never loaded: only compared with the module names of stack frames
@@ -101,7 +99,7 @@ def names_in_strings(tree: ast.Module) -> set[str]:
     """Returns the dotted paths into the package's directories that strings contain, apart from docstrings."""
     docstrings = {node.value for node in ast.walk(tree) if isinstance(node, ast.Expr)}
     constants = (node.value for node in ast.walk(tree) if isinstance(node, ast.Constant) and node not in docstrings)
-    pattern = rf"\bpaceline\.(?:{'|'.join(LAYER_OF)})(?:\.\w+)+"
+    pattern = rf"\bpaceline\.(?:{'|'.join(LAYER_OF)})\b(?:\.\w+)*"
     return {name for text in constants if isinstance(text, str) for name in re.findall(pattern, text)}
 
 
@@ -203,6 +201,21 @@ def test_exceptions_for_strings_exist_and_are_used(file: str) -> None:
         path = PACKAGE.joinpath(*module.split("."))
         assert path.is_dir() or path.with_suffix(".py").is_file()
         assert any(f"{name}.".startswith(f"paceline.{module}.") for name in names)
+
+
+def test_core_and_lower_layers_have_no_exceptions_for_strings() -> None:
+    assert [file for file in NAMED_IN_STRINGS if LAYER_OF.get(Path(file).parts[0], 0) <= LAYER_OF["core"]] == []
+
+
+@pytest.mark.parametrize("source", ["import_module(f'paceline.run.{name}')", "import_module('.a', 'paceline.run')"])
+def test_layer_named_in_string_counts_as_imported(tmp_path: Path, source: str) -> None:
+    file = "core/process/main_module.py"
+    assert violations(plant(tmp_path, {file: source})) == [f"{file} imports paceline.run"]
+
+
+def test_entry_points_exist() -> None:
+    for name in (*ENTRY_POINTS.preloaded_modules, ENTRY_POINTS.ddp_script_runner, ENTRY_POINTS.embedding_monitor):
+        assert name.endswith(pkgutil.resolve_name(name).__name__)
 
 
 def test_file_names_are_unique() -> None:

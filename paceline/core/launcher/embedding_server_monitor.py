@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import importlib
 import shlex
 from collections.abc import Iterator
 from pathlib import Path
+from pkgutil import resolve_name
 from queue import SimpleQueue
 
 from paceline.config import Job
@@ -14,28 +14,25 @@ from paceline.core.checkpoint.checkpoint_schedule import FIRST_SAVE_DELAY_S
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.checkpoint.embedding_manifest import EmbeddingServerHandle
 from paceline.core.process.entrypoint import EMBEDDINGS_DIRECTORY, EMBEDDINGS_SAVED_FILE
+from paceline.core.process.process_config import ProcessConfig
 from paceline.errors import format_warning
 from paceline.protocol import messages
 
-# Imported by name, to avoid a circular import.
-_SERVER_MANAGER_MODULE = "paceline.extensions.embeddings.servers.embedding_hosts"
-
 
 class EmbeddingServerMonitor:
-    """Collects warnings and failures from the servers that hold embedding rows. ``resume_path``: path of the checkpoint
-    that the run continues from, or "".
-    """
+    """Collects warnings and failures from the servers that hold embedding rows."""
 
-    def __init__(self, checkpoint_writer: AsyncCheckpointWriter, resume_path: str) -> None:
+    def __init__(self, checkpoint_writer: AsyncCheckpointWriter, config: ProcessConfig) -> None:
         self._checkpoint_writer = checkpoint_writer
-        self._resume_checkpoint_path = Path(resume_path) if resume_path else None
+        self._config = config
         self._server_manager: EmbeddingServerHandle | None = None
         self._pending_warnings_and_failures = SimpleQueue[messages.UserNotice | messages.ProcessFailed]()
 
     def register_embedding_tables(self, payload: bytes) -> None:
         if self._server_manager is None:
-            self._server_manager = importlib.import_module(_SERVER_MANAGER_MODULE).EmbeddingHostMonitor(
-                self._resume_checkpoint_path, self._pending_warnings_and_failures.put
+            self._server_manager = resolve_name(self._config.entry_points.embedding_monitor)(
+                Path(self._config.resume_checkpoint) if self._config.resume_checkpoint else None,
+                self._pending_warnings_and_failures.put,
             )
             self._checkpoint_writer.embedding_servers = self._server_manager
         self._server_manager.register_tables(payload)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import importlib
 import io
 import multiprocessing.spawn
 import os
@@ -14,6 +13,7 @@ import threading
 import traceback
 from dataclasses import dataclass
 from functools import partial
+from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import msgspec
@@ -118,8 +118,7 @@ def _run_worker_or_server(forked: ForkArguments) -> None:
     )
     role = forked.config.role_overrides.get(context.role)
     if role is not None:
-        module, _, name = role.function.partition(":")
-        getattr(importlib.import_module(module), name)(forked)
+        resolve_name(role.function)(forked)
     elif context.role == "server":
         use_worker_sys_path(forked.config)
         run_parameter_server(context)
@@ -160,7 +159,9 @@ def run_user_program(forked: ForkArguments) -> None:
         with exit_forks_at_end():
             _call_launched_function(forked.context.rank, config.main_module_data, forked.payload_fd)
     elif forked.context.job.is_ddp_script:
-        main_module.run_ddp_script(config.script, config.args, forked.context.rank, [""] * forked.context.job.workers)
+        resolve_name(config.entry_points.ddp_script_runner)(
+            config.script, config.args, forked.context.rank, [""] * forked.context.job.workers
+        )
     else:
         main_module.run_as_main(config.script, config.args)
 

@@ -12,6 +12,7 @@ import os
 import select
 import signal
 import socket
+from collections.abc import Sequence
 
 from paceline.core.memory.channel import Channel, ChannelClosedError
 from paceline.core.process.sandboxed_run import enter_sandbox
@@ -22,9 +23,10 @@ from paceline.system import allocator
 from paceline.system.prctl import die_with_parent, set_process_name
 
 
-def main(descriptor: int, parent_pid: int) -> None:
+def main(descriptor: int, parent_pid: int, *modules: str) -> None:
     """Forks a process for each request that the launcher sends over the socket ``descriptor``. When the launcher closes
-    the socket, kills all forked processes and exits. ``parent_pid``: the launcher's process ID."""
+    the socket, kills all forked processes and exits. ``parent_pid``: the launcher's process ID. ``modules``:
+    imported before the first fork."""
     enter_sandbox()
     die_with_parent(parent_pid)
     set_process_name("paceline:zygote")
@@ -35,7 +37,7 @@ def main(descriptor: int, parent_pid: int) -> None:
     channel = Channel(socket.socket(fileno=descriptor))
     stdin = SharedStdin()
     gc.disable()  # makes the imports a sixth faster
-    versions = preload_modules()
+    versions = preload_modules(modules)
     gc.freeze()  # keeps the garbage collector from writing to pages shared with forked processes
     gc.enable()
     wakeup_fd = open_child_exit_pipe()
@@ -63,8 +65,8 @@ def main(descriptor: int, parent_pid: int) -> None:
     os._exit(0)  # sys.exit() would take 0.25 s with torch imported
 
 
-def preload_modules() -> dict[str, str]:
-    """Imports what every worker needs. Returns the versions of the main packages."""
+def preload_modules(modules: Sequence[str]) -> dict[str, str]:
+    """Imports torch and ``modules``. Returns the versions of the main packages."""
     import platform
 
     import numpy
@@ -72,7 +74,8 @@ def preload_modules() -> dict[str, str]:
 
     from paceline import __version__
 
-    importlib.import_module("paceline.run.initialization")  # imported here once, not by each worker
+    for module in modules:
+        importlib.import_module(module)
 
     # An optimizer's first step imports more torch modules. Take one step here, so that forked processes inherit them.
     torch.set_num_threads(1)

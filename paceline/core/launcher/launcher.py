@@ -92,7 +92,7 @@ class Launcher:
         self._checkpoint_writer.before_write = reporter.write_metrics_up_to_checkpoint
         self._checkpoint_writer.launcher_json_documents[SNAPSHOT_DOCUMENT] = config.file_snapshot.without_contents()
         self._cross_worker_checks = CrossWorkerChecks(compares_epochs=not job.is_ddp_script)
-        self._embedding_monitor = EmbeddingServerMonitor(self._checkpoint_writer, config.resume_checkpoint)
+        self._embedding_monitor = EmbeddingServerMonitor(self._checkpoint_writer, config)
         # True until worker 0 has reported whether the run's first step matches that of a single process.
         self._awaits_first_step_check = should_check_first_step(job, job.workers) and not config.resume_checkpoint
         self._num_handled_interrupts = 0

@@ -48,7 +48,7 @@ from paceline.core.process.entrypoint import (
     Script,
 )
 from paceline.core.process.file_snapshot import FileSnapshot, take_file_snapshot
-from paceline.core.process.process_config import ProcessConfig, RoleOverride, encode_job
+from paceline.core.process.process_config import EntryPoints, ProcessConfig, RoleOverride, encode_job
 from paceline.core.variables import variable_files
 from paceline.protocol import messages
 from paceline.run_lock import lock_run_directory
@@ -69,6 +69,7 @@ def run_local(
     job: Job,
     program: Script | LaunchedFunction,
     *,
+    entry_points: EntryPoints,
     watch: Callable[[events.Record], None],
     argv: Sequence[str] = (),
     resume: LoadedCheckpoint | None = None,
@@ -98,10 +99,9 @@ def run_local(
         # `paceline resume` cannot restart a function, so save no checkpoints.
         job = replace(job, checkpoint_every=NEVER)
     directory = directory or (create_run_directory(job) if resume is None else resume.path.parent.parent)
-    records: RecordQueue
     interrupts = InterruptCounter()
     initial_mtime_ns = _mtime_ns(job.leave)
-    records = SimpleQueue()
+    records: RecordQueue = SimpleQueue()
     # Within this block, Ctrl-C stops the workers instead of raising KeyboardInterrupt.
     with interrupts.catch_signals(), contextlib.ExitStack() as exit_stack:
         with write_errors_as_host_error(directory):
@@ -134,6 +134,7 @@ def run_local(
             resume_checkpoint=str(resume.path.resolve()) if resume is not None else "",
             trained_batches=load_trained_batches(documents["state"], job) if documents is not None else (),
             role_overrides=dict(roles(job, exit_stack)),
+            entry_points=entry_points,
             scalings=load_initial_feature_scalings(job.begin_with, documents),
             file_snapshot=files or take_file_snapshot(program),
         )
@@ -144,7 +145,9 @@ def run_local(
         exit_stack.callback(os.close, run_state)
         if documents is not None:
             resume_progress.restore_run_state(documents["state"], RunState(segment.attach(run_state)), job)
-        forkserver, channel = _start_forkserver(config.num_threads, python_hash_seed(job, resume))
+        forkserver, channel = _start_forkserver(
+            config.num_threads, python_hash_seed(job, resume), entry_points.preloaded_modules
+        )
         exit_stack.callback(_wait_or_kill, forkserver)
         exit_stack.callback(channel.close)
         exit_stack.enter_context(forward_ctrl_z(forkserver.pid))
@@ -218,7 +221,7 @@ def python_hash_seed(job: Job, resume: LoadedCheckpoint | None) -> str:
     return str(job.seed % 2**32) if chosen in (None, "", "random") else str(chosen)
 
 
-def _start_forkserver(threads: int, hash_seed: str) -> tuple[ChildProcess, Channel]:
+def _start_forkserver(threads: int, hash_seed: str, modules: Sequence[str]) -> tuple[ChildProcess, Channel]:
     """Starts the process that forks workers, in a new session so that the terminal's Ctrl-C does not reach it."""
     env = {"OMP_NUM_THREADS": str(threads), "OPENBLAS_NUM_THREADS": "1", "PYTHONHASHSEED": hash_seed}
     env["OMP_PROC_BIND"] = "false"  # else libgomp ties the forkserver to one core, which all workers would share
@@ -228,7 +231,9 @@ def _start_forkserver(threads: int, hash_seed: str) -> tuple[ChildProcess, Chann
     launcher_socket, child_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
     with child_socket:
         process = subprocess.Popen(
-            python_call_command("paceline.core.launcher.forkserver", "main", child_socket.fileno(), os.getpid()),
+            python_call_command(
+                "paceline.core.launcher.forkserver", "main", child_socket.fileno(), os.getpid(), *modules
+            ),
             pass_fds=(child_socket.fileno(),),
             stdin=None if sys.__stdin__ is not None else subprocess.DEVNULL,
             start_new_session=True,

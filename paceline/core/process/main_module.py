@@ -7,7 +7,6 @@ threads and exit functions may still use it.
 from __future__ import annotations
 
 import builtins
-import importlib
 import io
 import os
 import runpy
@@ -41,11 +40,6 @@ def run_as_main(script: str, args: Sequence[str]) -> None:
             with io.open_code(file) as source:
                 content = source.read()
             exec(compile(content, file, "exec", dont_inherit=True), vars(main))
-
-
-def run_ddp_script(script: str, args: Sequence[str], local_rank: int, host_by_rank: Sequence[str]) -> None:
-    """Runs a script that is written for torchrun. ``host_by_rank``: empty if each rank counts as a host."""
-    importlib.import_module("paceline.run.ddp_script").run_script(script, args, local_rank, host_by_rank)
 
 
 def script_import_directory(script: str) -> str:

@@ -22,6 +22,15 @@ class RoleOverride(msgspec.Struct, frozen=True):
     encoded_args: bytes = b""
 
 
+class EntryPoints(msgspec.Struct, frozen=True):
+    """Code of higher layers that a run's processes load, as "module" or "module:name". The launcher's caller gives only
+    names, so it need not import torch, and each process imports only what it uses."""
+
+    preloaded_modules: tuple[str, ...] = ()  # imported once by the forkserver, not by each worker
+    ddp_script_runner: str = ""  # runs a torchrun script; called with (script, args, local_rank, host_by_rank)
+    embedding_monitor: str = ""  # a subclass of ``EmbeddingServerHandle``, for the launcher
+
+
 class ProcessConfig(msgspec.Struct, frozen=True):
     """The settings that each process of a run gets at its start. A worker runs either the file ``script`` or a
     function; ``main_module_data`` describes the function's main module. ``num_threads``: number of torch's intra-op
@@ -40,6 +49,7 @@ class ProcessConfig(msgspec.Struct, frozen=True):
     ] = ()  # for each loader, the batches trained on before the checkpoint
     # "worker", "server" or "party" -> the function that replaces the default one.
     role_overrides: dict[str, RoleOverride] = {}
+    entry_points: EntryPoints = EntryPoints()
     scalings: ScalingsByTable = {}  # feature scaling (``Table.fit``) saved with the initial weights
     file_snapshot: FileSnapshot = FileSnapshot()  # the user's files as they were when the run started
 

@@ -26,6 +26,7 @@ from typing import IO, Any
 import msgspec
 
 from paceline.core.launcher.forkserver import open_child_exit_pipe, preload_modules
+from paceline.starters.entry_points import ENTRY_POINTS
 from paceline.system.prctl import die_with_parent, set_process_name
 from paceline.system.spawn import python_call_command
 from paceline.system.system_calls import wait_readable
@@ -147,9 +148,7 @@ def main(parent_pid: int, requests_fd: int) -> None:
 def _import_ahead(modules: Sequence[str]) -> None:
     gc.disable()  # makes the imports a sixth faster
     with suppress(Exception):  # a forked process will hit the same import error, and the user sees its output
-        preload_modules()
-        for module in modules:
-            importlib.import_module(module)
+        preload_modules([*ENTRY_POINTS.preloaded_modules, *modules])
     gc.freeze()  # keeps the collector from writing to memory that forked processes share
     gc.enable()
     sys.stdout.flush()
