@@ -28,9 +28,11 @@ from pathlib import Path
 from statistics import median
 from typing import Any, NamedTuple, Self
 
-from benchmarks import five_trainings
-from benchmarks.five_trainings import DIRECTORY, STAMP, TRAININGS
-from benchmarks.one_host import QUIET, cores_apart, names, positive, ratios, worked_s
+from benchmarks.harness.cores import QUIET, cores_apart, worked_s
+from benchmarks.harness.option_types import names, positive
+from benchmarks.harness.rounds import ratios
+from benchmarks.workloads import five_trainings
+from benchmarks.workloads.five_trainings import DIRECTORY, STAMP, TRAININGS
 from paceline.system.process_stats import descendant_pids, measure_activity
 
 CORES = 2

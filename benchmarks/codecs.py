@@ -17,9 +17,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from statistics import mean
 
-from benchmarks.one_host import names, positive
-from benchmarks.teams import ROOT
-from benchmarks.virtual_hosts import train_on_hosts
+from benchmarks.harness.option_types import names, positive
+from benchmarks.harness.teams import ROOT
+from benchmarks.harness.virtual_hosts import train_on_hosts
 from paceline.config import CODECS
 from tests.support.hosts.namespaces import Host, two_hosts, unavailable_reason
 

@@ -24,11 +24,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
 
-from benchmarks.layouts import QUIET, take_slice
-from benchmarks.one_host import cores_apart, names, positive, ratios, spread
-from benchmarks.rivals import Way
-from benchmarks.tables import PARTIES, SIZES
-from benchmarks.teams import ROOT, Team, TeamError
+from benchmarks.harness.cores import QUIET, cores_apart
+from benchmarks.harness.option_types import names, positive
+from benchmarks.harness.quiet_slice import take_slice
+from benchmarks.harness.rounds import ratios, spread
+from benchmarks.harness.teams import ROOT, Team, TeamError
+from benchmarks.workloads.rivals import Way
+from benchmarks.workloads.tables import PARTIES, SIZES
 
 _NVFLARE = Path(tempfile.gettempdir()) / "paceline-nvflare-2.9.0"
 _PACKAGES = ("torch==2.13.0", "nvflare==2.9.0")
@@ -87,12 +89,12 @@ class TableTeam(Team):
     def _command(self, job: str, rank: int) -> list[str]:
         way, path = self._table_way, str(self._path)
         if way.kind == "apart":
-            return [sys.executable, "-m", "benchmarks.tables", job, path, str(way.threads)]
+            return [sys.executable, "-m", "benchmarks.workloads.tables", job, path, str(way.threads)]
         if way.kind == "nvflare":
-            return [str(self._nvflare / "bin/python"), "-m", "benchmarks.collab", job, path, *way.options]
+            return [str(self._nvflare / "bin/python"), "-m", "benchmarks.workloads.collab", job, path, *way.options]
         paceline = [sys.executable, "-m", "paceline"]
         if rank:
-            party, script = PARTIES[rank - 1], f"{ROOT}/benchmarks/tables.py"
+            party, script = PARTIES[rank - 1], f"{ROOT}/benchmarks/workloads/tables.py"
             address, directory = f"{_LOOPBACK}:{self._port + rank - 1}", f"{path}.{party}"
             key = str(self._keys[party])
             return [*paceline, "join", address, "--key", key, "--run-dir", directory, script, job, party]
@@ -100,7 +102,7 @@ class TableTeam(Team):
         if way.joins:
             parties = ",".join(f"{party}={key}" for party, key in self._keys.items())
             options += ["--party", parties, "--interface", "lo", "--port", str(self._port)]
-        return [*paceline, "run", *options, "-m", "benchmarks.tables", job, path]
+        return [*paceline, "run", *options, "-m", "benchmarks.workloads.tables", job, path]
 
 
 def _free_ports(count: int) -> int:

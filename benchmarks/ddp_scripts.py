@@ -22,8 +22,8 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from statistics import median
 
-from benchmarks.ddp_training import NUMBER
-from benchmarks.one_host import names, positive
+from benchmarks.harness.option_types import names, positive
+from benchmarks.workloads.ddp_training import NUMBER
 
 _JOBS = ("mlp", "mlp10m", "cnn", "gpt", "trainer", "tiny", "tiny_trainer")
 _ROOT = Path(__file__).resolve().parent.parent
@@ -117,7 +117,7 @@ def started_run(launcher: str, job: str) -> Iterator[GatedRun]:
         listener.bind(path := f"{directory}/gate")
         listener.listen()
         listener.settimeout(1)
-        run, script = GatedRun(listener, Path(directory)), str(_ROOT / "benchmarks" / "ddp_training.py")
+        run, script = GatedRun(listener, Path(directory)), str(_ROOT / "benchmarks/workloads/ddp_training.py")
         try:
             run.start((*_LAUNCHERS[launcher], "--nproc-per-node", "2", script, job, path))
             yield run

@@ -24,9 +24,9 @@ from statistics import median
 
 from huggingface_hub import snapshot_download
 
-from benchmarks.one_host import names, positive
-from benchmarks.second_machine import Pair
-from benchmarks.teams import ROOT
+from benchmarks.harness.host_pair import Pair
+from benchmarks.harness.option_types import names, positive
+from benchmarks.harness.teams import ROOT
 from paceline.config import CODECS
 from tests.support.hosts.namespaces import two_hosts, unavailable_reason
 

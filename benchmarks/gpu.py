@@ -26,10 +26,11 @@ from typing import Any
 
 import torch
 
-from benchmarks.gpu_training import JOBS, WAYS
-from benchmarks.one_host import names, positive, ratios
-from benchmarks.rivals import Way
-from benchmarks.teams import ROOT, Team, TeamError, python_path
+from benchmarks.harness.option_types import names, positive
+from benchmarks.harness.rounds import ratios
+from benchmarks.harness.teams import ROOT, Team, TeamError, python_path
+from benchmarks.workloads.gpu_training import JOBS, WAYS
+from benchmarks.workloads.rivals import Way
 from paceline.core.exchange.process_groups import ProcessGroups
 
 _PART_S = 150.0  # the longest that a command of a part may take
@@ -274,7 +275,15 @@ def _speed(job: str, report: Report, place: Place) -> None:
 
 class _GpuTeam(Team):
     def _command(self, job: str, rank: int) -> list[str]:
-        return [sys.executable, "-m", "benchmarks.gpu_training", self.way.name, job, str(rank), str(self._path)]
+        return [
+            sys.executable,
+            "-m",
+            "benchmarks.workloads.gpu_training",
+            self.way.name,
+            job,
+            str(rank),
+            str(self._path),
+        ]
 
 
 _PARTS: dict[str, Callable[[Report, Place], None]] = {

@@ -50,27 +50,24 @@ from dataclasses import asdict, dataclass, replace
 from importlib.metadata import version
 from multiprocessing.connection import Connection
 from pathlib import Path
-from statistics import mean, median
+from statistics import median
 from typing import Any
 
-import psutil
-
-from benchmarks import wire
-from benchmarks.coordinator_cost import CoordinatorCost, cpu_time_s, describe_limit
-from benchmarks.forked_process import ForkedProcess
-from benchmarks.jobs import JOBS, find_job
-from benchmarks.one_host import Spread, comparison_lines, cores_apart, names, positive, ratios, spread
-from benchmarks.rivals import Way
-from benchmarks.teams import ROOT, Team, TeamError, pss_mb
+from benchmarks.harness import network_namespace
+from benchmarks.harness.coordinator_cost import CoordinatorCost, cpu_time_s, describe_limit
+from benchmarks.harness.cores import cores_apart
+from benchmarks.harness.host_team import HostTeam
+from benchmarks.harness.option_types import names, positive
+from benchmarks.harness.rounds import Spread, comparison_lines, ratios, spread
+from benchmarks.harness.teams import TeamError, pss_mb
+from benchmarks.workloads import push_pull
+from benchmarks.workloads.jobs import JOBS, find_job
+from benchmarks.workloads.rivals import Way
 from paceline.config import CODECS
-from paceline.network.job_key import KEY_FILE_ENV_VAR, create_job_key_file
+from paceline.network.job_key import create_job_key_file
 from tests.support.hosts.namespaces import Host, some_hosts, unavailable_reason
 
 _DDP, _APART, _LEAST = "ddp", "apart", "least"
-_STARTED = {_APART: "ceiling", "ddp_fp16": "ddp_fp16", "ddp_power": "ddp_power"}  # as rivals.py has it, else by kind
-_STARTED |= dict.fromkeys(("loader", "batches"), "elsewhere_loader")
-_STARTED |= {"rows": "elsewhere_rows", "arows": "elsewhere_rows", "ahead": "elsewhere_ahead"}
-_ENCRYPTED = ("tls", "rows", "ahead", "async", "arows")
 _CODECS = {name: Way(name, f"paceline sync, gradients as {name}", "elsewhere") for name in CODECS if name != "none"}
 WAYS = {
     _DDP: Way(_DDP, "DistributedDataParallel, gloo", "ddp"),
@@ -120,64 +117,6 @@ class Table:
     rows: dict[str, Row]
 
 
-class HostTeam(Team):
-    """The processes of one way, ``workers`` on each host."""
-
-    def __init__(self, way: Way, job: str, directory: Path, hosts: Sequence[Host], port: int) -> None:
-        self._hosts, self._port, self._directory = hosts, port, directory
-        self.steps_in_last_slice = 0.0  # of each worker, with those that warm up
-        super().__init__(way, job, directory)
-
-    def _start(self, job: str, rank: int) -> ForkedProcess:
-        each = self.way.workers // len(self._hosts)
-        return self._start_on(self._hosts[rank // each], job, rank, self.way.workers, each)
-
-    def _start_on(self, host: Host, job: str, rank: int, world: int, each: int, **variables: str) -> ForkedProcess:
-        environment = os.environ | {
-            "OMP_NUM_THREADS": "1",
-            "GLOO_SOCKET_IFNAME": host.interface,
-            "LEAST_ADDRESS": host.address,
-            "PYTHONPATH": ROOT,
-            "RANK": str(rank),
-            "WORLD_SIZE": str(world),
-            "LOCAL_WORLD_SIZE": str(each),
-            "MASTER_ADDR": self._hosts[0].address,
-            "MASTER_PORT": str(self._port),
-            "PACELINE_RUN_DIR": str(self._directory / "runs"),
-            "PACELINE_PACE": self.way.pace,
-        }
-        if self.way.name in _ENCRYPTED:
-            environment[KEY_FILE_ENV_VAR] = str(self._directory / "job.key")
-        else:
-            environment["PACELINE_INSECURE"] = "1"
-            environment["PACELINE_CODEC"] = self.way.name if self.way.name in CODECS else "none"
-        if self.way.loader:
-            environment["PACELINE_CHECK_FIRST_STEP"] = "off"  # its copies of the process would answer the benchmark
-        if self.way.per_step:
-            environment["PACELINE_BATCHES_PER_STEP"] = str(self.way.workers)
-        environment |= variables
-        way = f"{_STARTED.get(self.way.name.partition('@')[0], self.way.kind)}@{self.way.workers}"
-        arguments = ["benchmarks.rivals", way, job, str(rank), str(self._path)]
-        return ForkedProcess(arguments, host.namespace, environment, self._log(rank))
-
-    def _train(self, steps: int, seconds: float) -> list[Any]:
-        answers = super()._train(steps, seconds)
-        self.steps_in_last_slice = mean(answer["steps"] + answer["warm_up_steps"] for answer in answers)
-        return answers
-
-    @property
-    def worker_pids(self) -> list[int]:
-        return self._pids
-
-    @property
-    def coordinator_pids(self) -> list[int]:
-        """The processes that rank 0 has started: paceline's launcher, its forkserver and the proxies."""
-        return [child.pid for child in psutil.Process(self._processes[0].pid).children(recursive=True)]
-
-    def _signal_restless(self, number: signal.Signals) -> None:
-        """Nobody is stopped: links would be given up, and what looks around does so 10 times a second."""
-
-
 def main(argv: Sequence[str] | None = None) -> int:
     options = _parse(argv)
     why = unavailable_reason()
@@ -198,7 +137,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     }
     print(", ".join(f"{name} {value}" for name, value in machine.items()))
     tables: list[Table] = []
-    moved: dict[str, list[wire.Row]] = {}
+    moved: dict[str, list[push_pull.Row]] = {}
     try:
         for count in options.hosts:
             with some_hosts(count) as hosts:
@@ -371,7 +310,7 @@ def _in_child(work: Any, hosts: Sequence[Host], *arguments: Any) -> Any:
 
 def _child(there: Connection, namespace: str, work: Any, *arguments: Any) -> None:
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    wire.enter(namespace)
+    network_namespace.enter(namespace)
     there.send(work(*arguments))
 
 
@@ -405,7 +344,7 @@ def _pair(hosts: Sequence[Host], giver: int, taker: int) -> Iterator[None]:
 
 def _take_from_one(namespace: str, host: str, there: Connection) -> None:
     """Tells at which port."""
-    wire.enter(namespace)
+    network_namespace.enter(namespace)
     with socket.create_server((host, 0)) as endpoint:
         there.send(endpoint.getsockname()[1])
         sock, _ = endpoint.accept()
@@ -447,13 +386,13 @@ def _sent(host: Host) -> int:
 
 
 def _take_all(namespace: str, host: str, port: int) -> None:
-    wire.enter(namespace)
+    network_namespace.enter(namespace)
     with socket.create_connection((host, port)) as sock:
         _drain(sock)
 
 
 def _give_all(namespace: str, host: str, port: int) -> None:
-    wire.enter(namespace)
+    network_namespace.enter(namespace)
     data = bytes(2**20)
     with socket.create_connection((host, port)) as sock, suppress(OSError):
         while True:
@@ -467,17 +406,17 @@ def _drain(sock: socket.socket) -> None:
             pass
 
 
-def _push_and_pull(hosts: Sequence[Host], sizes: Sequence[float], rounds: int) -> list[wire.Row]:
-    rows: list[wire.Row] = []
+def _push_and_pull(hosts: Sequence[Host], sizes: Sequence[float], rounds: int) -> list[push_pull.Row]:
+    rows: list[push_pull.Row] = []
     for secure in (False, True):
         most = int(max(sizes) * 1e6)
         there = {"host": hosts[1].address, "namespace": hosts[1].namespace}
-        with wire.rivals(secure, most, wire.PIECE_BYTES, **there) as (link, bare):
-            rows += [wire.measured(size, secure, link, bare, rounds) for size in sizes]
+        with push_pull.rivals(secure, most, push_pull.PIECE_BYTES, **there) as (link, bare):
+            rows += [push_pull.measured(size, secure, link, bare, rounds) for size in sizes]
     return rows
 
 
-def _wire_lines(rows: Sequence[wire.Row]) -> list[str]:
+def _wire_lines(rows: Sequence[push_pull.Row]) -> list[str]:
     lines = [f"{'':14}{'link MB/s':>12}{'bare MB/s':>12}{'link / bare':>14}"]
     for row in rows:
         named = f"{'tls' if row.secure else 'plain'} {row.size_mb:g} MB"

@@ -23,7 +23,7 @@ from pathlib import Path
 
 import pyte
 
-from benchmarks.pseudo_terminal import PseudoTerminal
+from benchmarks.harness.pseudo_terminal import PseudoTerminal
 
 COMMAND = "paceline run --workers 3 train.py"
 EPOCHS = 3

@@ -16,18 +16,19 @@ import argparse
 import os
 import sys
 import tempfile
-import time
 from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
-from benchmarks.jobs import JOBS, find_job
-from benchmarks.one_host import cores_apart, names, positive, ratios, spread, worked_s
-from benchmarks.rivals import WAYS
-from benchmarks.teams import Team, TeamError
+from benchmarks.harness.cores import QUIET, cores_apart
+from benchmarks.harness.option_types import names, positive
+from benchmarks.harness.quiet_slice import take_slice
+from benchmarks.harness.rounds import ratios, spread
+from benchmarks.harness.teams import Team, TeamError
+from benchmarks.workloads.jobs import JOBS, find_job
+from benchmarks.workloads.rivals import WAYS
 
 _ONE, _RIVAL = "one_best", "1f1b"
-QUIET, _TRIES = 0.05, 3
 _MEASURED = (_ONE, "threads", "sync", _RIVAL, "gpipe", "pipeline")
 
 
@@ -77,20 +78,6 @@ def _measure(job: str, ways: list[str], rounds: int, seconds: float, cores: list
         print(f"{line}{memory[way][0]:14,.0f}{memory[way][1]:6,.0f}", flush=True)
     if disturbed:
         print(f"other programs disturbed {disturbed} of {rounds * len(teams)} slices")
-
-
-def take_slice(team: Team, seconds: float, cores: list[int]) -> tuple[float, float]:
-    """Steps a second, and the share of the cores that other programs took; the quietest of a few slices."""
-    seen = []
-    for _ in range(_TRIES):
-        begun, busy, own = time.monotonic(), worked_s(cores), team.cpu_s()
-        rate = team.slice(seconds)
-        others = (worked_s(cores) - busy - (team.cpu_s() - own)) / (time.monotonic() - begun) / len(cores)
-        seen.append((others, rate))
-        if others < QUIET:
-            break
-    others, rate = min(seen)
-    return rate, others
 
 
 if __name__ == "__main__":

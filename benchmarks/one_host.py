@@ -1,7 +1,7 @@
 """How much faster than one process is training with two workers, on the same two cores?
 
-    python benchmarks/one_host.py
-    python benchmarks/one_host.py --jobs mlp,gpt --rows ddp,sync --rounds 3 --picture speedup.png --json
+    python -m benchmarks.one_host
+    python -m benchmarks.one_host --jobs mlp,gpt --rows ddp,sync --rounds 3 --picture speedup.png --json
 
 For every job, every way of training has its processes started once. They sleep while another way is measured. A round
 gives each way a slice of a second or two, one after the other, so that what disturbs the machine for a while falls
@@ -27,7 +27,7 @@ import signal
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass
 from importlib.metadata import version
@@ -35,11 +35,13 @@ from pathlib import Path
 from statistics import median, quantiles
 from typing import Any
 
-from benchmarks.jobs import JOBS
-from benchmarks.rivals import WAYS
-from benchmarks.teams import Team, TeamError
+from benchmarks.harness.cores import NUM_CORES, QUIET, cores_apart, worked_s
+from benchmarks.harness.option_types import names, positive
+from benchmarks.harness.rounds import Spread, comparison_lines, ratios, spread
+from benchmarks.harness.teams import Team, TeamError
+from benchmarks.workloads.jobs import JOBS
+from benchmarks.workloads.rivals import WAYS
 
-_CORES = 2
 _BASELINE, _LIMIT, _RIVALS = "threads", "limit", ("ddp", "ddp_best")
 _MEASURED = (
     "ddp",
@@ -53,7 +55,6 @@ _MEASURED = (
     "async",
     "async_server",
 )
-QUIET = 0.05  # with more than this share of the cores used by others, the figures come with a warning
 _COLUMNS = 3  # of panels in a picture
 _JOBS_IN_PICTURE = {
     "mlp": "MLP 2.7 MB",
@@ -74,16 +75,6 @@ _WAYS_IN_PICTURE = {
     "ray": "Ray",
 }
 _INK, _GREY, _PACELINE_BLUE = "#22272e", "#7a828c", "#1f5fa8"
-
-
-@dataclass(frozen=True)
-class Spread:
-    """What was measured in each round, in one number, its lower quartile, and its range."""
-
-    median: float
-    lower_quartile: float
-    min: float
-    max: float
 
 
 @dataclass(frozen=True)
@@ -111,8 +102,8 @@ class Table:
 def main(argv: Sequence[str] | None = None) -> int:
     options = _parse(argv)
     cores = cores_apart()
-    if len(cores) < _CORES:
-        print(f"error: {len(cores)} core is available; the benchmark needs {_CORES}", file=sys.stderr)
+    if len(cores) < NUM_CORES:
+        print(f"error: {len(cores)} core is available; the benchmark needs {NUM_CORES}", file=sys.stderr)
         return 2
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # clean up then, too
     os.sched_setaffinity(0, cores)  # what is started from here on inherits it
@@ -167,34 +158,8 @@ def _parse(argv: Sequence[str] | None) -> Any:
     return options
 
 
-def names(known: Iterable[str]) -> Callable[[str], list[str]]:
-    """What reads an option that is some of the known names, with commas between them."""
-
-    def read(text: str) -> list[str]:
-        chosen = [name.strip() for name in text.split(",")]
-        unknown = [name for name in chosen if name not in known]
-        if unknown:
-            raise argparse.ArgumentTypeError(f"{unknown[0]!r} is none of {', '.join(known)}")
-        return list(dict.fromkeys(chosen))
-
-    return read
-
-
-def positive(kind: type[int] | type[float]) -> Callable[[str], float]:
-    """What reads an option that is a number above 0."""
-
-    def read(text: str) -> float:
-        value = kind(text)
-        if not 0 < value < 10_000:
-            raise argparse.ArgumentTypeError(f"{text} must be above 0 and below 10,000")
-        return value
-
-    read.__name__ = kind.__name__  # what argparse calls it when kind() refuses
-    return read
-
-
 def _global_batch(job: str) -> int:
-    return _CORES * JOBS[job].samples
+    return NUM_CORES * JOBS[job].samples
 
 
 def _measure(job: str, ways: list[str], rounds: int, seconds: float, cores: list[int]) -> Table:
@@ -229,11 +194,6 @@ def _measure(job: str, ways: list[str], rounds: int, seconds: float, cores: list
         return Table(teams[0].parameter_bytes / 1e6, others, rows)
 
 
-def spread(values: list[float]) -> Spread:
-    lower = quantiles(values, n=4, method="inclusive")[0] if len(values) > 1 else values[0]
-    return Spread(*(round(number, 4) for number in (median(values), lower, min(values), max(values))))
-
-
 def _lines(rows: dict[str, Row]) -> list[str]:
     lines = [
         f"{'':47}{'samples/s':>11}{'x one process':>15}{'':14}{'% of':>7}"
@@ -261,20 +221,6 @@ def _lines(rows: dict[str, Row]) -> list[str]:
         + comparison_lines(rows, "sync_unmapped", ("sync",))
         + comparison_lines(rows, "sync_batches", ("sync", "sync_loader"))
     )
-
-
-def comparison_lines(rows: Mapping[str, Any], way: str, bases: Iterable[str]) -> list[str]:
-    """Returns a line with the speed of ``way`` as a multiple of each base, if both were measured."""
-    lines = []
-    for base in (base for base in bases if {way, base} <= rows.keys()):
-        times = spread(ratios(rows[way].samples_per_s, rows[base].samples_per_s))
-        lines.append(f"{way} is {times.median:.2f} times as fast as {base} ({times.min:.2f} to {times.max:.2f})")
-    return lines
-
-
-def ratios(rates: list[float], bases: list[float]) -> list[float]:
-    """The ratios within each round."""
-    return [rate / base for rate, base in zip(rates, bases, strict=True)]
 
 
 def _draw(results: dict[str, Table], path: Path) -> None:
@@ -326,32 +272,6 @@ def _draw(results: dict[str, Table], path: Path) -> None:
     )
     figure.suptitle(title, fontsize=11, color=_INK)
     figure.savefig(path)
-
-
-def cores_apart() -> list[int]:
-    """The first cores this process may run on; the hardware threads of one core count as one if there are enough."""
-    allowed = sorted(os.sched_getaffinity(0))
-    first = {_siblings(cpu): cpu for cpu in reversed(allowed)}
-    apart = sorted(first.values())
-    return (apart if len(apart) >= _CORES else allowed)[:_CORES]
-
-
-def worked_s(cores: list[int]) -> float:
-    """Seconds these cores have worked so far, for anyone: user, nice, system, interrupts, and stolen by a host."""
-    ticks = 0
-    for line in Path("/proc/stat").read_text().splitlines():
-        name, *numbers = line.split()
-        if name in {f"cpu{core}" for core in cores}:
-            user, nice, system, _idle, _iowait, *rest = map(int, numbers[:8])
-            ticks += user + nice + system + sum(rest)
-    return ticks / os.sysconf("SC_CLK_TCK")
-
-
-def _siblings(cpu: int) -> str:
-    try:
-        return Path(f"/sys/devices/system/cpu/cpu{cpu}/topology/thread_siblings_list").read_text()
-    except OSError:
-        return str(cpu)
 
 
 def _cpu() -> str:

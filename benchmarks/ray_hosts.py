@@ -19,9 +19,10 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from statistics import median
 
-from benchmarks.one_host import positive, ratios
-from benchmarks.teams import ROOT
-from benchmarks.virtual_hosts import train_on_hosts
+from benchmarks.harness.option_types import positive
+from benchmarks.harness.rounds import ratios
+from benchmarks.harness.teams import ROOT
+from benchmarks.harness.virtual_hosts import train_on_hosts
 from tests.support.hosts import ray_commands
 from tests.support.hosts.namespaces import Host, some_hosts, unavailable_reason
 

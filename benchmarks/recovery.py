@@ -16,7 +16,7 @@ import time
 from pathlib import Path
 from statistics import median
 
-from benchmarks.one_host import positive
+from benchmarks.harness.option_types import positive
 from tests.support.hosts.machines import Machines, start_machines
 from tests.support.hosts.namespaces import unavailable_reason
 

@@ -19,8 +19,8 @@ import numpy as np
 from torch import nn
 
 import paceline
-from benchmarks.deepfm import IDS, ClickData
-from benchmarks.row_trainings import WAYS, prepare_one_process, prepare_worker
+from benchmarks.workloads.deepfm import IDS, ClickData
+from benchmarks.workloads.row_trainings import WAYS, prepare_one_process, prepare_worker
 from paceline.system.allocator import retain_freed_memory
 
 _DATA = ClickData(IDS * 20_000, IDS, 16, modulus=20_000)

@@ -35,11 +35,13 @@ from unittest.mock import patch
 
 import psutil
 
-from benchmarks.deepfm import FBGEMM_INSTALL, IDS, SAMPLES, ClickData, fbgemm_difference
-from benchmarks.one_host import QUIET, cores_apart, names, positive, ratios, worked_s
-from benchmarks.row_memory import MemoryCgroup, processes_in
-from benchmarks.row_trainings import WAYS, WORKERS, record_layout
-from benchmarks.teams import Team, TeamError
+from benchmarks.harness.cores import QUIET, cores_apart, worked_s
+from benchmarks.harness.option_types import names, positive
+from benchmarks.harness.rounds import ratios
+from benchmarks.harness.row_memory import MemoryCgroup, processes_in
+from benchmarks.harness.teams import Team, TeamError
+from benchmarks.workloads.deepfm import FBGEMM_INSTALL, IDS, SAMPLES, ClickData, fbgemm_difference
+from benchmarks.workloads.row_trainings import WAYS, WORKERS, record_layout
 from paceline.core.memory.disk_tensors import disk_temp_directory
 from paceline.network.job_key import KEY_FILE_ENV_VAR, create_job_key_file
 from tests.support.hosts.namespaces import Host, some_hosts, unavailable_reason
@@ -92,7 +94,7 @@ class RowTeam(Team):
 
     def _command(self, job: str, rank: int) -> list[str]:
         words = self.way.name, *astuple(self._data), self._memory_mb, self._path
-        command = [sys.executable, "-m", "benchmarks.row_trainings", *map(str, words)]
+        command = [sys.executable, "-m", "benchmarks.workloads.row_trainings", *map(str, words)]
         if not self._hosts:
             return [*(self.cgroup.exec_prefix if self.cgroup else ()), *command]
         variables = {
@@ -115,7 +117,7 @@ class RowTeam(Team):
             super().close()
 
     def ready(self) -> None:
-        with patch("benchmarks.teams._START_S", _FILL_S):
+        with patch("benchmarks.harness.teams._START_S", _FILL_S):
             super().ready()
 
     def _train(self, steps: int, seconds: float) -> list[Any]:

@@ -21,10 +21,11 @@ from itertools import product
 from pathlib import Path
 from statistics import median
 
-from benchmarks.jobs import JOBS
-from benchmarks.one_host import cores_apart, names, positive
-from benchmarks.rivals import WAYS, find_way
-from benchmarks.teams import Team, TeamError
+from benchmarks.harness.cores import cores_apart
+from benchmarks.harness.option_types import names, positive
+from benchmarks.harness.teams import Team, TeamError
+from benchmarks.workloads.jobs import JOBS
+from benchmarks.workloads.rivals import WAYS, find_way
 
 _BASE = 2
 _MEASURED = ("ceiling", "ddp", "sync", "async")

@@ -23,12 +23,14 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from benchmarks.forked_process import ForkedProcess
-from benchmarks.hosts import HostTeam
-from benchmarks.jobs import JOBS, find_job
-from benchmarks.one_host import cores_apart, names, positive, ratios, spread
-from benchmarks.rivals import Way
-from benchmarks.teams import TeamError
+from benchmarks.harness.cores import cores_apart
+from benchmarks.harness.forked_process import ForkedProcess
+from benchmarks.harness.host_team import HostTeam
+from benchmarks.harness.option_types import names, positive
+from benchmarks.harness.rounds import ratios, spread
+from benchmarks.harness.teams import TeamError
+from benchmarks.workloads.jobs import JOBS, find_job
+from benchmarks.workloads.rivals import Way
 from paceline.config import CODECS
 from paceline.network.job_key import create_job_key_file
 from tests.support.hosts.namespaces import Host, some_hosts, unavailable_reason

@@ -18,8 +18,9 @@ from pathlib import Path
 from statistics import median
 from typing import NamedTuple
 
-from benchmarks import stream_training
-from benchmarks.one_host import positive, ratios
+from benchmarks.harness.option_types import positive
+from benchmarks.harness.rounds import ratios
+from benchmarks.workloads import stream_training
 
 
 class Measurement(NamedTuple):

@@ -28,10 +28,10 @@ from pathlib import Path
 from statistics import median
 from typing import NamedTuple
 
-from benchmarks import timed_training
-from benchmarks.one_host import names, positive
-from benchmarks.teams import ROOT
-from benchmarks.virtual_hosts import train_on_hosts
+from benchmarks.harness.option_types import names, positive
+from benchmarks.harness.teams import ROOT
+from benchmarks.harness.virtual_hosts import train_on_hosts
+from benchmarks.workloads import timed_training
 from tests.support.hosts.namespaces import some_hosts, unavailable_reason
 
 _RESULT = re.compile(r"held-out loss ([\d.]+) after ([\d.]+) s")

@@ -18,7 +18,7 @@ import torch
 from torch.utils.data import DataLoader, TensorDataset
 
 import paceline
-from benchmarks.diagrams import DIRECTORY, Diagram
+from benchmarks.harness.svg_diagram import DIRECTORY, Diagram
 
 PACES = {
     "sync": "each step waits for all workers",

@@ -19,8 +19,8 @@ from statistics import median
 
 import psutil
 
-from benchmarks.rivals import Way
-from benchmarks.teams import Team
+from benchmarks.harness.teams import Team
+from benchmarks.workloads.rivals import Way
 
 _SCRIPT = """
 import importlib, sys, time
@@ -28,7 +28,7 @@ import importlib, sys, time
 import torch
 from torch import nn
 
-from benchmarks.slices import listen
+from benchmarks.harness.slices import listen
 
 path, kind, num_steps, *timed_parts = sys.argv[1:]
 seconds_by_part = dict.fromkeys(timed_parts, 0.0)

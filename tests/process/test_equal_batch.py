@@ -6,8 +6,8 @@ import json
 
 import pytest
 
-from benchmarks.jobs import JOBS, find_job
-from benchmarks.rivals import WAYS
+from benchmarks.workloads.jobs import JOBS, find_job
+from benchmarks.workloads.rivals import WAYS
 from tests.support.processes.runner import Runner
 
 # Runs a demo with real processes, and prints the samples of the first step of each of its runs.

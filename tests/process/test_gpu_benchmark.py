@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from benchmarks import gpu
-from benchmarks.gpu_training import JOBS
+from benchmarks.workloads.gpu_training import JOBS
 
 
 @pytest.mark.long

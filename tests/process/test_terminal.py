@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.pseudo_terminal import PseudoTerminal
+from benchmarks.harness.pseudo_terminal import PseudoTerminal
 
 pytestmark = [pytest.mark.slow, pytest.mark.no_fork_server]
 

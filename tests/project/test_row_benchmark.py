@@ -11,7 +11,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from benchmarks.deepfm import IDS, ClickData, DeepFM
+from benchmarks.workloads.deepfm import IDS, ClickData, DeepFM
 from paceline.extensions.embeddings.id_prefetch import BatchIdPredictor
 from tests.support.paths import ROOT
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.row_memory import MemoryCgroup
+from benchmarks.harness.row_memory import MemoryCgroup
 from tests.support.embeddings.scripts import DENSE_REFERENCE_SCRIPT, FAULTS, LARGE_TABLES_SCRIPT, checked_result
 from tests.support.processes.runner import CommandResult, Runner
 

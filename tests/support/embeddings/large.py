@@ -14,8 +14,8 @@ from pathlib import Path
 import torch
 
 import paceline
-from benchmarks.deepfm import ClickData, train_step
-from benchmarks.row_trainings import wrap_filled
+from benchmarks.workloads.deepfm import ClickData, train_step
+from benchmarks.workloads.row_trainings import wrap_filled
 
 run, (rows, kill_step) = paceline.init(), map(int, sys.argv[1:])
 model, optimizer, loader = wrap_filled(run, ClickData(rows, 2, 64), 48)

@@ -1,6 +1,6 @@
 """The ways in which ``benchmarks.rows`` trains DeepFM, and the life of one of their processes.
 
-python -m benchmarks.row_trainings WAY ROWS TABLES WIDTH MODULUS SAMPLES MEMORY_MB SOCKET
+python -m benchmarks.workloads.row_trainings WAY ROWS TABLES WIDTH MODULUS SAMPLES MEMORY_MB SOCKET
 
 MEMORY_MB is 0 for no limit. If RANK is set, the process is one host's worker, started as torchrun starts it.
 """
@@ -22,7 +22,8 @@ import torch
 from torch import nn, optim
 
 import paceline
-from benchmarks.deepfm import (
+from benchmarks.harness.slices import die_with_the_benchmark, listen
+from benchmarks.workloads.deepfm import (
     EPOCH_BATCHES,
     INITIAL_VALUE,
     SAMPLES,
@@ -33,8 +34,7 @@ from benchmarks.deepfm import (
     torch_deepfm,
     train_step,
 )
-from benchmarks.rivals import Way
-from benchmarks.slices import die_with_the_benchmark, listen
+from benchmarks.workloads.rivals import Way
 from paceline.extensions.embeddings.row_files import rows_per_chunk
 from paceline.extensions.embeddings.row_records import (
     COUNT_FIELD,

@@ -15,7 +15,7 @@ import torch
 import torch.distributed.rpc as rpc
 from torch import Tensor, nn, optim
 
-from benchmarks.jobs import find_job
+from benchmarks.workloads.jobs import find_job
 from tests.support.hosts import ray_commands
 
 _SERVER = "server"

@@ -1,8 +1,8 @@
 """The model that ``columns`` measures, over three tables: an airline's flights, the weather, and airports.
 
-    python -m benchmarks.tables SIZE SOCKET THREADS                     # a plain loop in one process
-    paceline run [OPTIONS] -m benchmarks.tables SIZE SOCKET             # with paceline
-    paceline join ADDRESS --key KEY benchmarks/tables.py SIZE PARTY     # only the table of this party
+    python -m benchmarks.workloads.tables SIZE SOCKET THREADS                     # a plain loop in one process
+    paceline run [OPTIONS] -m benchmarks.workloads.tables SIZE SOCKET             # with paceline
+    paceline join ADDRESS --key KEY benchmarks/workloads/tables.py SIZE PARTY     # only the table of this party
 
 The airline has the labels and trains. A flight has a row in each of the other tables. All rows have been matched, and
 all batches are made, before the first step.
@@ -22,7 +22,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn, optim
 from torch.utils.data import DataLoader, Dataset
 
-from benchmarks.slices import die_with_the_benchmark, listen
+from benchmarks.harness.slices import die_with_the_benchmark, listen
 
 PARTIES = ("weather", "airport")
 BATCH = 1024

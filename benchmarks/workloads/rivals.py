@@ -1,6 +1,6 @@
 """The ways of training that are measured, and the life of one of their processes.
 
-    python -m benchmarks.rivals WAY JOB RANK SOCKET
+    python -m benchmarks.workloads.rivals WAY JOB RANK SOCKET
 
 A process makes its model and its batches, and then trains slices as told (``slices``).
 """
@@ -21,8 +21,8 @@ import torch
 from torch import nn, optim
 from torch.utils.data import DataLoader
 
-from benchmarks.jobs import Batch, Job, Steps, find_job, halves, make_step, on_embedding_servers
-from benchmarks.slices import die_with_the_benchmark, listen
+from benchmarks.harness.slices import die_with_the_benchmark, listen
+from benchmarks.workloads.jobs import Batch, Job, Steps, find_job, halves, make_step, on_embedding_servers
 from paceline.extensions.layouts.pipelined_model import DEFAULT_MAX_MICRO_BATCHES
 
 _GLOO_S = 120.0
@@ -238,14 +238,14 @@ def _hook(way: Way, replica: Any) -> None:
 
 
 def _train_least(way: Way, job: Job, rank: int, path: str) -> None:
-    from benchmarks.least import Least
+    from benchmarks.workloads.least import Least
 
     model, optimizer = _make(way, job)
     _answer(job, model, Least(optimizer, rank, way.workers, path), rank, path)
 
 
 def _train_rpc(way: Way, job: Job, rank: int, path: str) -> None:
-    from benchmarks import servers
+    from benchmarks.workloads import servers
 
     model, optimizer = _make(way, job)
     if rank == way.workers:
@@ -259,7 +259,7 @@ def _train_rpc(way: Way, job: Job, rank: int, path: str) -> None:
 def _drive_ray(way: Way, job: Job, path: str) -> None:
     import ray
 
-    from benchmarks import servers
+    from benchmarks.workloads import servers
 
     step, finish = servers.ray_step(job.name, way.workers, Path(path).parent)
     size_bytes = sum(p.numel() * p.element_size() for p in job.model().parameters())

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from statistics import linear_regression
 
-from benchmarks.one_host import Spread
+from benchmarks.harness.rounds import Spread
 
 _LIMIT_CORES = (2, 16)
 

@@ -1,7 +1,7 @@
 # mypy: disable-error-code="untyped-decorator"
 """Split learning with the Collab API of NVFLARE 2.9.
 
-    python -m benchmarks.collab SIZE SOCKET FORM        # in an environment that has nvflare and torch
+    python -m benchmarks.workloads.collab SIZE SOCKET FORM        # in an environment that has nvflare and torch
 
 Each site has a table, its net and the optimizer of that. The server has the labels and the other layers. All know which
 batch comes next, so no numbers of rows are sent. A group call reaches both sites at once. The forms are:
@@ -28,8 +28,8 @@ from nvflare.recipe import SimEnv
 from torch import Tensor
 from torch.utils.data import DataLoader
 
-from benchmarks.slices import listen
-from benchmarks.tables import PARTIES, SIZES, Flights, Rows, Top, make_optimizer
+from benchmarks.harness.slices import listen
+from benchmarks.workloads.tables import PARTIES, SIZES, Flights, Rows, Top, make_optimizer
 
 _SIZE, _SOCKET, _FORM = "COLUMNS_SIZE", "COLUMNS_SOCKET", "COLUMNS_FORM"  # for the processes that NVFLARE starts
 _site: Any = None

@@ -16,14 +16,14 @@ from typing import IO, Any, Self
 
 import psutil
 
-from benchmarks.forked_process import ForkedProcess
-from benchmarks.rivals import Way
+from benchmarks.harness.forked_process import ForkedProcess
+from benchmarks.workloads.rivals import Way
 from paceline.system import allocator
 
 _START_S, _END_S = 180.0, 15.0
 _POLL_INTERVAL_S = 0.02  # between two looks at the memory
 _LEAD_S = 0.01  # between telling workers and the moment they begin: all are awake by then
-ROOT = str(Path(__file__).resolve().parent.parent)
+ROOT = str(Path(__file__).resolve().parents[2])
 
 
 def python_path() -> str:
@@ -76,7 +76,7 @@ class Team:
             )
 
     def _command(self, job: str, rank: int) -> list[str]:
-        return [sys.executable, "-m", "benchmarks.rivals", self.way.name, job, str(rank), str(self._path)]
+        return [sys.executable, "-m", "benchmarks.workloads.rivals", self.way.name, job, str(rank), str(self._path)]
 
     def _log(self, rank: int) -> Path:
         return self._path.with_name(f"{self._path.name}.{rank}.log")

@@ -16,7 +16,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NoReturn
 
-from benchmarks import wire
+from benchmarks.harness import network_namespace
 
 _PRELOADED_MODULES = ("torch._dynamo", "paceline.run.initialization", "paceline.starters.torchrun.torchrun")
 _POLL_INTERVAL_S = 0.01
@@ -71,7 +71,7 @@ def _run_in_child(arguments: Sequence[str], namespace: str, environment: Mapping
         os.dup2(os.open(log, os.O_WRONLY | os.O_TRUNC), 1)
         os.dup2(1, 2)
         os.closerange(3, os.sysconf("SC_OPEN_MAX"))  # other ways' workers end when the benchmark's sockets close
-        wire.enter(namespace)
+        network_namespace.enter(namespace)
         os.environ.update(environment)
         sys.argv = list(arguments)
         sys.modules.pop(arguments[0], None)

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from benchmarks.teams import ROOT
+from benchmarks.harness.teams import ROOT
 from paceline.network.job_key import KEY_FILE_ENV_VAR, create_job_key_file
 from tests.support.hosts.namespaces import Host
 

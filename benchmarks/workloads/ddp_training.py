@@ -41,7 +41,7 @@ class StepGate:
 
 def train_job(name: str, gate: StepGate) -> None:
     """Trains a job of ``jobs.py`` on batches that are made once."""
-    from benchmarks.jobs import JOBS, make_step
+    from benchmarks.workloads.jobs import JOBS, make_step
 
     dist.init_process_group("gloo")
     job = JOBS[name]

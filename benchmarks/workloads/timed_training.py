@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import paceline
-from benchmarks.five_trainings import Text
+from benchmarks.workloads.five_trainings import Text
 
 _CONTEXT, _BATCH = 32, 4
 _NUM_SAMPLES = 50_000  # more than any run trains on

@@ -1,6 +1,6 @@
 """The trainings that ``benchmarks.gpu`` measures, and the life of one of their processes.
 
-python -m benchmarks.gpu_training WAY JOB RANK SOCKET
+python -m benchmarks.workloads.gpu_training WAY JOB RANK SOCKET
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ import torch.distributed as dist
 import torch.nn.functional as F
 from torch import Tensor, nn, optim
 
-from benchmarks.jobs import Gpt
-from benchmarks.slices import die_with_the_benchmark, listen
+from benchmarks.harness.slices import die_with_the_benchmark, listen
+from benchmarks.workloads.jobs import Gpt
 
 
 class _Bottleneck(nn.Module):

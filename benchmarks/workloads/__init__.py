@@ -1,0 +1,1 @@
+"""What the benchmarks measure: models, data, and the ways to train them."""
