@@ -27,8 +27,7 @@ from paceline.cli.parsing.script_kind import find_option_asked_by_script
 from paceline.cli.terminal.console import Console
 from paceline.cli.terminal.output import print_error
 from paceline.cli.terminal.safe_stdio import ignore_stdio_write_errors
-from paceline.config import Job, translate_old_options
-from paceline.config_values import MAX_SERVERS, parse_layout
+from paceline.config import MAX_SERVERS, Job, parse_layout, translate_old_options
 from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
 from paceline.core.process.entrypoint import Script
 from paceline.errors import HostError, PacelineError, UsageError

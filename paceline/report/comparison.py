@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from paceline import config_file
+from paceline.config import config_file
 from paceline.errors import UsageError
 from paceline.paces import parse_pace
 from paceline.report.metric_series import BinnedMetricSeries, FloatColumn, final_loss, read_metric_series

@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from paceline import config_file
+from paceline.config import config_file
 from paceline.errors import PacelineError, UsageError
 from paceline.events import Metric, Notice, RunInfo, Summary, Wrapped, read_records
 from paceline.run_lock import AGENT_CONFIG_FILE, COORDINATOR_FILE, agent_directories, is_locked

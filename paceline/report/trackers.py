@@ -19,7 +19,7 @@ from threading import Thread
 from typing import Any, NamedTuple, TypeAlias
 
 from paceline.config import Job
-from paceline.config_file import JOB_KEYS
+from paceline.config.config_file import JOB_KEYS
 from paceline.errors import UsageError, format_warning
 from paceline.events import Metric, Notice, Record, Started, Summary
 

@@ -6,11 +6,10 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable, Mapping
-from dataclasses import fields
 from typing import TYPE_CHECKING, Any, cast
 
-from paceline.config import Job, check_option_names, translate_old_options
-from paceline.config_ddp_scripts import UNEXPECTED_INIT_MESSAGE
+from paceline.config import OPTIONS, check_option_names, translate_old_options
+from paceline.config.ddp_scripts import UNEXPECTED_INIT_MESSAGE
 from paceline.core.checkpoint import schedulers
 from paceline.core.checkpoint.script_setup import hash_script_and_args
 from paceline.core.interpreter.loop_counters import read_loop_counters
@@ -35,15 +34,7 @@ if TYPE_CHECKING:
 current_run: Run | None = None  # the run object that ``init`` returns in this process; None before the first call
 
 _COMMAND_LINE_ONLY_OPTIONS = {
-    "workers": "paceline run --workers 4 SCRIPT",
-    "adapt": "paceline run --adapt workers SCRIPT",
-    "engine": "paceline run --engine ray SCRIPT",
-    "hosts": "paceline run --hosts localhost,ADDRESS SCRIPT",
-    "ray_address": "paceline run --engine ray --ray-address ADDRESS SCRIPT",
-    "apart": "paceline run --local-parties NAMES SCRIPT",
-    "party": "paceline run --party NAME=KEY SCRIPT",
-    "script_kind": "paceline run --script-kind wrap SCRIPT",
-    "script_env": "paceline run --script-env NAME=VALUE SCRIPT",
+    field: option.instead_of_init for field, option in OPTIONS.items() if option.instead_of_init
 }
 # Program that starts processes -> environment variables with the number of processes and with this process's rank.
 # SLURM sets SLURM_STEP_NUM_TASKS only for srun, not in a batch script.
@@ -62,7 +53,7 @@ def init(**options: Any) -> Run:
     only under torchrun, where they cannot be passed as command line flags. The values of rank 0 apply to all ranks.
     """
     options = translate_old_options(options)
-    valid_names = {field.name for field in fields(Job)} - {"name", *_COMMAND_LINE_ONLY_OPTIONS}
+    valid_names = OPTIONS.keys() - _COMMAND_LINE_ONLY_OPTIONS.keys()
     check_option_names("paceline.init", options, valid_names, _COMMAND_LINE_ONLY_OPTIONS)
     if isinstance(pace := options.get("pace"), str):
         parse_pace(pace)

@@ -18,8 +18,7 @@ from msgspec.structs import replace
 from torch import nn, optim
 from torch._subclasses.fake_tensor import DataDependentOutputException
 
-from paceline.config import Job
-from paceline.config_values import parse_layout
+from paceline.config import Job, parse_layout
 from paceline.core.data.seeds import seed_all
 from paceline.core.exchange.optimizer_spec import build_optimizer_spec
 from paceline.core.memory.optimizer_layout import OptimizerSpec

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from paceline.config_values import parse_layout
+from paceline.config import parse_layout
 from paceline.core.process.entrypoint import Script
 from paceline.network.key_value_store import KeyValueServer
 from paceline.starters.actor_task import RemoteProcessTask

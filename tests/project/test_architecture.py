@@ -27,7 +27,7 @@ from tests.support.syntax_trees import package_trees
 PACKAGE = ROOT / "paceline"
 
 TOP_MODULES = {"errors", "events", "paces", "run_lock", "store_address"}
-TOP_MODULES |= {"config", "config_values", "config_conflicts", "config_ddp_scripts", "config_file"}
+TOP_MODULES |= {"config"}  # a directory, with the same rules
 LAYERS = ["protocol system", "core", "network", "hosts extensions", "starters report", "run", "cli"]  # lowest first
 LAYER_OF = {directory: index for index, layer in enumerate(LAYERS) for directory in layer.split()}
 # The subdirectories of a directory, lowest first; "a b" do not import each other. ".": the directory's own files.
@@ -117,7 +117,7 @@ def is_allowed(file: str, name: str) -> bool:
     if target not in LAYER_OF:  # the package itself, a public name or compat/
         return directory == "cli" and target != "compat"
     if target != directory:
-        if directory in {".", "report"} or (directory, target, subtarget) == ("core", "protocol", "hosts"):
+        if directory in {".", "config", "report"} or (directory, target, subtarget) == ("core", "protocol", "hosts"):
             return False
         return LAYER_OF[target] < LAYER_OF[directory]
     if (target, subtarget) not in SUBLAYER_OF:
@@ -134,7 +134,7 @@ def is_in_tree(file: str) -> bool:
         return Path(file).stem in TOP_MODULES
     if directory in SUBDIRECTORIES:
         return (directory, subdirectory) in SUBLAYER_OF
-    return directory in LAYER_OF and subdirectory == "."
+    return directory in {*LAYER_OF, "config"} and subdirectory == "."
 
 
 def violations(root: Path) -> list[str]:
@@ -228,7 +228,8 @@ def test_the_overview_names_each_directory() -> None:
     [
         # rule 1
         ("protocol/gate.py", "paceline.core.memory.optimizer_memory"),
-        ("config.py", "paceline.system.segment"),
+        ("paces.py", "paceline.system.segment"),
+        ("config/job.py", "paceline.system.segment"),
         ("core/worker/worker.py", "paceline"),
         ("core/worker/worker.py", "paceline.Trainer"),
         ("core/worker/worker.py", "paceline.network.link"),
@@ -283,7 +284,7 @@ def test_legal_imports_pass(tmp_path: Path) -> None:
         "__init__.py": "from paceline.run import init",
         "__main__.py": "from paceline.cli.main import main",
         "compat/columns/table.py": "from paceline.extensions.columns import Table",
-        "config.py": "'See paceline.run.session.'\nfrom paceline.errors import ConfigError",
+        "config/job.py": "'See paceline.run.session.'\nfrom paceline.errors import ConfigError",
         "protocol/shard.py": "from . import gate\nfrom .gate import allow\nfrom ..events import Step",
         "core/worker/worker.py": "import time, torch\nfrom paceline import __version__, protocol",
         "starters/ssh/agent.py": "from ..copies import saved_runs\nSUCCESSOR = 'paceline.cli.failover_coordinator'",

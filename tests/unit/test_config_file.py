@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from paceline.config import ASSIGN_MODES, DATA_MODES, ENGINES, Job
-from paceline.config_file import dump_config, load_config
+from paceline.config.config_file import dump_config, load_config
 from paceline.core.process.process_config import decode_job, encode_job
 from paceline.errors import ConfigError, UsageError
 from paceline.paces import Async, Bounded, Local, Quorum, Sync

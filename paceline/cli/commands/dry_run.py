@@ -14,13 +14,12 @@ from paceline.cli.parsing.options import (
     Flags,
     OutputFlags,
     RunOptions,
-    default_value_text,
     resolve_options,
     unknown_env_var_warnings,
 )
 from paceline.cli.terminal.formatting import count_with_plural_noun
 from paceline.cli.terminal.output import create_screen, print_json, print_table
-from paceline.config import DEPRECATED_OPTION, FIELD_ALIASES, Job, option_name
+from paceline.config import DEPRECATED_OPTION, FIELD_ALIASES, OPTIONS, Job, option_name
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.sandboxed_run import describe_sandbox
 from paceline.starters.ssh.ssh_hosts import (
@@ -131,7 +130,7 @@ def format_effective_option_value(job: Job, option: str) -> str:
             return job.server_hosts_text
     value = job.setting(option)
     if value is None or (option == "port" and not value):
-        return default_value_text(option)
+        return OPTIONS[option].default_text
     if isinstance(value, bool):
         return "on" if value else "off"
     return f"{value:g}" if isinstance(value, float) else str(value)

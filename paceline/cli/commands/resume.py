@@ -12,7 +12,6 @@ from pathlib import Path
 
 import msgspec
 
-from paceline import config_file
 from paceline.cli.commands.dry_run import dry_run
 from paceline.cli.commands.remote_runs import fetch_results, hosts_to_ask, print_to_stderr
 from paceline.cli.commands.run import torchrun_command, train_and_report, train_via_ray_or_ssh, with_store_copy
@@ -28,8 +27,8 @@ from paceline.cli.parsing.options import (
 from paceline.cli.parsing.script import resolve_script
 from paceline.cli.terminal.console import Console
 from paceline.cli.terminal.formatting import count_with_plural_noun
-from paceline.config import Job
-from paceline.config_ddp_scripts import FIXED_WORLD_SIZE_REASON
+from paceline.config import Job, config_file
+from paceline.config.ddp_scripts import FIXED_WORLD_SIZE_REASON
 from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
 from paceline.core.checkpoint.checkpoint_schedule import FIRST_SAVE_DELAY_S
 from paceline.core.checkpoint.checkpoints import CheckpointStore

@@ -33,7 +33,7 @@ from paceline.cli.terminal.console import Console, format_energy_and_cpu_line, f
 from paceline.cli.terminal.output import build_json_result, create_screen, print_error, print_json
 from paceline.cli.terminal.progress import RunProgress
 from paceline.cli.terminal.slowdown_diagnosis import explain_waiting
-from paceline.config import Job
+from paceline.config import OPTIONS, Job
 from paceline.core.checkpoint.checkpoint_format import parse_step_and_attempt
 from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
 from paceline.core.checkpoint.checkpoints import CheckpointStore
@@ -55,7 +55,7 @@ from paceline.system.signals import handle_signals
 if TYPE_CHECKING:
     from paceline.starters.ssh.ssh import SshClusterRunner
 
-MULTI_HOST_OPTIONS = ("ray_address", "gpus", "interface", "port", "standby", "insecure", "codec", "return_timeout")
+MULTI_HOST_OPTIONS = [field for field, option in OPTIONS.items() if option.needs_several_hosts]
 
 BENCHMARK_TIMEOUT_S = 120.0  # time limit of a speed measurement, in seconds
 

@@ -29,7 +29,7 @@ from paceline.cli.parsing.options import (
     parse_option_value,
 )
 from paceline.cli.parsing.script_inspection import possible_option_names, script_reads_arguments
-from paceline.config import DEPRECATED_OPTION, OPTION_NAMES
+from paceline.config import DEPRECATED_OPTION, OPTION_NAMES, OPTIONS
 from paceline.core.process.entrypoint import MODULE_FLAG, Script
 from paceline.errors import UsageError
 
@@ -59,17 +59,12 @@ _COMMANDS_WITH_SCRIPT = (
     "export k8s",
     "export flower",
 )
-# Options of paceline that users may also write after the script's name. This is safe because scripts rarely define
-# options with these names; the exception is --workers, which some scripts use for their DataLoader.
-FLAGS_ALLOWED_AFTER_SCRIPT = {
-    *("--workers", "--min-workers", "--max-workers", "--servers", "--max-servers", "--servers-apart", "--server-hosts"),
-    *("--hosts", "--pace", "--assign", "--staleness-damping", "--hang-timeout", "--reconnect-timeout"),
-}
+FLAGS_ALLOWED_AFTER_SCRIPT = {option.flag for option in OPTIONS.values() if option.may_follow_script}
 FLAGS_ALLOWED_AFTER_SCRIPT |= {former for former, flag in FORMER_FLAGS.items() if flag in FLAGS_ALLOWED_AFTER_SCRIPT}
 _SIMILARITY_CUTOFF = 0.83  # difflib's cutoff for a misspelt option: finds a missing, added or swapped letter
 
 _DEFAULT_SUBCOMMANDS = {"runs": "runs list", "config": "config show"}
-_REPEATABLE_OPTIONS = ("apart", "party")
+_REPEATABLE_OPTIONS = {field for field, option in OPTIONS.items() if option.is_repeatable}
 _AUTOCAST_HINT = (
     "the script sets the precision: it computes its loss in an autocast block",
     'with torch.autocast("cpu", dtype=torch.bfloat16):  # "cuda" on a GPU',

@@ -12,7 +12,7 @@ from typing import Any
 
 from paceline.cli.parsing.command_line import FOREIGN_FLAG_HINTS
 from paceline.config import Job
-from paceline.config_ddp_scripts import DDP_SCRIPT_LABELS
+from paceline.config.ddp_scripts import DDP_SCRIPT_LABELS
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.script_source import find_imported_names
 from paceline.errors import PacelineError, UsageError, format_warning

@@ -21,7 +21,7 @@ from paceline.cli.planning.check_trial import run_trial
 from paceline.cli.terminal.formatting import count_with_plural_noun
 from paceline.cli.terminal.output import print_json
 from paceline.config import Job
-from paceline.config_ddp_scripts import UNEXPECTED_INIT_MESSAGE
+from paceline.config.ddp_scripts import UNEXPECTED_INIT_MESSAGE
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.sandboxed_run import describe_sandbox
 from paceline.errors import Interrupted, ScriptError, UsageError

@@ -19,7 +19,7 @@ from pathlib import Path
 import msgspec
 
 from paceline.config import Job
-from paceline.config_file import dump_config
+from paceline.config.config_file import dump_config
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.sandboxed_run import enter_sandbox, hide_sandbox_from_script, sandboxed
 from paceline.errors import HostError, Interrupted

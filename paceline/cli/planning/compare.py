@@ -30,7 +30,7 @@ from paceline.cli.terminal import formatting
 from paceline.cli.terminal.formatting import count_with_plural_noun
 from paceline.cli.terminal.output import create_screen, print_error, print_json, print_table
 from paceline.config import Job
-from paceline.config_ddp_scripts import DDP_SCRIPT_LABELS
+from paceline.config.ddp_scripts import DDP_SCRIPT_LABELS
 from paceline.core.process.entrypoint import Script
 from paceline.errors import ConfigError, Diverged, Interrupted, PacelineError, UsageError
 from paceline.events import Output, Record, Wrapped

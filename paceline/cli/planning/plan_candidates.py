@@ -13,9 +13,9 @@ from dataclasses import dataclass, replace
 
 from paceline.cli.planning.throughput_model import MeasuredStepTiming
 from paceline.cli.terminal.formatting import count_with_plural_noun, format_bytes, format_rate
-from paceline.config import Job
+from paceline.config import OPTIONS, Job
 from paceline.errors import ConfigError, PacelineError
-from paceline.paces import MAX_WORKERS, Async, Sync
+from paceline.paces import MAX_WORKERS, Async
 
 MIN_SPEEDUP = 1.1  # recommend more processes only for at least this speedup
 MIN_ASYNC_SPEEDUP = 1.2  # recommend async over sync only for at least this speedup: stale gradients slow down learning
@@ -66,11 +66,8 @@ def initial_candidates(job: Job, cores: int, options: Collection[str] = TUNABLE_
     ``options`` names the settings that may vary. If "workers" is not among them, returns instead one configuration per
     synchronization mode, each with the job's number of workers.
     """
-    base_job = replace(
-        job, audit=0.0, workers=1, servers=0, max_workers=None, max_servers=None, min_workers=None, pace=Sync(),
-        assign=None, layout="none", restarts=0, steps=None, epochs=None, until_loss=None, patience=None,
-        checkpoint_every="never", leave=None, staleness_damping=False, compensate=None, balance=False, adapt=None,
-    )  # fmt: skip
+    baseline = {field: option.plan_baseline for field, option in OPTIONS.items() if option.plan_baseline is not ...}
+    base_job = replace(job, **baseline)
     if "workers" not in options:
         return _sync_and_async_candidates(replace(base_job, workers=job.workers))
     counts = sorted({1, cores}) if job.threads is None else [job.threads]

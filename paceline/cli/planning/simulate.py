@@ -6,7 +6,6 @@ import re
 from collections.abc import Sequence
 from itertools import product
 
-from paceline import config_file
 from paceline.cli.parsing.options import Flags, runs_root_directory
 from paceline.cli.planning.compare import DEFAULT_PACES, parse_option_list
 from paceline.cli.planning.scaling_simulation import SimulatedCluster, SimulationResult, simulate_training
@@ -18,6 +17,7 @@ from paceline.cli.planning.step_timings import (
 )
 from paceline.cli.terminal import formatting
 from paceline.cli.terminal.output import create_screen, print_json, print_table
+from paceline.config import config_file
 from paceline.errors import UsageError
 from paceline.paces import MAX_WORKERS, Quorum
 from paceline.report.run_directories import find_run, list_runs, read_run_parameter_count

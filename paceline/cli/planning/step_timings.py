@@ -11,8 +11,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from paceline import config_file
 from paceline.cli.planning.scaling_simulation import SimulatedCluster, StepTimeTrace
+from paceline.config import config_file
 from paceline.errors import PacelineError, UsageError
 from paceline.paces import Pace, Quorum, parse_pace
 from paceline.report.metric_series import read_metric_series

@@ -28,7 +28,7 @@ from paceline.cli.terminal.panel import Panel, is_background_job
 from paceline.cli.terminal.progress import ProgressLineData, RunProgress
 from paceline.cli.terminal.worker_table import format_bar, format_worker_table
 from paceline.config import Job
-from paceline.config_ddp_scripts import DDP_SCRIPT_LABELS
+from paceline.config.ddp_scripts import DDP_SCRIPT_LABELS
 from paceline.core.interpreter.stack_frames import CAN_READ_STACK
 from paceline.errors import format_names, format_warning
 from paceline.events import (

@@ -18,9 +18,9 @@ from typing import IO, Any, TypeAlias
 
 import msgspec
 
-from paceline import config_file, errors, events
-from paceline.config import Job
-from paceline.config_conflicts import balance_conflict
+from paceline import errors, events
+from paceline.config import Job, config_file
+from paceline.config.conflicts import balance_conflict
 from paceline.core.advice.straggler_report import straggler_advice
 from paceline.core.launcher.recorder import RunRecorder
 from paceline.core.launcher.resume_progress import last_recorded_step, missing_state_warning, restarted_epoch_warning

@@ -20,8 +20,8 @@ from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import TypeAlias
 
-from paceline import config_file, errors, events
-from paceline.config import NEVER, Job
+from paceline import errors, events
+from paceline.config import NEVER, Job, config_file
 from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.checkpoint.saved_scalings import load_initial_feature_scalings

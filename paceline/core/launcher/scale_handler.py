@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from paceline.config import Job
-from paceline.config_ddp_scripts import FIXED_WORLD_SIZE_REASON
+from paceline.config.ddp_scripts import FIXED_WORLD_SIZE_REASON
 from paceline.protocol.coordinator import Coordinator
 from paceline.protocol.messages import ProcessFailed, ScaleRequest, ScaleResponse
 from paceline.system.host_load import count_gpus

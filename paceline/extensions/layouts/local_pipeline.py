@@ -9,7 +9,7 @@ from functools import partial
 
 from torch import nn
 
-from paceline.config_values import parse_layout
+from paceline.config import parse_layout
 from paceline.core.memory.channel import ChannelClosedError
 from paceline.core.memory.run_state import AWAITS_STAGES, RunAbortedError
 from paceline.core.process.process_context import ProcessContext

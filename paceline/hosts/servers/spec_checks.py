@@ -7,8 +7,7 @@ import math
 import msgspec
 from torch import optim
 
-from paceline.config import MAX_BATCHES_PER_STEP, MAX_COMPENSATION
-from paceline.config_values import MAX_SERVERS
+from paceline.config import MAX_BATCHES_PER_STEP, MAX_COMPENSATION, MAX_SERVERS
 from paceline.core.memory.optimizer_layout import OptimizerSpec
 from paceline.core.params import optimizers
 from paceline.core.params.flat_layout import DTYPES_BY_NAME, FlatLayout

@@ -11,26 +11,11 @@ from typing import Any
 
 import msgspec
 
-from paceline import config_file
-from paceline.config import Job, option_name
+from paceline.config import OPTIONS, Job, config_file, option_name
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.file_snapshot import FileSnapshot, job_fingerprint
 from paceline.errors import format_names, format_warning
 from paceline.events import RunInfo
-
-# Options that may change when a run is resumed. Changing any other option, including one added to paceline later, makes
-# it a different job.
-_FREE_OPTIONS = {
-    # machines and processes, which change when a run is scaled or a scheduler starts it again
-    *("workers", "min_workers", "max_workers", "servers", "max_servers", "server_hosts", "servers_apart", "adapt"),
-    *("engine", "hosts", "standby", "ray_address", "gpus", "threads", "embedding_memory", "script_kind"),
-    *("interface", "port", "insecure"),
-    # failures and checks
-    *("restarts", "hang_timeout", "return_timeout", "checkpoint_every", "keep", "save_variables", "allow_changes"),
-    *("check_first_step", "audit"),
-    # output
-    *("name", "run_dir", "copy_to", "leave", "track", "watch_gradients", "profile"),
-}
 
 
 class JobIdentity(msgspec.Struct, frozen=True):
@@ -77,7 +62,7 @@ def identify_saved_run(directory: Path) -> JobIdentity:
 def identify_settings(values: Mapping[str, Any]) -> JobIdentity:
     """Returns the identity of a job whose config.toml contains ``values``. The result has no fingerprint."""
     values = vars(Job("")) | dict(values)
-    settings = {name: values[name] for name in config_file.JOB_KEYS if name not in _FREE_OPTIONS}
+    settings = {name: values[name] for name, option in OPTIONS.items() if option.identifies_job}
     settings["pace"] = str(values["pace"])
     if values["script_kind"] not in (None, "wrap"):  # a torchrun script cannot resume with a different worker count
         settings["workers"] = values["workers"]

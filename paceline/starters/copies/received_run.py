@@ -16,7 +16,7 @@ from pathlib import Path
 
 import msgspec
 
-from paceline import config_file
+from paceline.config import config_file
 from paceline.core.checkpoint.checkpoint_format import step_from_checkpoint_path
 from paceline.core.checkpoint.checkpoints import CheckpointStore, fsync_path
 from paceline.core.variables.variable_files import VARIABLES_DIRECTORY

@@ -15,7 +15,7 @@ from typing import Annotated
 
 import msgspec
 
-from paceline import config_file
+from paceline.config import config_file
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.errors import PacelineError, format_warning
 from paceline.events import Summary

@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 
 from paceline.config import NEVER, Job
-from paceline.config_ddp_scripts import FIXED_WORLD_SIZE_REASON
+from paceline.config.ddp_scripts import FIXED_WORLD_SIZE_REASON
 from paceline.core.launcher.control_socket import SOCKET_FILE_NAME, ControlSocket, send_control_request
 from paceline.core.launcher.scale_handler import format_count_with_noun
 from paceline.errors import HostError, PacelineError, UsageError

@@ -19,7 +19,7 @@ from typing import Any
 
 import msgspec
 
-from paceline import config_file
+from paceline.config import config_file
 from paceline.errors import ConfigError, HostError, PacelineError
 from paceline.network.connect import connect
 from paceline.network.job_key import JobKey

@@ -5,9 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from paceline import Job, config_file, errors
+from paceline import Job, errors
 from paceline.cli.parsing.command_line import parse_command_line
 from paceline.cli.parsing.options import resolve_options, unknown_env_var_warnings
+from paceline.config import config_file
 
 OPTIONS = [
     ("begin_with", "init_weights", "first.safetensors"),

@@ -7,8 +7,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from paceline import config_file
-from paceline.config import Job
+from paceline.config import Job, config_file
 from paceline.errors import UsageError
 from paceline.events import Metric, RunInfo
 from paceline.report.comparison import compare_runs, format_recommendation, list_caveats

@@ -5,10 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from paceline import config_file
 from paceline.cli.commands.run import run_script
 from paceline.cli.commands.runs import show_run, show_run_list
-from paceline.config import Job
+from paceline.config import Job, config_file
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.errors import ScriptError, UsageError
 from tests.support.fake_engine import FakeEngine

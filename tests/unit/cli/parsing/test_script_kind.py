@@ -12,7 +12,7 @@ from paceline.cli.parsing.script_kind import detect_script_kind, library_warning
 from paceline.cli.planning.compare import build_comparison_jobs
 from paceline.cli.terminal.console import format_run_header
 from paceline.config import Job
-from paceline.config_file import dump_config
+from paceline.config.config_file import dump_config
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.launcher.scale_handler import ScaleRequestValidator
 from paceline.core.process.entrypoint import Script

@@ -6,11 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from paceline import config_file
 from paceline.cli.main import run_command_line
 from paceline.cli.planning import compare
 from paceline.cli.planning.compare import build_comparison_jobs, compare_runs, run_compare
-from paceline.config import Job
+from paceline.config import Job, config_file
 from paceline.core.process.entrypoint import Script
 from paceline.errors import ConfigError, Diverged, Interrupted, PacelineError, ScriptError, UsageError
 from paceline.events import Record, Summary

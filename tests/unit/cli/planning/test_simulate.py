@@ -9,10 +9,9 @@ import msgspec
 import numpy as np
 import pytest
 
-from paceline import config_file
 from paceline.cli.main import run_command_line
 from paceline.cli.planning.step_timings import read_measured_runs
-from paceline.config import Job
+from paceline.config import Job, config_file
 from paceline.errors import UsageError
 from paceline.events import Metric, RunInfo, Wrapped
 from paceline.report.run_directories import read_run_directory

@@ -8,8 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from paceline import config_file
-from paceline.config import Job
+from paceline.config import Job, config_file
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.file_snapshot import job_fingerprint, take_file_snapshot
 from paceline.events import RunInfo

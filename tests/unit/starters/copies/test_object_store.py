@@ -19,9 +19,8 @@ import numpy as np
 import pytest
 from fsspec.implementations.local import LocalFileSystem
 
-from paceline import config_file
 from paceline.cli.main import run_command_line
-from paceline.config import Job
+from paceline.config import Job, config_file
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.checkpoint.safetensors import RawTensor
 from paceline.core.process.entrypoint import Script

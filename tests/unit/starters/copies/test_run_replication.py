@@ -11,8 +11,8 @@ from queue import SimpleQueue
 import msgspec
 import pytest
 
-from paceline import config_file
 from paceline.cli.commands.resume import resume_checkpoint_from_env
+from paceline.config import config_file
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.checkpoint.safetensors import RawTensor
 from paceline.core.launcher.run_files import replace_file_atomically

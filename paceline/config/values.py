@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from paceline.errors import UsageError
-from paceline.paces import require_option
+from paceline.paces import MAX_WORKERS, require_option
 
 MAX_SERVERS = 64
 MAX_STAGES = 64
@@ -47,13 +47,13 @@ def parse_server_hosts(text: str) -> int:
     return int(count_text or 1)
 
 
-def parse_adapt(text: str) -> dict[str, int]:
+def parse_adapt(text: str | None) -> dict[str, int]:
     """Parses ``--adapt``: the settings that may change during a run, each with its upper limit or 0 for none.
 
     ``"workers:8,pace"`` -> {"workers": 8, "pace": 0}. Raises UsageError.
     """
     limits = dict[str, int]()
-    for item in filter(None, map(str.strip, text.split(","))):
+    for item in parse_list(text):
         name, colon, limit = item.partition(":")
         is_valid = name in _ADAPTABLE_SETTINGS and (
             not colon or (limit.isascii() and limit.isdigit() and int(limit) > 0)
@@ -61,6 +61,23 @@ def parse_adapt(text: str) -> dict[str, int]:
         require_option(is_valid, "adapt", text, "workers, servers or pace, or several: workers:8,pace", "workers:8")
         limits[name] = int(limit or 0)
     return limits
+
+
+def parse_slowdowns(text: str | None) -> dict[int, float]:
+    """Parses ``--slow``: ``"1:3x"`` -> {1: 3.0}. Raises UsageError."""
+    try:
+        texts = [item.removesuffix("x") for item in parse_list(text)]
+        slowdowns = {int(worker): float(factor) for worker, _, factor in (item.partition(":") for item in texts)}
+    except ValueError:
+        slowdowns = {-1: 0.0}
+    is_valid = all(0 <= worker < MAX_WORKERS and 1 <= factor <= 1000 for worker, factor in slowdowns.items())
+    require_option(is_valid, "slow", text, "the number of a worker, and how many times slower it is", "1:3x")
+    return slowdowns
+
+
+def parse_list(text: str | None) -> list[str]:
+    """Splits a list at its commas, and drops blanks: ``"a, b,"`` -> ["a", "b"]."""
+    return [item.strip() for item in (text or "").split(",") if item.strip()]
 
 
 def parse_duration_s(text: str) -> float:

@@ -3,25 +3,27 @@
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import difflib
 import json
 import re
 import shlex
 import tomllib
-from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import msgspec
 
-from paceline.config import DEPRECATED_OPTION, FIELD_ALIASES, Job, option_name
+from paceline.config.job import DEPRECATED_OPTION, FIELD_ALIASES, OPTIONS, Job, option_name
+from paceline.config.value_types import TEXT, ValueType
 from paceline.errors import ConfigError, UsageError
-from paceline.paces import parse_pace
-from paceline.store_address import parse_run_dir
 
-JOB_KEYS = tuple(field.name for field in dataclasses.fields(Job))
+JOB_KEYS = ("name", *OPTIONS)
 CONFIG_KEYS = ("script", "args", *JOB_KEYS)
+_TYPES_BY_KEY = {
+    "script": TEXT,
+    "args": ValueType(toml=(tuple[str, ...], "a list of strings", '["--lr", "0.1"]')),
+    "name": TEXT,
+    **{field: option.value_type for field, option in OPTIONS.items()},
+}
 _QUOTES = "\"'"
 
 
@@ -134,31 +136,11 @@ def _convert_value(path: Path, key: str, value: object) -> object:
             why=f"the keys are {', '.join(keys)}",
             fix=f"{close_matches[0]} = {json.dumps(value, ensure_ascii=False, default=str)}" if close_matches else "",
         )
-    value_type, expected, example = _TYPES_BY_KEY[key]
+    value_type, expected, example = _TYPES_BY_KEY[key].toml
     try:
         converted = msgspec.convert(value, value_type)
     except msgspec.ValidationError:
         with contextlib.suppress(msgspec.ValidationError):
             example = json.dumps(msgspec.convert(value, value_type, strict=False))  # suggests 4 if the file has '4'
         raise ConfigError(f"{path}: {key} is {value!r}; it must be {expected}", fix=f"{key} = {example}") from None
-    return _VALUE_PARSERS[key](converted) if key in _VALUE_PARSERS else converted
-
-
-_VALUE_PARSERS: dict[str, Callable[[str], object]] = {"pace": parse_pace, "run_dir": parse_run_dir}
-_STRING_TYPE = (str, "a string", '"..."')
-# Type annotation of a ``Job`` field -> (type in TOML, type in words, example)
-_TYPES_BY_ANNOTATION: dict[str, tuple[Any, str, str]] = {
-    "bool": (bool, "true or false", "true"),
-    "int": (int, "an integer", "2"),
-    "float": (float, "a number", "0.5"),
-}
-_TYPES_BY_KEY = {
-    field.name: _TYPES_BY_ANNOTATION.get(str(field.type).removesuffix(" | None"), _STRING_TYPE)
-    for field in dataclasses.fields(Job)
-}
-_TYPES_BY_KEY |= {
-    "script": _STRING_TYPE,
-    "args": (tuple[str, ...], "a list of strings", '["--lr", "0.1"]'),
-    "checkpoint_every": (int | str, "a number of steps, a time ('5m') or 'never'", '"5m"'),
-    "server_hosts": (int | str, "an integer, 'own' or 'own:N'", "2"),
-}
+    return _TYPES_BY_KEY[key].parse(converted) if value_type is str else converted

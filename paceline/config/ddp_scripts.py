@@ -1,0 +1,53 @@
+"""Refuses the settings that do not work with a script for torchrun, Accelerate, the Trainer or Lightning."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from paceline.config.option import Option
+from paceline.config.value_types import JobView
+from paceline.errors import UsageError
+
+# Kind of script that is written for torchrun -> its name in messages
+DDP_SCRIPT_LABELS = {
+    "ddp": "DDP script",
+    "accelerate": "Accelerate script",
+    "trainer": "Trainer script",
+    "lightning": "Lightning script",
+    "spawn": "script with mp.spawn",
+    "plain": "plain script",  # a script of no other kind; it may use any library for distributed training
+}
+
+UNEXPECTED_INIT_MESSAGE = "the script calls paceline.init, but was started as a script without paceline"
+DIVIDES_DATA = "the script divides its data among the ranks itself"
+FIXED_WORLD_SIZE_REASON = "the script divides its data by WORLD_SIZE, so the number of workers cannot change"
+ALL_RANKS_STEP = "all ranks of the script take their steps together: the paces sync and local:H work"
+OWN_OPTIMIZER = "each rank of the script has the whole model and its optimizer"
+OWN_EPOCHS = "the script counts its epochs itself; --steps and --until-loss work"
+OWN_WEIGHTS = "the script loads and saves its weights itself"
+NEEDS_COLUMNS = "parties need a script that calls run.columns"
+
+
+def check_ddp_script_settings(job: JobView, declarations: Mapping[str, Option]) -> None:
+    """Raises UsageError for the first setting that a torchrun script does not support. The suggested fix removes all
+    such settings.
+
+    ``declarations``: the options by field.
+    """
+    settings = vars(job)
+    reasons = {
+        name: option.needs_wrap
+        for name, option in declarations.items()
+        if option.needs_wrap and settings[name] != option.default and not option.works_without_wrap(job)
+    }
+    # --audit also sets batches_per_step, and the error should name the option that the user gave.
+    for name, why in sorted(reasons.items(), key=lambda item: item[0] == "batches_per_step"):
+        value = "" if settings[name] is True else f" {settings[name]}"
+        flag = declarations[name].flag + value
+        options = {name: "sync" if name == "pace" else None for name in reasons}
+        if "servers_apart" in options:  # set by --server-hosts own
+            options["server_hosts"] = None
+        label = DDP_SCRIPT_LABELS[settings["script_kind"]]
+        if settings["script_kind"] == "plain":
+            why += "; if one of the script's packages calls run.wrap, add --script-kind wrap"
+        raise UsageError(f"{flag} does not work with this {label}", why=why, options=options)
