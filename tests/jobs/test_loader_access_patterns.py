@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import itertools
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -13,6 +14,7 @@ from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 from paceline.errors import ConfigError
 from paceline.paces import Pace, parse_pace
+from paceline.protocol.loop_calls import LoopCalls
 from tests.support.jobs.driver import local_runtime, run_job
 
 every_pace = pytest.mark.parametrize("pace", [parse_pace("sync"), parse_pace("async"), parse_pace("local:2")], ids=str)
@@ -414,3 +416,16 @@ def test_worker_without_batches_waits_for_mid_epoch_evaluation(pace: str) -> Non
             passed[run.rank] += 1
 
     run_job(body, pace=parse_pace(pace), data="own")
+
+
+def test_loop_calls_are_routed_to_methods_with_same_parameters() -> None:
+    """mypy cannot check the table in ``EpochTracker.loop_calls``."""
+
+    def body(run: Any) -> dict[str, list[str]]:
+        methods = vars(local_runtime(run).loop_calls)
+        return {name: ["self", *inspect.signature(method).parameters] for name, method in methods.items()}
+
+    declared = inspect.getmembers(LoopCalls, inspect.isfunction)
+    assert run_job(body)[0] == {
+        name: [*inspect.signature(call).parameters] for name, call in declared if name[0] != "_"
+    }

@@ -198,7 +198,7 @@ def test_lease_starts_when_script_gets_batch(loader: str, elsewhere: bool) -> No
         for _ in batches:
             weight.grad = torch.ones(1)
             optimizer.step()
-            places.append(local_runtime(run).epoch_tracker.data_position()[1])
+            places.append(local_runtime(run).epoch_tracker.batches.data_position()[1])
         return places
 
     assert run_job(body, workers=1, pace=Async(), assign="lease", elsewhere=elsewhere) == [[1, 2, 3, 4]]

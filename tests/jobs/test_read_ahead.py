@@ -15,7 +15,7 @@ import torch
 from torch import nn, optim
 from torch.utils.data import DataLoader, TensorDataset
 
-from paceline.core.epochs.epoch_tracker import EpochTracker
+from paceline.core.epochs.batch_tracker import BatchTracker
 from paceline.paces import parse_pace
 from tests.support.jobs.batch_readers import prefetching, read_all_first, skip_first_batch, train
 from tests.support.jobs.driver import run_job
@@ -87,14 +87,14 @@ def test_skipped_batch_is_not_counted_as_prefetched() -> None:
 @pytest.mark.parametrize("elsewhere", [False, True])
 def test_replaced_worker_does_not_count_prefetched_batches(elsewhere: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """With each push goes how many batches another process can skip."""
-    skips, where = defaultdict[int, list[int]](list), EpochTracker.data_position
+    skips, where = defaultdict[int, list[int]](list), BatchTracker.data_position
 
     def record_position(self: Any) -> tuple[int, int]:
         place = where(self)
-        skips[self._rank].append(place[1])
+        skips[self._context.rank].append(place[1])
         return place
 
-    monkeypatch.setattr(EpochTracker, "data_position", record_position)
+    monkeypatch.setattr(BatchTracker, "data_position", record_position)
 
     def body(run: Any) -> None:
         net: Any = nn.Linear(1, 1)

@@ -309,7 +309,7 @@ def test_training_worker_does_not_warn_of_peer_evaluation() -> None:
                 with torch.no_grad():
                     list(valid)
             run.barrier()
-            known = worker.dist_optimizers, worker.epoch_tracker.num_loaders, worker.components.progress
+            known = worker.dist_optimizers, worker.epoch_tracker.loaders.num_wrapped, worker.components.progress
             notices.append(len(worker.unwrapped_check.find_new_warnings(*known, at_end=False)))
         return notices
 

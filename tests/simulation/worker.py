@@ -92,12 +92,12 @@ class SimulatedWorkerProcess:
         worker.register_models([model])
         dist_optimizer = (SimulatedGroupExchange if plan.grouped else SimulatedExchange)(context, host)
         self._open(runtime, dist_optimizer, run_state)
-        runtime.epoch_tracker.batch_size_by_loader = [0] * LOADERS
+        runtime.epoch_tracker.loaders.num_wrapped = LOADERS
         for loader in range(LOADERS):  # as ``LocalRuntime.add_loader``
             runtime.data_shard = runtime.data_shard.adjust_resume_to_batch_size(loader, 0)
         # None of these scripts loads a checkpoint of its own.
         worker._duplicate_gradient_check = SimpleNamespace(before_step=lambda _: None)
-        runtime.epoch_tracker._epoch_hashes = SimpleNamespace(
+        runtime.epoch_tracker.replay.epoch_hashes = SimpleNamespace(
             record_parameter_hash=lambda *_: None,
             rewrite_last_epoch_record=lambda: None,
             find_epoch_by_param_hash=lambda _: None,
@@ -105,7 +105,7 @@ class SimulatedWorkerProcess:
         if plan.leased:
             for loader in range(LOADERS):
                 self._ask(runtime, run_state)
-                tell = partial(runtime.epoch_tracker.publish_returned_batches, loader)
+                tell = partial(runtime.epoch_tracker.batches.publish_returned_batches, loader)
                 runtime.components.leases[loader] = SimulatedLeases(host, loader, run_state.journal, lock, rank, tell)
                 resumed = (
                     runtime._checkpoint_to_resume()
@@ -308,7 +308,7 @@ class Loader(WorkerLoader):
             is_trained = (
                 self._loader_id == TRAIN
                 and sharding.shard_index >= 0
-                and not self._worker.runtime.epoch_tracker.finished
+                and not self._worker.runtime.epoch_tracker.batches.finished
             )
             if is_trained and not self._worker.runtime.components.fast_forward.are_steps_ignored:
                 self._claims.shardings(self._rank, number, sharding)
@@ -327,7 +327,7 @@ class Loader(WorkerLoader):
         plan, train, number = (
             self._plan,
             self._loader_id == TRAIN,
-            self._worker.runtime.epoch_tracker.epoch(self._loader_id),
+            self._worker.runtime.epoch_tracker.batches.epoch(self._loader_id),
         )
         # A script that passes oftener than planned, as a joining worker's may, finds the last epoch again.
         planned = min(number, len(plan.batches) - 1)
@@ -337,7 +337,7 @@ class Loader(WorkerLoader):
     def _assigned_batches(self) -> tuple[int, ShardAssignment, list[Batch]]:
         """The epoch in progress, its deal, and what of it is this worker's part."""
         number, planned, named = self._named()
-        sharding = self._worker.runtime.epoch_tracker.shard_assignment(self._loader_id)
+        sharding = self._worker.runtime.epoch_tracker.batches.shard_assignment(self._loader_id)
         assert sharding is not None
         owned = dict(
             zip(named, self._plan.reducers[planned] if self._loader_id == TRAIN else range(len(named)), strict=True)

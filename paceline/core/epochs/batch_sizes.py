@@ -13,6 +13,7 @@ from paceline.core.positions.data_position import loader_from_epoch_id, make_epo
 from paceline.core.process.process_context import ProcessContext
 from paceline.errors import format_warning
 from paceline.protocol import messages
+from paceline.protocol.loader_progress import LoaderTable
 
 _TWO_LOADERS_NOTICE = (
     "balance: the script now trains on two data loaders at once, so batches are equal again; the steps just before "
@@ -27,27 +28,18 @@ def have_batch_norm(models: Sequence[nn.Module]) -> bool:
 class BatchSizeBalancer:
     """Chooses each worker's batch size by its speed (implements ``data_shard.BalancedBatchSizes``).
 
-    ``is_training(loader)``: True if the loader's current epoch is for training. ``allows_unequal(loader)``: True if
-    workers may get batches of unequal size now. ``get_batch_size(loader)``: the loader's batch size.
+    ``allows_unequal(loader)``: True if workers may get batches of unequal size now.
     """
 
-    def __init__(
-        self,
-        context: ProcessContext,
-        *,
-        is_training: Callable[[int], bool],
-        allows_unequal: Callable[[int], bool],
-        get_batch_size: Callable[[int], int],
-    ) -> None:
+    def __init__(self, context: ProcessContext, loaders: LoaderTable, *, allows_unequal: Callable[[int], bool]) -> None:
         self._run_state = context.run_state
         self._lock = context.lock
         self._rank = context.rank
         self._channel = context.channel
         self._batch_size_table = BatchSizeTable(context.run_state.batch_size_table, context.run_state.max_workers)
         self._batch_cost_estimator = BatchCostEstimator()
-        self._is_loader_training = is_training
+        self._loaders = loaders
         self._allows_unequal_sizes = allows_unequal
-        self._get_batch_size = get_batch_size
         # Loaders that were already checked: either their batch sizes are balanced, or the user was warned that this is
         # impossible.
         self._balanced_or_warned_loaders: set[int] = set()
@@ -58,11 +50,11 @@ class BatchSizeBalancer:
     def make_batch_sizes_fn(self, loader_id: int, epoch: int, sharding_id: int) -> BatchSizesFn | None:
         history = self._run_state.sharding_state.sharding_history(loader_id, epoch)
         self._balanced_or_warned_loaders.add(loader_id)
-        if history is None or not self._is_loader_training(loader_id):
+        if history is None or self._loaders[loader_id].shard.sharding is None:
             return None
         workers = history.owners_in_sharding(history.first_sharding_id + sharding_id)
         epoch_id = make_epoch_id(loader_id, epoch, sharding_id)
-        size = self._get_batch_size(loader_id)
+        size = self._loaders[loader_id].batch_size
 
         def split_global_batch(global_batch: int) -> BatchSizes:
             global_batches = self._batch_size_table

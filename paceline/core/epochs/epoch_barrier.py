@@ -13,6 +13,8 @@ from functools import partial
 
 from paceline.core.epochs.worker_components import WorkerComponents
 from paceline.core.exchange.average_buffers import BufferAverager
+from paceline.core.exchange.dist_optimizer import DistOptimizer
+from paceline.protocol.loader_progress import LoopOutcome
 from paceline.protocol.sharding import check_resharded_batches, end_of_shard_wait_state
 from paceline.protocol.sync_steps import (
     AWAITS_LEASES,
@@ -27,19 +29,15 @@ from paceline.protocol.sync_steps import (
 
 class EpochBarrier:
     def __init__(self, components: WorkerComponents) -> None:
-        context = components.context
-        self._context = context
-        self._run_state = context.run_state
-        self._lock = context.lock
-        self._rank = context.rank
-        self._dist_optimizers = components.dist_optimizers
-        self._leases_by_loader = components.leases
-        self._progress = components.progress
+        self._components = components
+        self._context = components.context
+        self._run_state = self._context.run_state
+        self._rank = self._context.rank
         self._reconciler = components.reconciler
-        self._termination = components.termination
-        self._checkpointer = components.checkpointer
-        self.training_loaders: set[int] = set()  # loaders that are known to be for training
-        self.loaders_without_batches: set[int] = set()  # loaders from which this worker got no batch in the last epoch
+        self._loaders = components.loaders
+        # True if this worker waited for the others and copied newer parameters the last time that it ran out of batches
+        # or ended a loop.
+        self.has_waited_for_peers = False
         self.buffer_averagers: list[BufferAverager] = []
         self._ranks_finishing_last_epoch: Sequence[int] = ()  # the workers that finished the last training epoch
 
@@ -61,7 +59,7 @@ class EpochBarrier:
         )
 
     def _mark_optimizers_idle(self) -> None:
-        for dist_optimizer in self._dist_optimizers:
+        for dist_optimizer in self._components.dist_optimizers:
             dist_optimizer.unblock_peers_while_idle()
 
     def _wait_for_more_batches(
@@ -73,7 +71,7 @@ class EpochBarrier:
         run_state = self._run_state
         rank = self._rank
         self._mark_optimizers_idle()
-        with self._lock:
+        with self._context.lock:
             run_state.participant_tracker.enter_barrier(rank, wait_state)
             has_more = decide()
             if not isinstance(has_more, Waiting):
@@ -81,36 +79,33 @@ class EpochBarrier:
                 return has_more
         while run_state.wait_state[rank]:
             run_state.wait_until(partial(poll, rank, run_state))
-            with self._lock:
+            with self._context.lock:
                 decide()
                 has_more = poll(rank, run_state)
                 if not isinstance(has_more, Waiting):
                     run_state.participant_tracker.leave_barrier(rank)
-        for dist_optimizer in self._dist_optimizers:
+        for dist_optimizer in self._components.dist_optimizers:
             dist_optimizer.synchronizer.catch_up_step_count()
-            if not dist_optimizer.has_unsent_local_steps:
-                dist_optimizer.refresh_parameters()
+            _refresh_after_wait(dist_optimizer)
         return has_more is True
 
     def publish_epoch_end(self, loader: int, steps: int, samples: int) -> None:
         """Publishes that this worker has finished an epoch or evaluation over ``loader``. ``steps``: how many steps it
         has taken, 0 for an evaluation. ``samples``: how many samples it has trained on."""
         run_state = self._run_state
-        progress = self._progress
-        if steps:
-            self.training_loaders.add(loader)
+        progress = self._components.progress
         for buffers in self.buffer_averagers:
             buffers.publish_buffers(progress.num_finished_epochs + 1, samples)
-        for dist_optimizer in self._dist_optimizers:
+        for dist_optimizer in self._components.dist_optimizers:
             dist_optimizer.publish_epoch_end_edits()
         finished_epochs = run_state.finished_epochs(loader)
         stats = run_state.epoch_loss_sums(loader, finished_epochs[self._rank] + 1, self._rank)
         stats[0], stats[1], stats[2] = *progress.loss_since_last_stop_check, steps
         if not progress.is_synchronous:
             progress.loss_since_last_stop_check = (0.0, 0.0)
-        with self._lock:
+        with self._context.lock:
             finished_epochs[self._rank] += 1
-            if loader in self._leases_by_loader:
+            if loader in self._components.leases:
                 self._reconciler.mark_exhausted_epochs(loader)
             elif (
                 history := run_state.sharding_state.sharding_history(loader, finished_epochs[self._rank] - 1)
@@ -126,28 +121,32 @@ class EpochBarrier:
         return (
             loader
             + 1
-            + (GOT_NO_BATCH if loader in self.loaders_without_batches and not self.is_training_loader(loader) else 0)
+            + (
+                GOT_NO_BATCH
+                if self._loaders[loader].outcome is LoopOutcome.EMPTY and not self.is_training_loader(loader)
+                else 0
+            )
         )
 
     def is_training_loader(self, loader: int) -> bool:
         """True if a worker is known to train on this loader."""
-        return loader in self.training_loaders or self._run_state.loader_trained[loader] != 0
+        return self._loaders[loader].is_training or self._run_state.loader_trained[loader] != 0
 
     def wait_at_epoch_end(self, loader: int) -> None:
         """Blocks until all workers have finished this epoch. Then ends training if a stop rule says so."""
         run_state = self._run_state
-        progress = self._progress
-        termination = self._termination
+        progress = self._components.progress
+        termination = self._components.termination
         epoch = run_state.finished_epochs(loader)[self._rank]
         start_s = time.monotonic()
-        self._checkpointer.save_if_due()
+        self._components.checkpointer.save_if_due()
         self._mark_optimizers_idle()
-        with self._lock:
+        with self._context.lock:
             run_state.participant_tracker.enter_barrier(self._rank, self.barrier_wait_code(loader))
         self._context.notify_waiters()  # wakes workers without batches, which may now divide a dead worker's batches
         while run_state.wait_state[self._rank]:
             run_state.wait_until(partial(check_can_pass_barrier, self._rank, run_state))
-            with self._lock:
+            with self._context.lock:
                 if not is_excluded(self._rank, run_state):
                     if not progress.is_synchronous:
                         termination.decide_stop_at_epoch_end(loader, epoch)
@@ -156,20 +155,17 @@ class EpochBarrier:
         finished_workers = [w for w in range(run_state.rank_limit) if run_state.finished_epochs(loader)[w] >= epoch]
         epoch_stats = [run_state.epoch_loss_sums(loader, epoch, worker) for worker in finished_workers]
         trained = any(stats[2] for stats in epoch_stats)
-        for dist_optimizer in self._dist_optimizers:
+        for dist_optimizer in self._components.dist_optimizers:
             if not trained:
                 dist_optimizer.synchronizer.catch_up_step_count()
-            # Do not copy the shared parameters if this worker has local-SGD steps that are not averaged yet: the copy
-            # would undo these steps.
-            if not dist_optimizer.has_unsent_local_steps:
-                dist_optimizer.refresh_parameters(finished_workers)
+            _refresh_after_wait(dist_optimizer, finished_workers)
         progress.refresh_step_count()
         progress.record_wait_time(start_s)
         end_status = termination.global_end_status
         if not termination.finished:
             termination.stop_if_interrupted(end_status)
         if trained:  # a training epoch counts, even if training has ended in the middle of it
-            self.training_loaders.add(loader)
+            self._loaders[loader].record_outcome(LoopOutcome.TRAINED)
             progress.num_finished_epochs += 1
             progress.primary_optimizer.let_next_step_choose_primary()
             self._ranks_finishing_last_epoch = finished_workers
@@ -192,4 +188,10 @@ class EpochBarrier:
     def average_buffers(self, workers: Sequence[int]) -> None:
         """Sets this worker's buffers, such as batch norm's statistics, to their mean over ``workers``."""
         for buffers in self.buffer_averagers:
-            buffers.average(self._progress.num_finished_epochs, workers)
+            buffers.average(self._components.progress.num_finished_epochs, workers)
+
+
+def _refresh_after_wait(dist_optimizer: DistOptimizer, peer_ranks: Sequence[int] = ()) -> None:
+    """Copies the shared parameters, unless the copy would undo local steps that are not averaged yet."""
+    if not dist_optimizer.has_unsent_local_steps:
+        dist_optimizer.refresh_parameters(peer_ranks)

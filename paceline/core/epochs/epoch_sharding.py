@@ -11,6 +11,7 @@ from collections.abc import Container
 
 from paceline.core.positions.data_position import make_epoch_id
 from paceline.core.process.process_context import ProcessContext
+from paceline.protocol.loader_progress import LoaderTable
 from paceline.protocol.sharding import ShardAssignment, ShardingHistory, can_shard_epoch
 from paceline.protocol.sync_steps import EXITED
 
@@ -18,65 +19,54 @@ from paceline.protocol.sync_steps import EXITED
 class EpochSharding:
     """Tracks this worker's shard of each epoch. ``leased``: loaders without shards, as with ``--assign lease``."""
 
-    def __init__(self, context: ProcessContext, leased: Container[int]) -> None:
+    def __init__(self, context: ProcessContext, loaders: LoaderTable, leased: Container[int]) -> None:
         self._run_state = context.run_state
         self._lock = context.lock
         self._rank = context.rank
         self.is_data_shared = context.job.data == "shared"
         self._leased_loaders = leased
         self._uses_batches_per_step = context.job.batches_per_step is not None
-        # Loader -> this worker's shard of the current epoch.
-        self._shard_assignment_by_loader: dict[int, ShardAssignment | None] = {}
-        # Loader -> (epoch, number of times it was resharded).
-        self._epoch_and_sharding_ids: dict[int, tuple[int, int]] = {}
+        self._loaders = loaders
 
     def current_assignment(self, loader: int) -> ShardAssignment | None:
         """Returns this worker's shard of the current epoch, or of an epoch that would begin now. Returns None unless
         all workers read the same data set (``--data shared``)."""
-        return (
-            self._shard_assignment_by_loader[loader]
-            if loader in self._shard_assignment_by_loader
-            else self._default_assignment()
-        )
-
-    def num_reshards(self, loader: int) -> int | None:
-        """Returns how often the epoch had been resharded when this worker got its shard; None without shards."""
-        return self._epoch_and_sharding_ids[loader][1] if loader in self._epoch_and_sharding_ids else None
+        return self._loaders[loader].shard.assignment or self._default_assignment()
 
     def assign_shard(self, loader: int, epoch: int, *, is_training: bool) -> bool:
         """Finds this worker's shard of epoch ``epoch``. Returns False if the worker has none. ``is_training``: True for
         training, where workers agree on the shards; in an evaluation, each worker computes its shard alone."""
-        self.forget_sharding(loader)
+        self._loaders[loader].shard.sharding = None
         history = (
             self._get_or_create_shard_history(loader, epoch)
             if is_training and self.must_finish_shard_to_leave(loader)
             else None
         )
         if history is None:
-            self._shard_assignment_by_loader[loader] = self._default_assignment()
+            self._loaders[loader].shard.assignment = self._default_assignment()
             return True
         sharding = self._first_sharding_id(loader, epoch, history)
-        self._epoch_and_sharding_ids[loader] = epoch, sharding
+        self._loaders[loader].shard.sharding = epoch, sharding
         assignment = history.shard_assignment(self._rank, sharding)
-        self._shard_assignment_by_loader[loader] = assignment
+        self._loaders[loader].shard.assignment = assignment
         return assignment.shard_index >= 0
 
     def divide_inner_evaluation(self, loader: int, training_loader: int) -> None:
         """Shards an evaluation that runs inside a training epoch. Like ``run.sum``, leaves out workers that joined
         during this epoch. Each of those new workers reads all the data instead, so that it also gets the complete
         result."""
-        if training_loader in self._epoch_and_sharding_ids:
+        if self._loaders[training_loader].shard.sharding is not None:
             ranks = self.evaluating_ranks(training_loader)
-            self._shard_assignment_by_loader[loader] = (
+            self._loaders[loader].shard.assignment = (
                 ShardAssignment(ranks.index(self._rank), len(ranks)) if self._rank in ranks else ShardAssignment(0, 1)
             )
 
     def evaluating_ranks(self, training_loader: int | None) -> tuple[int, ...]:
         """Returns the workers that share an evaluation, which may run inside an epoch over ``training_loader``."""
         ranks = self._ranks_sharing_epoch(include_leaving=True)
-        if training_loader is None or training_loader not in self._epoch_and_sharding_ids:
+        if training_loader is None or (sharding := self._loaders[training_loader].shard.sharding) is None:
             return ranks
-        epoch = self._epoch_and_sharding_ids[training_loader][0]
+        epoch = sharding[0]
         with self._lock:
             history = self._run_state.sharding_state.sharding_history(training_loader, epoch)
         if history is None:
@@ -99,25 +89,20 @@ class EpochSharding:
                 )
             return shardings.sharding_history(loader, epoch)
 
-    def advance_to_next_shard(self, loader: int) -> bool:
-        """Finds this worker's new shard after batches were divided again. Returns False if the epoch is over."""
-        epoch, sharding = self._epoch_and_sharding_ids[loader]
+    def advance_to_next_shard(self, loader: int, epoch: int, sharding: int) -> bool:
+        """Finds this worker's shard in the sharding after ``sharding``. Returns False if the epoch is over."""
         with self._lock:
             history = self._run_state.sharding_state.sharding_history(loader, epoch)
         if history is None:
             return False
-        self._epoch_and_sharding_ids[loader] = epoch, sharding + 1
-        self._shard_assignment_by_loader[loader] = history.shard_assignment(self._rank, sharding + 1)
+        self._loaders[loader].shard.sharding = epoch, sharding + 1
+        self._loaders[loader].shard.assignment = history.shard_assignment(self._rank, sharding + 1)
         return True
 
     def assign_shard_for_dummy_batch(self, loader: int) -> None:
         """Lets this worker read a dummy batch from any shard, as its own shard may be empty."""
         if self.is_data_shared:
-            self._shard_assignment_by_loader[loader] = ShardAssignment(0, 1)
-
-    def forget_sharding(self, loader: int) -> None:
-        self._shard_assignment_by_loader.pop(loader, None)
-        self._epoch_and_sharding_ids.pop(loader, None)
+            self._loaders[loader].shard.assignment = ShardAssignment(0, 1)
 
     def must_finish_shard_to_leave(self, loader: int) -> bool:
         """True if a worker must finish its shard of an epoch over this loader before it may leave the run."""

@@ -34,28 +34,24 @@ def _state_lost_warning(kinds: list[str]) -> str:
 
 class Membership:
     def __init__(self, components: WorkerComponents, epoch_barrier: EpochBarrier) -> None:
-        context = components.context
-        self._context = context
-        self._run_state = context.run_state
-        self._lock = context.lock
-        self._rank = context.rank
+        self._components = components
+        self._context = components.context
+        self._run_state = self._context.run_state
+        self._rank = self._context.rank
         self._dist_optimizers = components.dist_optimizers
         self._progress = components.progress
         self._fast_forward = components.fast_forward
-        self._reconciler = components.reconciler
-        self._termination = components.termination
         self._checkpointer = components.checkpointer
-        self._collectives = components.collectives
         self._epoch_barrier = epoch_barrier
-        self._local_step_flusher = components.local_step_flusher
-        self._script_counters = components.script_counters
         self._state_transfer = ScriptStateTransfer(
-            context, components.dist_optimizers, components.checkpointer.script_state
+            self._context, components.dist_optimizers, components.checkpointer.script_state
         )
         self._num_handled_wakeups = 0
         # With ``--batches-per-step``: True until a restarted worker has copied the other workers' script state
         # (schedulers, hyper-parameters) before its first step.
-        self.has_stale_script_state = bool(context.job.batches_per_step and context.run_state.num_deaths[context.rank])
+        self.has_stale_script_state = bool(
+            self._context.job.batches_per_step and self._context.run_state.num_deaths[self._context.rank]
+        )
         self._may_have_state_requests = False  # True if joining workers may be waiting for this script's state
         # Script state from another worker or a checkpoint, to load with the next batch.
         self._pending_script_state: SavedWorkerState | None = None
@@ -76,11 +72,11 @@ class Membership:
             for dist_optimizer in self._dist_optimizers:
                 dist_optimizer.unblock_peers_while_idle()
             self._checkpointer.save_if_due()
-        with self._lock:
+        with self._context.lock:
             if not in_run:
-                self._reconciler.exclude_dead_workers()
+                self._components.reconciler.exclude_dead_workers()
                 return
-            changed = self._reconciler.clean_up_dead_workers()
+            changed = self._components.reconciler.clean_up_dead_workers()
         if changed:
             self._context.notify_waiters()
         # Wait until the dead workers' last steps are complete, then clean up after these workers.
@@ -93,8 +89,8 @@ class Membership:
                 )
             if _is_wait_over(poll):
                 return  # stop waiting: the dead worker's last step may need this worker's gradient
-            with self._lock:
-                self._reconciler.clean_up_dead_workers()
+            with self._context.lock:
+                self._components.reconciler.clean_up_dead_workers()
             self._context.notify_waiters()
 
     def serve_new_state_requests(self) -> None:
@@ -122,11 +118,11 @@ class Membership:
 
     # --- joining ---
 
-    def join(self, num_loaders: int, *, next_loader: int | None = None) -> bool:
+    def join(self, *, next_loader: int | None = None) -> bool:
         """Joins the run: from now on, the other workers wait for this worker. Returns False if this worker must first
         replay epochs that the others have finished in the meantime.
 
-        ``num_loaders``: number of wrapped loaders. ``next_loader``: the loader over which a training epoch begins now.
+        ``next_loader``: the loader over which a training epoch begins now.
         """
         run_state = self._run_state
         rank = self._rank
@@ -137,10 +133,10 @@ class Membership:
         finished_loader = fast_forward.last_replayed_loader if resumed is None and not is_added else None
         while True:
             wakeups = run_state.num_wakeups
-            with self._lock:
-                self._reconciler.clean_up_dead_workers()
+            with self._context.lock:
+                self._components.reconciler.clean_up_dead_workers()
                 if run_state.reconciled_deaths[rank] == run_state.num_deaths[rank]:
-                    if is_added and not self._adopt_slowest_epoch_counts(num_loaders, next_loader):
+                    if is_added and not self._adopt_slowest_epoch_counts(next_loader):
                         return False
                     if finished_loader is not None:
                         run_state.participant_tracker.enter_barrier(
@@ -158,18 +154,18 @@ class Membership:
             fast_forward.has_latest_parameters and fast_forward.last_replayed_loader is not None and not is_applied
         )
         fast_forward.has_joined = True
-        self._collectives.has_joined_run = True
+        self._components.collectives.has_joined_run = True
         fast_forward.needs_peer_script_state = resumed is None
         for dist_optimizer in self._dist_optimizers:
             dist_optimizer.synchronizer.catch_up_step_count()
             # Without a loader, a resumed worker joins in its first step, with a gradient of the checkpoint's weights.
-            if num_loaders or not fast_forward.is_resumed_without_loader:
+            if self._components.loaders.num_wrapped or not fast_forward.is_resumed_without_loader:
                 dist_optimizer.clear_gradients()
         self._context.notify_waiters()
         if is_added:
             self._context.channel.send(messages.ProcessJoined(self._progress.num_finished_epochs + 1))
         if finished_loader is not None:
-            if finished_loader in self._epoch_barrier.training_loaders:
+            if self._components.loaders[finished_loader].is_training:
                 self._progress.num_finished_epochs -= 1
             self._epoch_barrier.wait_at_epoch_end(finished_loader)
         for dist_optimizer in self._dist_optimizers if is_applied and fast_forward.has_latest_parameters else ():
@@ -179,7 +175,7 @@ class Membership:
                 fast_forward.discard_script_param_changes()
             self._restore_checkpoint(resumed)
             self._continue_periods(resumed)
-            self._termination.stop_if_step_limit_reached()
+            self._components.termination.stop_if_step_limit_reached()
             return True
         for dist_optimizer in self._dist_optimizers:
             dist_optimizer.join(keeps_changes=keeps_changes)
@@ -195,7 +191,7 @@ class Membership:
                 [w for w in range(run_state.rank_limit) if run_state.worker_state[w] != EXITED]
             )
         # A replayed torchrun script needs the other workers' state only if each worker has its own local optimizer.
-        if self._termination.global_end_status or (job.is_ddp_script and job.pace.averages_gradients):
+        if self._components.termination.global_end_status or (job.is_ddp_script and job.pace.averages_gradients):
             self._state_transfer.cancel_request()
         else:
             self._copy_peer_script_state(defer=next_loader is not None)
@@ -204,7 +200,7 @@ class Membership:
         for dist_optimizer in self._dist_optimizers:
             dist_optimizer.await_slower_workers()
         self._progress.restart_compute_timer()
-        self._termination.end_if_peers_ended()
+        self._components.termination.end_if_peers_ended()
         return True
 
     def _continue_periods(self, resumed: ResumeCheckpoint) -> None:
@@ -222,11 +218,11 @@ class Membership:
         job = self._context.job
         if fast_forward.resume_checkpoint is not None or job.assign == "lease" or job.batches_per_step:
             return fast_forward.had_started_next_epoch()
-        with self._lock:
-            self._reconciler.commit_all_data_positions()
+        with self._context.lock:
+            self._components.reconciler.commit_all_data_positions()
         return fast_forward.had_stepped_in_next_epoch
 
-    def _adopt_slowest_epoch_counts(self, num_loaders: int, next_loader: int | None) -> bool:
+    def _adopt_slowest_epoch_counts(self, next_loader: int | None) -> bool:
         """Sets this new worker's counts of finished epochs to those of the slowest worker. Returns False if this worker
         must first replay more finished epochs. Call it under the run's lock.
         """
@@ -237,9 +233,9 @@ class Membership:
             return False
         peers = fast_forward.active_peer_ranks
         if not peers:  # all other workers have left the run, so there is nothing to join
-            self._termination.mark_left_run()
+            self._components.termination.mark_left_run()
             return False
-        for loader in range(num_loaders):
+        for loader in range(self._components.loaders.num_wrapped):
             epoch = fast_forward.min_finished_epochs(peers, loader)
             for stats in (
                 run_state.epoch_loss_sums(loader, epoch, rank),
@@ -259,7 +255,7 @@ class Membership:
     def refresh_script_state(self) -> None:
         """Copies another worker's schedulers again, since they have stepped while this new worker waited for
         a shard."""
-        with self._lock:
+        with self._context.lock:
             self._state_transfer.announce_state_request()
         self._copy_peer_script_state(defer=True)
         self._fast_forward.restore_if_pending()
@@ -269,13 +265,15 @@ class Membership:
         ``defer``."""
         peer_state = self._state_transfer.request_and_await_state()
         if peer_state is None:
-            self._script_counters.restore(None)
+            self._components.script_counters.restore(None)
             script_state = self._checkpointer.script_state
             is_restored = script_state.is_saved_in_variable_snapshot or self._context.job.is_ddp_script
             if not is_restored and (kinds := script_state.stateful_class_names(self._dist_optimizers)):
                 self._context.channel.send(messages.UserNotice(_state_lost_warning(kinds)))
             return
-        restore = partial(self._script_counters.restore, partial(self._state_transfer.load_state, peer_state))
+        restore = partial(
+            self._components.script_counters.restore, partial(self._state_transfer.load_state, peer_state)
+        )
         if defer:
             self._pending_script_state = peer_state
             self._fast_forward.defer_script_state_restore(restore)
@@ -303,10 +301,9 @@ class Membership:
                     document, tensors, self._dist_optimizers, with_rng=is_same_rank
                 )
                 if is_same_rank and "record" in document:  # only checkpoints of version 0.2.0 have this entry
-                    self._script_counters.load_legacy_record(document["record"])
+                    self._components.script_counters.load_legacy_record(document["record"])
                 for loader, samples in document["pass_samples"].items() if is_same_rank else ():
-                    if int(loader) in progress.samples_at_epoch_start:
-                        progress.samples_at_epoch_start[int(loader)] = progress.num_samples - samples
+                    self._components.loaders[int(loader)].samples_at_epoch_start = progress.num_samples - samples
 
             self._fast_forward.defer_script_state_restore(restore)
         self._fast_forward.resume_checkpoint = None
@@ -323,14 +320,14 @@ class Membership:
         if not self.has_stale_script_state:
             return
         while True:  # repeats if the answer came from another new worker, whose own state is out of date
-            with self._lock:
+            with self._context.lock:
                 self._state_transfer.announce_state_request()
             gradients.wait_for_peers()
             peer_state = self._state_transfer.request_and_await_state()
             if peer_state is None or not peer_state[0]["is_behind"]:
                 break
         peer_state = peer_state or self._script_state_from_checkpoint()
-        if not self._script_counters.advance_to_run_step(
+        if not self._components.script_counters.advance_to_run_step(
             position, None if peer_state is None else partial(self._state_transfer.load_state, peer_state)
         ):
             gradients.warn_once("schedule", determinism_errors.lr_schedule_lost_warning())
@@ -361,15 +358,15 @@ class Membership:
         )
         if not self._fast_forward.has_joined or not any(staying):
             return
-        self._local_step_flusher.flush_local_steps()
+        self._components.local_step_flusher.flush_local_steps()
         self._progress.queue_step_metrics()
         self._progress.send_metrics()
         self._checkpointer.save_if_due()
-        self._termination.mark_left_run()
+        self._components.termination.mark_left_run()
         for dist_optimizer in self._dist_optimizers:
             dist_optimizer.prepare_to_leave()
-        with self._lock:
-            self._reconciler.remove_worker(self._rank, include_read=True)
+        with self._context.lock:
+            self._components.reconciler.remove_worker(self._rank, include_read=True)
         self._context.notify_waiters()
         raise WorkerExit
 

@@ -20,6 +20,7 @@ from paceline.core.steps.collectives import Collectives
 from paceline.core.steps.period_flush import LocalStepFlusher
 from paceline.core.steps.termination import TrainingTermination
 from paceline.core.steps.worker_progress import WorkerProgress
+from paceline.protocol.loader_progress import LoaderTable
 
 
 class WorkerComponents:
@@ -43,6 +44,7 @@ class WorkerComponents:
         self.dist_optimizers: list[DistOptimizer] = []  # the gradient synchronizer of each wrapped optimizer
         self.stores: list[DistOptimizer] = []
         self.leases: dict[int, WorkerLeases] = {}  # loader -> its batch reservations
+        self.loaders = LoaderTable()
         self.collectives = collectives
         self.fast_forward = FastForward(context, self.dist_optimizers, is_joiner=not self.collectives.has_joined_run)
         self.progress = WorkerProgress(context, self.dist_optimizers)
@@ -61,7 +63,7 @@ class WorkerComponents:
         self.termination = TrainingTermination(context, self.dist_optimizers, self.progress, self.checkpointer)
         self.reconciler = DeadWorkerReconciler(context, self.dist_optimizers, self.stores, self.leases)
         self.stored_variables = VariableSnapshotStore(
-            context, self.fast_forward, self.progress, self.reconciler, self.leases
+            context, self.fast_forward, self.progress, self.reconciler, self.leases, self.loaders
         )
         self.checkpointer.get_variables_file_bytes = self.stored_variables.snapshot_bytes_for_checkpoint
         self.local_step_flusher = LocalStepFlusher(

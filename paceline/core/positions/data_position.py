@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence, Set
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -16,6 +16,7 @@ from paceline.core.positions.leases import WorkerLeases
 from paceline.core.positions.stream_logs import read_log_text
 from paceline.core.process.process_context import ProcessContext
 from paceline.errors import ConfigError
+from paceline.protocol.loader_progress import LoaderProgress
 from paceline.protocol.sharding import ALL_BATCHES, ShardingHistory
 from paceline.protocol.stream_log import READ_BY_SHARD
 from paceline.protocol.sync_steps import EXITED
@@ -42,15 +43,12 @@ _SHARD_FINISHED_BATCH_COUNT = ALL_BATCHES >> 1
 
 def data_state_dict(
     context: ProcessContext,
-    sizes: Sequence[int],
+    loaders: Sequence[LoaderProgress],
     leases: Mapping[int, WorkerLeases],
-    trained: Set[int],
     data_shard: DataShard,
 ) -> dict[str, Any]:
     """Returns how far all workers are in their data. Call it under the run's lock, after
     ``DeadWorkerReconciler.commit_all_data_positions``.
-
-    ``sizes``: batch size of each loader, 0 if unknown. ``trained``: loaders that are trained on.
     """
     run_state = context.run_state
     job = context.job
@@ -59,7 +57,7 @@ def data_state_dict(
         absences = (run_state.leaving, run_state.joining, run_state.permanently_lost)
         workers = [w for w in range(run_state.rank_limit) if w == context.rank or not any(a[w] for a in absences)]
     loader_states = []
-    for loader, size in enumerate(sizes):
+    for loader, record in enumerate(loaders):
         finished_epochs = list(run_state.finished_epochs(loader))
         # ``epoch``: the epoch of the slowest worker. Faster workers have finished this epoch and wait at its end.
         epoch = min((finished_epochs[w] for w in workers), default=0)
@@ -71,7 +69,9 @@ def data_state_dict(
             data_shard, trained_before_reshard=history.batches_done_in_past_shardings(history.latest_sharding_id)
         ).trained_batch_records(loader, epoch)
         before = tuple(
-            msgspec.structs.replace(batches, batch_size=batches.batch_size or size, has_same_sharding=False)
+            msgspec.structs.replace(
+                batches, batch_size=batches.batch_size or record.batch_size, has_same_sharding=False
+            )
             for batches in before
         )
         # ``done``: how many batches of its latest shard of the epoch each worker has trained on.
@@ -93,11 +93,11 @@ def data_state_dict(
             )
             if data_shard.balanced_batch_sizes and len({*done}) > 1
             else (),
-            "size": size,
+            "size": record.batch_size,
             "ledger": leases[loader].lease_table.epoch_progress() if loader in leases else None,
             "decided": run_state.last_stop_check_epoch_by_loader[loader],
             "evaluated": run_state.loader_evaluated[loader],
-            "trained": loader in trained,
+            "trained": record.is_training,
             "uncut": not data_shard.averages_all_workers,
         }
         if stream_log := read_log_text(context.directory, loader, epoch):

@@ -8,16 +8,25 @@ from __future__ import annotations
 import os
 import shutil
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
+from paceline.core.data.sharded_stream import cannot_divide_error
 from paceline.core.process.process_context import ProcessContext
 from paceline.errors import ConfigError, HostError, format_warning
 from paceline.protocol import messages
-from paceline.protocol.stream_log import RunResumed, ShardClaimed, ShardOpened, StreamLogEntry, StreamOpened
+from paceline.protocol.stream_log import (
+    READ_BY_SHARD,
+    READ_WHOLE,
+    RunResumed,
+    ShardClaimed,
+    ShardOpened,
+    StreamLogEntry,
+    StreamOpened,
+)
 
 _DIRECTORY = "streams"
 _CHANGED_STREAM_REASON = "the rest of this epoch repeats some samples, and leaves out others"
@@ -52,6 +61,50 @@ def has_epoch_begun(loader_state: Mapping[str, Any]) -> bool:
 
 def _log_path(directory: Path, loader: int, epoch: int) -> Path:
     return directory / _DIRECTORY / f"{loader}-{epoch}.jsonl"
+
+
+class StreamLogs:
+    """Decides how each stream is read, and keeps the log of its current epoch open. ``get_shared_epoch(loader)``: that
+    epoch; None if the workers do not share it."""
+
+    def __init__(self, context: ProcessContext, get_shared_epoch: Callable[[int], int | None]) -> None:
+        self._context = context
+        self._get_shared_epoch = get_shared_epoch
+        self._stream_log_by_loader: dict[int, StreamLog] = {}
+
+    def choose_stream_reading(self, loader: int, num_shards: int) -> None:
+        """Decides whether a new loader is read by shard, unless another worker or a checkpoint has decided already.
+        ``num_shards``: 0 if the loader cannot be read by shard. Raises ConfigError."""
+        readings = self._context.run_state.stream_readings
+        with self._context.lock:
+            has_enough = num_shards >= max(self._context.job.workers, 2)
+            readings[loader] = readings[loader] or (READ_BY_SHARD if has_enough else READ_WHOLE)
+        if readings[loader] == READ_BY_SHARD and not num_shards:
+            raise cannot_divide_error(loader, self._context.rank)
+
+    def stream_reading(self, loader: int) -> int:
+        return int(self._context.run_state.stream_readings[loader])
+
+    def is_read_by_shard(self, loader: int) -> bool:
+        return self.stream_reading(loader) >= READ_BY_SHARD
+
+    def open_stream_log(self, loader: int, opened: StreamOpened) -> list[StreamLogEntry]:
+        log = self._stream_log_by_loader.pop(loader, None)
+        if (epoch := self._get_shared_epoch(loader)) is None:
+            return []
+        if log is None or log.epoch != epoch:
+            log = StreamLog(self._context, loader, epoch)
+        self._stream_log_by_loader[loader] = log
+        return log.open(opened)
+
+    def append_to_stream_log(self, loader: int, entries: list[StreamLogEntry]) -> None:
+        if (log := self._stream_log_by_loader.get(loader)) is not None:
+            log.append(entries)
+
+    def claim_shard(self, loader: int, claim: ShardClaimed) -> int:
+        if (log := self._stream_log_by_loader.get(loader)) is None:
+            raise ConfigError(f"worker {self._context.rank} has claimed a shard of loader {loader} outside an epoch")
+        return log.claim(claim)
 
 
 class StreamLog:

@@ -29,6 +29,7 @@ from paceline.core.variables import variable_files
 from paceline.core.variables.variable_files import SnapshotHeader
 from paceline.errors import format_warning
 from paceline.protocol import messages
+from paceline.protocol.loader_progress import LoaderTable
 from paceline.protocol.sync_steps import EXITED
 
 REPLACED = "replaced"
@@ -86,6 +87,7 @@ class VariableSnapshotStore:
         progress: WorkerProgress,
         reconciler: DeadWorkerReconciler,
         leases: Mapping[int, WorkerLeases],
+        loaders: LoaderTable,
     ) -> None:
         self._context = context
         self._run_state = context.run_state
@@ -94,7 +96,7 @@ class VariableSnapshotStore:
         self._progress = progress
         self._reconciler = reconciler
         self._leases_by_loader = leases
-        self.positions: Mapping[int, tuple[int, int]] = {}  # loader -> (ID of its epoch, number of batches read)
+        self._loaders = loaders
         self.get_epoch: Callable[[int], int] = lambda _: 0
         kinds = {
             "": fast_forward.has_joined,
@@ -105,7 +107,7 @@ class VariableSnapshotStore:
         self._snapshot_path = variable_files.snapshot_path(context.directory, context.rank)
         # Header of the snapshot file that the replaced process left.
         self._predecessor_snapshot_header: SnapshotHeader | None = None
-        self.is_loop_starting = False  # True at the start of a loop, until ``positions`` contains the loop's epoch
+        self.is_loop_starting = False  # True at the start of a loop, until the loader's position has the loop's epoch
         self._epoch_of_last_snapshot: int | None = None
         self._can_replay = True
         self._num_ahead_by_loader: dict[int, int] = {}
@@ -136,7 +138,7 @@ class VariableSnapshotStore:
                 os.link(self._snapshot_path, path)
 
     def _make_header(self, loader: int, size_bytes: int) -> SnapshotHeader:
-        epoch_id, batches = self.positions.get(loader, (0, 0))
+        epoch_id, batches = self._loaders[loader].position
         if self.is_loop_starting and (not epoch_id or epoch_from_epoch_id(epoch_id) < self.get_epoch(loader)):
             epoch_id = make_epoch_id(loader, self.get_epoch(loader))
             batches = 0
@@ -203,7 +205,7 @@ class VariableSnapshotStore:
         is_of_checkpoint = (
             self._predecessor_snapshot_header.num_batches_since_snapshot >= 0
             and not self._fast_forward.are_steps_ignored
-            and loader in self.positions
+            and self._loaders[loader].position[0] != 0
         )
         if is_of_checkpoint and (stored := variable_files.read_snapshot(self._snapshot_path)) is not None:
             # Rewrite the header now: the resumed run counts positions from a new origin, and this worker may die before

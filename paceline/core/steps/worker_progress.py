@@ -56,8 +56,6 @@ class WorkerProgress:
         # Batch count at the last call of ``run.sum`` or ``run.mean``; -1 before the first.
         self.batch_count_at_last_sum = -1
         self.shard_evaluations: list[ShardEvaluationRecord] = []  # evaluations since the last optimizer step
-        # Loader index -> total samples read when its last iteration began.
-        self.samples_at_epoch_start: dict[int, int] = {}
         self.current_batch_size = 1
         self.samples_without_loader = 0  # samples of the next step if the script has no wrapped loader; 0 if unknown
         self.num_worker_steps = 0  # number of steps of all optimizers of this worker

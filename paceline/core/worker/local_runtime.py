@@ -88,7 +88,7 @@ class LocalRuntime:
             Collectives(context, before_call=self._prepare_for_collective, get_call_site=get_call_site),
             after_sync=lambda index, step_result: self.steps.record_synced_step(index, step_result),
             get_position=self._data_position_state_dict,
-            get_worker_state=lambda: self.epoch_tracker.state_dict(),
+            get_worker_state=lambda: self.epoch_tracker.batches.state_dict(),
         )
         self.dist_optimizers = self.components.dist_optimizers
         self._fast_forward = self.components.fast_forward
@@ -100,7 +100,7 @@ class LocalRuntime:
         )
         self.data_shard = replace(
             DataShard.for_worker(context.job, context.rank, context.trained_batches),
-            balanced_batch_sizes=self.epoch_tracker.batch_balancer,
+            balanced_batch_sizes=self.epoch_tracker.batches.batch_balancer,
         )
         self._run_state.on_wakeup = self._membership.recover_and_serve_peers
         # Warns of objects that were not wrapped; None if the script runs in another process.
@@ -116,10 +116,10 @@ class LocalRuntime:
         self.lockstep_calls = LockstepRuntime(self.components, self.steps)
         self.components.checkpointer.embedding_step_by_optimizer = self.embedding_calls.reported_step_by_optimizer
         # The parts of ``WorkerRuntime`` that a member implements.
-        self.loop_calls = self.epoch_tracker
-        self.loop_state = self.epoch_tracker
+        self.loop_calls = self.epoch_tracker.loop_calls
+        self.loop_state = self.epoch_tracker.batches
         self.variable_calls = self.components.stored_variables
-        self.claim_batch = self.epoch_tracker.claim_batch
+        self.claim_batch = self.epoch_tracker.batches.claim_batch
         self.may_finish_batch = self.components.termination.may_finish_batch_after_end
         self.join_run_unless_replaying = self.steps.join_run_unless_replaying
         self.may_step = self.steps.may_step
@@ -214,7 +214,7 @@ class LocalRuntime:
         if index == 0 and replaces is None and not self.has_joined:
             # A restarted script may have loaded its own checkpoint before ``run.wrap``. If so, the epochs before that
             # checkpoint are skipped.
-            self.epoch_tracker.skip_to_script_checkpoint(
+            self.epoch_tracker.replay.skip_to_script_checkpoint(
                 params_fingerprint(dist_optimizer.parameters) if fingerprint is None else fingerprint,
                 has_optimizer_state=bool(optimizer.state),
             )
@@ -305,16 +305,19 @@ class LocalRuntime:
     def register_loader(self, data_fingerprint: int, batch_size: int, num_shards: int) -> int:
         """Registers a loader and returns its number. ``data_fingerprint``: hash of its data. ``batch_size``: batch
         size, 0 if unknown. With ``--assign lease``, all workers must call this together."""
-        index = self.epoch_tracker.add_loader(batch_size)
-        self.epoch_tracker.choose_stream_reading(index, num_shards)
+        index = self.epoch_tracker.batches.add_loader(batch_size)
+        self.epoch_tracker.streams.choose_stream_reading(index, num_shards)
         self.data_shard = self.data_shard.adjust_resume_to_batch_size(index, batch_size)
         trained_batches = self.data_shard.trained_at_old_batch_size(index)
         if trained_batches is not None:
-            self.epoch_tracker.resharded_on_resume[index] = trained_batches
+            self.epoch_tracker.loaders[index].resharded_on_resume = (
+                trained_batches.epoch,
+                trained_batches.batches_per_worker,
+            )
         self.components.progress.add_loader(index)
         if self.job.data == "shared":
             self.context.channel.send(messages.DataFingerprint(index, data_fingerprint))
-        if self.job.assign == "lease" and not self.epoch_tracker.is_read_by_shard(index):
+        if self.job.assign == "lease" and not self.epoch_tracker.streams.is_read_by_shard(index):
             self._allocate_shared_lease_table(index)
         return index
 
@@ -323,7 +326,7 @@ class LocalRuntime:
         memory, _ = self.components.collectives.allocate_shared(
             "ledger", b"", leases_bytes(workers), f"the ledger of loader {loader}"
         )
-        on_returned = partial(self.epoch_tracker.publish_returned_batches, loader)
+        on_returned = partial(self.epoch_tracker.batches.publish_returned_batches, loader)
         leases = WorkerLeases(
             memory, self.components.collectives.last_collective_id, self.context.lock, self.rank, workers, on_returned
         )
@@ -331,7 +334,7 @@ class LocalRuntime:
         resumed = self._checkpoint_to_resume() if leases.has_never_started_epoch else None
         if resumed is not None and loader < len(resumed.training_state["loaders"]):
             lease_table = resumed.training_state["loaders"][loader]["ledger"]
-            if lease_table is not None and loader not in self.epoch_tracker.resharded_on_resume:
+            if lease_table is not None and self.epoch_tracker.loaders[loader].resharded_on_resume is None:
                 leases.restore_from_checkpoint(*lease_table)
 
     def _checkpoint_to_resume(self) -> ResumeCheckpoint | None:
@@ -358,9 +361,9 @@ class LocalRuntime:
         )
         # If the replay is over, join the run before this collective call.
         if self._fast_forward.is_replay_finished and not has_more_to_wrap:
-            self._membership.join(self.epoch_tracker.num_loaders)
+            self._membership.join()
             self._fast_forward.restore_if_pending()
-        if not self.epoch_tracker.num_loaders:
+        if not self.epoch_tracker.loaders.num_wrapped:
             # Average the local steps now: a script without loaders never reaches the end of an epoch.
             self.components.local_step_flusher.flush_local_steps()
         self.components.progress.primary_optimizer.let_next_step_choose_primary()
@@ -396,9 +399,9 @@ class LocalRuntime:
         self._share_or_revert_script_load(self.dist_optimizers[index], is_optimizer_state=True)
 
     def _share_or_revert_script_load(self, dist_optimizer: DistOptimizer, *, is_optimizer_state: bool) -> None:
-        if not self.has_joined and not self.epoch_tracker.has_iterated_loader and dist_optimizer.step:
+        if not self.has_joined and self.epoch_tracker.reader_thread_id is None and dist_optimizer.step:
             first = not is_optimizer_state and dist_optimizer is self.dist_optimizers[0]
-            self.epoch_tracker.skip_to_script_checkpoint(
+            self.epoch_tracker.replay.skip_to_script_checkpoint(
                 params_fingerprint(dist_optimizer.replica.loaded_parameters) if first else 0,
                 has_optimizer_state=is_optimizer_state,
             )
@@ -461,8 +464,8 @@ class LocalRuntime:
         self.context.channel.send(messages.DataFingerprint(0, order_hash, column=column, row_set_hash=row_set_hash))
 
     def report_batch_norm(self) -> None:
-        if self.epoch_tracker.batch_balancer is not None:
-            self.epoch_tracker.batch_balancer.warn_of_batch_norm()
+        if self.epoch_tracker.batches.batch_balancer is not None:
+            self.epoch_tracker.batches.batch_balancer.warn_of_batch_norm()
 
     def warn_of_unwrapped_objects(self) -> None:
         if not self.dist_optimizers or (self.unwrapped_check is not None and self.unwrapped_check.is_check_due):
@@ -475,12 +478,12 @@ class LocalRuntime:
         is_stopped = self.finished or bool(self._run_state.is_interrupted)
         for text in self.unwrapped_check.find_new_warnings(
             self.dist_optimizers,
-            self.epoch_tracker.num_loaders,
+            self.epoch_tracker.loaders.num_wrapped,
             self.components.progress,
             at_end=at_end,
             is_stopped=is_stopped,
             reader_thread_id=self.epoch_tracker.reader_thread_id,
-            active_loaders=self.epoch_tracker.active_loaders,
+            active_loaders=self.epoch_tracker.loaders.active,
         ):
             self.context.channel.send(messages.UserNotice(text))
 
@@ -492,9 +495,8 @@ class LocalRuntime:
         self.components.reconciler.commit_all_data_positions()
         data_state = data_position.data_state_dict(
             self.context,
-            self.epoch_tracker.batch_size_by_loader,
+            self.epoch_tracker.loaders.wrapped,
             self.components.leases,
-            self._epoch_barrier.training_loaders,
             self.data_shard,
         )
         step_counts = self.components.progress.primary_optimizer.step_counts_for_checkpoint(

@@ -135,7 +135,7 @@ class RuntimeSteps:
             return False
         if not self.join_run_unless_replaying():
             return False
-        if not self._epoch_tracker.num_loaders:
+        if not self._epoch_tracker.loaders.num_wrapped:
             # Save a due checkpoint and let workers join or leave. With loaders, this runs before each batch instead.
             is_within_iteration = self._progress.primary_optimizer.has_yet_to_step_after_primary(index)
             self._epoch_tracker.on_step_boundary(should_save=not is_within_iteration)
@@ -151,7 +151,7 @@ class RuntimeSteps:
             # Samples count in the metrics even if the script discarded their gradients.
             self._progress.step_metrics.samples += (
                 self._progress.num_samples - self._samples_at_last_step
-                if self._epoch_tracker.num_loaders
+                if self._epoch_tracker.loaders.num_wrapped
                 else self._progress.samples_without_loader
             )
             self._samples_at_last_step = self._progress.num_samples
@@ -171,7 +171,7 @@ class RuntimeSteps:
             self._progress.loss_since_last_stop_check,
             next_action,
             1,
-            self._epoch_tracker.data_position(),
+            self._epoch_tracker.batches.data_position(),
         )
 
     def _count_step_on_batch(self) -> bool:
@@ -188,7 +188,9 @@ class RuntimeSteps:
     def _num_samples_in_gradient(self, index: int) -> float:
         """Returns the number of samples behind this step's gradient."""
         return (
-            float(self._progress.sample_counter.samples_in_gradient(index)) if self._epoch_tracker.num_loaders else 1.0
+            float(self._progress.sample_counter.samples_in_gradient(index))
+            if self._epoch_tracker.loaders.num_wrapped
+            else 1.0
         )
 
     def _run_checks_after_step(
@@ -204,15 +206,15 @@ class RuntimeSteps:
             )
             self.nonfinite_loss_check.raise_if_diverged()
         self._progress.record_exchange_time(step_result)
-        if self._epoch_tracker.batch_balancer is not None and is_primary and not skip_gradient:
-            self._epoch_tracker.batch_balancer.measure_step_speed(
+        if self._epoch_tracker.batches.batch_balancer is not None and is_primary and not skip_gradient:
+            self._epoch_tracker.batches.batch_balancer.measure_step_speed(
                 push.data_position, self._progress.total_compute_s, int(self._progress.step_metrics.samples)
             )
         self._warn_of_unwrapped()
         if step_result is not None:
             self.record_synced_step(index, step_result)
         else:
-            self._epoch_tracker.mark_loader_as_training()
+            self._epoch_tracker.batches.mark_loader_as_training()
             reason = termination.local_step_stop_reason() if self._pace.averages_parameters else None
             if reason is not None:
                 self._components.local_step_flusher.flush_local_steps(index)
@@ -224,7 +226,7 @@ class RuntimeSteps:
         """Counts a step taken with the other workers. Ends training if this was the last step."""
         is_primary = self._progress.primary_optimizer.is_primary(index)
         if not step_result.is_finished:
-            self._epoch_tracker.record_gradient_applied(applied=step_result.is_applied)
+            self._epoch_tracker.batches.record_gradient_applied(applied=step_result.is_applied)
         if not step_result.is_applied and not is_primary:
             self._progress.step_metrics.dropped += not step_result.is_finished
         elif step_result.is_finished:
@@ -242,7 +244,7 @@ class RuntimeSteps:
                 self._membership.recover_and_serve_peers()
             self._components.termination.stop_or_save_after_sync_step(step_result)
             # With loaders, KeyboardInterrupt is raised at the next batch instead; else after the last optimizer's step.
-            if not self._epoch_tracker.num_loaders and len(self._components.dist_optimizers) == 1:
+            if not self._epoch_tracker.loaders.num_wrapped and len(self._components.dist_optimizers) == 1:
                 self._components.termination.raise_if_interrupted()
 
     def record_async_step(self, dist_optimizer: DistOptimizer, index: int, entry: LogEntry) -> None:
@@ -266,4 +268,4 @@ class RuntimeSteps:
         """True if the script really trains, False while it replays finished epochs. Joins the run first if needed."""
         if self._components.fast_forward.are_steps_ignored or self._components.fast_forward.has_epochs_to_replay:
             return False
-        return self._components.fast_forward.has_joined or self._membership.join(self._epoch_tracker.num_loaders)
+        return self._components.fast_forward.has_joined or self._membership.join()

@@ -131,16 +131,16 @@ class ScalarReducer:
         )
 
     def _make_reduce_call(self, reduce_request: ReduceRequest) -> ReduceCall:
-        if self._epoch_tracker.active_loaders:  # in a loop over a loader, perhaps an evaluation within an epoch
+        if self._epoch_tracker.loaders.active:  # in a loop over a loader, perhaps an evaluation within an epoch
             is_training = reduce_request.is_training or self._epoch_tracker.is_within_training_epoch
         else:  # without loaders, a script trains from its first step on
-            is_training = not self._epoch_tracker.num_loaders and self._components.progress.num_worker_steps > 0
+            is_training = not self._epoch_tracker.loaders.num_wrapped and self._components.progress.num_worker_steps > 0
         return ReduceCall(reduce_request.call_site_id, self._epoch_tracker.num_training_epochs, is_training)
 
     def _record_call_site(self, reduce_request: ReduceRequest, epoch: int) -> bool:
         """True if the script has already called ``run.sum`` at this line in the same epoch."""
         previous = self._last_call_by_site.pop(reduce_request.call_site_id, None)
-        if not self._epoch_tracker.active_loaders:
+        if not self._epoch_tracker.loaders.active:
             return False
         steps = -1 if reduce_request.is_training else self._components.progress.num_worker_steps
         position = (epoch, steps)
@@ -249,7 +249,7 @@ class ScalarReducer:
         memory = self._memory
         run_state = self._run_state
         rank = self._rank
-        self._result_history.skip_to_offset(self._epoch_tracker.skipped_sum_history_bytes)
+        self._result_history.skip_to_offset(self._epoch_tracker.replay.skipped_sum_history_bytes)
         while not self._components.fast_forward.has_joined:
             is_dummy_batch = self._components.fast_forward.are_steps_ignored
             end = memory.results_file_size

@@ -22,7 +22,7 @@ def explain_failure(failure: ProcessFailed, runtime: LocalRuntime) -> ProcessFai
     has_no_group = _NO_PROCESS_GROUP_TEXT in what
     progress = runtime.components.progress
     epoch_tracker = runtime.epoch_tracker
-    is_unsummed = not epoch_tracker.active_loaders and progress.last_eval_start_batch >= max(
+    is_unsummed = not epoch_tracker.loaders.active and progress.last_eval_start_batch >= max(
         progress.batch_count_at_last_sum, 0
     )
     if is_unsummed and (has_no_group or "raised AssertionError" in what):
@@ -39,9 +39,9 @@ def explain_failure(failure: ProcessFailed, runtime: LocalRuntime) -> ProcessFai
         return replace(failure, why=why, fix="Ignite's Engine in place of DeterministicEngine (deterministic=False)")
     size = next(
         (
-            size
-            for size in epoch_tracker.batch_size_by_loader
-            if progress.current_batch_size < size and _mentions_number(what, size)
+            loader.batch_size
+            for loader in epoch_tracker.loaders.wrapped
+            if progress.current_batch_size < loader.batch_size and _mentions_number(what, loader.batch_size)
         ),
         None,
     )

@@ -88,7 +88,7 @@ class ProxyEpochHandler:
             )
         if call.is_call_to(RpcMethods.end_loop, RpcMethods.on_loop_break):
             self.model_buffers.receive_buffers()
-        result = call.dispatch(self._epoch_tracker)
+        result = call.dispatch(self._epoch_tracker.loop_calls)
         if call.is_call_to(RpcMethods.begin_loop) or (is_continued and getattr(call, "is_open", False)):
             self._started_loaders.add(loader)
             if is_continued or result[0]:
@@ -99,7 +99,7 @@ class ProxyEpochHandler:
         return self._runtime.register_loader(fingerprint, batch_size, num_shards)
 
     def get_split_sizes(self, loader: int, epoch: int, sharding: int, global_batch: int) -> list[int]:
-        sizes = self._runtime.epoch_tracker.batch_balancer
+        sizes = self._runtime.epoch_tracker.batches.batch_balancer
         sizes_of = (
             None
             if sizes is None
@@ -108,7 +108,7 @@ class ProxyEpochHandler:
         return [] if sizes_of is None else list(sizes_of(global_batch))
 
     def get_split_history(self, loader: int, epoch: int, sharding: int) -> list[tuple[int, list[int]]]:
-        sizes = self._runtime.epoch_tracker.batch_balancer
+        sizes = self._runtime.epoch_tracker.batches.batch_balancer
         history = (
             () if sizes is None else sizes.batch_size_changes(self._validate_loader_index(loader), epoch, sharding)
         )
@@ -146,9 +146,9 @@ class ProxyEpochHandler:
         self._runtime.variable_calls.set_replay_muted(is_muted)
 
     def _validate_loader_index(self, loader: Any) -> int:
-        if not 0 <= loader < self._epoch_tracker.num_loaders:
+        if not 0 <= loader < self._epoch_tracker.loaders.num_wrapped:
             raise ConfigError(
-                f"received a request for loader {loader}; {self._epoch_tracker.num_loaders} have been wrapped"
+                f"received a request for loader {loader}; {self._epoch_tracker.loaders.num_wrapped} have been wrapped"
             )
         return int(loader)
 
@@ -158,7 +158,7 @@ class ProxyEpochHandler:
         return loader
 
     def _get_lease_source(self, loader: int) -> LeaseSource:
-        leases = self._epoch_tracker.leases(loader)
+        leases = self._epoch_tracker.batches.leases(loader)
         if leases is None:
             raise ConfigError(f"received a request for a lease, but loader {loader} has none")
         return leases

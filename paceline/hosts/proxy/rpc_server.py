@@ -410,7 +410,7 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
                 has_just_joined
                 or dist_optimizer.should_send_parameters(
                     call,
-                    has_waited=epoch_tracker.has_waited_for_peers,
+                    has_waited=epoch_tracker.barrier.has_waited_for_peers,
                     has_epochs_to_replay=runtime.components.fast_forward.has_epochs_to_replay,
                 )
             ):
@@ -443,7 +443,8 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
             force=has_just_joined or is_averaged_again or is_batch_call,
         )
         batches_applied = {
-            loader: epoch_tracker.was_gradient_applied(loader) for loader in range(epoch_tracker.num_loaders)
+            loader: epoch_tracker.batches.was_gradient_applied(loader)
+            for loader in range(epoch_tracker.loaders.num_wrapped)
         }
         stepped = (
             self._proxy_optimizer_by_index.get(getattr(call, "dist_optimizer", -1))
@@ -454,7 +455,7 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
             finished=runtime.finished,
             schedulers_frozen=runtime.schedulers_frozen,
             step=runtime.step_number,
-            loader_epochs=[epoch_tracker.epoch(loader) for loader in range(epoch_tracker.num_loaders)],
+            loader_epochs=[epoch_tracker.batches.epoch(loader) for loader in range(epoch_tracker.loaders.num_wrapped)],
             was_batch_applied_by_loader={
                 loader: result for loader, result in batches_applied.items() if result is not None
             },
@@ -464,7 +465,9 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
             mirror_step_by_optimizer=mirror_steps,
             sent_version_by_optimizer=parameters_sent,
             optimizers_leaving_allreduce=unshared,
-            shardings=[epoch_tracker.shard_assignment(loader) for loader in range(epoch_tracker.num_loaders)],
+            shardings=[
+                epoch_tracker.batches.shard_assignment(loader) for loader in range(epoch_tracker.loaders.num_wrapped)
+            ],
             num_workers=runtime.num_workers,
             is_main=runtime.is_main,
             has_joined=runtime.has_joined,
@@ -473,7 +476,7 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
             num_param_edit_discards=runtime.components.fast_forward.num_param_change_discards,
             is_checkpoint_due=runtime.components.checkpointer.is_due,
             started_batch_counts={
-                loader: epoch_tracker.started_batch_counts(loader) for loader in runtime.components.leases
+                loader: leases.lease_table.started_batch_counts for loader, leases in runtime.components.leases.items()
             },
             server_wait_by_optimizer=server_waits,
             optimizers_sent_compressed=[
@@ -481,7 +484,7 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
             ],
             new_group_by_optimizer={stepped.index: stepped.new_group} if stepped and stepped.new_group else {},
             optimizers_finishing_batch=[*filter(runtime.may_finish_batch, self._proxy_optimizer_by_index)],
-            pending_join=epoch_tracker.pending_join,
+            pending_join=epoch_tracker.batches.pending_join,
             gradient_weights=runtime.gradient_weight_by_rank
             if self._context.job.layout != "none" or runtime.embedding_calls.reported_step_by_optimizer
             else {},

@@ -14,6 +14,7 @@ from paceline.core.memory.channel import Channel
 from paceline.core.memory.process_lock import InterProcessLock
 from paceline.core.memory.run_state import RunState
 from paceline.core.process.process_context import ProcessContext
+from paceline.protocol.loader_progress import LoaderTable
 from paceline.protocol.sharding import ShardAssignment
 from paceline.system import segment
 
@@ -34,7 +35,7 @@ def host() -> Iterator[tuple[RunState, list[EpochSharding]]]:
                 job, "worker", rank, Path(), launcher_end, run_state, InterProcessLock(run_state_fd, run_state.journal)
             )
         )
-    yield contexts[0].run_state, [EpochSharding(context, ()) for context in contexts]
+    yield contexts[0].run_state, [EpochSharding(context, LoaderTable(), ()) for context in contexts]
     worker_end.close()
     launcher_end.close()
     os.close(run_state_fd)
@@ -81,7 +82,7 @@ def test_worker_two_epochs_ahead_shards_as_in_evaluation(
         run_state.finished_epochs(0)[2] = number
         assert shardings[2].assign_shard(0, number, is_training=True)
     assert shardings[2].current_assignment(0) == ShardAssignment(2, 3)
-    assert shardings[2].num_reshards(0) is None
+    assert shardings[2]._loaders[0].shard.sharding is None
     assert run_state.sharding_state.sharding_history(0, 2) is None
     run_state.mark_dead(1, permanent=True)
     shardings[0].assign_shard(0, 0, is_training=True)
