@@ -121,7 +121,7 @@ def _notifications() -> list[Any]:
     notes.on_script_end(5)
     notes.log(0.5, {"loss": 0.25})
     notes.show_notice("warning")
-    notes.report_local_step(0, False, 1, True, b"\1\0")
+    notes.report_local_step(0, False, 1, PushedGradientsInfo(b"\1\0"))
     notes.on_zero_grad(0, True)
     notes.report_sent_bytes(0, 4096)
     notes.forbid_replay()

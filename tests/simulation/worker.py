@@ -28,6 +28,7 @@ from paceline.core.data.loader_iterator import LeaseSource, WorkerLoader
 from paceline.core.exchange import dist_optimizer as exchange_module
 from paceline.core.exchange import parameter_server, process_group_optimizer
 from paceline.core.exchange.dist_optimizer import DistOptimizer
+from paceline.core.exchange.periods.period_factory import make_period
 from paceline.core.exchange.process_group_optimizer import ProcessGroupOptimizer
 from paceline.core.exchange.shard_updater import LogApplier, ShardUpdater
 from paceline.core.exchange.shards import ShardCache
@@ -418,7 +419,7 @@ class SimulatedExchange(DistOptimizer):
         self.memory: Any = SimulatedMemory(host)
         self.spec: Any = spec_of(host)
         self.spec.process_group_backend = "simulated" if isinstance(self, ProcessGroupOptimizer) else ""
-        self.inner_optimizer = None
+        self.period = make_period(self, self._pace)
         self.was_gradient_finite = True
         self._version_after_step, self._pulled_version, self._has_warned_of_lost_edits = 0, None, False
 
@@ -445,8 +446,7 @@ class SimulatedExchange(DistOptimizer):
 
     def attach_shared_memory(self, memory: Any, segment_id: int, on_step_entry: Any) -> None:
         super().attach_shared_memory(memory, segment_id, on_step_entry)
-        if self.inner_optimizer is not None:
-            self.inner_optimizer.original_step = self.replica.own_step  # type: ignore[attr-defined]
+        self.period.original_step = self.replica.own_step  # type: ignore[attr-defined]
 
 
 class SimulatedGroupExchange(ProcessGroupOptimizer, SimulatedExchange):

@@ -36,7 +36,7 @@ class LocalWeightsCheck:
         dist_optimizer = self._dist_optimizers[index]
         if (
             self._should_check_edits
-            and not (dist_optimizer.num_unsent_local_steps or dist_optimizer.has_pending_load)
+            and not (dist_optimizer.period.num_steps or dist_optimizer.has_pending_load)
             and dist_optimizer.replica.find_edited_params_mask()
         ):
             self._should_check_edits = False
@@ -47,7 +47,7 @@ class LocalWeightsCheck:
 
     def on_model_read(self, module: nn.Module) -> None:
         if any(parameter.requires_grad for parameter in module.parameters(recurse=False)):
-            self._has_read_own_weights = any(each.num_unsent_local_steps for each in self._dist_optimizers)
+            self._has_read_own_weights = any(each.period.num_steps for each in self._dist_optimizers)
 
     def forget_reads(self) -> None:
         """Called while training continues: a read within the loop, as for a moving average, is not the result."""

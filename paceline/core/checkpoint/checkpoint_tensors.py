@@ -22,9 +22,9 @@ from torch import nn, optim
 
 from paceline.config import Job
 from paceline.core.checkpoint.checkpoints import CheckpointStore
-from paceline.core.checkpoint.open_periods import PERIOD_FILE_PREFIX, find_periods_to_continue
 from paceline.core.checkpoint.sync_mode_conversion import convert_step_counts
 from paceline.core.exchange.dist_optimizer import DistOptimizer
+from paceline.core.exchange.periods.open_periods import PERIOD_FILE_PREFIX, find_periods_to_continue
 from paceline.core.memory.channel import Channel
 from paceline.core.params.flat_layout import DTYPES_BY_NAME, dtype_name, is_active_rows_weight, is_remote
 from paceline.core.params.packing import TensorsByKey

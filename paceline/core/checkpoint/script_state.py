@@ -192,8 +192,8 @@ class ScriptState:
     ) -> None:
         """Restores the worker's own weights and step count within a period of ``local:H``, by optimizer index."""
         for index, dist_optimizer in enumerate(dist_optimizers):
-            if index in periods and dist_optimizer.inner_optimizer is not None:
-                dist_optimizer.inner_optimizer.load_state_dict(periods[index])
+            if index in periods:
+                dist_optimizer.period.load_state_dict(periods[index])
 
     def _load_optimizers_and_buffers(
         self, document: dict[str, Any], tensors: TensorsByKey, dist_optimizers: Sequence[LocalOptimizerState]

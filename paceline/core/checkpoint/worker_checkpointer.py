@@ -16,9 +16,9 @@ from typing import Any
 from paceline.core.checkpoint import checkpoint_tensors
 from paceline.core.checkpoint.checkpoint_format import EMBEDDING_FILE_PREFIX
 from paceline.core.checkpoint.checkpoint_schedule import CheckpointTimer
-from paceline.core.checkpoint.open_periods import PERIOD_FILE_PREFIX, OpenPeriods, pack_open_periods
 from paceline.core.checkpoint.script_state import VARIABLES_KEY, ScriptState
 from paceline.core.exchange.dist_optimizer import DistOptimizer
+from paceline.core.exchange.periods.open_periods import PERIOD_FILE_PREFIX, OpenPeriods, pack_open_periods
 from paceline.core.exchange.recent_steps import read_recent_steps
 from paceline.core.params.packing import TensorsByKey, bytes_to_tensor
 from paceline.core.process.process_context import ProcessContext

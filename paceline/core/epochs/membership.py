@@ -11,10 +11,10 @@ from collections.abc import Callable
 from functools import partial
 
 from paceline.core.checkpoint.checkpoint_tensors import ResumeCheckpoint, SavedWorkerState
-from paceline.core.checkpoint.open_periods import has_open_period
 from paceline.core.epochs.batch_gradients import BatchGradients
 from paceline.core.epochs.epoch_barrier import EpochBarrier
 from paceline.core.epochs.worker_components import WorkerComponents
+from paceline.core.exchange.periods.open_periods import has_open_period
 from paceline.core.exchange.synchronizer import Synchronizer
 from paceline.core.restart.state_transfer import ScriptStateTransfer
 from paceline.core.steps import determinism_errors

@@ -9,6 +9,7 @@ from paceline.core.checkpoint.script_state import ScriptState
 from paceline.core.checkpoint.worker_checkpointer import WorkerCheckpointer
 from paceline.core.epochs.batch_gradients import BatchGradients
 from paceline.core.exchange.dist_optimizer import DistOptimizer
+from paceline.core.exchange.periods.period_flush import LocalStepFlusher
 from paceline.core.exchange.synchronizer import StepResult
 from paceline.core.positions.leases import WorkerLeases
 from paceline.core.process.process_context import ProcessContext
@@ -17,7 +18,6 @@ from paceline.core.restart.reconciler import DeadWorkerReconciler
 from paceline.core.restart.script_counters import ScriptCounters
 from paceline.core.restart.stored_variables import VariableSnapshotStore
 from paceline.core.steps.collectives import Collectives
-from paceline.core.steps.period_flush import LocalStepFlusher
 from paceline.core.steps.termination import TrainingTermination
 from paceline.core.steps.worker_progress import WorkerProgress
 from paceline.protocol.loader_progress import LoaderTable
@@ -67,5 +67,5 @@ class WorkerComponents:
         )
         self.checkpointer.get_variables_file_bytes = self.stored_variables.snapshot_bytes_for_checkpoint
         self.local_step_flusher = LocalStepFlusher(
-            context, self.dist_optimizers, self.progress, self.termination, after_sync
+            context, self.dist_optimizers, self.progress, self.termination.accepts_local_steps, after_sync
         )

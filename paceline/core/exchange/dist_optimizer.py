@@ -1,6 +1,6 @@
 """Does a worker's part of ``optimizer.step()``: sends its gradient and copies the latest parameters.
 
-The worker writes its gradient, or the result of H local steps (``local_sgd.py``), into its slot in shared memory.
+The worker writes its gradient, or the result of H local steps (``periods/``), into its slot in shared memory.
 With ``--pace sync`` and ``local``, all workers then update the parameters in a synchronous step
 (``step_synchronizer.py``). With ``quorum``, ``bounded`` and ``async``, a log orders the updates
 (``async_synchronizer.py``). The user's optimizer updates the shared parameters; at ``local``, an outer SGD does.
@@ -20,7 +20,6 @@ from paceline.core.exchange.async_synchronizer import AsyncSynchronizer, LogEntr
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.exchange.gradient_push import GradientPusher
 from paceline.core.exchange.load_broadcast import LoadedStateBroadcaster
-from paceline.core.exchange.local_sgd import make_inner_optimizer
 from paceline.core.exchange.lockstep_synchronizer import LockstepSynchronizer
 from paceline.core.exchange.mapped_parameters import can_map_parameters
 from paceline.core.exchange.process_group_synchronizer import ProcessGroupSynchronizer
@@ -81,11 +80,6 @@ class DistOptimizer(DistOptimizerBase):
         return self.synchronizer if isinstance(self.synchronizer, StepSynchronizer) else None
 
     @property
-    def has_unsent_local_steps(self) -> bool:
-        """True if this worker has taken local steps and not sent their result yet."""
-        return self.num_unsent_local_steps > 0
-
-    @property
     def has_pending_load(self) -> bool:
         return self.load_broadcaster.has_pending_load
 
@@ -103,7 +97,6 @@ class DistOptimizer(DistOptimizerBase):
         assert context.lock.journal is not None
         memory.attach_journal(context.lock.journal, segment_id)
         pusher_class = context.gradient_pusher_class or GradientPusher
-        use_views = self._should_use_shared_views and not pace.averages_parameters
         # With --batches-per-step, local and remote workers must encode a gradient in the same form.
         is_sent_remotely = pusher_class.is_gradient_sent_remotely and not spec.batches_per_step
         self.replica = ParameterReplica(
@@ -112,7 +105,7 @@ class DistOptimizer(DistOptimizerBase):
             spec,
             memory,
             context.rank,
-            use_views=use_views,
+            use_views=self._should_use_shared_views,
             is_sent_remotely=is_sent_remotely,
         )
         if pusher_class is GradientPusher and pace.sends_gradients and not spec.process_group_backend:
@@ -143,9 +136,7 @@ class DistOptimizer(DistOptimizerBase):
                     self.synchronizer.exclude_dead_worker(worker, count)
                 if deaths[context.rank]:
                     self.synchronizer.register_as_replacement(deaths[context.rank])
-        self.inner_optimizer = make_inner_optimizer(self.replica, pace)
-        if self.inner_optimizer is not None:
-            self.inner_optimizer.num_sync_period_doublings = context.run_state.pace_doublings
+        self.period.num_doublings = context.run_state.pace_doublings
         is_one_host = not self._should_use_shared_views and context.gradient_pusher_class is None
         self.load_broadcaster = LoadedStateBroadcaster(
             self, sends_with_gradient=is_one_host and pace.averages_gradients and not self.replica.has_shared_views
@@ -182,7 +173,7 @@ class DistOptimizer(DistOptimizerBase):
         """Yields each parameter's name and latest values (not a copy), including changes by the script."""
         is_local_current = (
             self.step_synchronizer is not None
-            and self.inner_optimizer is None
+            and not self.period.takes_local_steps
             and self._pulled_version == self._latest_version
         )
         values = [p.detach() for p in self.parameters] if is_local_current else self.replica.shared_parameters
@@ -301,13 +292,13 @@ class DistOptimizer(DistOptimizerBase):
         self.replica.check_parameters_not_moved()
         if not self.spec.batches_per_step:  # with --batches-per-step, the gradients are in shared memory already
             self.was_gradient_finite, clip_coef = self.pusher.write_gradient(
-                skip_gradient=push.weight < 0, is_local_step=self.inner_optimizer is not None
+                skip_gradient=push.weight < 0, is_local_step=self.period.takes_local_steps
             )
             if not self.was_gradient_finite:
                 push = replace(push, weight=SKIP_GRADIENT_WEIGHT)
             if clip_coef is not None:
                 push = replace(push, clip_coef=clip_coef)
-        if self.inner_optimizer is None:
+        if not self.period.takes_local_steps:
             push_seq = self.synchronizer.next_push_seq
             self._write_parameter_edits(push_seq)
             result = self._sync_and_pull(push)
@@ -317,10 +308,10 @@ class DistOptimizer(DistOptimizerBase):
                 self._warn_param_edits_lost("the change is lost if another worker's gradient is applied first")
             return result
         self._pulled_version = None  # local steps change the script's parameters, so the next copy must not be skipped
-        is_period_finished = self.inner_optimizer.step_locally(push)
-        if self.inner_optimizer.has_lost_param_edits:
+        is_period_finished = self.period.step(push)
+        if self.period.has_lost_param_edits:
             self._warn_param_edits_lost("the change is lost when the workers next exchange their results")
-        return self._sync_and_pull(self.inner_optimizer.write_local_steps_result()) if is_period_finished else None
+        return self._sync_and_pull(self.period.end()) if is_period_finished else None
 
     def _write_parameter_edits(self, push_seq: int) -> None:
         """Stores the parameters that the script has modified, to be applied together with gradient ``push_seq``."""
@@ -340,10 +331,10 @@ class DistOptimizer(DistOptimizerBase):
 
     def flush_local_steps(self) -> StepResult | None:
         """Sends the result of local steps early, at the end of the data. Returns None if there were no local steps."""
-        if self.inner_optimizer is None or not self.has_unsent_local_steps:
+        if not self.period.num_steps:
             return None
         self.load_broadcaster.broadcast_pending_load()
-        return self._sync_and_pull(self.inner_optimizer.write_local_steps_result())
+        return self._sync_and_pull(self.period.end())
 
     def pull_missed_local_steps(self) -> None:
         """Copies the latest parameters if other workers have sent local steps since this worker last copied them."""
@@ -353,8 +344,8 @@ class DistOptimizer(DistOptimizerBase):
     def _sync_and_pull(self, push: PushMetadata) -> StepResult:
         self.replica.write_hyperparameters(self.global_optimizer)
         result = self.synchronizer.push_and_wait(push)
-        if self.inner_optimizer is not None and self.step_synchronizer is not None:
-            self.inner_optimizer.num_sync_period_doublings = self.step_synchronizer.num_sync_period_doublings(result)
+        if self.period.takes_local_steps and self.step_synchronizer is not None:
+            self.period.num_doublings = self.step_synchronizer.num_sync_period_doublings(result)
         self._pull_if_outdated(has_stepped=True)
         return result
 
@@ -372,8 +363,7 @@ class DistOptimizer(DistOptimizerBase):
         if self._latest_version != self._pulled_version:
             self._pulled_version = self._latest_version
             self.replica.pull_parameters(has_stepped=has_stepped)
-            if self.inner_optimizer is not None:
-                self.inner_optimizer.record_parameter_norms()
+            self.period.after_pull()
 
     def force_pull_parameters(self) -> None:
         """Copies the latest parameters to the script's model, overwriting the script's own changes."""
@@ -387,7 +377,7 @@ class DistOptimizer(DistOptimizerBase):
 
     def clear_local_optimizer_state(self) -> None:
         """Clears the state in the user's optimizer. ``optimizer.state_dict()`` fills it again from shared memory."""
-        if self.inner_optimizer is None:
+        if not self.period.takes_local_steps:
             self.optimizer.state.clear()
 
     def _warn_param_edits_lost(self, consequence: str) -> None:
@@ -420,7 +410,7 @@ class DistOptimizer(DistOptimizerBase):
 
     def publish_epoch_end_edits(self) -> None:
         """At the end of an epoch, shares any parameters that the script has modified since the last step."""
-        if self.inner_optimizer is None and self._version_after_step == self.synchronizer.version:
+        if not self.period.takes_local_steps and self._version_after_step == self.synchronizer.version:
             self.replica.write_parameter_edits(self._worker_slot.epoch_end_param_edits, self._version_after_step)
 
     def join(self, *, keeps_changes: bool = False) -> None:

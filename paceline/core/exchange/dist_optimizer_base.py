@@ -9,8 +9,8 @@ from torch import nn, optim
 from torch.utils.hooks import RemovableHandle
 
 from paceline.config import Job
-from paceline.core.exchange.local_sgd import InnerOptimizer
 from paceline.core.exchange.optimizer_spec import build_optimizer_spec
+from paceline.core.exchange.periods.period_factory import make_period
 from paceline.core.exchange.replica import ParameterReplica
 from paceline.core.params import optimizers
 from paceline.core.params.flat_layout import is_active_rows_weight, trainable_parameters
@@ -49,19 +49,14 @@ class DistOptimizerBase:
         self.spec, self.global_optimizer = build_optimizer_spec(
             optimizer, names, sparse_param_ids, job, pace, backend=backend
         )
-        # Takes local optimizer steps; None if every gradient is sent at once.
-        self.inner_optimizer: InnerOptimizer | None = None
+        self.period = make_period(self, pace)
         self._state_dict_hook_handle: RemovableHandle | None = None
 
     @property
     def original_step_caller(self) -> Any:
         """The object that calls the original ``optimizer.step`` on this worker's own parameters. None if the optimizer
         updates only the parameters in shared memory."""
-        return self.inner_optimizer
-
-    @property
-    def num_unsent_local_steps(self) -> int:
-        return 0 if self.inner_optimizer is None else self.inner_optimizer.steps_since_sync
+        return self.period if self.period.takes_local_steps else None
 
     @property
     def has_pending_load(self) -> bool:
@@ -83,7 +78,7 @@ class DistOptimizerBase:
         """Clears the optimizer's own state, since all workers share one from now on. Installs ``copy_state``, which
         copies the shared state to ``optimizer.state``, as a pre-hook of ``optimizer.state_dict()``. Does nothing if the
         worker takes local steps."""
-        if self.has_shared_optimizer_state and self.inner_optimizer is None:
+        if self.has_shared_optimizer_state and not self.period.takes_local_steps:
             self.optimizer.state.clear()
             self._state_dict_hook_handle = self.optimizer.register_state_dict_pre_hook(lambda _: copy_state())
 
@@ -102,13 +97,13 @@ class DistOptimizerBase:
 
     def local_state(self) -> dict[int, dict[str, Any]]:
         """Returns the state of this worker's own optimizer, by parameter index. Empty without local steps."""
-        if self.inner_optimizer is None:
+        if not self.period.takes_local_steps:
             return {}
         state = self.optimizer.state
         return {index: dict(state[p]) for index, p in enumerate(self.parameters) if p in state}
 
     def load_local_state(self, state: dict[int, dict[str, Any]]) -> None:
-        if self.inner_optimizer is not None:
+        if self.period.takes_local_steps:
             optimizers.load_optimizer_state(
                 self.optimizer, ((self.parameters[index], param_state) for index, param_state in state.items())
             )

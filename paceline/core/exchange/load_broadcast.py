@@ -14,6 +14,7 @@ from torch import optim
 
 from paceline.core.exchange.async_synchronizer import AsyncSynchronizer
 from paceline.core.exchange.gradient_push import GradientPusher
+from paceline.core.exchange.periods.period import Period
 from paceline.core.exchange.replica import ParameterReplica
 from paceline.core.exchange.step_synchronizer import StepSynchronizer
 from paceline.core.memory.optimizer_layout import OptimizerSpec
@@ -30,13 +31,11 @@ class LoadBroadcastOptimizer(Protocol):
     lock: InterProcessLock
     replica: ParameterReplica
     pusher: GradientPusher
+    period: Period
     synchronizer: StepSynchronizer | AsyncSynchronizer
 
     @property
     def has_shared_optimizer_state(self) -> bool: ...
-
-    @property
-    def has_unsent_local_steps(self) -> bool: ...
 
     def force_pull_parameters(self) -> None: ...
 
@@ -110,7 +109,7 @@ class LoadedStateBroadcaster:
                 # The outer momentum of ``local:H`` belongs to the old weights. Within a period, a load cannot be told
                 # from a script that puts its own weights back after an evaluation.
                 has_outer_momentum = not dist_optimizer.has_shared_optimizer_state and dist_optimizer.spec.state_items
-                if has_outer_momentum and not dist_optimizer.has_unsent_local_steps:
+                if has_outer_momentum and not dist_optimizer.period.num_steps:
                     dist_optimizer.memory.state.clear()
 
         dist_optimizer.synchronizer.share_loaded_checkpoint(load_seq, write)

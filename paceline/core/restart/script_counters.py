@@ -101,7 +101,7 @@ class ScriptCounters:
             self._scheduler_steps_per_step,
             user_values,
         )
-        if not any(dist_optimizer.has_unsent_local_steps for dist_optimizer in self._dist_optimizers):
+        if not any(dist_optimizer.period.num_steps for dist_optimizer in self._dist_optimizers):
             self._period_start = record if position[0] else None
         elif self._context.job.assign != "lease":  # with leases, a replacement does not get the same batches again
             record.period_start = self._period_start

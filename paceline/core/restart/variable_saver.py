@@ -134,10 +134,7 @@ class VariableSaver:
 
     def is_between_steps(self, loop: OutermostLoaderLoop) -> bool:
         """True if all batches that the script has received would count as trained on if the worker died now."""
-        has_local_steps = any(
-            dist_optimizer.inner_optimizer is not None and dist_optimizer.inner_optimizer.steps_since_sync
-            for dist_optimizer in self._dist_optimizers
-        )
+        has_local_steps = any(dist_optimizer.period.num_steps for dist_optimizer in self._dist_optimizers)
         return loop.is_waiting_for_batch and loop.batch_count_at_last_step == loop.num_batches and not has_local_steps
 
     def has_unsaved_model_copy(self) -> bool:

@@ -94,6 +94,10 @@ class TrainingTermination:
     def has_raised_interrupt(self) -> bool:
         return self.is_interrupted and not self._is_interrupt_pending
 
+    def accepts_local_steps(self) -> bool:
+        """At ``--pace local``, one optimizer's average ends training, and the other optimizers' averages follow it."""
+        return not self.has_raised_interrupt and (self._pace.is_synchronous or not self.finished)
+
     def may_finish_batch_after_end(self, index: int) -> bool:
         """True if optimizer ``index`` may still step although training has just ended.
 

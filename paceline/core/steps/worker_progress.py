@@ -90,8 +90,8 @@ class WorkerProgress:
         """
         if not self._dist_optimizers:
             return 0
-        if self._pace.averages_parameters and self.primary_optimizer.dist_optimizer.inner_optimizer is not None:
-            return self.steps_at_last_average + self.primary_optimizer.dist_optimizer.inner_optimizer.steps_since_sync
+        if self._pace.averages_parameters:
+            return self.steps_at_last_average + self.primary_optimizer.dist_optimizer.period.num_steps
         return self.num_global_updates // self.pushes_per_step
 
     @property

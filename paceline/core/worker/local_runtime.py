@@ -526,7 +526,7 @@ class LocalRuntime:
 
     def stop_if_requested(self) -> None:
         if self._run_state.is_interrupted and self.agree_to_stop(
-            sum(each.num_unsent_local_steps for each in self.dist_optimizers)
+            sum(each.period.num_steps for each in self.dist_optimizers)
         ):
             self.stop_between_iterations()
 

@@ -9,8 +9,8 @@ import math
 import time
 from functools import cached_property
 
-from paceline.core.checkpoint.open_periods import copy_open_periods
 from paceline.core.epochs.worker_components import WorkerComponents
+from paceline.core.exchange.periods.open_periods import copy_open_periods
 from paceline.core.memory import reduce_buffer
 from paceline.protocol.stop_agreement import check_may_stop
 from paceline.protocol.sync_steps import AWAITS_FINAL_AVERAGE, AWAITS_STOP, NOT_WAITING, Waiting, is_excluded
@@ -109,8 +109,7 @@ class StopBarrier:
                 components.dist_optimizers, with_shared_state=all(peer > self._rank for peer in self._peers)
             )
         for dist_optimizer in components.dist_optimizers:
-            if dist_optimizer.inner_optimizer is not None:
-                dist_optimizer.inner_optimizer.request_stop()
+            dist_optimizer.period.request_stop()
         components.local_step_flusher.flush_local_steps()
         run_state.stop_positions[self._rank] = 0
         run_state.notify(self._rank)

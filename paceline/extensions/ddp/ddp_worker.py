@@ -285,8 +285,7 @@ class DdpWorker(Worker):
             self._record_step(index, step_kind)
             self._lockstep.report_batches(samples, self._loaders.epoch)
             result = super().step_optimizer(index, skip_gradient=skip_gradient)
-            inner = self.dist_optimizers[index].inner_optimizer
-            if self.runtime.loop_state.is_checkpoint_due and not (inner and inner.steps_since_sync):
+            if self.runtime.loop_state.is_checkpoint_due and not self.dist_optimizers[index].period.num_steps:
                 self._take_snapshot(self._lockstep.replace_history)
             if loss is not None and index == max(self._sync_step_by_index, key=self._sync_step_by_index.__getitem__):
                 self.runtime.log(float(loss), {})
@@ -303,9 +302,8 @@ class DdpWorker(Worker):
             self._restore_report.add_unrestored([f"the gradient of step {self.log.num_steps + 1}"], reason)
         self._files.logs.flush()
         number = self.log.num_steps + 1
-        inner = self.dist_optimizers[index].inner_optimizer
         self._first_step = self._first_step or (number, time.monotonic())
-        if inner is None or not inner.steps_since_sync:
+        if not self.dist_optimizers[index].period.num_steps:
             self._sync_step_by_index[index] = self._sync_step_by_index.get(index, 0) + 1
             self._first_local_step_by_index[index] = number
         outputs = self.evaluations.encode_outputs()
@@ -314,7 +312,7 @@ class DdpWorker(Worker):
         unsynced = (
             self._first_local_step_by_index[other]
             for other, each in enumerate(self.dist_optimizers)
-            if each.inner_optimizer is not None and each.inner_optimizer.steps_since_sync
+            if each.period.num_steps
         )
         self._num_counted_steps = min(unsynced, default=number) - 1
         self._unsaved_step_kind = step_kind
@@ -363,7 +361,7 @@ class DdpWorker(Worker):
         )
 
     def average_local_steps(self) -> None:
-        if any(each.inner_optimizer and each.inner_optimizer.steps_since_sync for each in self.dist_optimizers):
+        if any(each.period.num_steps for each in self.dist_optimizers):
             self._lockstep.average_local_steps()
 
     # --- replay ---
@@ -412,7 +410,7 @@ class DdpWorker(Worker):
         for parameter, gradient in gradients:  # restore the gradients: another optimizer may still need them
             parameter.grad = gradient
         for index in self._registration_by_index:
-            is_within_period = self.dist_optimizers[index].num_unsent_local_steps > 0
+            is_within_period = self.dist_optimizers[index].period.num_steps > 0
             self._sync_step_by_index[index] = self._lockstep.count_pushed_steps(index) + is_within_period
             self._first_local_step_by_index[index] = self.log.num_steps + 1
         if self._files.write_protection is not None:

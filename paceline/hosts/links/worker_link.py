@@ -24,6 +24,8 @@ ProxyRequest: TypeAlias = (
     | remote_messages.SetScriptState
     | remote_messages.SnapshotSchedulers
     | remote_messages.SeekSchedulers
+    | remote_messages.EndPeriod
+    | remote_messages.GetPeriod
     | remote_messages.ContinuePeriods
     | remote_messages.SnapshotEmbeddings
     | remote_messages.GetInitialParameters

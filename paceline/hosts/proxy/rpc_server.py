@@ -33,7 +33,7 @@ from paceline.hosts.links.rebuild_optimizer import make_zero_tensors
 from paceline.hosts.links.worker_link_proxy import WorkerConnection
 from paceline.hosts.proxy.remote_epochs_proxy import ProxyEpochHandler, ProxyModelBuffers
 from paceline.hosts.proxy.remote_final_weights_proxy import write_final_weights
-from paceline.hosts.proxy.remote_parameters_proxy import ProxyOptimizer, fetch_initial_values, wrap_remote_optimizer
+from paceline.hosts.proxy.remote_optimizer_proxy import ProxyOptimizer, fetch_initial_values, wrap_remote_optimizer
 from paceline.hosts.proxy.remote_store_proxy import ProxyStore
 from paceline.hosts.servers.remote_server_proxy import read_server_addresses
 from paceline.network.link import LinkEndedError
@@ -78,7 +78,7 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
 
     def _route_step_applied_message(self, message: mirror_messages.StepApplied) -> None:
         if message.dist_optimizer in self._proxy_optimizer_by_index:
-            self._proxy_optimizer_by_index[message.dist_optimizer].allow_sending_next_step(message.step)
+            self._proxy_optimizer_by_index[message.dist_optimizer].route.allow_sending_next_step(message.step)
 
     def serve(self) -> None:
         """Answers the worker's calls until its script has ended."""
@@ -92,7 +92,7 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
                     self._channel.link.send(response)
         finally:
             for dist_optimizer in self._proxy_optimizer_by_index.values():
-                dist_optimizer.stop()
+                dist_optimizer.route.stop()
 
     def _handle_request(self, request: remote_messages.RpcRequest) -> remote_messages.RpcResponse:
         """Processes the worker's queued reports, then executes its call.
@@ -130,10 +130,9 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
         dist_optimizer: int,
         skip_gradient: bool,
         nonfinite_param: int | None = None,
-        has_update: bool = False,
-        mask: bytes = b"",
+        update: PushedGradientsInfo | None = None,
     ) -> None:
-        self._get_optimizer(dist_optimizer).prepare_local_step(nonfinite_param, mask, has_update=has_update)
+        self._get_optimizer(dist_optimizer).period.prepare_step(nonfinite_param, update)
         self._step_if_allowed(dist_optimizer, skip_gradient=skip_gradient)
 
     def on_zero_grad(self, index: int, current_batch: bool) -> None:
@@ -143,7 +142,7 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
         self._runtime.components.script_counters.remote_scheduler_steps = counts
 
     def report_sent_bytes(self, dist_optimizer: int, size_bytes: int) -> None:
-        self._get_optimizer(dist_optimizer).add_sent_bytes(size_bytes)
+        self._get_optimizer(dist_optimizer).route.add_sent_bytes(size_bytes)
 
     def wrap_optimizer(self, description: OptimizerDescription) -> tuple[int, int] | None:
         dist_optimizer, memory_handle = wrap_remote_optimizer(self._runtime, description, self._channel)
@@ -154,14 +153,14 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
         self, dist_optimizer: int, skip_gradient: bool, pushed: PushedGradientsInfo, settings: bytes, edits: bytes
     ) -> bool:
         proxy_optimizer = self._get_optimizer(dist_optimizer)
-        proxy_optimizer.receive_gradients(pushed)
+        proxy_optimizer.receiver.receive_gradients(pushed)
         proxy_optimizer.apply_parameter_edits(edits)
         proxy_optimizer.set_hyperparameters(settings)
         self._runtime.components.progress.remote_compute_s = pushed.compute_time_s
-        proxy_optimizer.before_step(pushed.group_host_key)
+        proxy_optimizer.route.before_step(pushed.group_host_key)
         is_applied = self._step_if_allowed(dist_optimizer, skip_gradient=skip_gradient)
         if self._runtime.has_joined:
-            proxy_optimizer.after_step(has_training_ended=self._runtime.finished)
+            proxy_optimizer.route.after_step(has_training_ended=self._runtime.finished)
         return is_applied
 
     def _step_if_allowed(self, dist_optimizer: int, *, skip_gradient: bool) -> bool:
@@ -177,7 +176,7 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
         self, skip_gradient: bool, pushed: PushedGradientsInfo, settings: bytes
     ) -> BatchClaim | None:
         proxy_optimizer = self._get_optimizer(0)
-        proxy_optimizer.receive_gradients(pushed)
+        proxy_optimizer.receiver.receive_gradients(pushed)
         proxy_optimizer.set_hyperparameters(settings)
         self.model_buffers.receive_buffers()
         self._runtime.components.progress.remote_compute_s = pushed.compute_time_s
@@ -189,10 +188,11 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
     def flush(self, settings: dict[int, bytes]) -> None:
         for index, changed in settings.items():
             self._get_optimizer(index).set_hyperparameters(changed)
+        self._epoch_tracker.finish_loops_left_by_break()
 
     def grad_norm(self, dist_optimizer: int, pushed: PushedGradientsInfo, param_mask: bytes, norm_type: float) -> float:
         proxy_optimizer = self._get_optimizer(dist_optimizer)
-        proxy_optimizer.receive_gradients(pushed, is_compressed=False)
+        proxy_optimizer.receiver.receive_gradients(pushed, is_compressed=False)
         if len(param_mask) != len(proxy_optimizer.dist_optimizer.parameters):
             raise ConfigError(f"received a request for the norm of {len(param_mask)} parameters")
         return self._runtime.averaged_gradient_norm(dist_optimizer, param_mask, norm_type)
@@ -210,13 +210,13 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
             self._runtime.broadcast_loaded_optim_state(dist_optimizer)
 
     def get_optimizer_state(self, dist_optimizer: int) -> Any:
-        return self._get_optimizer(dist_optimizer).send_optimizer_state()
+        return self._get_optimizer(dist_optimizer).sender.send_optimizer_state()
 
     def leave_allreduce(self, dist_optimizer: int) -> None:
         self._get_optimizer(dist_optimizer).leave_allreduce()
 
     def exchange_group_values(self, dist_optimizer: int, own_values: dict[str, str]) -> dict[str, str] | None:
-        return self._get_optimizer(dist_optimizer).exchange_group_values(own_values)
+        return self._get_optimizer(dist_optimizer).route.membership.exchange_values(own_values)
 
     def join_allreduce(
         self, dist_optimizer: int, placement: str, same_host_ranks: Sequence[int]
@@ -224,7 +224,7 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
         return self._get_optimizer(dist_optimizer).join_allreduce(placement, same_host_ranks)
 
     def is_host_healthy(self, dist_optimizer: int) -> bool:
-        return self._get_optimizer(dist_optimizer).is_group_intact is True
+        return self._get_optimizer(dist_optimizer).route.is_group_intact is True
 
     def wrap_buffers(self, layout: bytes) -> None:
         self.model_buffers.register_buffers(self._runtime, decode_layout(layout))
@@ -406,28 +406,32 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
         unshared = []
         server_waits = {}
         for index, dist_optimizer in self._proxy_optimizer_by_index.items():
-            if dist_optimizer.dist_optimizer.has_unsent_local_steps or not (
+            period = dist_optimizer.period
+            has_period_ended, period.has_ended_in_call = period.has_ended_in_call, False
+            has_loaded = call.is_call_to(RpcMethods.load_checkpoint) and getattr(call, "parameters", False)
+            if (period.num_steps and not has_loaded) or not (
                 has_just_joined
-                or dist_optimizer.should_send_parameters(
+                or has_period_ended
+                or dist_optimizer.sender.should_send_parameters(
                     call,
                     has_waited=epoch_tracker.barrier.has_waited_for_peers,
                     has_epochs_to_replay=runtime.components.fast_forward.has_epochs_to_replay,
                 )
             ):
                 continue
-            dist_optimizer.leave_mirror_if_stale()
-            if dist_optimizer.is_group_intact is False:
+            dist_optimizer.sender.leave_mirror_if_stale()
+            if dist_optimizer.route.is_group_intact is False:
                 # the worker must leave the all-reduce, and then requests its own copy of the parameters
                 unshared.append(index)
-            elif (result := dist_optimizer.take_mirror_step_command()) is not None:
+            elif (result := dist_optimizer.sender.take_mirror_step_command()) is not None:
                 mirror_steps[index] = result
-            elif (announcement := dist_optimizer.refresh_mirror()) is not None:
+            elif (announcement := dist_optimizer.sender.refresh_mirror()) is not None:
                 parameters_sent[index] = announcement
             else:
-                if dist_optimizer.has_remote_servers:
-                    server_waits[index] = dist_optimizer.make_wait_for_servers_message(call)
-                updated[index] = dist_optimizer.send_latest_parameters(call)
-        sent = sum(e.sent_bytes for e in self._proxy_optimizer_by_index.values()) + sum(
+                if dist_optimizer.route.has_remote_servers:
+                    server_waits[index] = dist_optimizer.sender.make_wait_for_servers_message(call)
+                updated[index] = dist_optimizer.sender.send_latest_parameters(call)
+        sent = sum(e.route.sent_bytes for e in self._proxy_optimizer_by_index.values()) + sum(
             store.sent_bytes for store in self._stores
         )
         total = self._channel.inbox.received_bytes + sent
@@ -459,7 +463,9 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
             was_batch_applied_by_loader={
                 loader: result for loader, result in batches_applied.items() if result is not None
             },
-            num_local_steps_by_optimizer=[each.num_unsent_local_steps for each in runtime.dist_optimizers],
+            period_by_optimizer=[
+                (each.period.num_steps, each.period.num_doublings) for each in runtime.dist_optimizers
+            ],
             changed_tables_by_optimizer=updated,
             has_averaged_buffers=buffers,
             mirror_step_by_optimizer=mirror_steps,
@@ -480,9 +486,11 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
             },
             server_wait_by_optimizer=server_waits,
             optimizers_sent_compressed=[
-                index for index in updated if self._proxy_optimizer_by_index[index].has_lossy_parameters
+                index for index in updated if self._proxy_optimizer_by_index[index].sender.has_lossy_parameters
             ],
-            new_group_by_optimizer={stepped.index: stepped.new_group} if stepped and stepped.new_group else {},
+            new_group_by_optimizer={stepped.index: stepped.route.new_group}
+            if stepped and stepped.route.new_group
+            else {},
             optimizers_finishing_batch=[*filter(runtime.may_finish_batch, self._proxy_optimizer_by_index)],
             pending_join=epoch_tracker.batches.pending_join,
             gradient_weights=runtime.gradient_weight_by_rank

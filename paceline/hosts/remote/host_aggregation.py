@@ -121,7 +121,7 @@ class HostAggregator:
         self._join_allreduce()
         if not self._is_in_allreduce:
             return False
-        dist_optimizer.prepare_for_new_group()
+        dist_optimizer.sender.prepare_for_new_group()
         placement = self.set_up_memory_and_allreduce(dist_optimizer)
         memory_handle = self._proxy.join_allreduce(dist_optimizer.index, placement, self._same_host_ranks)
         if memory_handle is not None:
@@ -178,13 +178,15 @@ class HostAggregator:
     def host_and_allreduce_ranks(self, dist_optimizer: RemoteOptimizer, placement: str) -> tuple[list[int], list[int]]:
         """Returns which workers average this optimizer's gradients: those of this host, and those of all hosts."""
         host_ranks = (
-            self._same_host_ranks if placement == mirror_messages.HOST_MIRROR or dist_optimizer.is_in_allreduce else []
+            self._same_host_ranks
+            if placement == mirror_messages.HOST_MIRROR or dist_optimizer.sender.is_in_allreduce
+            else []
         )
-        return host_ranks, self._topology.ranks if dist_optimizer.is_in_allreduce else []
+        return host_ranks, self._topology.ranks if dist_optimizer.sender.is_in_allreduce else []
 
     def stop(self) -> None:
         for dist_optimizer in self._dist_optimizers:
-            dist_optimizer.stop_allreduce()
+            dist_optimizer.sender.stop_allreduce()
         if self._peer_links is not None:
             self._peer_links.close_links()
         while self._mirror_descriptors:
@@ -197,23 +199,25 @@ class HostAggregator:
         dist_optimizer.may_join_group = self._placement_policy.may_join_new_group(dist_optimizer.spec)
         if uses_allreduce and not self._has_tried_to_join:
             self._join_allreduce()
-        dist_optimizer.is_in_allreduce = uses_allreduce and self._is_in_allreduce
-        if dist_optimizer.is_in_allreduce:
+        dist_optimizer.sender.is_in_allreduce = uses_allreduce and self._is_in_allreduce
+        if dist_optimizer.sender.is_in_allreduce:
             layout = dist_optimizer.spec.param_layout
-            buckets = make_early_buckets(layout) if self._can_schedule(layout) else dist_optimizer.overlap_buckets
-            dist_optimizer.overlap_buckets = merge_buckets(buckets, len(self._ranks_by_local_root))
+            buckets = (
+                make_early_buckets(layout) if self._can_schedule(layout) else dist_optimizer.sender.overlap_buckets
+            )
+            dist_optimizer.sender.overlap_buckets = merge_buckets(buckets, len(self._ranks_by_local_root))
         placement = self._placement_policy.choose_placement(
-            dist_optimizer.spec, uses_allreduce=dist_optimizer.is_in_allreduce
+            dist_optimizer.spec, uses_allreduce=dist_optimizer.sender.is_in_allreduce
         )
         memory = None
         if placement == mirror_messages.HOST_MIRROR and self.rank == self._same_host_ranks[0]:
             descriptor, memory = HostMirror.allocate_memory(dist_optimizer.spec)
             self._mirror_descriptors.append(descriptor)
             self._topology.publish_mirror_handle(self.rank, dist_optimizer.index, descriptor)
-        if dist_optimizer.is_in_allreduce and self._peer_links is not None:
+        if dist_optimizer.sender.is_in_allreduce and self._peer_links is not None:
             self._set_up_allreduce(dist_optimizer, placement, self._peer_links, memory)
         elif memory is not None:
-            dist_optimizer.make_allreduce = lambda: self._make_intra_host_allreduce(dist_optimizer)
+            dist_optimizer.sender.make_allreduce = lambda: self._make_intra_host_allreduce(dist_optimizer)
             self._attach_host_mirror(dist_optimizer, memory)
         self._dist_optimizers.append(dist_optimizer)
         dist_optimizer.allocate_memory(placement)
@@ -230,7 +234,7 @@ class HostAggregator:
 
         index = dist_optimizer.index
         layout = dist_optimizer.spec.param_layout
-        buckets = dist_optimizer.overlap_buckets
+        buckets = dist_optimizer.sender.overlap_buckets
         hosts = self._ranks_by_local_root
         if self._can_schedule(layout):
             return ScheduledAllReduce(index, peers, buckets, averages, hosts, is_lost)
@@ -252,28 +256,28 @@ class HostAggregator:
         inter_host_allreduce = self._make_inter_host_allreduce(dist_optimizer, peers, averages)
 
         def make_allreduce() -> AllReduce:
-            output_slot = dist_optimizer.replica.worker_slot if dist_optimizer.uses_coordinator_memory else None
+            output_slot = dist_optimizer.replica.worker_slot if dist_optimizer.sender.uses_coordinator_memory else None
             if len(host_ranks) == 1:
                 inter_host_allreduce.bind_gradients(
-                    dist_optimizer.replica.flat_gradients, dist_optimizer.local_sparse_gradient, output_slot
+                    dist_optimizer.replica.flat_gradients, dist_optimizer.sender.local_sparse_gradient, output_slot
                 )
                 return inter_host_allreduce
             step = max(dist_optimizer.memory.last_applied_step) + 1
             average = HierarchicalAllReduce(
                 dist_optimizer.memory,
                 layout,
-                dist_optimizer.overlap_buckets,
+                dist_optimizer.sender.overlap_buckets,
                 host_ranks,
                 self._coordinator_link,
                 step,
-                dist_optimizer.ready_bucket_publisher,
+                dist_optimizer.sender.ready_bucket_publisher,
                 inter_host_allreduce,
                 dist_optimizer.private_gradient_buffer,
             )
             inter_host_allreduce.bind_gradients(average.host_dense_averages, average.host_sparse_average, output_slot)
             return average
 
-        dist_optimizer.make_allreduce = make_allreduce
+        dist_optimizer.sender.make_allreduce = make_allreduce
         if memory is None:
             dist_optimizer.private_gradient_buffer = PrivateGradientBuffer.allocate(layout)
         elif len(host_ranks) == 1:
@@ -286,7 +290,7 @@ class HostAggregator:
         name = f"gradient/{dist_optimizer.index}"
         step = max(dist_optimizer.memory.last_applied_step) + 1
         layout = dist_optimizer.spec.param_layout
-        buckets = dist_optimizer.overlap_buckets
+        buckets = dist_optimizer.sender.overlap_buckets
         return AveragingSender(
             dist_optimizer.memory,
             layout,
@@ -295,7 +299,7 @@ class HostAggregator:
             name,
             self._coordinator_link,
             step,
-            dist_optimizer.ready_bucket_publisher,
+            dist_optimizer.sender.ready_bucket_publisher,
         )
 
     def _attach_host_mirror(
@@ -330,7 +334,7 @@ class HostAggregator:
     ) -> None:
         """Begins the next step with the latest parameters, which the coordinator has sent to this host."""
         is_enabled = message.is_recipient
-        if not dist_optimizer.uses_coordinator_memory and (
+        if not dist_optimizer.sender.uses_coordinator_memory and (
             dist_optimizer.mirror is None or dist_optimizer.host_mirror is not None
         ):
             is_enabled = True
@@ -348,7 +352,7 @@ class HostAggregator:
                 self.leave_allreduce(dist_optimizer)
                 return
         dist_optimizer.pull()
-        dist_optimizer.start_average(message.step + 1, is_enabled)
+        dist_optimizer.sender.start_average(message.step + 1, is_enabled)
 
     def apply_mirror_step(self, dist_optimizer: RemoteOptimizer, message: mirror_messages.ApplyStep) -> bool:
         """Applies the coordinator's step to this host's parameters, too. Returns False if that is impossible: then
@@ -356,32 +360,36 @@ class HostAggregator:
         try:
             dist_optimizer.apply_mirror_step(message)
         except MirrorBrokenError:
-            if not dist_optimizer.is_in_allreduce or self._peer_links is None:
+            if not dist_optimizer.sender.is_in_allreduce or self._peer_links is None:
                 self.leave_allreduce(dist_optimizer)
             else:  # ``leave_allreduce_if_failed`` makes this worker leave the all-reduce between hosts after the step
                 self._stale_mirror_indices.add(dist_optimizer.index)
             return False
-        dist_optimizer.start_average(message.step + 1, is_enabled=True)
+        dist_optimizer.sender.start_average(message.step + 1, is_enabled=True)
         return True
 
     def leave_allreduce_if_failed(self, dist_optimizer: RemoteOptimizer, *, finished: bool) -> None:
         """Called after a step. Leaves the all-reduce if the all-reduce has ended, if a connection to another host is
         lost, or if this worker could not apply the step."""
-        if self._peer_links is None or dist_optimizer.allreduce is None or not dist_optimizer.is_in_allreduce:
+        if (
+            self._peer_links is None
+            or dist_optimizer.sender.allreduce is None
+            or not dist_optimizer.sender.is_in_allreduce
+        ):
             return
         is_stale = dist_optimizer.index in self._stale_mirror_indices
-        if is_stale or dist_optimizer.allreduce.has_ended or (self._peer_links.has_failed_link and not finished):
+        if is_stale or dist_optimizer.sender.allreduce.has_ended or (self._peer_links.has_failed_link and not finished):
             self.leave_allreduce(dist_optimizer)
 
     def leave_allreduce(self, dist_optimizer: RemoteOptimizer) -> None:
         """Makes this worker send its own gradients to the coordinator, until it joins a new all-reduce."""
-        if dist_optimizer.allreduce is not None:
-            dist_optimizer.allreduce.finish_average(NEVER_STEP, {})
-        dist_optimizer.stop_allreduce()
-        if not dist_optimizer.uses_coordinator_memory:
+        if dist_optimizer.sender.allreduce is not None:
+            dist_optimizer.sender.allreduce.finish_average(NEVER_STEP, {})
+        dist_optimizer.sender.stop_allreduce()
+        if not dist_optimizer.sender.uses_coordinator_memory:
             dist_optimizer.allocate_memory(mirror_messages.PRIVATE_COPY)
         self._proxy.leave_allreduce(dist_optimizer.index)
-        if dist_optimizer.has_pulled_initial_params and not dist_optimizer.uses_coordinator_memory:
+        if dist_optimizer.has_pulled_initial_params and not dist_optimizer.sender.uses_coordinator_memory:
             dist_optimizer.replica.bind_to_shared_parameters()
 
     def handle_gradient_request(
@@ -392,13 +400,15 @@ class HostAggregator:
         Returns the number of bytes sent to other hosts, or None if there is no average.
         """
         if isinstance(request, mirror_messages.SendLocalGradient):
-            dist_optimizer.send_local_gradient()
+            dist_optimizer.sender.send_local_gradient()
             return None
-        workers = () if dist_optimizer.allreduce is None else dist_optimizer.allreduce.workers
+        workers = () if dist_optimizer.sender.allreduce is None else dist_optimizer.sender.allreduce.workers
         weights = request.weights
-        if dist_optimizer.allreduce is None or len(weights) != len(workers) or not 0 < sum(weights) < math.inf:
+        if dist_optimizer.sender.allreduce is None or len(weights) != len(workers) or not 0 < sum(weights) < math.inf:
             raise HostError(f"the coordinator asked for the average of {len(workers)} workers with weights {weights}")
-        has_average = dist_optimizer.allreduce.finish_average(request.step, dict(zip(workers, weights, strict=True)))
+        has_average = dist_optimizer.sender.allreduce.finish_average(
+            request.step, dict(zip(workers, weights, strict=True))
+        )
         return self.take_sent_bytes() if has_average else None
 
     def take_sent_bytes(self) -> int:

@@ -31,7 +31,7 @@ class AllReduceGroups:
         return self._aggregator_by_optimizer.get(optimizer_index, self.first)
 
     def host_key_if_able_to_join(self, dist_optimizer: RemoteOptimizer) -> int:
-        is_in_group = dist_optimizer.is_in_allreduce or dist_optimizer.mirror is not None
+        is_in_group = dist_optimizer.sender.is_in_allreduce or dist_optimizer.mirror is not None
         if is_in_group or not dist_optimizer.may_join_group:
             return regrouping_rules.CANNOT_JOIN
         first_attempt_s = self.first.failed_attempt_end_s + regrouping_rules.retry_delay_s(
@@ -52,7 +52,7 @@ class AllReduceGroups:
         if not (topology.is_multi_host and aggregator.join_new_group(dist_optimizer)):
             aggregator.leave_allreduce(dist_optimizer)
         failures = self._num_failures_by_optimizer
-        failures[index] = 0 if dist_optimizer.is_in_allreduce else failures[index] + 1
+        failures[index] = 0 if dist_optimizer.sender.is_in_allreduce else failures[index] + 1
         now_s = time.monotonic()
         self._next_attempt_s_by_optimizer[index] = now_s + regrouping_rules.retry_delay_s(
             now_s - start_s, failures[index]

@@ -12,31 +12,30 @@ import msgspec
 import torch
 from torch import optim
 
-from paceline.core.exchange.clip_coef import ClipCoefTracker
-from paceline.core.exchange.local_sgd import make_inner_optimizer
-from paceline.core.exchange.replica import ParameterReplica
+from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
+from paceline.core.exchange.replica import ParameterReplica, PrivateGradientBuffer
 from paceline.core.memory.optimizer_layout import OptimizerSpec
 from paceline.core.memory.optimizer_memory import OptimizerMemory
 from paceline.core.params import optimizers
 from paceline.core.params.flat_layout import checksum
 from paceline.core.params.sparse_gradients import check_row_indices
 from paceline.errors import ConfigError, HostError
-from paceline.hosts.allreduce.bucket_publisher import ReadyBucketPublisher
 from paceline.hosts.allreduce.compressed_push_pull import WorkerCompressor
 from paceline.hosts.allreduce.gradient_buckets import Bucket, make_buckets
 from paceline.hosts.allreduce.mirror import HostMirror, Mirror
-from paceline.hosts.allreduce.send_buffer import PublishOnlyAllReduce
 from paceline.hosts.codecs import codec_registry
 from paceline.hosts.links.describe_optimizer import check_rebuildable
+from paceline.hosts.remote.gradient_upload import GradientUploader
 from paceline.hosts.remote.remote_gradients import RemoteGradientSender
 from paceline.hosts.remote.rpc_client import RpcClient
 from paceline.protocol.hosts import mirror_messages, remote_messages
+from paceline.protocol.hosts.rpc_methods import PushedGradientsInfo
 from paceline.system.map_via_proc import map_process_fd
 
 
-class RemoteOptimizer(RemoteGradientSender):
-    """Sends the gradients of one optimizer, and receives new parameters. ``memory`` stores both. It is either private
-    memory, the coordinator's shared memory, or a copy of the parameters that this host updates itself."""
+class RemoteOptimizer(DistOptimizerBase):
+    """A remote worker's wrapped optimizer. ``memory`` has its parameters and gradients. It is either private memory,
+    the coordinator's shared memory, or a copy of the parameters that this host updates itself."""
 
     def __init__(
         self,
@@ -47,9 +46,15 @@ class RemoteOptimizer(RemoteGradientSender):
         index: int,
     ) -> None:
         check_rebuildable(optimizer)
-        super().__init__(client, optimizer, names, sparse_param_ids, index)
-        self._is_multi_host = client.is_multi_host
-        self._codec = codec_registry.make_codec(client.job.codec)
+        super().__init__(optimizer, names, sparse_param_ids, client.job, client.job.pace)
+        self.index = index
+        self._client = client
+        self.uploader = GradientUploader(client.channel, index, self.spec.param_layout)
+        self.sender = RemoteGradientSender(client, self.spec, self.uploader)
+        self.may_join_group = False  # True if this optimizer can join an all-reduce that is formed during the run
+        # Private buffer for this worker's own gradients. Used if the coordinator's memory is to receive only averages.
+        self.private_gradient_buffer: PrivateGradientBuffer | None = None
+        self._memory: OptimizerMemory | None = None
         self.mirror: Mirror | None = None
         # The number of times that the script has loaded parameters since they were last broadcast to all workers.
         self.num_loads_since_broadcast = 0
@@ -59,54 +64,79 @@ class RemoteOptimizer(RemoteGradientSender):
         self.has_pulled_initial_params = False
         self._hyperparameter_watcher = optimizers.HyperparameterWatcher(optimizer)
 
+    @property
+    def host_mirror(self) -> HostMirror | None:
+        """This host's copy of the parameters, if its workers share one."""
+        return self.mirror if isinstance(self.mirror, HostMirror) else None
+
+    @property
+    def memory(self) -> OptimizerMemory:
+        assert self._memory is not None
+        return self._memory
+
+    def record_clip_coef(self, clip_coef: torch.Tensor) -> None:
+        self.sender.clipping.record_clip_coef(clip_coef)
+
+    def first_nonfinite_param(self) -> int | None:
+        """Returns the index of the first parameter whose gradient has NaN or infinity; None if all are finite."""
+        if self.replica.has_finite_gradients():
+            return None
+        gradients = [p.grad for p in self.parameters]
+        return next(i for i, g in enumerate(gradients) if g is not None and not torch.isfinite(g.to_dense()).all())
+
+    def end_period(self) -> PushedGradientsInfo:
+        """Sends the update of the local steps, unless none had a usable gradient."""
+        return self.sender.push_update() if self.period.end().weight >= 0 else PushedGradientsInfo()
+
     def allocate_memory(self, placement: str) -> None:
         """Allocates private memory for the parameters, if this worker keeps a copy of its own.
 
         ``placement``: where the parameters are stored, a constant of ``protocol/hosts/mirror_messages.py``.
         """
-        self.uses_coordinator_memory = placement == mirror_messages.COORDINATOR_MEMORY
+        self.sender.placement = placement
         if placement == mirror_messages.WORKER_MIRROR:
             # No per-batch buffers are needed: with a mirror, each worker's gradient slot holds that worker's only
             # batch.
             spec = msgspec.structs.replace(self.spec, batches_per_step=0)
-            self.use_mirror(Mirror(spec, self.index, self._rank, OptimizerMemory.create_private(spec)))
+            self.use_mirror(Mirror(spec, self.index, self._client.rank, OptimizerMemory.create_private(spec)))
         elif placement == mirror_messages.PRIVATE_COPY:
             self.mirror = None
-            self.host_mirror = None
             private_spec = msgspec.structs.replace(
                 self.spec, max_workers=1, max_servers=0, num_async_shards=0, state_items=(), batches_per_step=0
             )
             memory = OptimizerMemory.create_private(private_spec)
             for vector in self.spec.param_layout.dense_vector_sizes:
-                self._channel.inbox.register_destination(f"parameters/{self.index}/{vector}", memory.params[vector])
-            self._use_memory(memory, private_spec, 0)
-            if self._codec is not None:
-                dense_buckets: Sequence[Bucket] = make_buckets(self.spec.param_layout)
-                if self.server_push_pull is not None:
-                    dense_buckets = self.server_push_pull.coordinator_param_range.intersect_buckets(dense_buckets)
-                channel = self._channel
-                self._compressor = WorkerCompressor(
-                    self._codec, dense_buckets, f"{self.index}", channel.inbox, channel.link.flush
+                self._client.channel.inbox.register_destination(
+                    f"parameters/{self.index}/{vector}", memory.params[vector]
                 )
-            if self.server_push_pull is not None:
-                self.server_push_pull.register_param_receive_buffers(memory, self._codec)
+            self._use_memory(memory, private_spec, 0)
+            if (codec := codec_registry.make_codec(self._client.job.codec)) is not None:
+                dense_buckets: Sequence[Bucket] = make_buckets(self.spec.param_layout)
+                if self.uploader.server_push_pull is not None:
+                    dense_buckets = self.uploader.server_push_pull.coordinator_param_range.intersect_buckets(
+                        dense_buckets
+                    )
+                channel = self._client.channel
+                self.uploader.compressor = WorkerCompressor(
+                    codec, dense_buckets, f"{self.index}", channel.inbox, channel.link.flush
+                )
+            if self.uploader.server_push_pull is not None:
+                self.uploader.server_push_pull.register_param_receive_buffers(memory, codec)
 
     def map_coordinator_memory(self, memory_handle: tuple[int, int]) -> None:
         """Maps the coordinator's memory, which is on this host. ``memory_handle``: a process ID, and that process's
         file descriptor for the memory."""
-        self._use_memory(OptimizerMemory(map_process_fd(*memory_handle), self.spec), self.spec, self._rank)
+        self._use_memory(OptimizerMemory(map_process_fd(*memory_handle), self.spec), self.spec, self._client.rank)
 
     def use_mirror(self, mirror: Mirror) -> None:
-        self.host_mirror = mirror if isinstance(mirror, HostMirror) else None
         self.mirror = mirror
-        mirror.register_receive_buffers(self._channel.inbox)
-        self._use_memory(mirror.memory, self.spec, self._rank)
+        mirror.register_receive_buffers(self._client.channel.inbox)
+        self._use_memory(mirror.memory, self.spec, self._client.rank)
 
     def _use_memory(self, memory: OptimizerMemory, spec: OptimizerSpec, rank: int) -> None:
         """From now on, reads parameters from this memory, and writes gradients to the buffer of ``rank`` in it."""
-        self.ready_bucket_publisher = ReadyBucketPublisher(memory, rank, len(self.overlap_buckets))
         self._memory = memory
-        if self.make_allreduce is None:  # without an all-reduce, this worker needs no private gradient buffer
+        if self.sender.make_allreduce is None:  # without an all-reduce, this worker needs no private gradient buffer
             self.private_gradient_buffer = None
         self.replica = ParameterReplica(
             self.optimizer,
@@ -117,19 +147,10 @@ class RemoteOptimizer(RemoteGradientSender):
             use_views=False,
             private_buffer=self.private_gradient_buffer,
             # with ``--batches-per-step``, all hosts must store a batch's gradient in the same format
-            is_sent_remotely=self._is_multi_host and not self.spec.batches_per_step,
-            before_gradient_rewrite=self.flush,
+            is_sent_remotely=self._client.is_multi_host and not self.spec.batches_per_step,
+            before_gradient_rewrite=self.sender.flush,
         )
-        self.clipping = ClipCoefTracker(self.replica.matches_written_gradients)
-        self.inner_optimizer = make_inner_optimizer(self.replica, self._pace)
-        if self.make_allreduce is not None:
-            self.allreduce = self.make_allreduce()
-        elif self.has_shared_gradient_buffer and self._is_multi_host:
-            self.allreduce = PublishOnlyAllReduce(self.ready_bucket_publisher)
-        if self._last_start_average_args is not None:  # a step has begun before this memory was mapped
-            self.start_average(*self._last_start_average_args)
-        if self.bucket_hooks is not None:
-            self.bucket_hooks.set_replica(self.replica)
+        self.sender.attach(self.replica, memory, rank)
 
     def apply_mirror_step(self, command: mirror_messages.ApplyStep) -> None:
         """Applies the coordinator's step to this host's parameters, too. Raises HostError if the message is invalid."""
@@ -149,8 +170,8 @@ class RemoteOptimizer(RemoteGradientSender):
         self._install_state_dict_hook(fetch_state)
 
     def remove_hooks(self) -> None:
-        if self.bucket_hooks is not None:
-            self.bucket_hooks.remove_hooks()
+        if self.sender.bucket_hooks is not None:
+            self.sender.bucket_hooks.remove_hooks()
         super().remove_hooks()
 
     def pull(self) -> None:
@@ -167,14 +188,14 @@ class RemoteOptimizer(RemoteGradientSender):
         """Copies the received parameters into the script's model. ``sparse_params``: indices of the embedding tables
         for which only changed rows were sent. ``is_compressed``: all other parameters were sent as compressed
         differences."""
-        inbox = self._channel.inbox
+        inbox = self._client.channel.inbox
         if self._memory is None:
             return  # ``map_coordinator_memory`` will map the coordinator's memory, which has the new parameters
         with torch.no_grad():
             if is_compressed:
-                if self._compressor is None:
+                if self.uploader.compressor is None:
                     raise HostError("the coordinator sent compressed parameters, but this run has no codec")
-                self._compressor.apply_parameter_deltas(self._memory.params)
+                self.uploader.compressor.apply_parameter_deltas(self._memory.params)
             for param_index in sparse_params:
                 if param_index not in self.replica.worker_slot.sparse_indices:
                     raise ConfigError(f"the coordinator sent rows of parameter {param_index}, which is not sparse")
@@ -191,10 +212,10 @@ class RemoteOptimizer(RemoteGradientSender):
             self.replica.pull_parameters()
 
     def pull_from_servers(self, command: remote_messages.WaitForServers) -> None:
-        if self.server_push_pull is None:
+        if self.uploader.server_push_pull is None:
             raise HostError(f"optimizer {self.index} must get parameters from remote servers, but there are none")
-        with self._channel.exit_on_disconnect():
-            self.server_push_pull.pull_parameters(command, lambda param: self.replica.shared_parameters[param])
+        with self._client.channel.exit_on_disconnect():
+            self.uploader.server_push_pull.pull_parameters(command, lambda param: self.replica.shared_parameters[param])
 
     # --- values for a checkpoint of this host's copy of the parameters ---
 

@@ -74,6 +74,7 @@ class RemoteRuntime:
         # Indices of the data loaders whose current epoch has included an optimizer step.
         self._training_loader_indices: set[int] = set()
         self._compute_time_s = 0.0  # how long the script has computed before the current step
+        self._has_left_loop = False  # True from a ``break`` until the next step
         self._reported_scheduler_steps: list[int] = []
         notifications = self.client.notification_stub
         self.show_notice = notifications.show_notice
@@ -158,7 +159,7 @@ class RemoteRuntime:
                     why="servers on several machines divide the parameters at run.wrap, and cannot do so later",
                     fix="wrap a new optimizer: optimizer = run.wrap(torch.optim.AdamW(model.parameters()))",
                 )
-            dist_optimizer.server_push_pull = ShardedPushPull(
+            dist_optimizer.uploader.server_push_pull = ShardedPushPull(
                 dist_optimizer.index, dist_optimizer.spec, self._server_links
             )
         if replaces is None:
@@ -167,7 +168,7 @@ class RemoteRuntime:
             if self.job.pace.averages_gradients:
                 self.state.groups[index].leave_allreduce(self.dist_optimizers[index])
             else:
-                self.proxy.flush({})  # sends the result of unsynchronized steps before the old wrapper is replaced
+                self.lockstep_calls.average_local_steps()  # before the old wrapper is replaced
             placement = mirror_messages.PRIVATE_COPY
             dist_optimizer.allocate_memory(placement)
         host_ranks, allreduce_ranks = self.state.groups.first.host_and_allreduce_ranks(dist_optimizer, placement)
@@ -252,12 +253,15 @@ class RemoteRuntime:
     def may_step(self, index: int) -> bool:
         dist_optimizer = self.dist_optimizers[index]
         self._compute_time_s = self.channel.compute_time_s()
+        if self._has_left_loop and dist_optimizer.period.takes_local_steps:
+            self._has_left_loop = False
+            self.proxy.flush({})  # ends the loop's last period, to which this step does not belong
         if self.finished and not self.may_finish_batch(index):  # tell the proxy of this step, but send no gradient
-            if dist_optimizer.bucket_hooks is not None:
+            if dist_optimizer.sender.bucket_hooks is not None:
                 # Remove the hooks: if the script continues, they would send gradients that are no longer needed.
-                dist_optimizer.bucket_hooks.remove_hooks()
+                dist_optimizer.sender.bucket_hooks.remove_hooks()
             self.proxy.step_optimizer(index, True, PushedGradientsInfo(), b"", b"")
-            dist_optimizer.reset_for_next_gradient()
+            dist_optimizer.sender.reset_for_next_gradient()
             return False
         if not self.join_run_unless_replaying():
             return False
@@ -272,12 +276,12 @@ class RemoteRuntime:
         dist_optimizer = self.dist_optimizers[index]
         if index == 0:
             self._check_lr_schedule(at_end=False)
-        if dist_optimizer.inner_optimizer is not None:
+        if dist_optimizer.period.takes_local_steps:
             self._local_step(dist_optimizer, skip_gradient=skip_gradient)
             return not skip_gradient
         settings = dist_optimizer.take_changed_hyperparameters()
         # With ``--batches-per-step``, no gradient is sent here: it was sent after each batch.
-        pushed = dist_optimizer.push(skip_gradient=skip_gradient or dist_optimizer.spec.batches_per_step > 0)
+        pushed = dist_optimizer.sender.push(skip_gradient=skip_gradient or dist_optimizer.spec.batches_per_step > 0)
         edits = self._send_parameter_edits(dist_optimizer)
         host_key = self.state.groups.host_key_if_able_to_join(dist_optimizer)
         pushed = msgspec.structs.replace(pushed, compute_time_s=self._compute_time_s, group_host_key=host_key)
@@ -291,7 +295,7 @@ class RemoteRuntime:
             unsharded_step.copy_hyperparams_to_groups(
                 dist_optimizer.optimizer.param_groups, dict(zip(first_params, group_scalars, strict=False))
             )
-        dist_optimizer.reset_for_next_gradient(skip_gradient=skip_gradient)
+        dist_optimizer.sender.reset_for_next_gradient(skip_gradient=skip_gradient)
         self.state.join_new_group_if_asked(dist_optimizer)
         self.channel.start_compute_timer()
         return is_applied
@@ -299,10 +303,10 @@ class RemoteRuntime:
     def store_batch_gradient(self, *, skip_gradient: bool) -> BatchClaim | None:
         dist_optimizer = self.dist_optimizers[0]
         pushed = msgspec.structs.replace(
-            dist_optimizer.push(skip_gradient=skip_gradient), compute_time_s=self.channel.compute_time_s()
+            dist_optimizer.sender.push(skip_gradient=skip_gradient), compute_time_s=self.channel.compute_time_s()
         )
         claim = self.proxy.store_batch_gradient(skip_gradient, pushed, dist_optimizer.take_changed_hyperparameters())
-        dist_optimizer.reset_for_next_gradient(skip_gradient=skip_gradient)
+        dist_optimizer.sender.reset_for_next_gradient(skip_gradient=skip_gradient)
         self.channel.start_compute_timer()
         return claim
 
@@ -325,6 +329,7 @@ class RemoteRuntime:
         )
         if call.is_call_to(RpcMethods.on_batch, RpcMethods.wait_for_more_batches) and not self.job.batches_per_step:
             is_due = self._report_scheduler_steps()
+        self._has_left_loop |= call.is_call_to(RpcMethods.on_loop_break)
         if call.is_notification and not is_due:
             return self.client.queued_notifications.append(call)
         if call.is_call_to(RpcMethods.begin_loop):
@@ -348,8 +353,7 @@ class RemoteRuntime:
         reported, self._reported_scheduler_steps = self._reported_scheduler_steps, counts
         if counts != reported:
             self.client.notification_stub.report_scheduler_steps(counts)
-        is_new = len(counts) != len(reported) or any(now < then for now, then in zip(counts, reported, strict=True))
-        return is_new and not self.client.has_unreported_local_steps  # these would send a model-sized update
+        return len(counts) != len(reported) or any(now < then for now, then in zip(counts, reported, strict=True))
 
     def _send_param_edits_at_epoch_end(self) -> None:
         """Sends the parameters that the script itself has changed since the last step. Called at an epoch's end."""
@@ -360,12 +364,12 @@ class RemoteRuntime:
                 self.proxy.push_parameter_edits(dist_optimizer.index, edits)
 
     def _local_step(self, dist_optimizer: RemoteOptimizer, *, skip_gradient: bool) -> None:
-        assert dist_optimizer.inner_optimizer is not None
         nonfinite_param = None if skip_gradient else dist_optimizer.first_nonfinite_param()
-        ends_period = dist_optimizer.inner_optimizer.step_locally(
+        ends_period = dist_optimizer.period.step(
             PushMetadata(-1.0 if skip_gradient or nonfinite_param is not None else 1.0, (0.0, 0.0), ACTION_CONTINUE)
         )
-        self.client.notification_stub.report_local_step(dist_optimizer.index, skip_gradient, nonfinite_param)
+        update = dist_optimizer.end_period() if ends_period else None
+        self.client.notification_stub.report_local_step(dist_optimizer.index, skip_gradient, nonfinite_param, update)
         self.client.num_unreported_local_steps += dist_optimizer.index == 0
         steps = self.job.steps
         is_last = self.finished or (steps is not None and self.step_number >= steps)
@@ -376,7 +380,7 @@ class RemoteRuntime:
         dist_optimizer = self.dist_optimizers[index]
         return self.proxy.grad_norm(
             index,
-            PushedGradientsInfo() if dist_optimizer.spec.batches_per_step else dist_optimizer.push_for_norm(),
+            PushedGradientsInfo() if dist_optimizer.spec.batches_per_step else dist_optimizer.sender.push_for_norm(),
             param_mask,
             norm_type,
         )
@@ -417,7 +421,7 @@ class RemoteRuntime:
         self.proxy.load_checkpoint(
             index, False, self.channel.send_nested_dict("state", state_by_param_index(dist_optimizer.optimizer))
         )
-        if dist_optimizer.inner_optimizer is None:
+        if not dist_optimizer.period.takes_local_steps:
             dist_optimizer.optimizer.state.clear()
 
     def _fetch_optimizer_state(self, dist_optimizer: RemoteOptimizer) -> None:
@@ -453,12 +457,9 @@ class RemoteRuntime:
     def stop_if_requested(self) -> None:
         optimizers = self.dist_optimizers
         if self.channel.is_stop_requested and self.proxy.agree_to_stop(
-            sum(each.num_unsent_local_steps for each in optimizers)
+            sum(each.period.num_steps for each in optimizers)
         ):
             self._broadcast_loaded_parameters(optimizers)
-            for each in optimizers:  # the call ends the period before it asks for a snapshot of the script's variables
-                if each.inner_optimizer is not None:
-                    each.inner_optimizer.reset_for_next_sync_period()
             self.proxy.stop_between_iterations({each.index: each.take_changed_hyperparameters() for each in optimizers})
 
     def set_final_weights_writer(self, weights: FinalWeightsWriter) -> None:

@@ -68,9 +68,6 @@ class RemoteTrainingState:
             notification.is_call_to(Notifications.on_loop_break) for notification in notifications
         ):
             self.send_model_buffers()
-        for dist_optimizer in self.dist_optimizers:
-            if dist_optimizer.inner_optimizer is not None:
-                dist_optimizer.push_local_update(notifications)
 
     def send_model_buffers(self, first_model: int = 0) -> None:
         """Sends the buffers (such as BatchNorm statistics) of the wrapped models to the proxy, starting at model index
@@ -103,6 +100,11 @@ class RemoteTrainingState:
                     return send_packed(self._client.channel.link, "kept", document, tensors)
             case remote_messages.SnapshotEmbeddings() if self.script_state.snapshot_embeddings is not None:
                 return self.script_state.snapshot_embeddings(request.checkpoint, request.recent_steps)
+            case remote_messages.EndPeriod():
+                return self._get_optimizer(request.dist_optimizer).end_period()
+            case remote_messages.GetPeriod():
+                state = self._get_optimizer(request.dist_optimizer).period.state_dict()
+                return self._client.channel.send_nested_dict("period", state)
             case remote_messages.ContinuePeriods():
                 periods = unpack(*self._client.channel.inbox.take_packed("periods", request.state))
                 self.script_state.continue_periods(periods, self.dist_optimizers)
@@ -132,9 +134,10 @@ class RemoteTrainingState:
         self._new_group_by_optimizer |= status.new_group_by_optimizer
         self.loop_state.update_from_status(status)
         self.embedding_calls.merge_recent_steps(status.recent_steps)
-        for dist_optimizer, steps in zip(self.dist_optimizers, status.num_local_steps_by_optimizer, strict=False):
-            if dist_optimizer.inner_optimizer is not None and not (steps or self._client.has_unreported_local_steps):
-                dist_optimizer.inner_optimizer.reset_for_next_sync_period()
+        for dist_optimizer, (steps, doublings) in zip(self.dist_optimizers, status.period_by_optimizer, strict=False):
+            dist_optimizer.period.num_doublings = doublings
+            if not steps:  # the proxy ignores steps after the end of training
+                dist_optimizer.period.discard()
         for index, awaited in status.server_wait_by_optimizer.items():
             self._get_optimizer(index).pull_from_servers(awaited)
         for index, sparse_params in status.changed_tables_by_optimizer.items():
@@ -151,7 +154,7 @@ class RemoteTrainingState:
         for index in status.optimizers_leaving_allreduce:
             self.groups[index].leave_allreduce(self._get_optimizer(index))
         for dist_optimizer in self.dist_optimizers if must_discard else ():
-            if not dist_optimizer.num_unsent_local_steps:  # else the worker has just got its own weights back
+            if not dist_optimizer.period.num_steps:  # else the worker has just got its own weights back
                 dist_optimizer.pull()
         if status.finished and not previous.finished and self.final_weights_writer is not None:
             self.final_weights_writer.snapshot_buffers()
@@ -169,7 +172,7 @@ class RemoteTrainingState:
         if self.standby_checkpointer is not None and checkpoint_metadata is not None:
             self.standby_checkpointer.record_step_metadata(checkpoint_metadata)
         # After an all-reduce between hosts, the proxy needs no acknowledgement of the step.
-        if dist_optimizer.is_in_allreduce:
+        if dist_optimizer.sender.is_in_allreduce:
             if sent_bytes := self.groups[index].take_sent_bytes():
                 self._client.notification_stub.report_sent_bytes(index, sent_bytes)
         # only the worker that receives other hosts' gradients acknowledges the step
@@ -191,13 +194,17 @@ class RemoteTrainingState:
     def join_new_group_if_asked(self, dist_optimizer: RemoteOptimizer) -> None:
         if members := self._new_group_by_optimizer.pop(dist_optimizer.index, None):
             self.groups.join(dist_optimizer, members)
-            if dist_optimizer.bucket_hooks is None:
-                dist_optimizer.enable_overlap(lambda: self._client.withholds_gradients)
+            if dist_optimizer.sender.bucket_hooks is None:
+                dist_optimizer.sender.enable_overlap(lambda: self._client.withholds_gradients)
             if self._client.rank == members[0] and not dist_optimizer.index:
-                how = "all-reduce their gradients again" if dist_optimizer.is_in_allreduce else _CANNOT_CONNECT_TEXT
+                how = (
+                    "all-reduce their gradients again"
+                    if dist_optimizer.sender.is_in_allreduce
+                    else _CANNOT_CONNECT_TEXT
+                )
                 self._client.notification_stub.show_notice(f"the machines of {len(members)} workers {how}", "note")
 
     def enable_overlap(self, dist_optimizers: Sequence[RemoteOptimizer]) -> None:
         if self._client.is_multi_host and not self._is_late_joiner and self._client.job.pace.averages_gradients:
             for dist_optimizer in dist_optimizers:
-                dist_optimizer.enable_overlap(lambda: self._client.withholds_gradients)
+                dist_optimizer.sender.enable_overlap(lambda: self._client.withholds_gradients)

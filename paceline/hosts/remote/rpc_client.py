@@ -63,10 +63,6 @@ class RpcClient:
         """True if the queued reports must be sent now, before they become too large for one message."""
         return len(self.queued_notifications) > _MAX_QUEUED_NOTIFICATIONS
 
-    @property
-    def has_unreported_local_steps(self) -> bool:
-        return any(each.is_call_to(Notifications.report_local_step) for each in self.queued_notifications)
-
     def call_proxy(self, call: RpcCall) -> Any:
         """Sends a call and returns the proxy's answer. Raises the exception that the call has raised in the proxy. Ends
         the process if the run is being stopped, or the coordinator is lost."""
@@ -123,13 +119,7 @@ class RpcClient:
 
     def _send_request(self, call: RpcCall) -> None:
         notifications, self.queued_notifications = self.queued_notifications, []
-        if call.is_call_to(RpcMethods.all_gather, RpcMethods.save_history, RpcMethods.agree_to_stop):
-            # Keep reports of local steps queued: sending them would also send a model-sized update with each call.
-            appends = [each for each in notifications if each.is_call_to(Notifications.append_history)]
-            self.queued_notifications = [e for e in notifications if not e.is_call_to(Notifications.append_history)]
-            notifications = appends
-        else:
-            self.num_unreported_local_steps = 0
+        self.num_unreported_local_steps = 0
         self.before_send(call, notifications)
         with self.channel.exit_on_disconnect():
             self.channel.link.send(remote_messages.RpcRequest(notifications, call, self.coalescer.take_items()))

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import reduce
 from operator import or_
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Annotated, Any, TypeAlias
 
 import msgspec
 
@@ -68,6 +68,18 @@ class GetScriptState(RemoteMessage, frozen=True, tag=60):
     WorkerResponse."""
 
     include_rng: bool = False
+
+
+class EndPeriod(RemoteMessage, frozen=True, tag=70):
+    """Makes the worker send the update of its local steps. Answer: WorkerResponse with a PushedGradientsInfo."""
+
+    dist_optimizer: NonNegativeInt
+
+
+class GetPeriod(RemoteMessage, frozen=True, tag=71):
+    """Requests the state of the worker's period, for a checkpoint. Answer: WorkerResponse."""
+
+    dist_optimizer: NonNegativeInt
 
 
 class ContinuePeriods(RemoteMessage, frozen=True, tag=75):
@@ -170,8 +182,8 @@ class RemoteStatus(msgspec.Struct, frozen=True, array_like=True):
     loader_epochs: list[int] = []  # for each loader, the index of its current epoch
     # Loader -> whether a step has used the gradient of the loader's last batches. Each result is sent only once.
     was_batch_applied_by_loader: dict[int, bool] = {}
-    # For each optimizer, the number of local steps since the workers last averaged.
-    num_local_steps_by_optimizer: list[int] = []
+    # For each optimizer, the number of local steps in its period, and how often the period's length was doubled.
+    period_by_optimizer: list[tuple[int, Annotated[int, msgspec.Meta(ge=0, lt=64)]]] = []
     # Has a key for each optimizer whose new parameters were sent. The value lists the sparse parameters for which only
     # the changed rows were sent.
     changed_tables_by_optimizer: dict[int, list[int]] = {}
@@ -255,6 +267,8 @@ ProxyToWorker: TypeAlias = (
     | SetScriptState
     | SnapshotSchedulers
     | SeekSchedulers
+    | EndPeriod
+    | GetPeriod
     | ContinuePeriods
     | StopRequested
     | SnapshotEmbeddings

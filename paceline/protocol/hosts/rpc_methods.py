@@ -121,12 +121,11 @@ class ProxyNotifications(Protocol):
         dist_optimizer: NonNegativeInt,
         skip_gradient: bool,
         nonfinite_param: NonNegativeInt | None = None,
-        has_update: bool = False,
-        mask: bytes = b"",
+        update: PushedGradientsInfo | None = None,
     ) -> None:
         """Reports an optimizer step that changed only this worker's parameters. ``nonfinite_param``: index of a
-        parameter whose gradient was not finite. ``has_update``: True if the worker has also sent the combined update of
-        its local steps, for the parameters selected by ``mask``."""
+        parameter whose gradient was not finite. ``update``: what the worker has sent, if this step has ended its
+        period."""
 
     def on_zero_grad(self, index: NonNegativeInt, current_batch: bool) -> None:
         """Reports that the script has zeroed the gradients of optimizer ``index`` without a step. ``current_batch``:

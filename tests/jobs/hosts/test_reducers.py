@@ -13,7 +13,7 @@ from torch import nn, optim
 
 from paceline.errors import ConfigError
 from paceline.hosts.allreduce import dense_buffers, gradient_buckets, peers, reducers
-from paceline.hosts.proxy.remote_parameters_proxy import ProxyOptimizer
+from paceline.hosts.proxy.gradient_route_proxy import GradientRoute
 from paceline.hosts.remote.host_aggregation import HostAggregator
 from paceline.protocol.hosts import reduce_scatter
 from tests.support.jobs.driver import run_job
@@ -333,9 +333,9 @@ def test_unreachable_host_causes_fallback_to_coordinator(monkeypatch: pytest.Mon
 @pytest.mark.slow
 def test_gradients_count_after_fallback_before_first_step(monkeypatch: pytest.MonkeyPatch) -> None:
     """Worker 0 hears that another host is not in the average just before it maps the coordinator's memory."""
-    is_whole = ProxyOptimizer.is_group_intact.fget
+    is_whole = GradientRoute.is_group_intact.fget
     monkeypatch.setattr(
-        ProxyOptimizer, "is_group_intact", property(lambda self: None if is_whole(self) is None else False)
+        GradientRoute, "is_group_intact", property(lambda self: None if is_whole(self) is None else False)
     )
     multi_host, single_host = run_remote_and_local(lambda run: train(run, OPTIMIZER_FACTORIES["adam"]), PLACEMENTS["3"])
     assert multi_host == pytest.approx(single_host, rel=1e-12, abs=1e-12)

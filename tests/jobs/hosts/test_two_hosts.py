@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader
 from paceline.errors import ConfigError
 from paceline.hosts.allreduce import gradient_buckets, mirror, send_buffer
 from paceline.hosts.allreduce.mirror import CallPendingError, HostMirror
-from paceline.hosts.remote.remote_parameters import RemoteOptimizer
+from paceline.hosts.remote.gradient_upload import GradientUploader
 from paceline.network import tensor_inbox
 from tests.support.jobs.driver import run_job
 from tests.support.jobs.host_traffic import TrafficCounts, run_remote_and_local
@@ -141,7 +141,7 @@ def test_average_in_transit_does_not_overwrite_nonfinite_gradient(
     add, finish, put = (
         tensor_inbox.CoalescingSender.send_range,
         send_buffer.AveragingSender.finish_average,
-        RemoteOptimizer._send_buckets,
+        GradientUploader.send_buckets,
     )
     is_on, is_made, may_go = threading.Event(), threading.Event(), threading.Event()
 
@@ -165,7 +165,7 @@ def test_average_in_transit_does_not_overwrite_nonfinite_gradient(
     monkeypatch.setattr(gradient_buckets, "MIN_OVERLAP_BYTES", 0)
     monkeypatch.setattr(tensor_inbox.CoalescingSender, "send_range", adds)
     monkeypatch.setattr(send_buffer.AveragingSender, "finish_average", finishes)
-    monkeypatch.setattr(RemoteOptimizer, "_send_buckets", puts)
+    monkeypatch.setattr(GradientUploader, "send_buckets", puts)
 
     def body(run: Any) -> float:
         net = nn.Linear(1, 1, bias=False)

@@ -19,7 +19,7 @@ from paceline.core.params.packing import TensorsByKey, pack
 from paceline.paces import parse_pace
 
 PERIOD_FILE_PREFIX = "period-"
-# For each optimizer, None if the worker had no local steps. Else a dict with "own" (``InnerOptimizer.state_dict``),
+# For each optimizer, None if the worker had no local steps. Else a dict with "own" (``Period.state_dict``),
 # "ranks" (the workers in the early average), and on one worker "shared".
 OpenPeriods: TypeAlias = list[dict[str, Any] | None]
 
@@ -28,12 +28,12 @@ def copy_open_periods(dist_optimizers: Sequence[DistOptimizer], *, with_shared_s
     """Copies the state of the open periods. Call it before the early average."""
     periods: OpenPeriods = []
     for dist_optimizer in dist_optimizers:
-        if dist_optimizer.inner_optimizer is None or not dist_optimizer.has_unsent_local_steps:
+        if not dist_optimizer.period.num_steps:
             periods.append(None)
             continue
         dist_optimizer.load_broadcaster.broadcast_pending_load()
         shared = {"shared": _copy_shared_state(dist_optimizer)} if with_shared_state else {}
-        periods.append({"own": dist_optimizer.inner_optimizer.state_dict()} | shared)
+        periods.append({"own": dist_optimizer.period.state_dict()} | shared)
     return periods
 
 

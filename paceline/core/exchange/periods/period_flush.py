@@ -7,14 +7,23 @@ several optimizers, a worker first averages the optimizer that another worker is
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from typing import Protocol
 
 from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.core.exchange.shards import SKIP_GRADIENT_WEIGHT
 from paceline.core.exchange.synchronizer import ACTION_CONTINUE, PushMetadata, StepResult
 from paceline.core.process.process_context import ProcessContext
-from paceline.core.steps.termination import TrainingTermination
-from paceline.core.steps.worker_progress import WorkerProgress
 from paceline.protocol.sync_steps import AWAITS_FINAL_AVERAGE, NOT_WAITING, Waiting, check_final_average_turn
+
+
+class StepRecorder(Protocol):
+    """The part of ``WorkerProgress`` that a flush uses."""
+
+    loss_since_last_stop_check: tuple[float, float]
+
+    def restart_compute_timer(self) -> None: ...
+
+    def record_exchange_time(self, step_result: StepResult | None, /) -> None: ...
 
 
 class LocalStepFlusher:
@@ -22,8 +31,8 @@ class LocalStepFlusher:
         self,
         context: ProcessContext,
         dist_optimizers: Sequence[DistOptimizer],
-        progress: WorkerProgress,
-        termination: TrainingTermination,
+        progress: StepRecorder,
+        accepts_updates: Callable[[], bool],
         after_sync: Callable[[int, StepResult], None],
     ) -> None:
         self._run_state = context.run_state
@@ -31,7 +40,7 @@ class LocalStepFlusher:
         self._dist_optimizers = dist_optimizers
         self._averages_parameters = context.job.pace.averages_parameters
         self._progress = progress
-        self._termination = termination
+        self._accepts_updates = accepts_updates
         self._after_sync_callback = after_sync
 
     def flush_local_steps(self, only_index: int | None = None) -> None:
@@ -51,14 +60,12 @@ class LocalStepFlusher:
             run_state.wait_state[rank] = NOT_WAITING
 
     def _unflushed_optimizer_indices(self, only_index: int | None) -> list[int]:
-        termination = self._termination
-        # At ``--pace local``, one optimizer's average ends training, and the other optimizers' averages follow it.
-        if termination.has_raised_interrupt or (termination.finished and not self._averages_parameters):
+        if not self._accepts_updates():
             return []
         return [
             index
             for index, dist_optimizer in enumerate(self._dist_optimizers)
-            if dist_optimizer.has_unsent_local_steps and only_index in (None, index)
+            if dist_optimizer.period.num_steps and only_index in (None, index)
         ]
 
     def _next_optimizer_to_flush(self, only_index: int | None) -> int | Waiting | None:

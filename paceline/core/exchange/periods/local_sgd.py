@@ -1,0 +1,34 @@
+"""The period of ``--pace local:H``: local SGD (Stich 2019); with an outer momentum, DiLoCo (Douillard et al. 2023)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+
+from paceline.core.exchange.periods.period import Period
+from paceline.core.exchange.synchronizer import PushMetadata
+
+
+class LocalSGDPeriod(Period):
+    """Its update is the outer gradient: the shared parameters minus the worker's own."""
+
+    takes_local_steps = True
+
+    def end(self) -> PushMetadata:
+        self._owner.replica.write_outer_gradient()
+        return super().end()
+
+    @property
+    def _parameters_by_name(self) -> dict[str, torch.Tensor]:
+        return dict(zip(self._owner.replica.parameter_names, self._owner.replica.parameters, strict=True))
+
+    def state_dict(self) -> dict[str, Any]:
+        weights = {name: each.detach().to("cpu", copy=True) for name, each in self._parameters_by_name.items()}
+        return super().state_dict() | {"weights": weights}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        super().load_state_dict(state)
+        with torch.no_grad():
+            for name, parameter in self._parameters_by_name.items():
+                parameter.copy_(state["weights"].get(name, parameter))

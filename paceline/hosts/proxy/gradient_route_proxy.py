@@ -1,0 +1,212 @@
+"""Keeps the route of a remote worker's gradients: to the coordinator alone, or averaged with those of other workers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from paceline.core.exchange.dist_optimizer import DistOptimizer
+from paceline.core.process.process_context import ProcessContext
+from paceline.errors import ConfigError
+from paceline.hosts.allreduce.compressed_push_pull import CoordinatorCompressor
+from paceline.hosts.allreduce.gradient_buckets import make_buckets
+from paceline.hosts.allreduce.mirror_proxy import MirrorForwarder
+from paceline.hosts.allreduce.reducers import should_all_gather
+from paceline.hosts.codecs import codec_registry
+from paceline.hosts.links.worker_link_proxy import WorkerConnection
+from paceline.hosts.proxy.host_aggregation_proxy import AggregatingPusher, ProxyGradientPusher, opt_out_of_aggregation
+from paceline.hosts.proxy.regrouping_proxy import GroupMembership
+from paceline.hosts.servers.server_sharding import param_range_of_servers
+from paceline.protocol.hosts import mirror_messages
+from paceline.protocol.hosts.rpc_methods import OptimizerDescription
+from paceline.protocol.sync_steps import EXITED
+
+
+class GradientRoute:
+    """The route of optimizer ``index``. ``on_step_complete`` gets each step that the worker's host can repeat."""
+
+    def __init__(
+        self,
+        dist_optimizer: DistOptimizer,
+        index: int,
+        description: OptimizerDescription,
+        context: ProcessContext,
+        channel: WorkerConnection,
+        on_step_complete: Callable[[mirror_messages.ApplyStep], None],
+    ) -> None:
+        spec = dist_optimizer.spec
+        self.dist_optimizer = dist_optimizer
+        self.index = index
+        self.param_placement = description.param_placement
+        self._context = context
+        self._channel = channel
+        self._on_step_complete = on_step_complete
+        self.has_remote_servers = spec.num_server_hosts > 1  # True if several hosts have parameter servers
+        # The parameters that servers on the coordinator's host update. None if these servers update all parameters.
+        self.local_servers_param_range = (
+            param_range_of_servers(spec, range(0, spec.max_servers, spec.num_server_hosts))
+            if self.has_remote_servers
+            else None
+        )
+        self.compressor = self._make_compressor()
+        self._sent_bytes = 0
+        self.membership = GroupMembership(dist_optimizer.memory, context)
+        self.mirror_forwarder: MirrorForwarder | None = None
+        # (process ID, file descriptor) for a worker that may map the coordinator's memory.
+        self.memory_handle: tuple[int, int] | None = None
+        self.new_group: list[int] = []  # the members of an all-reduce that was agreed on after the last step
+        # True if the set of workers that now take steps differs from the all-reduce group.
+        self._have_workers_changed = False
+        self._start_aggregation(description.same_host_ranks, description.allreduce_ranks)
+
+    def _make_compressor(self) -> CoordinatorCompressor | None:
+        codec = codec_registry.make_codec(self._context.job.codec)
+        if codec is None or self.param_placement != mirror_messages.PRIVATE_COPY:
+            return None
+        buckets = make_buckets(self.dist_optimizer.spec.param_layout)
+        local_range = self.local_servers_param_range
+        own_buckets = buckets if local_range is None else local_range.intersect_buckets(buckets)
+        return CoordinatorCompressor(codec, own_buckets, f"{self.index}", self._channel.inbox)
+
+    def _start_aggregation(self, same_host_ranks: Sequence[int], allreduce_ranks: Sequence[int]) -> None:
+        dist_optimizer = self.dist_optimizer
+        self._same_host_ranks = same_host_ranks or [self._context.rank]
+        self._allreduce_ranks = allreduce_ranks
+        # Lets a host's workers send only their average; None if each worker sends its own gradient.
+        self.aggregating_pusher: AggregatingPusher | None = None
+        if same_host_ranks and dist_optimizer.step_synchronizer is not None:
+            self.aggregating_pusher = AggregatingPusher(
+                dist_optimizer.step_synchronizer,
+                dist_optimizer.memory,
+                self._context,
+                same_host_ranks,
+                allreduce_ranks,
+                self._fetch_average,
+                self._fetch_local_gradient,
+                use_all_gather=should_all_gather(dist_optimizer.spec.param_layout),
+                deaths=self.membership,
+            )
+        else:
+            opt_out_of_aggregation(dist_optimizer.memory, self._context)
+        self._start_forwarding()
+
+    def _start_forwarding(self) -> None:
+        if self.param_placement not in (mirror_messages.PRIVATE_COPY, mirror_messages.COORDINATOR_MEMORY):
+            is_alone = self.param_placement == mirror_messages.WORKER_MIRROR
+            self.mirror_forwarder = MirrorForwarder(
+                self.dist_optimizer,
+                self.index,
+                self._expected_ranks,
+                [worker for worker in self._expected_ranks if worker not in self._same_host_ranks],
+                self._allreduce_ranks or (() if is_alone else self._same_host_ranks),
+                self._channel.link if self.is_local_root and not self._allreduce_ranks else None,
+                self._on_step_complete,
+            )
+        self._configure_pusher()
+
+    def _configure_pusher(self) -> None:
+        self.pusher.aggregating_pusher = self.aggregating_pusher
+        self.pusher.applies_step_to_host_replica = self.mirror_forwarder is not None
+
+    @property
+    def pusher(self) -> ProxyGradientPusher:
+        pusher = self.dist_optimizer.pusher
+        assert isinstance(pusher, ProxyGradientPusher), "the context of a proxy has its hooks"
+        return pusher
+
+    def _fetch_average(self, step: int, weights: list[float]) -> bool:
+        sent_bytes = self._channel.call_worker(mirror_messages.SendAverage(self.index, step, weights)).value
+        if not isinstance(sent_bytes, int | None):
+            raise ConfigError(f"worker {self._channel.rank} reported {sent_bytes!r} sent bytes")
+        self._sent_bytes += sent_bytes or 0
+        return sent_bytes is not None
+
+    def _fetch_local_gradient(self) -> None:
+        self._channel.call_worker(mirror_messages.SendLocalGradient(self.index))
+
+    @property
+    def is_local_root(self) -> bool:
+        return self._context.rank == self._same_host_ranks[0]
+
+    @property
+    def _expected_ranks(self) -> Sequence[int]:
+        """The workers whose gradients are applied to the copy of the parameters on this worker's host."""
+        return self._allreduce_ranks or range(self._context.job.workers)
+
+    def stop(self) -> None:
+        if self.mirror_forwarder is not None:
+            self.mirror_forwarder.stop()
+
+    def allow_sending_next_step(self, step: int) -> None:
+        """Called by the link's thread when the worker has applied step ``step`` to its copy of the parameters."""
+        if self.mirror_forwarder is not None:
+            self.mirror_forwarder.allow_sending_next_step(step)
+
+    @property
+    def sent_bytes(self) -> int:
+        return self._sent_bytes + (0 if self.mirror_forwarder is None else self.mirror_forwarder.sent_bytes)
+
+    def add_sent_bytes(self, size_bytes: int) -> None:
+        self._sent_bytes += size_bytes
+
+    # --- joining and leaving an all-reduce ---
+
+    @property
+    def is_group_intact(self) -> bool | None:
+        """True while all workers that average gradients with this worker are alive. None if it is in no group."""
+        if self._have_workers_changed:
+            return False
+        return None if self.aggregating_pusher is None else self.aggregating_pusher.is_group_intact
+
+    def before_step(self, host_key: int) -> None:
+        self.new_group = []
+        self.membership.offer_to_join(self.dist_optimizer.step + 1, host_key)
+
+    def after_step(self, *, has_training_ended: bool) -> None:
+        """Dissolves the worker's all-reduce group if the run's workers have changed. If the worker is in no group, may
+        agree on a new one."""
+        step = self.dist_optimizer.step
+        if not self._context.job.pace.averages_gradients or has_training_ended:
+            return
+        if self.aggregating_pusher is None and self.mirror_forwarder is None:
+            self.new_group = self.membership.agree_on_group(step)
+            return
+        states = self._context.run_state.worker_state
+        contributors = {*self.membership.contributors_of(step)}
+        has_left = any(states[worker] == EXITED for worker in self._allreduce_ranks if worker not in contributors)
+        if has_left or not contributors <= {*self._expected_ranks}:
+            self._have_workers_changed = True
+            opt_out_of_aggregation(self.dist_optimizer.memory, self._context)
+
+    def join_allreduce(self, placement: str, same_host_ranks: Sequence[int]) -> tuple[int, int] | None:
+        """Switches the worker to its newly agreed all-reduce group, and waits for the other members. Returns
+        ``memory_handle`` if the worker maps the coordinator's memory. Raises ConfigError, RunAbortedError."""
+        members = self.membership.members
+        maps_memory = placement == mirror_messages.COORDINATOR_MEMORY
+        is_mirror = placement in (mirror_messages.HOST_MIRROR, mirror_messages.REDUCER_MIRROR)
+        is_valid = self._context.rank in same_host_ranks and {*same_host_ranks} <= {*members}
+        if not is_valid or self.aggregating_pusher or not (is_mirror or (maps_memory and self.memory_handle)):
+            raise ConfigError(f"worker {self._context.rank} cannot join an all-reduce of workers {members}")
+        self._channel.worker_uses_shared_memory |= maps_memory
+        self.param_placement = placement
+        self.compressor = None
+        self._start_aggregation(same_host_ranks, members)
+        self.membership.wait_for_members(partial(opt_out_of_aggregation, self.dist_optimizer.memory, self._context))
+        return self.memory_handle if maps_memory else None
+
+    def leave_allreduce(self) -> None:
+        """Called when the worker has left the all-reduce. From then on, it sends its own gradients to the
+        coordinator."""
+        self.stop()
+        self._sent_bytes = self.sent_bytes
+        opt_out_of_aggregation(self.dist_optimizer.memory, self._context)
+        synchronizer = self.dist_optimizer.step_synchronizer
+        assert synchronizer is not None
+        synchronizer.remote_step_forwarder = None
+        self.aggregating_pusher = None
+        self.mirror_forwarder = None
+        self._have_workers_changed = False
+        if self.param_placement != mirror_messages.COORDINATOR_MEMORY:
+            self.param_placement = mirror_messages.PRIVATE_COPY
+            self.compressor = self._make_compressor()
+        self._configure_pusher()

@@ -1,0 +1,210 @@
+"""Rebuilds a remote worker's optimizer in its proxy, and applies what the worker's script has set or loaded."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+import msgspec
+import torch
+from torch import optim
+
+from paceline.core.exchange.dist_optimizer import DistOptimizer
+from paceline.core.params import optimizers, unsharded_step
+from paceline.core.params.flat_layout import DTYPES_BY_NAME
+from paceline.core.process.process_context import ProcessContext
+from paceline.core.worker.local_runtime import LocalRuntime
+from paceline.errors import ConfigError
+from paceline.hosts.codecs import codec_registry
+from paceline.hosts.links.rebuild_optimizer import (
+    add_embedding_placeholder,
+    non_embedding_parameters,
+    rebuild_optimizer,
+    set_optimizer_state,
+)
+from paceline.hosts.links.worker_link_proxy import WorkerConnection
+from paceline.hosts.proxy.gradient_route_proxy import GradientRoute
+from paceline.hosts.proxy.remote_gradients_proxy import ProxyGradientReceiver
+from paceline.hosts.proxy.remote_parameters_proxy import ProxyParameterSender
+from paceline.hosts.proxy.remote_period_proxy import ProxyPeriod
+from paceline.hosts.proxy.standby_checkpoint_proxy import StandbyMetadataBuilder
+from paceline.protocol import messages
+from paceline.protocol.hosts import mirror_messages, remote_messages
+from paceline.protocol.hosts.rpc_methods import OptimizerDescription
+
+
+def wrap_remote_optimizer(
+    runtime: LocalRuntime, description: OptimizerDescription, channel: WorkerConnection
+) -> tuple[ProxyOptimizer, tuple[int, int] | None]:
+    """Rebuilds and wraps a remote worker's optimizer in its proxy. A collective. Raises ConfigError.
+
+    Returns the wrapper, and the (process ID, file descriptor) of the coordinator's memory if the worker maps it.
+    """
+    collectives = runtime.components.collectives
+    shares_memory = description.param_placement == mirror_messages.COORDINATOR_MEMORY
+    index = (
+        len(runtime.dist_optimizers)
+        if description.replaced_optimizer_index is None
+        else description.replaced_optimizer_index
+    )
+    if index > len(runtime.dist_optimizers):
+        raise ConfigError(f"worker {runtime.rank} wants to replace optimizer {index}, which does not exist")
+    optimizer, names, sparse_param_ids = rebuild_optimizer(description)
+    if not description.parameters:  # the worker's optimizer trains only embeddings that are stored on servers
+        add_embedding_placeholder(optimizer)
+    validate_averaging_ranks(description, runtime.rank, runtime.context.job.workers)
+    collectives.should_keep_memory_fd_open = shares_memory or description.may_map_memory
+    fetch = partial(fetch_initial_values, channel, non_embedding_parameters(optimizer), optimizer)
+    dist_optimizer = runtime.register_optimizer(
+        optimizer,
+        names,
+        sparse_param_ids,
+        use_shared_memory=True,
+        replaces=description.replaced_optimizer_index,
+        fingerprint=description.fingerprint,
+        fetch=fetch,
+    )
+    collectives.should_keep_memory_fd_open = False
+    if msgspec.msgpack.encode(dist_optimizer.spec) != description.spec:
+        raise ConfigError(
+            f"{type(optimizer).__name__} has other state on worker {runtime.rank} than on the coordinator's machine",
+            why="the machines have different versions of torch, or of the module with the optimizer",
+            fix="install the same versions on all machines; paceline doctor shows them",
+        )
+    channel.worker_uses_shared_memory = channel.worker_uses_shared_memory or shares_memory
+    proxy_optimizer = ProxyOptimizer(dist_optimizer, index, description, runtime.context, channel)
+    # With ``--batches-per-step``, the standby need not save the last step: after a failover, the repeated steps give
+    # the same result.
+    if description.is_on_standby_host and not dist_optimizer.spec.batches_per_step:
+        proxy_optimizer.sender.standby_metadata_builder = StandbyMetadataBuilder(runtime, index)
+    if shares_memory or description.may_map_memory:
+        proxy_optimizer.route.memory_handle = os.getpid(), collectives.open_memory_fd
+    return proxy_optimizer, proxy_optimizer.route.memory_handle if shares_memory else None
+
+
+class ProxyOptimizer:
+    """The proxy's side of a remote worker's optimizer ``index``. ``dist_optimizer`` takes the steps in its place."""
+
+    def __init__(
+        self,
+        dist_optimizer: DistOptimizer,
+        index: int,
+        description: OptimizerDescription,
+        context: ProcessContext,
+        channel: WorkerConnection,
+    ) -> None:
+        self.dist_optimizer = dist_optimizer
+        self.index = index
+        self._inbox = channel.inbox
+        if warning := codec_registry.uncompressed_dtypes_warning(context.job.codec, dist_optimizer.spec.param_layout):
+            context.channel.send(messages.UserNotice(warning, messages.SHOW_ONCE))
+        self.route = GradientRoute(
+            dist_optimizer, index, description, context, channel, lambda command: self.sender.send_step(command)
+        )
+        self.receiver = ProxyGradientReceiver(self.route, context, channel)
+        self.sender: ProxyParameterSender = ProxyParameterSender(self.route, context, channel)
+        self.period = ProxyPeriod(self.route, self.receiver, channel)
+        if dist_optimizer.period.takes_local_steps:
+            dist_optimizer.period = self.period
+
+    def join_allreduce(self, placement: str, same_host_ranks: Sequence[int]) -> tuple[int, int] | None:
+        self.sender.forget_worker_parameters()
+        return self.route.join_allreduce(placement, same_host_ranks)
+
+    def leave_allreduce(self) -> None:
+        self.route.leave_allreduce()
+        if self.route.param_placement == mirror_messages.PRIVATE_COPY:
+            self.sender.forget_worker_parameters()
+
+    def set_hyperparameters(self, settings: bytes) -> None:
+        if settings:
+            self.dist_optimizer.load_hyperparameters(optimizers.decode_hyperparameters(settings))
+
+    @contextmanager
+    def expose_loaded_parameters(self) -> Iterator[None]:
+        """Context manager: exposes the parameters that the worker has loaded, for broadcasting to the other workers."""
+        parameters = self.dist_optimizer.parameters
+        replica = self.dist_optimizer.replica
+        loaded_values = [
+            self._inbox.take(f"value/{param_index}", parameter.dtype, parameter.shape)
+            for param_index, parameter in enumerate(parameters)
+        ]
+        # reset the tracking of changed rows, since the load may have changed any embedding row
+        self.sender.forget_sent_rows()
+        if replica.has_shared_views:
+            replica.remote_loaded_parameters = loaded_values
+        else:
+            with torch.no_grad():
+                for parameter, value in zip(parameters, loaded_values, strict=True):
+                    parameter.copy_(value)
+        try:
+            yield
+        finally:
+            replica.remote_loaded_parameters = None
+
+    def apply_parameter_edits(self, mask: bytes, *, at_epoch_end: bool = False) -> None:
+        """Applies the changes that the script itself has made to parameters, for example with ``clamp_``.
+
+        ``mask``: 1 for each changed parameter. ``at_epoch_end``: the changes came at the end of an epoch, not with a
+        step.
+        """
+        if not mask:
+            return
+        entries = self.dist_optimizer.spec.param_layout.entries
+        if len(mask) != len(entries) or any(
+            is_edited and entry.sparse_row_length for is_edited, entry in zip(mask, entries, strict=True)
+        ):
+            raise ConfigError(f"received changes for {len(mask)} parameters; there are {len(entries)}")
+        placeholder = torch.empty(0, device="cpu")
+        values = [
+            self._inbox.take(f"value/{param_index}", DTYPES_BY_NAME[entry.dtype], entry.shape)
+            if is_edited
+            else placeholder
+            for param_index, (entry, is_edited) in enumerate(zip(entries, mask, strict=True))
+        ]
+        with self.dist_optimizer.lock:
+            num_loads = self.dist_optimizer.memory.num_checkpoint_loads[0]
+        # drops the changes: another worker has loaded a checkpoint that this worker does not have yet
+        if num_loads != self.sender.worker_num_checkpoint_loads:
+            return
+        self.dist_optimizer.store_remote_param_edits(mask, values, at_epoch_end=at_epoch_end)
+
+    def load_received_state(self, description: Any) -> None:
+        set_optimizer_state(
+            self.dist_optimizer.optimizer,
+            self._inbox.take_optimizer_state("state", description, self.dist_optimizer.parameters),
+        )
+
+    @property
+    def param_group_scalars(self) -> list[dict[str, float]]:
+        """The scalars that the last step has computed for the script's ``param_groups``, such as Prodigy's ``d``."""
+        dist_optimizer = self.dist_optimizer
+        param_indices = (
+            unsharded_step.first_param_index_per_group(dist_optimizer.spec.state_items)
+            if dist_optimizer.spec.needs_unsharded_step and dist_optimizer.step_synchronizer is not None
+            else ()
+        )
+        states = [dist_optimizer.memory.state.param_state(param_index) for param_index in param_indices]
+        return [{name: value for name, value in state.items() if isinstance(value, int | float)} for state in states]
+
+
+def validate_averaging_ranks(description: OptimizerDescription, rank: int, num_workers: int) -> None:
+    for ranks in (description.same_host_ranks, description.allreduce_ranks):
+        if ranks and not (rank in ranks and set(ranks) <= set(range(num_workers))):
+            raise ConfigError(f"worker {rank} cannot average gradients with workers {list(ranks)} of {num_workers}")
+
+
+def fetch_initial_values(
+    channel: WorkerConnection, values: Sequence[torch.Tensor], optimizer: optim.Optimizer | None = None
+) -> None:
+    """Requests the worker's initial values, and copies them into the tensors ``values`` and ``optimizer``'s state."""
+    description = channel.call_worker(remote_messages.GetInitialParameters()).value
+    for param_index, value in enumerate(values):
+        channel.inbox.take_into(f"value/{param_index}", value)
+    if optimizer is not None:
+        set_optimizer_state(
+            optimizer, channel.inbox.take_optimizer_state("state", description, non_embedding_parameters(optimizer))
+        )
