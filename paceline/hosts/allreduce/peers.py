@@ -118,9 +118,9 @@ class PeerLinks:
         )
         self._listener = Listener(self._link_settings, coordinator.local_address)
 
-    def wait_for_links(self) -> bool:
-        """Waits for links to all other hosts. Returns False if a link fails, or if the hosts differ in CPU or torch
-        build."""
+    def wait_for_links(self, *, needs_same_arithmetic: bool = True) -> bool:
+        """Waits for links to all other hosts. Returns False if a link fails, or if hosts that need the same arithmetic
+        differ in CPU or torch build."""
         self._topology.publish_to_store(
             f"peer/{self.rank}", f"{self._listener.host} {self._listener.port} {arithmetic_fingerprint()}"
         )
@@ -129,7 +129,7 @@ class PeerLinks:
             for peer in self.peer_ranks:
                 published = self._topology.wait_for_value(f"peer/{peer}", deadline_s - time.monotonic())
                 host, port, peer_arithmetic = published.split(" ", 2)
-                if peer_arithmetic != arithmetic_fingerprint():
+                if needs_same_arithmetic and peer_arithmetic != arithmetic_fingerprint():
                     return False
                 if peer < self.rank:
                     self._links[peer] = connect(self._link_settings, (host, int(port)), deadline_s - time.monotonic())

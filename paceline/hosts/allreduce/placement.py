@@ -12,6 +12,7 @@ from paceline.core.memory.optimizer_layout import OptimizerSpec
 from paceline.core.params.average import ACCUMULATION_DTYPES
 from paceline.core.params.flat_layout import vector_dtype
 from paceline.hosts.allreduce.topology import Topology
+from paceline.paces import Pace
 from paceline.protocol.hosts.mirror_messages import (
     COORDINATOR_MEMORY,
     HOST_MIRROR,
@@ -22,12 +23,22 @@ from paceline.protocol.hosts.mirror_messages import (
 
 
 def job_allows_allreduce(job: Job, num_planned_workers: int = 0) -> bool:
-    return _job_allows_mirrors(job) and (max(job.workers, num_planned_workers) > 2 or job.codec != "none")
+    return _job_allows_mirrors(job) and (max(job.workers, num_planned_workers) > 2 or _needs_reducers(job))
+
+
+def _needs_reducers(job: Job) -> bool:
+    """True if even two hosts use reduce-scatter and all-gather."""
+    return job.codec != "none" or job.pace.averages_parameters
+
+
+def needs_same_arithmetic(pace: Pace) -> bool:
+    """False for plain averages of parameters: one host computes each, and all processors subtract it alike."""
+    return not pace.averages_parameters or pace.has_outer_step
 
 
 def _job_allows_mirrors(job: Job) -> bool:
     """True if the job's options let other hosts, however many, update their own copies of the parameters."""
-    return job.pace.averages_gradients and not job.servers and not job.batches_per_step
+    return job.pace.is_synchronous and not job.servers and not job.batches_per_step
 
 
 def has_sparse_params(spec: OptimizerSpec) -> bool:
@@ -53,10 +64,10 @@ class ParameterPlacementPolicy:
     def uses_reduce_scatter(self) -> bool:
         """True if the hosts average dense gradients by reduce-scatter and all-gather.
 
-        With only two hosts, each sends the other all its gradients instead, unless the run uses a codec or the two
-        hosts connected during the run.
+        With only two hosts, each sends the other all its gradients instead, unless the run uses a codec or local
+        steps, or the two hosts connected during the run.
         """
-        return self.is_new_group or len(set(self.topology.host_by_rank)) > (2 if self.job.codec == "none" else 1)
+        return self.is_new_group or len(set(self.topology.host_by_rank)) > (1 if _needs_reducers(self.job) else 2)
 
     @property
     def can_join_allreduce(self) -> bool:

@@ -23,6 +23,7 @@ from paceline.hosts.allreduce.peers import PeerLinks, PeerSender
 from paceline.hosts.allreduce.sparse_allgather import SparseAllGather
 from paceline.hosts.codecs.codec import Codec
 from paceline.network.tensor_inbox import FRAGMENT_BYTES
+from paceline.paces import Pace
 from paceline.protocol.hosts import reduce_scatter
 from paceline.protocol.hosts.link_session import InvalidMessageError
 
@@ -33,9 +34,9 @@ _POLL_INTERVAL_S = 0.5
 logger = logging.getLogger(__name__)
 
 
-def should_all_gather(layout: FlatLayout) -> bool:
+def should_all_gather(layout: FlatLayout, pace: Pace) -> bool:
     """True if the dense gradients are so small that each host averages all of them, not only a shard."""
-    return (
+    return pace.averages_gradients and (
         sum(size * vector_dtype(vector).itemsize for vector, size in layout.dense_vector_sizes.items())
         <= MAX_ALL_GATHER_BYTES
     )

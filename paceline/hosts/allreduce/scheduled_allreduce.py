@@ -33,6 +33,7 @@ from paceline.hosts.allreduce.gradient_buckets import Bucket
 from paceline.hosts.allreduce.peers import PeerLinks
 from paceline.hosts.allreduce.reducers import should_all_gather
 from paceline.hosts.codecs.codec import Codec
+from paceline.paces import Pace
 from paceline.protocol.hosts.allreduce_schedule import make_schedule
 from paceline.protocol.hosts.link_session import InvalidMessageError
 from paceline.protocol.hosts.reduce_scatter import AverageCancelled, RoundValues
@@ -44,12 +45,12 @@ _POLL_INTERVAL_S = 0.5
 _Values: TypeAlias = NDArray[Any]
 
 
-def can_schedule(layout: FlatLayout, num_hosts: int, codec: Codec | None) -> bool:
+def can_schedule(layout: FlatLayout, num_hosts: int, codec: Codec | None, pace: Pace) -> bool:
     """True for the gradients that ``ScheduledAllReduce`` averages. A codec would round a sum again in each round."""
     return (
         num_hosts >= MIN_HOSTS
         and codec is None
-        and not should_all_gather(layout)
+        and not should_all_gather(layout, pace)
         and all(not entry.sparse_row_length for entry in layout.entries)
         and all(vector_dtype(vector) in (torch.float32, torch.float64) for vector in layout.vector_sizes)
     )

@@ -54,7 +54,7 @@ class GradientRoute:
         self.mirror_forwarder: MirrorForwarder | None = None
         # (process ID, file descriptor) for a worker that may map the coordinator's memory.
         self.memory_handle: tuple[int, int] | None = None
-        self.new_group: list[int] = []  # the members of an all-reduce that was agreed on after the last step
+        self._new_group: list[int] = []  # the members of an all-reduce that was agreed on after the last step
         # True if the set of workers that now take steps differs from the all-reduce group.
         self._have_workers_changed = False
         self._start_aggregation(description.same_host_ranks, description.allreduce_ranks)
@@ -83,7 +83,7 @@ class GradientRoute:
                 allreduce_ranks,
                 self._fetch_average,
                 self._fetch_local_gradient,
-                use_all_gather=should_all_gather(dist_optimizer.spec.param_layout),
+                use_all_gather=should_all_gather(dist_optimizer.spec.param_layout, self._context.job.pace),
                 deaths=self.membership,
             )
         else:
@@ -159,17 +159,16 @@ class GradientRoute:
         return None if self.aggregating_pusher is None else self.aggregating_pusher.is_group_intact
 
     def before_step(self, host_key: int) -> None:
-        self.new_group = []
         self.membership.offer_to_join(self.dist_optimizer.step + 1, host_key)
 
     def after_step(self, *, has_training_ended: bool) -> None:
         """Dissolves the worker's all-reduce group if the run's workers have changed. If the worker is in no group, may
         agree on a new one."""
         step = self.dist_optimizer.step
-        if not self._context.job.pace.averages_gradients or has_training_ended:
+        if not self._context.job.pace.is_synchronous or has_training_ended:
             return
         if self.aggregating_pusher is None and self.mirror_forwarder is None:
-            self.new_group = self.membership.agree_on_group(step)
+            self._new_group = self.membership.agree_on_group(step)
             return
         states = self._context.run_state.worker_state
         contributors = {*self.membership.contributors_of(step)}
@@ -177,6 +176,10 @@ class GradientRoute:
         if has_left or not contributors <= {*self._expected_ranks}:
             self._have_workers_changed = True
             opt_out_of_aggregation(self.dist_optimizer.memory, self._context)
+
+    def take_new_group(self) -> list[int]:
+        members, self._new_group = self._new_group, []
+        return members
 
     def join_allreduce(self, placement: str, same_host_ranks: Sequence[int]) -> tuple[int, int] | None:
         """Switches the worker to its newly agreed all-reduce group, and waits for the other members. Returns

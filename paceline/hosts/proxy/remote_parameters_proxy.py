@@ -102,9 +102,10 @@ class ProxyParameterSender:
         dist_optimizer.has_pulled_peer_param_edits = False
         if self._route.param_placement != mirror_messages.HOST_MIRROR:
             # The worker needs the optimizer's state only if the hosts average the next step's gradients. Hosts do this
-            # only after a step that has used the gradients of all workers.
+            # only after a step that has used the gradients of all workers, or if there is no outer momentum to send.
+            is_stateless = self._context.job.pace.averages_parameters and not dist_optimizer.spec.state_items
             is_up_to_date = self._worker_param_step == step and self._worker_has_optimizer_state
-            is_sent = not step or is_up_to_date or host_pusher.have_all_contributed(step)
+            is_sent = not step or is_stateless or is_up_to_date or host_pusher.have_all_contributed(step)
             self._worker_has_optimizer_state = is_sent
             if self._route.param_placement != mirror_messages.COORDINATOR_MEMORY:
                 self._send_all_parameters(with_state=is_sent)
@@ -124,7 +125,9 @@ class ProxyParameterSender:
 
     # --- sending parameters to the worker ---
 
-    def should_send_parameters(self, call: RpcCall, *, has_waited: bool, has_epochs_to_replay: bool) -> bool:
+    def should_send_parameters(
+        self, call: RpcCall, *, has_ended_period: bool, has_waited: bool, has_epochs_to_replay: bool
+    ) -> bool:
         """True if the answer to this call must include new parameters.
 
         ``has_waited``: the worker has waited for the other workers at the end of its epoch.
@@ -135,8 +138,8 @@ class ProxyParameterSender:
             or self._dist_optimizer.has_pulled_peer_param_edits
         )
         is_for_this = getattr(call, "dist_optimizer", None) == self._route.index
-        if call.is_call_to(RpcMethods.step_optimizer):
-            return is_for_this and (self._route.mirror_forwarder is None or is_newer)
+        if has_ended_period or call.is_call_to(RpcMethods.step_optimizer):
+            return (has_ended_period or is_for_this) and (self._route.mirror_forwarder is None or is_newer)
         if call.is_call_to(RpcMethods.load_checkpoint, RpcMethods.leave_allreduce, RpcMethods.join_allreduce):
             return is_for_this
         if call.is_call_to(RpcMethods.wrap_optimizer):
@@ -145,7 +148,7 @@ class ProxyParameterSender:
             return False  # the worker gets the parameters when it joins, not once for each replayed epoch
         if call.is_call_to(RpcMethods.flush) and not getattr(call, "settings", None):
             return False  # this call only delivers queued reports, and the script may be between forward and backward
-        if not self._context.job.pace.averages_gradients and (
+        if not self._context.job.pace.is_synchronous and (
             call.is_call_to(RpcMethods.flush)
             or (call.is_call_to(RpcMethods.wait_for_more_batches, RpcMethods.end_loop) and has_waited)
         ):

@@ -132,8 +132,12 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
         nonfinite_param: int | None = None,
         update: PushedGradientsInfo | None = None,
     ) -> None:
-        self._get_optimizer(dist_optimizer).period.prepare_step(nonfinite_param, update)
-        self._step_if_allowed(dist_optimizer, skip_gradient=skip_gradient)
+        proxy_optimizer = self._get_optimizer(dist_optimizer)
+        proxy_optimizer.period.prepare_step(nonfinite_param, update)
+        if update is None:
+            self._step_if_allowed(dist_optimizer, skip_gradient=skip_gradient)
+        else:
+            self._step_with_peers(proxy_optimizer, update, skip_gradient=skip_gradient)
 
     def on_zero_grad(self, index: int, current_batch: bool) -> None:
         self._runtime.on_zero_grad(self._get_optimizer(index).index, current_batch)
@@ -157,8 +161,13 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
         proxy_optimizer.apply_parameter_edits(edits)
         proxy_optimizer.set_hyperparameters(settings)
         self._runtime.components.progress.remote_compute_s = pushed.compute_time_s
+        return self._step_with_peers(proxy_optimizer, pushed, skip_gradient=skip_gradient)
+
+    def _step_with_peers(
+        self, proxy_optimizer: ProxyOptimizer, pushed: PushedGradientsInfo, *, skip_gradient: bool
+    ) -> bool:
         proxy_optimizer.route.before_step(pushed.group_host_key)
-        is_applied = self._step_if_allowed(dist_optimizer, skip_gradient=skip_gradient)
+        is_applied = self._step_if_allowed(proxy_optimizer.index, skip_gradient=skip_gradient)
         if self._runtime.has_joined:
             proxy_optimizer.route.after_step(has_training_ended=self._runtime.finished)
         return is_applied
@@ -405,15 +414,16 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
         parameters_sent = {}
         unshared = []
         server_waits = {}
+        ended = [index for index, each in self._proxy_optimizer_by_index.items() if each.period.has_ended_in_call]
         for index, dist_optimizer in self._proxy_optimizer_by_index.items():
             period = dist_optimizer.period
-            has_period_ended, period.has_ended_in_call = period.has_ended_in_call, False
+            period.has_ended_in_call = False
             has_loaded = call.is_call_to(RpcMethods.load_checkpoint) and getattr(call, "parameters", False)
             if (period.num_steps and not has_loaded) or not (
                 has_just_joined
-                or has_period_ended
                 or dist_optimizer.sender.should_send_parameters(
                     call,
+                    has_ended_period=index in ended,
                     has_waited=epoch_tracker.barrier.has_waited_for_peers,
                     has_epochs_to_replay=runtime.components.fast_forward.has_epochs_to_replay,
                 )
@@ -488,9 +498,12 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
             optimizers_sent_compressed=[
                 index for index in updated if self._proxy_optimizer_by_index[index].sender.has_lossy_parameters
             ],
-            new_group_by_optimizer={stepped.index: stepped.route.new_group}
-            if stepped and stepped.route.new_group
-            else {},
+            new_group_by_optimizer={
+                index: members
+                for index, each in self._proxy_optimizer_by_index.items()
+                if (members := each.route.take_new_group())
+            },
+            optimizers_with_ended_period=ended,
             optimizers_finishing_batch=[*filter(runtime.may_finish_batch, self._proxy_optimizer_by_index)],
             pending_join=epoch_tracker.batches.pending_join,
             gradient_weights=runtime.gradient_weight_by_rank

@@ -32,7 +32,7 @@ from paceline.hosts.allreduce.mirror import (
     arithmetic_fingerprint,
 )
 from paceline.hosts.allreduce.peers import NO_ADDRESS, PeerLinks
-from paceline.hosts.allreduce.placement import ParameterPlacementPolicy
+from paceline.hosts.allreduce.placement import ParameterPlacementPolicy, needs_same_arithmetic
 from paceline.hosts.allreduce.reducers import InterHostAllReduce, should_all_gather
 from paceline.hosts.allreduce.scheduled_allreduce import ScheduledAllReduce, can_schedule
 from paceline.hosts.allreduce.send_buffer import AveragingSender
@@ -41,6 +41,7 @@ from paceline.hosts.codecs import codec_registry
 from paceline.hosts.links.worker_link import ProxyChannel
 from paceline.hosts.remote.remote_parameters import RemoteOptimizer
 from paceline.network.link import LinkEndedError
+from paceline.paces import Pace
 from paceline.protocol.hosts import mirror_messages, regrouping_rules
 from paceline.protocol.hosts.rpc_methods import RpcMethods
 from paceline.protocol.sync_steps import NEVER_STEP
@@ -93,11 +94,16 @@ class HostAggregator:
             self.rank,
             run_config["host"],
             can_map_shared_memory=run_config["try"] is not None and can_map_process_fd(*run_config["try"]),
-            has_same_cpu_and_torch=run_config["arithmetic"] == arithmetic_fingerprint(),
+            has_same_cpu_and_torch=run_config["arithmetic"] == arithmetic_fingerprint()
+            or not needs_same_arithmetic(job.pace),
             is_late_joiner=is_late_joiner,
         )
         if self._placement_policy.can_join_allreduce and self._placement_policy.uses_reduce_scatter:
             self._join_allreduce()
+
+    @property
+    def _pace(self) -> Pace:
+        return self._placement_policy.job.pace
 
     @property
     def host_name(self) -> str:
@@ -170,7 +176,7 @@ class HostAggregator:
             peers = PeerLinks(self.rank, self._topology, self._coordinator_link)
         except (HostError, LinkEndedError):
             return None
-        if not peers.wait_for_links():
+        if not peers.wait_for_links(needs_same_arithmetic=needs_same_arithmetic(self._pace)):
             peers.close_links()
             return None
         return peers
@@ -224,7 +230,7 @@ class HostAggregator:
         return placement
 
     def _can_schedule(self, layout: FlatLayout) -> bool:
-        return can_schedule(layout, len(self._ranks_by_local_root), self._codec)
+        return can_schedule(layout, len(self._ranks_by_local_root), self._codec, self._pace)
 
     def _make_inter_host_allreduce(
         self, dist_optimizer: RemoteOptimizer, peers: PeerLinks, averages: SlotGradient
@@ -238,7 +244,7 @@ class HostAggregator:
         hosts = self._ranks_by_local_root
         if self._can_schedule(layout):
             return ScheduledAllReduce(index, peers, buckets, averages, hosts, is_lost)
-        use_all_gather = should_all_gather(layout)
+        use_all_gather = should_all_gather(layout, self._pace)
         return InterHostAllReduce(
             index, peers, layout, buckets, averages, hosts, is_lost, use_all_gather=use_all_gather, codec=self._codec
         )

@@ -211,9 +211,13 @@ class RemoteGradientSender:
 
     def push_update(self) -> PushedGradientsInfo:
         """Sends the update of a period of local steps, which is in the gradient buffer."""
-        self._uploader.send_buckets(self.full_vector_buckets)
+        is_deferred = self.is_allreduce_enabled
+        if is_deferred and self.allreduce is not None:
+            self.allreduce.reduce_buckets(range(len(self.overlap_buckets)), is_final=True)
+        else:
+            self.send_local_gradient()
         self.reset_for_next_gradient()
-        return PushedGradientsInfo(bytes(self._replica.worker_slot.gradient_mask), is_finite=True)
+        return PushedGradientsInfo(bytes(self._replica.worker_slot.gradient_mask), {}, is_deferred, is_finite=True)
 
     def flush(self) -> None:
         """Blocks until all sent gradients have arrived. Only then may they be overwritten, since a link may have to

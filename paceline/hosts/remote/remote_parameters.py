@@ -159,7 +159,7 @@ class RemoteOptimizer(DistOptimizerBase):
         )
         if self.mirror is None or problem is not None:
             raise HostError(f"the coordinator sent this worker an invalid step: {problem or 'it has no mirror'}")
-        self.mirror.apply_step(command, self.optimizer)
+        self.mirror.apply_step(command, self.global_optimizer)
         self.replica.pull_parameters()
 
     def pull_initial_parameters(self, fetch_state: Callable[[], None]) -> None:

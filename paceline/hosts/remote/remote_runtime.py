@@ -165,10 +165,10 @@ class RemoteRuntime:
         if replaces is None:
             placement = self.state.groups.first.set_up_memory_and_allreduce(dist_optimizer)
         else:  # the optimizer is rewrapped: from now on, this worker sends its own gradients, without an all-reduce
-            if self.job.pace.averages_gradients:
-                self.state.groups[index].leave_allreduce(self.dist_optimizers[index])
-            else:
+            if self.dist_optimizers[index].period.takes_local_steps:
                 self.lockstep_calls.average_local_steps()  # before the old wrapper is replaced
+            if self.job.pace.is_synchronous:
+                self.state.groups[index].leave_allreduce(self.dist_optimizers[index])
             placement = mirror_messages.PRIVATE_COPY
             dist_optimizer.allocate_memory(placement)
         host_ranks, allreduce_ranks = self.state.groups.first.host_and_allreduce_ranks(dist_optimizer, placement)
@@ -181,7 +181,7 @@ class RemoteRuntime:
             allreduce_ranks=allreduce_ranks,
             replaced_optimizer_index=replaces,
             fingerprint=fingerprint,
-            is_on_standby_host=self.state.standby_checkpointer is not None,
+            is_on_standby_host=self.state.standby_checkpointer is not None and self.job.pace.averages_gradients,
             may_map_memory=dist_optimizer.may_join_group and self.state.groups.first.host_key == COORDINATOR_HOST_KEY,
         )
         self.dist_optimizers[index : index + 1] = [dist_optimizer]
@@ -368,7 +368,10 @@ class RemoteRuntime:
         ends_period = dist_optimizer.period.step(
             PushMetadata(-1.0 if skip_gradient or nonfinite_param is not None else 1.0, (0.0, 0.0), ACTION_CONTINUE)
         )
-        update = dist_optimizer.end_period() if ends_period else None
+        update = None
+        if ends_period:
+            host_key = self.state.groups.host_key_if_able_to_join(dist_optimizer)
+            update = msgspec.structs.replace(dist_optimizer.end_period(), group_host_key=host_key)
         self.client.notification_stub.report_local_step(dist_optimizer.index, skip_gradient, nonfinite_param, update)
         self.client.num_unreported_local_steps += dist_optimizer.index == 0
         steps = self.job.steps

@@ -130,6 +130,7 @@ class RemoteTrainingState:
                 for dist_optimizer in self.dist_optimizers:
                     dist_optimizer.clear_gradients()
             self.enable_overlap(self.dist_optimizers)
+        ended = map(self._get_optimizer, status.optimizers_with_ended_period)
         must_discard = status.num_param_edit_discards != previous.num_param_edit_discards
         self._new_group_by_optimizer |= status.new_group_by_optimizer
         self.loop_state.update_from_status(status)
@@ -153,6 +154,9 @@ class RemoteTrainingState:
             self.groups[index].pull_params_and_begin_step(self._get_optimizer(index), announcement)
         for index in status.optimizers_leaving_allreduce:
             self.groups[index].leave_allreduce(self._get_optimizer(index))
+        for dist_optimizer in ended:
+            self.groups[dist_optimizer.index].leave_allreduce_if_failed(dist_optimizer, finished=status.finished)
+            self.join_new_group_if_asked(dist_optimizer)
         for dist_optimizer in self.dist_optimizers if must_discard else ():
             if not dist_optimizer.period.num_steps:  # else the worker has just got its own weights back
                 dist_optimizer.pull()
@@ -194,7 +198,7 @@ class RemoteTrainingState:
     def join_new_group_if_asked(self, dist_optimizer: RemoteOptimizer) -> None:
         if members := self._new_group_by_optimizer.pop(dist_optimizer.index, None):
             self.groups.join(dist_optimizer, members)
-            if dist_optimizer.sender.bucket_hooks is None:
+            if dist_optimizer.sender.bucket_hooks is None and not dist_optimizer.period.takes_local_steps:
                 dist_optimizer.sender.enable_overlap(lambda: self._client.withholds_gradients)
             if self._client.rank == members[0] and not dist_optimizer.index:
                 how = (

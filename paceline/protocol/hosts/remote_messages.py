@@ -218,6 +218,7 @@ class RemoteStatus(msgspec.Struct, frozen=True, array_like=True):
     started_batch_counts: dict[int, tuple[NonNegativeInt, NonNegativeInt]] = {}
     # Optimizer -> the members of a new all-reduce, which the worker must join or leave before its next step.
     new_group_by_optimizer: dict[int, list[NonNegativeInt]] = {}
+    optimizers_with_ended_period: list[int] = []  # those whose local steps were sent during this call
     pending_join: PendingJoin | None = None
     optimizers_finishing_batch: list[int] = []  # optimizers that may step once more, although training has ended
 
