@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from paceline.paces import Async as Async
     from paceline.paces import Bounded as Bounded
     from paceline.paces import Local as Local
+    from paceline.paces import Overlap as Overlap
     from paceline.paces import Quorum as Quorum
     from paceline.paces import Sync as Sync
     from paceline.run.initialization import init as init
@@ -46,6 +47,7 @@ _MODULES = {
     "EmbeddingBag": "paceline.extensions.embeddings.embedding_modules",
     "Job": "paceline.config",
     "Local": "paceline.paces",
+    "Overlap": "paceline.paces",
     "PacelineError": "paceline.errors",
     "Quorum": "paceline.paces",
     "RowAdagrad": "paceline.extensions.embeddings.row_adagrad",

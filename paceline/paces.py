@@ -14,7 +14,8 @@ from paceline.errors import UsageError
 MAX_WORKERS = 256  # limited by the size of the shared-memory table that holds each process's state
 MAX_INT_OPTION = 2**53  # upper limit for every integer option
 # Parameters inside a --pace value, such as the 2 in quorum:2. They have no command-line flags.
-_PACE_ARGUMENTS = ("quorum", "staleness", "every")
+_PACE_ARGUMENTS = ("quorum", "staleness", "every", "delay")
+_MAX_OVERLAP_STEPS = 4096  # a period's steps and buckets are counted in 16 bits
 # (learning rate, momentum) of the outer optimizer of local SGD, by name; "nesterov" is DiLoCo's setting
 OUTER_OPTIMIZERS = {"average": (1.0, 0.0), "nesterov": (0.7, 0.9)}
 
@@ -76,6 +77,11 @@ class Pace:
         """The number of optimizer steps that a worker takes on its own before it synchronizes with the other
         workers."""
         return 1
+
+    @property
+    def num_fragments(self) -> int:
+        """The number of parts in which the parameters travel during the local steps; 0 if they travel after them."""
+        return 0
 
     @property
     def outer_sgd(self) -> tuple[float, float]:
@@ -190,6 +196,33 @@ class Local(Pace):
         return self.outer_lr, self.outer_momentum
 
 
+@dataclass(frozen=True)
+class Overlap(Pace):
+    """Local SGD whose averages travel while the workers compute. Each parameter is averaged once in ``every`` steps,
+    and the average is applied ``delay`` steps after it was sent: by default 2, or 1 if ``every`` is 2."""
+
+    averages_parameters = True
+    every: int = 8
+    delay: int | None = None
+
+    def __post_init__(self) -> None:
+        require_int_in_range("every", self.every, 2, _MAX_OVERLAP_STEPS)
+        if self.delay is None:
+            object.__setattr__(self, "delay", min(2, self.every - 1))
+        require_int_in_range("delay", self.delay, 1, self.every - 1)
+
+    def __str__(self) -> str:
+        return f"overlap:{self.every}" + ("" if self == Overlap(self.every) else f":{self.delay}")
+
+    @property
+    def local_steps(self) -> int:
+        return self.every
+
+    @property
+    def num_fragments(self) -> int:
+        return self.every - (self.delay or 0)
+
+
 PACE_FORMATS = (
     "sync",
     "quorum:K",
@@ -199,8 +232,17 @@ PACE_FORMATS = (
     "local:H",
     "local:H:nesterov",
     "local:H:LR:MOMENTUM",
+    "overlap:H",
+    "overlap:H:DELAY",
 )
-_EXAMPLES = {"sync": "sync", "quorum": "quorum:2", "bounded": "bounded:4", "async": "async", "local": "local:16"}
+_EXAMPLES = {
+    "sync": "sync",
+    "quorum": "quorum:2",
+    "bounded": "bounded:4",
+    "async": "async",
+    "local": "local:16",
+    "overlap": "overlap:8",
+}
 
 
 def parse_pace(text: str) -> Pace:
@@ -241,6 +283,8 @@ def _build_pace(text: str, mode: str, arguments: list[str]) -> Pace | None:
             return Sync()
         case ("quorum", [_]) | ("bounded" | "async" | "local", [] | [_]):
             return pace_classes[mode](*(_parse_int(text, argument) for argument in arguments))
+        case "overlap", [] | [_] | [_, _]:
+            return Overlap(*(_parse_int(text, argument) for argument in arguments))
         case "local", [every, outer] if outer in OUTER_OPTIMIZERS:
             return Local(_parse_int(text, every), *OUTER_OPTIMIZERS[outer])
         case "local", [every, lr, momentum]:

@@ -165,7 +165,7 @@ def _check_speed_options(job: JobView) -> None:
             raise UsageError(what, why=f"only workers on this machine can be {action}", options={"engine": "local"})
     if "servers" in job.adapts and not job.servers:
         raise UsageError("adapt has servers, and the run has none", options={"servers": 1})
-    if "pace" in job.adapts and not (job.pace.bound or job.pace.averages_parameters):
+    if "pace" in job.adapts and not (job.pace.bound or (job.pace.averages_parameters and not job.pace.num_fragments)):
         why = "only S of bounded:S, from 1 on, and H of local:H can change during a run"
         raise UsageError(f"adapt has pace, and the pace is {job.pace}", why=why, options={"pace": "bounded:4"})
     if job.profile and job.stages > 1:

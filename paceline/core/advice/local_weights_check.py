@@ -47,7 +47,7 @@ class LocalWeightsCheck:
 
     def on_model_read(self, module: nn.Module) -> None:
         if any(parameter.requires_grad for parameter in module.parameters(recurse=False)):
-            self._has_read_own_weights = any(each.period.num_steps for each in self._dist_optimizers)
+            self._has_read_own_weights = any(each.period.has_unsent_changes for each in self._dist_optimizers)
 
     def forget_reads(self) -> None:
         """Called while training continues: a read within the loop, as for a moving average, is not the result."""

@@ -199,9 +199,10 @@ class ResumeCheckpoint:
         return {
             index: own
             for index, dist_optimizer in enumerate(dist_optimizers)
-            if index in self._period_rank_by_optimizer
+            if index < len(self.training_state["exchanges"])
             and dist_optimizer.step == self.training_state["exchanges"][index]["number"]
             and (own := self._read_period(rank, index, "own"))
+            and (index in self._period_rank_by_optimizer if own["steps"] else self._current_pace.num_fragments)
         }
 
     def _read_period(self, rank: int, index: int, key: str) -> Any:

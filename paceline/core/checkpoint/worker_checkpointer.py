@@ -18,7 +18,12 @@ from paceline.core.checkpoint.checkpoint_format import EMBEDDING_FILE_PREFIX
 from paceline.core.checkpoint.checkpoint_schedule import CheckpointTimer
 from paceline.core.checkpoint.script_state import VARIABLES_KEY, ScriptState
 from paceline.core.exchange.dist_optimizer import DistOptimizer
-from paceline.core.exchange.periods.open_periods import PERIOD_FILE_PREFIX, OpenPeriods, pack_open_periods
+from paceline.core.exchange.periods.open_periods import (
+    PERIOD_FILE_PREFIX,
+    OpenPeriods,
+    add_unsent_changes,
+    pack_open_periods,
+)
 from paceline.core.exchange.recent_steps import read_recent_steps
 from paceline.core.params.packing import TensorsByKey, bytes_to_tensor
 from paceline.core.process.process_context import ProcessContext
@@ -142,7 +147,7 @@ class WorkerCheckpointer:
             )
             groups = {name: tensors} | self._extract_variables_file(worker_state, tensors)
             documents = {name: worker_state}
-            periods, self.open_periods = self.open_periods, []
+            periods, self.open_periods = add_unsent_changes(self.open_periods, self._dist_optimizers), []
             if any(periods):
                 stem = f"{PERIOD_FILE_PREFIX}{self._context.rank}"
                 groups[stem] = {}

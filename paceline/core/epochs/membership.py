@@ -14,7 +14,7 @@ from paceline.core.checkpoint.checkpoint_tensors import ResumeCheckpoint, SavedW
 from paceline.core.epochs.batch_gradients import BatchGradients
 from paceline.core.epochs.epoch_barrier import EpochBarrier
 from paceline.core.epochs.worker_components import WorkerComponents
-from paceline.core.exchange.periods.open_periods import has_open_period
+from paceline.core.exchange.periods.open_periods import has_open_period, make_empty_changes
 from paceline.core.exchange.synchronizer import Synchronizer
 from paceline.core.restart.state_transfer import ScriptStateTransfer
 from paceline.core.steps import determinism_errors
@@ -183,6 +183,8 @@ class Membership:
         path = self._context.resume_checkpoint
         if path is not None and not run_state.requested_checkpoint_step and has_open_period(path, rank):
             self._continue_periods(ResumeCheckpoint(path, job.pace, job))
+        if job.is_ddp_script and (periods := make_empty_changes(self._dist_optimizers, rank, job.pace)):
+            self._checkpointer.script_state.continue_periods(periods, self._dist_optimizers)
         if run_state.is_recovery_pending:
             self.recover_and_serve_peers()
         self._progress.refresh_step_count()

@@ -136,6 +136,7 @@ class DistOptimizer(DistOptimizerBase):
                     self.synchronizer.exclude_dead_worker(worker, count)
                 if deaths[context.rank]:
                     self.synchronizer.register_as_replacement(deaths[context.rank])
+        self.replica.after_pull = lambda: self.period.after_pull()  # a proxy replaces its period
         self.period.num_doublings = context.run_state.pace_doublings
         is_one_host = not self._should_use_shared_views and context.gradient_pusher_class is None
         self.load_broadcaster = LoadedStateBroadcaster(
@@ -331,7 +332,7 @@ class DistOptimizer(DistOptimizerBase):
 
     def flush_local_steps(self) -> StepResult | None:
         """Sends the result of local steps early, at the end of the data. Returns None if there were no local steps."""
-        if not self.period.num_steps:
+        if not self.period.has_unsent_changes:
             return None
         self.load_broadcaster.broadcast_pending_load()
         return self._sync_and_pull(self.period.end())
@@ -363,7 +364,6 @@ class DistOptimizer(DistOptimizerBase):
         if self._latest_version != self._pulled_version:
             self._pulled_version = self._latest_version
             self.replica.pull_parameters(has_stepped=has_stepped)
-            self.period.after_pull()
 
     def force_pull_parameters(self) -> None:
         """Copies the latest parameters to the script's model, overwriting the script's own changes."""

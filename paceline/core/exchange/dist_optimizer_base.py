@@ -49,7 +49,7 @@ class DistOptimizerBase:
         self.spec, self.global_optimizer = build_optimizer_spec(
             optimizer, names, sparse_param_ids, job, pace, backend=backend
         )
-        self.period = make_period(self, pace)
+        self.period = make_period(self, pace, is_balanced=job.balance)
         self._state_dict_hook_handle: RemovableHandle | None = None
 
     @property

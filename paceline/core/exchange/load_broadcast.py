@@ -90,6 +90,8 @@ class LoadedStateBroadcaster:
         """Shares loaded parameters with all workers. Does nothing if the script has restored the old values since."""
         load_seq, self._unbroadcast_load_number = self._unbroadcast_load_number, 0
         replica = self._dist_optimizer.replica
+        if load_seq:
+            self._dist_optimizer.period.on_load()
         if load_seq and (replica.has_shared_views or replica.find_edited_params_mask()):
             self._broadcast_load(load_seq, is_optimizer_state=False)
 

@@ -136,6 +136,7 @@ class ParameterReplica:
         # Indices of parameters whose gradients ``write_gradients`` has copied.
         self.written_grad_indices: set[int] = set()
         self._before_gradient_rewrite = before_gradient_rewrite
+        self.after_pull: Callable[[], None] = lambda: None
 
     def _set_gradient_buffer(self, buffer: GradientSlot | PrivateGradientBuffer, mask: memoryview[int]) -> None:
         entries = self._layout.entries
@@ -258,6 +259,7 @@ class ParameterReplica:
             for index in self._copied_param_indices:
                 self._versions_at_pull[index] = self.parameters[index]._version
             self._data_accesses_at_pull = data_access.num_data_accesses()
+        self.after_pull()
 
     def find_edited_params_mask(self) -> bytes:
         """Returns a byte for each parameter: 1 if the script has changed it since the last copy. Returns b"" if no
@@ -485,7 +487,10 @@ class ParameterReplica:
                 self._dense_grad_views.values(), self.shared_parameters, self.parameters, strict=True
             ):
                 torch.sub(shared, local if local.is_cpu else view, out=view)
-        # A parameter that no worker has changed, such as a frozen one, gets no gradient, so momentum does not move it.
+        self.mark_nonzero_gradients()
+
+    def mark_nonzero_gradients(self) -> None:
+        """An unchanged parameter, such as a frozen one, gets no outer gradient, so that momentum does not move it."""
         self.write_has_grad_mask(bytes(map(_has_nonzero, self._dense_grad_views.values())))
 
     def write_hyperparameters(self, optimizer: optim.Optimizer) -> None:

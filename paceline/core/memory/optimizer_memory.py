@@ -23,6 +23,7 @@ processes read the slot. The worker reuses the slot only after the step has upda
 
 from __future__ import annotations
 
+import time
 import weakref
 from collections.abc import Sequence
 from contextlib import suppress
@@ -134,6 +135,11 @@ class OptimizerMemory:
         self.joined_group_generations = next_array()
         # The last step after which a proxy decided whether to form a new all-reduce group.
         self.last_group_decision = next_array(1)
+        # At ``--pace overlap``: each worker's local steps towards the next step; the step with which each wants to end
+        # its period early; and how many buckets of the next step this host has averaged with the other hosts.
+        self._period_step_counts = next_array()
+        self.flushing_step = next_array()
+        self._early_average_count = next_array(1)
         self._rendezvous_words = raw[offset : offset + spec.max_workers * RENDEZVOUS_WORDS]
         entries = atomic_view(memoryview(memory)[layout.update_log_offset : layout.optimizer_state_offset].cast("Q"))
         self.update_log = update_log.UpdateLog(entries[: layout.num_update_log_words], spec.max_workers)
@@ -229,8 +235,24 @@ class OptimizerMemory:
 
     def num_ready_buckets(self, worker: int, step: int) -> int:
         """Returns how many buckets of its gradient for step ``step`` the worker has announced as written."""
-        word = self.ready_bucket_counts[worker]
-        return word & (1 << _COUNT_BITS) - 1 if word >> _COUNT_BITS == step else 0
+        return _count_in_step(self.ready_bucket_counts[worker], step)
+
+    def publish_period_steps(self, worker: int, step: int, count: int) -> None:
+        self._period_step_counts[worker] = step << _COUNT_BITS | count
+
+    def num_period_steps(self, worker: int, step: int) -> int:
+        return _count_in_step(self._period_step_counts[worker], step)
+
+    def publish_early_averages(self, step: int, num_buckets: int) -> None:
+        self.write_word_and_wake(self._early_average_count, 0, step << _COUNT_BITS | num_buckets)
+
+    def wait_for_early_averages(self, step: int, num_buckets: int, timeout_s: float) -> bool:
+        deadline_s = time.monotonic() + timeout_s
+        while _count_in_step(word := self._early_average_count[0], step) < num_buckets:
+            if (remaining_s := deadline_s - time.monotonic()) <= 0:
+                return False
+            self.wait_for_word_change(self._early_average_count, 0, word, remaining_s)
+        return True
 
     def wait_for_word_change(self, words: memoryview[int], index: int, old_value: int, timeout_s: float) -> None:
         """Sleeps until ``words[index]`` differs from ``old_value``, or until the timeout. May return early."""
@@ -296,3 +318,7 @@ def _clear_cuda_error(device: torch.device) -> None:
     """Clears CUDA's last error, so that the next kernel launch does not report it."""
     with suppress(RuntimeError):
         torch.zeros(1, device=device)
+
+
+def _count_in_step(word: int, step: int) -> int:
+    return word & (1 << _COUNT_BITS) - 1 if word >> _COUNT_BITS == step else 0

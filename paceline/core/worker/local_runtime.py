@@ -49,6 +49,7 @@ from paceline.core.worker.embedding_runtime import EmbeddingRuntime
 from paceline.core.worker.lockstep_runtime import LockstepRuntime
 from paceline.core.worker.runtime_steps import RuntimeSteps
 from paceline.core.worker.scalar_allreduce import ReduceRequest, ScalarReducer
+from paceline.core.worker.shared_fragments import SharedMemoryFragments
 from paceline.core.worker.stop_barrier import StopBarrier
 from paceline.paces import Async
 from paceline.protocol import messages
@@ -237,6 +238,16 @@ class LocalRuntime:
             # Releases any batch that a dead worker with this rank had claimed.
             dist_optimizer.memory.batch_claims.release_claim(self.rank)
         dist_optimizer.register_sibling_optimizers(self.dist_optimizers)
+        if self.job.pace.num_fragments:
+            sums = self._stop_barrier.sums
+            dist_optimizer.period.fragment_exchange = SharedMemoryFragments(
+                dist_optimizer,
+                self.context,
+                lambda peer: (
+                    self.components.local_step_flusher.is_ending_period(peer)
+                    or self._stop_barrier.is_in_collective(peer, sums)
+                ),
+            )
         if self._fast_forward.is_resumed_without_loader and not self.has_joined and self.job.pace.averages_parameters:
             # The script reads ``run.step`` before it joins in its first step.
             self.components.progress.refresh_step_count()
@@ -523,6 +534,10 @@ class LocalRuntime:
         return state | {"step": state["leading"][1], "exchanges": counts, "pace": str(self.job.pace)}
 
     # --- the end ---
+
+    def average_last_changes(self) -> None:
+        if not self.components.termination.is_interrupted:  # then the checkpoint has them
+            self.lockstep_calls.average_local_steps()
 
     def stop_if_requested(self) -> None:
         if self._run_state.is_interrupted and self.agree_to_stop(

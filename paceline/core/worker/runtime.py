@@ -150,6 +150,9 @@ class WorkerRuntime(Protocol):
     def join_run_unless_replaying(self) -> bool:
         """True if the script really trains, False while it replays finished epochs. Joins the run first if needed."""
 
+    def average_last_changes(self) -> None:
+        """Averages what a period of ``--pace overlap`` has left unsent, after that period has ended training."""
+
     def stop_if_requested(self) -> None:
         """Called between two iterations of the script. After Ctrl-C, waits for the other workers, saves a checkpoint
         and raises KeyboardInterrupt, unless this worker must take another step first."""

@@ -217,7 +217,7 @@ class RuntimeSteps:
             self._epoch_tracker.batches.mark_loader_as_training()
             reason = termination.local_step_stop_reason() if self._pace.averages_parameters else None
             if reason is not None:
-                self._components.local_step_flusher.flush_local_steps(index)
+                self._components.local_step_flusher.flush_local_steps([index])
                 if not termination.finished:
                     termination.end_training(reason)
         self._progress.send_metrics_if_due()

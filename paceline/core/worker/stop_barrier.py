@@ -41,7 +41,7 @@ class StopBarrier:
             timeout_s = _ASYNC_TIMEOUT_S + 2 * max(run_state.longest_step_ns) / 1e9
             self._deadline_s = min(self._deadline_s, time.monotonic() + timeout_s)
         position = num_local_steps if self._pace.averages_parameters else 0
-        sums = self._sums
+        sums = self.sums
         with self._context.lock:
             run_state.stop_positions[self._rank] = position + 1
             if 0 < self._pace.quorum <= len(self._peers):  # such a quorum may leave this worker out in any step
@@ -53,7 +53,7 @@ class StopBarrier:
         return should_stop
 
     @cached_property
-    def _sums(self) -> reduce_buffer.ReduceBuffer:
+    def sums(self) -> reduce_buffer.ReduceBuffer:
         workers = self._run_state.max_workers
         memory = self._components.collectives.request_reduce_memory(
             reduce_buffer.size_bytes(workers), reduce_buffer.per_worker_regions(workers)
@@ -95,9 +95,19 @@ class StopBarrier:
         return any(each.is_awaited_by_worker(rank) for each in synchronizers if each for rank in ranks) or any(
             run_state.wait_state[peer] == AWAITS_FINAL_AVERAGE
             or run_state.end_status[peer]
-            or sums.is_waiting_for_result(peer)
-            or run_state.num_all_gathers[peer] > run_state.num_all_gathers[self._rank]
+            or self.is_in_collective(peer, sums)
+            or self._may_await_fragment(peer)
             for peer in self._peers
+        )
+
+    def is_in_collective(self, peer: int, sums: reduce_buffer.ReduceBuffer) -> bool:
+        counts = self._run_state.num_all_gathers
+        return sums.is_waiting_for_result(peer) or counts[peer] > counts[self._rank]
+
+    def _may_await_fragment(self, peer: int) -> bool:
+        return self._pace.num_fragments > 0 and any(
+            each.memory.num_period_steps(peer, each.step + 1) > each.period.num_steps
+            for each in self._components.dist_optimizers
         )
 
     def stop(self) -> None:
@@ -108,9 +118,10 @@ class StopBarrier:
             components.checkpointer.open_periods = copy_open_periods(
                 components.dist_optimizers, with_shared_state=all(peer > self._rank for peer in self._peers)
             )
-        for dist_optimizer in components.dist_optimizers:
-            dist_optimizer.period.request_stop()
-        components.local_step_flusher.flush_local_steps()
+        periods = {index: each.period for index, each in enumerate(components.dist_optimizers) if each.period.num_steps}
+        for period in periods.values():
+            period.request_stop()
+        components.local_step_flusher.flush_local_steps(periods)
         run_state.stop_positions[self._rank] = 0
         run_state.notify(self._rank)
         if not self._termination.finished:

@@ -253,6 +253,8 @@ class Worker:
             extension.send_gradients(index, skip_gradient=skip_gradient)
         self.script_loops.before_real_step()
         is_applied = self.runtime.step_optimizer(index, skip_gradient=skip_gradient)
+        if self.runtime.finished and self.dist_optimizers[index].period.has_only_earlier_changes:
+            self.runtime.average_last_changes()
         if self._step_claims is not None:
             self._step_claims.after_step()
         for extension in self.extensions:

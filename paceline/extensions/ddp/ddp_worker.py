@@ -303,8 +303,8 @@ class DdpWorker(Worker):
         self._files.logs.flush()
         number = self.log.num_steps + 1
         self._first_step = self._first_step or (number, time.monotonic())
-        if not self.dist_optimizers[index].period.num_steps:
-            self._sync_step_by_index[index] = self._sync_step_by_index.get(index, 0) + 1
+        if not (period := self.dist_optimizers[index].period).num_steps:
+            self._sync_step_by_index[index] = self._sync_step_by_index.get(index, 0) + 1 + period.num_ends_without_steps
             self._first_local_step_by_index[index] = number
         outputs = self.evaluations.encode_outputs()
         is_snapshot_due = self._is_snapshot_due(number)
@@ -361,7 +361,7 @@ class DdpWorker(Worker):
         )
 
     def average_local_steps(self) -> None:
-        if any(each.period.num_steps for each in self.dist_optimizers):
+        if any(each.period.has_unsent_changes for each in self.dist_optimizers):
             self._lockstep.average_local_steps()
 
     # --- replay ---

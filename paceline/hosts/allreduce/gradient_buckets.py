@@ -15,6 +15,7 @@ from itertools import groupby
 
 from torch.utils.hooks import RemovableHandle
 
+from paceline.core.exchange.periods.fragments import make_fragments
 from paceline.core.exchange.replica import ParameterReplica
 from paceline.core.params.flat_layout import FlatLayout, vector_dtype
 
@@ -60,6 +61,15 @@ def make_early_buckets(layout: FlatLayout) -> tuple[Bucket, ...]:
     CNN are then sent while backward computes the convolutions."""
     size_bytes = sum(size * vector_dtype(vector).itemsize for vector, size in layout.dense_vector_sizes.items())
     return make_buckets(layout, min(BUCKET_BYTES, max(size_bytes // 2, MIN_OVERLAP_BYTES)))
+
+
+def make_fragment_buckets(layout: FlatLayout, num_fragments: int) -> tuple[Bucket, ...]:
+    """Returns a bucket for each fragment of ``--pace overlap`` and each of its dtypes."""
+    return tuple(
+        Bucket(vector, start, stop, ())
+        for fragment in make_fragments(layout, num_fragments)
+        for vector, (start, stop) in fragment.range_by_vector.items()
+    )
 
 
 def merge_buckets(small_buckets: Sequence[Bucket], num_hosts: int) -> tuple[Bucket, ...]:

@@ -95,10 +95,11 @@ class PeerLinks:
     ``coordinator``: the worker's connection to the coordinator, whose settings the new connections copy.
     """
 
-    def __init__(self, rank: int, topology: Topology, coordinator: Link) -> None:
+    def __init__(self, rank: int, topology: Topology, coordinator: Link, *, needs_same_arithmetic: bool = True) -> None:
         """Starts to listen for connections from other hosts. Raises HostError, LinkEndedError."""
         self.rank = rank
         self._topology = topology
+        self._needs_same_arithmetic = needs_same_arithmetic
         local_roots = topology.first_rank_per_host
         next_index = local_roots.index(rank) + 1
         # The list is rotated, so that not all workers send to the same host first.
@@ -118,7 +119,7 @@ class PeerLinks:
         )
         self._listener = Listener(self._link_settings, coordinator.local_address)
 
-    def wait_for_links(self, *, needs_same_arithmetic: bool = True) -> bool:
+    def wait_for_links(self) -> bool:
         """Waits for links to all other hosts. Returns False if a link fails, or if hosts that need the same arithmetic
         differ in CPU or torch build."""
         self._topology.publish_to_store(
@@ -129,7 +130,7 @@ class PeerLinks:
             for peer in self.peer_ranks:
                 published = self._topology.wait_for_value(f"peer/{peer}", deadline_s - time.monotonic())
                 host, port, peer_arithmetic = published.split(" ", 2)
-                if needs_same_arithmetic and peer_arithmetic != arithmetic_fingerprint():
+                if self._needs_same_arithmetic and peer_arithmetic != arithmetic_fingerprint():
                     return False
                 if peer < self.rank:
                     self._links[peer] = connect(self._link_settings, (host, int(port)), deadline_s - time.monotonic())

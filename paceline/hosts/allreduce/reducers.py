@@ -11,6 +11,7 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import product
 from typing import Any
 
 from paceline.core.params.average import FlatVectors, SlotGradient, write_weighted_sum
@@ -105,6 +106,8 @@ class InterHostAllReduce:
         # sends averages to the other hosts; used only by the averaging thread
         self._average_sender = PeerSender(peers, optimizer_index)
         self._averaging_thread = threading.Thread(target=self._average_forever, name="paceline-reducer", daemon=True)
+        self._buckets = buckets
+        self._early_averages: reduce_scatter.EarlyAverageCounter | None = None
         peers.register_allreduce(optimizer_index, self)
 
     def bind_gradients(
@@ -120,6 +123,37 @@ class InterHostAllReduce:
         self._dense_buffers.bind_gradients(local_gradients)
         if not self._use_all_gather:
             self._averaging_thread.start()
+
+    def announce_early_averages(self, announce: Callable[[int, int], None]) -> None:
+        """From now on, calls ``announce(step, count)`` when the first ``count`` buckets have an average, by the weights
+        of the last step. In the first step, all workers weigh the same."""
+        buffers = self._dense_buffers
+        self._announce_early_averages = announce
+        self._reduce_scatter_tracker.host_weights = tuple(len(h) / len(self.workers) for h in self._ranks_per_host)
+        self._early_averages = reduce_scatter.EarlyAverageCounter(
+            [
+                {
+                    (reducer, sub_bucket)
+                    for reducer, sub_bucket in product(self.reducer_ranks, sub_buckets)
+                    if len(buffers.shard_view(buffers.averages, sub_bucket, reducer))
+                }
+                for sub_buckets in buffers.sub_buckets_by_bucket
+            ]
+        )
+
+    def _count_early_average(self, step: int, reducer: int, sub_bucket: int) -> None:
+        if self._early_averages is None:
+            return
+        with self._result_ready_condition:
+            # After a cancellation, the second buffer has this worker's own gradient.
+            if self.has_ended or self._reduce_scatter_tracker.is_cancelled(step):
+                return
+            for index in self._early_averages.on_average(step, reducer, sub_bucket):
+                if self._average_copy_slot is not None:
+                    vector = self._buckets[index].vector_name
+                    span = slice(self._buckets[index].start, self._buckets[index].stop)
+                    self._average_copy_slot.gradient[vector][span] = self._dense_buffers.averages[vector][span]
+                self._announce_early_averages(step, index + 1)
 
     def stop(self) -> None:
         self.is_enabled = False
@@ -287,6 +321,7 @@ class InterHostAllReduce:
             )
         if isinstance(message, reduce_scatter.AveragedShard):
             self._dense_buffers.decode_received_average(sender, message.sub_bucket)
+            self._count_early_average(message.step, sender, message.sub_bucket)
             return  # wakes no thread: threads wait only for the message that all averages were sent
         with self._result_ready_condition:
             match message:
@@ -376,3 +411,4 @@ class InterHostAllReduce:
         average = self._dense_buffers.average_payload(sub_bucket, step)
         for peer in self._peer_links.peer_ranks:
             self._average_sender.enqueue(peer, message, average)
+        self._count_early_average(step, self._rank, sub_bucket)

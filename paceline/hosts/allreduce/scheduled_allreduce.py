@@ -50,6 +50,7 @@ def can_schedule(layout: FlatLayout, num_hosts: int, codec: Codec | None, pace: 
     return (
         num_hosts >= MIN_HOSTS
         and codec is None
+        and not pace.num_fragments
         and not should_all_gather(layout, pace)
         and all(not entry.sparse_row_length for entry in layout.entries)
         and all(vector_dtype(vector) in (torch.float32, torch.float64) for vector in layout.vector_sizes)

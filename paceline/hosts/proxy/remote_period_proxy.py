@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 import torch
 
+from paceline.config import Job
 from paceline.core.exchange.periods.period import Period
 from paceline.core.exchange.synchronizer import PushMetadata
 from paceline.core.params.packing import unpack
@@ -24,8 +25,11 @@ class ProxyPeriod(Period):
 
     takes_local_steps = True
 
-    def __init__(self, route: GradientRoute, receiver: ProxyGradientReceiver, channel: WorkerConnection) -> None:
-        super().__init__(route.dist_optimizer, length=0)
+    def __init__(
+        self, route: GradientRoute, receiver: ProxyGradientReceiver, channel: WorkerConnection, job: Job
+    ) -> None:
+        super().__init__(route.dist_optimizer, job.pace, is_balanced=job.balance)
+        self.fragment_exchange = route.dist_optimizer.period.fragment_exchange
         self.num_doublings = route.dist_optimizer.period.num_doublings
         self._route = route
         self._receiver = receiver
@@ -50,15 +54,15 @@ class ProxyPeriod(Period):
 
     def step(self, push: PushMetadata) -> bool:
         super().step(push)
+        self.fragment_exchange.send(self.num_steps)
         return self._update is not None
 
-    def end(self) -> PushMetadata:
+    def _write_update(self) -> None:
         update, self._update = self._update or self._fetch_update(), None
         self._receiver.receive_gradients(update)
         self._route.pusher.write_gradient(skip_gradient=False, is_local_step=False)
         self._imitate_nonfinite_gradient()  # the warning after the step names the parameter
         self.has_ended_in_call = True
-        return super().end()
 
     def _fetch_update(self) -> PushedGradientsInfo:
         response = self._channel.call_worker(remote_messages.EndPeriod(self._route.index))

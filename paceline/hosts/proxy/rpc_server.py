@@ -232,6 +232,10 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
     ) -> tuple[int, int] | None:
         return self._get_optimizer(dist_optimizer).join_allreduce(placement, same_host_ranks)
 
+    def may_fragment_arrive(self, dist_optimizer: int, fragment: int) -> bool:
+        is_sent = self._get_optimizer(dist_optimizer).period.fragment_exchange.check_sent(fragment)
+        return is_sent is not False and self.is_host_healthy(dist_optimizer)
+
     def is_host_healthy(self, dist_optimizer: int) -> bool:
         return self._get_optimizer(dist_optimizer).route.is_group_intact is True
 

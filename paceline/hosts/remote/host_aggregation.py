@@ -21,7 +21,7 @@ from paceline.core.params.average import SlotGradient
 from paceline.core.params.flat_layout import FlatLayout
 from paceline.errors import HostError
 from paceline.hosts.allreduce.allreduce_interface import AllReduce
-from paceline.hosts.allreduce.gradient_buckets import make_early_buckets, merge_buckets
+from paceline.hosts.allreduce.gradient_buckets import make_early_buckets, make_fragment_buckets, merge_buckets
 from paceline.hosts.allreduce.host_average import HierarchicalAllReduce
 from paceline.hosts.allreduce.mirror import (
     AVERAGE_SLOT,
@@ -173,10 +173,15 @@ class HostAggregator:
 
     def _connect_peers(self) -> PeerLinks | None:
         try:
-            peers = PeerLinks(self.rank, self._topology, self._coordinator_link)
+            peers = PeerLinks(
+                self.rank,
+                self._topology,
+                self._coordinator_link,
+                needs_same_arithmetic=needs_same_arithmetic(self._pace),
+            )
         except (HostError, LinkEndedError):
             return None
-        if not peers.wait_for_links(needs_same_arithmetic=needs_same_arithmetic(self._pace)):
+        if not peers.wait_for_links():
             peers.close_links()
             return None
         return peers
@@ -206,8 +211,10 @@ class HostAggregator:
         if uses_allreduce and not self._has_tried_to_join:
             self._join_allreduce()
         dist_optimizer.sender.is_in_allreduce = uses_allreduce and self._is_in_allreduce
-        if dist_optimizer.sender.is_in_allreduce:
-            layout = dist_optimizer.spec.param_layout
+        layout = dist_optimizer.spec.param_layout
+        if self._pace.num_fragments:
+            dist_optimizer.sender.overlap_buckets = make_fragment_buckets(layout, self._pace.num_fragments)
+        elif dist_optimizer.sender.is_in_allreduce:
             buckets = (
                 make_early_buckets(layout) if self._can_schedule(layout) else dist_optimizer.sender.overlap_buckets
             )
@@ -215,6 +222,8 @@ class HostAggregator:
         placement = self._placement_policy.choose_placement(
             dist_optimizer.spec, uses_allreduce=dist_optimizer.sender.is_in_allreduce
         )
+        is_on_coordinator = dist_optimizer.sender.is_in_allreduce and placement == mirror_messages.COORDINATOR_MEMORY
+        dist_optimizer.average_slot_rank = self._same_host_ranks[0] if is_on_coordinator else AVERAGE_SLOT
         memory = None
         if placement == mirror_messages.HOST_MIRROR and self.rank == self._same_host_ranks[0]:
             descriptor, memory = HostMirror.allocate_memory(dist_optimizer.spec)
@@ -245,9 +254,12 @@ class HostAggregator:
         if self._can_schedule(layout):
             return ScheduledAllReduce(index, peers, buckets, averages, hosts, is_lost)
         use_all_gather = should_all_gather(layout, self._pace)
-        return InterHostAllReduce(
+        allreduce = InterHostAllReduce(
             index, peers, layout, buckets, averages, hosts, is_lost, use_all_gather=use_all_gather, codec=self._codec
         )
+        if self._pace.num_fragments:
+            allreduce.announce_early_averages(lambda *args: dist_optimizer.memory.publish_early_averages(*args))
+        return allreduce
 
     def _set_up_allreduce(
         self, dist_optimizer: RemoteOptimizer, placement: str, peers: PeerLinks, memory: OptimizerMemory | None

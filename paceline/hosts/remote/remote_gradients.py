@@ -46,6 +46,7 @@ class RemoteGradientSender:
         self._last_start_average_args: tuple[int, bool] | None = None
         self.is_finite = True  # False if the last gradient had NaN or infinity
         self._was_norm_requested = False  # True if the script has requested the gradient norm for the next step
+        self._num_reduced_buckets = 0  # of a period of local steps, before its end
         sizes = spec.param_layout.dense_vector_sizes
         self.full_vector_buckets: Sequence[Bucket] = [Bucket(vector, 0, size, ()) for vector, size in sizes.items()]
         self.active_buckets: Sequence[Bucket] = self.full_vector_buckets
@@ -209,11 +210,26 @@ class RemoteGradientSender:
             for param in private.sparse_indices:
                 write_sparse_gradient(self.local_sparse_gradient(param).decoded, slot, param, layout.entries[param])
 
+    @property
+    def step(self) -> int:
+        """The number of the step that the all-reduce works on."""
+        return self._last_start_average_args[0] if self._last_start_average_args else 0
+
+    def reduce_first_buckets(self, count: int) -> None:
+        if self.is_allreduce_enabled and self.allreduce is not None and count > self._num_reduced_buckets:
+            self.allreduce.reduce_buckets(range(self._num_reduced_buckets, count))
+            self._num_reduced_buckets = count
+
+    def forget_reduced_buckets(self) -> None:
+        if self._num_reduced_buckets and self.allreduce is not None:
+            self.allreduce.flush()
+        self._num_reduced_buckets = 0
+
     def push_update(self) -> PushedGradientsInfo:
         """Sends the update of a period of local steps, which is in the gradient buffer."""
         is_deferred = self.is_allreduce_enabled
         if is_deferred and self.allreduce is not None:
-            self.allreduce.reduce_buckets(range(len(self.overlap_buckets)), is_final=True)
+            self.allreduce.reduce_buckets(range(self._num_reduced_buckets, len(self.overlap_buckets)), is_final=True)
         else:
             self.send_local_gradient()
         self.reset_for_next_gradient()
@@ -244,6 +260,7 @@ class RemoteGradientSender:
         if self._uploader.server_push_pull is not None:
             self._uploader.server_push_pull.end_step(applied=applied)
         self._was_norm_requested = False
+        self._num_reduced_buckets = 0
         self.ready_bucket_publisher.reset_for_next_step()
         self.clipping.reset()
         if self.bucket_hooks is not None:

@@ -22,7 +22,7 @@ from paceline.core.params.sparse_gradients import check_row_indices
 from paceline.errors import ConfigError, HostError
 from paceline.hosts.allreduce.compressed_push_pull import WorkerCompressor
 from paceline.hosts.allreduce.gradient_buckets import Bucket, make_buckets
-from paceline.hosts.allreduce.mirror import HostMirror, Mirror
+from paceline.hosts.allreduce.mirror import AVERAGE_SLOT, HostMirror, Mirror
 from paceline.hosts.codecs import codec_registry
 from paceline.hosts.links.describe_optimizer import check_rebuildable
 from paceline.hosts.remote.gradient_upload import GradientUploader
@@ -54,6 +54,7 @@ class RemoteOptimizer(DistOptimizerBase):
         self.may_join_group = False  # True if this optimizer can join an all-reduce that is formed during the run
         # Private buffer for this worker's own gradients. Used if the coordinator's memory is to receive only averages.
         self.private_gradient_buffer: PrivateGradientBuffer | None = None
+        self.average_slot_rank = AVERAGE_SLOT  # whose gradient buffer in ``memory`` gets the average of all hosts
         self._memory: OptimizerMemory | None = None
         self.mirror: Mirror | None = None
         # The number of times that the script has loaded parameters since they were last broadcast to all workers.
@@ -86,7 +87,10 @@ class RemoteOptimizer(DistOptimizerBase):
 
     def end_period(self) -> PushedGradientsInfo:
         """Sends the update of the local steps, unless none had a usable gradient."""
-        return self.sender.push_update() if self.period.end().weight >= 0 else PushedGradientsInfo()
+        if self.period.end().weight >= 0:
+            return self.sender.push_update()
+        self.sender.forget_reduced_buckets()
+        return PushedGradientsInfo()
 
     def allocate_memory(self, placement: str) -> None:
         """Allocates private memory for the parameters, if this worker keeps a copy of its own.
@@ -150,6 +154,7 @@ class RemoteOptimizer(DistOptimizerBase):
             is_sent_remotely=self._client.is_multi_host and not self.spec.batches_per_step,
             before_gradient_rewrite=self.sender.flush,
         )
+        self.replica.after_pull = self.period.after_pull
         self.sender.attach(self.replica, memory, rank)
 
     def apply_mirror_step(self, command: mirror_messages.ApplyStep) -> None:

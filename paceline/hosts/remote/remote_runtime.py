@@ -41,6 +41,7 @@ from paceline.hosts.allreduce.topology import Topology
 from paceline.hosts.links.describe_optimizer import check_rebuildable, describe_optimizer, state_by_param_index
 from paceline.hosts.links.worker_link import STOPPED_EXIT_CODE, ProxyChannel
 from paceline.hosts.remote.remote_epochs import RemoteBatchSizes
+from paceline.hosts.remote.remote_fragments import AllReduceFragments
 from paceline.hosts.remote.remote_lockstep import RemoteLockstepCalls
 from paceline.hosts.remote.remote_parameters import RemoteOptimizer
 from paceline.hosts.remote.remote_store import RemoteStore
@@ -82,6 +83,7 @@ class RemoteRuntime:
         self.report_gradient_fingerprint = notifications.report_gradient_fingerprint
         self.report_row_order_hashes = notifications.report_row_order_hashes
         self.report_batch_norm = notifications.report_batch_norm
+        self.average_last_changes = self.proxy.average_last_changes
         self.barrier = self.proxy.barrier
         self.set_clip_coef = notifications.set_clip_coef
         self.release_batch_claim = notifications.release_batch_claim
@@ -152,6 +154,8 @@ class RemoteRuntime:
     ) -> RemoteOptimizer:
         index = len(self.dist_optimizers) if replaces is None else replaces
         dist_optimizer = RemoteOptimizer(self.client, optimizer, names, sparse_param_ids, index)
+        if self.job.pace.num_fragments:
+            dist_optimizer.period.fragment_exchange = AllReduceFragments(dist_optimizer, self.client)
         if self._server_links is not None:
             if replaces is not None:
                 raise ConfigError(
@@ -409,6 +413,7 @@ class RemoteRuntime:
         for dist_optimizer in dist_optimizers:
             if dist_optimizer.take_load_needs_broadcast(has_joined=self.client.status.has_joined):
                 self._send_values(dist_optimizer.parameters)
+                dist_optimizer.period.on_load()
                 num_undone_loads = dist_optimizer.num_loads_since_broadcast - 1
                 dist_optimizer.num_loads_since_broadcast = 0
                 self.proxy.load_checkpoint(dist_optimizer.index, True, None, num_undone_loads)

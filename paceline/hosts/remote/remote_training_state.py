@@ -138,7 +138,7 @@ class RemoteTrainingState:
         for dist_optimizer, (steps, doublings) in zip(self.dist_optimizers, status.period_by_optimizer, strict=False):
             dist_optimizer.period.num_doublings = doublings
             if not steps:  # the proxy ignores steps after the end of training
-                dist_optimizer.period.discard()
+                dist_optimizer.period.discard_steps()
         for index, awaited in status.server_wait_by_optimizer.items():
             self._get_optimizer(index).pull_from_servers(awaited)
         for index, sparse_params in status.changed_tables_by_optimizer.items():

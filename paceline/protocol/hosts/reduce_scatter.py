@@ -263,3 +263,26 @@ class ReduceScatterTracker:
     def is_cancelled(self, step: int) -> bool:
         """True if this step's average will not be used, or the next step has begun."""
         return step in self._cancelled_steps or step < self.step
+
+
+class EarlyAverageCounter:
+    """Counts the leading buckets of a step whose averages have arrived from all reducers, final or not.
+    ``shards_by_bucket``: each bucket's non-empty shards, as (reducer, sub-bucket)."""
+
+    def __init__(self, shards_by_bucket: Sequence[set[tuple[int, int]]]) -> None:
+        self._shards_by_bucket = shards_by_bucket
+        self._step = 0
+        self._arrived: set[tuple[int, int]] = set()
+        self._count = 0
+
+    def on_average(self, step: int, reducer: int, sub_bucket: int) -> range:
+        """Returns the buckets that this shard adds to the count."""
+        if step != self._step:
+            self._step = step
+            self._arrived.clear()
+            self._count = 0
+        self._arrived.add((reducer, sub_bucket))
+        first = self._count
+        while self._count < len(self._shards_by_bucket) and self._shards_by_bucket[self._count] <= self._arrived:
+            self._count += 1
+        return range(first, self._count)

@@ -109,6 +109,8 @@ class RuntimeCalls(RuntimeNotifications, Protocol):
 
     def barrier(self) -> None: ...
 
+    def average_last_changes(self) -> None: ...
+
     def agree_to_stop(self, num_local_steps: NonNegativeInt) -> bool:
         """After Ctrl-C, waits for the other workers. Returns False if this worker must take another step."""
 
@@ -305,6 +307,9 @@ class ProxyCalls(ProxyNotifications, Protocol):
     def count_checkpoint_steps(self) -> list[NonNegativeInt] | None: ...
 
     def join_after_replay(self, has_stepped: bool) -> None: ...
+
+    def may_fragment_arrive(self, dist_optimizer: NonNegativeInt, fragment: NonNegativeInt) -> bool:
+        """Returns False if the worker must stop waiting for the early average of a fragment (``--pace overlap``)."""
 
     def average_local_steps(self, settings: dict[NonNegativeInt, bytes]) -> None: ...
 

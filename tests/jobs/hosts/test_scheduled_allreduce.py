@@ -13,6 +13,7 @@ from torch import nn, optim
 from paceline.core.params.flat_layout import build_layout
 from paceline.hosts.allreduce import gradient_buckets, peers, reducers, scheduled_allreduce
 from paceline.hosts.codecs import codec_registry
+from paceline.paces import Sync
 from paceline.protocol.hosts import allreduce_schedule, reduce_scatter, regrouping_rules
 from paceline.protocol.hosts.reduce_scatter import RoundValues
 from tests.support.jobs.driver import run_job
@@ -173,8 +174,8 @@ def test_link_that_ends_in_any_round_blocks_nobody_and_hosts_all_reduce_again(
 def test_schedules_are_only_for_large_dense_uncompressed_gradients_of_many_hosts() -> None:
     weight = nn.Parameter(torch.zeros(1000, 100))
     dense = build_layout([("weight", 0, weight)])
-    assert scheduled_allreduce.can_schedule(dense, 5, None)
-    assert not scheduled_allreduce.can_schedule(dense, 4, None)
-    assert not scheduled_allreduce.can_schedule(dense, 5, codec_registry.make_codec("int8"))
-    assert not scheduled_allreduce.can_schedule(build_layout([("weight", 0, weight)], {id(weight)}), 5, None)
-    assert not scheduled_allreduce.can_schedule(build_layout([("row", 0, weight[0])]), 5, None)
+    assert scheduled_allreduce.can_schedule(dense, 5, None, Sync())
+    assert not scheduled_allreduce.can_schedule(dense, 4, None, Sync())
+    assert not scheduled_allreduce.can_schedule(dense, 5, codec_registry.make_codec("int8"), Sync())
+    assert not scheduled_allreduce.can_schedule(build_layout([("weight", 0, weight)], {id(weight)}), 5, None, Sync())
+    assert not scheduled_allreduce.can_schedule(build_layout([("row", 0, weight[0])]), 5, None, Sync())

@@ -38,6 +38,7 @@ from paceline.extensions.columns.party_endpoints import (
 )
 from paceline.hosts.allreduce.bucket_publisher import OverlappedGradientPusher
 from paceline.hosts.allreduce.multi_host_push import MultiHostPusher
+from paceline.hosts.allreduce.placement import job_allows_allreduce
 from paceline.hosts.allreduce.topology import Topology
 from paceline.hosts.links.proxy_endpoints import ProxyEndpoints
 from paceline.hosts.proxy.remote_worker_proxy import serve_remote_worker
@@ -269,7 +270,7 @@ def _close_groups(run: Run) -> None:
 
 def _replaces_proxy(job: Job, rank: int, hosts: Sequence[str]) -> bool:
     """Would its process take its proxy's place? Only this one does so here: threads that share a host try the stub."""
-    return job.codec == "none" and len(hosts) == 2 and hosts[rank] == "" and hosts[1 - rank] != ""
+    return not job_allows_allreduce(job) and len(hosts) == 2 and hosts[rank] == "" and hosts[1 - rank] != ""
 
 
 def _run_remote_worker(

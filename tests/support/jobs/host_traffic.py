@@ -56,7 +56,7 @@ def seen(monkeypatch: pytest.MonkeyPatch) -> TrafficCounts:
     def counting_request(self: Any, request: Any, optimizer: Any) -> int | None:
         if isinstance(request, mirror_messages.SendLocalGradient):
             counts.alone += 1
-        elif not optimizer.is_in_allreduce:
+        elif not optimizer.sender.is_in_allreduce:
             counts.averages += 1
         return handle_request(self, request, optimizer)
 

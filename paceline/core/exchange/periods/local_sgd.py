@@ -7,7 +7,6 @@ from typing import Any
 import torch
 
 from paceline.core.exchange.periods.period import Period
-from paceline.core.exchange.synchronizer import PushMetadata
 
 
 class LocalSGDPeriod(Period):
@@ -15,9 +14,8 @@ class LocalSGDPeriod(Period):
 
     takes_local_steps = True
 
-    def end(self) -> PushMetadata:
+    def _write_update(self) -> None:
         self._owner.replica.write_outer_gradient()
-        return super().end()
 
     @property
     def _parameters_by_name(self) -> dict[str, torch.Tensor]:

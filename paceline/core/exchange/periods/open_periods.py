@@ -3,11 +3,14 @@
 The checkpoint's model is the early average, which serves any resume. In addition, the files ``period-N`` have worker
 N's own weights, and one of them has the shared weights and the outer momentum from the period's start. A resume with
 the same workers and pace starts from these, and averages when the period would have ended.
+
+At ``--pace overlap``, each checkpoint between two periods has these files too, with the workers' unsent changes.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from itertools import zip_longest
 from pathlib import Path
 from typing import Any, TypeAlias
 
@@ -16,7 +19,7 @@ import torch
 from paceline.config import Job
 from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.core.params.packing import TensorsByKey, pack
-from paceline.paces import parse_pace
+from paceline.paces import Pace, parse_pace
 
 PERIOD_FILE_PREFIX = "period-"
 # For each optimizer, None if the worker had no local steps. Else a dict with "own" (``Period.state_dict``),
@@ -35,6 +38,23 @@ def copy_open_periods(dist_optimizers: Sequence[DistOptimizer], *, with_shared_s
         shared = {"shared": _copy_shared_state(dist_optimizer)} if with_shared_state else {}
         periods.append({"own": dist_optimizer.period.state_dict()} | shared)
     return periods
+
+
+def add_unsent_changes(periods: OpenPeriods, dist_optimizers: Sequence[DistOptimizer]) -> OpenPeriods:
+    return [
+        {"own": each.period.state_dict()} if each.period.has_only_earlier_changes else period
+        for each, period in zip_longest(dist_optimizers, periods)
+    ]
+
+
+def make_empty_changes(dist_optimizers: Sequence[DistOptimizer], rank: int, pace: Pace) -> dict[int, dict[str, Any]]:
+    """Returns, for a replacement, the state of the optimizers whose unsent changes its predecessor has lost. With it,
+    the replacement takes part if the other workers average theirs."""
+    return {
+        index: {"steps": 0, "samples": 1.0, "loss": (0.0, 0.0)}
+        for index, each in enumerate(dist_optimizers)
+        if pace.num_fragments and each.memory.worker_slots[rank].num_local_steps(each.step) == pace.local_steps
+    }
 
 
 def _copy_shared_state(dist_optimizer: DistOptimizer) -> dict[str, Any]:

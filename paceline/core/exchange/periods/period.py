@@ -14,12 +14,35 @@ from typing import Any, Protocol
 from paceline.core.exchange.replica import ParameterReplica
 from paceline.core.exchange.shards import SKIP_GRADIENT_WEIGHT
 from paceline.core.exchange.synchronizer import ACTION_CONTINUE, ACTION_STOP, PushMetadata
+from paceline.core.memory.optimizer_layout import OptimizerSpec
+from paceline.core.params.average import FlatVectors
+from paceline.paces import Pace
+from paceline.protocol.sync_steps import Waiting
 
 _NO_STEPS = PushMetadata(SKIP_GRADIENT_WEIGHT, (0.0, 0.0), ACTION_CONTINUE, num_local_steps=0)
 
 
 class ReplicaOwner(Protocol):
+    spec: OptimizerSpec
     replica: ParameterReplica  # a remote worker gets a new one when it joins or leaves an all-reduce
+
+
+class FragmentExchange:
+    """Averages parts of the gradient buffer before the period ends, at ``--pace overlap``. This class averages none."""
+
+    def send(self, num_steps: int) -> None:
+        """Sends the fragments of the period's first ``num_steps`` steps, unless they are sent already."""
+
+    def check_sent(self, fragment: int) -> bool | Waiting:
+        """True if all other workers have sent the fragment, False if one will not."""
+        return False
+
+    def receive(self, fragment: int) -> FlatVectors | None:
+        """Waits for the fragment's average, and returns flat vectors that have it. None if it will not come early."""
+        return None
+
+    def prepare_to_resend(self) -> None:
+        """Blocks until the sent fragments may be overwritten. The period's end then sends them again."""
 
 
 class Period:
@@ -31,9 +54,12 @@ class Period:
     takes_local_steps = False
     has_lost_param_edits = False  # True if the script has changed parameters in a way that no update carries
 
-    def __init__(self, owner: ReplicaOwner, length: int) -> None:
+    def __init__(self, owner: ReplicaOwner, pace: Pace, *, is_balanced: bool) -> None:
         self._owner = owner
-        self._length = length
+        self._pace = pace
+        self._is_balanced = is_balanced
+        self.fragment_exchange = FragmentExchange()
+        self.num_ends_without_steps = 0  # since the last step
         self.num_doublings = 0  # how often ``--adapt pace`` has doubled the length
         self.original_step: Callable[[], Any] = lambda: None  # ``optimizer.step`` before run.wrap replaced it
         self._totals = _NO_STEPS
@@ -43,10 +69,24 @@ class Period:
         """The number of local steps since the last synchronization."""
         return self._totals.num_local_steps
 
+    @property
+    def has_only_earlier_changes(self) -> bool:
+        """True between two periods of ``--pace overlap``: the first one has changed fragments after it sent them."""
+        return not self.num_steps and self._totals.weight >= 0
+
+    @property
+    def has_unsent_changes(self) -> bool:
+        return self.num_steps > 0 or self._totals.weight >= 0
+
+    @property
+    def _is_full(self) -> bool:
+        return self.num_steps >= self._pace.local_steps << self.num_doublings
+
     def step(self, push: PushMetadata) -> bool:
         """Takes a local step, and returns True if the period must end now. A negative ``push.weight`` means that the
         gradient must not be used: the parameters stay unchanged."""
-        totals = self._totals
+        totals = self._totals if self.num_steps else _NO_STEPS
+        self.num_ends_without_steps = 0
         if push.weight >= 0:
             self.original_step()
         self._totals = PushMetadata(
@@ -56,16 +96,26 @@ class Period:
             totals.num_local_steps + 1,
             push.data_position,
         )
-        return self.num_steps >= self._length << self.num_doublings
+        return self._is_full
 
     def end(self) -> PushMetadata:
         """Completes the update in the gradient buffer, returns its metadata, and begins the next period."""
-        totals, self._totals = self._totals, _NO_STEPS
+        self._write_update()
+        totals = self._totals
+        leaves_changes = self._is_full and self._pace.num_fragments > 0
+        self.num_ends_without_steps += not self.num_steps
+        if self._pace.num_fragments and totals.weight > 0:
+            # An early average must guess the weights, so these must not depend on the number of steps.
+            totals = replace(totals, weight=totals.weight / max(self.num_steps, 1) if self._is_balanced else 1.0)
+        carried = PushMetadata(max(totals.weight, 0.0), (0.0, 0.0), ACTION_CONTINUE, 0, totals.data_position)
+        self._totals = carried if leaves_changes else _NO_STEPS
         return totals
 
-    def discard(self) -> None:
-        """Begins the next period without an update."""
-        self._totals = _NO_STEPS
+    def _write_update(self) -> None: ...
+
+    def discard_steps(self) -> None:
+        if self.num_steps:
+            self._totals = _NO_STEPS
 
     def request_stop(self) -> None:
         """Makes the next synchronization the run's last."""
@@ -73,6 +123,9 @@ class Period:
 
     def after_pull(self) -> None:
         """Called when the shared parameters have been copied into the script's model."""
+
+    def on_load(self) -> None:
+        """Called when parameters that the script has loaded replace the shared ones."""
 
     def state_dict(self) -> dict[str, Any]:
         """Returns a copy of all that a resume needs to continue this period."""

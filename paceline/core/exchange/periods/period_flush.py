@@ -6,14 +6,20 @@ several optimizers, a worker first averages the optimizer that another worker is
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from typing import Protocol
 
 from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.core.exchange.shards import SKIP_GRADIENT_WEIGHT
 from paceline.core.exchange.synchronizer import ACTION_CONTINUE, PushMetadata, StepResult
 from paceline.core.process.process_context import ProcessContext
-from paceline.protocol.sync_steps import AWAITS_FINAL_AVERAGE, NOT_WAITING, Waiting, check_final_average_turn
+from paceline.protocol.sync_steps import (
+    AWAITS_FINAL_AVERAGE,
+    NOT_WAITING,
+    Waiting,
+    check_final_average_turn,
+    is_excluded,
+)
 
 
 class StepRecorder(Protocol):
@@ -39,40 +45,48 @@ class LocalStepFlusher:
         self._rank = context.rank
         self._dist_optimizers = dist_optimizers
         self._averages_parameters = context.job.pace.averages_parameters
+        self._sends_fragments = context.job.pace.num_fragments > 0
         self._progress = progress
         self._accepts_updates = accepts_updates
         self._after_sync_callback = after_sync
 
-    def flush_local_steps(self, only_index: int | None = None) -> None:
-        """Shares the result of pending local steps early: of all optimizers, or of optimizer ``only_index``. At
+    def flush_local_steps(self, indices: Container[int] | None = None) -> None:
+        """Shares the result of pending local steps early: of all optimizers, or of those in ``indices``. At
         ``--pace local``, waits for all workers with data left."""
         if not self._averages_parameters:
-            for index in self._unflushed_optimizer_indices(only_index):
+            for index in self._unflushed_optimizer_indices(indices):
                 self._flush_optimizer(index)
             return
         run_state = self._run_state
         rank = self._rank
-        if self._unflushed_optimizer_indices(only_index):
+        if pending := self._unflushed_optimizer_indices(indices):
+            for dist_optimizer in (self._dist_optimizers[index] for index in pending if self._sends_fragments):
+                dist_optimizer.memory.flushing_step[rank] = dist_optimizer.step + 1
             run_state.wait_state[rank] = AWAITS_FINAL_AVERAGE
             run_state.notify(rank)
-            while (next_index := run_state.wait_until(lambda: self._next_optimizer_to_flush(only_index))) is not None:
+            while (next_index := run_state.wait_until(lambda: self._next_optimizer_to_flush(indices))) is not None:
                 self._flush_optimizer(next_index)
             run_state.wait_state[rank] = NOT_WAITING
 
-    def _unflushed_optimizer_indices(self, only_index: int | None) -> list[int]:
+    def _unflushed_optimizer_indices(self, indices: Container[int] | None) -> list[int]:
         if not self._accepts_updates():
             return []
         return [
             index
             for index, dist_optimizer in enumerate(self._dist_optimizers)
-            if dist_optimizer.period.num_steps and only_index in (None, index)
+            if dist_optimizer.period.has_unsent_changes and (indices is None or index in indices)
         ]
 
-    def _next_optimizer_to_flush(self, only_index: int | None) -> int | Waiting | None:
+    def _next_optimizer_to_flush(self, indices: Container[int] | None) -> int | Waiting | None:
         """Returns the index of the optimizer whose parameters to average next; None if no local steps are pending."""
-        pending = self._unflushed_optimizer_indices(only_index)
+        pending = self._unflushed_optimizer_indices(indices)
         if not pending:
             return None
+        # The update overwrites the sent fragments, whose early averages a worker may read until its own period ends.
+        for peer in range(self._run_state.rank_limit) if self._sends_fragments else ():
+            is_joining = any(each.memory.first_step[peer] > each.step + 1 for each in self._dist_optimizers)
+            if not (is_joining or is_excluded(peer, self._run_state) or self.is_ending_period(peer)):
+                return Waiting(peer, f"worker {peer} has not ended its period")
         for index, dist_optimizer in enumerate(self._dist_optimizers):
             synchronizer = dist_optimizer.step_synchronizer
             if synchronizer is not None and any(
@@ -80,6 +94,14 @@ class LocalStepFlusher:
             ):
                 return index
         return check_final_average_turn(self._rank, self._run_state) or pending[0]
+
+    def is_ending_period(self, peer: int) -> bool:
+        """True if a worker at ``--pace overlap`` waits for an average, at a period's end or before it."""
+        return any(
+            each.memory.flushing_step[peer] > each.step
+            or (each.step_synchronizer is not None and each.step_synchronizer.is_awaited_by_worker(peer))
+            for each in self._dist_optimizers
+        )
 
     def _flush_optimizer(self, index: int) -> None:
         """Averages an optimizer's parameters with other workers, even if this worker has taken no local step."""

@@ -1,0 +1,209 @@
+"""Claims about ``--pace overlap``, and about local steps that the hosts average by the all-reduce. The oracle is one
+process that computes the formula."""
+
+from __future__ import annotations
+
+from copy import deepcopy
+
+import pytest
+import torch
+from torch import nn, optim
+from torch.nn.utils import parameters_to_vector, vector_to_parameters
+
+from paceline.core.exchange.periods.fragments import make_fragments
+from paceline.core.params.flat_layout import build_layout
+from paceline.hosts.allreduce import peers
+from paceline.hosts.remote import host_aggregation
+from paceline.paces import parse_pace
+from tests.support.jobs.driver import run_job
+from tests.support.jobs.host_traffic import run_remote_and_local
+from tests.support.jobs.host_traffic import seen as seen
+from tests.support.jobs.remote_training import OPTIMIZER_FACTORIES, train
+
+PLACEMENTS = {
+    "3": ("", "b", "c"),
+    "one-host": ("", "", ""),
+    "2": ("", "b"),
+    "2+2+1": ("", "b", "c", "b", ""),
+    "5": ("", "b", "c", "d", "e"),
+}
+
+
+def make_model():
+    model = nn.Sequential(nn.Linear(6, 24), nn.Tanh(), nn.Linear(24, 3)).double()
+    generator = torch.Generator().manual_seed(0)
+    for parameter in model.parameters():
+        nn.init.normal_(parameter, std=0.3, generator=generator)
+    return model
+
+
+def take_step(model, optimizer, rank, step):
+    inputs = torch.randn(8, 6, generator=torch.Generator().manual_seed(1000 * rank + step))
+    inputs = inputs.to(model[0].weight.dtype)
+    optimizer.zero_grad()
+    (model(inputs) - inputs[:, :3] * inputs[:, 3:]).square().mean().backward()
+    optimizer.step()
+
+
+def flat(model):
+    return parameters_to_vector(model.parameters()).detach()
+
+
+def run_on(places, body, **options):
+    hosts = {"elsewhere": True, "hosts": places} if any(places) else {"elsewhere": False}
+    return run_job(body, workers=len(places), **hosts, **options)
+
+
+def wrap(run, model):
+    return run.wrap(model, optim.Adam(model.parameters(), lr=0.02))
+
+
+def formula(pace, num_workers, num_steps):
+    """Returns all workers' weights after each step. A fragment is sent after its step of the period; ``delay`` steps
+    later, each worker adds the difference between the average and what it has sent."""
+    models = [make_model() for _ in range(num_workers)]
+    optimizers = [optim.Adam(model.parameters(), lr=0.02) for model in models]
+    labels = make_model().requires_grad_(False)
+    layout = build_layout((name, 0, each) for name, each in labels.named_parameters())
+    for index, fragment in enumerate(make_fragments(layout, pace.num_fragments)):
+        for param, rows in fragment.rows_by_param.items():
+            [*labels.parameters()][param][rows] = index
+    corrections, history = {}, []
+    for step in range(num_steps):
+        for rank in range(num_workers):
+            take_step(models[rank], optimizers[rank], rank, step)
+        weights = torch.stack([*map(flat, models)])
+        corrections[step + pace.delay] = (weights.mean(0) - weights) * (flat(labels) == step % pace.every)
+        weights += corrections.pop(step, 0.0)
+        for model, own in zip(models, weights, strict=True):
+            vector_to_parameters(own.clone(), model.parameters())
+        history.append(weights)
+    return torch.stack(history, dim=1)
+
+
+@pytest.mark.parametrize("places", PLACEMENTS.values(), ids=PLACEMENTS)
+@pytest.mark.parametrize(("pace", "steps"), [("overlap:5", 14), ("overlap:2", 6), ("overlap:6:1", 13)])
+def test_each_workers_weights_follow_formula_and_end_as_their_average(pace, steps, places, seen):
+    def body(run):
+        model, optimizer = wrap(run, make_model())
+        history = []
+        for step in range(steps):
+            take_step(model, optimizer, run.rank, step)
+            history.append(flat(model))
+        run.barrier()
+        return torch.stack(history), flat(model)
+
+    histories, results = zip(*run_on(places, body, pace=pace), strict=True)
+    expected = formula(parse_pace(pace), len(places), steps)
+    torch.testing.assert_close(torch.stack(histories), expected, rtol=0, atol=1e-11)
+    torch.testing.assert_close(results[0], expected[:, -1].mean(0), rtol=0, atol=1e-11)
+    assert all(torch.equal(result, results[0]) for result in results)
+    assert (seen.alone, seen.left) == (0, 0)
+
+
+@pytest.mark.parametrize("places", [PLACEMENTS["one-host"], PLACEMENTS["3"]])
+@pytest.mark.parametrize("steps", [8, 7])
+def test_step_limit_ends_with_average_of_all_steps(places, steps):
+    def body(run):
+        model, optimizer = wrap(run, make_model())
+        while not run.finished:
+            take_step(model, optimizer, run.rank, run.step)
+        return flat(model), run.step
+
+    expected = formula(parse_pace("overlap:4"), 3, steps)[:, -1].mean(0)
+    for weights, count in run_on(places, body, pace="overlap:4", steps=steps):
+        torch.testing.assert_close(weights, expected, rtol=0, atol=1e-11)
+        assert count == steps
+
+
+@pytest.mark.slow
+@pytest.mark.sampled
+@pytest.mark.parametrize("counts", [(9, 14, 19), (8, 7, 8), (16, 8, 3)])
+def test_workers_with_fewer_steps_block_nobody(counts):
+    def body(run):
+        model, optimizer = wrap(run, make_model())
+        for _ in range(2):
+            for step in range(counts[run.rank]):
+                take_step(model, optimizer, run.rank, step)
+            run.barrier()
+        return flat(model).tolist()
+
+    multi_host, single_host = run_remote_and_local(body, PLACEMENTS["3"], pace="overlap:8")
+    assert multi_host == pytest.approx(single_host, abs=1e-11)
+
+
+@pytest.mark.parametrize("places", [PLACEMENTS["one-host"], PLACEMENTS["3"]])
+@pytest.mark.parametrize("steps", [8, 5])
+def test_load_discards_changes_that_are_in_flight_or_unsent(places, steps):
+    def body(run):
+        model, optimizer = wrap(run, make_model())
+        initial = deepcopy(model.state_dict())
+        for step in range(steps):
+            take_step(model, optimizer, run.rank, step)
+        model.load_state_dict(initial)
+        optimizer.param_groups[0]["lr"] = 0.0
+        for step in range(6):
+            take_step(model, optimizer, run.rank, step)
+        run.barrier()
+        return flat(model)
+
+    assert all(torch.equal(result, flat(make_model())) for result in run_on(places, body, pace="overlap:5"))
+
+
+@pytest.mark.parametrize("places", [PLACEMENTS["3"], PLACEMENTS["2+2+1"]])
+def test_run_with_codec_repeats_its_bits_and_stays_near_formula(places):
+    def body(run):
+        model, optimizer = wrap(run, make_model().float())
+        for step in range(23):
+            take_step(model, optimizer, run.rank, step)
+        run.barrier()
+        return flat(model)
+
+    first, *others = (each for _ in range(2) for each in run_on(places, body, pace="overlap:5", codec="int4"))
+    assert all(torch.equal(other, first) for other in others)
+    expected = formula(parse_pace("overlap:5"), len(places), 23)[:, -1].mean(0)
+    assert 1e-4 < (first - expected).norm() / (flat(make_model()) - expected).norm() < 0.1
+
+
+@pytest.mark.parametrize("places", [PLACEMENTS[name] for name in ("3", "2", "2+2+1", "5")])
+@pytest.mark.parametrize("pace", ["local:3:nesterov", "local:3", "overlap:3"])
+def test_epochs_of_local_steps_go_by_allreduce_and_match_single_host(pace, places, seen):
+    multi_host, single_host = run_remote_and_local(
+        lambda run: train(run, OPTIMIZER_FACTORIES["adam"]), places, pace=pace
+    )
+    assert multi_host == pytest.approx(single_host, abs=1e-11)
+    assert seen.aggregated_pushes
+    assert not seen.left
+
+
+@pytest.mark.parametrize(("pace", "uses_allreduce"), [("overlap:3", True), ("local:3:nesterov", False)])
+def test_plain_averages_need_no_equal_processors(pace, uses_allreduce, seen, monkeypatch):
+    names = map(str, range(10**6))
+    for module in (peers, host_aggregation):
+        monkeypatch.setattr(module, "arithmetic_fingerprint", lambda: next(names))
+    run_on(PLACEMENTS["3"], lambda run: train(run, OPTIMIZER_FACTORIES["adam"]), pace=pace)
+    assert bool(seen.aggregated_pushes) == uses_allreduce
+
+
+@pytest.mark.parametrize("count", [4, 1, 7, 3000])
+def test_fragments_have_each_value_once(count):
+    tensors = [
+        torch.zeros(200, 7),
+        torch.zeros(()),
+        torch.zeros(0, 3),
+        torch.zeros(9, 3, 2, 2).to(memory_format=torch.channels_last),
+        torch.zeros(5, 6).t(),
+        torch.zeros(40, dtype=torch.float64),
+    ]
+    layout = build_layout((str(index), 0, tensor) for index, tensor in enumerate(tensors))
+    vectors = {name: torch.zeros(size) for name, size in layout.vector_sizes.items()}
+    for number, fragment in enumerate(make_fragments(layout, count), 1):
+        for param, rows in fragment.rows_by_param.items():
+            tensors[param][rows] += number
+        for name, (start, stop) in fragment.range_by_vector.items():
+            assert not vectors[name][start:stop].any()
+            assert stop - start <= len(vectors[name]) / count + 30
+            vectors[name][start:stop] = number
+    for entry, tensor in zip(layout.entries, tensors, strict=True):
+        assert tensor.all()
+        assert torch.equal(layout.param_view(entry, vectors[entry.vector_name]), tensor.float())
