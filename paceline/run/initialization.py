@@ -129,7 +129,7 @@ def _set_up_restart_support(worker: Worker) -> None:
     loops.before_loop_callback = files.logs.flush
     runtime.script_state.before_checkpoint_callback = loops.before_loop_callback
     if runtime.variable_calls.restart_reason or files.write_protection is not None:
-        restart = None if loops.script_variables is None else loops.script_variables.restart
+        restart = loops.script_variables.restart
         saved = None if restart is None else restart.snapshot_to_restore
         protection = files.start_write_protection(saved)
         # If the script is unchanged, also protect the files that it saved between ``run.wrap`` and its loop: after a

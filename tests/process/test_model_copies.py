@@ -41,7 +41,7 @@ WRAP = "import paceline\nmodel, optimizer, loader = paceline.init().wrap(model, 
 SPENT_BUDGET = """
 from paceline.core.process.process_context import current_worker
 variables = current_worker.script_loops.script_variables
-(variables.time_budget if variables else current_worker._budget).record_snapshot_cost(1000, 0)
+(variables.time_budget if variables.restart else current_worker._budget).record_snapshot_cost(1000, 0)
 del variables
 """
 KILL = "if (epoch, number) == (3, 1) and not os.system('mkdir killed'): os.kill(os.getpid(), 9)"

@@ -8,6 +8,12 @@ import torch
 
 from paceline.core.data import loader_iterator
 from paceline.core.data.prefetch_tracker import PrefetchTracker
+from paceline.protocol.loop_calls import LoopCalls
+from paceline.protocol.script_loaders import ScriptLoaders
+
+
+class IgnoredCalls(LoopCalls):
+    """Every call returns None."""
 
 
 class EpochRecorder(loader_iterator.LoaderHooks):
@@ -15,12 +21,17 @@ class EpochRecorder(loader_iterator.LoaderHooks):
 
     def __init__(self, *, training: bool = True, over_after: int | None = None) -> None:
         self.calls: list[tuple[Any, ...]] = []
+        self.loaders = ScriptLoaders()
+        self.loop_calls = IgnoredCalls()  # type: ignore[abstract]
         self.prefetch_tracker = PrefetchTracker()
         self._training, self._over_after = training, over_after
 
     def start_loop(self, loader: int, length: int | None) -> bool:
         self.calls.append(("begin", loader, length))
         return self._training
+
+    def iter_second_loader_until_restored(self, loader: int, read_batches: Any) -> Any:
+        return ()
 
     def current_epoch(self, loader: int) -> int:
         return sum(call[0] in ("end", "leave") and call[1] == loader for call in self.calls)
@@ -31,9 +42,6 @@ class EpochRecorder(loader_iterator.LoaderHooks):
     @property
     def finished(self) -> bool:
         return self._over_after is not None and len(self.samples) >= self._over_after
-
-    def num_batches_to_skip(self, loader: int) -> int:
-        return 0
 
     def end_loop(self, loader: int) -> None:
         self.calls.append(("end", loader))

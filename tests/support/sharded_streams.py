@@ -15,6 +15,9 @@ class SharedLog(EpochRecorder):
     def __init__(self):
         super().__init__()
         self.entries = []
+        self.loop_calls = self
+
+    def report_data_fingerprint(self, loader, fingerprint): ...
 
     def open_stream_log(self, loader, opened):
         self.entries.append(opened)

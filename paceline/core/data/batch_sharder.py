@@ -17,8 +17,8 @@ from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 from paceline.core.data.batch_copies import may_reuse_buffers
 from paceline.core.data.data_shard import DataShard
 from paceline.core.data.fingerprint import fingerprint_of_batch
-from paceline.core.data.indexed_batches import StepBatchReader, StreamStepReader, iter_claimed_batches
-from paceline.core.data.loader_iterator import CountedBatch, LeaseSource, LoaderHooks, WorkerLoader, length_or_none
+from paceline.core.data.indexed_batches import CountedBatch, StepBatchReader, StreamStepReader, iter_claimed_batches
+from paceline.core.data.loader_iterator import LeaseSource, LoaderHooks, WorkerLoader, length_or_none
 from paceline.core.data.sample_count import count_samples
 from paceline.core.data.seeds import iter_with_isolated_rng
 from paceline.core.data.split_batches import split_collated_batches
@@ -64,9 +64,7 @@ class BatchSharder(WorkerLoader):
         """Returns this worker's number of batches per epoch. With ``--batches-per-step``, returns the number of steps
         instead, unless the loader was last used for evaluation.
         """
-        is_stepwise = self._data_shard.batches_per_step and not self._epoch_tracker.was_last_loop_evaluation(
-            self._loader_id
-        )
+        is_stepwise = self._data_shard.batches_per_step and self._record.is_training
         return self.num_batches_in_shard(
             self._data_shard.batches_per_step_shard if is_stepwise else self._current_epoch_and_shard()[1]
         )
@@ -80,7 +78,7 @@ class BatchSharder(WorkerLoader):
             return super().__len__()
         return (
             self.nominal_num_batches()
-            if self._is_iterating or not self._epoch_tracker.stepped_in_last_loop(self._loader_id)
+            if self._is_iterating or not self._record.has_stepped_in_loop
             else self._num_yielded_across_restarts
         )
 
@@ -108,7 +106,7 @@ class BatchSharder(WorkerLoader):
         claimer = epoch_tracker.batch_claim_source(loader_id) if self._data_shard.batches_per_step else None
         if claimer is None:
             read_shard = super()._training_batches
-            is_evaluation = epoch_tracker.was_last_loop_evaluation(loader_id)
+            is_evaluation = not self._record.is_training
             yield from self._iter_evaluation(read_shard) if is_evaluation else read_shard()
             return
         epoch_tracker.prefetch_tracker.detect_all_batches_kept(loader_id)
@@ -117,7 +115,7 @@ class BatchSharder(WorkerLoader):
         yield from iter_claimed_batches(
             self.make_step_reader(),
             claimer,
-            epoch_tracker.num_batches_to_skip(loader_id),
+            self._record.num_batches_to_skip,
             lambda: epoch_tracker.on_batch_fetched(loader_id),
         )
         epoch_tracker.wait_for_more_batches(loader_id)
@@ -134,7 +132,7 @@ class BatchSharder(WorkerLoader):
         )
         shards = [self._evaluation_shard]
         yield from read_shard()
-        while (shard := epoch_tracker.next_evaluation_shard(self._loader_id)) is not None:
+        while (shard := epoch_tracker.loop_calls.next_evaluation_shard(self._loader_id)) is not None:
             self._evaluation_shard = shard
             shards.append(shard)
             yield from self._iter_without_drawing_seed(read_shard)
@@ -243,13 +241,15 @@ class StreamSharder(BatchSharder):
     def _report_first_hash(self, fingerprint: int, epoch: int) -> None:
         if epoch == 0 and not self._has_reported_fingerprint:
             self._has_reported_fingerprint = True
-            self._epoch_tracker.report_data_fingerprint(self._loader_id, fingerprint)
+            self._epoch_tracker.loop_calls.report_data_fingerprint(self._loader_id, fingerprint)
         # An iterator cannot restart, so its first batch is not kept.
         if not self._is_dummy_loop and not hasattr(self._source, "__next__"):
             rank = self._data_shard.rank
             seed = self._data_shard.seed
             batch_size = loader_batch_size(self._source)
-            self._epoch_tracker.open_stream_log(self._loader_id, StreamOpened(rank, 0, fingerprint, seed, batch_size))
+            self._epoch_tracker.loop_calls.open_stream_log(
+                self._loader_id, StreamOpened(rank, 0, fingerprint, seed, batch_size)
+            )
 
     def num_batches_in_shard(self, data_shard: DataShard) -> int:
         epoch = self._epoch_tracker.current_epoch(self._loader_id)

@@ -12,17 +12,19 @@ from typing import Any, Protocol
 import torch
 
 from paceline.core.data.batch_copies import try_copy_batch
-from paceline.core.data.indexed_batches import BatchClaimSource
-from paceline.core.data.indexed_batches import CountedBatch as CountedBatch
+from paceline.core.data.indexed_batches import BatchClaimSource, CountedBatch
 from paceline.core.data.prefetch_tracker import PrefetchTracker
 from paceline.errors import ConfigError
+from paceline.protocol.loop_calls import LoopCalls
+from paceline.protocol.script_loaders import BatchRetryBuffer, ScriptLoaders
 from paceline.protocol.sharding import ShardAssignment
-from paceline.protocol.stream_log import ShardClaimed, StreamLogEntry, StreamOpened
 
 
 class LoaderHooks(Protocol):
     """The interface through which a wrapped loader talks to its worker. ``loader`` is always the loader's index."""
 
+    loaders: ScriptLoaders
+    loop_calls: LoopCalls  # only for calls that change no record: fingerprints, stream logs, shards of an evaluation
     prefetch_tracker: PrefetchTracker
     num_steps: int
 
@@ -45,27 +47,16 @@ class LoaderHooks(Protocol):
         script uses sums. These return the worker's own values then, so the evaluation needs all workers' batches."""
 
     def begin_evaluation(self, loader: int, *, can_reread: bool, was_len_called: bool) -> ShardAssignment | None:
-        """``LoopCalls`` (``protocol/loop_calls.py``) documents this method and the next one."""
-
-    def next_evaluation_shard(self, loader: int) -> ShardAssignment | None: ...
+        """``LoopCalls`` (``protocol/loop_calls.py``) documents this method."""
 
     def iter_second_loader_until_restored(
         self, loader: int, read_batches: Callable[[int], Iterator[CountedBatch]]
     ) -> Generator[Any, None, bool]:
         """Called before ``start_loop``, for a second loader that a restarted script reads beside its main loader.
         Yields batches until the second loader's position is restored. Returns True if the loop has ended by then."""
-        yield from ()
-        return False
-
-    def is_second_loader(self, loader: int) -> bool:
-        """True if the script reads this loader inside an open loop over a main loader. Only the main loop ends
-        training."""
 
     def current_epoch(self, loader: int) -> int:
         """Returns the number of finished epochs, the same for all workers at the same line of the script."""
-
-    def num_batches_to_skip(self, loader: int) -> int:
-        """Returns how many batches to skip, because this worker trained on them before it was restarted."""
 
     def shard_assignment(self, loader: int) -> ShardAssignment | None:
         """Returns this worker's current shard of the epoch; None if the shard never changes during an epoch."""
@@ -76,18 +67,6 @@ class LoaderHooks(Protocol):
 
     def before_first_fetch(self) -> None:
         """Called before the first batch is read. Restores the RNG states if a restarted script is fast-forwarding."""
-
-    def report_data_fingerprint(self, loader: int, fingerprint: int) -> None:
-        """Reports a hash (``fingerprint``) of a stream's first batch or of an epoch's sample order, to check that all
-        workers read the same data.
-        """
-
-    def open_stream_log(self, loader: int, opened: StreamOpened) -> list[StreamLogEntry]:
-        """``LoopCalls`` (``protocol/loop_calls.py``) documents this method and the next two."""
-
-    def append_to_stream_log(self, loader: int, entries: list[StreamLogEntry]) -> None: ...
-
-    def claim_shard(self, loader: int, claim: ShardClaimed) -> int: ...
 
     def on_batch_fetched(self, loader: int) -> None:
         """Called for each new batch that this worker reads; not for a batch repeated after a dropped gradient."""
@@ -114,15 +93,8 @@ class LoaderHooks(Protocol):
     def batch_claim_source(self, loader: int) -> BatchClaimSource | None:
         """Returns the object that picks this worker's batches in each step (``--batches-per-step``), otherwise None."""
 
-    def stepped_in_last_loop(self, loader: int) -> bool:
-        """True if the script has called ``optimizer.step()`` during its last iteration over this loader."""
-
-    def was_last_loop_evaluation(self, loader: int) -> bool:
-        """True if the script began its last iteration over this loader in evaluation mode, or without gradients."""
-
     def should_end_shard(self, loader: int, count_batches_left: Callable[[], int]) -> bool:
         """Called after each batch. True if the rest of the epoch must be divided anew, since a worker has joined."""
-        return False
 
     def wait_for_more_batches(self, loader: int, *, can_end_early: bool = False, is_early: bool = False) -> bool:
         """Called when this worker has read all its batches. Blocks until it is given batches of other workers (returns
@@ -208,34 +180,6 @@ class _DeferredStartLeases:
     def enable_prefetch(self) -> None: ...
 
 
-class BatchRetryBuffer:
-    """Batches that the script has read since this worker last sent a gradient. If the next gradient comes too late to
-    be applied, the script gets these batches again, maybe in the next epoch."""
-
-    def __init__(self) -> None:
-        self._batches_since_last_gradient: list[CountedBatch] = []
-        # How many of the stored batches are left from earlier epochs; None once a gradient was sent in this epoch.
-        self._num_carried_over: int | None = 0
-
-    def start_epoch(self) -> None:
-        self._num_carried_over = len(self._batches_since_last_gradient)
-
-    def add(self, item: CountedBatch) -> None:
-        self._batches_since_last_gradient.append(item)
-
-    def pop_batches_to_retry(self, *, applied: bool) -> list[CountedBatch]:
-        """Called after a gradient was sent. ``applied``: True if it was applied. Returns the batches to repeat."""
-        to_retry = [] if applied else self._batches_since_last_gradient
-        self._batches_since_last_gradient = []
-        self._num_carried_over = None
-        return to_retry
-
-    def drop_if_untrained(self) -> None:
-        """Drops the current iteration's batches if no gradient was sent, as the script did not train on them."""
-        if self._num_carried_over is not None:
-            del self._batches_since_last_gradient[self._num_carried_over :]
-
-
 class WorkerLoader(ABC):
     """Yields one worker's batches of a loader. Each iteration is an epoch or an evaluation."""
 
@@ -264,6 +208,7 @@ class WorkerLoader(ABC):
     def __init__(self, loader_id: int, epoch_tracker: LoaderHooks) -> None:
         self._loader_id = loader_id
         self._epoch_tracker = epoch_tracker
+        self._record = epoch_tracker.loaders[loader_id]
         self._num_loops_started = 0  # number of loops that the script has begun over this loader
         self._is_iterating = False  # True while the script iterates over this loader
         self._is_dummy_loop = False  # True if the script gets only one dummy batch
@@ -393,7 +338,7 @@ class WorkerLoader(ABC):
                 if restorer is not None:
                     restorer.after_batch()
                 epoch_tracker.on_step_boundary(loader_id)
-                if epoch_tracker.finished and not (was_finished or epoch_tracker.is_second_loader(loader_id)):
+                if epoch_tracker.finished and not (was_finished or epoch_tracker.loaders.is_second_loader(loader_id)):
                     break
                 if leases is not None and self._num_loops_started != loop_id:
                     raise _nested_loop_error(loader_id)
@@ -470,10 +415,10 @@ class WorkerLoader(ABC):
         leases = self._lease_source
         has_more = True
         while has_more:
-            skipped = 0 if leases is not None else epoch_tracker.num_batches_to_skip(loader_id)
+            skipped = 0 if leases is not None else self._record.num_batches_to_skip
             self._num_fetched = skipped
             prefetch_hook = self.prefetch_hook if self._may_prefetch else None
-            if skipped and epoch_tracker.is_second_loader(loader_id):
+            if skipped and epoch_tracker.loaders.is_second_loader(loader_id):
                 items = self._continue_shard(skipped)
             elif prefetch_hook is None:
                 items = self.iter_shard(leases, skipped)

@@ -27,8 +27,8 @@ from paceline.core.data.batch_sharder import (
 from paceline.core.data.batch_sharder import CountSamplesFn as CountSamplesFn
 from paceline.core.data.data_shard import DataShard
 from paceline.core.data.epoch_plan import ShardedSampler, nested_samplers
-from paceline.core.data.indexed_batches import LoaderStepReader, RandomAccessLoader, StepBatchReader
-from paceline.core.data.loader_iterator import CountedBatch, LeaseSource, LoaderHooks, length_or_none
+from paceline.core.data.indexed_batches import CountedBatch, LoaderStepReader, RandomAccessLoader, StepBatchReader
+from paceline.core.data.loader_iterator import LeaseSource, LoaderHooks, length_or_none
 from paceline.core.data.sample_count import count_collated_samples, count_samples
 from paceline.core.data.sample_errors import name_samples_in_errors
 from paceline.core.data.shard_sources import ShardSource
@@ -162,7 +162,9 @@ class SampleSharder(BatchSharder):
             )
             return
         if torch.is_grad_enabled() and not data_shard.trained_before_reshard:
-            self._epoch_tracker.report_data_fingerprint(self._loader_id, self._sharded_sampler.order_fingerprint())
+            self._epoch_tracker.loop_calls.report_data_fingerprint(
+                self._loader_id, self._sharded_sampler.order_fingerprint()
+            )
         for batch in batches:
             samples = counts.popleft() if counts else None
             if leases is None or leases.start_lease():
@@ -181,7 +183,9 @@ class SampleSharder(BatchSharder):
                 "--batches-per-step cannot list the batches of an epoch: the DataLoader's sampler does not end",
                 fix="use a sampler of finite length, and loop over epochs",
             )
-        self._epoch_tracker.report_data_fingerprint(self._loader_id, self._sharded_sampler.order_fingerprint())
+        self._epoch_tracker.loop_calls.report_data_fingerprint(
+            self._loader_id, self._sharded_sampler.order_fingerprint()
+        )
         loader = RandomAccessLoader(
             indices, self._iter_with_sampler, self._count_batch_samples, self._loader_attributes["num_workers"] > 0
         )

@@ -17,7 +17,8 @@ from paceline.config import Job
 from paceline.core.data.batch_sharder import CountSamplesFn, StreamSharder
 from paceline.core.data.data_shard import DataShard
 from paceline.core.data.hugging_face_source import HuggingFaceSource, is_hugging_face_stream
-from paceline.core.data.loader_iterator import CountedBatch, LeaseSource, LoaderHooks, length_or_none
+from paceline.core.data.indexed_batches import CountedBatch
+from paceline.core.data.loader_iterator import LeaseSource, LoaderHooks, length_or_none
 from paceline.core.data.sample_count import count_samples
 from paceline.core.data.shard_positions import Cursor, ReaderPosition, ShardPlan
 from paceline.core.data.shard_readers import BatchSettings, Reader, unchanged
@@ -141,9 +142,9 @@ class ShardedStream(StreamSharder):
             return iter(())
         trained = [record.batches_per_worker for record in data_shard.trained_batch_records(loader_id, epoch)]
         opened = StreamOpened(self._data_shard.rank, num_shards, self._fingerprint, seed, num_groups=num_groups)
-        log = tracker.open_stream_log(loader_id, opened)
+        log = tracker.loop_calls.open_stream_log(loader_id, opened)
         if torch.is_grad_enabled() and not data_shard.trained_before_reshard:
-            tracker.report_data_fingerprint(loader_id, self._fingerprint ^ num_shards)
+            tracker.loop_calls.report_data_fingerprint(loader_id, self._fingerprint ^ num_shards)
         if first := next((entry for entry in log if isinstance(entry, StreamOpened)), None):
             seed = first.seed
             self._num_groups = first.num_groups
@@ -155,7 +156,7 @@ class ShardedStream(StreamSharder):
         readers = self._choose_readers(plan, data_shard.rank, is_continued=skip > 0, is_logged=bool(log))
         if not log:  # without a log, the shards' lengths are unknown, so skipped batches must be read
             return islice(self._iter_batches(plan.skip_batches(readers, 0), settings, 0, (plan, readers)), skip, None)
-        tracker.append_to_stream_log(loader_id, [readers])
+        tracker.loop_calls.append_to_stream_log(loader_id, [readers])
         return self._iter_batches(plan.skip_batches(readers, skip), settings, skip, (plan, readers))
 
     def _choose_readers(self, plan: ShardPlan, worker: int, *, is_continued: bool, is_logged: bool) -> ReadersStarted:
@@ -167,7 +168,7 @@ class ShardedStream(StreamSharder):
         # Keep the logged number of readers, since earlier claims of shards belong to specific readers.
         num_readers = logged.num_readers if logged else self._num_readers
         batch_size, drop_last, _ = self._batching
-        is_training = is_logged and not self._epoch_tracker.was_last_loop_evaluation(self._loader_id)
+        is_training = is_logged and self._record.is_training
         return ReadersStarted(
             plan.sharding,
             worker,
@@ -200,7 +201,7 @@ class ShardedStream(StreamSharder):
                     turns.popleft()
                     continue
                 if message.entries and plan is not None:
-                    self._epoch_tracker.append_to_stream_log(self._loader_id, message.entries)
+                    self._epoch_tracker.loop_calls.append_to_stream_log(self._loader_id, message.entries)
                 if message.needs_shard:
                     reader.send_shard(next(position.next_shards, None) or self._claim_shard(position.index, plan))
                 if message.batches:
@@ -212,7 +213,7 @@ class ShardedStream(StreamSharder):
         if plan is None or not plan[1].claims_shards:
             return None
         claim = ShardClaimed(plan[1].sharding, plan[1].worker, reader)
-        return plan[0].claimed_shard(self._epoch_tracker.claim_shard(self._loader_id, claim))
+        return plan[0].claimed_shard(self._epoch_tracker.loop_calls.claim_shard(self._loader_id, claim))
 
 
 def _collate_twice(first: Callable[[Any], Any], second: Callable[[Any], Any], samples: list[Any]) -> Any:

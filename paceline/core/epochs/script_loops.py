@@ -4,11 +4,11 @@
 
 ``EpochTracker`` (``epoch_tracker.py``) decides which batches the worker reads, and where it waits. It runs in the same
 process, except for a worker on another host: then it runs in the worker's proxy, and receives the calls as messages.
+The script's process keeps one record for each loader (``protocol/script_loaders.py``).
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Callable, Generator, Sequence
 from contextlib import ExitStack
 from typing import Any, Protocol
@@ -17,7 +17,7 @@ import torch
 from torch import nn
 
 from paceline.core.data.indexed_batches import BatchClaimSource
-from paceline.core.data.loader_iterator import BatchRetryBuffer, LeaseSource, LoopRestorer
+from paceline.core.data.loader_iterator import LeaseSource
 from paceline.core.data.prefetch_tracker import PrefetchTracker
 from paceline.core.epochs.leased_schedules import LeasedSchedules, LeaseProgress
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
@@ -27,14 +27,22 @@ from paceline.core.interpreter.stack_frames import is_in_next_without_stop_handl
 from paceline.core.process.worker_signals import call_deferred_handlers
 from paceline.core.restart.initial_weights import InitialWeights
 from paceline.core.restart.restart_states import ReplayState
-from paceline.core.restart.script_variables import ScriptVariables
+from paceline.core.restart.script_variables import VariableHooks
 from paceline.core.restart.second_loaders import ReadBatchesFn
+from paceline.core.restart.variable_restorer import VariableRestorer
 from paceline.core.steps.call_site import script_call_site
 from paceline.core.steps.sample_weights import gradient_versions
-from paceline.core.variables.saved_variables import SecondLoaderPosition
 from paceline.protocol.loop_calls import LoopCalls
+from paceline.protocol.reading_patterns import SecondLoaderPosition
+from paceline.protocol.script_loaders import (
+    BatchRetryBuffer,
+    LoaderEvent,
+    PositionRestore,
+    ReadState,
+    ScriptLoader,
+    ScriptLoaders,
+)
 from paceline.protocol.sharding import PendingJoin, ShardAssignment
-from paceline.protocol.stream_log import ShardClaimed, StreamLogEntry, StreamOpened
 
 
 class LoopState(LeaseProgress, Protocol):
@@ -94,47 +102,36 @@ class ScriptLoopTracker:
         leased_schedules: LeasedSchedules,
     ) -> None:
         self.leased_schedules = leased_schedules
-        self._loop_calls = loop_calls
+        self.loop_calls = loop_calls
         self._loop_state = loop_state
         self._dist_optimizers = dist_optimizers
         self._step_claims = step_claims
         self._before_batch_callback = before_batch
-        self._in_training_mode_by_loader: dict[int, bool] = {}  # loader -> True if its last loop began in training mode
+        self.loaders = ScriptLoaders()
         self.models: list[nn.Module] = []
-        self.script_variables: ScriptVariables | None = None  # None if the script's variables are not saved
+        self.script_variables = VariableHooks()  # ``paceline.init`` replaces it if the script's variables are saved
         self.initial_weights = InitialWeights()
         # Called when a restarted script may have caught up.
         self.after_fast_forward_callback: Callable[[], object] = lambda: None
         self.before_loop_callback: Callable[[], None] = lambda: None
         self.after_trained_batch_callback: Callable[[], None] = lambda: None
-        self._loaders_open_at_last_step = set[int]()
+        self._open_loaders = set[int]()  # an index of the open records, so that a step need not search for them
         self.has_trained = False  # True once the script has stepped, or finished a loop in training mode
         self.prefetch_tracker = PrefetchTracker(
-            self._gradient_change_count, loop_calls.report_prefetched_samples, self._is_nested_loop
+            self._gradient_change_count,
+            loop_calls.report_prefetched_samples,
+            is_nested_loop=lambda loader: bool(self._open_loaders - {loader}),
         )
         self.has_iterated_loader = False  # True once the script has iterated over a wrapped loader
         self.num_batches_yielded = 0  # total number of batches that the script has received from all loaders
         self.num_steps = 0  # how often the script has called ``optimizer.step()``
         self.has_dummy_batch = False  # True while the script computes on a dummy batch
-        self._active_loaders: set[int] = set()  # loaders that the script is iterating over
-        self._loaders_with_batch: set[int] = set()  # loaders of which this worker has read a batch in the current loop
-        self._loaders_stepped_in_last_loop: set[int] = set()  # loaders in whose last loop the script has stepped
         # The loader that gave the last batch, and whether that batch was real.
-        self._last_loader = -1
+        self._last_loader = ScriptLoader()
         self._last_batch_is_real = True
         self._has_stepped_on_last_batch = False
         # Optimizers whose next step will be on a dummy batch of a loop that has ended: prefetched, or accumulated.
         self._optimizers_on_dummy_batch = set[int]()
-        # Loaders from which the script fetched two dummy batches before it used the first.
-        self._prefetching_loaders = set[int]()
-        self._batches_to_skip_by_loader: dict[int, int] = {}
-        self._is_leased_by_loader: dict[int, bool] = {}
-        # Second loader -> the epoch in which a restarted script continues it.
-        self.epoch_override_by_loader: dict[int, int] = {}
-        self._unapplied_batches_by_loader: defaultdict[int, BatchRetryBuffer] = defaultdict(BatchRetryBuffer)
-        self._num_prefetched_by_loader: dict[int, int] = {}  # loader -> number of batches read ahead, as last reported
-        # Loader -> version counter of the gradients when its loop began.
-        self._grad_version_at_loop_start: dict[int, int] = {}
         # (version counter of the gradients, their last fingerprint).
         self._grad_version_cache: tuple[int, object] = (0, None)
 
@@ -145,7 +142,7 @@ class ScriptLoopTracker:
     @property
     def is_on_dummy_batch(self) -> bool:
         """True while the script computes on a dummy batch, including in a finished epoch that it only replays."""
-        return self.has_dummy_batch or (not self._last_batch_is_real and self._last_loader in self._active_loaders)
+        return self.has_dummy_batch or (not self._last_batch_is_real and self._last_loader.is_open)
 
     @property
     def is_replaying_batches(self) -> bool:
@@ -155,10 +152,10 @@ class ScriptLoopTracker:
 
     @property
     def _replay_state(self) -> ReplayState:
-        return ReplayState.OFF if self.script_variables is None else self.script_variables.restart.states.replay
+        return ReplayState.OFF if (restart := self.script_variables.restart) is None else restart.states.replay
 
     def current_epoch(self, loader: int) -> int:
-        return self.epoch_override_by_loader.get(loader, self.counted_epoch(loader))
+        return self.counted_epoch(loader) if (epoch := self.loaders[loader].epoch_override) is None else epoch
 
     def counted_epoch(self, loader: int) -> int:
         return self._loop_state.epoch(loader)
@@ -170,7 +167,7 @@ class ScriptLoopTracker:
         return self._loop_state.was_gradient_applied(loader)
 
     def batch_retry_buffer(self, loader: int) -> BatchRetryBuffer | None:
-        return self._unapplied_batches_by_loader[loader] if self._loop_state.may_drop_gradients else None
+        return self.loaders[loader].retry_buffer if self._loop_state.may_drop_gradients else None
 
     @property
     def _is_training_mode(self) -> bool:
@@ -178,109 +175,92 @@ class ScriptLoopTracker:
 
     @property
     def is_evaluating_within_loop(self) -> bool:
-        return bool(self._active_loaders) and not self._is_training_mode
+        return bool(self._open_loaders) and not self._is_training_mode
 
     def start_inner_evaluation(self, loader: int) -> bool | None:
-        if self._is_training_mode or not self._in_training_mode_by_loader[loader]:
+        if self._is_training_mode or not self.loaders[loader].is_training:
             return None
-        if self.script_variables is not None:
-            self.script_variables.before_inner_evaluation()
+        self.script_variables.before_inner_evaluation()
         return self.finished or not (self.is_on_dummy_batch or self.is_replaying_batches)
 
     def start_replayed_evaluation(self) -> bool:
-        if self.script_variables is None or self._is_training_mode or self._replay_state is ReplayState.OFF:
+        if self._is_training_mode or self._replay_state is ReplayState.OFF:
             return False
         self.script_variables.before_inner_evaluation()  # ends the replay after its last step
-        sum_history_bytes, _ = self._loop_calls.count_finished_calls()
+        sum_history_bytes, _ = self.loop_calls.count_finished_calls()
         return (self.is_replaying_batches or self.has_dummy_batch) and sum_history_bytes > 0
 
     def begin_evaluation(self, loader: int, *, can_reread: bool, was_len_called: bool) -> ShardAssignment | None:
-        return self._loop_calls.begin_evaluation(loader, script_call_site()[0], can_reread, was_len_called)
-
-    def next_evaluation_shard(self, loader: int) -> ShardAssignment | None:
-        return self._loop_calls.next_evaluation_shard(loader)
-
-    def is_second_loader(self, loader: int) -> bool:
-        return self.script_variables is not None and self.script_variables.is_second_loader(loader)
+        return self.loop_calls.begin_evaluation(loader, script_call_site()[0], can_reread, was_len_called)
 
     def iter_second_loader_until_restored(self, loader: int, read_batches: ReadBatchesFn) -> Generator[Any, None, bool]:
-        if self.script_variables is None or not self._is_training_mode:
+        if (restart := self.script_variables.restart) is None or not self._is_training_mode:
             return False
-        self.script_variables.roles.rereadable_loaders.add(loader)
-        restorer = self.script_variables.restart.second_loaders
-        if restorer.is_pending(loader):
+        record = self.loaders[loader]
+        record.is_rereadable = True
+        if record.restore is PositionRestore.PENDING:
             self.initial_weights.discard()
-            if (yield from restorer.iter_until_restored(loader, read_batches)):
+            if (yield from restart.second_loaders.iter_until_restored(loader, read_batches)):
                 return True
-        if self.is_replaying_batches and self.is_second_loader(loader):
-            restorer.begin_loop_in_replay(loader, self.counted_epoch(loader))
+        if (
+            self.is_replaying_batches
+            and self.loaders.is_second_loader(loader)
+            and record.restore is PositionRestore.OFF
+        ):
+            # Without this, a loop that begins while batches are replayed would get only a dummy batch.
+            epoch = self.counted_epoch(loader)
+            self.continue_second_loader(SecondLoaderPosition(loader, epoch, epoch, 0, is_read_first=False), 0)
         return False
 
     def continue_second_loader(self, position: SecondLoaderPosition, samples: int) -> None:
         """Continues a restarted script's second loader at ``position``. ``samples``: the size of the batch that the
         script already holds for its next step."""
-        assert self.script_variables is not None
         loader = position.loader
-        self._loop_calls.continue_second_loader(loader, position.counted_epoch, position.num_batches is not None)
+        self.loop_calls.continue_second_loader(loader, position.counted_epoch, position.num_batches is not None)
         if position.num_batches is None:
             return
-        self.epoch_override_by_loader[loader] = position.epoch
-        self._batches_to_skip_by_loader[loader] = position.num_batches
-        self._grad_version_at_loop_start[loader] = self._gradient_change_count()
-        self._is_leased_by_loader[loader] = False
-        self._in_training_mode_by_loader[loader] = True
-        self._loaders_with_batch.add(loader)
-        self._active_loaders.add(loader)
-        self.script_variables.continue_second_loader(position)
+        self.loaders[loader].continue_loop(position, self._gradient_change_count())
+        self._open_loaders.add(loader)
+        if position.is_read_first:
+            self.script_variables.record_held_batch(loader)
         if samples:
-            self._loop_calls.on_batch(loader, samples)
+            self.loop_calls.on_batch(loader, samples)
 
     def start_loop(self, loader: int, length: int | None) -> bool:
-        if self.script_variables is not None and self.script_variables.restart.second_loaders.pop_continued(loader):
+        record = self.loaders[loader]
+        if record.restore is PositionRestore.CONTINUED:
+            record.advance(LoaderEvent.RESTORE_ENDED)
             return True
-        self.epoch_override_by_loader.pop(loader, None)
+        record.epoch_override = None
         self.has_iterated_loader = True
         self.before_loop_callback()
         self._optimizers_on_dummy_batch = set()
-        is_training = self._is_training_mode and not (
-            self.script_variables and self.script_variables.restart.is_at_stepless_loop
-        )
+        restart = self.script_variables.restart
+        is_training = self._is_training_mode and not (restart and restart.is_at_stepless_loop)
         self.initial_weights.swap_out()
         if is_training:
             self.initial_weights.discard()
-        version = self._gradient_change_count()
-        self._grad_version_at_loop_start[loader] = version
-        if self.script_variables is not None:
-            self.script_variables.record_starting_loop(loader, self.current_epoch)
-        is_peek = self.script_variables is not None and self.script_variables.is_peek_in_first_epoch(loader)
+        record.grad_version_at_start = self._gradient_change_count()
+        self.script_variables.before_loop(loader)
+        is_peek = restart and restart.is_peek_in_first_epoch(loader)
         if is_training:
             self.leased_schedules.before_loop(loader, length)
         num_remaining_epochs = count_remaining_epochs() if is_training else None
         with self._keep_graph_valid():
-            is_real, self._batches_to_skip_by_loader[loader], self._is_leased_by_loader[loader] = (
-                self._loop_calls.begin_loop(loader, length, is_training and not is_peek, version, num_remaining_epochs)
+            is_real, record.num_batches_to_skip, record.is_leased = self.loop_calls.begin_loop(
+                loader, length, is_training and not is_peek, record.grad_version_at_start, num_remaining_epochs
             )
-        self.leased_schedules.after_loop_start(loader, is_leased=self._is_leased_by_loader[loader])
+        self.leased_schedules.after_loop_start(loader, is_leased=record.is_leased)
         # Joining the run clears a dummy batch's gradients. Do not count that as a gradient change by the script.
         self._ignore_gradient_change()
-        self._in_training_mode_by_loader[loader] = is_training
-        if self._step_claims is not None and self._is_leased_by_loader[loader]:
+        record.start_loop(is_training=is_training)
+        self._open_loaders.add(loader)
+        if self._step_claims is not None and record.is_leased:
             self._step_claims.start_epoch()
-        self._loaders_with_batch.discard(loader)
-        self._loaders_stepped_in_last_loop.discard(loader)
-        self._last_loader = loader
+        self._last_loader = record
         self._last_batch_is_real = is_real
-        self._active_loaders.add(loader)
-        if self.script_variables is not None:
-            rereads = not (self._is_leased_by_loader[loader] or self._loop_state.may_drop_gradients)
-            self._batches_to_skip_by_loader[loader] = self.script_variables.begin_loop(
-                loader,
-                self.current_epoch(loader),
-                self._batches_to_skip_by_loader[loader],
-                is_real=is_real,
-                is_training=is_training,
-                rereads=rereads,
-            )
+        rereads = not (record.is_leased or self._loop_state.may_drop_gradients)
+        self.script_variables.begin_loop(loader, is_real=is_real, rereads=rereads)
         self.after_fast_forward_callback()
         return is_real
 
@@ -289,91 +269,68 @@ class ScriptLoopTracker:
         epoch's end has overwritten them. torch has only a private API for this, which accepts a single tensor in torch
         2.6 to 2.13."""
         stack = ExitStack()
-        if self.script_variables is not None and self.script_variables.roles.may_read_within_step:
+        if self.loaders.may_read_within_step:
             for parameter in (parameter for each in self._dist_optimizers for parameter in each.parameters):
                 stack.enter_context(torch.autograd.grad_mode._unsafe_preserve_version_counter(parameter))
         return stack
 
-    def variable_restorer(self, loader: int) -> LoopRestorer | None:
-        return (
-            self.script_variables.restart.restorer
-            if self.script_variables is not None and self.script_variables.is_outer_loader(loader)
-            else None
-        )
-
-    def num_batches_to_skip(self, loader: int) -> int:
-        return self._batches_to_skip_by_loader[loader]
+    def variable_restorer(self, loader: int) -> VariableRestorer | None:
+        restart = self.script_variables.restart
+        return restart.restorer if restart and restart.restorer and self.loaders.find_outer_loop(loader) else None
 
     def lease_client(self, loader: int) -> LeaseSource | None:
-        return (
-            self._loop_state.leases(loader) if self._is_leased_by_loader[loader] and self._step_claims is None else None
-        )
+        return self._loop_state.leases(loader) if self.loaders[loader].is_leased and self._step_claims is None else None
 
     def batch_claim_source(self, loader: int) -> BatchClaimSource | None:
-        return self._step_claims if self._is_leased_by_loader[loader] else None
-
-    def stepped_in_last_loop(self, loader: int) -> bool:
-        return loader in self._loaders_stepped_in_last_loop
-
-    def was_last_loop_evaluation(self, loader: int) -> bool:
-        return not self._in_training_mode_by_loader.get(loader, True)
+        return self._step_claims if self.loaders[loader].is_leased else None
 
     def before_first_fetch(self) -> None:
         if self._loop_state.needs_restore:
-            self._loop_calls.before_first_fetch()
-
-    def report_data_fingerprint(self, loader: int, fingerprint: int) -> None:
-        self._loop_calls.report_data_fingerprint(loader, fingerprint)
-
-    def open_stream_log(self, loader: int, opened: StreamOpened) -> list[StreamLogEntry]:
-        return self._loop_calls.open_stream_log(loader, opened)
-
-    def append_to_stream_log(self, loader: int, entries: list[StreamLogEntry]) -> None:
-        self._loop_calls.append_to_stream_log(loader, entries)
-
-    def claim_shard(self, loader: int, claim: ShardClaimed) -> int:
-        return self._loop_calls.claim_shard(loader, claim)
+            self.loop_calls.before_first_fetch()
 
     def on_batch_fetched(self, loader: int) -> None:
-        self._loaders_with_batch.add(loader)
-        if self.script_variables is None or not self.script_variables.is_rereading_for_replay(loader):
-            self._loop_calls.on_batch_fetched(loader)
+        if self.loaders[loader].state is not ReadState.READING:
+            self.loaders[loader].advance(LoaderEvent.BATCH_FETCHED)
+        restorer = self.variable_restorer(loader)
+        # The run has already counted a batch that is read again for a replay.
+        if restorer is None or not (restorer.rereads_batches and restorer.num_batches_to_replay > 0):
+            self.loop_calls.on_batch_fetched(loader)
 
     def on_batch_started(self, loader: int, samples: int) -> None:
         self._before_batch_callback()
-        if self.script_variables is not None:
-            self.script_variables.record_batch_start(loader)
+        self.script_variables.record_batch_start(loader)
         self.after_fast_forward_callback()
-        self._last_loader = loader
+        self._last_loader = self.loaders[loader]
         self._last_batch_is_real = True
         self._has_stepped_on_last_batch = False
         self.num_batches_yielded += 1
-        if self._is_leased_by_loader[loader] and not self.prefetch_tracker.num_prefetched(loader):
+        if self.loaders[loader].is_leased and not self.prefetch_tracker.num_prefetched(loader):
             self.leased_schedules.start_batch(loader)
         else:  # a script that prefetches steps its scheduler for an earlier batch than this one
             self.leased_schedules.end_loop(loader)
-        self._loop_calls.on_batch(loader, samples)
+        self.loop_calls.on_batch(loader, samples)
 
     def on_step_boundary(self, loader: int) -> None:
-        if self.is_second_loader(loader):
+        if self.loaders.is_second_loader(loader):
             return
         call_deferred_handlers()
-        if self.script_variables is not None and (self._step_claims is None or self._step_claims.stepped):
+        if self._step_claims is None or self._step_claims.stepped:
             self.script_variables.save_snapshot_if_due(loader)
         # Do not save a checkpoint during an evaluation inside a training batch: the saved script variables would be
         # from an earlier batch.
-        is_within = self.script_variables is not None and self.script_variables.is_loop_within_training_batch(loader)
-        if loader in self._loaders_open_at_last_step and not is_within:
+        is_within = self.loaders.is_loop_within_training_batch(loader)
+        if self.loaders[loader].was_open_at_last_step and not is_within:
             self.after_trained_batch_callback()
-        self._loop_calls.on_step_boundary(self._loop_state.is_checkpoint_due and not is_within)
+        self.loop_calls.on_step_boundary(self._loop_state.is_checkpoint_due and not is_within)
 
     def needs_dummy_batch(self, loader: int) -> bool:
-        self.has_dummy_batch = loader not in self._loaders_with_batch and self._loop_calls.needs_dummy_batch(loader)
+        has_batch = self.loaders[loader].state in (ReadState.READING, ReadState.ENDED)
+        self.has_dummy_batch = not has_batch and self.loop_calls.needs_dummy_batch(loader)
         return self.has_dummy_batch
 
     def needs_full_dummy_epoch(self, loader: int, num_yielded: int) -> bool:
         if num_yielded == 1 and self._has_no_gradient_yet(loader):
-            self._prefetching_loaders.add(loader)
+            self.loaders[loader].has_prefetched_dummy_batch = True
         return not self.finished and is_in_next_without_stop_handler()
 
     def needs_second_dummy_batch(self) -> bool:
@@ -383,7 +340,7 @@ class ScriptLoopTracker:
         return (
             self._has_stepped_on_last_batch
             and (join := self._loop_state.pending_join) is not None
-            and self._active_loaders == {loader} == {join.loader}
+            and self._open_loaders == {loader} == {join.loader}
             and self._replay_state is ReplayState.OFF
             and not self.prefetch_tracker.num_prefetched(loader)
             # Reshard only if every worker gets at least one batch, since ``len(loader)`` has told the script that
@@ -392,24 +349,24 @@ class ScriptLoopTracker:
         )
 
     def wait_for_more_batches(self, loader: int, *, can_end_early: bool = False, is_early: bool = False) -> bool:
-        if self.script_variables is not None and self._loop_state.pending_join is not None:
+        if self._loop_state.pending_join is not None:
             self.script_variables.save_snapshot_for_joining_worker(loader)
         self.leased_schedules.on_batches_exhausted(loader, is_epoch_over=False)
         with self._keep_graph_valid():
-            has_more = self._loop_calls.wait_for_more_batches(loader, can_end_early, is_early)
+            has_more = self.loop_calls.wait_for_more_batches(loader, can_end_early, is_early)
         self.leased_schedules.on_batches_exhausted(loader, is_epoch_over=not has_more)
-        self._batches_to_skip_by_loader[loader] = 0  # batches taken over from other workers are never skipped
+        self.loaders[loader].num_batches_to_skip = 0  # batches taken over from other workers are never skipped
         return has_more
 
     def end_loop(self, loader: int) -> None:
-        self.has_trained |= self._in_training_mode_by_loader[loader]
-        self._report_loop_end(loader, self._loop_calls.end_loop, exited_early=False)
+        self.has_trained |= self.loaders[loader].is_training
+        self._report_loop_end(loader, self.loop_calls.end_loop, exited_early=False)
 
     def on_loop_break(self, loader: int) -> None:
-        self._report_loop_end(loader, self._loop_calls.on_loop_break, exited_early=True)
+        self._report_loop_end(loader, self.loop_calls.on_loop_break, exited_early=True)
 
     def _report_loop_end(self, loader: int, report: Callable[[int, int], None], *, exited_early: bool) -> None:
-        if self.script_variables is not None:
+        if self.script_variables.restart is not None:
             # Two cases without a gradient also count as training: a replayed loop, and a loop whose batches the script
             # keeps to train on later.
             had_gradient = bool(
@@ -422,54 +379,51 @@ class ScriptLoopTracker:
             with self._keep_graph_valid():
                 report(loader, self._close_loop(loader, exited_early=exited_early))
         finally:
-            if self.script_variables is not None:
-                self.script_variables.forget_finished_loop(loader)
-        if not self._active_loaders:
+            self.loaders.forget_finished_loop(loader)
+        if not self._open_loaders:
             self.initial_weights.swap_in()
         self.after_fast_forward_callback()
 
     def _has_no_gradient_yet(self, loader: int) -> bool:
         """True if the script is in training mode, but has computed no gradient in its loop over ``loader``."""
-        return self._has_same_gradients(loader) and self._in_training_mode_by_loader[loader]
+        return self._has_same_gradients(loader) and self.loaders[loader].is_training
 
     def _has_same_gradients(self, loader: int) -> bool:
         """True if the script has neither stepped nor changed a gradient in its loop over ``loader``."""
         return (
-            loader not in self._loaders_stepped_in_last_loop
-            and self._gradient_change_count() == self._grad_version_at_loop_start[loader]
+            not self.loaders[loader].has_stepped_in_loop
+            and self._gradient_change_count() == self.loaders[loader].grad_version_at_start
         )
-
-    def _is_within_real_batch(self) -> bool:
-        """True if a loop in training mode is open, and has given the script a batch that is not a dummy batch."""
-        open_loaders = self._active_loaders & self._loaders_with_batch
-        return any(self._in_training_mode_by_loader[loader] for loader in open_loaders)
 
     def _close_loop(self, loader: int, *, exited_early: bool) -> int:
         """Ends a loop over ``loader``, and returns the version counter of the gradients. If the loop has changed no
         gradient, its batches are not queued to be read again.
         """
-        self._active_loaders.discard(loader)
-        self._loaders_open_at_last_step.discard(loader)
-        self.epoch_override_by_loader.pop(loader, None)
+        record = self.loaders[loader]
+        record.end_loop()
+        self._open_loaders.discard(loader)
         self.leased_schedules.end_loop(loader)
-        had_dummy = self.has_dummy_batch or (not self._last_batch_is_real and self._last_loader == loader)
+        had_dummy = self.has_dummy_batch or (not self._last_batch_is_real and self._last_loader is record)
         # If this loop was an evaluation inside a real training batch, keep the gradients and the next step: they belong
         # to that batch.
-        is_inner_evaluation = had_dummy and self._is_within_real_batch() and self._has_same_gradients(loader)
+        is_within_real_batch = any(
+            each.state is ReadState.READING and each.is_training for each in self.loaders.values()
+        )
+        is_inner_evaluation = had_dummy and is_within_real_batch and self._has_same_gradients(loader)
         # A script that accumulates gradients may step on those of a repeated epoch after its loop.
         has_leftover_gradient = not (
-            self.has_dummy_batch or self.stepped_in_last_loop(loader) or self._has_same_gradients(loader)
+            self.has_dummy_batch or record.has_stepped_in_loop or self._has_same_gradients(loader)
         )
         if (
             had_dummy
             and not (exited_early or is_inner_evaluation)
-            and (loader in self._prefetching_loaders or self._has_no_gradient_yet(loader) or has_leftover_gradient)
+            and (record.has_prefetched_dummy_batch or self._has_no_gradient_yet(loader) or has_leftover_gradient)
         ):
             self._optimizers_on_dummy_batch = set(range(len(self._dist_optimizers)))
         if (
             self._step_claims is not None
-            and self._in_training_mode_by_loader[loader]
-            and not self._active_loaders & self._loaders_stepped_in_last_loop
+            and record.is_training
+            and not any(each.is_open and each.has_stepped_in_loop for each in self.loaders.values())
         ):
             self._step_claims.end_epoch()
         if self.has_dummy_batch:
@@ -477,8 +431,8 @@ class ScriptLoopTracker:
             if not is_inner_evaluation:
                 self.discard_gradients()
         version = self._gradient_change_count()
-        if version == self._grad_version_at_loop_start[loader]:
-            self._unapplied_batches_by_loader[loader].drop_if_untrained()
+        if version == record.grad_version_at_start:
+            record.retry_buffer.drop_if_untrained()
         return version
 
     # --- outside of loops ---
@@ -487,37 +441,32 @@ class ScriptLoopTracker:
         """Called before each optimizer step. Reports the batches that the script has prefetched for later steps."""
         call_deferred_handlers()  # normally a wrapped loader runs these signal handlers, but the script may have none
         self.initial_weights.discard()
-        self._loaders_stepped_in_last_loop |= {self._last_loader} & self._active_loaders
+        self._last_loader.has_stepped_in_loop |= self._last_loader.is_open
         self._has_stepped_on_last_batch = True
         self.num_steps += 1
         if not self._last_batch_is_real or self._replay_state is not ReplayState.OFF:
             self._gradient_change_count()  # notices a dummy or replayed batch's gradients before they are cleared
         self.prefetch_tracker.detect_prefetch()
-        for loader in self._grad_version_at_loop_start:
-            if (num_prefetched := self.prefetch_tracker.num_prefetched(loader)) != self._num_prefetched_by_loader.get(
-                loader, 0
-            ):
-                self._num_prefetched_by_loader[loader] = num_prefetched
-                self._loop_calls.report_prefetched_batches(loader, num_prefetched)
-        if self.script_variables is not None:
-            self.script_variables.before_step(self._num_prefetched_by_loader)
+        for loader, record in self.loaders.items():
+            if (num_prefetched := self.prefetch_tracker.num_prefetched(loader)) != record.num_prefetched:
+                record.num_prefetched = num_prefetched
+                self.loop_calls.report_prefetched_batches(loader, num_prefetched)
+        self.script_variables.before_step()
         if not self.has_trained:
             self.has_trained = True
             self.after_fast_forward_callback()
 
     def before_clipping(self) -> None:
         self.prefetch_tracker.detect_prefetch()
-        if self.script_variables is not None:
-            self.script_variables.loaderless_loop.before_gradient_use()
+        self.script_variables.before_clipping()
 
     def before_real_step(self) -> None:
-        self._loaders_open_at_last_step = set(self._active_loaders)
-        if self.script_variables is not None and self.script_variables.loaderless_loop.is_active:
-            self.script_variables.loaderless_loop.before_real_step()
+        for loader in tuple(self._open_loaders):  # another thread may begin a loop
+            self.loaders[loader].was_open_at_last_step = True
+        self.script_variables.before_real_step()
 
     def after_step(self) -> None:
-        if self.script_variables is not None:
-            self.script_variables.loaderless_loop.after_step(is_checkpoint_due=self._loop_state.is_checkpoint_due)
+        self.script_variables.after_step(is_checkpoint_due=self._loop_state.is_checkpoint_due)
 
     def should_skip_step(self, index: int, *, consume: bool = False) -> bool:
         """True if the next step of optimizer ``index`` would train on a replayed batch or a prefetched dummy batch."""
@@ -531,9 +480,8 @@ class ScriptLoopTracker:
         """Ends the loops that are still open. Called when the script has ended."""
         self.initial_weights.discard()
         self.prefetch_tracker.end_deferred_epochs()
-        if self.script_variables is not None:
-            self.script_variables.finish()
-        self._loop_calls.on_script_end(self._gradient_change_count())
+        self.script_variables.finish()
+        self.loop_calls.on_script_end(self._gradient_change_count())
 
     def discard_gradients(self) -> None:
         """Clears gradients that must not be applied: those of a dummy batch, or of outdated parameters."""
@@ -546,9 +494,6 @@ class ScriptLoopTracker:
         evaluation would look like training.
         """
         self._grad_version_cache = (self._grad_version_cache[0], self._gradient_ids_and_versions())
-
-    def _is_nested_loop(self, loader: int) -> bool:
-        return bool(self._active_loaders - {loader})
 
     def _gradient_change_count(self) -> int:
         """Returns a number that changes whenever ``backward()`` has added to a gradient."""

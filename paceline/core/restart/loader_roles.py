@@ -8,82 +8,59 @@ from __future__ import annotations
 
 import gc
 import itertools
-from collections import defaultdict
-from collections.abc import Callable, Mapping
 from types import GeneratorType
 
 from msgspec.structs import replace
 
 from paceline.core.data.loader_iterator import WorkerLoader
 from paceline.core.interpreter.iterator_positions import nested_iterators
-from paceline.core.interpreter.stack_frames import loop_iterators
+from paceline.core.interpreter.stack_frames import call_stack_checksum, loop_iterators
 from paceline.core.params.optimizers import encode_hyperparameters
-from paceline.core.restart.read_ahead import ReadAheadDetector
-from paceline.core.restart.script_restart import CYCLE_FIX, CYCLE_REASON, RunConnection, ScriptRestart
-from paceline.core.restart.variable_saver import OutermostLoaderLoop
-from paceline.core.variables.saved_variables import ReadAhead, SecondLoaderPosition
+from paceline.core.restart.script_restart import CYCLE_FIX, CYCLE_REASON, RunConnection, ScriptLoops, ScriptRestart
+from paceline.core.variables.saved_variables import SavedVariables
 from paceline.core.variables.variable_changes import VariablesView
 from paceline.errors import format_warning
 from paceline.protocol import messages
+from paceline.protocol.reading_patterns import ReadAheadDetector, SecondLoaderPosition
+from paceline.protocol.script_loaders import LoaderEvent, LoaderRole, OutermostLoaderLoop
 
 
 class LoaderRoles:
-    """Tracks which loaders are main, secondary or prefetched. ``get_epoch(loader)``: the run's epoch count for a
-    loader."""
+    """Tracks which loaders are main, secondary or prefetched."""
 
-    def __init__(self, run: RunConnection, restart: ScriptRestart, get_epoch: Callable[[int], int]) -> None:
+    def __init__(self, run: RunConnection, restart: ScriptRestart, loops: ScriptLoops) -> None:
         self._run = run
         self._restart = restart
-        self._get_epoch = get_epoch
-        saved = restart.snapshot_to_restore
-        # Open loops in training mode, including nested ones.
-        self.open_loop_by_loader: dict[int, OutermostLoaderLoop] = {}
-        self.rereadable_loaders = set[int]()
-        self.second_loaders = {position.loader for position in saved.second_loaders} if saved else set()
-        self.read_ahead_by_loader: dict[int, ReadAhead] = {}
+        self._get_epoch = loops.counted_epoch
+        self._loaders = loops.loaders
         self.has_unknown_prefetcher = False  # if True, no snapshot is taken within an epoch
         self.is_snapshot_outdated = False  # True if a reading pattern was detected after the last snapshot
-        self._cached_loaders = set(saved.cached_loaders if saved else ())
-        self._main_loaders = set[int]()
-        self._loaders_since_step = set[int]()
         self._loops_of_last_step: list[OutermostLoaderLoop] = []
-        self._detectors = defaultdict[int, ReadAheadDetector](ReadAheadDetector)
-        self._num_prefetched_by_loader: Mapping[int, int] = {}
-        self._has_read_ahead = False
         self._is_replay_forbidden = False
         self._has_warned_of_cycle = False
-        if saved is not None and (ahead := saved.read_ahead) is not None:
-            self.read_ahead_by_loader[saved.loop_id[0]] = ahead
-            self._num_prefetched_by_loader = {saved.loop_id[0]: ahead.num_prefetched}
+        if (saved := restart.snapshot_to_restore) is not None:
+            self._loaders[saved.loop_id[0]].read_ahead = saved.read_ahead
+            for loader in saved.cached_loaders:
+                self._loaders[loader].is_cached = True
 
-    @property
-    def may_read_within_step(self) -> bool:
-        """True if the script may ask for a batch between forward and backward."""
-        return bool(self._has_read_ahead or self.read_ahead_by_loader or self.second_loaders)
-
-    def begin_loop(self, loop: OutermostLoaderLoop, *, has_stepped: bool) -> None:
-        """Records a loop's start. ``has_stepped``: True if the script has trained on the loop's loader before."""
-        loader = loop.loader
-        self.open_loop_by_loader[loader] = loop
-        if not self._detectors[loader].has_seen_step:
-            del self._detectors[loader]  # the last loop was only a peek
-        ahead = self.read_ahead_by_loader.get(loader)
-        if ahead is not None and not has_stepped:  # the snapshot says that the script prefetches
-            self._run.variable_calls.allow_replay(loader, ahead.num_batches)
+    def begin_loop(self, loop: OutermostLoaderLoop) -> None:
+        record = self._loaders[loop.loader]
+        record.training_loop = loop
+        if not record.read_ahead_detector.num_steps_seen:
+            record.read_ahead_detector = ReadAheadDetector()  # the last loop was only a peek
+        ahead = record.read_ahead
+        if ahead is not None and record.last_step_epoch is None:  # the snapshot says that the script prefetches
+            self._run.variable_calls.allow_replay(loop.loader, ahead.num_batches)
         elif ahead is not None and ahead.first_call_site == loop.call_site:
             # The prefetcher restarts in each epoch, so the epoch's last steps come after the loader's loop has ended.
-            del self.read_ahead_by_loader[loader]
-            self._allow_replay(loader, 0)
+            record.read_ahead = None
+            self._allow_replay(loop.loader, 0)
             self.has_unknown_prefetcher = True
             self._forbid_replay()
 
     def record_batch(self, loader: int) -> None:
-        self._loaders_since_step.add(loader)
-        self._detectors[loader].record_batch(self._has_gradient)
-
-    def end_outer_loop(self, loader: int) -> None:
-        # Do not count this loop's batches toward the next step: they may be for evaluation.
-        self._loaders_since_step.discard(loader)
+        self._loaders.loaders_of_step.add(loader)
+        self._loaders[loader].read_ahead_detector.record_batch(call_stack_checksum, self._has_gradient)
 
     def _has_gradient(self) -> bool:
         return any(parameter.grad is not None for each in self._run.dist_optimizers for parameter in each.parameters)
@@ -92,36 +69,46 @@ class LoaderRoles:
         """Returns the script's main training loop; called before each step. That is ``outer``, the first open loop,
         unless ``outer`` turns out to read a second loader. ``outer`` is None if the step says nothing about the
         loaders, as with a replayed step."""
-        loaders = sorted(self._loaders_since_step)
-        self._loaders_since_step.clear()
+        loaders = self._loaders.pop_loaders_of_step()
         if outer is None or not loaders:
             return outer
         if len(loaders) > 1 or loaders[0] != outer.loader:
             outer = self._sort_loaders(outer, loaders)
-        self._main_loaders.add(outer.loader)
-        if not (self.second_loaders or outer.loader in self.read_ahead_by_loader):
+        record = self._loaders[outer.loader]
+        if record.role is not LoaderRole.MAIN:
+            record.advance(LoaderEvent.STEPPED_AS_MAIN)
+        if record.read_ahead_detector.num_steps_seen < 2 and not (record.read_ahead or self._loaders.second_loaders):
             self._detect_read_ahead(outer.loader)
-        if outer.loader in self._cached_loaders and not self._has_warned_of_cycle:
+        if record.is_cached and not self._has_warned_of_cycle:
             self._has_warned_of_cycle = True
             what = f"a resume or a replaced worker would train on only a part of loader {outer.loader}"
             self._run.show_notice(format_warning(what, why=CYCLE_REASON, fix=CYCLE_FIX), messages.SHOW_ONCE)
         return outer
 
     def _sort_loaders(self, outer: OutermostLoaderLoop, loaders: list[int]) -> OutermostLoaderLoop:
-        loops = [self.open_loop_by_loader[loader] for loader in loaders if loader in self.open_loop_by_loader]
+        loops = [loop for loader in loaders if (loop := self._loaders[loader].training_loop) is not None]
         new = set[int]()
         has_new_loop = [*map(id, loops)] != [*map(id, self._loops_of_last_step)]
         if len(loops) > 1 and has_new_loop and not self._run.job.batches_per_step:
             self._loops_of_last_step = loops
             found = self._run.loop_calls.find_second_loaders([loop.loader for loop in loops])
-            new = (self.rereadable_loaders - self._main_loaders - self.second_loaders).intersection(found)
-        main = [loop for loop in loops if loop.loader not in self.second_loaders | new]
+            new = {
+                loader
+                for loader in found
+                if self._loaders[loader].is_rereadable and self._loaders[loader].role is LoaderRole.UNKNOWN
+            }
+        main = [
+            loop
+            for loop in loops
+            if self._loaders[loop.loader].role is not LoaderRole.SECOND and loop.loader not in new
+        ]
         if new and len(main) == 1:
             outer = main[0]
-            self.second_loaders |= new
+            for loader in new:
+                self._loaders[loader].advance(LoaderEvent.STEPPED_AS_SECOND)
             self._allow_replay(outer.loader, 0)
         for loader in loaders:
-            is_unknown = loader not in self.second_loaders and loader != outer.loader
+            is_unknown = self._loaders[loader].role is not LoaderRole.SECOND and loader != outer.loader
             if is_unknown or loader in new:
                 self._restart.warn_of_nested_loader(loader)
             if is_unknown:
@@ -130,25 +117,20 @@ class LoaderRoles:
 
     def _detect_read_ahead(self, loader: int) -> None:
         job = self._run.job
-        found = self._detectors[loader].detect()
-        self._has_read_ahead |= found is not None
+        found = self._loaders[loader].read_ahead_detector.detect()
+        self._loaders[loader].has_read_ahead |= found is not None
         if found and not (job.batches_per_step or job.assign == "lease"):
-            self.read_ahead_by_loader[loader] = found
+            self._loaders[loader].read_ahead = found
             self.has_unknown_prefetcher = False
             self._allow_replay(loader, found.num_batches)
 
-    def record_prefetching(self, num_prefetched_by_loader: Mapping[int, int]) -> None:
-        self._num_prefetched_by_loader = num_prefetched_by_loader
-        for loader, count in num_prefetched_by_loader.items():
-            if count and loader not in self.read_ahead_by_loader:
+    def record_prefetching(self) -> None:
+        for record in self._loaders.values():
+            if record.read_ahead is not None:
+                record.read_ahead = replace(record.read_ahead, num_prefetched=record.num_prefetched)
+            elif record.num_prefetched:
                 self.has_unknown_prefetcher = True
                 self._forbid_replay()
-
-    def forget_second_loaders_if_alone(self, *, has_main_loop: bool) -> None:
-        """Stops treating loaders as secondary once the script trains on them without the main loader. Called before
-        each step."""
-        if not has_main_loop and self._loaders_since_step and self._loaders_since_step <= self.second_loaders:
-            self.second_loaders -= self._loaders_since_step
 
     def _forbid_replay(self) -> None:
         if not self._is_replay_forbidden:
@@ -163,26 +145,36 @@ class LoaderRoles:
 
     # --- for a snapshot ---
 
-    def describe_read_ahead(self, loader: int) -> ReadAhead | None:
-        if (found := self.read_ahead_by_loader.get(loader)) is None:
-            return None
-        settings = [encode_hyperparameters(each.hyperparameters) for each in self._run.dist_optimizers]
-        return replace(found, num_prefetched=self._num_prefetched_by_loader.get(loader, 0), hyperparameters=settings)
+    def add_to_snapshot(self, saved: SavedVariables, view: VariablesView) -> SavedVariables:
+        """Returns ``saved`` with what a restarted script must know about its loaders."""
+        record = self._loaders[saved.loop_id[0]]
+        if (ahead := record.read_ahead) is not None:
+            settings = [encode_hyperparameters(each.hyperparameters) for each in self._run.dist_optimizers]
+            ahead = replace(ahead, hyperparameters=settings)
+        return replace(
+            saved,
+            first_epoch=record.first_epoch,
+            read_ahead=ahead,
+            cached_loaders=self._find_cached_loaders(view),
+            second_loaders=self._describe_second_loaders(),
+        )
 
-    def describe_second_loaders(self) -> list[SecondLoaderPosition]:
+    def _describe_second_loaders(self) -> list[SecondLoaderPosition]:
         positions = []
-        for loader in sorted(self.second_loaders):
+        for loader in sorted(self._loaders.second_loaders):
             counted = self._get_epoch(loader)
-            loop = self.open_loop_by_loader.get(loader)
-            is_first = loader in self._loaders_since_step
+            record = self._loaders[loader]
+            loop = record.training_loop
             positions.append(
                 SecondLoaderPosition(loader, counted, counted, None, is_read_first=False)
-                if loop is None or loader in self._cached_loaders
-                else SecondLoaderPosition(loader, loop.epoch, counted, loop.num_batches, is_first)
+                if loop is None or record.is_cached
+                else SecondLoaderPosition(
+                    loader, loop.epoch, counted, loop.num_batches, loader in self._loaders.loaders_of_step
+                )
             )
         return positions
 
-    def find_cached_loaders(self, view: VariablesView) -> list[int]:
+    def _find_cached_loaders(self, view: VariablesView) -> list[int]:
         """Returns the loaders that the script has ever read through ``itertools.cycle``, which caches their batches.
         Call it once ``view`` has described the variables."""
         frames = (scope.frame for scope in view.scopes.values() if scope.frame is not None)
@@ -191,5 +183,5 @@ class LoaderRoles:
         cycles = (each for holder in holders for each in nested_iterators(holder) if type(each) is itertools.cycle)
         for source in gc.get_referents(*cycles):
             if type(source) is GeneratorType and source.gi_code is WorkerLoader.iter_epoch.__code__ and source.gi_frame:
-                self._cached_loaders.add(source.gi_frame.f_locals["self"].loader_id)
-        return sorted(self._cached_loaders)
+                self._loaders[source.gi_frame.f_locals["self"].loader_id].is_cached = True
+        return sorted(loader for loader, record in self._loaders.items() if record.is_cached)

@@ -3,8 +3,9 @@
 The snapshot is taken when ``optimizer.step()`` returns. After a restart, the script's first step only restores the
 snapshot's variables. The script then replays the steps that the run has taken since; these steps have no effect.
 
-This works only at ``--pace sync``, with one optimizer, and in loops whose counters can be restored. A script that
-resumes by itself, through ``range(run.step, n)`` or ``run.keep``, is left alone.
+This works only at ``--pace sync``, with one optimizer, and in loops whose counters can be restored. No variables
+are restored in a script that loops over ``range(run.step, n)`` or has values in ``run.keep``. ``run.step`` continues,
+so such a range resumes at the right step. The values in ``run.keep`` start over, with a warning.
 """
 
 from __future__ import annotations
@@ -24,9 +25,10 @@ from paceline.core.restart.restart_states import RestartEvent
 from paceline.core.restart.script_restart import NOT_REACHED_REASON, RunConnection, ScriptRestart
 from paceline.core.restart.stored_variables import RESUMED
 from paceline.core.restart.variable_restorer import VariableRestorer
-from paceline.core.restart.variable_saver import NO_LOADER, OutermostLoaderLoop, VariableSaver
+from paceline.core.restart.variable_saver import NO_LOADER, VariableSaver
 from paceline.core.variables.rng_states import global_rng_states
 from paceline.core.variables.saved_variables import SavedVariables, StepPosition, source_checksum
+from paceline.protocol.script_loaders import OutermostLoaderLoop
 
 
 class StepRestorer(VariableRestorer):

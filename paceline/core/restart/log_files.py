@@ -54,10 +54,6 @@ class LogFileTracker:
     def open_files(self) -> list[tuple[IO[Any], str]]:
         return [(file, path) for file, path in list(self._paths_by_open_file.items()) if not file.closed]
 
-    def inherit_log_paths(self, paths: list[str]) -> None:
-        """Adds the logs of the process that this one replaces."""
-        self.append_mode_paths.update(paths)
-
     def flush(self) -> None:
         """Flushes the open files, so that no buffered output is lost if the process is killed."""
         for file, _ in self.open_files()[:_MAX_FILES]:

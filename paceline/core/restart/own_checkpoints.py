@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 from paceline.core.interpreter.loop_positions import LoopPositions, is_fetching_in_for_loop, outer_loop_positions
 from paceline.core.interpreter.stack_frames import call_stack_checksum, user_scopes_on_stack
-from paceline.core.variables.saved_variables import FirstEpoch
+from paceline.protocol.reading_patterns import FirstEpoch
 
 
 def describe_current_loop() -> FirstEpoch:

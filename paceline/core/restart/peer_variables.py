@@ -2,10 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
-
-import msgspec
-
 from paceline.core.interpreter.loop_positions import (
     find_per_epoch_variables,
     for_loop_target_variables,
@@ -14,21 +10,15 @@ from paceline.core.interpreter.loop_positions import (
 from paceline.core.interpreter.stack_frames import user_scopes_on_stack
 from paceline.core.restart.restore_report import ALL_VARIABLES_LABEL, RestoreReport, changed_variable_names
 from paceline.core.restart.stored_variables import VariableSnapshotCalls
-from paceline.core.restart.variable_saver import OutermostLoaderLoop
 from paceline.core.variables import value_nodes
-from paceline.core.variables.saved_variables import SavedVariables
+from paceline.core.variables.saved_variables import SavedVariables, decode_snapshot
 from paceline.core.variables.variable_changes import VariableTracker
 from paceline.errors import format_names
+from paceline.protocol.script_loaders import OutermostLoaderLoop
 
 
 def load_snapshot(calls: VariableSnapshotCalls, rank: int) -> SavedVariables | None:
-    return _decode_snapshot(calls.load_variables(rank))
-
-
-def _decode_snapshot(snapshot: bytes) -> SavedVariables | None:
-    with suppress(msgspec.DecodeError, RecursionError):
-        return msgspec.msgpack.decode(snapshot, type=SavedVariables)
-    return None
+    return decode_snapshot(calls.load_variables(rank))
 
 
 class PeerVariables:
@@ -61,7 +51,7 @@ class PeerVariables:
         return f"{format_names(changed_variable_names(changes))} from worker {peer}" if changes else ""
 
     def load_finished_epoch_snapshot(self) -> SavedVariables | None:
-        return _decode_snapshot(self._variable_calls.load_finished_epoch_snapshot())
+        return decode_snapshot(self._variable_calls.load_finished_epoch_snapshot())
 
     def copy_finished_epoch(self, saved: SavedVariables) -> None:
         """Copies another worker's variables from a finished epoch, including per-epoch accumulators. That is safe,

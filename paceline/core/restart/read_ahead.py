@@ -1,4 +1,4 @@
-"""Detects and restores a script that reads ahead: ``forward(batch); batch = next(batches); backward(); step()``.
+"""Restores a script that reads ahead: ``forward(batch); batch = next(batches); backward(); step()``.
 
 Such a script is in the middle of a step when its snapshot is taken. So after a restart, the loader first yields the
 batches that were in flight. The variables are restored once the script has read those batches again.
@@ -6,48 +6,13 @@ batches that were in flight. The variables are restored once the script has read
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
+from collections.abc import Generator
 from typing import Any
 
-from paceline.core.interpreter.stack_frames import call_stack_checksum
 from paceline.core.params.optimizers import decode_hyperparameters
 from paceline.core.restart.variable_restorer import VariableRestorer
 from paceline.core.variables.rng_states import global_rng_states
-from paceline.core.variables.saved_variables import ReadAhead
-
-_MAX_BATCHES_IN_TWO_STEPS = 4096
-
-
-class ReadAheadDetector:
-    """Detects prefetching from a loop's first two steps. Recognizes only scripts that read their first batches before
-    the loop, and all later batches at a single line."""
-
-    def __init__(self) -> None:
-        self._call_sites: list[int] = []  # checksum of the call stack at each batch read
-        self._batch_counts_at_steps: list[int] = []
-        self._num_before_gradient = 0  # how many batches were read before the first gradient
-
-    @property
-    def has_seen_step(self) -> bool:
-        return bool(self._batch_counts_at_steps)
-
-    def record_batch(self, has_gradient: Callable[[], bool]) -> None:
-        if len(self._batch_counts_at_steps) < 2 and len(self._call_sites) < _MAX_BATCHES_IN_TWO_STEPS:
-            self._call_sites.append(call_stack_checksum())
-            self._num_before_gradient += not (self._batch_counts_at_steps or has_gradient())
-
-    def detect(self) -> ReadAhead | None:
-        """Called before each step. Returns the prefetch pattern, if any, at the second step; None at all other
-        steps."""
-        counts = self._batch_counts_at_steps
-        if len(counts) == 2 or len(self._call_sites) == (counts[-1] if counts else 0):
-            return None
-        counts.append(len(self._call_sites))
-        num_ahead = 2 * counts[0] - counts[-1] if len(counts) == 2 else 0
-        in_loop = set(self._call_sites[num_ahead:])
-        if num_ahead <= 0 or len(in_loop) != 1 or self._call_sites[0] in in_loop:
-            return None
-        return ReadAhead(num_ahead, self._call_sites[0], is_after_backward=self._num_before_gradient <= num_ahead)
+from paceline.protocol.reading_patterns import ReadAhead
 
 
 class ReadAheadRestorer(VariableRestorer):

@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from pathlib import Path
-
-import msgspec
 
 from paceline.core.process.process_context import ProcessContext
 from paceline.core.restart.created_directories import CreatedDirectories
 from paceline.core.restart.log_files import LogFileTracker
 from paceline.core.restart.write_protection import WriteProtection
 from paceline.core.variables import variable_files
-from paceline.core.variables.saved_variables import SavedVariables
+from paceline.core.variables.saved_variables import SavedVariables, decode_snapshot
 
 
 class ScriptFileTracker:
@@ -40,10 +37,7 @@ def install_file_tracker(context: ProcessContext) -> None:
     ``paceline.init``."""
     global current_tracker
     current_tracker = ScriptFileTracker(context.directory)
-    saved = None
-    if stored := variable_files.read_snapshot(variable_files.snapshot_path(context.directory, context.rank)):
-        with suppress(msgspec.DecodeError, RecursionError):
-            saved = msgspec.msgpack.decode(stored[1], type=SavedVariables)
+    stored = variable_files.read_snapshot(variable_files.snapshot_path(context.directory, context.rank))
     has_trained = any(context.run_state.loader_trained) or any(context.run_state.data_positions)
     if stored or context.resume_checkpoint is not None or has_trained:
-        current_tracker.start_write_protection(saved)
+        current_tracker.start_write_protection(decode_snapshot(stored[1]) if stored else None)

@@ -51,13 +51,14 @@ from paceline.core.restart.restore_report import (
 from paceline.core.restart.second_loaders import SecondLoaderLoops, SecondLoaderRestorer
 from paceline.core.restart.stored_variables import ADDED, REPLACED, RESUMED, VariableSnapshotCalls
 from paceline.core.restart.variable_restorer import OTHER_SETUP_REASON, OUTDATED_SNAPSHOT_REASON, VariableRestorer
-from paceline.core.restart.variable_saver import OutermostLoaderLoop, VariableSaver
+from paceline.core.restart.variable_saver import VariableSaver
 from paceline.core.restart.write_protection import WriteProtection
 from paceline.core.variables.saved_variables import SavedVariables
 from paceline.core.variables.variable_changes import DescribedVariables, diff_variables
 from paceline.errors import format_warning
 from paceline.protocol import messages
 from paceline.protocol.loop_calls import LoopCalls
+from paceline.protocol.script_loaders import OutermostLoaderLoop
 
 RestorerT = TypeVar("RestorerT", bound=VariableRestorer)
 NOT_REACHED_REASON = "saved in a loop that the script has not come to"
@@ -112,6 +113,8 @@ class ScriptLoops(SecondLoaderLoops, Protocol):
     def is_on_dummy_batch(self) -> bool: ...
 
     def discard_gradients(self) -> None: ...
+
+    def current_epoch(self, loader: int) -> int: ...
 
     def counted_epoch(self, loader: int) -> int: ...
 
@@ -178,7 +181,7 @@ class ScriptRestart:
     def _inherit_log_files(self, saved: SavedVariables) -> None:
         self._saver.training_start_s = saved.training_start_s
         self._saver.first_wrap = saved.first_wrap
-        self._saver.log_files.inherit_log_paths(list(saved.log_sizes))
+        self._saver.log_files.append_mode_paths.update(saved.log_sizes)
         for path, size_bytes in saved.log_sizes.items():
             if (now_bytes := regular_file_size(path) or 0) != size_bytes:
                 extra_lines_text = "has lines from after the last snapshot, which the script may write again"
@@ -205,15 +208,15 @@ class ScriptRestart:
         """Called before each loop over ``loader``, until the script has taken a step in such a loop. Raises ConfigError
         if a resumed script begins at an epoch that the run cannot continue from."""
         now = describe_current_loop()
-        latest = self._saver.first_epoch_by_loader.get(loader)
+        latest = self._loops.loaders[loader].first_epoch
         if latest is not None and latest.call_stack_checksum == now.call_stack_checksum:
             return
-        self._saver.first_epoch_by_loader[loader] = now
+        self._loops.loaders[loader].first_epoch = now
         saved = self.snapshot_to_restore
         first = saved.first_epoch if saved is not None and saved.loop_id[0] == loader else None
         if saved is None or first is None or first.call_stack_checksum != now.call_stack_checksum:
             return
-        self._saver.first_epoch_by_loader[loader] = first
+        self._loops.loaders[loader].first_epoch = first
         count = count_skipped_epochs(
             first.outer_loop_positions, now.outer_loop_positions, saved.loop_positions, saved.loop_id[1]
         )
@@ -256,6 +259,12 @@ class ScriptRestart:
         loader, epoch, _ = loop_id
         saved = self.snapshot_to_restore
         return saved is not None and loop_id < saved.loop_id < (loader, epoch + 1) and is_in_next_without_stop_handler()
+
+    def is_peek_in_first_epoch(self, loader: int) -> bool:
+        """True if the loop that begins now only peeks at a batch of the first epoch, and so must not resume that
+        epoch."""
+        loop_id = loader, 0, self._loops.loaders[loader].num_loops_by_epoch[0]
+        return not self._loops.loaders.has_stepped_in_outer_loop and self.is_first_batch_peek(loop_id)
 
     def begin_other_loop(self, loop: OutermostLoaderLoop, skip: int, *, has_stepped: bool, will_train: bool) -> None:
         """Called for an outermost loop that is neither the snapshot's loop nor a peek at one batch. The loader leaves
@@ -360,8 +369,8 @@ class ScriptRestart:
             self.report_snapshot_variables(reason)
         self.states.advance(RestartEvent.SNAPSHOT_LOOP_MISSED)
         self._snapshot = None
-        for loader in self.second_loaders.give_up():
-            self.warn_of_nested_loader(loader)
+        for position in self.second_loaders.pop_pending_positions():
+            self.warn_of_nested_loader(position.loader)
         self.flush_warnings()
 
     def report_snapshot_variables(self, reason: str) -> None:

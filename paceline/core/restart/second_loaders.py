@@ -13,8 +13,9 @@ from typing import Any, Protocol
 import torch
 
 from paceline.core.data.batch_copies import try_copy_batch
-from paceline.core.data.loader_iterator import CountedBatch
-from paceline.core.variables.saved_variables import SecondLoaderPosition
+from paceline.core.data.indexed_batches import CountedBatch
+from paceline.protocol.reading_patterns import SecondLoaderPosition
+from paceline.protocol.script_loaders import LoaderEvent, PositionRestore, ScriptLoaders
 
 ReadBatchesFn = Callable[[int], Iterator[CountedBatch]]  # reads this worker's shard, skipping the first N batches
 
@@ -22,7 +23,7 @@ ReadBatchesFn = Callable[[int], Iterator[CountedBatch]]  # reads this worker's s
 class SecondLoaderLoops(Protocol):
     """The part of ``ScriptLoopTracker`` (``core/epochs/script_loops.py``) that this module uses."""
 
-    epoch_override_by_loader: dict[int, int]
+    loaders: ScriptLoaders
 
     def continue_second_loader(self, position: SecondLoaderPosition, samples: int) -> None: ...
 
@@ -31,13 +32,10 @@ class SecondLoaderLoops(Protocol):
 
 class SecondLoaderRestorer:
     def __init__(self, positions: Sequence[SecondLoaderPosition], loops: SecondLoaderLoops) -> None:
-        self._position_by_loader = {position.loader: position for position in positions}  # loaders not restored yet
+        self._pending_positions = positions
         self._loops = loops
-        self._samples_held_by_loader: dict[int, int] = {}  # loader -> size of the batch held for the script's next step
-        self._continued_loaders = set[int]()  # loaders that have been restored but not read from since
-
-    def is_pending(self, loader: int) -> bool:
-        return loader in self._position_by_loader
+        for position in positions:
+            loops.loaders[position.loader].advance(LoaderEvent.POSITION_LOADED)
 
     def iter_until_restored(self, loader: int, read_batches: ReadBatchesFn) -> Generator[Any, None, bool]:
         """Yields batches until the loader's position is restored. Returns True if the batches run out first.
@@ -46,14 +44,18 @@ class SecondLoaderRestorer:
         That batch may not be in any variable (it may be inside ``zip``), so it cannot be restored. Instead, this yields
         copies of the batch that the script held at the snapshot.
         """
-        held = self._read_held_batch(self._position_by_loader[loader], read_batches)
+        record = self._loops.loaders[loader]
+        held = self._read_held_batch(
+            next(each for each in self._pending_positions if each.loader == loader), read_batches
+        )
         try:
             for batch, _ in read_batches(0):
                 yield batch if held is None else held[0] if (copy := try_copy_batch(held[0])) is None else copy
-                if not self.is_pending(loader):
+                if record.restore is not PositionRestore.PENDING:
                     return False
         except GeneratorExit:
-            if self.pop_continued(loader):
+            if record.restore is PositionRestore.CONTINUED:
+                record.advance(LoaderEvent.RESTORE_ENDED)
                 self._loops.on_loop_break(loader)
             raise
         return True
@@ -61,36 +63,24 @@ class SecondLoaderRestorer:
     def _read_held_batch(self, position: SecondLoaderPosition, read_batches: ReadBatchesFn) -> CountedBatch | None:
         if not (position.num_batches and position.is_read_first):
             return None
-        self._loops.epoch_override_by_loader[position.loader] = position.epoch
+        record = self._loops.loaders[position.loader]
+        record.epoch_override = position.epoch
         try:
             with torch.no_grad():  # without gradients, the batch order is not checked against the run's current epoch
                 held = next(read_batches(position.num_batches - 1), None)
         finally:
-            del self._loops.epoch_override_by_loader[position.loader]
-        self._samples_held_by_loader[position.loader] = held[1] if held else 0
+            record.epoch_override = None
+        record.num_samples_held = held[1] if held else 0
         return held
 
     def restore(self) -> None:
-        for loader, position in self._position_by_loader.items():
-            self._loops.continue_second_loader(position, self._samples_held_by_loader.get(loader, 0))
-            if position.num_batches is not None:
-                self._continued_loaders.add(loader)
-        self._position_by_loader = {}
+        for position in self.pop_pending_positions():
+            self._loops.continue_second_loader(position, self._loops.loaders[position.loader].num_samples_held)
 
-    def begin_loop_in_replay(self, loader: int, epoch: int) -> None:
-        """Resumes a loader whose loop begins while batches are replayed. Without this, the loop gets only a dummy
-        batch."""
-        if loader not in self._continued_loaders:
-            self._loops.continue_second_loader(SecondLoaderPosition(loader, epoch, epoch, 0, is_read_first=False), 0)
-            self._continued_loaders.add(loader)
-
-    def pop_continued(self, loader: int) -> bool:
-        is_continued = loader in self._continued_loaders
-        self._continued_loaders.discard(loader)
-        return is_continued
-
-    def give_up(self) -> list[int]:
-        """Returns the loaders that are not restored yet, and lets them start from the beginning."""
-        loaders = [*self._position_by_loader]
-        self._position_by_loader = {}
-        return loaders
+    def pop_pending_positions(self) -> Sequence[SecondLoaderPosition]:
+        """Returns the positions that are not restored yet. Unless the caller continues their loaders, these start from
+        the beginning."""
+        positions, self._pending_positions = self._pending_positions, ()
+        for position in positions:
+            self._loops.loaders[position.loader].advance(LoaderEvent.RESTORE_ENDED)
+        return positions

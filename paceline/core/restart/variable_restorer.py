@@ -24,7 +24,6 @@ from paceline.core.interpreter.loop_positions import (
 )
 from paceline.core.interpreter.stack_frames import user_scopes_on_stack
 from paceline.core.restart.restore_report import RestoreReport, changed_variable_names, format_variable_path
-from paceline.core.restart.variable_saver import OutermostLoaderLoop
 from paceline.core.variables import value_nodes
 from paceline.core.variables.rng_states import global_rngs, set_rng_state
 from paceline.core.variables.saved_variables import SavedVariables, source_checksum
@@ -38,6 +37,7 @@ from paceline.core.variables.variable_changes import (
     diff_variables,
     is_timestamp,
 )
+from paceline.protocol.script_loaders import OutermostLoaderLoop
 
 OUTDATED_SNAPSHOT_REASON = "restored from another batch than the one at which training continues"
 _REPEATED_STEP_REASON = (
@@ -231,7 +231,7 @@ class VariableRestorer:
         return is_dummy or self.rereads_batches
 
     def after_batch(self) -> None:
-        pass
+        """Does nothing unless the script reads ahead (``read_ahead.py``)."""
 
     def before_replayed_step(self) -> None:
         self._num_replayed_steps += self.is_restored and self._loop.batch_count_at_last_step != self._loop.num_batches

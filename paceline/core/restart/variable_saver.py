@@ -5,8 +5,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from typing import Protocol
 
 import msgspec
 
@@ -24,10 +22,7 @@ from paceline.core.variables.model_copies import (
 from paceline.core.variables.rng_states import global_rng_states
 from paceline.core.variables.saved_variables import (
     EpochStart,
-    FirstEpoch,
-    ReadAhead,
     SavedVariables,
-    SecondLoaderPosition,
     SnapshotTimeBudget,
     StepPosition,
     source_checksum,
@@ -35,39 +30,9 @@ from paceline.core.variables.saved_variables import (
 from paceline.core.variables.value_capture import ValueCapture
 from paceline.core.variables.variable_changes import VariablesView, VariableTracker
 from paceline.errors import format_warning
+from paceline.protocol.script_loaders import OutermostLoaderLoop
 
 NO_LOADER = -1
-
-
-@dataclass
-class OutermostLoaderLoop:
-    """The script's outermost loop over a loader, if gradients were enabled when it began."""
-
-    loader: int
-    epoch: int
-    loop_index_in_epoch: int  # number of earlier loops over the loader in this epoch, such as a peek at one batch
-    is_real_training: bool  # False if the script only replays a finished epoch, or if training is over
-    is_for_loop: bool = True  # False if the script fetches batches with ``next``
-    num_batches: int = 0  # batches that the script has received, including those before a restart
-    # The value of ``num_batches`` at the script's last ``optimizer.step()``.
-    batch_count_at_last_step: int | None = None
-    is_waiting_for_batch: bool = True
-    is_finished: bool = False
-    call_site: int = 0  # checksum of the script's call stack when the loop began
-
-    @property
-    def key(self) -> tuple[int, int, int]:
-        return self.loader, self.epoch, self.loop_index_in_epoch
-
-
-class LoaderDescriber(Protocol):
-    """The part of ``LoaderRoles`` (``loader_roles.py``) that a snapshot uses."""
-
-    def find_cached_loaders(self, view: VariablesView) -> list[int]: ...
-
-    def describe_second_loaders(self) -> list[SecondLoaderPosition]: ...
-
-    def describe_read_ahead(self, loader: int) -> ReadAhead | None: ...
 
 
 class VariableSaver:
@@ -98,9 +63,8 @@ class VariableSaver:
         self.is_only_worker: Callable[[], bool] = lambda: False  # True if no other worker could provide ``kept_state``
         self.describe_epoch_start: Callable[[VariablesView], EpochStart | None] = lambda _: None
         self.stepless_call_sites = set[int]()
-        self.first_epoch_by_loader: dict[int, FirstEpoch] = {}
         self.step: StepPosition | None = None  # set while taking a snapshot of a script that has no wrapped loader
-        self.loaders: LoaderDescriber  # set before the first snapshot
+        self.add_loaders: Callable[[SavedVariables, VariablesView], SavedVariables]  # set before the first snapshot
         self._has_warned_of_read_error = False
         self._unsaved_notices = UnsavedVariableNotices(notify_user)
         self._model_copies = ModelCopyTracker(lambda: script_state.models)
@@ -176,16 +140,12 @@ class VariableSaver:
                 training_start_s=self.training_start_s,
                 kept_state=self.kept_state.encode_components() if self.is_only_worker() else None,
                 epoch_start=self.describe_epoch_start(captured),
-                first_epoch=self.first_epoch_by_loader.get(loop.loader),
                 initial_checksums=self.variables.initial_checksums,
-                cached_loaders=self.loaders.find_cached_loaders(captured),
-                second_loaders=self.loaders.describe_second_loaders(),
                 step=self.step,
                 first_wrap=self.first_wrap,
                 stepless_call_sites=sorted(self.stepless_call_sites),
-                read_ahead=self.loaders.describe_read_ahead(loop.loader),
             )
-            snapshot = msgspec.msgpack.encode(saved)
+            snapshot = msgspec.msgpack.encode(self.add_loaders(saved, captured))
             self._model_copies.record_snapshot(captured)
         except Exception as error:  # noqa: BLE001  of the script's own objects, or another thread has changed one
             self.warn_of_error(error)

@@ -7,12 +7,14 @@ import sys
 import time
 import zlib
 from collections.abc import Iterable
+from contextlib import suppress
 from functools import cache
 
 import msgspec
 
 from paceline.core.interpreter.stack_frames import VariableScope
 from paceline.core.variables.variable_changes import VariableChange
+from paceline.protocol.reading_patterns import FirstEpoch, ReadAhead, SecondLoaderPosition
 
 _MAX_TIME_FRACTION = 0.008  # fraction of the time that snapshots may take; mid-epoch snapshots may use half of it
 _INITIAL_BUDGET_S = 0.25  # allowance at the start, so that the first snapshots can be taken
@@ -24,33 +26,6 @@ class EpochStart(msgspec.Struct, frozen=True, array_like=True):
     structure_checksum: int
     reduce_history_bytes: int  # size of the stored ``run.sum`` results when the snapshot's loop began
     num_collectives: int  # how many calls such as ``run.wrap`` and ``run.barrier`` the script had made by then
-
-
-class FirstEpoch(msgspec.Struct, frozen=True, array_like=True):
-    """The script's position when its first epoch over a loader began (``restart/own_checkpoints.py``)."""
-
-    call_stack_checksum: int
-    outer_loop_positions: list[int]
-
-
-class SecondLoaderPosition(msgspec.Struct, frozen=True, array_like=True):
-    """How far a script has read a secondary loader (``restart/second_loaders.py``)."""
-
-    loader: int
-    epoch: int  # the epoch number that seeds the shuffle of the loader's open loop
-    counted_epoch: int  # epoch number for this loader's next shuffle; restarts in each epoch of the main loader
-    num_batches: int | None  # batches read in the loader's open loop; None if no loop is open
-    is_read_first: bool  # True if the script already holds this loader's batch for the next step
-
-
-class ReadAhead(msgspec.Struct, frozen=True, array_like=True):
-    """Describes how a script prefetches batches (``restart/read_ahead.py``)."""
-
-    num_batches: int  # number of batches that the script has read ahead at each step
-    first_call_site: int  # checksum of the call stack at which the script reads its first batch
-    is_after_backward: bool  # True if the script reads the next batch after the backward pass
-    num_prefetched: int = 0  # number of prefetched batches that the run's data position does not count
-    hyperparameters: list[bytes] = []  # each optimizer's hyper-parameters, which may already be set for the next step
 
 
 class StepPosition(msgspec.Struct, frozen=True, array_like=True):
@@ -125,6 +100,12 @@ class SnapshotTimeBudget:
         self._next_due_s = time.monotonic() + 2 * cost_s / _MAX_TIME_FRACTION
         self._last_snapshot_step = step
         self._period_steps = 0
+
+
+def decode_snapshot(snapshot: bytes | memoryview) -> SavedVariables | None:
+    with suppress(msgspec.DecodeError, RecursionError):
+        return msgspec.msgpack.decode(snapshot, type=SavedVariables)
+    return None
 
 
 def source_checksum(scopes: Iterable[VariableScope]) -> int:

@@ -30,6 +30,7 @@ from paceline.core.data.loader_wrapper import make_sharder
 from paceline.core.memory.batch_serialization import decode_batch, encode_batch
 from paceline.core.memory.run_state import RunAbortedError
 from paceline.errors import ConfigError
+from paceline.protocol.script_loaders import ScriptLoaders
 from paceline.system.socket_frames import receive_frame, send_frame
 
 _PEER_CREDENTIALS_STRUCT = struct.Struct("3i")
@@ -39,7 +40,10 @@ _CONNECT_TIMEOUT_S = 60.0  # how long worker 0 waits for the other workers to co
 class _PeerLoaderHooksStub:
     """A stub that gives a loader another worker's epoch number, while worker 0 reads batches for that worker."""
 
-    epoch = 0
+    def __init__(self) -> None:
+        self.epoch = 0
+        self.loaders = ScriptLoaders()
+        self.loop_calls = self
 
     def current_epoch(self, loader: int) -> int:
         return self.epoch

@@ -17,6 +17,7 @@ from paceline.core.epochs.script_loops import ScriptLoopTracker
 from paceline.core.interpreter.stack_frames import user_scopes_on_stack
 from paceline.core.params.flat_layout import checksum
 from paceline.core.process import process_context
+from paceline.core.restart.script_variables import ScriptVariables
 from paceline.core.variables import value_nodes
 from paceline.core.variables.checksums import as_byte_array, is_plain_dense, sample_elements
 from paceline.core.variables.object_attributes import is_captured_library
@@ -77,7 +78,11 @@ class RestartProbe(Extension):
         batch, self._last_batch = self._last_batch, self._loops.num_batches_yielded
         is_first_on_batch = not batch or batch != self._last_batch
         variables = self._loops.script_variables
-        if trial.has_no_replay and variables is not None and not Path(trial.directory, FAULT_FILE).exists():
+        if (
+            trial.has_no_replay
+            and isinstance(variables, ScriptVariables)
+            and not Path(trial.directory, FAULT_FILE).exists()
+        ):
             variables.time_budget.is_unlimited = self._runtime.step_number + 2 >= trial.fault_step
         if is_due and is_first_on_batch and self._runtime.rank == 0 and (path := self._claim_file(FAULT_FILE)):
             path.write_text(str(self._runtime.step_number + 1))

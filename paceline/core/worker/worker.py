@@ -85,7 +85,7 @@ class Worker:
             run_name=runtime.directory.name,
             notify_user=runtime.show_notice,
             kept_objects=runtime.script_state.kept_objects,
-            has_evaluated=self.script_loops.was_last_loop_evaluation,
+            has_evaluated=lambda loader: not self.script_loops.loaders[loader].is_training,
         )
         runtime.script_state.setup_checker = self.resume_setup_checker
 
@@ -111,8 +111,7 @@ class Worker:
                 extension.on_optimizer_rewrap(replaces, optimizer)
         else:
             self.resume_setup_checker.add_optimizer(optimizer)
-        if self.script_loops.script_variables is not None:
-            self.script_loops.script_variables.record_first_wrap()
+        self.script_loops.script_variables.record_first_wrap()
         initial_values = self._copy_initial_values(optimizer, sparse_param_ids)
         self.script_loops.initial_weights.swap_out()
         dist_optimizer = self.runtime_for_collective.register_optimizer(
@@ -129,8 +128,8 @@ class Worker:
         self, optimizer: optim.Optimizer, sparse_param_ids: set[int]
     ) -> list[tuple[Tensor, Tensor]]:
         """In a restarted script, copies the initial values of dense parameters not yet in a wrapped optimizer."""
-        variables = self.script_loops.script_variables
-        if variables is None or self.job.stages > 1 or not variables.restart.will_loop_over_loader:
+        restart = self.script_loops.script_variables.restart
+        if restart is None or self.job.stages > 1 or not restart.will_loop_over_loader:
             return []
         excluded_ids = sparse_param_ids.union(*(map(id, wrapped.parameters) for wrapped in self.dist_optimizers))
         return [
@@ -300,8 +299,7 @@ class Worker:
         """All-reduces the values of a ``run.sum`` or ``run.mean``. Every worker must call it at the same line."""
         self.script_loops.prefetch_tracker.end_epochs_at_new_sum_site(reduce_request.call_site_id)
         self._grad_after_step_check.clear_reads()
-        if self.script_loops.script_variables is not None:
-            self.script_loops.script_variables.unmute_after_last_replay()
+        self.script_loops.script_variables.unmute_after_last_replay()
         if self.script_loops.is_replaying_batches or (
             self._step_claims is not None and not self._step_claims.can_all_reduce()
         ):

@@ -6,8 +6,9 @@ from collections.abc import Iterator
 from typing import Any
 
 from paceline.core.data import loader_iterator
-from paceline.core.data.loader_iterator import BatchRetryBuffer, LeaseSource, WorkerLoader
+from paceline.core.data.loader_iterator import LeaseSource, WorkerLoader
 from paceline.core.data.prefetch_tracker import PrefetchTracker
+from paceline.protocol.script_loaders import BatchRetryBuffer, ScriptLoaders
 
 
 class FakeEpochTracker(loader_iterator.LoaderHooks):
@@ -18,13 +19,11 @@ class FakeEpochTracker(loader_iterator.LoaderHooks):
     def __init__(self) -> None:
         self.batches_pending = BatchRetryBuffer()
         self.gradient_applied: bool | None = None
+        self.loaders = ScriptLoaders()
         self.prefetch_tracker = PrefetchTracker()
 
     def start_loop(self, loader: int, length: int | None) -> bool:
         return True
-
-    def num_batches_to_skip(self, loader: int) -> int:
-        return 0
 
     def pop_was_gradient_applied(self, loader: int) -> bool | None:
         applied, self.gradient_applied = self.gradient_applied, None
