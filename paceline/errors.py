@@ -16,6 +16,9 @@ PacelineError                1   any other error
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from typing import Any
+
+WARNING_PREFIX = "warning: "  # marks a text as a warning
 
 
 class PacelineError(Exception):
@@ -26,6 +29,9 @@ class PacelineError(Exception):
 
     Instead of ``fix``, pass ``options`` (option values that would work) or ``meant`` (a mistyped word and its
     correction). The CLI then builds and prints the corrected command.
+
+    Code decides by these fields, never by the texts. ``required_options``: option values with which the run must start
+    again to fit its script. ``refused_flag``: the flag that the script does not support, such as "--pace async".
     """
 
     exit_code = 1
@@ -38,6 +44,8 @@ class PacelineError(Exception):
         fix: str = "",
         options: Mapping[str, object] | None = None,
         meant: tuple[str, str] | None = None,
+        required_options: Mapping[str, str] | None = None,
+        refused_flag: str = "",
     ) -> None:
         super().__init__(what)
         self.what = what
@@ -45,6 +53,8 @@ class PacelineError(Exception):
         self.fix = fix
         self.options = {} if fix else dict(options or {})
         self.meant = None if fix else meant
+        self.required_options = dict(required_options or {})
+        self.refused_flag = refused_flag
         if self.meant is not None:
             self.fix = f"did you mean {self.meant[1]!r}?"
         elif self.options:
@@ -55,7 +65,7 @@ class PacelineError(Exception):
 
 
 def format_warning(what: str, *, why: str = "", fix: str = "") -> str:
-    return _format_message(f"warning: {what}", why, fix, len("warning: "))
+    return _format_message(WARNING_PREFIX + what, why, fix, len(WARNING_PREFIX))
 
 
 def format_names(names: Iterable[str], *, max_names: int = 12) -> str:
@@ -77,8 +87,8 @@ def error_class_by_name(name: str, default: type[PacelineError] = PacelineError)
 
 
 class ScriptError(PacelineError):
-    def __init__(self, what: str, *, why: str = "", fix: str = "", traceback: str = "") -> None:
-        super().__init__(what, why=why, fix=fix)
+    def __init__(self, what: str, *, traceback: str = "", **fields: Any) -> None:
+        super().__init__(what, **fields)
         self.traceback = traceback
 
 
@@ -118,10 +128,18 @@ class Poisoned(Diverged):
 
 
 class Interrupted(PacelineError):
-    """``stopped_by``: the signal with which the user has stopped the run, or ""."""
+    """``stopped_by``: the signal with which the user has stopped the run, or "". ``activity``: what the run was
+    doing in place of training, such as "moving to other machines", or ""."""
 
     exit_code = 130
     stopped_by = ""
+    activity = ""
+
+    @staticmethod
+    def during(activity: str) -> Interrupted:
+        error = Interrupted(f"stopped while the run was {activity}")
+        error.activity = activity
+        return error
 
 
 # Aliases. The classes keep their original names, because processes report errors by class name.

@@ -175,6 +175,17 @@ class Notice(msgspec.Struct, frozen=True, tag="notice"):
     role: str = ""
     rank: int | None = None
     ends_run: bool = False  # True if this notice reports a process death that ends the run
+    subkind: str | None = None  # a key of KIND_BY_SUBKIND, or ""; None in old runs (report/old_notices.py)
+
+
+# The notices that code must tell from others of their kind. Users' programs read the kinds, so those do not change.
+KIND_BY_SUBKIND = {
+    "restart": "resume",  # the run continues from a checkpoint
+    "takeover": "machine",  # a standby machine has become the coordinator
+    "server_replaced": "died",
+    "unwrapped": "warning",  # the script never called run.wrap
+    "not_compared": "compared",  # the check of the first step was skipped
+}
 
 
 class Summary(msgspec.Struct, frozen=True, kw_only=True, tag="summary"):

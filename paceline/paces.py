@@ -209,8 +209,9 @@ def parse_pace(text: str) -> Pace:
     try:
         pace = _build_pace(text, mode, arguments)
     except UsageError as error:
-        what = error.what if repr(text) in error.what else f"pace {text!r}: {error.what}"
-        raise UsageError(what, options={"pace": _EXAMPLES[mode]}) from None
+        raise UsageError(f"pace {text!r}: {error.what}", options={"pace": _EXAMPLES[mode]}) from None
+    except ValueError as error:  # an argument is not a number
+        raise UsageError(str(error), options={"pace": _EXAMPLES[mode]}) from None
     if pace is not None:
         return pace
     if mode == "quorum":
@@ -250,7 +251,7 @@ def _build_pace(text: str, mode: str, arguments: list[str]) -> Pace | None:
 
 def _parse_int(pace: str, text: str) -> int:
     if not text.isascii() or not text.isdigit():
-        raise UsageError(f"pace {pace!r} has {text!r} where an integer belongs")
+        raise ValueError(f"pace {pace!r} has {text!r} where an integer belongs")
     return int(text)
 
 
@@ -258,4 +259,4 @@ def _parse_float(pace: str, text: str) -> float:
     try:
         return float(text)
     except ValueError:
-        raise UsageError(f"pace {pace!r} has {text!r} where a number belongs") from None
+        raise ValueError(f"pace {pace!r} has {text!r} where a number belongs") from None

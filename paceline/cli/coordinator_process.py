@@ -23,7 +23,6 @@ from paceline.cli.commands.resume import (
 )
 from paceline.cli.commands.run import train_and_report, with_store_copy
 from paceline.cli.parsing.options import resolve_options, resolve_output_flags
-from paceline.cli.parsing.script_kind import find_option_asked_by_script
 from paceline.cli.terminal.console import Console
 from paceline.cli.terminal.output import print_error
 from paceline.cli.terminal.safe_stdio import ignore_stdio_write_errors
@@ -153,9 +152,8 @@ def _run_coordinator(config: CoordinatorConfig, exit_stack: contextlib.ExitStack
         try:
             return supervisor.run(resume, on_record)
         except UsageError as error:
-            options = find_option_asked_by_script(error)
-            if options == {"script_kind": "wrap"} and "script_kind" in config.init_options:
-                raise RestartRequestError(error.what, options) from None
+            if error.required_options == {"script_kind": "wrap"} and "script_kind" in config.init_options:
+                raise RestartRequestError(error.what, error.required_options) from None
             raise
 
     def before_training(console: Console) -> None:

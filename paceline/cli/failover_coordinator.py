@@ -71,7 +71,9 @@ def main(parent_pid: int, agent_fd: int, worker_fd: int) -> NoReturn:
             config, to_agent, ranks, takeover.surviving_hosts, reserve_proxy_ports(address[0], job)
         )
         notice = f"{lost_host} is lost; {local_host.display_name} continues {resume_text} with {workers}"
-        return coordination.run(resume, watch, f"{notice}: {why}" if why and job.pace.averages_gradients else notice)
+        return coordination.run(
+            resume, watch, f"{notice}: {why}" if why and job.pace.averages_gradients else notice, "takeover"
+        )
 
     # Use no experiment tracker, since this machine may not be logged in to the tracking service.
     initial_job = replace(requested_job, workers=len(surviving_ranks), track=None)

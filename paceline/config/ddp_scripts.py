@@ -50,4 +50,4 @@ def check_ddp_script_settings(job: JobView, declarations: Mapping[str, Option]) 
         label = DDP_SCRIPT_LABELS[settings["script_kind"]]
         if settings["script_kind"] == "plain":
             why += "; if one of the script's packages calls run.wrap, add --script-kind wrap"
-        raise UsageError(f"{flag} does not work with this {label}", why=why, options=options)
+        raise UsageError(f"{flag} does not work with this {label}", why=why, options=options, refused_flag=flag)

@@ -59,7 +59,7 @@ def connect(settings: LinkSettings, address: tuple[str, int], timeout_s: float =
         link.first_connect_done_event.wait(HANDSHAKE_TIMEOUT_S)
     if not link.has_ever_connected:
         assert link.end_reason is not None
-        if "job key" in link.end_reason:
+        if link.has_wrong_job_key:
             fix = f"copy the same key file to all machines, and set there: {KEY_FILE_ENV_VAR}=job.key"
         elif current_shared_port() is not None:
             fix = fix or firewall_advice()

@@ -39,7 +39,7 @@ from paceline.network.tcp_connection import (
     SendSocket,
     configure_socket,
 )
-from paceline.network.tls import TlsCredentials, describe_connection_error
+from paceline.network.tls import TlsCredentials, describe_connection_error, is_job_key_error
 from paceline.protocol.frame import FrameError
 from paceline.protocol.hosts.link_session import (
     HeartbeatTimer,
@@ -191,6 +191,7 @@ class Link:
         self._pending_connection: DuplexConnection | None = None
         self._disconnect_reason = ""
         self.last_connect_error = "nobody answered"
+        self.has_wrong_job_key = False
         self.end_reason: str | None = None  # why the session has ended; None until then
         self._should_request_ack = False  # the next frame must request an acknowledgement
         self._should_send_ack = False  # this process must send the peer an acknowledgement
@@ -522,7 +523,8 @@ class Link:
                 self.last_connect_error = describe_connection_error(error)
                 # Before the first successful connection, this error means that the job key is wrong. After that,
                 # corrupted data can cause it too.
-                if not self.first_connect_done_event.is_set() and "job key" in self.last_connect_error:
+                if not self.first_connect_done_event.is_set() and is_job_key_error(error):
+                    self.has_wrong_job_key = True
                     raise PeerRefusedError(self.last_connect_error) from None
 
     def _activate_connection(self, connection: DuplexConnection) -> bool:

@@ -149,20 +149,30 @@ def describe_connection_error(error: BaseException) -> str:
         text = error.strerror.lower() if isinstance(error, OSError) and error.strerror else str(error)
         return text or type(error).__name__
     reason = error.reason or ""
-    if isinstance(error, ssl.SSLCertVerificationError) or reason == "CERTIFICATE_VERIFY_FAILED":
-        return "the peer has another job key"
+    if is_job_key_error(error):
+        return _JOB_KEY_ERROR_TEXTS.get(reason, "the peer has another job key")
     if isinstance(error, ssl.SSLEOFError | ssl.SSLZeroReturnError):
         return "the peer closed the connection"
     return _SSL_ERROR_TEXTS.get(reason) or f"the TLS handshake failed: {reason.replace('_', ' ').lower() or error}"
 
 
-_SSL_ERROR_TEXTS = {
+def is_job_key_error(error: BaseException) -> bool:
+    """True if a TLS handshake has failed because the two sides do not have the same job key."""
+    return isinstance(error, ssl.SSLCertVerificationError) or (
+        isinstance(error, ssl.SSLError) and error.reason in _JOB_KEY_ERROR_TEXTS
+    )
+
+
+_JOB_KEY_ERROR_TEXTS = {
+    "CERTIFICATE_VERIFY_FAILED": "the peer has another job key",
     "PEER_DID_NOT_RETURN_A_CERTIFICATE": "the peer has no job key",
     "TLSV13_ALERT_CERTIFICATE_REQUIRED": "the peer requires a job key, and this process has none",
     "TLSV1_ALERT_UNKNOWN_CA": "the peer refused this process: it has another job key",
     "TLSV1_ALERT_DECRYPT_ERROR": "the peer refused this process: it has another job key",
     "SSLV3_ALERT_BAD_CERTIFICATE": "the peer refused this process: it has another job key",
     "SSLV3_ALERT_CERTIFICATE_UNKNOWN": "the peer refused this process: it has another job key",
+}
+_SSL_ERROR_TEXTS = {
     "HTTP_REQUEST": "the peer speaks HTTP: this port is not for browsers",
     "HTTPS_PROXY_REQUEST": "the peer speaks HTTP: this port is not for browsers",
     "WRONG_VERSION_NUMBER": "the peer does not use TLS: it runs with --insecure, or is not paceline",

@@ -5,6 +5,7 @@ The launcher calls ``Coordinator.handle`` with each event, and carries out the a
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -64,7 +65,16 @@ class Coordinator:
     The run never fails because an added worker dies before it trains.
     """
 
-    def __init__(self, workers: int, servers: int, *, restarts: int = 0, min_workers: int | None = None) -> None:
+    def __init__(
+        self,
+        workers: int,
+        servers: int,
+        *,
+        restarts: int = 0,
+        min_workers: int | None = None,
+        log_directory: str = "logs",
+    ) -> None:
+        self._log_directory = log_directory
         self.desired_num_workers = workers
         self._server_scaler = ServerScaler(servers, restarts)
         self._max_restarts = restarts
@@ -258,17 +268,16 @@ class Coordinator:
         elif failure.error_class == "ScriptError":
             # Restart the worker only if it has trained before and no worker has raised this exception yet, since the
             # host may then be at fault rather than the script.
-            exception = failure.what.partition(" raised ")[2]
             # A signal to all processes also ends the script's children, which the script may report as an error.
             is_stopping = self._is_interrupt_requested and self.stop_reason != messages.INTERRUPTED
             if not is_stopping and (
-                exception in self._seen_exception_texts
+                failure.exception in self._seen_exception_texts
                 or not worker.has_made_progress
                 or not self._max_restarts
-                or not exception
+                or not failure.exception
             ):
                 return self._fail_run("worker", rank, worker.failure or failure)
-            self._seen_exception_texts.add(exception)
+            self._seen_exception_texts.add(failure.exception)
             worker.failure = failure
             return [ShowMessage("raised", _format_failure("worker", rank, failure), "worker", rank)]
         elif failure.error_class == "Poisoned":
@@ -280,14 +289,14 @@ class Coordinator:
         return []
 
     def _on_worker_exit(self, rank: int, worker: _WorkerStatus, exit_event: messages.ProcessExited) -> list[Effect]:
-        death = _death_failure(f"worker {rank}", exit_event)
+        death = _death_failure(f"worker {rank}", exit_event, self._log_directory)
         if not worker.script_finished and not self._has_failed:
             # a worker on another host was lost; its host may come back
             is_remote = worker.failure is not None and worker.failure.error_class == "WorkersLost"
             outcome = "its place is kept" if is_remote else "another takes its place"
             failure = worker.failure or death
             worker.failure = None
-            is_reported = failure.what.partition(" raised ")[2] in self._seen_exception_texts
+            is_reported = failure.exception in self._seen_exception_texts
             return self._replace_or_drop_worker(
                 rank, worker, f"worker {rank} has ended" if is_reported else failure.what, failure, outcome
             )
@@ -309,7 +318,7 @@ class Coordinator:
             return []
         self.should_warn_unwrapped = False
         self._has_warned_unwrapped = True
-        return [ShowMessage("warning", NEVER_WRAPPED_WARNING)]
+        return [ShowMessage("unwrapped", NEVER_WRAPPED_WARNING)]
 
     def _replace_or_drop_worker(
         self, rank: int, worker: _WorkerStatus, what: str, failure: messages.ProcessFailed, outcome: str
@@ -355,7 +364,7 @@ class Coordinator:
     def _on_server_exit(self, exit_event: messages.ProcessExited) -> list[Effect]:
         if self._has_failed or (self._have_all_workers_exited and exit_event.status == 0):
             return []
-        death = _death_failure(f"server {exit_event.rank}", exit_event)
+        death = _death_failure(f"server {exit_event.rank}", exit_event, self._log_directory)
         if self._have_all_workers_exited:
             return self._fail_by_death("server", exit_event.rank, death)
         effects = self._server_scaler.on_server_exit(
@@ -368,7 +377,7 @@ class Coordinator:
         """Restarts the dead process of a data owner (vertical federated learning), unless all workers have ended."""
         if exit_event.status == 0 or self._has_failed or self._have_all_workers_exited:
             return []
-        death = _death_failure(f"party {self.party_names[exit_event.rank]}", exit_event)
+        death = _death_failure(f"party {self.party_names[exit_event.rank]}", exit_event, self._log_directory)
         deaths = self._consecutive_deaths_by_party.get(exit_event.rank, 0) + 1
         self._consecutive_deaths_by_party[exit_event.rank] = deaths
         if deaths > self._max_restarts:
@@ -443,10 +452,13 @@ def _format_collective_call(request: messages.RequestMemory) -> str:
     return f"{request.call_site or 'run.wrap'} ({request.description})"
 
 
-def _death_failure(name: str, exit_event: messages.ProcessExited) -> messages.ProcessFailed:
+def _death_failure(name: str, exit_event: messages.ProcessExited, log_directory: str) -> messages.ProcessFailed:
     what = f"{name} (pid {exit_event.pid}) {describe_exit_status(exit_event.status)}"
     return messages.ProcessFailed(
-        "WorkersLost", what, likely_exit_cause(exit_event.status), f"tail logs/{exit_event.role}-{exit_event.rank}.log"
+        "WorkersLost",
+        what,
+        likely_exit_cause(exit_event.status),
+        f"tail {shlex.quote(log_directory)}/{exit_event.role}-{exit_event.rank}.log",
     )
 
 

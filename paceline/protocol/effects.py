@@ -81,7 +81,7 @@ class AbortRun(msgspec.Struct, frozen=True):
 
 
 class ShowMessage(msgspec.Struct, frozen=True):
-    kind: str
+    kind: str  # a kind or subkind of events.Notice
     text: str
     role: str = ""
     rank: int | None = None

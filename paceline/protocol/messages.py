@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated, TypeAlias
 import msgspec
 
 from paceline.errors import HostError, PacelineError, error_class_by_name
+from paceline.events import Wrapped
 
 MAX_WIRE_INT = 2**62
 # Integer field of a message between hosts, 0 to 2^62; the decoder rejects other values.
@@ -35,6 +36,7 @@ class RequestMemory(Message, frozen=True, tag=1):
     # Parts of the memory that hold one area per worker, each as (offset, bytes per area, number of areas).
     per_worker_regions: tuple[tuple[int, int, int], ...] = ()
     call_site: str = ""  # where the script made the call, such as ``run.wrap at train.py:41``
+    wrapped: Wrapped | None = None  # for "exchange": the event to log; the launcher sets its time and size
 
 
 # Reserved call number with which a worker can request the shared memory for run.sum at any time.
@@ -97,7 +99,7 @@ class TrainingEnded(Message, frozen=True, tag=6):
 class ProcessFailed(Message, frozen=True, tag=7):
     """The script has raised an exception, or the process cannot continue. ``error_class``: the name of a class in
     errors.py. ``exit_code``: the exit code that the script has chosen, minus the signal that has stopped the run,
-    or 0."""
+    or 0. For the other fields, see ``PacelineError``."""
 
     error_class: str
     what: str
@@ -105,14 +107,36 @@ class ProcessFailed(Message, frozen=True, tag=7):
     fix: str = ""
     traceback: str = ""
     exit_code: int = 0
+    exception: str = ""  # the script's exception as Python prints it, such as "KeyError: 3"; "" if it has raised none
+    required_options: dict[str, str] = {}
+    refused_flag: str = ""
+
+    @staticmethod
+    def from_script_exception(process_name: str, exception: str, traceback: str) -> ProcessFailed:
+        return ProcessFailed(
+            "ScriptError", f"{process_name} raised {exception}", traceback=traceback, exception=exception
+        )
 
     @staticmethod
     def from_error(error: PacelineError) -> ProcessFailed:
-        return ProcessFailed(type(error).__name__, str(error.what), error.why, error.fix)
+        return ProcessFailed(
+            type(error).__name__,
+            str(error.what),
+            error.why,
+            error.fix,
+            required_options=error.required_options,
+            refused_flag=error.refused_flag,
+        )
 
     def as_error(self, default_class: type[PacelineError] = HostError) -> PacelineError:
         """Returns the error to raise in this process. ``default_class``: its class if ``error_class`` is unknown."""
-        return error_class_by_name(self.error_class, default_class)(self.what, why=self.why, fix=self.fix)
+        return error_class_by_name(self.error_class, default_class)(
+            self.what,
+            why=self.why,
+            fix=self.fix,
+            required_options=self.required_options,
+            refused_flag=self.refused_flag,
+        )
 
 
 class ScriptFinished(Message, frozen=True, tag=8):
@@ -194,7 +218,7 @@ class ScaleRequest(Message, frozen=True, tag=41):
 
 class HostStatusChanged(Message, frozen=True, tag=60):
     """Reports that the host of worker ``rank`` is lost or is back (``--hosts``). The launcher answers with
-    ScaleResponse. The launcher refuses the request until the run has re-added the worker or has stopped waiting for it.
+    ScaleResponse, which is pending until the run has re-added the worker or has stopped waiting for it.
     If a rank of a torchrun script has moved to another machine, ``host`` names the new machine."""
 
     rank: NonNegativeInt
@@ -207,25 +231,27 @@ class StopForRestart(Message, frozen=True, tag=62):
 
 
 class ScaleResponse(Message, frozen=True, tag=42):
-    """The launcher's answer to ``paceline scale``. ``output_lines``: lines to print. If the launcher refuses, the other
-    fields describe the error, as in ProcessFailed."""
+    """The launcher's answer to ``paceline scale``. ``output_lines``: lines to print. If the launcher refuses,
+    ``error_class`` is set, and the fields after it are those of the ``PacelineError``."""
 
     output_lines: tuple[str, ...] = ()
     error_class: str = ""
     what: str = ""
     why: str = ""
     fix: str = ""
+    options: dict[str, int] = {}
+    is_pending: bool = False  # True if the change has begun; the sender repeats the request until it is complete
 
     @staticmethod
-    def from_failure(failure: ProcessFailed) -> ScaleResponse:
-        return ScaleResponse((), failure.error_class, failure.what, failure.why, failure.fix)
+    def from_error(error: PacelineError) -> ScaleResponse:
+        return ScaleResponse((), type(error).__name__, error.what, error.why, error.fix)
 
 
 SHOW_ONCE = "once"  # the kind of a UserNotice that is shown only once, even if several workers send it
 
 
 class UserNotice(Message, frozen=True, tag=15):
-    """A warning or a note for the user; training continues. ``kind``: see events.Notice."""
+    """A warning or a note for the user; training continues. ``kind``: a kind or subkind of events.Notice."""
 
     text: str
     kind: str = "alarm"

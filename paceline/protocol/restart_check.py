@@ -12,6 +12,7 @@ from paceline.errors import format_names
 TRIAL_ENV_VAR = "_PACELINE_CHECK"  # holds a ``Trial`` as JSON
 STATE_FILE = "state.msgpack"
 FAULT_FILE = "fault"  # holds the step in which the fault was injected
+UNRESTORED_FILE = "unrestored"  # has a line for each value that a worker has reported as not restored exactly
 STEPS_FILE = "steps"  # has a byte for each step of worker 0
 
 

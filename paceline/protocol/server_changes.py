@@ -94,4 +94,7 @@ class ServerScaler:
 
 
 def replacement_effects(role: str, rank: int, what: str, outcome: str = "another takes its place") -> list[Effect]:
-    return [ShowMessage("died", f"{what}; {outcome}", role, rank), ReplaceProcess(rank, role)]
+    return [
+        ShowMessage("server_replaced" if role == "server" else "died", f"{what}; {outcome}", role, rank),
+        ReplaceProcess(rank, role),
+    ]

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Iterator, Sequence
 
 import msgspec
 
+from paceline.errors import WARNING_PREFIX
 from paceline.events import AutomaticCheckpoint, Epoch, LoggedEvent, Notice, RunInfo, Wrapped
+from paceline.report.old_notices import has_subkind
 
 _STATE_AFTER = {"died": "down", "back": "training", "join": "training", "leave": ""}
-_TAKEOVER = re.compile(r" is lost; .+ continues ")
 
 
 class TimelineSpan(msgspec.Struct, frozen=True):
@@ -67,13 +67,13 @@ def _split_at_restarts(events: Iterable[LoggedEvent]) -> Iterator[list[LoggedEve
 
 
 def _is_resume(event: LoggedEvent) -> bool:
-    return isinstance(event, Notice) and event.kind == "resume" and event.text.startswith("continues from")
+    return isinstance(event, Notice) and has_subkind(event, "restart")
 
 
 def _display_kind(notice: Notice) -> str:
-    if notice.text.startswith("warning: "):
+    if notice.text.startswith(WARNING_PREFIX):
         return "warning"
-    if notice.kind == "machine" and _TAKEOVER.search(notice.text):
+    if has_subkind(notice, "takeover"):
         return "takeover"
     return "restart" if _is_resume(notice) else notice.kind
 
@@ -99,7 +99,7 @@ def _launch_spans(
             states.append((training_s, "training"))
         for notice in notices:
             # Skip the death of a server that is replaced: no later notice would end its "down" span.
-            if not (role == "server" and notice.text.endswith("takes its place")):
+            if not has_subkind(notice, "server_replaced"):
                 states.append((notice.time_s, _STATE_AFTER[notice.kind]))
         for (time_s, state), (next_s, _) in zip(states, [*states[1:], (stop_s, "")], strict=False):
             yield TimelineSpan(role, rank, state, time_s, min(next_s, stop_s))

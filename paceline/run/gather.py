@@ -106,7 +106,7 @@ def _serialize_arguments(call_name: str, values: Sequence[Any]) -> tuple[bytes, 
         document = pack(list(values), tensors, "argument")
     except ConfigError as error:
         raise UsageError(
-            f"{call_name} cannot send its values: {error.what.partition(', which')[0]}",
+            f"{call_name} cannot send its values: {error.__cause__}",
             why="it takes numbers, text, dense tensors, arrays of numbers, and lists, tuples and dicts of these",
         ) from None
     if any(tensor.layout != torch.strided for tensor in tensors.values()):

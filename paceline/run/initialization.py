@@ -68,6 +68,7 @@ def init(**options: Any) -> Run:
             UNEXPECTED_INIT_MESSAGE,
             why="--script-kind says so, or else the script's own files do not import paceline",
             fix="paceline run --script-kind wrap SCRIPT",
+            required_options={"script_kind": "wrap"},
         )
         raise contexts.refused_init_error
     if current_run is None:

@@ -19,19 +19,21 @@ class LauncherClient:
         self._queued_requests = list[messages.AnyMessage]()
 
     def try_request(self, request: messages.AnyMessage) -> bool:
-        """Returns True if the launcher has accepted the request."""
+        """Returns True if the launcher has accepted the request, and the change is not pending."""
         if (directory := self.run_directory) is not None:
             with suppress(PacelineError):  # the run may have ended already
                 response = send_control_request(directory, request)
-                return isinstance(response, messages.ScaleResponse) and not response.error_class
+                return isinstance(response, messages.ScaleResponse) and not (
+                    response.error_class or response.is_pending
+                )
         return False
 
     def enqueue(self, request: messages.AnyMessage) -> None:
         """Queues a request. Each ``flush`` sends it again, until the launcher accepts it."""
         self._queued_requests.append(request)
 
-    def notify_user(self, text: str) -> None:
-        self.enqueue(messages.UserNotice(text, "machine"))
+    def notify_user(self, text: str, kind: str = "machine") -> None:
+        self.enqueue(messages.UserNotice(text, kind))
 
     def fail_run(self, error: PacelineError) -> None:
         self.enqueue(messages.ProcessFailed.from_error(error))

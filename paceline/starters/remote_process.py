@@ -186,9 +186,7 @@ class WorkerExitHandler:
         else:
             last_line = traceback.format_exception_only(error)[-1].strip()
             text = format_user_traceback(error)
-            failure = messages.ProcessFailed(
-                "ScriptError", f"worker {self._worker.rank} raised {last_line}", traceback=text
-            )
+            failure = messages.ProcessFailed.from_script_exception(f"worker {self._worker.rank}", last_line, text)
         with contextlib.suppress(SystemExit, PacelineError, KeyboardInterrupt):
             self._wait_for_stop_request()
             self._worker.report_exception(failure)

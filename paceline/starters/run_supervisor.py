@@ -59,13 +59,19 @@ class Supervisor:
         self._launcher = LauncherClient()
         self._last_summary: Summary | None = None
 
-    def run(self, resume: LoadedCheckpoint | None, watch: Callable[[Record], None], notice: str = "") -> Summary:
+    def run(
+        self,
+        resume: LoadedCheckpoint | None,
+        watch: Callable[[Record], None],
+        notice: str = "",
+        notice_kind: str = "machine",
+    ) -> Summary:
         """Trains until the run ends. Raises the run's error if it fails. ``notice``: a first line for the run's events.
 
         Each restart produces a summary; ``watch`` gets only the last one.
         """
         if notice:
-            self._launcher.notify_user(notice)
+            self._launcher.notify_user(notice, notice_kind)
         try:
             # Treat SIGTERM like Ctrl-C, even while no launcher runs.
             with handle_signals([signal.SIGTERM], signal.default_int_handler):
@@ -73,7 +79,7 @@ class Supervisor:
         except KeyboardInterrupt:
             if self._last_summary is None:
                 raise Interrupted("stopped") from None
-            raise Interrupted("stopped while the run was returning to its last checkpoint") from None
+            raise Interrupted.during("returning to its last checkpoint") from None
         finally:
             self._starter.release()
             if self._last_summary is not None:
@@ -100,9 +106,7 @@ class Supervisor:
                     raise (error if isinstance(error, Interrupted) else lost) from None
                 for warning in () if resume is None else resume.warnings:
                     self._launcher.notify_user(f"warning: {warning}; the checkpoint before it is used")
-                self._launcher.notify_user(
-                    f"{lost.what.partition(',')[0]}; {describe_restart(resume, placement.job.workers)}"
-                )
+                self._launcher.notify_user(f"{lost.what}; {describe_restart(resume, placement.job.workers)}")
 
     def _train(self, placement: Placement, resume: LoadedCheckpoint | None, watch: Callable[[Record], None]) -> Summary:
         def on_record(record: Record) -> None:

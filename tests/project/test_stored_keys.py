@@ -74,7 +74,7 @@ KEYS: dict[Any, str] = {
     Epoch: "time_s epoch steps samples_done last_epoch workers shards",
     Metric: "step epoch time_s loss samples computing_s waiting_s exchanging_s bytes_sent staleness dropped values "
     "gradients contributors",
-    Notice: "time_s kind text role rank ends_run",
+    Notice: "time_s kind text role rank ends_run subkind",
 }
 
 

@@ -8,14 +8,14 @@ from paceline.protocol import messages
 
 # The numbers are the protocol: a message that is renumbered or whose fields move breaks older peers unseen.
 WIRE: list[tuple[Any, list[Any]]] = [
-    (messages.RequestMemory(1, "copy", b"s", 7, "w"), [1, 1, "copy", b"s", 7, "w", [], ""]),
+    (messages.RequestMemory(1, "copy", b"s", 7, "w"), [1, 1, "copy", b"s", 7, "w", [], "", None]),
     (messages.MemoryGranted(1, 7, "copy", b"s"), [2, 1, 7, "copy", b"s", []]),
     (messages.StepMetrics(b"r"), [3, b"r"]),
     (messages.ValuesLogged(4, {"a": 0.5}), [4, 4, {"a": 0.5}]),
     (messages.EpochValuesLogged(4, None, 3, {"a": 0.5}), [17, 4, None, 3, {"a": 0.5}]),
     (messages.EpochStarted(0, 1, None), [5, 0, 1, None, None]),
     (messages.TrainingEnded("r"), [6, "r"]),
-    (messages.ProcessFailed("K", "w", "y", "f", "t"), [7, "K", "w", "y", "f", "t", 0]),
+    (messages.ProcessFailed("K", "w", "y", "f", "t"), [7, "K", "w", "y", "f", "t", 0, "", {}, ""]),
     (messages.ScriptFinished(), [8]),
     (messages.StopProcess("r"), [9, "r"]),
     (messages.ForkProcess("worker", 1, b"s"), [10, "worker", 1, b"s"]),
@@ -28,7 +28,7 @@ WIRE: list[tuple[Any, list[Any]]] = [
     (messages.EmbeddingServersStarted(b"x"), [61, b"x"]),
     (messages.ScaleRequest(4, 2, "h"), [41, 4, 2, "h"]),
     (messages.StopForRestart(), [62]),
-    (messages.ScaleResponse(("t",), "K", "w", "y", "f"), [42, ["t"], "K", "w", "y", "f"]),
+    (messages.ScaleResponse(("t",), "K", "w", "y", "f"), [42, ["t"], "K", "w", "y", "f", {}, False]),
     (messages.AdoptWorker(b"s"), [44, b"s"]),
 ]
 EXAMPLES = [message for message, _ in WIRE]

@@ -36,7 +36,8 @@ from paceline.core.process.entrypoint import MODULE_FLAG, Script
 from paceline.core.process.file_snapshot import SNAPSHOT_DOCUMENT, FileSnapshot, diff_file_snapshots, take_file_snapshot
 from paceline.errors import ConfigError, PacelineError, UsageError, format_names, format_warning
 from paceline.events import Notice, Summary, read_records
-from paceline.protocol.coordinator import NEVER_WRAPPED_CHECKPOINT_REASON, NEVER_WRAPPED_WARNING
+from paceline.protocol.coordinator import NEVER_WRAPPED_CHECKPOINT_REASON
+from paceline.report.old_notices import has_subkind
 from paceline.report.run_directories import RunDirectoryContents, find_run, is_running, list_runs, read_run_directory
 from paceline.run.local_launch import launch_locally
 from paceline.run_lock import is_locked, still_running_error
@@ -240,7 +241,7 @@ def _no_checkpoint_to_resume_error(run_files: RunDirectoryContents) -> PacelineE
     """Returns an error that says why a run has no checkpoint, and how to start the run again."""
     path = f"{run_files.directory}/config.toml"
     notices = read_records(run_files.directory / "events.jsonl", Notice)
-    if not run_files.num_steps and any(notice.text == NEVER_WRAPPED_WARNING for notice in notices):
+    if not run_files.num_steps and any(has_subkind(notice, "unwrapped") for notice in notices):
         return ConfigError(
             f"there is no checkpoint in {run_files.directory}",
             why=NEVER_WRAPPED_CHECKPOINT_REASON,

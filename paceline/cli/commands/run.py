@@ -27,7 +27,7 @@ from paceline.cli.parsing.options import (
 )
 from paceline.cli.parsing.script import add_error_hints, misplaced_option_warnings, resolve_new_run
 from paceline.cli.parsing.script_inspection import literals_and_names_by_file
-from paceline.cli.parsing.script_kind import find_option_asked_by_script, library_warnings
+from paceline.cli.parsing.script_kind import library_warnings
 from paceline.cli.terminal import formatting
 from paceline.cli.terminal.console import Console, format_energy_and_cpu_line, format_result_line, format_run_header
 from paceline.cli.terminal.output import build_json_result, create_screen, print_error, print_json
@@ -141,9 +141,8 @@ def with_restart_request(engine: TrainingEngine, correctable: Collection[str]) -
         try:
             return engine(job, program, watch=watch, argv=argv)
         except UsageError as error:
-            options = find_option_asked_by_script(error)
-            if any(option in correctable for option in options):
-                raise RestartRequestError(error.what, options) from None
+            if any(option in correctable for option in error.required_options):
+                raise RestartRequestError(error.what, error.required_options) from None
             raise
 
     return train
@@ -284,16 +283,15 @@ def train_and_report(
     finally:
         console.clear_progress_line()
     with handle_signals([signal.SIGINT], signal.SIG_IGN):  # ignore Ctrl-C while the result is printed
-        is_stopped = isinstance(failure, Interrupted)
         tokens = sys.argv[1:] if job.engine != "torchrun" else ()
-        if failure is not None and not is_stopped:
+        if failure is not None and not isinstance(failure, Interrupted):
             console.end_partial_script_output_line()
             print_error(failure, sys.stderr, tokens)
         plot = _print_result(console, extras, next_command, job)
         if show.json:
             console.end_partial_script_output_line()
             print_json(build_json_result(job, console.summary, failure, {"plot": plot, **extras.json_fields}))
-        if failure is not None and is_stopped:
+        if isinstance(failure, Interrupted):
             console.end_partial_script_output_line()
             print_error(_interrupted_error_with_resume(failure, console, job), sys.stderr)
     return failure.exit_code if failure is not None else 0
@@ -337,9 +335,10 @@ def _print_result(console: Console, extras: ExtraResultOutput, next_command: str
     return plot
 
 
-def _interrupted_error_with_resume(failure: PacelineError, console: Console, job: Job) -> Interrupted:
+def _interrupted_error_with_resume(failure: Interrupted, console: Console, job: Job) -> Interrupted:
     """Returns the last message after a Ctrl-C or signal, with the command that continues the run."""
-    cause = failure.what.removeprefix("stopped").removesuffix(" by Ctrl-C") * failure.what.startswith("stopped")
+    by_signal = "" if failure.stopped_by in ("", "Ctrl-C") else f" by {failure.stopped_by}"
+    cause = f" while the run was {failure.activity}" if failure.activity else by_signal
     if console.run_directory is None:
         return Interrupted(f"Stopped{cause}.")
     if command := resume_command(Path(console.run_directory), job.engine):

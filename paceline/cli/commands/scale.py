@@ -39,11 +39,8 @@ def scale_run(arguments: Sequence[str], flags: Flags) -> int:
     if not isinstance(response, ScaleResponse):
         raise HostError(f"run {run.name!r} answers {type(response).__name__}")
     if response.error_class:
-        option, _, value = response.fix.partition(" ")
-        options = {option[2:]: value} if option in ("--workers", "--servers") else {}
-        fix = "" if options else response.fix
         raise errors.error_class_by_name(response.error_class, HostError)(
-            response.what, why=response.why, fix=fix, options=options
+            response.what, why=response.why, fix=response.fix, options=response.options
         )
     for line in response.output_lines:
         print(line)

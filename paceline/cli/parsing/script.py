@@ -26,7 +26,7 @@ from paceline.cli.parsing.options import (
     resolve_options,
 )
 from paceline.cli.parsing.script_inspection import possible_option_names, script_reads_arguments
-from paceline.cli.parsing.script_kind import detect_script_kind, find_option_asked_by_script, find_option_needing_wrap
+from paceline.cli.parsing.script_kind import detect_script_kind, find_option_needing_wrap
 from paceline.core.process.entrypoint import MODULE_FLAG, Script
 from paceline.core.process.script_source import find_script_file
 from paceline.errors import PacelineError, ScriptError, UsageError, format_warning
@@ -142,7 +142,7 @@ def misplaced_option_warnings(program: Script) -> list[str]:
 
 def add_error_hints(error: PacelineError, program: Script) -> PacelineError:
     """Adds a reason and a fix to the script's error, if the command line caused it or an example lacks a package."""
-    error.options |= find_option_asked_by_script(error)
+    error.options |= error.required_options
     if not isinstance(error, ScriptError) or error.fix:
         return error
     if "attempted relative import with no known parent package" in error.what:

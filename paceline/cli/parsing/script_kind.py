@@ -15,7 +15,7 @@ from paceline.config import Job
 from paceline.config.ddp_scripts import DDP_SCRIPT_LABELS
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.script_source import find_imported_names
-from paceline.errors import PacelineError, UsageError, format_warning
+from paceline.errors import UsageError, format_warning
 
 _LIGHTNING_PACKAGES = ("lightning", "pytorch_lightning", "lightning_fabric")
 # Rows of (kind of script, package, names in the package that indicate this kind). The first matching row decides.
@@ -31,7 +31,6 @@ _SIGNS = (
     ("ddp", "torch", ("DistributedDataParallel",)),
 )
 _LIBRARIES = {package for _, package, _ in _SIGNS}
-_ASKED_OPTION_PATTERN = re.compile(r"paceline run --(script-kind|workers) (\w+) SCRIPT")
 
 
 def detect_script_kind(program: Script) -> str | None:
@@ -56,16 +55,8 @@ def find_option_needing_wrap(values: Mapping[str, Any]) -> str:
     try:
         Job(**{**values, "name": "plain", "script_kind": "plain"})
     except UsageError as error:
-        flag, _, label = error.what.partition(" does not work with this ")
-        return flag if label == DDP_SCRIPT_LABELS["plain"] else ""
+        return error.refused_flag
     return ""
-
-
-def find_option_asked_by_script(error: PacelineError) -> dict[str, str]:
-    """Returns the option that a worker's error suggests as its fix, or {}. A worker raises such an error when the
-    script unexpectedly calls ``paceline.init`` or ``mp.spawn``."""
-    match = _ASKED_OPTION_PATTERN.fullmatch(error.fix) if isinstance(error, UsageError) else None
-    return {match[1].replace("-", "_"): match[2]} if match else {}
 
 
 def library_warnings(job: Job, program: Script) -> list[str]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 import json
 import os
-import re
 import signal
 import subprocess
 import sys
@@ -28,6 +27,7 @@ from paceline.protocol.restart_check import (
     STATE_FILE,
     STEPS_FILE,
     TRIAL_ENV_VAR,
+    UNRESTORED_FILE,
     ScriptChecksums,
     Trial,
     TrialResult,
@@ -36,7 +36,6 @@ from paceline.system.spawn import python_call_command
 
 _CONFIG_FILE = "config.toml"
 _RESULT_FILE = "result.msgpack"
-_NAMING_LINE = re.compile(r"may differ from an uninterrupted run in (.*)|may print other values of (.*) than")
 
 
 def run_trial(job: Job, program: Script, make_trial: Callable[[str], Trial], *, resumes: bool = True) -> TrialResult:
@@ -70,14 +69,13 @@ def train_in_sandbox(resumes: int) -> None:
     summary = {}
     with suppress(ValueError):
         summary = json.loads(ended.stdout.rstrip().rpartition("\n")[2])
-    lists = ["".join(match).split(" and ")[0] for match in _NAMING_LINE.findall(ended.stderr)]
     state = _read_if_present(directory / STATE_FILE)
     files = _hash_files_written_since(start_s)
     result = TrialResult(
         exit_code=ended.returncode,
         error=summary.get("error") or "",
         steps=summary.get("steps") or 0,
-        named=[*dict.fromkeys(name.strip("`") for names in lists for name in names.split(", "))],
+        named=[*dict.fromkeys(_read_if_present(directory / UNRESTORED_FILE).decode().splitlines())],
         state=msgspec.msgpack.decode(state, type=ScriptChecksums) if state else None,
         files={name: digest for name, (digest, _) in files.items()},
         file_sizes={name: size_bytes for name, (_, size_bytes) in files.items()},

@@ -114,7 +114,7 @@ def _train_jobs_sequentially(
         directory = Path(console.run_directory) if console.run_directory else None
         if isinstance(failure, Diverged):
             console.log(f"warning: this run is left out of the comparison: {failure.what}")
-        elif isinstance(failure, ConfigError) and failure.what.endswith(f"does not work with --pace {job.pace}"):
+        elif isinstance(failure, ConfigError) and failure.refused_flag == f"--pace {job.pace}":
             refused_paces[str(job.pace)] = failure
             console.log(f"note: {job.pace} is left out of the comparison: {failure.what}")
         elif failure is not None:

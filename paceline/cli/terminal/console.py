@@ -30,7 +30,7 @@ from paceline.cli.terminal.worker_table import format_bar, format_worker_table
 from paceline.config import Job
 from paceline.config.ddp_scripts import DDP_SCRIPT_LABELS
 from paceline.core.interpreter.stack_frames import CAN_READ_STACK
-from paceline.errors import format_names, format_warning
+from paceline.errors import WARNING_PREFIX, format_names, format_warning
 from paceline.events import (
     Epoch,
     LongWait,
@@ -44,7 +44,7 @@ from paceline.events import (
     WorkerStatuses,
     Wrapped,
 )
-from paceline.protocol.coordinator import NEVER_WRAPPED_WARNING
+from paceline.report.old_notices import has_subkind
 
 REDRAW_INTERVAL_S = 0.1
 PLAIN_LINE_INTERVAL_S = 10.0
@@ -60,8 +60,6 @@ MAX_LOGGED_VALUES = 3  # number of values from ``run.log`` that are shown beside
 ERASE_LINE = "\r\x1b[2K\x1b[0m"  # go to the start of the line, erase it, reset colours
 # Kinds of events that are not printed: they are routine, or the run's header or final error already reports them.
 SILENT_NOTICE_KINDS = {"join", "leave", "resume", "failed", "died"}
-# Lines with these prefixes are printed even with --quiet.
-ALWAYS_SHOWN_PREFIXES = ("warning: ", "first step not compared: ")
 _UNREADABLE_LOOPS_WARNING = format_warning(
     "with this Python, a replaced or resumed worker does not get the numbers of its `for` loops back",
     why="paceline reads them only in CPython 3.11 to 3.14. The `i` of `enumerate(loader)` begins at 0 again, and a "
@@ -171,14 +169,14 @@ class Console:
                 self.log(f"{line} ({record.reason})" if record.reason else line)
             case Notice():
                 self.has_lost_process |= record.kind == "died"
-                self.is_script_unwrapped |= record.text == NEVER_WRAPPED_WARNING
+                self.is_script_unwrapped |= has_subkind(record, "unwrapped")
                 # Hold back a worker's exception. It is printed later if the worker is replaced, else as the run's final
                 # error.
                 if record.kind == "raised":
                     self._pending_exception_messages.append(with_timestamp(record.text))
-                elif self._is_quiet and record.kind == "warning":
+                elif self._is_quiet and (record.kind == "warning" or has_subkind(record, "not_compared")):
                     new_screen(is_stderr=True).print(record.text, soft_wrap=True)
-                elif record.text.startswith("warning: ") or record.kind == "compared":
+                elif record.text.startswith(WARNING_PREFIX) or record.kind == "compared":
                     self.log(record.text)
                 # Print a process's death only if training continues. Otherwise the run's final error reports it.
                 elif record.kind not in SILENT_NOTICE_KINDS or (record.kind == "died" and not record.ends_run):
@@ -193,7 +191,7 @@ class Console:
         """Prints paceline's own lines above the progress line. With --quiet, prints only warnings, to stderr."""
         if self._is_quiet:
             for line in lines:
-                if str(line).startswith(ALWAYS_SHOWN_PREFIXES):
+                if str(line).startswith(WARNING_PREFIX):
                     new_screen(is_stderr=True).print(line, soft_wrap=True)
             return
         had_panel = self._erase_panel()

@@ -123,7 +123,8 @@ class UnwrappedCheck:
         self._steps_at_last_shard_loop_check = 0
         # Batch count at the start of the last loop over only this worker's shard.
         self._shard_only_loop_start_batch = -1
-        self._issued_warnings: set[str] = set()  # beginnings of the warnings that were already given
+        self._issued_warnings: set[str] = set()
+        self._has_warned_of_optimizer = False
 
     def record_initial_param_hashes(self, model: nn.Module) -> None:
         self._models_with_param_hashes.append(
@@ -158,11 +159,10 @@ class UnwrappedCheck:
             or self.is_check_due
             or (progress.num_worker_steps if dist_optimizers else progress.num_batches_read) == _FIRST_CHECK_STEP
         ):
-            warnings = [
-                *self._remote_warnings,
-                *self.unwrapped_optimizer_warnings(dist_optimizers),
-                *self._unwrapped_loader_warnings(num_loaders, progress),
-            ]
+            of_optimizers = [*self._remote_warnings, *self.unwrapped_optimizer_warnings(dist_optimizers)]
+            warnings = [] if self._has_warned_of_optimizer else of_optimizers
+            self._has_warned_of_optimizer |= bool(of_optimizers)
+            warnings += self._unwrapped_loader_warnings(num_loaders, progress)
             warnings += self._pre_wrap_scheduler_warnings(dist_optimizers, progress)
         if not is_stopped:
             warnings += self._overlong_lr_schedule_warnings(dist_optimizers, progress, at_end=at_end)
@@ -178,8 +178,8 @@ class UnwrappedCheck:
             warnings.append(_UNSUMMED_EVAL_WARNING)
         if not warnings:
             return []
-        new_warnings = [text for text in warnings if text.partition(",")[0] not in self._issued_warnings]
-        self._issued_warnings |= {text.partition(",")[0] for text in new_warnings}
+        new_warnings = [text for text in warnings if text not in self._issued_warnings]
+        self._issued_warnings.update(new_warnings)
         return new_warnings
 
     @property

@@ -67,17 +67,18 @@ def cannot_divide_error(loader_id: int, rank: int) -> ConfigError:
     )
 
 
-def by_shard_note(loader_id: int, source: ShardSource) -> str:
+def by_shard_note(loader_id: int, source: ShardSource) -> tuple[str, str]:
+    """Returns the kind and the text of the notice that says how the workers divide the shards."""
     scope, name = source.widest_stage
     if scope and source.is_ungrouped:
-        return format_warning(
+        return "alarm", format_warning(
             f"loader {loader_id} runs {name} once for each shard, which may change its samples and their order",
             why="an older version of paceline has begun this epoch so",
             fix="start a new run, or resume from a checkpoint at the end of an epoch",
         )
     where = {StageScope.GROUP: "on groups of them", StageScope.READER: "once in each process that reads"}.get(scope)
     note = f"note: the workers divide the {source.num_shards:,} shards of loader {loader_id}, in random order"
-    return f"{note}; {name} runs {where}" if where else note
+    return "note", f"{note}; {name} runs {where}" if where else note
 
 
 def read_whole_note(loader_id: int, source: ShardSource, reason: str, job: Job) -> str:

@@ -54,6 +54,7 @@ def build_optimizer_spec(
             f"SparseAdam does not work with --pace {pace}",
             why="workers then send the sum of several gradients, which is dense; SparseAdam needs sparse gradients",
             fix="--pace async, --pace sync or --pace local:16; or use SGD or Adagrad for the embeddings",
+            refused_flag=f"--pace {pace}",
         )
     settings = optimizers.get_hyperparameters(global_optimizer)
     row_wise_ids = {

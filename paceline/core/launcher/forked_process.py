@@ -238,7 +238,7 @@ def _run_and_report_errors(forked: ForkArguments) -> int:
         text = format_user_traceback(error)
         # Takes the line with the error's type and message. A SyntaxError has indented source lines before that line.
         line = next(line for line in "".join(traceback.format_exception_only(error)).splitlines() if line[:1] != " ")
-        failure = messages.ProcessFailed("ScriptError", f"{context.display_name} raised {line}", traceback=text)
+        failure = messages.ProcessFailed.from_script_exception(context.display_name, line, text)
         if (runtime := _get_local_runtime()) is not None:
             failure = explain_failure(failure, runtime)
         _checkpoint_after_error(error)

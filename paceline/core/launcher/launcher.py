@@ -77,7 +77,13 @@ class Launcher:
         # Dead workers are not replaced if worker 0 reads all workers' data, or if pipeline stages are remote processes.
         restarts = 0 if job.data == "served" or job.has_remote_stages else job.restarts
         min_workers = None if job.has_remote_stages else job.min_workers
-        coordinator = Coordinator(job.workers, job.servers, restarts=restarts, min_workers=min_workers)
+        coordinator = Coordinator(
+            job.workers,
+            job.servers,
+            restarts=restarts,
+            min_workers=min_workers,
+            log_directory=str(reporter.directory / "logs"),
+        )
         coordinator.party_names = tuple(job.parties)
         needs_wrap = job.script_kind in (None, "wrap") or (job.script_kind == "plain" and job.workers > 1)
         coordinator.should_warn_unwrapped = needs_wrap and "--help" not in config.args
@@ -234,9 +240,10 @@ class Launcher:
                 | messages.FileWriteStarted()
                 | messages.TorchFileSaved()
                 | messages.WeightsLoaded()
+                | messages.GradientFingerprint()
+                | messages.SharedSampleGradient()
+                | messages.PlateauLearningRateSet()
             ):
-                pass
-            case messages.GradientFingerprint() | messages.SharedSampleGradient() | messages.PlateauLearningRateSet():
                 pass
             case messages.CheckpointPart():
                 self._checkpoint_writer.add_worker_part(rank, message, descriptors[0])
@@ -251,7 +258,7 @@ class Launcher:
             case messages.UserNotice(text=text, kind=messages.SHOW_ONCE):
                 self._reporter.warn_once(text)
             case messages.UserNotice(text=text, kind=kind):
-                self._awaits_first_step_check &= kind != "compared"
+                self._awaits_first_step_check &= kind not in ("compared", "not_compared")
                 self._reporter.show_notice(kind, text)
             case messages.ForkserverReady(versions=versions):
                 self._reporter.run_info.versions = versions
@@ -326,7 +333,7 @@ class Launcher:
             self._awaits_first_step_check = False
             try:
                 self._reporter.show_notice(
-                    "compared", skipped_check_notice(self._job, "worker 0 was lost before it had compared")
+                    "not_compared", skipped_check_notice(self._job, "worker 0 was lost before it had compared")
                 )
             except errors.ConfigError as error:
                 self._handle_message("launcher", 0, messages.ProcessFailed.from_error(error))
@@ -368,13 +375,13 @@ class Launcher:
             for rank in range(self._coordinator.desired_num_workers, request.workers or 0):
                 self._shared_segments.reserve_memory_for_worker(rank)
         except errors.HostError as error:
-            return messages.ScaleResponse.from_failure(messages.ProcessFailed.from_error(error))
+            return messages.ScaleResponse.from_error(error)
         self._handle_message("launcher", 0, request)
         return response
 
     def _free_rank_of_lost_host(self, change: messages.HostStatusChanged) -> messages.ScaleResponse:
-        """Kills the proxy of a worker whose host is lost, without waiting for its connection to time out. Answers with
-        an error until a new proxy is ready for the worker's replacement."""
+        """Kills the proxy of a worker whose host is lost, without waiting for its connection to time out. The answer
+        is pending until a new proxy is ready for the worker's replacement."""
         rank = change.rank
         if self._run_state.num_deaths[rank] and self._run_state.wait_reasons[rank] == AWAITS_CONNECTION:
             self._ranks_being_freed.discard(rank)
@@ -384,7 +391,7 @@ class Launcher:
             failure = messages.ProcessFailed("WorkersLost", f"worker {rank} on {change.host} is lost")
             self._handle_message("worker", rank, failure)
             self._processes.kill("worker", rank)
-        return messages.ScaleResponse(error_class="UsageError", what="the change has begun")
+        return messages.ScaleResponse(is_pending=True)
 
     def _add_or_drop_remote_worker(self, change: messages.HostStatusChanged) -> messages.ScaleResponse:
         """Adds a remote host's worker when the host reconnects, or drops it at once when the host is lost."""
@@ -398,7 +405,7 @@ class Launcher:
             try:
                 self._shared_segments.reserve_memory_for_worker(rank)
             except errors.HostError as error:
-                return messages.ScaleResponse.from_failure(messages.ProcessFailed.from_error(error))
+                return messages.ScaleResponse.from_error(error)
             self._dispatch_to_coordinator(change)
             self._run_state.desired_workers = self._coordinator.desired_num_workers
         elif process_key in self._processes.live_pid_by_process:
@@ -406,7 +413,7 @@ class Launcher:
                 *process_key, messages.ProcessFailed("NotBack", f"worker {rank} on {change.host} is lost")
             )
             self._processes.kill(*process_key)
-        return messages.ScaleResponse(error_class="UsageError", what="the change has begun")
+        return messages.ScaleResponse(is_pending=True)
 
     def _apply_scale_request(self, request: messages.ScaleRequest) -> None:
         """Changes the number of workers or servers, as ``paceline scale`` has requested."""
@@ -491,12 +498,13 @@ class Launcher:
             self._processes.send_to_roles(("server",), memory, (fd,))
         for rank in effect.workers:
             self._processes.send(("worker", rank), memory, (fd,))
-        if request.kind == "exchange":
-            backend = self._reporter.report_optimizer_wrapped(
-                request.description, self._shared_segments.size_bytes(request.collective_id)
+        if (wrapped := request.wrapped) is not None:
+            size_bytes = self._shared_segments.size_bytes(request.collective_id)
+            self._reporter.write(
+                msgspec.structs.replace(wrapped, time_s=self._reporter.elapsed_s(), size_bytes=size_bytes)
             )
             self._stop_monitor.has_model = True
-            self._scale_handler.process_group_backend = backend or self._scale_handler.process_group_backend
+            self._scale_handler.process_group_backend = wrapped.groups or self._scale_handler.process_group_backend
 
     def _drop_worker_permanently(self, rank: int) -> None:
         self._checkpoint_writer.drop_worker(rank, is_run_stopping=self._run_state.is_interrupted)

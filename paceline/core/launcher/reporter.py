@@ -80,7 +80,7 @@ class RunReporter(RunRecorder):
         self._utf8_decoder = getincrementaldecoder("utf-8")("replace")
         self.add_process_to_run_info("front", os.getpid())
         if steps is not None:
-            self.show_notice("resume", f"continues from the checkpoint of step {steps:,}")
+            self.show_notice("restart", f"continues from the checkpoint of step {steps:,}")
             if warning := missing_state_warning(Path(config.resume_checkpoint), steps, job):
                 self.warn(warning)
         if documents is not None and (warning := restarted_epoch_warning(documents["state"], job)):
@@ -94,7 +94,11 @@ class RunReporter(RunRecorder):
     def show_notice(
         self, kind: str, text: str, role: str = "", rank: int | None = None, *, ends_run: bool = False
     ) -> None:
-        self.write(events.Notice(self.elapsed_s(), kind, text, role, rank, ends_run))
+        """Logs and shows a notice. ``kind``: a kind or subkind of ``events.Notice``."""
+        subkind = kind if kind in events.KIND_BY_SUBKIND else ""
+        self.write(
+            events.Notice(self.elapsed_s(), events.KIND_BY_SUBKIND.get(kind, kind), text, role, rank, ends_run, subkind)
+        )
 
     def warn(self, text: str, role: str = "", rank: int | None = None) -> None:
         self.show_notice("alarm", text, role, rank)
@@ -121,16 +125,6 @@ class RunReporter(RunRecorder):
         self._rank0_log_file = self._rank0_log_path.open("rb")
         self._rank0_log_file.seek(self._rank0_log_start_offset)
         self.write(events.Started(str(self.directory), list(self.run_info.processes), self._resume_step))
-
-    def report_optimizer_wrapped(self, what: str, size_bytes: int) -> str:
-        """Reports that an optimizer was wrapped, and how much shared memory it uses. Returns the backend that averages
-        its gradients, such as "nccl"; "" if they are averaged in shared memory."""
-        optimizer, _, rest = what.partition(" over ")
-        parameters, _, suffix = rest.partition(" parameters")
-        backend = suffix.partition(" by ")[2]
-        reason = suffix[2:-1] if suffix.startswith(" (") else ""
-        self.write(events.Wrapped(self.elapsed_s(), int(parameters), size_bytes, optimizer, backend, reason))
-        return backend
 
     def report_automatic_checkpoint(self, step: int) -> None:
         """Tells the user about a run's first checkpoint. Later checkpoints are only logged as events."""

@@ -20,6 +20,8 @@ from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import TypeAlias
 
+import msgspec
+
 from paceline import errors, events
 from paceline.config import NEVER, Job, config_file
 from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
@@ -161,7 +163,7 @@ def run_local(
     if job.profile:
         merge_traces(directory)
     if failure is not None:
-        raise _failure_to_error(failure, interrupts.first_stop_signal_name, directory)
+        raise _failure_to_error(failure, interrupts.first_stop_signal_name)
     if job.leave is not None and _mtime_ns(job.leave) == initial_mtime_ns:
         raise errors.HostError(
             f"no worker has written the trained weights to {job.leave}",
@@ -250,15 +252,13 @@ def _wait_or_kill(forkserver: ChildProcess) -> None:
         forkserver.wait()
 
 
-def _failure_to_error(failure: messages.ProcessFailed, stopped_by: str, directory: Path) -> errors.PacelineError:
-    error_class = errors.error_class_by_name(failure.error_class)
-    fix = failure.fix.replace("tail logs/", f"tail {shlex.quote(str(directory))}/logs/")
-    if error_class is errors.ScriptError:
-        error = errors.ScriptError(failure.what, why=failure.why, fix=fix, traceback=failure.traceback)
+def _failure_to_error(failure: messages.ProcessFailed, stopped_by: str) -> errors.PacelineError:
+    if failure.error_class == "Interrupted" and stopped_by:
+        failure = msgspec.structs.replace(failure, what=f"stopped by {stopped_by}")
+    error = failure.as_error(errors.PacelineError)
+    if isinstance(error, errors.ScriptError):
+        error.traceback = failure.traceback
         error.exit_code = failure.exit_code or error.exit_code
-        return error
-    what = f"stopped by {stopped_by}" if error_class is errors.Interrupted and stopped_by else failure.what
-    exception = error_class(what, why=failure.why, fix=fix)
-    if isinstance(exception, errors.WorkersLost | errors.Interrupted):
-        exception.stopped_by = stopped_by
-    return exception
+    elif isinstance(error, errors.WorkersLost | errors.Interrupted):
+        error.stopped_by = stopped_by
+    return error

@@ -5,7 +5,7 @@ from __future__ import annotations
 from paceline.config import Job
 from paceline.config.ddp_scripts import FIXED_WORLD_SIZE_REASON
 from paceline.protocol.coordinator import Coordinator
-from paceline.protocol.messages import ProcessFailed, ScaleRequest, ScaleResponse
+from paceline.protocol.messages import ScaleRequest, ScaleResponse
 from paceline.system.host_load import count_gpus
 
 
@@ -36,7 +36,7 @@ class ScaleRequestValidator:
                 )
             )
         if refused := self._find_refusal_reason(request):
-            return ScaleResponse.from_failure(refused)
+            return refused
         workers = _describe_count_change(
             "worker", coordinator.desired_num_workers, request.workers, *self._join_and_leave_timing_texts()
         )
@@ -58,87 +58,107 @@ class ScaleRequestValidator:
             )
         )
 
-    def _find_refusal_reason(self, request: ScaleRequest) -> ProcessFailed | None:
+    def _find_refusal_reason(self, request: ScaleRequest) -> ScaleResponse | None:
         job = self._job
         pace = self._job.pace
         workers = request.workers
         servers = request.servers
-        what = "the number of workers of this run cannot change"
-        why = ""
-        fix = "press Ctrl-C where the run was started, then: paceline resume"
+        fixed_workers = "the number of workers of this run cannot change"
+        resume = "press Ctrl-C where the run was started, then: paceline resume"
         if self._coordinator.is_ending:
-            what = "the run is ending"
-            why = "training is over"
-            fix = "paceline runs list"
-        elif job.is_ddp_script and servers is not None:
-            what = "no servers can be added to this run"
-            why = "its script is written for torchrun"
-            fix = ""
-        elif job.is_ddp_script and workers != job.workers:
-            why = FIXED_WORLD_SIZE_REASON
-            fix = f"start a new run: paceline run --workers {workers} SCRIPT"
-        elif servers is not None and not job.servers:
-            what = "no servers can be added to this run"
-            why = "the run was started without any, so its workers update the parameters"
-            fix = f"{fix} --servers 1"
-        elif servers is not None and servers < 1:
-            what = f"servers is {servers}; it must be 1 or more"
-            fix = "--servers 1"
-        elif servers is not None and job.server_hosts > 1:
-            what = f"the number of servers on {job.server_hosts} machines cannot change while the run is active"
-            why = "each has a part of the parameters that no other process has"
-            fix = f"{fix} --servers {servers}"
-        elif servers is not None and servers > job.server_limit:
-            what = f"servers is {servers}; the run has room for {job.server_limit}"
-            why = f"for more, start it with --max-servers {servers}"
-            fix = f"--servers {job.server_limit}"
-        elif workers is None:
+            return _refusal("the run is ending", why="training is over", fix="paceline runs list")
+        if job.is_ddp_script and servers is not None:
+            return _refusal("no servers can be added to this run", why="its script is written for torchrun")
+        if job.is_ddp_script and workers != job.workers:
+            return _refusal(
+                fixed_workers,
+                why=FIXED_WORLD_SIZE_REASON,
+                fix=f"start a new run: paceline run --workers {workers} SCRIPT",
+            )
+        if servers is not None and not job.servers:
+            return _refusal(
+                "no servers can be added to this run",
+                why="the run was started without any, so its workers update the parameters",
+                fix=f"{resume} --servers 1",
+            )
+        if servers is not None and servers < 1:
+            return _refusal(f"servers is {servers}; it must be 1 or more", servers=1)
+        if servers is not None and job.server_hosts > 1:
+            return _refusal(
+                f"the number of servers on {job.server_hosts} machines cannot change while the run is active",
+                why="each has a part of the parameters that no other process has",
+                fix=f"{resume} --servers {servers}",
+            )
+        if servers is not None and servers > job.server_limit:
+            return _refusal(
+                f"servers is {servers}; the run has room for {job.server_limit}",
+                why=f"for more, start it with --max-servers {servers}",
+                servers=job.server_limit,
+            )
+        if workers is None:
             return None
-        elif workers < 1:
-            what = f"workers is {workers}; it must be 1 or more"
-            fix = "--workers 1"
-        elif workers < (job.min_workers or 1):
-            what = f"workers is {workers}; the run was started with --min-workers {job.min_workers}"
-            fix = f"--workers {job.min_workers}"
-        elif workers == 1 and job.audit:
-            what = "workers is 1; --audit needs 2 or more"
-            fix = "--workers 2"
-        elif job.engine == "torchrun":
-            what = "paceline cannot change the number of workers of this run"
-            why = "torchrun has started them"
-            fix = ""
-        elif job.engine == "ssh":
-            what = "--hosts sets the number of workers of this run"
-            why = "HOST:N starts N workers on a machine"
-            fix = f"paceline scale --hosts {job.hosts}   (with the machines to continue on)"
-        elif job.has_remote_stages:
-            why = f"with layout {job.layout} each worker's parameters are in {job.stages} processes on several machines"
-            fix = f"{fix} --workers {workers}"
-        elif job.stages > 1 and self.process_group_backend and workers > 1:
-            why = f"with layout {job.layout} the gradients of a single worker stay on its GPUs"
-            fix = f"{fix} --workers {workers}"
-        elif self.process_group_backend == "nccl" and workers > (gpus := count_gpus()):
-            why = f"NCCL averages the gradients, and needs a GPU for each worker; this run has {gpus}"
-            fix = f"{fix} --workers {workers}"
-        elif job.data == "served":
-            why = "with --data served, worker 0 reads the data for the workers that were there at the start"
-            fix = f"{fix} --workers {workers}"
-        elif workers > job.worker_limit:
-            what = f"workers is {workers}; the run has room for {job.worker_limit}"
-            why = f"for more, start it with --max-workers {workers}"
-            fix = f"--workers {job.worker_limit}"
-        elif workers < pace.quorum:
-            what = f"workers is {workers}; pace {pace} needs {pace.quorum}"
-            fix = f"--workers {pace.quorum}"
-        else:
-            return None
-        return ProcessFailed("UsageError", what, why, fix)
+        if workers < 1:
+            return _refusal(f"workers is {workers}; it must be 1 or more", workers=1)
+        if job.min_workers and workers < job.min_workers:
+            return _refusal(
+                f"workers is {workers}; the run was started with --min-workers {job.min_workers}",
+                workers=job.min_workers,
+            )
+        if workers == 1 and job.audit:
+            return _refusal("workers is 1; --audit needs 2 or more", workers=2)
+        if job.engine == "torchrun":
+            return _refusal("paceline cannot change the number of workers of this run", why="torchrun has started them")
+        if job.engine == "ssh":
+            return _refusal(
+                "--hosts sets the number of workers of this run",
+                why="HOST:N starts N workers on a machine",
+                fix=f"paceline scale --hosts {job.hosts}   (with the machines to continue on)",
+            )
+        if job.has_remote_stages:
+            return _refusal(
+                fixed_workers,
+                why=f"with layout {job.layout} each worker's parameters are in {job.stages} processes "
+                "on several machines",
+                fix=f"{resume} --workers {workers}",
+            )
+        if job.stages > 1 and self.process_group_backend and workers > 1:
+            return _refusal(
+                fixed_workers,
+                why=f"with layout {job.layout} the gradients of a single worker stay on its GPUs",
+                fix=f"{resume} --workers {workers}",
+            )
+        if self.process_group_backend == "nccl" and workers > (gpus := count_gpus()):
+            return _refusal(
+                fixed_workers,
+                why=f"NCCL averages the gradients, and needs a GPU for each worker; this run has {gpus}",
+                fix=f"{resume} --workers {workers}",
+            )
+        if job.data == "served":
+            return _refusal(
+                fixed_workers,
+                why="with --data served, worker 0 reads the data for the workers that were there at the start",
+                fix=f"{resume} --workers {workers}",
+            )
+        if workers > job.worker_limit:
+            return _refusal(
+                f"workers is {workers}; the run has room for {job.worker_limit}",
+                why=f"for more, start it with --max-workers {workers}",
+                workers=job.worker_limit,
+            )
+        if workers < pace.quorum:
+            return _refusal(f"workers is {workers}; pace {pace} needs {pace.quorum}", workers=pace.quorum)
+        return None
 
     def _join_and_leave_timing_texts(self) -> tuple[str, str]:
         """Returns two phrases for the answer: when new workers join the run, and when workers leave the run."""
         if (self._job.assign == "lease" and not self.has_sharded_stream) or self._job.batches_per_step:
             return "after catching up with the others", "after the step in progress"
         return "after catching up with the others", f"at the end of epoch {self.current_epoch}"
+
+
+def _refusal(what: str, *, why: str = "", fix: str = "", **options: int) -> ScaleResponse:
+    """``options``: the nearest number of workers or servers that the run would accept."""
+    return ScaleResponse((), "UsageError", what, why, fix, options)
 
 
 def _describe_count_change(

@@ -23,6 +23,7 @@ _TYPE_KEY = "$"
 def pack(value: Any, tensors: TensorsByKey, path: str) -> Any:
     """Returns ``value`` as a JSON document. Its tensors are added to ``tensors`` without a copy, under keys that begin
     with ``path``. Raises ConfigError for anything but numbers, text, bytes, lists, tuples, dicts, tensors and arrays.
+    The error's ``__cause__`` names the value and its type.
     """
     match value:
         case None | bool():
@@ -64,12 +65,12 @@ def pack(value: Any, tensors: TensorsByKey, path: str) -> Any:
                 for index, (key, item) in enumerate(value.items())
             ]
             return {_TYPE_KEY: "pairs", "is": pairs}
-    value_type = type(value)
+    cause = TypeError(f"{path} is a {type(value).__module__}.{type(value).__qualname__}")
     raise ConfigError(
-        f"{path} is a {value_type.__module__}.{value_type.__qualname__}, which a checkpoint cannot hold",
+        f"{cause}, which a checkpoint cannot hold",
         why="checkpoints hold only numbers, text, lists, dicts and tensors, so that loading one never runs code",
         fix="return only such values from state_dict()",
-    )
+    ) from cause
 
 
 def unpack(document: Any, tensors: TensorsByKey) -> Any:

@@ -180,7 +180,7 @@ class SnapshotFileHooks:
                 f"{self._process_name} runs"
             )
             self._notify_user_once_per_file(
-                key, f"note: {what}; {self._process_name} gets the file as it was when the run started"
+                key, "note", f"note: {what}; {self._process_name} gets the file as it was when the run started"
             )
         return content
 
@@ -354,7 +354,7 @@ class SnapshotFileHooks:
             f"started"
         )
         fix = "if workers must agree on this file, give all the same one, and change only a copy while they train"
-        self._notify_user_once_per_file(key, format_warning(what, why=why, fix=fix))
+        self._notify_user_once_per_file(key, "warning", format_warning(what, why=why, fix=fix))
 
     def _untracked_file_key(self, file: str) -> str | None:
         """Returns the key that a user's module or settings file would have in the snapshot; None for other files."""
@@ -396,9 +396,9 @@ class SnapshotFileHooks:
     def _relative_display_path(self, key: str) -> str:
         return os.path.relpath(key, self._snapshot.directory)
 
-    def _notify_user_once_per_file(self, key: str, text: str) -> None:
-        """Notifies the user once per file. From other threads and DataLoader processes, writes to the log instead."""
-        if not self._set_marker(f"{_NOTIFIED_MARKER}-{text.partition(':')[0]}", key):
+    def _notify_user_once_per_file(self, key: str, kind: str, text: str) -> None:
+        """Notifies the user once per file and kind. From other threads and DataLoader processes, writes to the log."""
+        if not self._set_marker(f"{_NOTIFIED_MARKER}-{kind}", key):
             return
         with suppress(ChannelClosedError, OSError):
             if self._notify_user and os.getpid() == self._pid and threading.current_thread() is threading.main_thread():

@@ -14,11 +14,13 @@ from torch import nn
 
 from paceline.core.interpreter.loop_positions import for_loop_target_variables
 from paceline.core.interpreter.stack_frames import VariableScope, user_scopes_on_stack
+from paceline.core.process.trial_files import append_to_trial_file
 from paceline.core.variables import value_restorer
 from paceline.core.variables.value_nodes import VariablePath
 from paceline.core.variables.variable_changes import VariableChange
 from paceline.core.variables.variable_uses import VariableUse, VariableUses, parse_user_sources
 from paceline.errors import format_names, format_warning
+from paceline.protocol.restart_check import UNRESTORED_FILE
 
 ALL_VARIABLES_LABEL = "all its variables"
 
@@ -76,6 +78,7 @@ class RestoreReport:
             lines.append(format_warning(what, why=why, fix="; or ".join(fixes)))
         if printed := [name for name, use in use_by_name.items() if use is VariableUse.OUTPUT]:
             lines.append(f"note: {subject} may print other values of {quote_names(printed)} than an uninterrupted run")
+        append_to_trial_file(UNRESTORED_FILE, "".join(f"{name}\n" for name in (*serious, *printed)))
         return "\n".join(lines)
 
 

@@ -24,6 +24,7 @@ from paceline.core.memory.worker_slot import vector_views
 from paceline.core.params.flat_layout import FlatLayout, build_layout, checksum, describe_mismatch
 from paceline.core.process.process_context import ProcessContext
 from paceline.errors import ConfigError
+from paceline.events import Wrapped
 from paceline.protocol import messages
 from paceline.protocol.sync_steps import EXITED, Waiting
 from paceline.system import segment
@@ -71,12 +72,13 @@ class Collectives:
         per_worker_regions: tuple[tuple[int, int, int], ...] = (),
         *,
         keep_descriptor: bool = False,
+        wrapped: Wrapped | None = None,
     ) -> tuple[Any, bytes]:
         """Allocates memory that all workers share. Returns it and the ``spec`` bytes that worker 0 has passed.
 
         Blocks until all workers have called this. ``per_worker_regions`` lists the per-worker arrays in the memory,
         each as (start, bytes per worker, workers). If ``keep_descriptor`` is True, the memory's file descriptor stays
-        open.
+        open. ``wrapped``: describes the optimizer that the memory is for.
         """
         self._before_collective_callback()
         self.last_collective_id += 1
@@ -84,7 +86,14 @@ class Collectives:
         done[self._rank] = max(done[self._rank], self.last_collective_id)
         self._channel.send(
             messages.RequestMemory(
-                self.last_collective_id, kind, spec, size, description, per_worker_regions, self._get_call_site()
+                self.last_collective_id,
+                kind,
+                spec,
+                size,
+                description,
+                per_worker_regions,
+                self._get_call_site(),
+                wrapped,
             )
         )
         # Mark this worker as waiting, so that other workers' steps do not wait for it. A restarted worker that has not
@@ -240,18 +249,17 @@ class Collectives:
         host.
         """
         spec = dist_optimizer.spec
-        description = f"{type(dist_optimizer.optimizer).__name__} over {spec.param_layout.numel} parameters"
-        description += (
-            f" by {spec.process_group_backend}"
-            if spec.process_group_backend
-            else f" ({dist_optimizer.reduce_backend.fallback_reason})"
-            if dist_optimizer.reduce_backend.fallback_reason
-            else ""
-        )
+        backend = spec.process_group_backend
+        reason = "" if backend else dist_optimizer.reduce_backend.fallback_reason
+        wrapped = Wrapped(0.0, spec.param_layout.numel, 0, type(dist_optimizer.optimizer).__name__, backend, reason)
+        description = f"{wrapped.optimizer} over {wrapped.parameters} parameters"
+        description += f" by {backend}" if backend else f" ({reason})" if reason else ""
         data = msgspec.msgpack.encode(spec)
         size = size_bytes(spec)
         regions = lazily_reserved_regions(spec)
-        memory, first = self.allocate_shared("exchange", data, size, description, regions, keep_descriptor=True)
+        memory, first = self.allocate_shared(
+            "exchange", data, size, description, regions, keep_descriptor=True, wrapped=wrapped
+        )
         try:
             check_spec_matches(spec, first, self._rank, is_restarted=not self.has_joined_run)
             dist_optimizer.attach_shared_memory(OptimizerMemory(memory, spec), self.last_collective_id, on_log_entry)

@@ -17,6 +17,7 @@ from paceline.core.epochs.script_loops import ScriptLoopTracker
 from paceline.core.interpreter.stack_frames import user_scopes_on_stack
 from paceline.core.params.flat_layout import checksum
 from paceline.core.process import process_context
+from paceline.core.process.trial_files import append_to_trial_file, current_trial
 from paceline.core.variables import value_nodes
 from paceline.core.variables.checksums import as_byte_array, is_plain_dense, sample_elements
 from paceline.core.variables.object_attributes import is_captured_library
@@ -27,7 +28,7 @@ from paceline.core.variables.variable_uses import find_derived_names, parse_user
 from paceline.core.worker.extension import Extension
 from paceline.core.worker.runtime import WorkerRuntime
 from paceline.protocol import messages
-from paceline.protocol.restart_check import FAULT_FILE, STATE_FILE, STEPS_FILE, TRIAL_ENV_VAR, ScriptChecksums, Trial
+from paceline.protocol.restart_check import FAULT_FILE, STATE_FILE, STEPS_FILE, ScriptChecksums, Trial
 
 _UNCOMPARED_KINDS = (value_nodes.IGNORED, value_nodes.OPAQUE, value_nodes.CYCLE, value_nodes.MODEL_TENSOR)
 _MAX_PATH_LENGTH = 4
@@ -36,8 +37,8 @@ _MAX_SAMPLED_VALUES = 256
 
 def probes_of_paceline_check(runtime: WorkerRuntime, loops: ScriptLoopTracker) -> list[Extension]:
     """Returns this worker's probe for ``paceline check``; an empty list under any other command."""
-    text = os.environ.get(TRIAL_ENV_VAR)
-    return [RestartProbe(runtime, msgspec.json.decode(text, type=Trial), loops)] if text else []
+    trial = current_trial()
+    return [] if trial is None else [RestartProbe(runtime, trial, loops)]
 
 
 class RestartProbe(Extension):
@@ -58,9 +59,7 @@ class RestartProbe(Extension):
         step = self._runtime.step_number + 1
         if self._runtime.rank == 0 and step > self._last_step:
             self._last_step = step
-            descriptor = os.open(Path(self._trial.directory, STEPS_FILE), os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
-            os.write(descriptor, b".")
-            os.close(descriptor)
+            append_to_trial_file(STEPS_FILE, ".")
         is_compared = self._runtime.rank == 0 and 0 < self._trial.compared_step <= step
         if is_compared and (path := self._claim_file(STATE_FILE)):
             path.write_bytes(msgspec.msgpack.encode(self._read_checksums()))

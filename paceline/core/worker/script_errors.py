@@ -16,16 +16,15 @@ _BAD_BATCH_SAMPLER_TEXT = "batch_sampler should be torch.utils.data.sampler.Batc
 def explain_failure(failure: ProcessFailed, runtime: LocalRuntime) -> ProcessFailed:
     """Returns the script's error ``failure``, with a cause and a fix added if it matches a known mistake."""
     job = runtime.job
-    what = failure.what
     if failure.why or (job.batches_per_step or job.workers) == 1 or job.data == "own":
         return failure
-    has_no_group = _NO_PROCESS_GROUP_TEXT in what
+    has_no_group = _NO_PROCESS_GROUP_TEXT in failure.exception
     progress = runtime.components.progress
     epoch_tracker = runtime.epoch_tracker
     is_unsummed = not epoch_tracker.loaders.active and progress.last_eval_start_batch >= max(
         progress.batch_count_at_last_sum, 0
     )
-    if is_unsummed and (has_no_group or "raised AssertionError" in what):
+    if is_unsummed and (has_no_group or failure.exception.startswith("AssertionError")):
         return replace(
             failure,
             why="the loader of the evaluation is wrapped, so each worker has seen only its own part of the data",
@@ -34,14 +33,15 @@ def explain_failure(failure: ProcessFailed, runtime: LocalRuntime) -> ProcessFai
     if has_no_group:
         why = "workers of paceline do not use torch.distributed's process group"
         return replace(failure, why=why, fix="run.rank in place of torch.distributed.get_rank()")
-    if _BAD_BATCH_SAMPLER_TEXT in what:
+    if _BAD_BATCH_SAMPLER_TEXT in failure.exception:
         why = "a wrapped loader has paceline's own batch_sampler, and cannot be rebuilt around it"
         return replace(failure, why=why, fix="Ignite's Engine in place of DeterministicEngine (deterministic=False)")
     size = next(
         (
             loader.batch_size
             for loader in epoch_tracker.loaders.wrapped
-            if progress.current_batch_size < loader.batch_size and _mentions_number(what, loader.batch_size)
+            if progress.current_batch_size < loader.batch_size
+            and _mentions_number(failure.exception, loader.batch_size)
         ),
         None,
     )

@@ -172,13 +172,13 @@ class Worker:
             if source is None or sharded_stream.read_whole_reason(loader, source, self.job):
                 raise sharded_stream.cannot_divide_error(index, self.rank)
         is_by_shard = reading >= READ_BY_SHARD
-        note = (
+        kind, note = (
             sharded_stream.by_shard_note(index, source)
             if is_by_shard
-            else sharded_stream.read_whole_note(index, source, reason, self.job)
+            else ("note", sharded_stream.read_whole_note(index, source, reason, self.job))
         )
         if note and self.rank == 0:
-            self.runtime.show_notice(note, "note" if note.startswith("note") else "alarm")
+            self.runtime.show_notice(note, kind)
         return index, source if is_by_shard else None
 
     def register_models(self, models: Sequence[nn.Module]) -> None:

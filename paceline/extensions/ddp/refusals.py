@@ -14,10 +14,16 @@ _WHY = "every worker has the whole model, and a replacement can repeat only coll
 
 
 def refuse(what: str, *, why: str = _WHY, fix: str = "") -> NoReturn:
+    raise ConfigError(
+        f"the script uses {what}, which paceline run does not support", why=why, fix=fix or torchrun_command()
+    )
+
+
+def torchrun_command() -> str:
+    """Returns the command that runs this script under torchrun."""
     spec = getattr(sys.modules["__main__"], "__spec__", None)
     script = ["-m", spec.name.removesuffix(".__main__")] if spec else sys.argv[:1]
-    command = shlex.join(["torchrun", "--nproc-per-node", os.environ["WORLD_SIZE"], *script, *sys.argv[1:]])
-    raise ConfigError(f"the script uses {what}, which paceline run does not support", why=why, fix=fix or command)
+    return shlex.join(["torchrun", "--nproc-per-node", os.environ["WORLD_SIZE"], *script, *sys.argv[1:]])
 
 
 def refusing_function(what: str) -> Callable[..., NoReturn]:

@@ -33,7 +33,7 @@ from paceline.core.process.user_traceback import is_user_file, is_user_module
 from paceline.core.variables.rng_states import global_rng_states, global_rngs, set_rng_state
 from paceline.errors import ConfigError, UsageError, format_names, format_warning
 from paceline.extensions.ddp.ddp_worker import DdpWorker
-from paceline.extensions.ddp.refusals import refuse
+from paceline.extensions.ddp.refusals import refuse, torchrun_command
 from paceline.extensions.ddp.script_snapshots import texts_with_digits
 from paceline.extensions.ddp.spawn_arguments import UnsupportedValueError, decode_value, encode_value
 
@@ -153,19 +153,26 @@ class SpawnRunner:
         start(process)
 
     def _check_run_fits(self, nprocs: int) -> None:
-        """Raises UsageError if the run's options do not fit this ``mp.spawn`` call, and ConfigError if none would. If
-        the error's suggested command ends in SCRIPT, ``paceline run`` restarts itself with the suggested option."""
+        """Raises UsageError if the run's options do not fit this ``mp.spawn`` call, and ConfigError if none would.
+        ``paceline run`` restarts itself with the error's ``required_options``."""
         job = self._worker.job
         if job.script_kind != "spawn" and not (dist.is_initialized() or self._worker.log.num_steps):
             what = "the script calls mp.spawn, but was started in all workers"
-            raise UsageError(what, fix="paceline run --script-kind spawn SCRIPT")
+            raise UsageError(
+                what, fix="paceline run --script-kind spawn SCRIPT", required_options={"script_kind": "spawn"}
+            )
         if not self._are_others_waiting:
             self._refuse("mp.spawn within a rank", "each worker would start all ranks again")
         if nprocs != job.workers and self._has_spawned:
             self._refuse("mp.spawn with several numbers of processes", "the number of workers cannot change")
         if nprocs != job.workers:
             what = f"the script calls mp.spawn with nprocs={nprocs}, but the run's number of workers is {job.workers}"
-            raise UsageError(what, why="each process is a worker", fix=f"paceline run --workers {nprocs} SCRIPT")
+            raise UsageError(
+                what,
+                why="each process is a worker",
+                fix=f"paceline run --workers {nprocs} SCRIPT",
+                required_options={"workers": str(nprocs)},
+            )
 
     def _refuse(self, what: str, why: str) -> NoReturn:
         refuse(what, why=why, fix=self._python_command)
@@ -197,7 +204,7 @@ class SpawnRunner:
                 if request.code or worker.runtime.finished:  # a plain ``sys.exit(0)`` ends only this rank's function
                     raise
             except ConfigError as error:
-                error.fix = self._python_command if error.fix.startswith("torchrun ") else error.fix
+                error.fix = self._python_command if error.fix == torchrun_command() else error.fix
                 raise
         if versions != [tensor._version for tensor in tensors]:
             self._refuse("a tensor among the arguments of mp.spawn that a rank changes", "each worker has its own copy")

@@ -19,7 +19,7 @@ import torch
 from msgspec.structs import replace
 from torch import Tensor, optim
 
-from paceline.errors import ConfigError, HostError
+from paceline.errors import WARNING_PREFIX, ConfigError, HostError
 from paceline.extensions.embeddings import admission_sketch, lookup_kernels
 from paceline.extensions.embeddings.lookups import Lookup, read_lookup
 from paceline.extensions.embeddings.record_log import LIVE_BIT
@@ -312,7 +312,7 @@ def step_tables(gradients: Mapping[LocalRows, TableGradient], optimizer: RowOpti
         members[0].store.apply_step(step, join_tables(by_table), dict.fromkeys(by_table, optimizer))
     for rows in gradients:
         for text in rows._take_new_warnings():
-            warnings.warn(text.removeprefix("warning: "), stacklevel=4)  # points to the script's optimizer.step()
+            warnings.warn(text.removeprefix(WARNING_PREFIX), stacklevel=4)  # points to the script's optimizer.step()
     with suppress(HostError):  # the step is applied, and a table that cannot move stays where it is
         _form_groups([rows for rows in gradients if not rows._is_grouped])
 

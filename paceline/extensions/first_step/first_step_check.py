@@ -417,7 +417,7 @@ class FirstStepCheck:
 
 def report_skipped_check(worker: Worker, why: str, notify_user: Callable[[str, str], None]) -> None:
     """Tells the user that the first-step check was skipped. With ``--check-first-step error``, raises ConfigError."""
-    notify_user(skipped_check_notice(worker.job, why), "compared")
+    notify_user(skipped_check_notice(worker.job, why), "not_compared")
 
 
 def _retry_with_one_sample_per_half(

@@ -46,7 +46,7 @@ def _select_checks(
     if restart := runtime.variable_calls.restart_reason:
         if restart == RESUMED and worker.rank == 0:  # only a notice, since the run's first step is already over
             worker.before_first_step_callback = partial(
-                notify_user, "first step not compared: the run is resumed", "compared"
+                notify_user, "first step not compared: the run is resumed", "not_compared"
             )
         return []  # if worker 0 died before its comparison, the launcher has already told the user
     if not isinstance(runtime, LocalRuntime) or job.stages > 1 or job.parties:

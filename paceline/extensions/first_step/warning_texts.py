@@ -6,9 +6,9 @@ import msgspec
 
 from paceline.extensions.first_step.gradient_sketches import WholeVsHalvesComparison
 
-_USE_MEAN_FIX = "loss / len(inputs), which is a mean; or multiply SGD's learning rate by the number of workers"
+_USE_MEAN_FIX = "loss / len(inputs), which is a mean; or multiply SGD's learning rate by {}"
 _PER_SAMPLE_LOSS_FIX = 'the loss of each sample (reduction="none"), then .mean(); or run.wrap(loader, count=...)'
-_CLIP_FIX = "torch.nn.utils.clip_grad_norm_(model.parameters(), ...), which clips the average of all workers"
+_CLIP_FIX = "torch.nn.utils.clip_grad_norm_(model.parameters(), ...), which clips the average of {}"
 _CARRIED_STATE_FIX = (
     "for an average: average = run.mean(average); for values of each sample: paceline run --assign hash"
 )
@@ -48,17 +48,17 @@ def _reword_for_batches_per_step(
     """
     if count == 1 and relation.kind not in ("writes", "carries"):  # with one batch per step, no gradients are averaged
         return WarningText()
-    what = text.what.replace("all workers' batches", "all batches of a step together")
+    what = _describe_difference(relation, "all batches of a step together")
     match relation.kind:
         case "sum":
             what = "the loss is a sum over the batch, but gradients are averaged over the batches of a step"
             why = f"a step gets 1/{count} of the gradient of one process on all its batches together"
-            return WarningText(what, why, _USE_MEAN_FIX.replace("the number of workers", str(count)))
+            return WarningText(what, why, _USE_MEAN_FIX.format(count))
         case "weights":
             return WarningText(what, text.why, text.fix)
         case "changes":
             why = "between loss.backward() and optimizer.step() the script changes the gradient of each batch alone"
-            return WarningText(what, why, _CLIP_FIX.replace("all workers", "the step's batches"))
+            return WarningText(what, why, _CLIP_FIX.format("the step's batches"))
         case "writes" | "divisor" | "pads":
             return text
         case "carries":
@@ -74,6 +74,11 @@ def _reword_for_batches_per_step(
     )
 
 
+def _describe_difference(relation: WholeVsHalvesComparison, batches: str) -> str:
+    percent = format(100 * relation.relative_difference, ".2g" if relation.relative_difference < 0.995 else ".0f")
+    return f"gradients can be {percent} % away from those of one process on {batches}"
+
+
 def _top_suspect_tensor_or_divisor(relation: WholeVsHalvesComparison) -> str:
     return relation.suspect_names[0] if relation.suspect_names else ""
 
@@ -82,19 +87,16 @@ def _multi_worker_warning(
     relation: WholeVsHalvesComparison, *, is_batch_norm: bool, split_batches: bool
 ) -> WarningText:
     suspect = _top_suspect_tensor_or_divisor(relation)
-    percent = (
-        f"{100 * relation.relative_difference:.2g}"
-        if relation.relative_difference < 0.995
-        else f"{100 * relation.relative_difference:.0f}"
-    )
-    what = f"gradients can be {percent} % away from those of one process on all workers' batches"
+    what = _describe_difference(relation, "all workers' batches")
     match relation.kind:
         case "equal" | "unknown":
             return WarningText()
         case "sum":
             what = "the loss is a sum over the batch, but gradients are averaged over the workers"
             return WarningText(
-                what, "n workers get 1/n of the gradient of one process on all their batches", _USE_MEAN_FIX
+                what,
+                "n workers get 1/n of the gradient of one process on all their batches",
+                _USE_MEAN_FIX.format("the number of workers"),
             )
         case "divisor":
             what = "the loss is divided by a fixed batch size, but workers get batches of other sizes"
@@ -116,7 +118,7 @@ def _multi_worker_warning(
             )
         case "changes":
             why = "between loss.backward() and optimizer.step() the script changes the gradient by what each worker has"
-            return WarningText(what, why, _CLIP_FIX)
+            return WarningText(what, why, _CLIP_FIX.format("all workers"))
         case "writes":
             what = f"the script sets {suspect} from its batch, and each worker has another batch"
             return WarningText(what, "one process would set it from the samples of all workers")

@@ -90,7 +90,7 @@ class StoreUploader:
         try:
             self._thread.join(min(2.0, stall_timeout_s))
             if self._thread.is_alive():
-                self._notify(f"copying the run to {self._address}; Ctrl-C skips this")
+                self._notify(f"copying the run to {self._address}; Ctrl-C skips this", "store")
             while self._thread.is_alive() and self._idle_s < stall_timeout_s:
                 self._thread.join(_POLL_INTERVAL_S)
         except KeyboardInterrupt:
@@ -143,7 +143,7 @@ class StoreUploader:
         if is_last or self._is_failing or self._copied_checkpoint is None:
             is_finished = is_last and commit.run.final_step is not None
             what = "the finished run" if is_finished else f"step {commit.checkpoint_step}"
-            self._notify(f"{what} is copied to {self._writer.open().address}")
+            self._notify(f"{what} is copied to {self._writer.open().address}", "store")
         self._copied_checkpoint = checkpoint
         self._is_failing = False
 
@@ -171,8 +171,8 @@ class StoreUploader:
         what = f"the end of the run is not copied to the store; keep {self._directory}"
         self._notify(format_warning(what, why=why, fix=fix))
 
-    def _notify(self, text: str) -> None:
-        notice = Notice(self._elapsed_s, "alarm" if text.startswith("warning: ") else "store", text)
+    def _notify(self, text: str, kind: str = "alarm") -> None:
+        notice = Notice(self._elapsed_s, kind, text, subkind="")
         # Write the notice to events.jsonl directly, because the launcher may have ended.
         with suppress(OSError), (self._directory / "events.jsonl").open("ab") as file:
             file.write(msgspec.json.encode(notice) + b"\n")

@@ -84,7 +84,7 @@ class ScaleHostsListener:
             if self.new_job is not None or not launcher.try_request(messages.StopForRestart()):
                 raise UsageError("the run is starting or ending", why="try again in a moment")
         except PacelineError as error:
-            return messages.ScaleResponse.from_failure(messages.ProcessFailed.from_error(error))
+            return messages.ScaleResponse.from_error(error)
         self.new_job = job
         workers = format_count_with_noun(job.workers, "worker")
         return messages.ScaleResponse((f"the run saves a checkpoint, and continues with {workers} on {hosts}",))

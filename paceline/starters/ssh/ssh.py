@@ -176,7 +176,7 @@ class SshClusterRunner:
                 self._job = previous_job
                 self.open(self._log)
         except KeyboardInterrupt:
-            raise Interrupted("stopped while the run was moving to other machines") from None
+            raise Interrupted.during("moving to other machines") from None
         return f"{warning}{describe_restart(self._resume_checkpoint, self._job.workers)} on {self._job.hosts}"
 
     def _run_on_current_hosts(

@@ -65,7 +65,13 @@ class SshCoordinator:
     reserved_port_sockets: Sequence[socket.socket]
     start_agent_fn: AgentStarter | None = None
 
-    def run(self, resume: LoadedCheckpoint | None, watch: Callable[[Record], None], notice: str = "") -> Summary:
+    def run(
+        self,
+        resume: LoadedCheckpoint | None,
+        watch: Callable[[Record], None],
+        notice: str = "",
+        notice_kind: str = "machine",
+    ) -> Summary:
         """Trains until the run ends. ``notice``: a first line for the run's event log.
 
         Raises the run's error, CoordinatorSteppedDownError or HostsChangedError.
@@ -96,7 +102,7 @@ class SshCoordinator:
         os.environ.pop(KEY_FILE_ENV_VAR, None)
         os.environ[KEY_ENV_VAR] = config.job_key_hex  # the proxy processes read the job key from the environment
         try:
-            return supervisor.run(resume, on_record, notice)
+            return supervisor.run(resume, on_record, notice, notice_kind)
         except PacelineError as error:
             explained = self._explain_end(error, agents, scale_listener.new_job)
             if isinstance(explained, CoordinatorSteppedDownError | HostsChangedError):

@@ -132,7 +132,7 @@ class SshStarter:
             waited_s = time.monotonic() - start_s
             has_lost_host |= any(map(agents.is_lost, self._available_hosts))
             if agents.should_stop_training:
-                raise Interrupted("stopped while the run was returning to its last checkpoint")
+                raise Interrupted.during("returning to its last checkpoint")
             if not needed_hosts <= set(agents.connected_hosts):
                 if waited_s > self._job.return_timeout:
                     raise WorkersLost("a machine with pipeline stages has not returned")

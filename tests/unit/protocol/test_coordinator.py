@@ -25,7 +25,7 @@ from paceline.protocol.effects import (
 )
 from paceline.protocol.server_group import encode_server_group
 
-SCRIPT_FAILURE = messages.ProcessFailed("ScriptError", "worker 1 raised ValueError: no", traceback="Traceback ...")
+SCRIPT_FAILURE = messages.ProcessFailed.from_script_exception("worker 1", "ValueError: no", "Traceback ...")
 EXIT_FAILURE = messages.ProcessFailed("ScriptError", "worker 1: the script exited with 1", exit_code=1)
 
 
@@ -177,7 +177,7 @@ def test_script_without_wrap_gets_notice_at_end() -> None:
     notice, done = effects(Coordinator(2, 0), finished(0), finished(1), died(0), died(1))[-2:]
     assert done == StopServers()
     assert isinstance(notice, ShowMessage)
-    assert notice.kind == "warning"
+    assert notice.kind == "unwrapped"
     assert "never called run.wrap" in notice.text
 
 

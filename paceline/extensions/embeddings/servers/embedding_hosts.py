@@ -166,6 +166,7 @@ def _servers_lost_error(host: HostServerAddresses, error: OSError, *, was_connec
             fix=firewall_advice(),
         )
     return ServerLost(
-        f"the embedding servers on {host_name} are lost, with their rows since the last checkpoint",
-        why=f"their machine does not answer, or their parent process was killed: {error.strerror or error}",
+        f"the embedding servers on {host_name} are lost",
+        why=f"their machine does not answer, or their parent process was killed: {error.strerror or error}; "
+        "their rows since the last checkpoint are lost too",
     )

@@ -105,7 +105,9 @@ def test_compare_omits_diverged_pace(capsys: pytest.CaptureFixture[str]) -> None
 
 
 def test_compare_tries_unsupported_pace_only_once(capsys: pytest.CaptureFixture[str]) -> None:
-    engine = SequentialEngine(ConfigError("paceline.Embedding does not work with --pace local:16"))
+    engine = SequentialEngine(
+        ConfigError("paceline.Embedding does not work with --pace local:16", refused_flag="--pace local:16")
+    )
     assert run_compare(["train.py"], {"pace": "sync,local:16,async", "seeds": "2", "json": True}, engine) == 0
     out, err = capsys.readouterr()
     assert [str(job.pace) for job in engine.jobs] == ["sync", "local:16", "async", "sync", "async"]

@@ -13,17 +13,20 @@ import pytest
 from paceline.core.launcher.control_socket import SOCKET_FILE_NAME, ControlSocket, send_control_request
 from paceline.errors import HostError, UsageError
 from paceline.protocol import messages
+from paceline.starters.launcher_client import LauncherClient
 
 
 @contextmanager
-def serve_requests(directory: Path) -> Iterator[None]:
-    """A run that answers with what it was asked for."""
+def serve_requests(directory: Path, response: messages.ScaleResponse | None = None) -> Iterator[None]:
+    """A run that answers with ``response``, or else with what it was asked for."""
     control = ControlSocket(directory)
     over = threading.Event()
 
     def live() -> None:
         while not over.is_set():
-            control.serve_pending_requests(lambda question: messages.ScaleResponse((f"{question.workers} workers",)))
+            control.serve_pending_requests(
+                lambda question: response or messages.ScaleResponse((f"{question.workers} workers",))
+            )
 
     thread = threading.Thread(target=live)
     thread.start()
@@ -82,3 +85,11 @@ def test_stale_socket_of_killed_run_is_replaced(tmp_path: Path) -> None:
         send_control_request(tmp_path, messages.ScaleRequest(2))
     with serve_requests(tmp_path):
         assert send_control_request(tmp_path, messages.ScaleRequest(2)) == messages.ScaleResponse(("2 workers",))
+
+
+@pytest.mark.parametrize("is_pending", [True, False])
+def test_pending_change_does_not_count_as_done(tmp_path: Path, is_pending: bool) -> None:
+    client = LauncherClient()
+    client.run_directory = tmp_path
+    with serve_requests(tmp_path, messages.ScaleResponse(is_pending=is_pending)):
+        assert client.try_request(messages.HostStatusChanged(1, "b", is_reconnected=False)) != is_pending

@@ -75,4 +75,4 @@ def test_batches_per_step_keeps_result_and_audit_needs_two_workers() -> None:
         answers.describe_or_refuse(ScaleRequest(workers=3)).output_lines[-1]
         == "each step still has 4 batches, so the result stays the same"
     )
-    assert answers.describe_or_refuse(ScaleRequest(workers=1)).fix == "--workers 2"
+    assert answers.describe_or_refuse(ScaleRequest(workers=1)).options == {"workers": 2}
