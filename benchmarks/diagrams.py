@@ -183,6 +183,31 @@ def replacement() -> Diagram:
     return picture
 
 
+def machines() -> Diagram:
+    """The processes of three machines at `sync`, and what they send each other."""
+    picture = Diagram("Three machines all-reduce gradients. The first coordinates, and the second is its standby", 444)
+    for y, height, title in ((12, 196, "machine 1"), (248, 92, "machine 2: standby"), (360, 72, "machine 3")):
+        picture.rectangle(12, y, 372, height, "box")
+        picture.text(24, y + 20, title, "bold")
+    picture.box(24, 44, 348, ["coordinator", "shared memory, the run's directory"], "inner")
+    picture.box(24, 280, 158, ["checkpoint's copy", "for a failover"])
+    picture.arrow((40, 96), (40, 246))
+    picture.text(48, 233, "checkpoints", "dim")
+    picture.box(104, 124, 140, ["proxies", "one per worker"], "inner")
+    picture.arrow((174, 98), (174, 122), both=True)
+    picture.arrow((282, 150), (246, 150))
+    picture.arrow((282, 296), (228, 296), (228, 178))
+    picture.arrow((282, 396), (204, 396), (204, 178))
+    picture.text(236, 233, "calls", "dim")
+    for rank, y in enumerate((124, 270, 370)):
+        picture.box(282, y, 90, [f"worker {rank}", "`train.py`"], "inner")
+        picture.arrow((420, y + 26), (374, y + 26))
+    picture.line((420, 150), (420, 396))
+    picture.text(412, 224, "all-reduce", "bold end")
+    picture.text(412, 241, "of gradients", "dim end")
+    return picture
+
+
 def networks() -> Diagram:
     """Between which machines gradients travel."""
     picture = Diagram("Gradients go from each machine to each at sync, else to the coordinator, or to servers", 190)
@@ -224,6 +249,7 @@ DIAGRAMS: dict[str, Callable[[], Diagram]] = {
     "assignment": assignment,
     "two-owners": two_owners,
     "replacement": replacement,
+    "machines": machines,
     "networks": networks,
     "worker-states": worker_states,
 }

@@ -1,4 +1,4 @@
-"""Writes the tables of patches in docs/how-it-works.md from paceline's list: ``python -m tests.patch_tables``."""
+"""Writes the tables of patches in docs/patches.md from paceline's list: ``python -m tests.patch_tables``."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from paceline.core.patches import patch_list
 from paceline.core.patches.patch import Patch
 from tests.support.paths import ROOT
 
-PAGE = ROOT / "docs" / "how-it-works.md"
+PAGE = ROOT / "docs" / "patches.md"
 START = "<!-- written by: python -m tests.patch_tables -->\n"
 END = "<!-- end of the patches -->\n"
 
@@ -37,11 +37,11 @@ def updated_page() -> str:
 def _sections() -> Iterator[str]:
     others = [patch for patch in Patch.all if patch not in SWITCHES]
     of_unchanged_scripts = [patch for patch in others if patch.when.startswith(_ONLY_IN_UNCHANGED_SCRIPTS)]
-    yield "\n### Patches that cannot be switched off\n"
+    yield "\n## Patches that cannot be switched off\n"
     yield from _table(patch for patch in others if patch not in of_unchanged_scripts)
-    yield "\n### Patches of unchanged scripts\n\nTo avoid these patches, rewrite the script with `run.wrap`.\n"
+    yield "\n## Patches of unchanged scripts\n\nTo avoid these patches, rewrite the script with `run.wrap`.\n"
     yield from _table(of_unchanged_scripts)
-    yield "\n### Patches that you can avoid\n"
+    yield "\n## Patches that you can avoid\n"
     yield from _table(SWITCHES)
 
 

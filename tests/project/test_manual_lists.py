@@ -7,17 +7,17 @@ import re
 from tests import patch_tables, versions
 from tests.support import readme
 
-HOW_IT_WORKS = patch_tables.PAGE.read_text(encoding="utf-8")
+PATCHES_PAGE = patch_tables.PAGE.read_text(encoding="utf-8")
 
 
 def test_patch_tables_match_patch_list() -> None:
-    assert patch_tables.updated_page() == HOW_IT_WORKS, "rewrite the page: python -m tests.patch_tables"
+    assert patch_tables.updated_page() == PATCHES_PAGE, "rewrite the page: python -m tests.patch_tables"
 
 
 def test_versions_of_ci_are_the_pinned_ones() -> None:
     constraints = (readme.ROOT / "constraints.txt").read_text(encoding="utf-8")
     pinned = set(re.findall(r"^([\w-]+)==(\d+\.\d+)", constraints, re.MULTILINE))
-    (row,) = re.findall(r"^\| CI \|.*", HOW_IT_WORKS, re.MULTILINE)
+    (row,) = re.findall(r"^\| CI \|.*", PATCHES_PAGE, re.MULTILINE)
     named = set(re.findall(r"\b([a-z]+) (\d+\.\d+)", row))
     assert named
     assert named <= pinned
@@ -25,7 +25,7 @@ def test_versions_of_ci_are_the_pinned_ones() -> None:
 
 def test_documented_version_range_matches_environments() -> None:
     packages = " ".join(package for environment in versions.ENVIRONMENTS for package in environment.packages)
-    (row,) = re.findall(r"^\| `make versions`.*", HOW_IT_WORKS, re.MULTILINE)
+    (row,) = re.findall(r"^\| `make versions`.*", PATCHES_PAGE, re.MULTILINE)
     assert set(re.findall(r"\d+\.\d+", row)) == set(re.findall(r"(?:python|pytorch)=(\d+\.\d+)", packages))
 
 
