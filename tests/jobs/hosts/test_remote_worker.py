@@ -55,7 +55,7 @@ def test_remote_workers_overlap_sending_with_backward(hosts: tuple[str, str]) ->
     """This includes workers that are all on one host, which is not the coordinator's."""
 
     def train_and_report(run: Any) -> tuple[list[float], bool]:
-        return train(run, OPTIMIZER_FACTORIES["adam"]), run.worker.dist_optimizers[0].bucket_hooks is not None
+        return train(run, OPTIMIZER_FACTORIES["adam"]), run.worker.dist_optimizers[0].sender.bucket_hooks is not None
 
     apart = run_job(train_and_report, elsewhere=True, hosts=hosts, servers=2, engine="torchrun", servers_apart=True)
     here = run_job(lambda run: train(run, OPTIMIZER_FACTORIES["adam"]), elsewhere=False, servers=2)
