@@ -12,7 +12,7 @@ import traceback
 from collections.abc import Callable
 
 from tests.simulation.batches import BATCHES, BatchWorld
-from tests.simulation.plans import GROUPS, WORLDS
+from tests.simulation.plans import GROUPS, OVERLAP, WORLDS
 from tests.simulation.world import World
 
 
@@ -48,12 +48,12 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.simulation")
     parser.add_argument("schedules", type=int)
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--world", choices=(*WORLDS, GROUPS, BATCHES))
+    parser.add_argument("--world", choices=(*WORLDS, GROUPS, OVERLAP, BATCHES))
     parser.add_argument("--trace", action="store_true")
     parser.add_argument("--processes", type=int, default=os.cpu_count())
     parser.add_argument("--keep-going", action="store_true")
     args = parser.parse_args()
-    worlds = [args.world] if args.world else [*WORLDS, GROUPS, BATCHES] if args.schedules > 1 else list(WORLDS)
+    worlds = [args.world] if args.world else [*WORLDS, GROUPS, OVERLAP, BATCHES] if args.schedules > 1 else list(WORLDS)
     seeds = range(args.seed, args.seed + args.schedules)
     if args.trace:
         for seed in seeds:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import TypeAlias
 
 from paceline.core.data.lease_table import RING_SIZE
-from paceline.paces import Async, Bounded, Local, Quorum
+from paceline.paces import Async, Bounded, Local, Overlap, Quorum
 from paceline.protocol.sharding import ShardAssignment
 from paceline.protocol.step_completion import choose_updaters
 from paceline.protocol.sync_steps import (
@@ -293,7 +293,7 @@ class Invariants:
     @property
     def _has_periods(self) -> bool:
         pace = self._plan.pace
-        return isinstance(pace, Local) or (isinstance(pace, Async) and pace.every > 1)
+        return isinstance(pace, Local | Overlap) or (isinstance(pace, Async) and pace.every > 1)
 
     def gives_up(self, rank: int) -> None:
         """Nobody takes the place of worker ``rank``, which has been killed."""
@@ -396,7 +396,8 @@ class Invariants:
         )
         counted, read, current_batch = Counter(self.counted), Counter(self.read_batches), Counter(self.current_batch)
         assert counted <= read, f"counted, but not read: {counted - read}"
-        if not self.kills and not isinstance(self._plan.pace, Quorum | Local):  # may drop pushes, or local steps
+        may_drop_steps = isinstance(self._plan.pace, Quorum | Local | Overlap)
+        if not self.kills and not may_drop_steps:
             assert counted + current_batch == read, f"read {read}, counted {counted}, in hand {current_batch}"
         if self._plan.trains_on_all:
             counted += Counter(self._before)

@@ -132,6 +132,7 @@ class Host:
         self.run_state.stored |= {places["excluded"].start + place: 1 for place in range(begin, workers)}
         self.run_state_floats = Segment(scheduler, columns)
         members, runtimes = workers + servers, parts or servers or workers
+        self.step_by_fragment: dict[tuple[int, int], int | None] = {}  # by (rank, fragment)
         self.step_optimizer = Segment(
             scheduler,
             {
@@ -145,6 +146,8 @@ class Host:
                 "crew": 1,
                 "stages": workers,
                 "early": workers,
+                "period": workers,
+                "flushing": workers,
                 "held": workers,
                 "versions": 3,
                 "applied": parts,
@@ -301,6 +304,7 @@ class SimulatedMemory:
         OptimizerMemory.worker_losses,
         OptimizerMemory.requested_action,
     )
+    publish_period_steps, num_period_steps = OptimizerMemory.publish_period_steps, OptimizerMemory.num_period_steps
 
     def __init__(self, host: Host) -> None:
         segment = self._segment = host.step_optimizer
@@ -310,6 +314,8 @@ class SimulatedMemory:
         self.first_step, self.attached_incarnation = segment.column("since"), segment.column("attached")
         self.last_server_group = segment.column("crew")
         self.all_reduce_status, self.replica_versions = segment.column("stages"), segment.column("held")
+        self._period_step_counts, self.flushing_step = segment.column("period"), segment.column("flushing")
+        self.step_by_fragment = host.step_by_fragment
         self.overlap_status = segment.column("early")
         self.device_sync_counters = segment.column("versions")
         self.last_applied_entry, self.worker_clocks = segment.column("applied"), segment.column("clocks")

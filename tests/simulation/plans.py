@@ -6,11 +6,12 @@ import random
 from dataclasses import dataclass, replace
 
 from paceline.core.data.lease_table import RING_SIZE
-from paceline.paces import Async, Bounded, Local, Pace, Quorum, Sync
+from paceline.paces import Async, Bounded, Local, Overlap, Pace, Quorum, Sync
 from tests.simulation import known
 
 SMALL_RING = 4  # a loader that draws three ahead fills it with the batch in hand
 WORLDS = ("rounds", "log")
+OVERLAP = "overlap"  # rounds whose fragments are averaged early
 GROUPS = "groups"  # rounds whose gradients stay on devices
 
 
@@ -150,6 +151,8 @@ def draw(random_: random.Random, world: str, more: random.Random, rare: random.R
     )
     plan = _with_server_scaling(_with_worker_scaling(plan, random_), random_)
     plan = _with_rare_script_actions(_with_steps_outside(_with_more(plan, more), more), rare)
+    if world == OVERLAP:
+        plan = replace(plan, pace=rare.choice((Overlap(3, 1), Overlap(4, 1), Overlap(4), Overlap(2))), clips=0)
     if world == GROUPS:
         loads = (False,) * passes
         plan = replace(

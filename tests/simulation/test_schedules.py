@@ -9,7 +9,7 @@ import pytest
 from tests.simulation.__main__ import run
 from tests.simulation.batches import BATCHES
 from tests.simulation.mutants import mutants, try_on_schedules
-from tests.simulation.plans import GROUPS, WORLDS
+from tests.simulation.plans import GROUPS, OVERLAP, WORLDS
 from tests.simulation.world import World
 
 SEEDS = 1200  # ``make simulate`` plays more
@@ -60,6 +60,12 @@ def test_invariants_hold_under_any_schedule(first: int) -> None:
 def test_invariants_hold_with_process_groups(first: int) -> None:
     for seed in range(first, first + BLOCK):
         run(GROUPS, seed)
+
+
+@pytest.mark.slow
+def test_invariants_hold_with_fragments() -> None:
+    met = sum((Counter(run(OVERLAP, seed).met) for seed in range(100)), Counter[str]())
+    assert min(met[what] for what in ("an early average", "an early average is missed", "a fragment is sent again"))
 
 
 @pytest.mark.long

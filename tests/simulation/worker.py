@@ -28,6 +28,7 @@ from paceline.core.data.loader_iterator import LeaseSource, WorkerLoader
 from paceline.core.exchange import dist_optimizer as exchange_module
 from paceline.core.exchange import parameter_server, process_group_optimizer
 from paceline.core.exchange.dist_optimizer import DistOptimizer
+from paceline.core.exchange.periods import overlap
 from paceline.core.exchange.periods.period_factory import make_period
 from paceline.core.exchange.process_group_optimizer import ProcessGroupOptimizer
 from paceline.core.exchange.shard_updater import LogApplier, ShardUpdater
@@ -42,11 +43,11 @@ from paceline.core.steps.termination import WorkerExit
 from paceline.core.worker import local_runtime
 from paceline.core.worker.local_runtime import LocalRuntime
 from paceline.core.worker.worker import Worker
-from paceline.paces import Local
 from paceline.protocol import messages
 from paceline.protocol.sharding import ShardAssignment
 from paceline.protocol.update_log import LogEntry
 from tests.simulation.claims import Batch, Invariants
+from tests.simulation.fragments import SimulatedFragmentBuffers, WatchedFragments
 from tests.simulation.groups import SimulatedDevice, SimulatedGroups
 from tests.simulation.memory import (
     LOADERS,
@@ -149,6 +150,9 @@ class SimulatedWorkerProcess:
                 dist_optimizer.load_checkpoint_counters(resumed.training_state["exchanges"][0])
             collectives._mark_shared_memory_filled()
         dist_optimizer.pull_initial_parameters(-1)
+        dist_optimizer.period.fragment_exchange = WatchedFragments(
+            self._claims, dist_optimizer, runtime.context, runtime.components.local_step_flusher.is_ending_period
+        )
         runtime.components.progress.sample_counter.register_optimizer()
 
     def _ask(self, runtime: LocalRuntime, run_state: SimulatedRunState) -> None:
@@ -415,7 +419,7 @@ class SimulatedExchange(DistOptimizer):
             True,
             context.lock,
         )
-        self.global_optimizer: Any = SimpleNamespace() if isinstance(self._pace, Local) else self.optimizer
+        self.global_optimizer: Any = SimpleNamespace() if self._pace.averages_parameters else self.optimizer
         self.memory: Any = SimulatedMemory(host)
         self.spec: Any = spec_of(host)
         self.spec.process_group_backend = "simulated" if isinstance(self, ProcessGroupOptimizer) else ""
@@ -495,6 +499,8 @@ class SimulatedReplica:
 
     def write_outer_gradient(self) -> None:
         self._write(self._own)
+
+    mark_nonzero_gradients = write_outer_gradient
 
     def pull_parameters(self, *, has_stepped: bool = False) -> None:
         self._own = ()
@@ -691,6 +697,7 @@ def spec_of(host: Host) -> Any:
         max_workers=host.workers,
         max_servers=host.servers,
         state_items=(),
+        param_layout=None,
         num_async_shards=host.parts,
         staleness_damping=False,
         delay_compensation=0,
@@ -733,6 +740,7 @@ def simulated_backend(host: Host, claims: Invariants, ring: int) -> Iterator[Non
         patch.object(lease_table, "_WORDS_PER_WORKER", lease_table._WORDS_PER_WORKER - lease_table.RING_SIZE + ring),
         patch.object(process_group_optimizer, "DeviceGradients", partial(SimulatedDevice, claims)),
         patch.object(process_group_optimizer, "ProcessGroups", partial(SimulatedGroups, host)),
+        patch.object(overlap, "FragmentBuffers", partial(SimulatedFragmentBuffers, claims)),
         patch.object(exchange_module, "ParameterReplica", partial(SimulatedReplica, claims)),
         patch.object(exchange_module, "ShardCache", partial(SimulatedShards, claims)),
         patch.object(exchange_module, "LogApplier", partial(RecordingApplier, claims)),

@@ -28,9 +28,12 @@ class SharedMemoryFragments(FragmentExchange):
         self._rank = context.rank
         self._job = context.job
         self._is_waiting_for_me = is_waiting_for_me
+        self._step = 0  # the step that was next when this period began
 
     def send(self, num_steps: int) -> None:
-        self._memory.publish_period_steps(self._rank, self._dist_optimizer.step + 1, num_steps)
+        if num_steps == 1 or not self._step:
+            self._step = self._dist_optimizer.step + 1
+        self._memory.publish_period_steps(self._rank, self._step, num_steps)
         self._run_state.notify(self._rank)
 
     @property
@@ -39,6 +42,8 @@ class SharedMemoryFragments(FragmentExchange):
 
     def check_sent(self, fragment: int) -> bool | Waiting:
         step = self._dist_optimizer.step + 1
+        if 0 < self._step < step:  # the others have averaged while this worker waited at a barrier
+            return False
         peers = (
             PeerProgress(
                 rank,
@@ -58,7 +63,7 @@ class SharedMemoryFragments(FragmentExchange):
         has_remote_peer = any(self._memory.ready_for_aggregation[rank] for rank in ranks)
         if has_remote_peer or not self._run_state.wait_until(lambda: self.check_sent(fragment)):
             return None
-        return self._average(fragment, [rank for rank in self._ranks if rank in ranks])
+        return self._average(fragment, [r for r in ranks if self._memory.num_period_steps(r, self._step) > fragment])
 
     def _average(self, fragment: int, ranks: list[int]) -> FlatVectors:
         """With ``--balance``, uses the weights of the last period, since those of this one are not known yet."""

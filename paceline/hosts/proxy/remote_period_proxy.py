@@ -15,7 +15,7 @@ from paceline.errors import ConfigError
 from paceline.hosts.links.worker_link_proxy import WorkerConnection
 from paceline.hosts.proxy.gradient_route_proxy import GradientRoute
 from paceline.hosts.proxy.remote_gradients_proxy import ProxyGradientReceiver
-from paceline.protocol.hosts import remote_messages
+from paceline.protocol.hosts import mirror_messages, remote_messages
 from paceline.protocol.hosts.rpc_methods import PushedGradientsInfo
 
 
@@ -36,6 +36,7 @@ class ProxyPeriod(Period):
         self._channel = channel
         self._update: PushedGradientsInfo | None = None
         self._nonfinite_param: int | None = None
+        self._step_at_start = route.dist_optimizer.step
         self.has_ended_in_call = False  # then the answer to the worker's call must have the new parameters
 
     def prepare_step(self, nonfinite_param: int | None, update: PushedGradientsInfo | None) -> None:
@@ -53,12 +54,18 @@ class ProxyPeriod(Period):
             parameter.grad = torch.full_like(parameter, torch.nan)
 
     def step(self, push: PushMetadata) -> bool:
+        if not self.num_steps:
+            self._step_at_start = self._route.dist_optimizer.step
         super().step(push)
         self.fragment_exchange.send(self.num_steps)
         return self._update is not None
 
     def _write_update(self) -> None:
         update, self._update = self._update or self._fetch_update(), None
+        if update.is_sent_on_request and self.num_steps and self._step_at_start != self._route.dist_optimizer.step:
+            # The others have averaged while this worker waited at a barrier, so its all-reduce is in an earlier step.
+            self._channel.call_worker(mirror_messages.SendLocalGradient(self._route.index))
+            update = msgspec.structs.replace(update, is_sent_on_request=False)
         self._receiver.receive_gradients(update)
         self._route.pusher.write_gradient(skip_gradient=False, is_local_step=False)
         self._imitate_nonfinite_gradient()  # the warning after the step names the parameter
