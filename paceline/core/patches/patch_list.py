@@ -176,7 +176,7 @@ OBSERVED_MODELS = Patch(
 )
 SAVED_MODELS = Patch(
     *_in_each("torch.nn", "Module._save_to_state_dict Module.__getstate__"),
-    when="in worker 0 at local:H and async:H",
+    when="in worker 0 at local:H, overlap:H and async:H",
     why="the worker warns if the script saves weights that are not averaged",
 )
 PARAMETER_DATA = Patch(

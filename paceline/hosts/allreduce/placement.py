@@ -36,6 +36,11 @@ def needs_same_arithmetic(pace: Pace) -> bool:
     return not pace.averages_parameters or pace.has_outer_step
 
 
+def has_equal_weights(job: Job) -> bool:
+    """True if all workers weigh the same in every average, so that hosts need not wait for the weights."""
+    return job.pace.num_fragments > 0 and not job.balance
+
+
 def _job_allows_mirrors(job: Job) -> bool:
     """True if the job's options let other hosts, however many, update their own copies of the parameters."""
     return job.pace.is_synchronous and not job.servers and not job.batches_per_step

@@ -107,6 +107,7 @@ class InterHostAllReduce:
         self._average_sender = PeerSender(peers, optimizer_index)
         self._averaging_thread = threading.Thread(target=self._average_forever, name="paceline-reducer", daemon=True)
         self._buckets = buckets
+        self.has_fixed_weights = False  # True if each step has the weights of the last one
         self._early_averages: reduce_scatter.EarlyAverageCounter | None = None
         peers.register_allreduce(optimizer_index, self)
 
@@ -198,6 +199,10 @@ class InterHostAllReduce:
             peer_sender.enqueue_for_all(final_message)
         peer_sender.flush()
         if is_final:
+            if self.has_fixed_weights:
+                with self._result_ready_condition:
+                    tracker = self._reduce_scatter_tracker
+                    tracker.set_host_weights(tracker.step, tracker.host_weights)
             self.on_message(self._rank, final_message, 0)
 
     def _send_gradient_shards(self, peer_sender: PeerSender, bucket_indices: Iterable[int]) -> None:

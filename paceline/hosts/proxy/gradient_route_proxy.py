@@ -11,6 +11,7 @@ from paceline.errors import ConfigError
 from paceline.hosts.allreduce.compressed_push_pull import CoordinatorCompressor
 from paceline.hosts.allreduce.gradient_buckets import make_buckets
 from paceline.hosts.allreduce.mirror_proxy import MirrorForwarder
+from paceline.hosts.allreduce.placement import has_equal_weights
 from paceline.hosts.allreduce.reducers import should_all_gather
 from paceline.hosts.codecs import codec_registry
 from paceline.hosts.links.worker_link_proxy import WorkerConnection
@@ -83,7 +84,8 @@ class GradientRoute:
                 allreduce_ranks,
                 self._fetch_average,
                 self._fetch_local_gradient,
-                use_all_gather=should_all_gather(dist_optimizer.spec.param_layout, self._context.job.pace),
+                averages_unasked=has_equal_weights(self._context.job)
+                or should_all_gather(dist_optimizer.spec.param_layout, self._context.job.pace),
                 deaths=self.membership,
             )
         else:

@@ -32,7 +32,7 @@ class AggregatingPusher:
     """Contributes the gradient of worker ``context.rank`` to each step, averaged with other workers' if possible.
 
     ``host_ranks``: the ranks on the worker's host. ``allreduce_ranks``: all ranks if the hosts all-reduce their
-    gradients, else empty. ``use_all_gather``: each host computes the whole average, and the step waits only for the
+    gradients, else empty. ``averages_unasked``: hosts need no request to average, and the step waits only for the
     coordinator's host. ``fetch_average(step, weights)`` makes the worker average the gradients of step ``step``. It
     returns False if the average will not reach shared memory. ``fetch_local_gradient()`` makes the worker send its own
     gradient. ``deaths``: nonzero for a worker that has died since the group was formed.
@@ -48,7 +48,7 @@ class AggregatingPusher:
         fetch_average: Callable[[int, list[float]], bool],
         fetch_local_gradient: Callable[[], None],
         *,
-        use_all_gather: bool,
+        averages_unasked: bool,
         deaths: host_aggregation_rules.DeathCounts,
     ) -> None:
         self._deaths = deaths
@@ -63,7 +63,7 @@ class AggregatingPusher:
         self._averaging_root_rank = self._averaging_group_ranks[0]
         self._local_root = host_ranks[0]
         # True if the worker computes an average only when this proxy requests it.
-        averages_on_request = self._rank == self._averaging_root_rank or not use_all_gather or len(host_ranks) > 1
+        averages_on_request = self._rank == self._averaging_root_rank or not averages_unasked or len(host_ranks) > 1
         self._should_fetch_average = self._rank == self._local_root and averages_on_request
         self._fetch_average = fetch_average
         self._fetch_local_gradient = fetch_local_gradient

@@ -32,7 +32,7 @@ from paceline.hosts.allreduce.mirror import (
     arithmetic_fingerprint,
 )
 from paceline.hosts.allreduce.peers import NO_ADDRESS, PeerLinks
-from paceline.hosts.allreduce.placement import ParameterPlacementPolicy, needs_same_arithmetic
+from paceline.hosts.allreduce.placement import ParameterPlacementPolicy, has_equal_weights, needs_same_arithmetic
 from paceline.hosts.allreduce.reducers import InterHostAllReduce, should_all_gather
 from paceline.hosts.allreduce.scheduled_allreduce import ScheduledAllReduce, can_schedule
 from paceline.hosts.allreduce.send_buffer import AveragingSender
@@ -259,6 +259,7 @@ class HostAggregator:
         )
         if self._pace.num_fragments:
             allreduce.announce_early_averages(lambda *args: dist_optimizer.memory.publish_early_averages(*args))
+        allreduce.has_fixed_weights = has_equal_weights(self._placement_policy.job)
         return allreduce
 
     def _set_up_allreduce(
