@@ -41,7 +41,7 @@ JSON_OPTION = {"--json": "print JSON instead of a table"}
 LR_FIND_OPTIONS = {"--steps N": "number of steps over which the learning rate rises [default: 150]"}
 SIMULATE_OPTIONS = {
     "--workers, -n LIST": "numbers of workers to simulate [default: 10,100,1000,10000]",
-    "--pace MODES": "paces to simulate: sync, bounded:S, async, local:H [default: sync,async,local:16]",
+    "--pace MODES": "paces to simulate: sync, bounded:S, async, local:H, overlap:H [default: sync,async,local:16]",
     "--slow SHARE:Nx": "make this fraction of the workers N times slower: 2%:3x [default: none]",
     "--rate RATE": "speed of each machine's network, such as 100mbit [default: 10gbit]",
 }

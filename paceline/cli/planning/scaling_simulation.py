@@ -62,16 +62,16 @@ class SimulationResult(NamedTuple):
 
 
 def simulate_training(steps: StepTimeTrace, pace: Pace, cluster: SimulatedCluster, seed: int = 0) -> SimulationResult:
-    """Simulates training in any synchronization mode except quorum. With ``sync``, machines average their gradients by
-    all-reduce. In the other modes, all machines send to one central machine and get parameters back."""
+    """Simulates training in any synchronization mode except quorum. Synchronous modes average by all-reduce. In the
+    other modes, all machines send to one central machine and get parameters back."""
     workers = cluster.workers
     samples = steps.batch_size * pace.local_steps
     ideal = float(workers * steps.batch_size / (steps.computing_s.mean() + steps.exchanging_s))
     sync_interval_s = _mean_sync_intervals_s(steps, pace, cluster, np.random.default_rng([seed, workers]))
     # The all-reduce time also approximates async mode, where a worker sends a gradient and receives parameters
     transfer_s = all_reduce_time_s(workers, cluster.gradient_transfer_s)
-    if pace.averages_parameters:
-        transfer_s *= workers  # all workers upload, then download, through the central machine's single link
+    if pace.num_fragments:  # the all-reduce begins after the period's first step
+        transfer_s = max(transfer_s - float(sync_interval_s.mean()) * (1 - 1 / pace.local_steps), 0.0)
     compute_speed, speed = (samples * float((1 / (sync_interval_s + wire_s)).sum()) for wire_s in (0.0, transfer_s))
     if pace.applies_on_arrival and transfer_s:
         speed = min(speed, samples * 2 / transfer_s)  # the central machine's network link limits the speed

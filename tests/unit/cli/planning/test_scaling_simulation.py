@@ -32,7 +32,8 @@ def test_speed_scales_linearly_without_jitter_or_link_time(pace: str) -> None:
     [
         ("sync", 0.12 + 2 * 9 / 10 * 0.003),  # all-reduce
         ("async", 0.12 + 2 * 9 / 10 * 0.003),  # nine of ten workers send a gradient, and get parameters
-        ("local:16", 0.12 + 2 * 9 * 0.003 / 16),  # these nine at the same time
+        ("local:16", 0.12 + 2 * 9 / 10 * 0.003 / 16),
+        ("overlap:4", 0.12),
     ],
 )
 def test_link_time_matches_formula(pace: str, step_s: float) -> None:
