@@ -1,0 +1,127 @@
+"""Chooses ``--pace auto`` and ``--codec auto`` for several machines, from measured steps and links.
+
+``sync`` learns most from each sample, so it stays while its exchange is cheap. Otherwise the workers overlap their
+averages with their steps, and average as often as the slowest link allows (docs/design/measuring.md).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from statistics import harmonic_mean
+
+from paceline.paces import Overlap, Pace, Sync
+
+# Codec -> its fraction of the bytes of float32
+SIZE_RATIO_BY_CODEC = {"none": 1.0, "bf16": 1 / 2, "int8": 17 / 64, "int4": 9 / 64, "int2": 5 / 64}
+AUTO_CODECS = ("none", "bf16", "int8", "int4")  # the mildest first; int2 costs too much accuracy
+CODEC_BYTES_PER_S = 1e9  # assumed speed of encoding and decoding
+CHEAP_FRACTION = 0.25  # an exchange is cheap if it adds at most this fraction to the time of the steps
+ROUND_TRIPS_PER_ROUND = 2  # for which a step of ``sync`` or the end of a period blocks
+MAX_ROUND_TRIP_FRACTION = 0.2  # of a period
+TRANSFER_MARGIN = 1.25  # an overlapped transfer gets this multiple of its predicted time
+MIN_PERIOD = 4
+SMALL_PERIOD = 4  # a stronger codec is chosen only to shorten a longer period
+MAX_PERIOD = 500
+MIN_DELAY = 2
+MIN_IMBALANCE = 1.3  # ratio of the slowest to the fastest worker's step from which ``--balance`` pays
+# Progress per sample, relative to one machine, in small models. With local steps, it falls as the period grows.
+SYNC_EFFICIENCY = 0.9
+MIN_PERIOD_EFFICIENCY = 0.64
+EFFICIENCY_EXPONENT = 0.2
+
+
+@dataclass(frozen=True, kw_only=True)
+class ClusterMeasurement:
+    step_s_by_host: Sequence[Sequence[float]]  # each worker's time for a step, without the exchange
+    link_bytes_per_s: float  # of the slowest link, in its slower direction
+    round_trip_s: float
+    compressible_bytes: int  # the dense float32 gradients of a step
+    other_bytes: int = 0
+    num_server_hosts: int = 0  # 0 if the hosts all-reduce
+
+    @property
+    def step_times_s(self) -> list[float]:
+        return [step_s for host in self.step_s_by_host for step_s in host]
+
+    @property
+    def imbalance(self) -> float:
+        return max(self.step_times_s) / min(self.step_times_s)
+
+    def transfer_s(self, codec: str) -> float:
+        """Predicts the time to exchange the whole model once, without round trips."""
+        num_hosts = len(self.step_s_by_host)
+        num_copies = 2 * (num_hosts - 1) / num_hosts
+        if self.num_server_hosts:  # the servers receive from all workers, then send to all
+            num_copies = 2 * max(1, len(self.step_times_s) / self.num_server_hosts)
+        size_bytes = self.compressible_bytes * SIZE_RATIO_BY_CODEC[codec] + self.other_bytes
+        coding_s = 0.0 if codec == "none" else self.compressible_bytes / CODEC_BYTES_PER_S
+        return num_copies * size_bytes / self.link_bytes_per_s + coding_s
+
+
+@dataclass(frozen=True)
+class PaceChoice:
+    """``speedup``: a rough estimate of how much sooner the machines reach a loss than the fastest alone."""
+
+    pace: Pace
+    codec: str
+    balance: bool
+    speedup: float
+
+
+def choose_pace(
+    cluster: ClusterMeasurement, *, pace: Pace | None = None, codec: str | None = None, may_balance: bool = False
+) -> PaceChoice:
+    """Chooses ``pace`` and ``codec`` where they are None, and whether to balance the batches."""
+    balance = may_balance and cluster.imbalance >= MIN_IMBALANCE
+    waits_for_slowest = not balance and (pace is None or pace.is_synchronous)
+    step_s = max(cluster.step_times_s) if waits_for_slowest else harmonic_mean(cluster.step_times_s)
+    # From here on, all times are in steps.
+    transfers = {name: cluster.transfer_s(name) / step_s for name in ([codec] if codec else AUTO_CODECS)}
+    round_trip = cluster.round_trip_s / step_s
+    if pace is None:
+        pace, codec = _choose_pace_and_codec(transfers, round_trip)
+    else:
+        codec = _choose_codec(pace, transfers)
+    batches_per_s = len(cluster.step_times_s) / step_s / (1 + _wait_per_step(pace, transfers[codec], round_trip))
+    alone_batches_per_s = max(len(host) / max(host) for host in cluster.step_s_by_host)
+    return PaceChoice(pace, codec, balance, _efficiency(pace) * batches_per_s / alone_batches_per_s)
+
+
+def _choose_pace_and_codec(transfers: dict[str, float], round_trip: float) -> tuple[Pace, str]:
+    for codec, transfer in transfers.items():
+        if _wait_per_step(Sync(), transfer, round_trip) <= CHEAP_FRACTION:
+            return Sync(), codec
+    periods = {codec: _shortest_period(transfer, round_trip) for codec, transfer in transfers.items()}
+    codec = next(codec for codec, period in periods.items() if period <= max(SMALL_PERIOD, min(periods.values())))
+    period = min(periods[codec], MAX_PERIOD)
+    return Overlap(period, _shortest_delay(period, transfers[codec], round_trip)), codec
+
+
+def _shortest_period(transfer: float, round_trip: float) -> int:
+    for_round_trips = math.floor(ROUND_TRIPS_PER_ROUND * round_trip / MAX_ROUND_TRIP_FRACTION) + 1
+    return max(MIN_PERIOD, math.ceil(TRANSFER_MARGIN * transfer) + 1, for_round_trips)
+
+
+def _shortest_delay(period: int, transfer: float, round_trip: float) -> int:
+    """Returns a delay that covers a round trip and one of the ``period - delay`` fragments."""
+    delays = range(MIN_DELAY, period)
+    return next((delay for delay in delays if transfer / (period - delay) + round_trip <= delay), period // 2)
+
+
+def _choose_codec(pace: Pace, transfers: dict[str, float]) -> str:
+    """Returns the mildest codec whose transfer is cheap or hidden at this pace, else the fastest."""
+    limit = (pace.every - 1) / TRANSFER_MARGIN if isinstance(pace, Overlap) else CHEAP_FRACTION * pace.local_steps
+    return next(codec for codec, transfer in transfers.items() if transfer <= max(limit, min(transfers.values())))
+
+
+def _wait_per_step(pace: Pace, transfer: float, round_trip: float) -> float:
+    hidden = pace.every - 1 if isinstance(pace, Overlap) else 0
+    return (max(0.0, transfer - hidden) + ROUND_TRIPS_PER_ROUND * round_trip) / pace.local_steps
+
+
+def _efficiency(pace: Pace) -> float:
+    if pace.averages_gradients:
+        return SYNC_EFFICIENCY
+    return MIN_PERIOD_EFFICIENCY * math.pow(MIN_PERIOD / pace.local_steps, EFFICIENCY_EXPONENT)

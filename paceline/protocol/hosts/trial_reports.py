@@ -1,0 +1,72 @@
+"""Defines what workers report in the trial run of ``--pace auto``, and decides when they have measured enough."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+from statistics import median_low
+from typing import Annotated
+
+import msgspec
+
+from paceline.protocol.hosts.pace_choice import ClusterMeasurement
+from paceline.protocol.messages import NonNegativeInt
+
+TRIAL_NOTICE_KIND = "trial"  # the text of such a notice is a ``WorkerTrialReport`` as JSON
+MAX_TIMED_STEPS = 12
+_ENOUGH_TIMED_S = 3.0  # fewer steps suffice if they take this long
+_FIRST_REPORT_TIMEOUT_S = 120.0
+_PositiveFloat = Annotated[float, msgspec.Meta(gt=0)]
+
+
+class LinkSpeed(msgspec.Struct, frozen=True):
+    bytes_per_s: _PositiveFloat
+    round_trip_s: _PositiveFloat
+
+
+class WorkerTrialReport(msgspec.Struct):
+    """A worker's measurements so far. Only one worker of each host has the ``link`` to the coordinator."""
+
+    rank: NonNegativeInt
+    num_workers: NonNegativeInt
+    host_id: str
+    link: LinkSpeed | None = None
+    step_times_s: list[_PositiveFloat] = []  # without the first step, which warms up
+    compressible_bytes: NonNegativeInt = 0
+    other_bytes: NonNegativeInt = 0
+    has_sparse_gradients: bool = False
+    can_balance: bool = False
+    has_stopped: bool = False  # True after MAX_TIMED_STEPS, or if the script was about to save
+
+    @property
+    def is_complete(self) -> bool:
+        # Leaves out the longest step, which may include a compilation or an evaluation.
+        return self.has_stopped or sum(sorted(self.step_times_s)[:-1]) >= _ENOUGH_TIMED_S
+
+
+def is_trial_over(reports: Collection[WorkerTrialReport], idle_s: float) -> bool:
+    """``reports``: the latest of each worker that has sent one. ``idle_s``: the time since any of them has changed.
+
+    A worker may never complete its report, since it may wait for a worker that has stopped.
+    """
+    if not all(report.step_times_s for report in reports):
+        return True
+    if any(len(reports) < report.num_workers for report in reports):
+        return idle_s > _FIRST_REPORT_TIMEOUT_S
+    return all(report.is_complete for report in reports) or idle_s > _ENOUGH_TIMED_S
+
+
+def merge_trial_reports(reports: Collection[WorkerTrialReport], num_server_hosts: int) -> ClusterMeasurement:
+    """Each report must have a timed step."""
+    step_s_by_host: dict[str, list[float]] = {}
+    for report in reports:
+        step_s_by_host.setdefault(report.host_id, []).append(median_low(report.step_times_s))
+    links = [report.link for report in reports if report.link is not None]
+    return ClusterMeasurement(
+        step_s_by_host=list(step_s_by_host.values()),
+        link_bytes_per_s=min((link.bytes_per_s for link in links), default=math.inf),
+        round_trip_s=max((link.round_trip_s for link in links), default=0.0),
+        compressible_bytes=max(report.compressible_bytes for report in reports),
+        other_bytes=max(report.other_bytes for report in reports),
+        num_server_hosts=num_server_hosts,
+    )
