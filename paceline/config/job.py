@@ -80,6 +80,7 @@ SCRIPT_KINDS = ("wrap", *DDP_SCRIPT_LABELS)
 STANDBY_MODES = ("auto", "none")
 TRACKERS = ("tensorboard", "wandb", "mlflow", "trackio")  # experiment trackers, by their Python package names
 CODECS = ("none", "bf16", "int8", "int4", "int2")  # ways to compress gradients, with error feedback
+TRIALS_DIRECTORY = ".paceline-trials"  # within --run-dir
 DEPRECATED_OPTION = "servers_apart"  # former option, still accepted; users now write server_hosts="own"
 
 
@@ -192,7 +193,7 @@ class Job:
         "--pace MODE", ValueType(parse_pace, "a pace", "sync"), HelpGroup.COMMON, position=2,
         help="synchronization mode: sync, quorum:K (first K gradients), bounded:S (at most S steps apart), async, "
         "async:H, local:H (average every H steps), local:H:nesterov (DiLoCo); with `paceline run` also auto: "
-        "sync or async",
+        "the best, measured",
         may_follow_script=True, plan_baseline=Sync(),
         needs_wrap=ALL_RANKS_STEP, works_without_wrap=lambda job: job.pace.averages_parameters,
     ).with_default(Sync())
@@ -357,7 +358,7 @@ class Job:
     ).with_default(None)
     codec: str = Option(
         "--codec HOW", one_of(CODECS), HelpGroup.MACHINES, position=6,
-        help=f"compress gradients between machines: {', '.join(CODECS)}",
+        help=f"compress gradients between machines: {', '.join(CODECS)}; auto: the mildest that is fast enough",
         needs_several_hosts=True,
     ).with_default("none")
     restarts: int = Option(
@@ -549,6 +550,16 @@ class Job:
     def is_ddp_script(self) -> bool:
         """True if the script is written for torchrun, and so divides its data itself (docs/design/ddp-scripts.md)."""
         return self.script_kind not in (None, "wrap")
+
+    @property
+    def is_trial(self) -> bool:
+        """True if the run only measures links and steps, for ``--pace auto`` or ``--codec auto``."""
+        return self.run_dir.name == TRIALS_DIRECTORY
+
+    @property
+    def keeps_own_weights(self) -> bool:
+        """True in a trial run with local steps, which does not wait for worker 0's weights to cross the network."""
+        return self.is_trial and self.pace.averages_parameters
 
     @property
     def script_environment(self) -> dict[str, str]:

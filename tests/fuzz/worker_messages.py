@@ -208,6 +208,7 @@ def _calls() -> list[Any]:
     proxy.load_finished_epoch_snapshot()
     proxy.wait_for_peer_snapshot(0)
     proxy.wait_for_store(0)
+    proxy.probe_link(8)
     proxy.all_gather(3)
     proxy.save_history(True)
     proxy.count_pushed_steps(0)

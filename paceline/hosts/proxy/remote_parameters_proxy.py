@@ -246,6 +246,8 @@ class ProxyParameterSender:
         return remote_messages.WaitForServers(step, is_sent, dist_optimizer.memory.num_checkpoint_loads[0])
 
     def _send_all_parameters(self, *, with_state: bool = True) -> None:
+        if self._context.job.keeps_own_weights:
+            return
         vectors = self._dist_optimizer.latest_flat_parameters()
         for vector in self._layout.vector_sizes:
             self._send_tensor(f"parameters/{self._route.index}/{vector}", vectors[vector])

@@ -35,6 +35,7 @@ from paceline.hosts.proxy.remote_epochs_proxy import ProxyEpochHandler, ProxyMod
 from paceline.hosts.proxy.remote_final_weights_proxy import write_final_weights
 from paceline.hosts.proxy.remote_optimizer_proxy import ProxyOptimizer, fetch_initial_values, wrap_remote_optimizer
 from paceline.hosts.proxy.remote_store_proxy import ProxyStore
+from paceline.hosts.remote.link_probe import PROBE_TENSOR_NAME, make_probe_tensor
 from paceline.hosts.servers.remote_server_proxy import read_server_addresses
 from paceline.network.link import LinkEndedError
 from paceline.network.tensor_inbox import send_tensor
@@ -389,6 +390,10 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
         local_values = ReduceValues.from_bytes(data, len(integers) // 8, len(floats) // 8)
         total = self._runtime.all_reduce_sum(ReduceRequest(call_site, text, local_values, is_training))
         return total.integers.tobytes(), total.floats.tobytes()
+
+    def probe_link(self, size_bytes: int) -> None:
+        self._channel.inbox.take(PROBE_TENSOR_NAME, torch.uint8)
+        send_tensor(self._channel.link, PROBE_TENSOR_NAME, make_probe_tensor(size_bytes))
 
     def report_exception(self, failure: messages.ProcessFailed) -> NoReturn:
         with suppress(RunAbortedError):

@@ -136,6 +136,8 @@ class RemoteOptimizer(DistOptimizerBase):
         self.mirror = mirror
         mirror.register_receive_buffers(self._client.channel.inbox)
         self._use_memory(mirror.memory, self.spec, self._client.rank)
+        if self._client.job.keeps_own_weights:
+            self.replica.publish_parameters()
 
     def _use_memory(self, memory: OptimizerMemory, spec: OptimizerSpec, rank: int) -> None:
         """From now on, reads parameters from this memory, and writes gradients to the buffer of ``rank`` in it."""

@@ -168,6 +168,9 @@ class ProxyCalls(ProxyNotifications, Protocol):
     ) -> tuple[bytes, bytes]:
         """Returns the sums of these int64 and float64 numbers over all workers, for ``run.sum`` and ``run.mean``."""
 
+    def probe_link(self, size_bytes: NonNegativeInt) -> None:
+        """Discards the tensor that the worker has sent before this call, and sends one of ``size_bytes``."""
+
     def finish(self, has_read_rank: bool, has_store: bool, unwrapped_warnings: list[str]) -> None:
         """Reports that the script has ended. ``has_read_rank``: the script has read its rank. ``has_store``: it has
         called ``run.store``. ``unwrapped_warnings``: warnings about modules whose updates this worker has not shared
