@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import contextlib
 import os
+import socket
 import sys
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import NoReturn
 
 import msgspec
 
+from paceline.cli.commands.auto_pace import ONE_MACHINE_REASON, format_auto_line, resolve_auto_pace
 from paceline.cli.commands.corrected_options import RestartRequestError
 from paceline.cli.commands.resume import (
     RESUME_ENV_VAR,
@@ -21,8 +24,8 @@ from paceline.cli.commands.resume import (
     checkpoint_run_directory,
     resume_checkpoint_from_env,
 )
-from paceline.cli.commands.run import train_and_report, with_store_copy
-from paceline.cli.parsing.options import resolve_options, resolve_output_flags
+from paceline.cli.commands.run import create_console, train_and_report, with_store_copy
+from paceline.cli.parsing.options import RunOptions, options_set_to_auto, resolve_options, resolve_output_flags
 from paceline.cli.terminal.console import Console
 from paceline.cli.terminal.output import print_error
 from paceline.cli.terminal.safe_stdio import ignore_stdio_write_errors
@@ -69,6 +72,7 @@ _HASH_SEED_NOTE = (
     "labels or words in the order of a set, sort the set, or start with: PYTHONHASHSEED=0 torchrun"
 )
 _CONNECT_TIMEOUT_S = 45.0  # time limit for all workers to connect; a worker stops trying after 30 s
+_TRIAL_CONNECT_TIMEOUT_S = 180.0  # the processes of a trial first repeat the script up to ``paceline.init``
 
 
 def main() -> NoReturn:
@@ -100,37 +104,23 @@ def _run_coordinator(config: CoordinatorConfig, exit_stack: contextlib.ExitStack
             check_ddp_script_unchanged(job, find_run(job.run_dir, str(checkpoint_run_directory(resume))))
         interface = detect_local_address(job.interface) if job.interface is not None else None
         host = config.listen_address if interface is None else interface.address
+        if resume is None and (auto := _resolve_settings(config).auto):
+            log = create_console(job, resolve_output_flags({}, os.environ)).log
+            if nodes is None:
+                log(format_auto_line(job, ONE_MACHINE_REASON))
+            else:
+                job = resolve_auto_pace(job, auto, partial(_run_trial, config, script, host), log)
+                _notify_rank_0(config, FETCHING_REPORT)  # raises if rank 0 has ended during the trial
         reserved_sockets = reserve_proxy_ports(host, job)
     except PacelineError as error:
         print_error(error, sys.stderr)
         return error.exit_code
-    ports, server_ports = worker_and_server_ports(job, reserved_sockets)
-    num_server_hosts = _num_server_only_hosts(job.servers_apart, job.server_hosts)
-    stages, micro_batches = parse_layout(job.layout)
-    coordinator = TorchrunCoordinatorHandle(
-        job_id=config.job_id,
-        listen_address=host,
-        worker_ports=list(ports),
-        server_ports=list(server_ports),
-        num_server_only_hosts=num_server_hosts,
-        num_stages=stages,
-        num_micro_batches=micro_batches,
-        host_id=host_id(),
-        pid=os.getpid(),
-    )
-    os.write(config.report_fd, msgspec.json.encode(coordinator) + b"\n")
+    endpoint = _announce_endpoints(config, job, host, reserved_sockets)
     if job.insecure:
         warn_insecure()
     consoles: list[Console] = []
 
     def engine(job: Job, program: Script, *, watch: Callable[[Record], None], argv: Sequence[str]) -> Summary:
-        connect_timeout_s = 0.0
-        # Every host is already running torchrun, so all workers should connect soon, and a timeout is safe.
-        if len(config.processes_per_host) > 1:
-            connect_timeout_s = job.return_timeout if config.has_restarts else _CONNECT_TIMEOUT_S
-        endpoint = ProxyEndpoints(
-            host, ports, config.job_id, config.starter_pid, job.insecure, server_ports, connect_timeout_s
-        )
         progress_path = os.environ.get(PROGRESS_FILE_ENV_VAR)
         progress = ProgressFile(Path(progress_path), resume.step if resume else 0) if progress_path else None
 
@@ -176,6 +166,50 @@ def _run_coordinator(config: CoordinatorConfig, exit_stack: contextlib.ExitStack
     )
 
 
+def _announce_endpoints(
+    config: CoordinatorConfig, job: Job, host: str, reserved_sockets: Sequence[socket.socket]
+) -> ProxyEndpoints:
+    """Tells rank 0 where the run's proxies will listen."""
+    ports, server_ports = worker_and_server_ports(job, reserved_sockets)
+    num_server_hosts = _num_server_only_hosts(job.servers_apart, job.server_hosts)
+    stages, micro_batches = parse_layout(job.layout)
+    coordinator = TorchrunCoordinatorHandle(
+        job_id=config.job_id,
+        listen_address=host,
+        worker_ports=list(ports),
+        server_ports=list(server_ports),
+        num_server_only_hosts=num_server_hosts,
+        num_stages=stages,
+        num_micro_batches=micro_batches,
+        host_id=host_id(),
+        pid=os.getpid(),
+        is_trial=job.is_trial,
+    )
+    os.write(config.report_fd, msgspec.json.encode(coordinator) + b"\n")
+    connect_timeout_s = 0.0
+    if job.is_trial:
+        connect_timeout_s = _TRIAL_CONNECT_TIMEOUT_S
+    # Every host is already running torchrun, so all workers should connect soon, and a timeout is safe.
+    elif len(config.processes_per_host) > 1:
+        connect_timeout_s = job.return_timeout if config.has_restarts else _CONNECT_TIMEOUT_S
+    return ProxyEndpoints(host, ports, config.job_id, config.starter_pid, job.insecure, server_ports, connect_timeout_s)
+
+
+def _run_trial(config: CoordinatorConfig, script: Script, host: str, job: Job, watch: Callable[[Record], None]) -> None:
+    """Coordinates a trial run, whose workers are child processes of the ranks (``trial_process.py``)."""
+
+    def on_record(record: Record) -> None:
+        watch(record)
+        if isinstance(record, Started):
+            _notify_rank_0(config, STARTED_REPORT, str(Path(record.directory).resolve()))
+
+    with contextlib.ExitStack() as exit_stack:
+        reserved_sockets = [exit_stack.enter_context(sock) for sock in reserve_proxy_ports(host, job)]
+        endpoints = _announce_endpoints(replace(config, job_id=os.urandom(8).hex()), job, host, reserved_sockets)
+        starter = TorchrunStarter(Placement(job, endpoints), config.report_fd)
+        Supervisor(starter, job, script, argv=(), files=config.file_snapshot).run(None, on_record)
+
+
 def _listen_for_replica_nodes(config: CoordinatorConfig, job: Job) -> ReplicaNodeLinks:
     """Opens a port for the job's other nodes, which keep copies of the checkpoints, and sends its address to rank 0.
 
@@ -200,7 +234,7 @@ def _find_resume_checkpoint(
     """Returns the checkpoint that PACELINE_RESUME selects, or None for a new run. With PACELINE_RESUME=last, the other
     nodes and the store of ``--copy-to`` are asked for their newest checkpoint too."""
     location = LocalRunPaths(job.run_dir, script.path)
-    identity = identify_job(job, script, config.file_snapshot)
+    identity = identify_job(job, script, config.file_snapshot, _resolve_settings(config).auto)
     requested = os.environ.get(RESUME_ENV_VAR, "")
     if requested == RESUME_LAST:
         on_progress = partial(_notify_rank_0, config, FETCHING_REPORT)
@@ -232,8 +266,7 @@ def build_job_from_options(config: CoordinatorConfig, config_path: Path | None =
 
     ``config_path``: path of the config file; defaults to PACELINE_CONFIG. Raises UsageError, ConfigError.
     """
-    values: dict[str, Any] = dict(resolve_options({}, os.environ, str(config_path) if config_path else None).values)
-    values = translate_old_options(values | dict(config.init_options))
+    values = translate_old_options(_resolve_settings(config, config_path).values)
     num_server_hosts = _num_server_only_hosts(values.get("servers_apart", False), values.get("server_hosts", 1))
     processes = sum(config.processes_per_host[num_server_hosts:])
     if not processes:
@@ -252,6 +285,15 @@ def build_job_from_options(config: CoordinatorConfig, config_path: Path | None =
     job = Job(name=Path(config.script).stem, **values)
     _check_server_hosts_have_ranks(job, config.processes_per_host)
     return job
+
+
+def _resolve_settings(config: CoordinatorConfig, config_path: Path | None = None) -> RunOptions:
+    flags = dict.fromkeys(options_set_to_auto(config.init_options, {}, ("pace", "codec")), "auto")
+    settings = resolve_options(flags, os.environ, str(config_path) if config_path else None, accepts_auto=True)
+    fixed = {name: value for name, value in config.init_options.items() if name not in flags}
+    overridden = {*fixed, "balance"} if "pace" in fixed else fixed
+    auto = tuple(name for name in settings.auto if name not in overridden)
+    return replace(settings, values={**settings.values, **fixed}, auto=auto)
 
 
 def _num_server_only_hosts(servers_apart: bool, server_hosts: object) -> int:

@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
+from dataclasses import replace
 
 from paceline.cli.commands.corrected_options import run_with_corrected_options
 from paceline.cli.commands.resume import (
     RESUME_ENV_VAR,
     RESUME_LAST,
+    checkpoint_run_directory,
     is_resuming_wrap_run,
     resume_checkpoint_from_env,
     train_from_checkpoint,
 )
 from paceline.cli.commands.run import TrainingEngine, run_script
-from paceline.cli.parsing.options import Flags, options_set_to_auto, resolve_output_flags
+from paceline.cli.parsing.options import Flags, options_set_to_auto, resolve_options, resolve_output_flags
 from paceline.cli.parsing.script import resolve_new_run
 from paceline.core.process.file_snapshot import take_file_snapshot
 from paceline.run.local_launch import launch_locally
@@ -40,14 +42,17 @@ def _resume_or_start(arguments: Sequence[str], given_flags: Flags, engine: Train
         flags = resolve_auto_options(arguments, flags, engine)
     show = resolve_output_flags(flags, os.environ)
     if os.environ.get(RESUME_ENV_VAR) == RESUME_LAST and not show.dry_run:
-        settings, program = resolve_new_run(arguments, flags)
+        settings, program = resolve_new_run(arguments, flags, accepts_auto=True)
         job = settings.to_job(program.name)
         if job.copy_to is not None and job.engine != "torchrun":
-            identity = identify_job(job, program, take_file_snapshot(program), measured)
+            identity = identify_job(job, program, take_file_snapshot(program), [*measured, *settings.auto])
             require_store_driver(job.copy_to)
             fetch_run_if_newer(job.copy_to, LocalRunPaths(job.run_dir, program.path), identity)
             if job.is_ddp_script and is_resuming_wrap_run(settings, program):
                 return _resume_or_start(arguments, {**given_flags, "script_kind": "wrap"}, engine)
             if checkpoint := resume_checkpoint_from_env(os.environ, program.path, job.run_dir, identity):
+                if settings.auto:
+                    saved = resolve_options({}, {}, str(checkpoint_run_directory(checkpoint) / "config.toml")).values
+                    job = replace(job, **{name: saved[name] for name in settings.auto if name in saved})
                 return train_from_checkpoint(job, program, show, engine, checkpoint)
     return run_script(arguments, flags, engine)

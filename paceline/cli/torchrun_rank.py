@@ -47,7 +47,7 @@ def main(arguments: Sequence[str]) -> None:
     ranks."""
     del sys.path[0]  # removes the working directory, which ``python SCRIPT`` would not put on the path
     try:
-        settings, program = resolve_new_run(arguments, {})
+        settings, program = resolve_new_run(arguments, {}, accepts_auto=True)
         script = str(program.path)
         # The coordinator gets the script from ``sys.argv``, and the options from the environment.
         argv = [str(find_script_file(program)), *program.args[script == MODULE_FLAG :]]

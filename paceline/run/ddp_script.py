@@ -53,6 +53,10 @@ def _torchrun_environment(local_rank: int, host_by_rank: Sequence[str]) -> Itera
     files = script_files.current_tracker or script_files.ScriptFileTracker(runtime.directory)
     worker = DdpWorker(runtime, files, WrappedOptimizer)
     contexts.current_worker = worker
+    if job.is_trial:
+        from paceline.run.trial_meter import TrialMeter
+
+        worker.extensions.append(TrialMeter(worker))
     make_group = partial(RecordedProcessGroup, rank, job.workers, worker.log, worker.average_local_steps)
     install_process_group(make_group, worker.log, insecure=job.insecure)
     patch_distributed_data_parallel(worker)

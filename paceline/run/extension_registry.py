@@ -39,6 +39,10 @@ class ExtensionRegistry:
         self._wrapped_loaders = weakref.WeakSet[BatchSharder]()
         self.parties: WorkerPartyClients | None = None
         worker.extensions += [OpacusSecretSeeder(worker), GradientCheckExtension(worker, models, notify_user)]
+        if worker.job.is_trial:
+            from paceline.run.trial_meter import TrialMeter
+
+            worker.extensions.append(TrialMeter(worker))
         if remote_stages is not None:
             remote_stages.attach(worker.runtime, notify_user)
             worker.extensions.append(remote_stages)

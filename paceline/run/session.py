@@ -116,6 +116,7 @@ class Run:
         return (
             is_first
             and not (self.worker and self.worker.script_loops.has_trained and self.worker.runtime.is_replaying)
+            and not (self.worker and self.worker.script_loops.has_trained and self.worker.job.is_trial)
             and not is_sandboxed()
         )
 

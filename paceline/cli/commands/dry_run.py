@@ -58,6 +58,8 @@ def dry_run(job: Job, program: Script, settings: RunOptions, show: OutputFlags) 
         if job.batches_per_step:
             batches = count_with_plural_noun(job.batches_per_step, "batch", "es")
             screen.print(f"a step would have {batches}, each with a gradient in shared memory", soft_wrap=True)
+        if settings.auto and job.engine != "local":
+            screen.print(f"a trial run would first choose: {', '.join(settings.auto)}", soft_wrap=True)
         screen.print(f"would write {job.run_dir}/<time>-{job.name}-{job.pace}\nnothing was started", soft_wrap=True)
     exit_code = 0
     if job.stages > 1:

@@ -12,7 +12,7 @@ import os
 import re
 import shlex
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from importlib import metadata
@@ -67,9 +67,9 @@ def _export_slurm_or_k8s_job(target: str, arguments: Sequence[str], flags: Flags
         )
     program = Script(Path(arguments[0]), tuple(arguments[1:]))
     if target == "slurm" or find_script_file(program):
-        settings, _ = resolve_new_run(arguments, flags)
+        settings, _ = resolve_new_run(arguments, flags, accepts_auto=True)
     else:  # the script exists only in the container image
-        settings = resolve_options(flags, os.environ)
+        settings = resolve_options(flags, os.environ, accepts_auto=True)
     engine = "ray" if (target, kind) == ("k8s", "rayjob") else "torchrun"
     job = Job(name=program.name, **{**settings.values, "engine": engine})
     if nodes < 1 or job.processes % nodes:
@@ -87,12 +87,11 @@ def _export_slurm_or_k8s_job(target: str, arguments: Sequence[str], flags: Flags
         _check_torchrun_port_collision(
             job, _SLURM_PORTS if target == "slurm" else range(_K8S_TORCHRUN_PORT, _K8S_TORCHRUN_PORT + 1)
         )
-    user_options = [option for option, source in settings.sources.items() if source != "default"]
+    given = [option for option, source in settings.sources.items() if source != "default"]
     if job.script_kind == "plain" and not settings.is_set_by_user("script_kind"):
-        user_options.remove("script_kind")  # lets the job correct the kind if the script calls ``paceline.init``
-    user_options = list(
-        dict.fromkeys("server_hosts" if option == DEPRECATED_OPTION else option for option in user_options)
-    )
+        given.remove("script_kind")  # lets the job correct the kind if the script calls ``paceline.init``
+    given = ["server_hosts" if option == DEPRECATED_OPTION else option for option in given]
+    user_options = {name: "auto" if name in settings.auto else _format_option_value(job, name) for name in given}
     if target == "slurm":
         text = render_slurm_script(job, arguments, user_options, nodes)
     elif image is None:
@@ -143,9 +142,9 @@ def _check_torchrun_port_collision(job: Job, torchrun_ports: range) -> None:
         raise UsageError(f"port is {job.port}, and torchrun's own {ports_text}", options={"port": torchrun_ports.stop})
 
 
-def render_slurm_script(job: Job, command: Sequence[str], user_options: Sequence[str], nodes: int) -> str:
-    """Returns a batch script that runs torchrun on every node. ``user_options``: names of the options that the user has
-    set.
+def render_slurm_script(job: Job, command: Sequence[str], user_options: Mapping[str, str], nodes: int) -> str:
+    """Returns a batch script that runs torchrun on every node. ``user_options``: the options that the user has set,
+    with their values.
 
     With ``--server-hosts own``, the job has additional nodes for parameter servers, before the workers' nodes.
     """
@@ -157,7 +156,7 @@ def render_slurm_script(job: Job, command: Sequence[str], user_options: Sequence
         else str(ranks_per_node)
     )
     options = "".join(
-        f"export {name}={quote_for_bash(value)}\n" for name, value in _options_to_env(job, user_options).items()
+        f"export {name}={quote_for_bash(value)}\n" for name, value in _options_to_env(user_options).items()
     )
     words = " ".join(map(quote_for_bash, _torchrun_script_args(job, command)))
     gpus = f"\n#SBATCH --gpus-per-node={job.gpus_of(ranks_per_node)}" if job.gpus else ""
@@ -278,7 +277,7 @@ _VOLUMES_YAML = f"""
 
 
 def render_kubeflow_trainjob_yaml(
-    job: Job, command: Sequence[str], user_options: Sequence[str], nodes: int, image: str
+    job: Job, command: Sequence[str], user_options: Mapping[str, str], nodes: int, image: str
 ) -> str:
     """Returns the manifest of a TrainJob for Kubeflow's Trainer, which runs torchrun on every node. Raises UsageError.
 
@@ -294,7 +293,7 @@ def render_kubeflow_trainjob_yaml(
         "PACELINE_RESUME": "last",
         env_var_name("run_dir"): f"{_RUNS}/{safe_job_name(job.name)}",
     }
-    values = resume_env | _options_to_env(job, user_options)
+    values = resume_env | _options_to_env(user_options)
     variables = [{"name": name, "value": _escape_dollars(value)} for name, value in values.items()]
     words = [
         *_POD_WRAPPER_COMMAND,
@@ -324,7 +323,7 @@ spec:
 
 
 def render_kuberay_job_yaml(
-    job: Job, command: Sequence[str], user_options: Sequence[str], nodes: int, image: str
+    job: Job, command: Sequence[str], user_options: Mapping[str, str], nodes: int, image: str
 ) -> str:
     """Returns the manifest of a RayJob for KubeRay. The coordinator runs on Ray's head node, the workers in other pods.
 
@@ -333,7 +332,7 @@ def render_kuberay_job_yaml(
     pods = nodes + max(_num_server_only_nodes(job) - 1, 0)
     cpus = job.workers // nodes * (job.threads or 1) if pods == nodes else _cpus_per_node(job, nodes)
     num_head_servers = len(job.spread(min(job.server_hosts or job.servers, 1 + pods)).servers_on(0))
-    options = options_to_flags(job, [option for option in user_options if option not in _LAUNCHER_OPTIONS])
+    options = [_format_flag(option, value) for option, value in user_options.items() if option not in _LAUNCHER_OPTIONS]
     entry = ["paceline", "run", "--engine=ray", f"--workers={job.workers}", *options, "--", *command]
     if job.copy_to is not None:
         entry = ["env", "PACELINE_RESUME=last", *entry]
@@ -424,20 +423,17 @@ def _processes_per_server_node(job: Job) -> int:
     return len(job.servers_on(1)) if job.server_hosts > 1 else 1
 
 
-def _options_to_env(job: Job, user_options: Sequence[str]) -> dict[str, str]:
+def _options_to_env(user_options: Mapping[str, str]) -> dict[str, str]:
     excluded = (*_LAUNCHER_OPTIONS, *_RAY_ONLY_OPTIONS)
-    return {
-        env_var_name(option): _format_option_value(job, option) for option in user_options if option not in excluded
-    }
+    return {env_var_name(option): value for option, value in user_options.items() if option not in excluded}
 
 
 def options_to_flags(job: Job, options: Sequence[str]) -> list[str]:
-    return [
-        option_to_flag(option)
-        if option in BOOLEAN_OPTIONS
-        else f"{option_to_flag(option)}={_format_option_value(job, option)}"
-        for option in options
-    ]
+    return [_format_flag(option, _format_option_value(job, option)) for option in options]
+
+
+def _format_flag(option: str, value: str) -> str:
+    return option_to_flag(option) if option in BOOLEAN_OPTIONS else f"{option_to_flag(option)}={value}"
 
 
 def _format_option_value(job: Job, option: str) -> str:

@@ -62,7 +62,7 @@ def resume_run(arguments: Sequence[str], flags: Flags, engine: Callable[..., Sum
         arguments = [str(fetched)]
         flags = {"copy_to": address, **flags}
     run_files = find_run(directory, arguments[0]) if arguments else _latest_run_with_valid_config(directory)
-    settings = resolve_options(flags, os.environ, str(run_files.directory / "config.toml"))
+    settings = resolve_options(flags, os.environ, str(run_files.directory / "config.toml"), accepts_auto=True)
     if settings.script is None:
         why = "paceline resume starts scripts; this run has trained a function, with paceline.launch or paceline.fit"
         raise UsageError(f"run {run_files.name!r} cannot be resumed", why=why, fix="start your program again")

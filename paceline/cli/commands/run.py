@@ -7,12 +7,13 @@ import shlex
 import signal
 import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING, Protocol
 
+from paceline.cli.commands.auto_pace import resolve_auto_pace
 from paceline.cli.commands.corrected_options import RestartRequestError, find_correctable_options
 from paceline.cli.commands.dry_run import dry_run
 from paceline.cli.commands.run_monitor import follow_run_with_interrupts
@@ -120,9 +121,9 @@ class ExtraResultOutput:
 
 def run_script(arguments: Sequence[str], flags: Flags, engine: TrainingEngine = launch_locally) -> int:
     """Runs ``paceline run``. ``arguments``: the script and its arguments; if empty, --config must name the script.
-    ``cli/run_command.py`` has already replaced each ``auto`` in ``flags``, and handles RestartRequestError."""
+    ``cli/run_command.py`` has replaced each ``auto`` of a run on one machine, and handles RestartRequestError."""
     show = resolve_output_flags(flags, os.environ)
-    settings, program = resolve_new_run(arguments, flags)
+    settings, program = resolve_new_run(arguments, flags, accepts_auto=True)
     job = settings.to_job(program.name)
     _reject_flags_unused_by_engine(job, program, settings)
     if show.dry_run:
@@ -130,6 +131,8 @@ def run_script(arguments: Sequence[str], flags: Flags, engine: TrainingEngine = 
     require_store_driver(job.copy_to)
     correctable = find_correctable_options(job, settings)
     if job.engine != "local":
+        if settings.auto:
+            job = _resolve_auto_via_ray_or_ssh(job, program, show, settings.auto, correctable)
         return train_via_ray_or_ssh(job, program, show, correctable=correctable)
     return train_and_report(job, program, show, with_restart_request(with_store_copy(engine), correctable))
 
@@ -205,6 +208,21 @@ def train_via_ray_or_ssh(
         )
     finally:
         cluster.close()
+
+
+def _resolve_auto_via_ray_or_ssh(
+    job: Job, program: Script, show: OutputFlags, auto: Collection[str], correctable: Collection[str]
+) -> Job:
+    from paceline.starters.ray.ray import RayClusterRunner
+
+    log = create_console(job, show).log
+
+    def run_trial(trial: Job, watch: Callable[[Record], None]) -> None:
+        with closing(create_ssh_runner(trial, program) if job.engine == "ssh" else RayClusterRunner(trial)) as cluster:
+            cluster.open(log)
+            with_restart_request(cluster.run, correctable)(trial, program, watch=watch, argv=sys.argv)
+
+    return resolve_auto_pace(job, auto, run_trial, log)
 
 
 def create_ssh_runner(job: Job, program: Script, resume: LoadedCheckpoint | None = None) -> SshClusterRunner:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import difflib
 import os
 import shlex
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeAlias
@@ -106,6 +106,7 @@ class RunOptions:
     sources: Mapping[str, str]
     script: str | None = None  # path of the script, if the --config file names one
     args: tuple[str, ...] = ()
+    auto: tuple[str, ...] = ()  # the options that a trial run on several machines may choose
 
     def is_set_by_user(self, option: str) -> bool:
         return self.sources[option] not in ("default", "the script")
@@ -139,15 +140,24 @@ def resolve_options(
     environment: Mapping[str, str],
     config: str | None = None,
     defaults: Mapping[str, object] | None = None,
+    *,
+    accepts_auto: bool = False,
 ) -> RunOptions:
     """Collects the values of all options. ``config``: path of a config.toml. ``defaults``: values for options that are
-    not set. Raises UsageError, ConfigError."""
+    not set. Raises UsageError, ConfigError.
+
+    With ``accepts_auto``, a pace or codec of ``auto`` gets the file's value, if any. So a resumed run keeps its choice.
+    """
     config = config or flags.get("config") or environment.get(env_var_name("config")) or None
     file = config_file.load_config(Path(config)) if config else {}
     values: dict[str, Any] = {}
     sources: dict[str, str] = {}
+    auto = options_set_to_auto(flags, environment, ("pace", "codec")) if accepts_auto else []
     for option in OPTION_FIELDS:
-        if option in flags:
+        if option in auto:
+            values |= {option: file[option]} if option in file else {}
+            sources[option] = option_to_flag(option) if option in flags else env_var_name(option)
+        elif option in flags:
             values[option] = parse_option_value(option, flags[option], option_to_flag(option))
             sources[option] = option_to_flag(option)
         elif name := next(filter(environment.get, _current_and_legacy_env_names(option)), None):
@@ -172,7 +182,9 @@ def resolve_options(
     args = file.get("args", ())
     assert script is None or isinstance(script, str)
     assert isinstance(args, tuple)
-    return RunOptions(values, sources, script, args)
+    if "pace" in auto and sources["balance"] == "default":
+        auto.append("balance")
+    return RunOptions(values, sources, script, args, tuple(auto))
 
 
 def unknown_env_var_warnings(environment: Mapping[str, str]) -> list[str]:
@@ -191,9 +203,11 @@ def unknown_env_var_warnings(environment: Mapping[str, str]) -> list[str]:
     return warnings
 
 
-def options_set_to_auto(flags: Flags, environment: Mapping[str, str]) -> list[str]:
-    """Returns which of the options "workers" and "pace" are set to ``auto``, and so must be chosen by a benchmark."""
-    return [name for name in ("workers", "pace") if flags.get(name, environment.get(env_var_name(name))) == "auto"]
+def options_set_to_auto(
+    flags: Flags, environment: Mapping[str, str], names: Sequence[str] = ("workers", "pace")
+) -> list[str]:
+    """Returns which of these options are set to ``auto``, and so must be chosen by a benchmark."""
+    return [name for name in names if flags.get(name, environment.get(env_var_name(name))) == "auto"]
 
 
 def runs_root_directory(flags: Flags) -> Path:

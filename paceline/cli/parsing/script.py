@@ -40,14 +40,16 @@ _EXTRA_BY_PACKAGE = {  # package that an example needs -> the extra of paceline 
 _MISSING_MODULE_PATTERN = re.compile(r"(?:No module named '|No package metadata was found for )(\w+)'?$")
 
 
-def resolve_new_run(arguments: Sequence[str], flags: Flags, *, needs_wrap: bool = False) -> tuple[RunOptions, Script]:
+def resolve_new_run(
+    arguments: Sequence[str], flags: Flags, *, needs_wrap: bool = False, accepts_auto: bool = False
+) -> tuple[RunOptions, Script]:
     """Returns the options and the script of a new run. Detects the kind of script unless an option gives it. Raises
     UsageError, ConfigError.
 
     If the command (``needs_wrap``) or an option requires ``run.wrap``, a script that looks plain is assumed to call
     ``run.wrap`` inside an imported package.
     """
-    settings = resolve_options(flags, os.environ)
+    settings = resolve_options(flags, os.environ, accepts_auto=accepts_auto)
     program = resolve_script(arguments, settings)
     kind = None if "script_kind" in settings.values else detect_script_kind(program)
     if kind and not (kind == "plain" and (needs_wrap or find_option_needing_wrap(settings.values))):

@@ -45,9 +45,12 @@ def resolve_auto_options(arguments: Sequence[str], flags: Flags, engine: Trainin
     auto_options = options_set_to_auto(flags, os.environ)
     show = resolve_output_flags(flags, os.environ)
     defaults = {"workers": "2", "pace": "sync"}
+    given_flags = flags
     flags = {**flags, **{name: defaults[name] for name in auto_options}}
-    settings, program = resolve_new_run(arguments, flags)
+    settings, program = resolve_new_run(arguments, flags, accepts_auto=True)
     job = settings.to_job(program.name)
+    if job.engine != "local" and auto_options == ["pace"]:  # ``commands/auto_pace.py`` chooses
+        return given_flags
     # A torchrun script does not support async, so sync is the only choice.
     if job.is_ddp_script and auto_options == ["pace"]:
         return flags

@@ -155,6 +155,13 @@ WRITE_PROTECTION = Patch(
     when="in a restarted worker; it acts until the script has caught up",
     why="the script does not overwrite or delete what the run has written",
 )
+TRIAL_END = Patch(
+    "torch:save",
+    "safetensors.torch:serialize_file",
+    "os:mkdir",
+    when="in the trial run of `--pace auto` on several machines; it acts after the first step",
+    why="the trial ends before the script saves a checkpoint, which the real run might load",
+)
 HIDDEN_FILES = Patch(
     *_in_each("os", "stat listdir scandir"),
     "sys:addaudithook",

@@ -68,6 +68,11 @@ def hide_sandbox_from_script() -> None:
     del os.environ[_SANDBOX_ENV_VAR]
 
 
+def disable_trackers() -> None:
+    """Keeps the known experiment trackers of this process from reaching their servers."""
+    _update_environ(_TRACKER_OFF_ENV)
+
+
 def describe_sandbox() -> str:
     """Describes what a script can still change during a trial. Raises HostError if no trial is possible."""
     return _MODE_DESCRIPTIONS[_detect_sandbox_mode()]

@@ -131,7 +131,8 @@ class DdpWorker(Worker):
             # In a replay, ignore a failed broadcast for any model but the first, since it may be a copy of newer
             # weights. A snapshot or the model's optimizer corrects its values afterwards.
             with suppress(*[ConfigError] * (bool(self.models) and self.log.has_steps_to_replay)):
-                self.runtime.broadcast(new)
+                if not self.job.keeps_own_weights:
+                    self.runtime.broadcast(new)
         if model not in self.models:
             self.models.append(model)
         self.runtime.script_state.models = list(self.models)

@@ -45,7 +45,8 @@ def identify_job(job: Job, program: Script, files: FileSnapshot, measured: Colle
         return None
     settings = identify_settings(vars(job) | {"args": program.args}).settings
     if "pace" in measured:
-        del settings["pace"], settings["assign"]  # the default of --assign depends on --pace
+        del settings["assign"]  # its default depends on --pace
+    settings = {name: value for name, value in settings.items() if name == "workers" or name not in measured}
     return JobIdentity(settings, job_fingerprint(files))
 
 

@@ -112,8 +112,8 @@ class SshCoordinator:
         finally:
             del os.environ[KEY_ENV_VAR]
             scale_listener.close()
-            # If the hosts change, wait until the old agents have exited: the new ones need their directories and ports.
-            agents.close(0.0 if scale_listener.new_job is None else AGENT_EXIT_TIMEOUT_S)
+            # If new agents follow, wait until the old ones have exited: the new ones need their directories and ports.
+            agents.close(0.0 if scale_listener.new_job is None and not job.is_trial else AGENT_EXIT_TIMEOUT_S)
             for summary in summaries:
                 watch(summary)
 

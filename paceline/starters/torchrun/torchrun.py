@@ -23,12 +23,13 @@ import sys
 import threading
 from collections.abc import Mapping
 from concurrent.futures import Future
-from contextlib import suppress
+from contextlib import closing, suppress
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
 
+import msgspec
 from msgspec.structs import replace
 
 from paceline.core.process.file_snapshot import PROGRAM_SUFFIXES, diff_file_snapshots
@@ -59,7 +60,9 @@ from paceline.starters.remote_process import (
 )
 from paceline.starters.torchrun import rendezvous, torchrun_coordinator, torchrun_node
 from paceline.starters.torchrun.torchrun_coordinator import TorchrunCoordinatorHandle, TorchrunEnvironment
+from paceline.starters.torchrun.trial_process import TRIAL_PARENT_ENV_VAR, TRIAL_STORE_KEY, TrialProcess
 from paceline.system.map_via_proc import host_id
+from paceline.system.prctl import die_with_parent
 
 # keeps alive the store that rank 0 serves when there is no torchrun, so that restarted ranks can use it
 _keepalive_stores: list[Any] = []
@@ -97,6 +100,10 @@ def join_torchrun_job(options: Mapping[str, Any]) -> RankRole:
         _report_startup_failure(rank, error)
         raise
     store = connect_to_store(rank.run_id)
+    if parent_pid := os.environ.get(TRIAL_PARENT_ENV_VAR):
+        die_with_parent(int(parent_pid))
+        trial = msgspec.json.decode(store.get(TRIAL_STORE_KEY), type=TorchrunCoordinatorHandle)
+        return _connect_in_assigned_role(trial, rank, 0, store, user_key)
     local_report = rendezvous.RankHostAndKeyReport(host_id(), user_key.fingerprint if user_key else "")
     while True:
         has_started = False
@@ -110,9 +117,14 @@ def join_torchrun_job(options: Mapping[str, Any]) -> RankRole:
             incarnation = torchrun_coordinator.register_and_count_restarts(store, coordinator.generation, 0)
         else:
             start_replication = partial(torchrun_node.start_replica_node, rank.rank, key=user_key, options=options)
-            coordinator, incarnation = torchrun_coordinator.wait_for_coordinator(
-                store, rank.rank, local_report, start_replication=start_replication
-            )
+            with closing(TrialProcess(store)) as trial_process:
+                coordinator, incarnation = torchrun_coordinator.wait_for_coordinator(
+                    store,
+                    rank.rank,
+                    local_report,
+                    start_replication=start_replication,
+                    follow_trial=trial_process.follow_store,
+                )
         try:
             return _connect_in_assigned_role(coordinator, rank, incarnation, store, user_key)
         except HostError:
@@ -153,7 +165,7 @@ def _connect_in_assigned_role(
         )
     if (server := coordinator.server_index_by_rank.get(rank.rank)) is not None:
         run_remote_server(server, job, (coordinator.listen_address, coordinator.server_ports[server]), key)
-    run_store = PrefixStore(f"coordinator/{coordinator.generation}/notes", store)
+    run_store = PrefixStore(f"coordinator/{coordinator.generation}/{job}/notes", store)
     topology = Topology()
     stage_config = None
     if coordinator.num_stages > 1:
@@ -195,7 +207,7 @@ def _connect_in_assigned_role(
     sigterm_delay_s = (
         REMOTE_DEATH_DETECTION_S if rank.may_be_restarted and not rank.is_single_host else LOCAL_DEATH_DETECTION_S
     )
-    owned_coordinator = coordinator if rank.rank == 0 else None
+    owned_coordinator = coordinator if rank.rank == 0 and not coordinator.is_trial else None
     # torchrun starts each rank in a new session. Any other process group may hold the user's shell, or other ranks.
     if os.getsid(0) == os.getpid():
         kill_children_on_death()

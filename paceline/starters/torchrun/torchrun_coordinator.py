@@ -17,7 +17,7 @@ import sys
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import cache
 from ipaddress import ip_address
@@ -38,6 +38,7 @@ from paceline.protocol import messages
 from paceline.starters.coordinator_address import start_module_process
 from paceline.starters.torchrun import rendezvous
 from paceline.starters.torchrun.torchrun_node import ReplicationAddress
+from paceline.starters.torchrun.trial_process import TRIAL_STORE_KEY, TrialProcess
 from paceline.system.map_via_proc import host_id
 
 _LIVENESS_TIMEOUT_S = 5.0  # a running coordinator on another host answers within this time
@@ -81,6 +82,7 @@ class TorchrunCoordinatorHandle(msgspec.Struct, frozen=True, kw_only=True):
     num_micro_batches: int = 1
     host_id: str = ""  # identifies the coordinator's host, see ``host_id``
     pid: int = 0
+    is_trial: bool = False  # True for a trial run of ``--pace auto``; the same coordinator starts the real run next
     # Rank 0 adds the following fields before it publishes the coordinator's address.
     generation: int = 1  # 1 for the first coordinator that these ranks have started, then 2, and so on
     key_file: str = ""  # the file with the job key, if the run is on one host and has created a key
@@ -274,6 +276,7 @@ def wait_for_coordinator(
     timeout_s: float = rendezvous.JOIN_TIMEOUT_S,
     *,
     start_replication: Callable[[ReplicationAddress], None] = lambda address: None,
+    follow_trial: Callable[[], bool] = lambda: False,
 ) -> tuple[TorchrunCoordinatorHandle, int]:
     """Waits until a coordinator runs. Called by all ranks but 0.
 
@@ -284,7 +287,8 @@ def wait_for_coordinator(
     coordinator. torchrun's restart count cannot be used to detect this, since each host keeps its own count.
 
     ``start_replication`` is called once per coordinator, with its address for checkpoint copies. The time in which the
-    coordinator fetches a checkpoint does not count against ``timeout_s``.
+    coordinator fetches a checkpoint does not count against ``timeout_s``, nor does the time in which ``follow_trial``
+    returns True.
     """
     # the generation of the last coordinator for which this rank has sent its report to rank 0
     reported_generation = 0
@@ -317,7 +321,7 @@ def wait_for_coordinator(
                 reported_generation = latest + 1
                 rendezvous.publish_rank_report(store, reported_generation, rank, local_report)
             poll_replication_address(reported_generation)
-            if fetch_count != (fetch_count := store.add(FETCHING_REPORT, 0)):
+            if fetch_count != (fetch_count := store.add(FETCHING_REPORT, 0)) or follow_trial():
                 start_s = time.monotonic()
         except RuntimeError:  # torch raises it if the process that served the store has ended
             raise HostError("rank 0 ended before it started the run", why=_SEE_RANK_0_HINT) from None
@@ -426,12 +430,22 @@ def _spawn_coordinator_process(
         )
         store.set(_replication_address_store_key(generation), msgspec.json.encode(address))
 
-    coordinator = _read_startup_reports(process, readable, forward_report)
+    with os.fdopen(readable) as lines, contextlib.closing(TrialProcess(store)) as trial_process:
+        while True:
+            coordinator = msgspec.structs.replace(
+                _read_startup_reports(process, lines, forward_report),
+                generation=generation,
+                key_file=key_file,
+                host_by_rank=hosts,
+                file_snapshot=config.file_snapshot,
+            )
+            store.set(TRIAL_STORE_KEY, msgspec.json.encode(coordinator) if coordinator.is_trial else b"")
+            if not coordinator.is_trial:
+                break
+            trial_process.follow_store()
     # Keep Popen from waiting for the process; ``TorchrunCoordinatorHandle.wait_for_exit_code`` waits for it.
     process.returncode = 0
-    return msgspec.structs.replace(
-        coordinator, generation=generation, key_file=key_file, host_by_rank=hosts, file_snapshot=config.file_snapshot
-    )
+    return coordinator
 
 
 @cache
@@ -441,32 +455,29 @@ def local_file_snapshot() -> FileSnapshot:
 
 
 def _read_startup_reports(
-    process: subprocess.Popen[bytes], readable: int, forward_report: Callable[[str, str], None]
+    process: subprocess.Popen[bytes], lines: Iterable[str], forward_report: Callable[[str, str], None]
 ) -> TorchrunCoordinatorHandle:
     """Waits until all proxies listen. Raises HostError if the coordinator ends first. ``forward_report`` gets the first
     word and the rest of each line that is meant for the other ranks."""
+    coordinator = None
     directory = ""
-    with os.fdopen(readable) as lines:
-        while (first_line := lines.readline()).startswith((REPLICATION_REPORT, FETCHING_REPORT)):
-            forward_report(*first_line.split(" ", 1))
-        coordinator = (
-            msgspec.json.decode(first_line, type=TorchrunCoordinatorHandle)
-            if first_line
-            else TorchrunCoordinatorHandle()
-        )
-        missing = {str(rank) for rank in range(len(coordinator.worker_ports))}
-        missing |= {f"s{server}" for server, port in enumerate(coordinator.server_ports) if port}
-        while not directory or missing:
-            line = lines.readline()
-            if not line:
-                code = process.wait()
-                raise HostError(f"the run's coordinator ended with exit code {code}", why="see its error above")
-            sender, _, status = line.strip().partition(" ")
-            if sender == STARTED_REPORT:
-                directory = status
-            elif status == STATE_WAITING:
-                missing.discard(sender)
-    return msgspec.structs.replace(coordinator, run_directory=directory)
+    missing = set[str]()
+    for line in lines:
+        sender, _, status = line.strip().partition(" ")
+        if line.startswith("{"):
+            coordinator = msgspec.json.decode(line, type=TorchrunCoordinatorHandle)
+            directory = ""
+            missing = {str(rank) for rank in range(len(coordinator.worker_ports))}
+            missing |= {f"s{server}" for server, port in enumerate(coordinator.server_ports) if port}
+        elif sender in (REPLICATION_REPORT, FETCHING_REPORT):
+            forward_report(sender, status)
+        elif sender == STARTED_REPORT:
+            directory = status
+        elif status == STATE_WAITING:
+            missing.discard(sender)
+        if coordinator is not None and directory and not missing:
+            return msgspec.structs.replace(coordinator, run_directory=directory)
+    raise HostError(f"the run's coordinator ended with exit code {process.wait()}", why="see its error above")
 
 
 def _resolve_master_addr(master: str) -> str:

@@ -1,0 +1,191 @@
+"""``--pace auto`` and ``--codec auto`` on several machines: a trial run measures, and the real run gets the choice.
+
+The trial is an ordinary run of the same starter, with local steps, so that its steps send nothing. The real run has
+ordinary options in its config.toml, so a resume and a failover keep them.
+"""
+
+from __future__ import annotations
+
+import math
+import shutil
+import signal
+import time
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from dataclasses import replace
+from types import FrameType
+from typing import Any, TypeAlias
+
+import msgspec
+
+from paceline.config import NEVER, Job
+from paceline.config.job import TRIALS_DIRECTORY
+from paceline.errors import ConfigError, HostError, Interrupted, PacelineError, UsageError
+from paceline.events import Metric, Notice, Record, Started, Wrapped
+from paceline.paces import Local, Overlap, Sync
+from paceline.protocol.hosts.pace_choice import MIN_IMBALANCE, MIN_PERIOD, ClusterMeasurement, PaceChoice, choose_pace
+from paceline.protocol.hosts.trial_reports import (
+    TRIAL_NOTICE_KIND,
+    WorkerTrialReport,
+    is_trial_over,
+    merge_trial_reports,
+)
+from paceline.system.signals import handle_signals
+
+# Trains a job, and passes each of its records to a callback. An exception in the callback ends the run.
+TrialRunner: TypeAlias = Callable[[Job, Callable[[Record], None]], object]
+
+ONE_MACHINE_REASON = "all workers are on one machine"
+_TRIAL_PACE = Local(1000)  # no trial reaches the end of this period
+_MAX_TRIAL_STEPS = 500  # only a script whose steps cannot be timed gets this far
+_MAX_ALARM_S = 10**6
+_TRIAL_OPTIONS: dict[str, Any] = {
+    **dict.fromkeys(("copy_to", "track", "leave", "steps", "epochs", "until_loss", "patience")),
+    "checkpoint_every": NEVER,
+    "check_first_step": "off",
+    "standby": "none",
+    "restarts": 0,
+    "balance": False,
+}
+
+
+def resolve_auto_pace(job: Job, auto: Collection[str], run_trial: TrialRunner, log: Callable[[str], None]) -> Job:
+    """Returns the job with values for the options in ``auto``, and logs them with their reason. Raises Interrupted.
+
+    If the trial fails, the job stays as it is, and its run reports the error.
+    """
+    chosen, reason = _choose_job(job, auto, run_trial, log)
+    log(format_auto_line(chosen, reason))
+    return chosen
+
+
+def format_auto_line(job: Job, reason: str) -> str:
+    return f"auto  --pace {job.pace} --codec {job.codec}{' --balance' * job.balance}: {reason}"
+
+
+def _choose_job(job: Job, auto: Collection[str], run_trial: TrialRunner, log: Callable[[str], None]) -> tuple[Job, str]:
+    if job.stages > 1:
+        return job, "not measured: the trial run does not time pipeline stages"
+    if job.batches_per_step:
+        return job, "--batches-per-step and --audit allow nothing else"
+    log("measuring links and steps in a trial run; the script then starts again ...")
+    trial, refusal = _run_trials(job, run_trial)
+    if not trial.has_timed_all_workers:
+        why = trial.error.what if trial.error else "the script ended or saved before each worker had taken two steps"
+        return job, f"not measured: {why}"
+    reports = trial.report_by_rank.values()
+    cluster = merge_trial_reports(reports, (job.server_hosts or job.servers) if job.servers else 0)
+    if math.isinf(cluster.link_bytes_per_s):
+        return job, ONE_MACHINE_REASON
+    refusal = _find_conflict(job, pace=Overlap(MIN_PERIOD)) or refusal
+    if any(report.has_sparse_gradients for report in reports):
+        refusal = refusal or "they would send whole tables instead of sparse gradients"
+    pace = job.pace if "pace" not in auto else Sync() if refusal else None
+    may_balance = (
+        "balance" in auto
+        and all(report.can_balance for report in reports)
+        and not _find_conflict(job, pace=pace or Overlap(MIN_PERIOD), balance=True)
+    )
+    codec = None if "codec" in auto else job.codec
+    choice = choose_pace(cluster, pace=pace, codec=codec, may_balance=may_balance or job.balance)
+    chosen = replace(job, pace=choice.pace, codec=choice.codec, balance=choice.balance or job.balance)
+    return chosen, _explain_choice(choice, cluster, refusal if "pace" in auto else "")
+
+
+def _find_conflict(job: Job, **options: Any) -> str:
+    """Returns why the job cannot have these options; "" if it can."""
+    try:
+        replace(job, **options)
+    except UsageError as error:
+        return error.what
+    return ""
+
+
+def _run_trials(job: Job, run_trial: TrialRunner) -> tuple[_TrialRun, str]:
+    """Tries local steps. If the options or the script rule them out, tries the job's pace, and returns the reason."""
+    # Without local steps, and at the end of an epoch, the trial exchanges the whole model.
+    job = replace(job, run_dir=job.run_dir / TRIALS_DIRECTORY, codec="int4", **_TRIAL_OPTIONS)
+    local: dict[str, Any] = {"pace": _TRIAL_PACE, "assign": None if job.assign == "lease" else job.assign}
+    if not (refusal := _find_conflict(job, **local)):
+        trial = _TrialRun(replace(job, **local)).measure(run_trial)
+        if not isinstance(trial.error, ConfigError | UsageError) or trial.error.required_options:
+            return trial, ""
+        refusal = trial.error.what
+    return _TrialRun(job).measure(run_trial), refusal
+
+
+def _explain_choice(choice: PaceChoice, cluster: ClusterMeasurement, refusal: str) -> str:
+    step = _format_time(max(cluster.step_times_s))
+    if cluster.imbalance >= MIN_IMBALANCE:
+        step = f"{_format_time(min(cluster.step_times_s))} to {step}"
+    text = f"a step computes for {step}, and its exchange takes {_format_time(cluster.transfer_s('none'))}"
+    if choice.codec != "none":
+        text += f", or {_format_time(cluster.transfer_s(choice.codec))} with {choice.codec}"
+    text += f" ({8e-6 * cluster.link_bytes_per_s:,.1f} Mbit/s, round trip {_format_time(cluster.round_trip_s)})"
+    if refusal:
+        text += f"; no local steps: {refusal}"
+    if choice.speedup < 1 and len(cluster.step_s_by_host) > 1:
+        text += "; the fastest machine alone would probably reach a loss sooner"
+    return text
+
+
+def _format_time(seconds: float) -> str:
+    return f"{seconds:,.1f} s" if seconds >= 0.999 else f"{round(1e3 * seconds, 2):.3g} ms"
+
+
+class _TrialOverError(Exception):
+    """Ends a trial run that has measured enough."""
+
+
+class _TrialRun:
+    def __init__(self, job: Job) -> None:
+        self._job = job
+        self._directory = ""
+        self._last_progress_s = time.monotonic()
+        self._num_workers = job.workers
+        self.report_by_rank: dict[int, WorkerTrialReport] = {}
+        self.error: PacelineError | None = None
+
+    @property
+    def has_timed_all_workers(self) -> bool:
+        return sum(bool(report.step_times_s) for report in self.report_by_rank.values()) >= self._num_workers
+
+    def measure(self, run_trial: TrialRunner) -> _TrialRun:
+        try:
+            with handle_signals([signal.SIGALRM], self._on_wrap_timeout):
+                try:
+                    run_trial(self._job, self._on_record)
+                finally:
+                    signal.alarm(0)
+        except Interrupted:
+            raise
+        except PacelineError as error:
+            self.error = error
+        except _TrialOverError:
+            pass
+        finally:
+            if self._directory:
+                shutil.rmtree(self._directory, ignore_errors=True)
+            with suppress(OSError):
+                self._job.run_dir.rmdir()
+        return self
+
+    def _on_wrap_timeout(self, signum: int, frame: FrameType | None) -> None:
+        raise HostError(f"the script has not begun to train within --hang-timeout {self._job.hang_timeout:g}")
+
+    def _on_record(self, record: Record) -> None:
+        if isinstance(record, Started):
+            self._directory = record.directory
+            signal.alarm(math.ceil(min(self._job.hang_timeout, _MAX_ALARM_S)))
+        elif isinstance(record, Wrapped):
+            signal.alarm(0)  # the initial weights may take any time to cross a slow link
+        elif isinstance(record, Metric) and record.step > _MAX_TRIAL_STEPS:
+            raise HostError("the script trains without regular calls of optimizer.step()")
+        elif isinstance(record, Notice) and record.kind == TRIAL_NOTICE_KIND:
+            report = msgspec.json.decode(record.text, type=WorkerTrialReport)
+            if report != self.report_by_rank.get(report.rank):
+                self._last_progress_s = time.monotonic()
+            self.report_by_rank[report.rank] = report
+            self._num_workers = report.num_workers
+            if is_trial_over(self.report_by_rank.values(), time.monotonic() - self._last_progress_s):
+                raise _TrialOverError

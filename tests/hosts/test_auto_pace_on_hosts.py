@@ -1,0 +1,161 @@
+"""``--pace auto`` and ``--codec auto`` measure and choose with each starter. The link is slow by a wide margin."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import tomllib
+from collections.abc import Callable
+
+import pytest
+
+from paceline.network.job_key import create_job_key_file
+from tests.support.hosts.namespaces import Host
+from tests.support.hosts.ray_nodes import offline_ray as offline_ray
+from tests.support.hosts.ray_nodes import start_ray_cluster as start_ray_cluster
+from tests.support.hosts.ssh_server import SERVER, ssh_server, trust
+from tests.support.hosts.two_ranks import MASTER_PORT, start
+from tests.support.processes.runner import CommandResult, Runner
+
+pytestmark = pytest.mark.timeout(400)
+
+AUTO_FLAGS = ("--pace", "auto", "--codec", "auto")
+AUTO_VARIABLES = {"PACELINE_PACE": "auto", "PACELINE_CODEC": "auto"}
+WRAP_SCRIPT = """
+import os, torch, paceline
+run = paceline.init()
+model = torch.nn.Linear(500, 500)
+optimizer = torch.optim.SGD(model.parameters(), 0.01)
+model, optimizer, loader = run.wrap(model, optimizer, torch.utils.data.DataLoader(torch.ones(120, 500), 4))
+for epoch in range(3):
+    for batch in loader:
+        assert epoch < 2 or not os.path.exists("fail")
+        optimizer.zero_grad()
+        model(batch).mean().backward()
+        optimizer.step()
+"""
+# Saves within the steps of the trial.
+DDP_SCRIPT = """
+import os, torch, torch.distributed as dist
+dist.init_process_group("gloo")
+assert not os.path.exists("saved.pt")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(500, 500))
+optimizer = torch.optim.SGD(model.parameters(), 0.01)
+for step in range(20):
+    optimizer.zero_grad()
+    model(torch.ones(4, 500)).mean().backward()
+    optimizer.step()
+    if step == 7:
+        dist.barrier()
+        if dist.get_rank() == 0:
+            torch.save(model.state_dict(), "saved.pt")
+        dist.barrier()
+"""
+EMBEDDING_SCRIPT = WRAP_SCRIPT.replace(
+    "torch.nn.Linear(500, 500)", "torch.nn.Sequential(paceline.Embedding(4), torch.nn.Linear(4, 20_000))"
+).replace("torch.ones(120, 500)", "torch.arange(40)")
+
+
+@pytest.fixture(autouse=True)
+def _slow_link(hosts: tuple[Host, Host]) -> None:
+    hosts[1].slow("10mbit")
+
+
+def assert_trained_with_choice(ended: CommandResult, first: CommandResult | None = None, pace: str = "overlap") -> None:
+    """``first``: the command that has chosen, if ``ended`` has resumed its run."""
+    assert ended.code == 0, ended.out + ended.err
+    output = (first or ended).out + (first or ended).err
+    (choice,) = re.findall(r"auto  --pace (\S+) --codec (\w+).*: a step computes", output)
+    (path,) = ended.cwd.glob("runs/**/config.toml")
+    config = tomllib.loads(path.read_text())
+    assert (config["pace"], config["codec"]) == choice
+    assert config["pace"].startswith(pace)
+
+
+@pytest.mark.skipif(SERVER is None, reason="sshd is not installed (openssh-server)")
+@pytest.mark.parametrize(
+    "script",
+    [
+        pytest.param(WRAP_SCRIPT, marks=pytest.mark.slow, id="wrap"),
+        pytest.param(DDP_SCRIPT, marks=pytest.mark.long, id="ddp"),
+    ],
+)
+def test_ssh_run_overlaps(
+    script: str, runner: Runner, hosts: tuple[Host, Host], tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    runner.write("train.py", script)
+    keys = tmp_path_factory.mktemp("keys")
+    command = ("-m", "paceline", "run", "--hosts", f"localhost,{hosts[1].address}", "--port", "29500", *AUTO_FLAGS)
+    with ssh_server(hosts[1], keys, private_directory=tmp_path_factory.mktemp("unused")) as path:
+        trust(hosts[1], keys)
+        assert_trained_with_choice(runner.start_in(hosts[0].exec_prefix, *command, "train.py", PATH=path).end())
+
+
+@pytest.mark.long
+def test_ray_run_overlaps(runner: Runner, hosts: tuple[Host, Host], start_ray_cluster: Callable) -> None:
+    runner.write("train.py", WRAP_SCRIPT)
+    command = start_ray_cluster(hosts)
+    assert_trained_with_choice(runner.start_in(hosts[0].exec_prefix, *command, *AUTO_FLAGS, "train.py").end())
+
+
+@pytest.mark.long
+def test_torchrun_job_overlaps_ddp_script(runner: Runner, hosts: tuple[Host, Host]) -> None:
+    runner.write("train.py", DDP_SCRIPT)
+    create_job_key_file(runner.cwd / "job.key")
+    torchrun = f"-m torch.distributed.run --nnodes 2 --master-addr {hosts[0].address} --master-port {MASTER_PORT}"
+    first, second = [
+        runner.start_in(
+            host.exec_prefix,
+            *f"{torchrun} --node-rank {node} -m paceline.cli.torchrun_rank train.py".split(),
+            PACELINE_JOB_KEY_FILE="job.key",
+            **AUTO_VARIABLES,
+        )
+        for node, host in enumerate(hosts)
+    ]
+    assert_trained_with_choice(first.end())
+    assert second.end().code == 0
+
+
+@pytest.mark.long
+def test_requeued_job_keeps_choice(runner: Runner, hosts: tuple[Host, Host]) -> None:
+    runner.write("train.py", WRAP_SCRIPT)
+    variables = AUTO_VARIABLES | {"PACELINE_RESUME": "last", "PACELINE_CHECKPOINT_EVERY": "10"}
+    fault = runner.write("fail", "")
+    failed, _ = [rank.end() for rank in start(runner, hosts, "train.py", secure=False, **variables)]
+    fault.unlink()
+    resumed, _ = [rank.end() for rank in start(runner, hosts, "train.py", secure=False, **variables)]
+    assert_trained_with_choice(resumed, failed)
+    assert "continues after step" in resumed.out
+    assert "trial run" not in resumed.out
+
+
+@pytest.mark.long
+def test_trial_sends_less_than_large_model(runner: Runner, hosts: tuple[Host, Host]) -> None:
+    script = WRAP_SCRIPT.replace("(500, 500)", "(500, 10_000)")  # 20 MB
+    runner.write("train.py", script.replace("for epoch", "assert model.weight.any()\nfor epoch"))
+    first, _ = start(runner, hosts, "train.py", **AUTO_VARIABLES)
+    first.wait_for_output("auto  --pace")
+    assert "auto  --pace overlap" in first.out
+    assert hosts[1].count_bytes() < 10e6
+
+
+@pytest.mark.long
+def test_ctrl_c_in_trial_ends_all_processes(runner: Runner, hosts: tuple[Host, Host]) -> None:
+    pause = "run.rank or open('wrapped', 'w').close()\nimport threading\nthreading.Event().wait()"
+    runner.write("train.py", WRAP_SCRIPT.partition("for epoch")[0] + pause)
+    os.mkfifo(runner.cwd / "wrapped")
+    ranks = start(runner, hosts, "train.py", **AUTO_VARIABLES)
+    (runner.cwd / "wrapped").read_text()
+    for rank in ranks:
+        rank.signal(signal.SIGINT)
+    assert 0 not in [rank.end().code for rank in ranks]
+    assert not list(runner.cwd.glob("runs/**/config.toml"))
+
+
+@pytest.mark.long
+def test_script_that_refuses_local_steps_gets_sync(runner: Runner, hosts: tuple[Host, Host]) -> None:
+    runner.write("train.py", EMBEDDING_SCRIPT.replace("init()", "init(pace='auto', codec='auto')"))
+    ended, _ = [rank.end() for rank in start(runner, hosts, "train.py")]
+    assert_trained_with_choice(ended, pace="sync")
+    assert "no local steps: paceline.Embedding" in ended.out

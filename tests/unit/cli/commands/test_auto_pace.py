@@ -1,0 +1,102 @@
+"""Claims about ``--pace auto`` and ``--codec auto`` on several machines, given what the trial's workers report."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+from paceline.cli.commands.auto_pace import resolve_auto_pace
+from paceline.cli.main import run_command_line
+from paceline.cli.parsing.options import resolve_options
+from paceline.config import Job
+from paceline.errors import ConfigError, Interrupted, PacelineError, ScriptError
+from paceline.events import Notice, Record
+from paceline.protocol.hosts.trial_reports import TRIAL_NOTICE_KIND, LinkSpeed, WorkerTrialReport, is_trial_over
+
+
+@pytest.fixture(autouse=True)
+def _in_empty_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def choose(
+    auto: str = "pace codec balance", error: PacelineError | None = None, script: dict | None = None, **options: Any
+) -> str:
+    """Returns the line for four unequal machines at 40 Mbit/s. ``error``: what the script raises with local steps."""
+
+    def run_trial(job: Job, watch: Callable[[Record], None]) -> None:
+        if error is not None and job.pace.averages_parameters:
+            raise error
+        for rank, step_s in enumerate((0.04, 0.04, 0.08, 0.08)):
+            report = WorkerTrialReport(rank, 4, f"host {rank}", LinkSpeed(5e6, 1e-3), [step_s, 9.0, step_s], 2_200_000)
+            report = msgspec.structs.replace(report, **{"can_balance": True, "has_stopped": True} | (script or {}))
+            watch(Notice(0.0, TRIAL_NOTICE_KIND, msgspec.json.encode(report).decode()))
+        raise AssertionError("the trial was not ended")
+
+    lines: list[str] = []
+    resolve_auto_pace(Job("train", workers=4, engine="ray", **options), auto.split(), run_trial, lines.append)
+    return lines[-1]
+
+
+def test_line_gives_choice_and_reason() -> None:
+    assert choose("codec") == (
+        "auto  --pace sync --codec int4: a step computes for 40 ms to 80 ms, and its exchange takes 660 ms, or 95 ms "
+        "with int4 (40.0 Mbit/s, round trip 1 ms); the fastest machine alone would probably reach a loss sooner"
+    )
+
+
+@pytest.mark.parametrize(
+    ("arguments", "choice", "reason"),
+    [
+        ({"auto": "pace"}, "overlap:12 --codec none", "660 ms"),
+        ({"script": {"can_balance": False}}, "overlap:4 --codec int8", "with int8"),
+        ({"script_kind": "ddp"}, "overlap:4 --codec int8", "with int8"),
+        ({"split_batches": True}, "sync --codec int4", "no local steps: split-batches"),
+        ({"error": ConfigError("needs gradients")}, "sync --codec int4 --balance", "no local steps: needs gradients"),
+        ({"script": {"has_sparse_gradients": True}}, "sync --codec int4 --balance", "sparse"),
+        ({"batches_per_step": 8}, "sync --codec none", "--batches-per-step"),
+        ({"error": ScriptError("raised")}, "sync --codec none", "not measured: raised"),
+        ({"script": {"step_times_s": []}}, "sync --codec none", "not measured: the script ended or saved"),
+        ({"script": {"link": None}}, "sync --codec none", "one machine"),
+    ],
+)
+def test_choice_respects_options_and_script(arguments: dict, choice: str, reason: str) -> None:
+    line = choose(**arguments)
+    assert line.startswith(f"auto  --pace {choice}: ")
+    assert reason in line
+
+
+def test_interrupted_trial_starts_no_run() -> None:
+    with pytest.raises(Interrupted):
+        choose(error=Interrupted("stopped"))
+
+
+def test_trial_ends_if_worker_waits_for_stopped_one() -> None:
+    stopped = WorkerTrialReport(0, 2, "a", step_times_s=[0.1], has_stopped=True)
+    for reports in ([stopped], [stopped, WorkerTrialReport(1, 2, "b", step_times_s=[0.1])]):
+        assert not is_trial_over(reports, idle_s=1)
+        assert is_trial_over(reports, idle_s=1000)
+
+
+def test_resumed_run_keeps_choice_despite_variables() -> None:
+    Path("config.toml").write_text('pace = "overlap:7"\ncodec = "int8"\n')
+    variables = {"PACELINE_PACE": "auto", "PACELINE_CODEC": "auto"}
+    job = resolve_options({}, variables, "config.toml", accepts_auto=True).to_job("train")
+    assert (str(job.pace), job.codec) == ("overlap:7", "int8")
+
+
+@pytest.mark.parametrize(
+    ("target", "expected"),
+    [
+        ("slurm", "export PACELINE_PACE=auto\nexport PACELINE_CODEC=auto\n"),
+        ("k8s --image train:1 --kind rayjob", "--pace=auto --codec=auto"),
+    ],
+)
+def test_exported_job_keeps_auto(target: str, expected: str, capsys: pytest.CaptureFixture[str]) -> None:
+    Path("train.py").write_text("import paceline")
+    assert run_command_line(f"export {target} --pace auto --codec auto train.py".split()) == 0
+    assert expected in capsys.readouterr().out
