@@ -214,6 +214,8 @@ def _calls() -> list[Any]:
     proxy.count_pushed_steps(0)
     proxy.count_checkpoint_steps()
     proxy.join_after_replay(True)
+    proxy.average_last_changes()
+    proxy.may_fragment_arrive(0, 1)
     proxy.average_local_steps({0: settings})
     proxy.agree_to_stop(3)
     proxy.stop_between_iterations({0: settings})
@@ -252,6 +254,8 @@ def _all_messages() -> list[Any]:
         remote_messages.IdleReport(1.5),
         remote_messages.ActivityReport(is_transferring=True),
         remote_messages.GetCallSite(),
+        remote_messages.EndPeriod(0),
+        remote_messages.GetPeriod(0),
         remote_messages.ContinuePeriods(_STATE),
         remote_messages.SnapshotSchedulers(),
         remote_messages.SeekSchedulers([7, 0], False),
@@ -269,7 +273,7 @@ def _status() -> remote_messages.RemoteStatus:
         step=7,
         loader_epochs=[1],
         was_batch_applied_by_loader={0: True},
-        num_local_steps_by_optimizer=[2],
+        period_by_optimizer=[(2, 1)],
         changed_tables_by_optimizer={0: [1]},
         mirror_step_by_optimizer={0: _FOLLOW},
         sent_version_by_optimizer={1: mirror_messages.ParametersSent(7, 0, True)},

@@ -15,8 +15,7 @@ from paceline.cli.terminal.formatting import count_with_plural_noun
 _SIZE_RATIO_BY_CODEC = {"none": 1.0, "int4": 1 / 7}
 _SLOW_NETWORK_ADVICE = (  # docs/performance.md, "Slow networks"
     "  on this network, this machine alone may reach a loss sooner than both; compare the loss after the same time",
-    "      equally fast machines: --pace local:64 --codec int4",
-    "      unequal machines: --pace async --codec int4, started on the faster one",
+    "      to send less, and while the machines compute: --pace auto --codec auto",
 )
 
 

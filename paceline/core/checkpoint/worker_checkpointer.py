@@ -147,7 +147,8 @@ class WorkerCheckpointer:
             )
             groups = {name: tensors} | self._extract_variables_file(worker_state, tensors)
             documents = {name: worker_state}
-            periods, self.open_periods = add_unsent_changes(self.open_periods, self._dist_optimizers), []
+            periods = add_unsent_changes(self.open_periods, self._dist_optimizers)
+            self.open_periods = []
             if any(periods):
                 stem = f"{PERIOD_FILE_PREFIX}{self._context.rank}"
                 groups[stem] = {}

@@ -61,7 +61,8 @@ class ProxyPeriod(Period):
         return self._update is not None
 
     def _write_update(self) -> None:
-        update, self._update = self._update or self._fetch_update(), None
+        update = self._update or self._fetch_update()
+        self._update = None
         if update.is_sent_on_request and self.num_steps and self._step_at_start != self._route.dist_optimizer.step:
             # The others have averaged while this worker waited at a barrier, so its all-reduce is in an earlier step.
             self._channel.call_worker(mirror_messages.SendLocalGradient(self._route.index))

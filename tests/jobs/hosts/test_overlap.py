@@ -151,7 +151,7 @@ def test_load_discards_changes_that_are_in_flight_or_unsent(places, steps):
 
 
 @pytest.mark.parametrize("places", [PLACEMENTS["3"], PLACEMENTS["2+2+1"]])
-def test_run_with_codec_repeats_its_bits_and_stays_near_formula(places):
+def test_run_with_codec_is_repeatable_and_close_to_formula(places):
     def body(run):
         model, optimizer = wrap(run, make_model().float())
         for step in range(23):

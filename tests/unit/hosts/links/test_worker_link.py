@@ -18,6 +18,8 @@ PROXY_REQUESTS: list[ProxyRequest] = [
     remote_messages.GetInitialParameters(),
     remote_messages.GetFinalWeights(),
     remote_messages.GetCallSite(),
+    remote_messages.EndPeriod(0),
+    remote_messages.GetPeriod(0),
     remote_messages.ContinuePeriods(None),
     remote_messages.SnapshotSchedulers(),
     remote_messages.SeekSchedulers([7, 0], False),
