@@ -3,22 +3,11 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
-from typing import Any, Protocol
 
-from torch import nn
-
+from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.exchange.norms import dense_or_sparse_values, per_tensor_norms
 from paceline.core.params.flat_layout import is_remote
 from paceline.core.steps.metrics import GRAD_NORM_METRIC_PREFIX
-
-
-class HasParameters(Protocol):
-    @property
-    def parameters(self) -> Sequence[nn.Parameter]: ...
-
-    @property
-    def spec(self) -> Any: ...  # the optimizer's description, which includes the parameters' names
 
 
 class GradientNormMeter:
@@ -29,7 +18,7 @@ class GradientNormMeter:
         self.is_enabled = interval_steps is not None
         self._last_measured_interval_index = -1
 
-    def measure_if_due(self, step: int, dist_optimizer: HasParameters) -> dict[str, float]:
+    def measure_if_due(self, step: int, dist_optimizer: DistOptimizerBase) -> dict[str, float]:
         """Returns this worker's gradient norm for each layer, by metric name; {} if no measurement is due.
 
         All parameters of a module count as one layer, since a bias on its own may have a zero gradient, for example if

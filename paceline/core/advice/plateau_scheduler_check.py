@@ -4,30 +4,21 @@ from __future__ import annotations
 
 from functools import wraps
 from itertools import count
-from typing import Any, Protocol
+from typing import Any
 from weakref import WeakKeyDictionary
 
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from paceline.core.patches import patch_list
 from paceline.core.process.process_context import ProcessContext
+from paceline.core.restart.script_restart import RunConnection
 from paceline.core.steps.call_site import script_call_site
 from paceline.protocol.messages import PlateauLearningRateSet
 
 _original_step = ReduceLROnPlateau.step
 
 
-class TrainingStatus(Protocol):
-    """The properties of a worker that say whether it is currently training."""
-
-    @property
-    def is_replaying(self) -> bool: ...
-
-    @property
-    def finished(self) -> bool: ...
-
-
-def patch_plateau_to_report_lrs(context: ProcessContext, worker: TrainingStatus) -> None:
+def patch_plateau_to_report_lrs(context: ProcessContext, worker: RunConnection) -> None:
     """Patches ``ReduceLROnPlateau.step`` to report the new rate to the launcher, even for unwrapped schedulers."""
     # Distinguishes schedulers that are stepped from the same source line.
     scheduler_ids = WeakKeyDictionary[ReduceLROnPlateau, int]()

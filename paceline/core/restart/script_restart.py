@@ -67,12 +67,12 @@ CYCLE_FIX = "in place of itertools.cycle(loader), use (batch for _ in itertools.
 
 
 class RunConnection(Protocol):
-    """The part of a worker's connection to the run (``core/worker/runtime.py``) that a restart uses."""
+    """The part of ``WorkerRuntime`` (``core/worker/runtime.py``) that restarts and checks of the script use."""
 
     rank: int
     job: Job
     directory: Path
-    script_state: ScriptState
+    script_state: ScriptState  # saves and restores the script's own state
 
     @property
     def dist_optimizers(self) -> Sequence[DistOptimizerBase]: ...
@@ -84,23 +84,29 @@ class RunConnection(Protocol):
     def loop_calls(self) -> LoopCalls: ...
 
     @property
-    def is_main(self) -> bool: ...
+    def is_main(self) -> bool:
+        """True on the one worker that should save the model: the lowest rank that is not permanently lost."""
 
     @property
-    def is_replaying(self) -> bool: ...
+    def is_replaying(self) -> bool:
+        """True while the script of a restarted or resumed worker replays finished epochs."""
 
     @property
-    def finished(self) -> bool: ...
+    def finished(self) -> bool:
+        """True once training is over."""
 
     @property
     def step_number(self) -> int: ...
 
     @property
-    def num_workers(self) -> int: ...
+    def num_workers(self) -> int:
+        """How many workers the run should have. Some of them may still be starting."""
 
-    def join_run_unless_replaying(self) -> bool: ...
+    def join_run_unless_replaying(self) -> bool:
+        """True if the script really trains, False while it replays finished epochs. Joins the run first if needed."""
 
-    def show_notice(self, text: str, kind: str = "alarm") -> None: ...
+    def show_notice(self, text: str, kind: str = "alarm") -> None:
+        """Shows the user a message. ``kind``: see events.Notice."""
 
 
 class ScriptLoops(SecondLoaderLoops, Protocol):

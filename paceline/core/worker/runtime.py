@@ -9,26 +9,22 @@ host.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Any, Protocol
 
 import torch
 from torch import nn, optim
 
-from paceline.config import Job
 from paceline.core.advice.unwrapped_check import UnwrappedCheck
-from paceline.core.checkpoint.script_state import ScriptState
 from paceline.core.data.data_shard import DataShard
 from paceline.core.epochs.script_loops import LoopState
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.memory.reduce_buffer import ReduceValues
-from paceline.core.restart.stored_variables import VariableSnapshotCalls
+from paceline.core.restart.script_restart import RunConnection
 from paceline.core.steps.termination import FinalWeightsWriter
 from paceline.core.worker.embedding_runtime import EmbeddingCalls
 from paceline.core.worker.lockstep_runtime import LockstepCalls
 from paceline.core.worker.scalar_allreduce import ReduceRequest
 from paceline.protocol.batch_claims import BatchClaim
-from paceline.protocol.loop_calls import LoopCalls
 
 
 class SharedTensors(Protocol):
@@ -44,16 +40,12 @@ class SharedTensors(Protocol):
         """Waits until this worker's last gradients are applied."""
 
 
-class WorkerRuntime(Protocol):
+class WorkerRuntime(RunConnection, Protocol):
     """A worker's connection to the run: all calls that involve other workers or the launcher.
 
     An ``index`` argument is an optimizer's position in ``dist_optimizers``, the list of wrapped optimizers.
     """
 
-    rank: int
-    job: Job
-    directory: Path
-    script_state: ScriptState  # saves and restores the script's own state
     # Warns of models, optimizers and loaders that the script has not passed to run.wrap.
     unwrapped_check: UnwrappedCheck | None
 
@@ -62,19 +54,10 @@ class WorkerRuntime(Protocol):
         """The ``ResumeSetupChecker.state_dict()`` saved in the checkpoint that this worker resumes from, or None."""
 
     @property
-    def dist_optimizers(self) -> Sequence[DistOptimizerBase]: ...
-
-    @property
-    def loop_calls(self) -> LoopCalls: ...
-
-    @property
     def loop_state(self) -> LoopState: ...
 
     @property
     def data_shard(self) -> DataShard: ...
-
-    @property
-    def variable_calls(self) -> VariableSnapshotCalls: ...
 
     @property
     def embedding_calls(self) -> EmbeddingCalls: ...
@@ -85,27 +68,8 @@ class WorkerRuntime(Protocol):
     # --- state of the run ---
 
     @property
-    def num_workers(self) -> int:
-        """How many workers the run should have. Some of them may still be starting."""
-
-    @property
-    def is_main(self) -> bool:
-        """True on the one worker that should save the model: the lowest rank that is not permanently lost."""
-
-    @property
-    def is_replaying(self) -> bool:
-        """True while the script of a restarted or resumed worker replays finished epochs."""
-
-    @property
-    def finished(self) -> bool:
-        """True once training is over."""
-
-    @property
     def schedulers_frozen(self) -> bool:
         """True after the end of training, when schedulers must not step any more."""
-
-    @property
-    def step_number(self) -> int: ...
 
     @property
     def gradient_weight_by_rank(self) -> dict[int, float]:
@@ -146,9 +110,6 @@ class WorkerRuntime(Protocol):
         """Returns the sum over all workers of the values that the script has passed to ``run.sum`` or ``run.mean``."""
 
     # --- steps ---
-
-    def join_run_unless_replaying(self) -> bool:
-        """True if the script really trains, False while it replays finished epochs. Joins the run first if needed."""
 
     def stop_if_requested(self) -> None:
         """Called between two iterations of the script. After Ctrl-C, waits for the other workers, saves a checkpoint
@@ -205,9 +166,6 @@ class WorkerRuntime(Protocol):
 
     def log(self, loss: float | None, values: dict[str, float]) -> None:
         """Records the current batch's loss and other metrics. Between two epochs, they count for the finished epoch."""
-
-    def show_notice(self, text: str, kind: str = "alarm") -> None:
-        """Shows the user a message. ``kind``: see events.Notice."""
 
     def on_zero_grad(self, index: int, current_batch: bool) -> None:
         """Records a ``zero_grad`` without a step. ``current_batch``: it has also cleared the current batch's

@@ -15,13 +15,12 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, NoReturn, Protocol
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import msgspec
 import torch
 from torch import nn, optim
 
-from paceline.core.checkpoint.script_state import ScriptState
 from paceline.core.memory import disk_tensors
 from paceline.core.params.optimizers import inner_optimizers
 from paceline.core.process.worker_signals import shield_from_job_signals
@@ -32,6 +31,7 @@ from paceline.network.advertised_address import detect_local_address
 from paceline.network.job_key import JobKey
 
 if TYPE_CHECKING:
+    from paceline.core.worker.runtime import WorkerRuntime
     from paceline.extensions.layouts.hosts.remote_stages_client import RemoteStagesClient
     from paceline.extensions.layouts.layer_calls import PipelineLayer
     from paceline.extensions.layouts.layer_tracing import LayerChain
@@ -115,7 +115,7 @@ class MultiHostPipeline(_WrappedObjectRecorder, Extension):
         self._deferred_wrap_calls: list[Callable[[], None]] = []
         self._stages_client: RemoteStagesClient | None = None
 
-    def attach(self, worker: StageOwnerWorker, notify_user: Callable[[str], None]) -> None:
+    def attach(self, worker: WorkerRuntime, notify_user: Callable[[str], None]) -> None:
         self._worker = worker
         self._notify_user = notify_user
 
@@ -187,20 +187,10 @@ class MultiHostPipeline(_WrappedObjectRecorder, Extension):
         return self._stages_client
 
 
-class StageOwnerWorker(Protocol):
-    """The attributes of a worker that its stages need."""
-
-    script_state: ScriptState
-
-    @property
-    def gradient_weight_by_rank(self) -> dict[int, float]:
-        """Maps each worker's rank to the factor of its gradient in the latest weighted average."""
-
-
 class _StageClippingAdapter:
     """Includes the stages' gradients in ``clip_grad_norm_``."""
 
-    def __init__(self, stages: RemoteStagesClient, worker: StageOwnerWorker) -> None:
+    def __init__(self, stages: RemoteStagesClient, worker: WorkerRuntime) -> None:
         self._stages = stages
         self._worker = worker
         self.parameters = stages.parameters
