@@ -23,7 +23,7 @@ AGENTS_DIRECTORY = "hands"
 # With --hosts: the file with the start arguments of a machine's agent; deleted when the run ends.
 AGENT_CONFIG_FILE = "order.json"
 COORDINATOR_FILE = "coordinator"  # with --hosts: file that names the machine that now coordinates the run
-_FLOCK = struct.Struct("hhqqi4x")  # struct flock of 64-bit Linux: type, whence, start, length, pid
+FLOCK = struct.Struct("hhqqi4x")  # struct flock of 64-bit Linux: type, whence, start, length, pid
 
 
 class _Owner(msgspec.Struct, frozen=True):
@@ -46,7 +46,7 @@ def lock_run_directory(directory: Path) -> Iterator[None]:
     fd = os.open(directory / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o666)
     try:
         try:
-            fcntl.fcntl(fd, fcntl.F_OFD_SETLK, _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0))
+            fcntl.fcntl(fd, fcntl.F_OFD_SETLK, FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0))
         except (BlockingIOError, PermissionError):
             raise still_running_error(directory) from None
         except OSError:
@@ -70,8 +70,8 @@ def is_locked(directory: Path) -> bool:
 
     try:
         with open(directory / LOCK_FILE, "rb") as file:
-            lock_info = fcntl.fcntl(file, fcntl.F_OFD_GETLK, _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0))
-        return bool(_FLOCK.unpack(lock_info)[0] != fcntl.F_UNLCK)
+            lock_info = fcntl.fcntl(file, fcntl.F_OFD_GETLK, FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0))
+        return bool(FLOCK.unpack(lock_info)[0] != fcntl.F_UNLCK)
     except FileNotFoundError:
         return False
     except OSError:  # a file system without locks

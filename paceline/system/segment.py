@@ -26,8 +26,8 @@ MappedMemory: TypeAlias = "mmap.mmap | memoryview"
 PAGE_BYTES = 4096
 HUGE_PAGE_BYTES = 2 << 20  # the huge page size on x86-64, and on ARM with 4 KiB base pages
 _MADV_COLLAPSE = 25  # added in Linux 6.1; CPython 3.11's mmap lacks this constant
-_MAP_FIXED = 0x10
-_MAP_NORESERVE = 0x4000
+MAP_FIXED = 0x10
+MAP_NORESERVE = 0x4000
 _MAP_FAILED = ctypes.c_void_p(-1).value
 
 
@@ -122,12 +122,12 @@ def map_huge_page_aligned(fd: int, size_bytes: int, offset: int = 0, sharing_fla
     """
     # Use MAP_SHARED, since MAP_PRIVATE would count towards this process's limit of data memory (ulimit -d).
     reservation = mmap.mmap(
-        -1, size_bytes + HUGE_PAGE_BYTES, flags=mmap.MAP_SHARED | mmap.MAP_ANONYMOUS | _MAP_NORESERVE
+        -1, size_bytes + HUGE_PAGE_BYTES, flags=mmap.MAP_SHARED | mmap.MAP_ANONYMOUS | MAP_NORESERVE
     )
     start = mapped_address(reservation)
     aligned = -(-start // HUGE_PAGE_BYTES) * HUGE_PAGE_BYTES
     access = mmap.PROT_READ | mmap.PROT_WRITE
-    flags = (sharing_flag or mmap.MAP_SHARED) | _MAP_FIXED
+    flags = (sharing_flag or mmap.MAP_SHARED) | MAP_FIXED
     if libc().mmap(aligned, size_bytes, access, flags, fd, offset) == _MAP_FAILED:
         raise errno_error()
     return memoryview(reservation)[aligned - start :][:size_bytes]

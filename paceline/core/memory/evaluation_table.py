@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-
 from paceline.protocol.evaluation_shards import EvaluationPhase, EvaluationRecord
+from paceline.protocol.update_log import masks_to_ranks
 
 # A worker's words. Two bit masks of ranks follow: the owners, and the shards that the worker reads.
 _PHASE, _EVALUATION_ID, _DEATHS, _NUM_TAKEN_OVER, _FIRST_EPOCH, _DEATHS_AT_FIRST_EPOCH, _MASKS = range(7)
@@ -31,7 +30,7 @@ class EvaluationTable:
             return EvaluationRecord()
         shards_start = _MASKS + self._mask_words
         return EvaluationRecord(
-            phase, row[_EVALUATION_ID], _ranks_in_mask(row[_MASKS:shards_start]), _ranks_in_mask(row[shards_start:])
+            phase, row[_EVALUATION_ID], masks_to_ranks(row[_MASKS:shards_start]), masks_to_ranks(row[shards_start:])
         )
 
     def write(self, worker: int, record: EvaluationRecord, num_taken_over: int) -> None:
@@ -61,9 +60,3 @@ class EvaluationTable:
         """Call it under the run's lock."""
         self._rows[worker][_FIRST_EPOCH] = epoch
         self._rows[worker][_DEATHS_AT_FIRST_EPOCH] = self._num_deaths[worker]
-
-
-def _ranks_in_mask(words: Iterable[int]) -> tuple[int, ...]:
-    return tuple(
-        64 * index + bit for index, word in enumerate(words) for bit in range(word.bit_length()) if word >> bit & 1
-    )

@@ -7,18 +7,17 @@ descriptor need a mutex as well. Locking takes 1.6 microseconds.
 from __future__ import annotations
 
 import os
-import struct
 import threading
 import time
 import weakref
 from types import TracebackType
 
 from paceline.core.memory.journal import UndoJournal
+from paceline.run_lock import FLOCK
 
 # attempts to take the lock before sleeping; the holder usually releases it sooner than a sleeper could wake up
 _NUM_SPIN_ATTEMPTS = 30
 _RETRY_INTERVAL_S = 0.002
-_FLOCK = struct.Struct("hhqqi4x")  # struct flock of 64-bit Linux: type, whence, start, length, pid
 
 
 class InterProcessLock:
@@ -34,8 +33,8 @@ class InterProcessLock:
         self._blocking_command = fcntl.F_OFD_SETLKW
         self._nonblocking_command = fcntl.F_OFD_SETLK
         self._fd = os.open(f"/proc/self/fd/{fd}", os.O_RDWR | os.O_CLOEXEC)
-        self._lock_flock_struct = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 1, 0)
-        self._unlock_flock_struct = _FLOCK.pack(fcntl.F_UNLCK, os.SEEK_SET, 0, 1, 0)
+        self._lock_flock_struct = FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 1, 0)
+        self._unlock_flock_struct = FLOCK.pack(fcntl.F_UNLCK, os.SEEK_SET, 0, 1, 0)
         _open_locks.add(self)
 
     def __enter__(self) -> None:

@@ -27,7 +27,7 @@ NEW_FILE_REASON = (
     "recreated by the restarted script, so results of finished epochs are missing there, or from dummy batches"
 )
 _PROTECTED_FILE_TYPES = (stat.S_IFREG, stat.S_IFLNK)
-_CLOCK_SLACK_S = 0.02  # file times come from a clock that advances in ticks
+CLOCK_SLACK_S = 0.02  # file times come from a clock that advances in ticks
 
 
 class WriteProtection:
@@ -45,8 +45,8 @@ class WriteProtection:
         self.is_replaying_batches: Callable[[], bool] = lambda: False
         self._log_file_tracker = files
         self._created_directories = directories
-        self._training_start_s = start_s - _CLOCK_SLACK_S
-        self._restart_time_s = time.time() - _CLOCK_SLACK_S
+        self._training_start_s = start_s - CLOCK_SLACK_S
+        self._restart_time_s = time.time() - CLOCK_SLACK_S
         self._has_protection_ended = False
         self._are_logs_protected = True
         self._log_paths = set(map(os.path.realpath, logs))
@@ -74,7 +74,7 @@ class WriteProtection:
                 patch_list.WRITE_PROTECTION.wrap(name, partial(self._guard_if_active, guard))
 
     def extend_back_to(self, start_s: float) -> None:
-        self._training_start_s = min(self._training_start_s, start_s - _CLOCK_SLACK_S)
+        self._training_start_s = min(self._training_start_s, start_s - CLOCK_SLACK_S)
 
     def update_and_check_active(self) -> bool:
         """Returns True while files are protected. When the protection of logs ends, makes the script's open files

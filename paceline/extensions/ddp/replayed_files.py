@@ -17,8 +17,8 @@ from paceline.core.process.user_traceback import is_called_by_script, is_user_fi
 from paceline.core.restart.created_directories import is_cache_path
 from paceline.core.restart.log_files import regular_file_size
 from paceline.core.restart.script_files import ScriptFileTracker
+from paceline.core.restart.write_protection import CLOCK_SLACK_S
 
-_CLOCK_SLACK_S = 0.02  # file times come from a clock that advances in ticks
 _MAX_REPEATED_BYTES = 1 << 20
 _MAX_PATHS = 5000
 
@@ -216,7 +216,7 @@ class RepeatedLineRemover:
 
     def __init__(self, files: ScriptFileTracker, last_step_s: float) -> None:
         self._logs = files.logs
-        self._last_step_s = last_step_s - _CLOCK_SLACK_S
+        self._last_step_s = last_step_s - CLOCK_SLACK_S
         # Path -> size before the restart, for logs that may still get repeated lines.
         self._old_size_by_path: dict[str, int] = {}
         self._seen_paths = set[str]()

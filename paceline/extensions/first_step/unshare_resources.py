@@ -13,6 +13,7 @@ import stat
 from contextlib import suppress
 from pathlib import Path
 
+from paceline.system.segment import MAP_FIXED, MAP_NORESERVE
 from paceline.system.system_calls import errno_error, libc, memfd_create
 
 _PACELINE_MEMFD_PREFIX = "/memfd:paceline-"
@@ -21,8 +22,6 @@ _STDIN_MEMFD_PREFIX = "/memfd:paceline-input"
 # Size limit for copying a file that is open for reading and writing. A larger file becomes read-only instead.
 _MAX_COPIED_FILE_BYTES = 16 << 20
 _MAX_MAPPED_BYTES = 256 << 20  # limit on the anonymous shared memory that is copied
-_MAP_FIXED = 0x10
-_MAP_NORESERVE = 0x4000
 _MEMORY_DEVICE_MAJOR = 1  # the major number of /dev/null, /dev/zero and /dev/urandom
 # A writable shared mapping in /proc/self/smaps: start, stop, offset, inode, path, flags
 _SHARED_MAPPING_PATTERN = re.compile(
@@ -112,6 +111,6 @@ def _open_mapped_file(path: str, inode: int) -> int | None:
 
 
 def _map_private(start: int, size_bytes: int, file: int, offset: int) -> None:
-    flags = mmap.MAP_PRIVATE | _MAP_FIXED | _MAP_NORESERVE | (mmap.MAP_ANONYMOUS if file < 0 else 0)
+    flags = mmap.MAP_PRIVATE | MAP_FIXED | MAP_NORESERVE | (mmap.MAP_ANONYMOUS if file < 0 else 0)
     if libc().mmap(start, size_bytes, mmap.PROT_READ | mmap.PROT_WRITE, flags, file, offset) != start:
         raise errno_error()

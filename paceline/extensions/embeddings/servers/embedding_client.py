@@ -30,7 +30,7 @@ T = TypeVar("T")
 RecordArray = np.ndarray[Any, np.dtype[np.uint8]]  # [rows, bytes of a record]; a record begins with its id
 RowCommandHandler = Callable[[RowCommand, Mapping[int, RecentSteps]], EmbeddingResponse]
 
-_SERVER_START_TIMEOUT_S = 180.0  # time limit for a server to start; a slow host needs a minute to import torch
+SERVER_START_TIMEOUT_S = 180.0  # time limit for a server to start; a slow host needs a minute to import torch
 _RETRY_TIMEOUT_S = 60.0  # minimum time to retry a request; the launcher notices a lost host sooner, and ends the run
 _MIN_RETRIES = 6
 _RETRY_INTERVAL_S = 0.2
@@ -158,7 +158,7 @@ class EmbeddingClient:
             self._receive(server)
         if server not in self._socket_by_server:
             self._socket_by_server[server] = server_sockets.connect(
-                self._addresses[server], self._auth_key, _SERVER_START_TIMEOUT_S
+                self._addresses[server], self._auth_key, SERVER_START_TIMEOUT_S
             )
         try:
             server_sockets.send_message(self._socket_by_server[server], request)

@@ -18,13 +18,12 @@ from paceline.core.checkpoint.embedding_manifest import EmbeddingFiles, Embeddin
 from paceline.errors import ConfigError, HostError, PacelineError, ServerLost
 from paceline.extensions.embeddings.checkpoint_rows import CheckpointRows
 from paceline.extensions.embeddings.servers import embedding_messages, server_sockets
-from paceline.extensions.embeddings.servers.embedding_client import EmbeddingClient
+from paceline.extensions.embeddings.servers.embedding_client import SERVER_START_TIMEOUT_S, EmbeddingClient
 from paceline.extensions.embeddings.servers.embedding_messages import EmbeddingClusterInfo, HostServerAddresses
 from paceline.extensions.embeddings.servers.row_file_chain import RowFileChain
 from paceline.network.shared_port import firewall_advice
 from paceline.protocol import messages
 
-_SERVER_START_TIMEOUT_S = 180.0  # time limit for embedding servers to start; a slow host needs a minute to import torch
 _SHUTDOWN_TIMEOUT_S = 10.0  # time limit for a host to stop its embedding servers and delete their files
 
 
@@ -98,7 +97,7 @@ class EmbeddingHostMonitor(EmbeddingServerHandle):
         """Holds a connection to the supervisor of a host's embedding servers. The servers stop when this connection
         closes."""
         try:
-            with server_sockets.connect(host.supervisor, key, _SERVER_START_TIMEOUT_S) as sock:
+            with server_sockets.connect(host.supervisor, key, SERVER_START_TIMEOUT_S) as sock:
                 self._supervisor_sockets[threading.current_thread()] = sock
                 if self._is_closed:
                     return
