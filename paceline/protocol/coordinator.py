@@ -164,7 +164,7 @@ class Coordinator:
         match message:
             case messages.RequestMemory():
                 return self._on_memory_request(rank, message)
-            case messages.UserNotice(text=text) if text == NEVER_WRAPPED_WARNING:
+            case messages.UserNotice(kind=messages.UNWRAPPED):
                 return self._warn_if_never_wrapped()
             case messages.StepMetrics():
                 worker.num_step_reports += 1
@@ -318,7 +318,7 @@ class Coordinator:
             return []
         self.should_warn_unwrapped = False
         self._has_warned_unwrapped = True
-        return [ShowMessage("unwrapped", NEVER_WRAPPED_WARNING)]
+        return [ShowMessage(messages.UNWRAPPED, NEVER_WRAPPED_WARNING)]
 
     def _replace_or_drop_worker(
         self, rank: int, worker: _WorkerStatus, what: str, failure: messages.ProcessFailed, outcome: str

@@ -248,6 +248,7 @@ class ScaleResponse(Message, frozen=True, tag=42):
 
 
 SHOW_ONCE = "once"  # the kind of a UserNotice that is shown only once, even if several workers send it
+UNWRAPPED = "unwrapped"  # the kind of a UserNotice that the script trains without run.wrap; shown at most once
 
 
 class UserNotice(Message, frozen=True, tag=15):

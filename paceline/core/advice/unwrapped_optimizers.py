@@ -15,6 +15,7 @@ from paceline.core.params.optimizers import inner_optimizers
 from paceline.core.patches import patch_list
 from paceline.core.process.file_snapshot import FileSnapshot
 from paceline.protocol.coordinator import NEVER_WRAPPED_WARNING
+from paceline.protocol.messages import UNWRAPPED
 
 # An unwrapped optimizer is reported only after this many steps, since meta-learning uses short-lived inner optimizers
 # on purpose.
@@ -58,16 +59,16 @@ class UnwrappedOptimizerFinder:
         ]
 
 
-def warn_if_script_never_wraps(files: FileSnapshot, warn: Callable[[str], None]) -> None:
-    """Calls ``warn`` with a warning at an optimizer's first step. Does nothing if the user's files seem to call
-    ``run.wrap``, since such a script may fit another model before it wraps the main one. Call it before the script
+def warn_if_script_never_wraps(files: FileSnapshot, warn: Callable[[str, str], None]) -> None:
+    """Calls ``warn`` with a warning and its kind at an optimizer's first step. Does nothing if the user's files seem to
+    call ``run.wrap``, since such a script may fit another model before it wraps the main one. Call it before the script
     starts."""
     sources = [text for path, text in files.contents.items() if path.endswith(".py") or path == files.script]
     if sources and not any(map(_WRAP_CALL_PATTERN.search, sources)):
         global _startup_finder
         worker_pid = os.getpid()
         _startup_finder = UnwrappedOptimizerFinder(
-            lambda: warn(NEVER_WRAPPED_WARNING) if os.getpid() == worker_pid else None
+            lambda: warn(NEVER_WRAPPED_WARNING, UNWRAPPED) if os.getpid() == worker_pid else None
         )
 
 

@@ -137,7 +137,9 @@ def _run_worker_script(forked: ForkArguments) -> None:
     shield_loaders_from_sigterm()
     seed_hugging_face_streams(context.job)
     if context.rank == 0 and not context.job.is_ddp_script:
-        warn_if_script_never_wraps(config.file_snapshot, lambda text: context.channel.send(messages.UserNotice(text)))
+        warn_if_script_never_wraps(
+            config.file_snapshot, lambda text, kind: context.channel.send(messages.UserNotice(text, kind))
+        )
     try:
         run_user_program(forked)
     except SystemExit as exit_request:

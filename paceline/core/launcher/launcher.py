@@ -39,7 +39,7 @@ from paceline.core.process.file_snapshot import SNAPSHOT_DOCUMENT
 from paceline.core.process.process_config import ProcessConfig, decode_job
 from paceline.core.steps.metrics import compute_times_per_step
 from paceline.protocol import effects, messages
-from paceline.protocol.coordinator import NEVER_WRAPPED_WARNING, Coordinator, describe_exit_status, likely_exit_cause
+from paceline.protocol.coordinator import Coordinator, describe_exit_status, likely_exit_cause
 from paceline.protocol.stream_log import READ_BY_SHARD
 from paceline.protocol.sync_steps import EXITED
 from paceline.system import segment
@@ -253,7 +253,7 @@ class Launcher:
                 self._processes.send(("worker", joiner), message, descriptors)
                 for fd in descriptors:
                     os.close(fd)
-            case messages.UserNotice(text=text) if text == NEVER_WRAPPED_WARNING:
+            case messages.UserNotice(kind=messages.UNWRAPPED):
                 self._dispatch_to_coordinator(effects.MessageReceived(role, rank, message))
             case messages.UserNotice(text=text, kind=messages.SHOW_ONCE):
                 self._reporter.warn_once(text)

@@ -124,7 +124,8 @@ def fork_and_run(work: Callable[[], object]) -> int:
 class ScriptFork:
     """A fork of the worker, as seen by the parent or the child. ``pid``: the child's process ID, or 0 in the child.
     ``pipe_fd``: this process's end of the pipe from child to parent. ``scratch_directory``: where the child may write.
-    ``failure_reason_fd``: the file in which the child and its forks say why they have no result.
+    ``failure_reason_fd``: the file in which the child and its forks say why they have no result: one byte for
+    ``has_isolation_failed``, then the reason.
     """
 
     pid: int
@@ -134,7 +135,11 @@ class ScriptFork:
 
     def read_failure_reason(self) -> str:
         """Returns the reason for the latest failure of a fork; "" if no fork has failed."""
-        return os.pread(self.failure_reason_fd, _MAX_REASON_BYTES, 0).decode(errors="replace").strip()
+        return os.pread(self.failure_reason_fd, _MAX_REASON_BYTES, 1).decode(errors="replace").strip()
+
+    def has_isolation_failed(self) -> bool:
+        """True if the latest fork that has failed could not be isolated from the worker."""
+        return any(os.pread(self.failure_reason_fd, 1, 0))
 
     def wait_for_result(self, deadline_s: float) -> bytes | str:
         """Waits until the forked process exits, and returns the bytes that it has sent. If the process stays idle, or
@@ -175,10 +180,11 @@ def forked_script_copy() -> Iterator[ScriptFork]:
         shutil.rmtree(directory, ignore_errors=True)
 
 
-def exit_fork_with_reason(reason: str) -> NoReturn:
+def exit_fork_with_reason(reason: str, *, has_isolation_failed: bool = False) -> NoReturn:
     """Ends this copy of the worker, and leaves the reason for ``ScriptFork.read_failure_reason``."""
     try:
-        os.pwrite(_failure_reason_fd, reason.encode(errors="replace").ljust(_MAX_REASON_BYTES), 0)
+        text = reason.encode(errors="replace").ljust(_MAX_REASON_BYTES)
+        os.pwrite(_failure_reason_fd, bytes([has_isolation_failed]) + text, 0)
     finally:
         os._exit(1)
 

@@ -40,6 +40,7 @@ from paceline.extensions.ddp.replayed_files import FileLookups, NewFileHider, Re
 from paceline.extensions.ddp.script_snapshots import ScriptSnapshotter, texts_with_digits
 from paceline.extensions.ddp.torch_hooks import live_optimizers
 from paceline.protocol.coordinator import NEVER_WRAPPED_WARNING
+from paceline.protocol.messages import UNWRAPPED
 
 MAX_RECORDED_OUTPUT_BYTES = 1 << 15  # size limit for recording one output tensor of a model
 _LOOKUPS_CALL = "the search for files"
@@ -190,7 +191,10 @@ class DdpWorker(Worker):
             live_optimizers.mark_wrapped(optimizer)  # ignores this optimizer from now on
             if self.rank == 0 and not self._has_warned_of_unwrapped_step:
                 self._has_warned_of_unwrapped_step = True
-                self.runtime.show_notice(NEVER_WRAPPED_WARNING if self.job.workers > 1 else _NOT_SAVED_WARNING)
+                if self.job.workers > 1:
+                    self.runtime.show_notice(NEVER_WRAPPED_WARNING, UNWRAPPED)
+                else:
+                    self.runtime.show_notice(_NOT_SAVED_WARNING)
             return
         if not self.shared_param_ids.isdisjoint(map(id, parameter_set(optimizer))) or self.job.workers == 1:
             refuse("an optimizer's first step with a closure, or without a backward pass", why=_TAKEOVER_REASON)

@@ -38,7 +38,7 @@ from paceline.core.steps.worker_progress import WorkerProgress
 from paceline.core.worker.local_runtime import LocalRuntime
 from paceline.core.worker.worker import Worker
 from paceline.errors import ConfigError, format_warning
-from paceline.extensions.first_step.fork_isolation import ISOLATION_FAILED_REASON, exit_fork_with_error, isolate_fork
+from paceline.extensions.first_step.fork_isolation import exit_fork_with_error, isolate_fork
 from paceline.extensions.first_step.forked_script import (
     BATCH_NORM_CLASS,
     EVAL_LOOP_REASON,
@@ -204,11 +204,12 @@ class FirstStepCheck:
                         return self._isolate_fork_and_feed_batches(sharder, allow_writes=allow_writes)
                     response = copy.wait_for_result(deadline_s=start_s + _TIME_BUDGET_S)
                     why = copy.read_failure_reason()
+                    has_isolation_failed = copy.has_isolation_failed()
             except OSError as error:
                 response = f"no copy could be started: {error.strerror}"
             self._last_check_end_s = time.monotonic()
             self._last_check_duration_s = self._last_check_end_s - start_s
-            if allow_writes and why.startswith(ISOLATION_FAILED_REASON):
+            if allow_writes and has_isolation_failed:
                 break  # keep the first attempt's skip reason, which says more about the script
             result = (
                 FirstStepResult(skip_reason=response) if isinstance(response, str) else _decode_result(response, why)

@@ -27,7 +27,6 @@ from paceline.extensions.first_step.unshare_resources import (
 )
 from paceline.system.filesystem_sandbox import forbid_tcp, mount_overlays, restrict_writes
 
-ISOLATION_FAILED_REASON = "a copy of the worker cannot be isolated"
 # A forked copy may connect to the embedding servers, since it only reads from them.
 _EMBEDDING_SOCKETS_MODULE = "paceline.extensions.embeddings.servers.server_sockets"
 
@@ -45,7 +44,7 @@ def isolate_fork(fork: ScriptFork, *, allow_writes: bool, uses_embedding_servers
         reopen_files_privately()
         _isolate_file_writes(fork.scratch_directory, allow_writes=allow_writes)
     except OSError as error:
-        exit_fork_with_reason(f"{ISOLATION_FAILED_REASON}: {error.strerror}")
+        exit_fork_with_reason(f"a copy of the worker cannot be isolated: {error.strerror}", has_isolation_failed=True)
     # Otherwise a DataLoader iterator that is dropped in this fork would stop the real worker's loader processes.
     patch_list.ISOLATED_COPY.replace("python_exit_status", True)
     atexit.register(_exit_fork_at_script_end)  # runs first, so the script's own exit handlers do not run

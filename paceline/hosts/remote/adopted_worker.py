@@ -161,9 +161,9 @@ class AdoptedWorker:
     def _current_worker_or_runtime(self) -> contexts.CurrentWorker:
         return contexts.current_worker or LocalRuntime(self.context)
 
-    def notify_user(self, text: str) -> None:
+    def notify_user(self, text: str, kind: str = "alarm") -> None:
         """Shows the user a message. Raises ChannelClosedError."""
-        self.context.channel.send(messages.UserNotice(text))
+        self.context.channel.send(messages.UserNotice(text, kind))
 
     def log_output(self, data: bytes) -> None:
         """Writes the script's output to the worker's log. Any thread may call it."""
