@@ -104,6 +104,7 @@ class LoaderProgress:
     position: tuple[int, int] = (0, 0)  # (ID of the epoch or 0 before the first, batches read of this worker's shard)
     samples_at_epoch_start: int = 0  # number of samples, of all loaders, that the script had read before the epoch
     num_prefetched: int = 0  # number of batches that the script has read but not trained on
+    num_ahead_of_snapshot: int = 0  # prefetched batches that count as read after a snapshot of the variables
     was_gradient_applied: bool | None = None  # None if the worker has sent no gradient since the script last asked
     # If the run resumed with another batch size: (the unfinished epoch, batches that each worker had trained on).
     resharded_on_resume: tuple[int, tuple[int, ...]] | None = None

@@ -110,7 +110,6 @@ class VariableSnapshotStore:
         self.is_loop_starting = False  # True at the start of a loop, until the loader's position has the loop's epoch
         self._epoch_of_last_snapshot: int | None = None
         self._can_replay = True
-        self._num_ahead_by_loader: dict[int, int] = {}
         self._has_warned_of_write_error = False
 
     @property
@@ -144,7 +143,7 @@ class VariableSnapshotStore:
             batches = 0
         if loader in self._leases_by_loader:
             batches = self._leases_by_loader[loader].total_batches_read
-        batches = max(batches - self._num_ahead_by_loader.get(loader, 0), 0)
+        batches = max(batches - self._loaders[loader].num_ahead_of_snapshot, 0)
         return SnapshotHeader(size_bytes, self._progress.step_number, epoch_id, batches, can_replay=self._can_replay)
 
     def forbid_replay(self) -> None:
@@ -154,7 +153,7 @@ class VariableSnapshotStore:
 
     def allow_replay(self, loader: int, num_ahead: int) -> None:
         self._can_replay = True
-        self._num_ahead_by_loader[loader] = num_ahead
+        self._loaders[loader].num_ahead_of_snapshot = num_ahead
 
     def _write_snapshot(self, header: SnapshotHeader, snapshot: bytes | memoryview) -> None:
         try:
