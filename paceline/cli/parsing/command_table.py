@@ -30,7 +30,13 @@ from paceline.cli.parsing.command_options import (
     WRAPPING_SCRIPT_ARGUMENTS,
     merge_option_tables,
 )
-from paceline.cli.parsing.options import JOB_OPTIONS, OptionTable, option_descriptions, parse_option_label
+from paceline.cli.parsing.options import (
+    JOB_OPTIONS,
+    OptionTable,
+    describe_job_options,
+    option_descriptions,
+    parse_option_label,
+)
 
 
 @dataclass(frozen=True)
@@ -104,10 +110,8 @@ The flags of torchrun and accelerate launch work too: --nproc-per-node 4.""",
         "Continue a run from its last checkpoint.",
         "[OPTIONS] [RUN]",
         RUN_ARGUMENT,
-        {  # without "[default: ...]" in the descriptions, since a resumed run keeps its options
-            title: {typed: text.partition(" [default: ")[0] for typed, text in options.items()}
-            for title, options in TRAINING_OPTIONS.items()
-        },
+        # No defaults are shown, since a resumed run keeps its options.
+        merge_option_tables(describe_job_options(lambda option: option.help), OUTPUT_OPTIONS),
         """\
 Options given here replace those of the run. The script starts again from its
 first line, and quickly repeats the finished epochs: one batch for each, without

@@ -8,7 +8,7 @@ from __future__ import annotations
 import difflib
 import os
 import shlex
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeAlias
@@ -25,7 +25,7 @@ from paceline.config import (
     parse_layout,
     translate_old_options,
 )
-from paceline.config.option import HelpGroup
+from paceline.config.option import HelpGroup, Option
 from paceline.config.value_types import INTEGER, SWITCH, TEXT
 from paceline.errors import UsageError, format_warning
 from paceline.starters.ssh.ssh_hosts import count_workers_on_hosts
@@ -43,16 +43,21 @@ _GROUP_DESCRIPTIONS = {
         "PACELINE_CODEC=int4"
     }
 }
-JOB_OPTIONS: OptionTable = {
-    group.value: _GROUP_DESCRIPTIONS.get(group, {})
-    | {
-        option.label: f"{option.help} [default: {option.default_text}]" if option.default_text else option.help
-        for option in OPTIONS_IN_HELP_ORDER.values()
-        if option.group is group
+
+
+def describe_job_options(describe: Callable[[Option], str]) -> OptionTable:
+    """Returns the table of a job's options for a command's help. ``describe`` gives the text of one option."""
+    return {
+        group.value: _GROUP_DESCRIPTIONS.get(group, {})
+        | {option.label: describe(option) for option in OPTIONS_IN_HELP_ORDER.values() if option.group is group}
+        for group in HelpGroup
+        if group is not HelpGroup.HIDDEN
     }
-    for group in HelpGroup
-    if group is not HelpGroup.HIDDEN
-}
+
+
+JOB_OPTIONS = describe_job_options(
+    lambda option: f"{option.help} [default: {option.default_text}]" if option.default_text else option.help
+)
 
 
 def option_to_flag(option: str) -> str:
