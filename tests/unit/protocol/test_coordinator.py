@@ -181,6 +181,13 @@ def test_script_without_wrap_gets_notice_at_end() -> None:
     assert "never called run.wrap" in notice.text
 
 
+def test_unwrapped_notice_is_recognized_by_kind_and_shown_once() -> None:
+    notice = messages.UserNotice("any wording", messages.UNWRAPPED)
+    (shown,) = effects(Coordinator(2, 0), *(MessageReceived("worker", rank, notice) for rank in range(2)))
+    assert isinstance(shown, ShowMessage)
+    assert shown.kind == "unwrapped"
+
+
 def test_worker_crash_after_finishing_is_failure() -> None:
     """Finished was said, then an exit function crashed."""
     found = effects(Coordinator(1, 0), finished(0), died(0, -11))
