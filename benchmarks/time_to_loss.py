@@ -1,111 +1,179 @@
-"""Do more machines on a slow network reach a loss sooner than the fastest of them alone?
+"""How much sooner do several machines on a slow network reach a loss than the fastest of them alone?
 
     python -m benchmarks.time_to_loss
+    python -m benchmarks.time_to_loss --models transformer --settings equal --picture loss.png
     python -m benchmarks.time_to_loss --speeds 3,1,1 --rates 20mbit --modes async --seeds 3
 
-Every run trains a transformer of 1.9 MB for the same time (``timed_training.py``). Its *speedup* is the time that the
-fastest machine alone needs for the same held-out loss, divided by that time. The machine alone trains for a quarter of
-the time, half, all and twice of it; between these, the logarithm of its time is interpolated. The first machine
-coordinates. Hosts are network namespaces (root, ``ip``, ``tc``), and links are encrypted.
-
-The machine alone keeps one worker's batch. A larger one would not make it faster, since the time of a batch is set in
-proportion to its samples, and would only give it fewer updates.
+Hosts are network namespaces (root, ``ip``, ``tc``). Results accumulate in a file, and a run that is in it is not
+repeated. ``README.md`` has the method.
 """
 
 from __future__ import annotations
 
 import argparse
-import math
-import os
 import re
-import subprocess
+import signal
 import sys
-import tempfile
-from collections import defaultdict
-from collections.abc import Sequence
-from itertools import pairwise, product
+from collections.abc import Callable, Iterator, Sequence
+from importlib.util import find_spec
+from itertools import product
 from pathlib import Path
-from statistics import median
 from typing import NamedTuple
 
+from benchmarks.harness.loss_comparison import ROWS, LossComparison, Row, model_all_reduce_bits
+from benchmarks.harness.loss_report import draw_losses, format_table, group_scores
 from benchmarks.harness.option_types import names, positive
 from benchmarks.harness.teams import ROOT
-from benchmarks.harness.virtual_hosts import train_on_hosts
-from benchmarks.workloads import timed_training
-from tests.support.hosts.namespaces import some_hosts, unavailable_reason
-
-_RESULT = re.compile(r"held-out loss ([\d.]+) after ([\d.]+) s")
-_BASELINE_SHARES = (0.25, 0.5, 1.0, 2.0)
-
-MODES = {"sync": "sync", "local": "local:64", "async": "async"}  # all with int4; sync balances unequal workers
+from benchmarks.harness.trial_runner import TrialError, install_fork_server, run_trial
+from benchmarks.harness.trials import Cluster, Outcome, ResultFile, Trial
+from benchmarks.workloads.byte_models import RECIPES
+from tests.support.hosts.namespaces import unavailable_reason
 
 
-class Result(NamedTuple):
-    loss: float
-    seconds: float
-
-    @classmethod
-    def from_output(cls, output: str) -> Result:
-        match = _RESULT.search(output)
-        assert match is not None, output
-        return cls(float(match[1]), float(match[2]))
+class Setting(NamedTuple):
+    speeds: tuple[float, ...]
+    batch_ms: float = 50  # long enough for all hosts to share two cores
+    all_reduce_batches: float = 2  # with int4
+    round_trip_batches: float = 0
 
 
-def seconds_to_reach(loss: float, baseline: Sequence[Result]) -> float:
-    """``baseline``: shortest run first. Extrapolates from the nearest two runs if the loss is outside their range."""
-    segments = [*pairwise(baseline)]
-    shorter, longer = next((pair for pair in segments if loss >= pair[1].loss), segments[-1])
-    fraction = (shorter.loss - loss) / (shorter.loss - longer.loss)
-    return shorter.seconds * math.pow(longer.seconds / shorter.seconds, fraction)
-
-
-def train_alone(script: Sequence[str]) -> Result:
-    environment = os.environ | {"OMP_NUM_THREADS": "1", "PYTHONPATH": ROOT}
-    return Result.from_output(subprocess.check_output([sys.executable, *script], env=environment, text=True))
-
-
-def train_together(script: Sequence[str], speeds: Sequence[float], rate: str, pace: str) -> Result:
-    options = {"pace": pace, "codec": "int4", "check_first_step": "off"}
-    if pace == "sync" and len(set(speeds)) > 1:
-        options["balance"] = "1"
-    with some_hosts(len(speeds)) as hosts, tempfile.TemporaryDirectory(prefix="time-to-loss-") as directory:
-        for host in hosts:
-            host.slow(rate)
-        return Result.from_output(train_on_hosts(hosts, Path(directory), script, options)[1])
+SETTINGS = {
+    "equal": Setting((1, 1, 1, 1)),
+    "slow": Setting((1, 1, 1, 1), all_reduce_batches=8),
+    "latency": Setting((1, 1, 1, 1), round_trip_batches=1),
+    "2211": Setting((2, 2, 1, 1), batch_ms=40),
+    "311": Setting((3, 1, 1), batch_ms=30),
+    "eight": Setting((1,) * 8, batch_ms=100),
+}
+MODES = {"sync": "sync", "local": "local:64", "async": "async"}
+_MIN_STEPS = 8  # the machine alone also trains for an eighth of the steps
 
 
 def main(argv: Sequence[str] | None = None) -> int:
+    options = parse_options(argv)
+    results, rows = ResultFile(options.results), select_rows(options)
+    fresh_trials = set[Trial]()
+
+    def run(trial: Trial) -> Outcome:
+        if trial not in results.outcomes or (options.again and trial.cluster.batch_s and trial not in fresh_trials):
+            results.append(outcome := run_trial(trial, options.timeout))
+            fresh_trials.add(trial)
+            described = f"{trial.method.library}, {trial.num_steps} steps, learning rate {trial.lr:g}"
+            print(f"  {described}, seed {trial.seed}: loss {outcome.loss:.3f}", flush=True)
+            if options.verbose and outcome.output:
+                print(outcome.output, flush=True)
+        return results.outcomes[trial]
+
+    comparisons = list(select_comparisons(options, run))
+    exit_code = 0 if options.report else measure(comparisons, rows, results, options)
+    tables = group_scores(results.scores.values())
+    titles = [comparison.title for comparison in comparisons if comparison.title in tables]
+    for title in titles:
+        print(f"\n{title}\n\n{format_table(tables[title])}")
+    if not titles and (options.report or options.picture):
+        raise SystemExit(f"error: {options.results} has no results for these options")
+    if options.picture:
+        drawn = {row: scores for row, scores in tables[titles[0]].items() if row in map(str, rows)}
+        draw_losses(titles[0], drawn, options.picture)
+    return exit_code
+
+
+def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--speeds", nargs="+", default=["3,1,1", "1,1"], help="of each machine (default 3,1,1 1,1)")
-    parser.add_argument("--rates", default="100mbit,20mbit", help="as tc has it (default 100mbit,20mbit)")
-    parser.add_argument("--modes", type=names(MODES), default=list(MODES), help=f"of {','.join(MODES)}")
-    parser.add_argument("--seconds", type=positive(float), default=20.0, help="of each run (default 20)")
-    parser.add_argument("--batch-ms", type=positive(float), default=20.0, help="of the fastest machine (default 20)")
-    parser.add_argument("--lr", type=positive(float), default=2e-3, help="tuned for one machine (default 0.002)")
-    parser.add_argument("--seeds", type=positive(int), default=2, help="runs of each mode (default 2)")
-    options = parser.parse_args(argv)
+    add = parser.add_argument
+    add("--models", type=names(RECIPES), default=list(RECIPES), help=f"of {','.join(RECIPES)}")
+    add("--settings", type=names(SETTINGS), default=list(SETTINGS), help=f"of {','.join(SETTINGS)}")
+    add("--rows", type=names(ROWS), help=f"of {','.join(ROWS)}")
+    add("--seeds", type=positive(int), default=3, help="runs of each row (default 3)")
+    add("--paceline", type=assignments, default="pace=auto,codec=auto", help="its options (default %(default)s)")
+    add("--powersgd", type=assignments, default={}, help="such as rank=4")
+    add("--diloco", type=assignments, default={}, help="values for period, fragments, delay, alpha, outer_lr, momentum")
+    add("--modes", type=names(MODES), default=[], help=f"rows of paceline with int4, of {','.join(MODES)}")
+    add("--speeds", type=speeds, nargs="+", help="of each machine, such as 3,1,1; replaces --settings")
+    add("--rates", type=rates, default=[None], help="of the links, such as 100mbit,20mbit")
+    add("--batch-ms", type=positive(float), help="of the fastest machine")
+    add("--steps", type=positive(int), default=400, help="of each run (default 400)")
+    add("--seconds", type=positive(float), help="as many steps as the fastest machine has batches in this time")
+    add("--lr", type=positive(float), help="replaces the search, except for the machine alone")
+    add("--alone-batch", choices=("global", "worker"), default="global", help="the batch of the machine alone")
+    add("--results", type=Path, default=Path(ROOT, ".cache/time_to_loss.jsonl"), help="default %(default)s")
+    add("--prepare", action="store_true", help="only the runs that are not timed; the machine may be busy")
+    add("--again", action="store_true", help="repeat the timed runs")
+    add("--report", action="store_true", help="run nothing, and show the stored results")
+    add("--picture", type=Path, help="draw the first table's losses against time into this file")
+    add("--timeout", type=positive(float), default=3600, help="seconds for one run (default 3600)")
+    add("--verbose", action="store_true", help="show paceline's output")
+    return parser.parse_args(argv)
+
+
+def assignments(text: str) -> dict[str, str]:
+    return {name.replace("-", "_"): value for name, value in (pair.split("=") for pair in text.split(","))}
+
+
+def speeds(text: str) -> tuple[float, ...]:
+    if "," not in text:
+        raise argparse.ArgumentTypeError("give the speeds of at least two machines, such as 1,1")
+    return tuple(map(positive(float), text.split(",")))
+
+
+def rates(text: str) -> list[float]:
+    """Returns bits a second."""
+    values = []
+    for rate in text.split(","):
+        if not (match := re.fullmatch(r"([\d.]+)([kmg]?)bit", rate)) or not float(match[1]):
+            raise argparse.ArgumentTypeError(f"{rate!r} is not a rate such as 20mbit")
+        values.append(float(match[1]) * {"": 1, "k": 1e3, "m": 1e6, "g": 1e9}[match[2]])
+    return values
+
+
+def select_rows(options: argparse.Namespace) -> list[Row]:
+    kinds = options.rows or (["alone"] if options.modes else list(ROWS))
+    if "diloco" in kinds and not options.report and not find_spec("torchft"):
+        print("note: the row diloco is left out, since it needs torchft; see benchmarks/README.md", file=sys.stderr)
+        kinds.remove("diloco")
+    given = {"paceline": options.paceline, "powersgd": options.powersgd, "diloco": options.diloco}
+    modes = [Row("paceline", {"pace": MODES[mode], "codec": "int4"}) for mode in options.modes]
+    return [Row(kind, given.get(kind, {})) for kind in kinds] + modes
+
+
+def select_comparisons(options: argparse.Namespace, run: Callable[[Trial], Outcome]) -> Iterator[LossComparison]:
+    settings = [*map(Setting, options.speeds)] if options.speeds else [SETTINGS[name] for name in options.settings]
+    for model, setting, rate in product(options.models, settings, options.rates):
+        batch_s = (options.batch_ms or setting.batch_ms) / 1000
+        bits = model_all_reduce_bits(model, "int4", len(setting.speeds))
+        bits_per_s = rate or round(bits / (setting.all_reduce_batches * batch_s))
+        cluster = Cluster(setting.speeds, batch_s, bits_per_s, setting.round_trip_batches * batch_s)
+        num_steps = max(_MIN_STEPS, round(options.seconds / batch_s) if options.seconds else options.steps)
+        use_worker_batch = options.alone_batch == "worker"
+        title = f"{model} · machines of speeds {', '.join(f'{speed:g}' for speed in setting.speeds)}"
+        title += f" · {bits_per_s / 1e6:.3g} Mbit/s · {1000 * batch_s:g} ms a batch · {num_steps} steps"
+        title += f" · round trip of {1000 * cluster.round_trip_s:g} ms" if cluster.round_trip_s else ""
+        title += " · alone with one worker's batch" if use_worker_batch else ""
+        yield LossComparison(title, model, cluster, num_steps, run, options.lr, use_worker_batch)
+
+
+def measure(
+    comparisons: Sequence[LossComparison], rows: Sequence[Row], results: ResultFile, options: argparse.Namespace
+) -> int:
+    """Returns the exit code. A row that fails does not stop the others."""
     if why := unavailable_reason():
         print(f"error: {why}", file=sys.stderr)
         return 2
-
-    def script(seconds: float, learning_rate: float, seed: int, speeds: Sequence[float]) -> list[str]:
-        batch_ms = [options.batch_ms * max(speeds) / speed for speed in speeds]
-        return [timed_training.__file__, *map(str, (seconds, learning_rate, seed, *batch_ms))]
-
-    speedups = defaultdict[str, list[float]](list)
-    for seed in range(options.seeds):
-        baseline = [train_alone(script(share * options.seconds, options.lr, seed, [1])) for share in _BASELINE_SHARES]
-        print(f"seed {seed}, alone:", ", ".join(f"{loss:.3f} in {s:.0f} s" for loss, s in baseline), flush=True)
-        for cluster, rate, name in product(options.speeds, options.rates.split(","), options.modes):
-            speeds = [*map(float, cluster.split(","))]
-            words = script(options.seconds, options.lr, seed, speeds)
-            loss, seconds = train_together(words, speeds, rate, MODES[name])
-            speedups[row := f"{cluster:8}{rate:9}{name:7}"].append(seconds_to_reach(loss, baseline) / seconds)
-            print(f"seed {seed}, {row}{loss:.3f} in {seconds:.0f} s: {speedups[row][-1]:.2f}", flush=True)
-    print(f"\n{'speeds':8}{'network':9}{'mode':7}speedup over the fastest machine alone")
-    for row, values in speedups.items():
-        print(f"{row}{median(values):.2f} ({min(values):.2f} to {max(values):.2f})")
-    return 0
+    install_fork_server()
+    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))  # so that the hosts are removed
+    exit_code = 0
+    for seed, comparison, row in product(range(options.seeds), comparisons, rows):
+        print(f"{comparison.title} · seed {seed} · {row}", flush=True)
+        try:
+            if options.prepare:
+                comparison.prepare(row, seed)
+            else:
+                results.append(score := comparison.score(row, seed))
+                print(f"  {score.speedup:.2f} times as soon", flush=True)
+        except (TrialError, ArithmeticError) as error:
+            print(f"error: {error}", file=sys.stderr)
+            exit_code = 1
+    return exit_code
 
 
 if __name__ == "__main__":
