@@ -111,6 +111,7 @@ class LossComparison:
             options = {"rank": 2}
         elif row.kind == "diloco":
             delay = math.ceil(self._all_reduce_batches("none") / _DILOCO_FRAGMENTS)
+            delay += round(2 * (self._num_hosts - 1) * self.cluster.round_trip_s / self.cluster.batch_s)  # the ring
             options = {"fragments": _DILOCO_FRAGMENTS, "delay": delay, "period": _DILOCO_FRAGMENTS * (delay + 1)}
             options |= {"alpha": 0.5, "outer_lr": 1, "momentum": 0.5}
         elif row.kind == "paceline" and len(set(self.cluster.speeds)) > 1:

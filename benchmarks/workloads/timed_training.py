@@ -57,7 +57,7 @@ def main(directory: Path, rank: int) -> None:
             loss.backward()
             optimizer.step()
             scheduler.step()
-            if step in evaluated_steps:
+            if rank == 0 and step in evaluated_steps:  # paceline would send the copies of others to the first host
                 weights_by_step[step] = parameters_to_vector(p.detach() for p in model.parameters())
             times_s.append(time.monotonic())
         times_s[-1] = time.monotonic()  # with the exchange that ends the epoch
