@@ -73,7 +73,8 @@ def test_pace_str_is_shortest_form() -> None:
 
 def test_paces_listed_in_errors_are_valid() -> None:
     for word in PACE_FORMATS:
-        numbered = word.replace(":LR:MOMENTUM", ":0.5:0.5").replace("K", "2").replace("S", "2").replace("H", "2")
+        numbered = word.replace(":LR:MOMENTUM", ":0.5:0.5").replace("H:DELAY", "4:1")
+        numbered = numbered.replace("K", "2").replace("S", "2").replace("H", "2")
         assert str(parse_pace(numbered)) == numbered
 
 
