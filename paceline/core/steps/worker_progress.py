@@ -202,9 +202,12 @@ class WorkerProgress:
         """Adds the time since the last step to the computing time, minus any wait for a gradient norm."""
         waited_s = self._run_state.total_wait_s - self._waited_at_timer_start_s
         computing_s = time.monotonic() - self._timer_start_s - waited_s
-        if 0 < self.remote_compute_s < computing_s:  # the rest of the elapsed time was spent on communication
-            self.step_metrics.exchanging_s += computing_s - self.remote_compute_s
-            computing_s = self.remote_compute_s
+        if self.remote_compute_s > 0:
+            # The rest of the elapsed time was spent on communication. Reports of local steps arrive together, so the
+            # later ones take their time from the rest that the first one has left.
+            available_s = self.step_metrics.exchanging_s + computing_s
+            computing_s = min(self.remote_compute_s, available_s)
+            self.step_metrics.exchanging_s = available_s - computing_s
         if self._simulated_slowdown_factor > 1:
             time.sleep((self._simulated_slowdown_factor - 1) * computing_s)
             computing_s *= self._simulated_slowdown_factor

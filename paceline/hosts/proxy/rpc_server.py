@@ -132,8 +132,10 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
         skip_gradient: bool,
         nonfinite_param: int | None = None,
         update: PushedGradientsInfo | None = None,
+        compute_time_s: float = 0.0,
     ) -> None:
         proxy_optimizer = self._get_optimizer(dist_optimizer)
+        self._runtime.components.progress.remote_compute_s = compute_time_s
         proxy_optimizer.period.prepare_step(nonfinite_param, update)
         if update is None:
             self._step_if_allowed(dist_optimizer, skip_gradient=skip_gradient)

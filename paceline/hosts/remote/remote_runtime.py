@@ -338,6 +338,8 @@ class RemoteRuntime:
             return self.client.queued_notifications.append(call)
         if call.is_call_to(RpcMethods.begin_loop):
             self._training_loader_indices.discard(call.loader)
+            if not self._compute_time_s:  # no step yet: the script's setup is not training time
+                self.channel.start_compute_timer()
             if call.is_training:
                 self._broadcast_loaded_parameters(self.dist_optimizers)
         elif (
@@ -372,11 +374,15 @@ class RemoteRuntime:
         ends_period = dist_optimizer.period.step(
             PushMetadata(-1.0 if skip_gradient or nonfinite_param is not None else 1.0, (0.0, 0.0), ACTION_CONTINUE)
         )
+        compute_time_s = self.channel.compute_time_s()
         update = None
         if ends_period:
             host_key = self.state.groups.host_key_if_able_to_join(dist_optimizer)
             update = msgspec.structs.replace(dist_optimizer.end_period(), group_host_key=host_key)
-        self.client.notification_stub.report_local_step(dist_optimizer.index, skip_gradient, nonfinite_param, update)
+        self.channel.start_compute_timer()
+        self.client.notification_stub.report_local_step(
+            dist_optimizer.index, skip_gradient, nonfinite_param, update, compute_time_s
+        )
         self.client.num_unreported_local_steps += dist_optimizer.index == 0
         steps = self.job.steps
         is_last = self.finished or (steps is not None and self.step_number >= steps)

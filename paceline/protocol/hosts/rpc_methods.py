@@ -124,10 +124,11 @@ class ProxyNotifications(Protocol):
         skip_gradient: bool,
         nonfinite_param: NonNegativeInt | None = None,
         update: PushedGradientsInfo | None = None,
+        compute_time_s: float = 0.0,
     ) -> None:
         """Reports an optimizer step that changed only this worker's parameters. ``nonfinite_param``: index of a
         parameter whose gradient was not finite. ``update``: what the worker has sent, if this step has ended its
-        period."""
+        period. ``compute_time_s``: how long the worker has computed for this step; 0 if not measured."""
 
     def on_zero_grad(self, index: NonNegativeInt, current_batch: bool) -> None:
         """Reports that the script has zeroed the gradients of optimizer ``index`` without a step. ``current_batch``:
