@@ -120,11 +120,12 @@ class AsyncSynchronizer(Synchronizer):
             if entry is None:
                 return StepResult(log.param_version, (), waited_s, is_applied=False, is_finished=True)
         self._apply_or_await_entry(entry)
+        updating_s = time.monotonic() - start_s - waited_s
         if is_ahead:
             waited_s += self.await_slower_workers()
         elif self._staleness_bound is not None:
             self._run_state.notify(rank)  # wakes workers that wait for this worker to catch up
-        return StepResult(entry.param_version, entry.members, waited_s, staleness)
+        return StepResult(entry.param_version, entry.members, waited_s, staleness, updating_s=updating_s)
 
     def push_nowait(self) -> None:
         """Appends this worker's gradient to the update log, and does not wait for parameter servers.

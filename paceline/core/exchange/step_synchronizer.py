@@ -127,15 +127,19 @@ class StepSynchronizer(Synchronizer):
             # the whole time until the servers are done counts as waiting
             complete_s = pushed_s
             updated_s = pushed_s
+            updating_s = time.monotonic() - pushed_s
         else:
             contributors = self._wait_avoiding_deadlock(lambda: self._poll_contributors(step)).contributors
             complete_s = time.monotonic()
             if self.remote_step_forwarder is not None:
                 self.remote_step_forwarder.forward_step(step, contributors)
+            forwarded_s = time.monotonic()
             self._update_shard_and_notify(self._rank, step, contributors)
             updated_s = time.monotonic()
+            updating_s = 0.0 if self._pusher.applies_step_to_host_replica else updated_s - forwarded_s
             self._await_shard_updates(step, contributors)
-        return StepResult(step, contributors, (complete_s - pushed_s) + (time.monotonic() - updated_s))
+        waiting_s = (complete_s - pushed_s) + (time.monotonic() - updated_s)
+        return StepResult(step, contributors, waiting_s, updating_s=updating_s)
 
     def _wait_avoiding_deadlock(self, poll: Callable[[], T | Waiting]) -> T:
         """Blocks until ``poll`` returns something other than ``Waiting``; avoids a deadlock between two optimizers.

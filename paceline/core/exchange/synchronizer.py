@@ -40,7 +40,7 @@ class StepResult:
 
     ``step``: optimizer steps so far. ``staleness``: optimizer steps since this worker last copied the parameters.
     ``is_applied``: False if the gradient was not applied, because it was too stale or training had ended
-    (``is_finished``).
+    (``is_finished``). ``updating_s``: an upper bound on the time of the parameter update; 0 if unknown.
     """
 
     step: int
@@ -49,6 +49,7 @@ class StepResult:
     staleness: int = 0
     is_applied: bool = True
     is_finished: bool = False
+    updating_s: float = 0.0
 
 
 class Synchronizer:

@@ -104,6 +104,8 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
         failure = None
         try:
             for call in [*request.notifications, request.call]:
+                if call is request.call:
+                    self._runtime.components.progress.remote_compute_s = request.compute_time_s
                 if call.belongs_to_protocol(LoopCalls):
                     value = self.handle_loop_call(call)
                 else:

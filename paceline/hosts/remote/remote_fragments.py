@@ -33,7 +33,8 @@ class AllReduceFragments(FragmentExchange):
     def send(self, num_steps: int) -> None:
         if num_steps == 1:
             self._period_start_s = time.monotonic()
-        self._sender.reduce_first_buckets(self._bucket_counts[min(num_steps, len(self._bucket_counts)) - 1])
+        with self._client.channel.track_blocking_call():
+            self._sender.reduce_first_buckets(self._bucket_counts[min(num_steps, len(self._bucket_counts)) - 1])
 
     def prepare_to_resend(self) -> None:
         self._sender.forget_reduced_buckets()

@@ -111,11 +111,12 @@ class RemoteGradientSender:
         self.bucket_hooks.should_ignore_backward = is_muted
 
     def _send_ready_bucket(self, index: int) -> None:
-        if self.allreduce is not None and self.allreduce.is_enabled:
-            self.allreduce.reduce_buckets([index])
-        elif not self.has_shared_gradient_buffer:
-            with suppress(LinkEndedError):  # the next optimizer step raises the error
-                self._uploader.send_ranges(self._uploader.route_dense_gradients([self.active_buckets[index]]))
+        with self._client.channel.track_blocking_call():  # a full link blocks, which is not computing time
+            if self.allreduce is not None and self.allreduce.is_enabled:
+                self.allreduce.reduce_buckets([index])
+            elif not self.has_shared_gradient_buffer:
+                with suppress(LinkEndedError):  # the next optimizer step raises the error
+                    self._uploader.send_ranges(self._uploader.route_dense_gradients([self.active_buckets[index]]))
 
     def push(self, *, skip_gradient: bool) -> PushedGradientsInfo:
         """Sends the gradients for an optimizer step, unless they were sent when the script requested their norm.
@@ -239,8 +240,9 @@ class RemoteGradientSender:
         """Blocks until all sent gradients have arrived. Only then may they be overwritten, since a link may have to
         resend lost data."""
         if self.allreduce is not None:
-            self.allreduce.flush()
-        with self._client.channel.exit_on_disconnect():
+            with self._client.channel.track_blocking_call():
+                self.allreduce.flush()
+        with self._client.channel.track_blocking_call(), self._client.channel.exit_on_disconnect():
             if self._uploader.server_push_pull is not None:
                 self._uploader.server_push_pull.flush()
             if not self.has_shared_gradient_buffer:

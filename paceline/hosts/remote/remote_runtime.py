@@ -338,8 +338,6 @@ class RemoteRuntime:
             return self.client.queued_notifications.append(call)
         if call.is_call_to(RpcMethods.begin_loop):
             self._training_loader_indices.discard(call.loader)
-            if not self._compute_time_s:  # no step yet: the script's setup is not training time
-                self.channel.start_compute_timer()
             if call.is_training:
                 self._broadcast_loaded_parameters(self.dist_optimizers)
         elif (
@@ -391,12 +389,10 @@ class RemoteRuntime:
 
     def averaged_gradient_norm(self, index: int, param_mask: bytes, norm_type: float) -> float:
         dist_optimizer = self.dist_optimizers[index]
-        return self.proxy.grad_norm(
-            index,
-            PushedGradientsInfo() if dist_optimizer.spec.batches_per_step else dist_optimizer.sender.push_for_norm(),
-            param_mask,
-            norm_type,
-        )
+        with self.channel.track_blocking_call():
+            is_sent = dist_optimizer.spec.batches_per_step > 0
+            pushed = PushedGradientsInfo() if is_sent else dist_optimizer.sender.push_for_norm()
+        return self.proxy.grad_norm(index, pushed, param_mask, norm_type)
 
     # --- parameters and optimizer state that the script loads ---
 

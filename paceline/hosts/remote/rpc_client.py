@@ -120,9 +120,12 @@ class RpcClient:
     def _send_request(self, call: RpcCall) -> None:
         notifications, self.queued_notifications = self.queued_notifications, []
         self.num_unreported_local_steps = 0
+        compute_time_s = self.channel.compute_time_s()
         self.before_send(call, notifications)
         with self.channel.exit_on_disconnect():
-            self.channel.link.send(remote_messages.RpcRequest(notifications, call, self.coalescer.take_items()))
+            self.channel.link.send(
+                remote_messages.RpcRequest(notifications, call, self.coalescer.take_items(), compute_time_s)
+            )
 
 
 def _raise_failure(failure: messages.ProcessFailed) -> NoReturn:

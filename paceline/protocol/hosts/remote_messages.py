@@ -162,6 +162,7 @@ class RpcRequest(RemoteMessage, frozen=True, tag=2):
     notifications: list[AnyNotification]
     call: AnyCall
     inline_tensors: Sequence[InlineTensor] = ()
+    compute_time_s: float = 0.0  # how long the script has computed since its last step
 
 
 class WaitForServers(msgspec.Struct, frozen=True, array_like=True):
