@@ -35,6 +35,7 @@ class WorkerTotals(msgspec.Struct, frozen=True):
     computing_s: float
     waiting_s: float
     exchanging_s: float
+    network_s: float = 0.0  # included in ``exchanging_s``
 
 
 class RunInfo(msgspec.Struct, kw_only=True):
@@ -125,6 +126,7 @@ class Metric(msgspec.Struct, frozen=True, tag="metric"):
     values: dict[str, float | None] = {}  # None stands for NaN and infinity
     gradients: dict[str, float | None] = {}  # norm of each layer's gradient, on steps where it was measured
     contributors: int = 0  # number of gradients in each step of this line; 0 if unknown
+    network_s: float = 0.0  # the part of ``exchanging_s`` that is due to the network; 0 on one machine
 
 
 def is_after_epoch(metric: Metric) -> bool:
@@ -150,7 +152,8 @@ WorkerState = Literal["starts", "computes", "waits", "catches up", "no answer", 
 
 class WorkerStatus(msgspec.Struct, frozen=True):
     """What a worker has done in the last few seconds. ``host``: "" if unknown. The speeds are 0 while it takes no
-    steps. ``waiting``: the fraction of its time in which it waited for other processes; None if unknown."""
+    steps. ``waiting``: the fraction of its time in which it waited for other processes; None if unknown.
+    ``network``: the fraction in which it waited for the network."""
 
     rank: int
     host: str
@@ -158,6 +161,7 @@ class WorkerStatus(msgspec.Struct, frozen=True):
     samples_per_s: float = 0.0
     steps_per_s: float = 0.0
     waiting: float | None = None
+    network: float = 0.0
 
 
 class WorkerStatuses(msgspec.Struct, frozen=True, tag="workers"):
@@ -218,6 +222,7 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True, tag="summary"):
     energy_j_per_1000: float | None = None
     energy_from: str = ""  # source of the energy reading, such as "2 processors", or why the energy is unknown
     slow_worker: str = ""
+    network: float = 0.0  # the fraction of the workers' time in which they waited for the network; not in ``waiting``
 
 
 LoggedEvent = Wrapped | Epoch | AutomaticCheckpoint | Notice  # the lines of events.jsonl

@@ -55,7 +55,7 @@ class MemoryGranted(Message, frozen=True, tag=2):
 
 class StepMetrics(Message, frozen=True, tag=3):
     """A worker reports finished steps. ``packed_metrics``: float64[n, 14], the metrics of each step
-    (core/steps/metrics.py)."""
+    (core/steps/metric_rows.py)."""
 
     packed_metrics: bytes
 

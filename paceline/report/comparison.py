@@ -31,8 +31,7 @@ class RunLossCurve(NamedTuple):
     """The loss curve and speed of one run.
 
     ``smoothed_loss[i]`` is the moving average of the loss after ``time_s[i]`` seconds and ``samples_or_steps[i]``
-    samples (or steps); NaN if unknown. ``time_fractions``: the fractions of the workers' time spent computing,
-    exchanging gradients and waiting.
+    samples (or steps); NaN if unknown. ``time_fractions``: the fractions of the workers' time spent on each activity.
     """
 
     run: RunDirectoryContents
@@ -41,7 +40,7 @@ class RunLossCurve(NamedTuple):
     smoothed_loss: FloatColumn
     samples_per_s: float
     final_loss: float | None
-    time_fractions: tuple[float, ...]
+    time_fractions: dict[str, float]
 
 
 class RunComparison(NamedTuple):
@@ -57,8 +56,13 @@ class RunComparison(NamedTuple):
     length_unit: str
     lowest_loss_reached_by_all: float | None
 
+    @property
+    def activities(self) -> set[str]:
+        return {name for curves in self.curves_by_config.values() for curve in curves for name in curve.time_fractions}
+
     def metrics_by_config(self) -> dict[str, dict[str, list[float | None]]]:
         """Returns configuration name -> metric name (speed, loss, ...) -> a list with one value for each run."""
+        shares = ["waiting", "network"] if "network" in self.activities else ["waiting"]
         return {
             name: {
                 "samples_per_s": [curve.samples_per_s for curve in curves],
@@ -68,7 +72,7 @@ class RunComparison(NamedTuple):
                     for curve in curves
                 ],
                 "seconds_to_common_loss": [self._seconds_to_common_loss(curve) for curve in curves],
-                "waiting": [curve.time_fractions[-1] for curve in curves],
+                **{share: [curve.time_fractions.get(share, 0.0) for curve in curves] for share in shares},
             }
             for name, curves in self.curves_by_config.items()
         }
@@ -113,7 +117,7 @@ def _build_run_curve(
         moving_average_loss(series, progress, _SMOOTHING_FRACTION * shortest_length),
         float(series.samples[-1]) / seconds if seconds else 0.0,
         final_loss(series) if series.loss_count.any() else None,
-        tuple(series.compute_exchange_wait_fractions().values()),
+        series.compute_exchange_wait_fractions(),
     )
 
 

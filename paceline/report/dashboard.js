@@ -3,7 +3,7 @@
 
 const POLL_MS = 2000;
 const STATES = { starting: "#9aa3ad", training: "#6fae82", down: "#d1603d" };
-const ACTIVITIES = { computing: "#6fae82", exchanging: "#e8b54d", waiting: "#d98880" };
+const ACTIVITIES = { computing: "#6fae82", exchanging: "#e8b54d", network: "#6c9bd2", waiting: "#d98880" };
 const MARKERS = { // kind of notice -> label, symbol, colour
   checkpoint: ["checkpoint", "diamond", "#4b93d6"],
   died: ["death", "x", "#e5402a"],
@@ -189,16 +189,23 @@ function drawTimeline(section, run) {
   });
 }
 
+// Returns the seconds of each activity, as seconds_by_activity in metric_series.py does. `read` returns a field's value.
+function splitTime(run, read) {
+  const [computing, exchanging, network, waiting] = Object.keys(ACTIVITIES).map((name) => read(`${name}_s`));
+  return run.measured.network_s?.total ? { computing: computing + exchanging - network, network, waiting } : { computing, exchanging, waiting };
+}
+
 function timeShare(run, activity) {
-  const totals = Object.keys(ACTIVITIES).map((name) => run.measured[`${name}_s`]?.total);
-  const share = run.measured[`${activity}_s`]?.total / totals.reduce((sum, total) => sum + total);
+  const totals = splitTime(run, (field) => run.measured[field]?.total);
+  const share = totals[activity] / Object.values(totals).reduce((sum, total) => sum + total);
   return Number.isFinite(share) ? `${Math.round(100 * share)} %` : "–";
 }
 
 function drawTimeShares(section, run) {
   const x = xAxis();
-  const traces = Object.entries(ACTIVITIES).map(([name, fillcolor]) => ({
-    x: x.of(run.measured[`${name}_s`]), y: run.measured[`${name}_s`].mean, name: `${name} ${timeShare(run, name)}`, mode: "none",
+  const bins = run.measured.computing_s.mean.map((_, bin) => splitTime(run, (field) => run.measured[field].mean[bin]));
+  const traces = Object.entries(ACTIVITIES).filter(([name]) => bins.some((bin) => name in bin)).map(([name, fillcolor]) => ({
+    x: x.of(run.measured.computing_s), y: bins.map((bin) => bin[name]), name: `${name} ${timeShare(run, name)}`, mode: "none",
     stackgroup: "time", groupnorm: "percent", fillcolor, hovertemplate: `${name} %{y:.0f} %<extra></extra>`,
   }));
   const layout = { height: 170, showlegend: true, hovermode: "x", xaxis: x.layout, yaxis: { range: [0, 100], ticksuffix: " %" } };
@@ -206,12 +213,13 @@ function drawTimeShares(section, run) {
 }
 
 function drawWorkerTimes(section, run) {
-  const workers = run.worker_times, activities = Object.entries(ACTIVITIES);
+  const workers = run.worker_times, times = workers.map((worker) => splitTime(run, (field) => worker[field]));
+  const activities = Object.entries(ACTIVITIES).filter(([name]) => name in times[0]);
   const lanes = workers.map(({ rank, host }) => escapeText(`worker ${rank}${host && ` on ${host}`}`));
   const traces = activities.map(([name, color]) => ({
     type: "bar", orientation: "h", name, marker: { color, line: { width: 0 } }, width: 0.6, y: lanes, hoverinfo: "text",
-    x: workers.map((worker) => worker[`${name}_s`]),
-    hovertext: workers.map((worker) => `${name} for ${formatTime(worker[`${name}_s`])}; ${formatNumber(worker.samples)} samples`),
+    x: times.map((time) => time[name]),
+    hovertext: workers.map((worker, lane) => `${name} for ${formatTime(times[lane][name])}; ${formatNumber(worker.samples)} samples`),
   }));
   plot(card(section, "workers", "time of each worker", "since the last start"), traces, {
     height: 66 + Math.min(24 * lanes.length, 700), showlegend: true, barmode: "stack", barnorm: "percent",
@@ -227,7 +235,7 @@ function drawDetails(run, index) {
   if (run.measured.computing_s) drawTimeShares(section, run);
   if (run.worker_times.length) drawWorkerTimes(section, run);
   const warnings = new Set([run.status === "failed" && run.summary?.reason && `error: ${run.summary.reason}`,
-    ...run.notices.filter((notice) => notice.kind === "warning").map((notice) => notice.text), run.summary?.slow_worker].filter(Boolean));
+    ...run.notices.filter(({ kind }) => kind === "warning" || kind === "network").map(({ text }) => text), run.summary?.slow_worker].filter(Boolean));
   if (warnings.size) setContent(card(section, "warnings", "warnings", ""), ...[...warnings].map((text) => element("pre", {}, text)));
   const rows = run.notices.toReversed().map(({ time_s, kind, text }) => element("tr", {}, element("td", {}, formatTime(time_s)),
     element("td", { className: kind in MARKERS || kind === "failed" ? kind : "" }, kind === "warning" ? text.split("\n")[0] : text)));
@@ -246,12 +254,12 @@ function drawTable() {
     const cells = [
       run.info?.pace ?? "–", formatNumber(run.info?.workers), formatNumber(run.steps), formatNumber(summary ? summary.loss : latestLoss),
       formatNumber(summary?.samples_per_s ?? samples?.total / duration_s?.total), formatTime(summary?.seconds ?? total(duration_s)),
-      timeShare(run, "waiting"), formatBytes(summary?.bytes_sent ?? total(bytes_sent)),
+      timeShare(run, "network"), timeShare(run, "waiting"), formatBytes(summary?.bytes_sent ?? total(bytes_sent)),
     ];
     return element("tr", {}, element("td", {}, element("span", { style: `color: ${runColor(index)}` }, "● "), run.name),
       element("td", { className: run.status }, run.status), ...cells.map((text) => element("td", {}, text)));
   });
-  const titles = ["run", "status", "pace", "workers", "steps", "loss", "samples/s", "time", "waiting", "sent"];
+  const titles = ["run", "status", "pace", "workers", "steps", "loss", "samples/s", "time", "network", "waiting", "sent"];
   byId("runs").replaceChildren(element("tr", {}, ...titles.map((title) => element("th", {}, title))), ...rows);
 }
 

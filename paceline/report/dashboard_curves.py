@@ -88,6 +88,7 @@ class MetricLine(msgspec.Struct, gc=False):
     computing_s: float
     waiting_s: float
     exchanging_s: float
+    network_s: float = 0.0
     bytes_sent: float = 0.0
     staleness: float = 0.0
     values: dict[str, float | None] = {}

@@ -20,7 +20,7 @@ class BinnedMetricSeries(NamedTuple):
 
     ``loss_count`` counts the losses in the bin; ``loss_sum``, ``loss_min`` and ``loss_max`` are their sum, minimum and
     maximum. ``step``, ``time_s``, ``samples`` and ``epoch`` are the run's counters at the end of the bin. The last
-    three fields are the seconds that the workers spent on each activity during the bin.
+    four fields are the seconds that the workers spent on each activity during the bin.
     """
 
     step: FloatColumn
@@ -34,10 +34,19 @@ class BinnedMetricSeries(NamedTuple):
     computing_s: FloatColumn
     waiting_s: FloatColumn
     exchanging_s: FloatColumn
+    network_s: FloatColumn  # included in ``exchanging_s``
+
+    def seconds_by_activity(self) -> dict[str, FloatColumn]:
+        """Divides the workers' time. On several machines, the exchange is split into the network and the parameter
+        update, which counts as computing."""
+        if not self.network_s.any():
+            return {"computing": self.computing_s, "exchanging": self.exchanging_s, "waiting": self.waiting_s}
+        computing_s = self.computing_s + self.exchanging_s - self.network_s
+        return {"computing": computing_s, "network": self.network_s, "waiting": self.waiting_s}
 
     def compute_exchange_wait_fractions(self) -> dict[str, float]:
-        """Returns the fractions (0 to 1) of the workers' time spent computing, exchanging gradients and waiting."""
-        times = {name: float(getattr(self, f"{name}_s").sum()) for name in ("computing", "exchanging", "waiting")}
+        """Returns the fractions (0 to 1) of the workers' time spent on each activity."""
+        times = {name: float(seconds.sum()) for name, seconds in self.seconds_by_activity().items()}
         return {name: time / (sum(times.values()) or 1.0) for name, time in times.items()}
 
 
@@ -47,9 +56,9 @@ def read_metric_series(path: Path, max_bins: int = MAX_BINS) -> BinnedMetricSeri
     values = array("d")
     for metric in read_records(path, Metric):
         logged = math.nan if metric.loss is None else metric.loss
-        spent = metric.computing_s, metric.waiting_s, metric.exchanging_s
+        spent = metric.computing_s, metric.waiting_s, metric.exchanging_s, metric.network_s
         values.extend((metric.step, logged, metric.time_s, metric.samples, metric.epoch, *spent))
-    step, loss, time_s, samples, epoch, *times = np.array(values).reshape(-1, 8).T
+    step, loss, time_s, samples, epoch, *times = np.array(values).reshape(-1, 9).T
     steps = np.flatnonzero(np.diff(step, prepend=-1))  # index of each step's first line
     starts = steps[:: max(1, math.ceil(len(steps) / max_bins))]
     if not len(starts):

@@ -27,7 +27,7 @@ TEXT_COLOR = "#22272e"
 GREY = "#7a828c"
 LINE_COLOR = "#1f5fa8"
 EVENT_MARKERS = {"died": ("#d1603d", "v", "a process died"), "resume": ("#3d8b5a", ">", "the run was resumed")}
-ACTIVITY_COLORS = {"computing": "#9dc3a5", "exchanging": "#f0c36d", "waiting": "#d98880"}
+ACTIVITY_COLORS = {"computing": "#9dc3a5", "exchanging": "#f0c36d", "network": "#8fb4dc", "waiting": "#d98880"}
 # Line colours of a comparison plot, one for each configuration
 CONFIG_COLORS = (LINE_COLOR, "#d1603d", "#3d8b5a", "#8a5aa8", "#c49a1a", "#4bacc6", "#7a828c", "#b5476d")
 MAX_LEGEND_ENTRIES = 24  # the most layer names in the legend of the gradient plot
@@ -133,8 +133,10 @@ def plot_comparison(comparison: RunComparison, path: Path) -> Path | None:
                     label="" if curve_index else _escape_mathtext(name),
                 )
         bar_start = 0.0
-        percentages = 100 * np.mean([curve.time_fractions for curve in curves], axis=0)
-        for (label, fill), percentage in zip(ACTIVITY_COLORS.items(), percentages, strict=True):
+        for label, fill in ACTIVITY_COLORS.items():
+            if label not in comparison.activities:
+                continue
+            percentage = 100 * float(np.mean([curve.time_fractions.get(label, 0.0) for curve in curves]))
             fraction_axes.barh(
                 _escape_mathtext(name), percentage, left=bar_start, color=fill, label="" if index else label
             )
@@ -158,7 +160,7 @@ def plot_comparison(comparison: RunComparison, path: Path) -> Path | None:
     fraction_axes.set_xlim(0, 100)
     fraction_axes.set_xlabel("% of the workers' time", color=TEXT_COLOR)
     fraction_axes.legend(
-        frameon=False, fontsize=8, labelcolor=TEXT_COLOR, ncols=3, loc="lower left", bbox_to_anchor=(0.0, 1.0)
+        frameon=False, fontsize=8, labelcolor=TEXT_COLOR, ncols=4, loc="lower left", bbox_to_anchor=(0.0, 1.0)
     )
     return _style_and_save(figure, path)
 
@@ -246,17 +248,17 @@ def _draw_death_and_resume_markers(axes: Axes, series: BinnedMetricSeries, event
 
 
 def _draw_compute_wait_breakdown(axes: Axes, series: BinnedMetricSeries) -> None:
-    times = np.array([getattr(series, f"{name}_s") for name in ACTIVITY_COLORS])
+    seconds_by_activity = series.seconds_by_activity()
+    times = np.array(list(seconds_by_activity.values()))
+    colors = [ACTIVITY_COLORS[name] for name in seconds_by_activity]
     total = np.where(times.sum(0), times.sum(0), 1.0)
-    axes.stackplot(
-        series.step, *map(smooth_series, 100 * times / total), colors=list(ACTIVITY_COLORS.values()), linewidth=0
-    )
+    axes.stackplot(series.step, *map(smooth_series, 100 * times / total), colors=colors, linewidth=0)
     axes.set_ylim(0, 100)
     axes.set_yticks([0, 100])
     axes.set_ylabel("% of time", color=TEXT_COLOR, fontsize=9)
     labels = [
         f"{name} {100 * fraction:.0f} %"
-        for name, fraction in zip(ACTIVITY_COLORS, times.sum(1) / total.sum(), strict=True)
+        for name, fraction in zip(seconds_by_activity, times.sum(1) / total.sum(), strict=True)
     ]
     axes.legend(
         axes.collections, labels, ncols=3, frameon=False, fontsize=8, labelcolor=TEXT_COLOR,

@@ -12,7 +12,8 @@ from hypothesis import strategies as st
 from torch import nn, optim
 from torch.utils.data import DataLoader, TensorDataset
 
-from paceline.core.steps.metrics import ROW_STRUCT, MetricsMerger, StepMetricsRow
+from paceline.core.steps.metric_rows import ROW_STRUCT, StepMetricsRow
+from paceline.core.steps.metrics import MetricsMerger
 from paceline.events import Metric, is_after_epoch
 from paceline.paces import Async, Bounded, Local, Pace, Quorum, Sync
 from tests.support.jobs.driver import local_runtime, run_job
@@ -32,8 +33,8 @@ def steps(merger: MetricsMerger, *, everything: bool = False) -> list[int]:
 
 def test_row_has_fifteen_numbers() -> None:
     packed = row(3, 2, epoch=1, time_s=9.5, loss_sum=6.0, loss_samples=4.0, samples=5.0, computing_s=0.25)
-    assert ROW_STRUCT.unpack(packed) == (3.0, 2.0, 1.0, 9.5, 1.0, 6.0, 4.0, 5.0, 0.25, 0.0, 0.0, 0.0, 0.0, 0.0, 0.0)
-    assert ROW_STRUCT.size == 120
+    assert ROW_STRUCT.unpack(packed) == (3.0, 2.0, 1.0, 9.5, 1.0, 6.0, 4.0, 5.0, 0.25, *[0.0] * 9)
+    assert ROW_STRUCT.size == 144
 
 
 def test_step_is_reported_after_all_contributors() -> None:

@@ -239,6 +239,8 @@ def show_comparison(
         f"s to loss {formatting.format_loss(comparison.lowest_loss_reached_by_all)}": "{:,.1f}".format,
         "waiting": formatting.format_percent,
     }
+    if "network" in comparison.activities:
+        formatters["network"] = formatting.format_percent
     rows = [[name, *map(_format_mean_and_stdev, row.values(), formatters.values())] for name, row in table.items()]
     screen = create_screen()
     print_table(screen, ("", *formatters), rows, num_numeric=len(formatters))

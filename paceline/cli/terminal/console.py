@@ -421,7 +421,7 @@ def format_result_line(summary: Summary, *extra_items: str) -> str:
             parts.append(f"{formatting.format_rate(summary.samples_per_s)} samples/s")
         else:  # the number of samples is unknown if the script has not wrapped its DataLoader
             parts.append(f"{formatting.format_rate(summary.steps / summary.seconds)} steps/s")
-        parts.append(f"waited {formatting.format_percent(summary.waiting)} of the time")
+        parts.append(_format_time_shares(summary))
         if summary.staleness >= 0.05:
             parts.append(f"staleness {summary.staleness:.1f}")
         if summary.dropped:
@@ -429,6 +429,14 @@ def format_result_line(summary: Summary, *extra_items: str) -> str:
     else:
         parts.append("no step was recorded")
     return " · ".join(parts)
+
+
+def _format_time_shares(summary: Summary) -> str:
+    waiting = formatting.format_percent(summary.waiting)
+    if not summary.network:
+        return f"waited {waiting} of the time"
+    computing = formatting.format_percent(max(1 - summary.network - summary.waiting, 0.0))
+    return f"computing {computing}, network {formatting.format_percent(summary.network)}, waited {waiting} of the time"
 
 
 def format_energy_and_cpu_line(summary: Summary) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from paceline.cli.terminal.formatting import count_with_plural_noun
 from paceline.config import Job
+from paceline.core.advice.slow_network import slow_network_advice
 from paceline.events import Summary
 
 HIGH_WAIT_FRACTION = 0.2  # if workers wait at least this fraction of their time, the user gets an explanation
@@ -11,18 +12,18 @@ SHORT_STEP_S = 0.01  # in steps shorter than this (seconds), waiting is mostly s
 
 
 def explain_waiting(job: Job, summary: Summary, cores: int, *, has_lost_worker: bool = False) -> str:
-    """Returns why workers waited for each other, and what to change; "" if they hardly waited, or the reason is
+    """Returns why workers waited, and what to change; "" if they hardly waited, or the reason is
     unknown. ``cores``: the number of this machine's cores. ``has_lost_worker``: True if a worker was lost, so the
     others may have waited for it."""
+    # With a codec, sending even less costs accuracy. And the time to detect a lost machine may count as the network's.
+    min_network = HIGH_WAIT_FRACTION if job.codec == "none" and not has_lost_worker else 0.5
+    if summary.network >= max(min_network, summary.waiting):
+        return slow_network_advice(job, summary.network)
     waited_long = summary.waiting >= HIGH_WAIT_FRACTION or summary.slow_worker
     if not waited_long or not summary.steps or job.workers == 1:
         return ""
     if job.engine != "local":
-        exchanges_gradients = job.pace.averages_gradients and summary.bytes_sent and not has_lost_worker
-        advice = "machines exchange gradients in each step: a larger batch_size, or --pace local:16, does so less often"
-        if job.batches_per_step:
-            advice = "other machines send the gradient of each batch: a larger batch_size does so less often"
-        return summary.slow_worker or (advice if exchanges_gradients else "")
+        return summary.slow_worker
     if job.workers > cores:
         return (
             f"{count_with_plural_noun(job.workers, 'worker')} share {count_with_plural_noun(cores, 'core')}: use "

@@ -50,15 +50,14 @@ def format_worker_table(workers: Sequence[WorkerStatus], *, width: int, height: 
         [Text(formatting.format_rate(each.steps_per_s if counts_steps else each.samples_per_s)) for each in shown],
         is_numeric=True,
     )
-    shares = _column(
-        "waiting",
-        [Text("-" if each.waiting is None else formatting.format_percent(each.waiting)) for each in shown],
-        is_numeric=True,
-    )
+    shares = _percent_column("waiting", [each.waiting for each in shown])
+    network = [_percent_column("network", [each.network or None for each in shown])]
+    network *= any(each.network for each in workers)
     bars = _column("", [_format_waiting_bar(worker.waiting) for worker in shown])
     for columns in (
-        [ranks, *hosts, states, speeds, shares, bars],
-        [ranks, *hosts, states, speeds, shares],
+        [ranks, *hosts, states, speeds, *network, shares, bars],
+        [ranks, *hosts, states, speeds, *network, shares],
+        [ranks, states, speeds, *network, shares],
         [ranks, states, speeds, shares],
     ):
         lines = [Text("  ").join([Text(), *cells]) for cells in zip(*columns, strict=True)]
@@ -81,6 +80,11 @@ def _column(title: str, cells: Sequence[Text], *, is_numeric: bool = False) -> l
     for cell in column:
         cell.align("right" if is_numeric else "left", width)
     return column
+
+
+def _percent_column(title: str, fractions: Sequence[float | None]) -> list[Text]:
+    cells = [Text("-" if fraction is None else formatting.format_percent(fraction)) for fraction in fractions]
+    return _column(title, cells, is_numeric=True)
 
 
 def _format_host(host: str) -> Text:

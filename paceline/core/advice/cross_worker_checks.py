@@ -8,7 +8,7 @@ import re
 
 import msgspec
 
-from paceline.core.steps.metrics import ROW_STRUCT
+from paceline.core.steps.metric_rows import ROW_STRUCT
 from paceline.errors import format_warning
 from paceline.protocol import messages
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from paceline.core.steps.metrics import TimeBreakdown
+from paceline.core.steps.metric_rows import TimeBreakdown
 
 # A worker counts as slow if its steps take at least this many times as long as the fastest worker's.
 MIN_SLOWDOWN = 1.25

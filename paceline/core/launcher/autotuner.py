@@ -15,7 +15,7 @@ from paceline.config import Job
 from paceline.core.launcher.reporter import RunReporter
 from paceline.core.launcher.scale_handler import format_count_with_noun
 from paceline.core.memory.run_state import RunState
-from paceline.core.steps.metrics import TimeBreakdown
+from paceline.core.steps.metric_rows import TimeBreakdown
 from paceline.protocol.autotune_policy import (
     LOCAL_STEPS,
     SERVERS,

@@ -37,7 +37,7 @@ from paceline.core.memory.process_lock import InterProcessLock
 from paceline.core.memory.run_state import AWAITS_CONNECTION, RunState
 from paceline.core.process.file_snapshot import SNAPSHOT_DOCUMENT
 from paceline.core.process.process_config import ProcessConfig, decode_job
-from paceline.core.steps.metrics import compute_times_per_step
+from paceline.core.steps.metric_rows import compute_times_per_step
 from paceline.protocol import effects, messages
 from paceline.protocol.coordinator import NEVER_WRAPPED_WARNING, Coordinator, describe_exit_status, likely_exit_cause
 from paceline.protocol.stream_log import READ_BY_SHARD

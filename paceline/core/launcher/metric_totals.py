@@ -20,6 +20,7 @@ class MetricTotals:
     staleness: float = 0.0
     waiting_s: float = 0.0
     busy_s: float = 0.0
+    network_s: float = 0.0  # included in ``busy_s``
     latest_values: dict[str, float | None] = field(default_factory=dict)
     losses: array[float] = field(default_factory=lambda: array("d"))  # 10 million steps take 80 MB
 
@@ -34,6 +35,7 @@ class MetricTotals:
         self.staleness += metric.staleness
         self.waiting_s += metric.waiting_s
         self.busy_s += metric.computing_s + metric.exchanging_s
+        self.network_s += metric.network_s
         self.latest_values |= metric.values
         if metric.loss is not None:
             self.losses.append(metric.loss)
@@ -50,6 +52,7 @@ class MetricTotals:
             staleness=self.staleness + later.staleness,
             waiting_s=self.waiting_s + later.waiting_s,
             busy_s=self.busy_s + later.busy_s,
+            network_s=self.network_s + later.network_s,
             latest_values=self.latest_values | later.latest_values,
             losses=self.losses + later.losses,
         )

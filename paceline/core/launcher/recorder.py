@@ -156,6 +156,7 @@ class RunRecorder:
             samples_per_s=round(totals.num_samples / seconds, 3) if seconds else 0.0,
             loss=sum(last_losses) / len(last_losses) if last_losses else None,
             waiting=round(totals.waiting_s / total_s, 4) if total_s else 0.0,
+            network=round(totals.network_s / total_s, 4) if total_s else 0.0,
             bytes_sent=totals.bytes_sent,
             epochs=totals.last_epoch,
             reason=reason,

@@ -21,6 +21,7 @@ import msgspec
 from paceline import errors, events
 from paceline.config import Job, config_file
 from paceline.config.conflicts import balance_conflict
+from paceline.core.advice.slow_network import SlowNetworkCheck
 from paceline.core.advice.straggler_report import straggler_advice
 from paceline.core.launcher.recorder import RunRecorder
 from paceline.core.launcher.resume_progress import last_recorded_step, missing_state_warning, restarted_epoch_warning
@@ -63,7 +64,10 @@ class RunReporter(RunRecorder):
         self._process_config = config
         self._print_queue = records
         self._start_time_s = time.monotonic() - self.elapsed_before_resume_s
-        self.metrics_merger = MetricsMerger(self._start_time_s, last_step=after, steps=steps or 0)
+        self.metrics_merger = MetricsMerger(
+            self._start_time_s, last_step=after, steps=steps or 0, is_synchronous=job.pace.is_synchronous
+        )
+        self._slow_network_check = SlowNetworkCheck(job)
         self._rank0_log_path = directory / "logs" / "worker-0.log"
         # Bytes of log already shown.
         self._rank0_log_start_offset = self._rank0_log_path.stat().st_size if self._rank0_log_path.exists() else 0
@@ -139,6 +143,8 @@ class RunReporter(RunRecorder):
         """Prints the metrics of the steps that all workers have reported."""
         for metric in self.metrics_merger.pop_ready_metrics():
             self.write(metric)
+            if advice := self._slow_network_check.add_metric(metric):
+                self.show_notice("network", advice)
             if metric.gradients:
                 self._warn_if_gradients_unstable(metric)
         self.flush()
@@ -205,6 +211,7 @@ class RunReporter(RunRecorder):
                 computing_s=round(total.busy_s - total.exchanging_s, 3),
                 waiting_s=round(total.waiting_s, 3),
                 exchanging_s=round(total.exchanging_s, 3),
+                network_s=round(total.network_s, 3),
             )
             for rank, total in sorted(self.metrics_merger.time_breakdown_by_worker.items())
         ]

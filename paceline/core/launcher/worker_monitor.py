@@ -11,7 +11,7 @@ from dataclasses import replace
 
 from paceline.core.launcher.watchdog import ProcessKey
 from paceline.core.memory.run_state import AWAITS_CONNECTION, AWAITS_PEERS, RunState
-from paceline.core.steps.metrics import TimeBreakdown
+from paceline.core.steps.metric_rows import TimeBreakdown
 from paceline.events import WorkerState, WorkerStatus
 from paceline.protocol.sync_steps import EXITED, RESTARTING
 
@@ -89,11 +89,12 @@ class WorkerMonitor:
         overdue_s = now_s - recent_steps.last_report_s - 2 * step_s - _REPORT_DELAY_S
         if overdue_s > 0:  # the worker is evaluating or stuck, or waits for such a worker
             waiting = (recent.waiting_s + overdue_s * is_waiting) / (seconds + overdue_s)
-            return WorkerStatus(rank, "", state, waiting=waiting)
+            return WorkerStatus(rank, "", state, waiting=waiting, network=recent.network_s / (seconds + overdue_s))
+        network = recent.network_s / seconds
         waiting = recent.waiting_s / seconds
         if step_s < _REPORT_DELAY_S:  # with short steps, the momentary state would flicker, so use the average
-            state = "waits" if waiting > _MOSTLY_WAITING else "computes"
-        return WorkerStatus(rank, "", state, recent.samples / seconds, recent.steps / seconds, waiting)
+            state = "waits" if waiting + network > _MOSTLY_WAITING else "computes"
+        return WorkerStatus(rank, "", state, recent.samples / seconds, recent.steps / seconds, waiting, network)
 
 
 class _RecentSteps:

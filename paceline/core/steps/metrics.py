@@ -1,96 +1,18 @@
-"""Merges the metrics of all workers into one record per step.
-
-For each step, each worker sends 15 float64 values: the fields of ``StepMetricsRow``, without ``stepped``.
-"""
+"""Merges the metrics of all workers into one record per step."""
 
 from __future__ import annotations
 
-import struct
+import math
+from collections import defaultdict
 from collections.abc import Iterator
 from copy import deepcopy
-from dataclasses import astuple, dataclass, field, fields
-from operator import attrgetter
+from dataclasses import dataclass, field
 
+from paceline.core.steps.metric_rows import StepMetricsRow, TimeBreakdown, unpack_rows
+from paceline.core.steps.network_time import split_asynchronous_step, split_synchronous_step
 from paceline.events import Metric
 
-ROW_STRUCT = struct.Struct("=15d")
 GRAD_NORM_METRIC_PREFIX = "gradient/"  # prefix of the metric names under which workers log each layer's gradient norm
-
-
-@dataclass(slots=True)
-class StepMetricsRow:
-    """One worker's metrics of one step."""
-
-    stepped: bool = False  # True once the step was applied; the script may log its loss later
-    step: int = 0
-    num_contributors: int = 0
-    epoch: int = 0
-    time_s: float = 0.0  # end of the step, on the host's monotonic clock
-    steps: int = 0
-    loss_sum: float = 0.0  # sum of loss * samples
-    loss_samples: float = 0.0
-    samples: float = 0.0
-    computing_s: float = 0.0
-    waiting_s: float = 0.0
-    exchanging_s: float = 0.0
-    staleness: float = 0.0  # steps that were applied between reading the parameters and applying the gradient
-    dropped: int = 0  # number of gradients before this step that were not applied
-    bytes_sent: int = 0  # number of bytes sent over networks
-    global_samples: float = 0.0  # samples of all workers in this step; 0 if unknown
-
-    def pack(self) -> bytes:
-        return ROW_STRUCT.pack(*_packed_fields(self))
-
-    def merge(self, other: StepMetricsRow) -> None:
-        """Adds another worker's metrics of the same step."""
-        self.epoch = max(self.epoch, other.epoch)
-        self.time_s = max(self.time_s, other.time_s)
-        self.steps = max(self.steps, other.steps)
-        self.global_samples = max(self.global_samples, other.global_samples)
-        self.loss_sum += other.loss_sum
-        self.loss_samples += other.loss_samples
-        self.samples += other.samples
-        self.computing_s += other.computing_s
-        self.waiting_s += other.waiting_s
-        self.exchanging_s += other.exchanging_s
-        self.staleness += other.staleness
-        self.dropped += other.dropped
-        self.bytes_sent += other.bytes_sent
-
-
-_packed_fields = attrgetter(*(row_field.name for row_field in fields(StepMetricsRow)[1:]))
-
-
-@dataclass
-class TimeBreakdown:
-    """How one worker has spent its time."""
-
-    steps: float = 0.0
-    busy_s: float = 0.0
-    waiting_s: float = 0.0
-    exchanging_s: float = 0.0  # seconds spent exchanging gradients and parameters; included in ``busy_s``
-    samples: float = 0.0
-
-    def add(self, row: StepMetricsRow) -> None:
-        self.steps += row.steps
-        self.busy_s += row.computing_s + row.exchanging_s
-        self.waiting_s += row.waiting_s
-        self.exchanging_s += row.exchanging_s
-        self.samples += row.samples
-
-    def __sub__(self, before: TimeBreakdown) -> TimeBreakdown:
-        return TimeBreakdown(*(now - then for now, then in zip(astuple(self), astuple(before), strict=True)))
-
-
-def unpack_rows(rows: bytes) -> Iterator[StepMetricsRow]:
-    for values in ROW_STRUCT.iter_unpack(rows):
-        yield StepMetricsRow(True, *values)
-
-
-def compute_times_per_step(rows: bytes) -> Iterator[float]:
-    """Yields, for each row of metrics, the computing time per optimizer step."""
-    for row in unpack_rows(rows):
-        yield row.computing_s / max(row.steps, 1.0)
 
 
 @dataclass
@@ -98,9 +20,10 @@ class _PendingStepMetrics:
     """The metrics of one step so far, and the workers that have sent them."""
 
     num_contributors: int
-    total: StepMetricsRow
-    reporting_workers: set[int]
-    num_rows: int = 1
+    rows: list[StepMetricsRow] = field(default_factory=list)
+    reporting_workers: set[int] = field(default_factory=set)
+    # (worker, row) for the rows whose network time is known only when the step is complete.
+    unsplit_rows: list[tuple[int, StepMetricsRow]] = field(default_factory=list)
 
 
 @dataclass
@@ -114,10 +37,15 @@ class _EpochEndValues:
 class MetricsMerger:
     """Collects the workers' metrics in the launcher. Returns a step's record when all its workers have reported."""
 
-    def __init__(self, started_s: float, *, last_step: int = 0, steps: int = 0) -> None:
+    def __init__(self, started_s: float, *, last_step: int = 0, steps: int = 0, is_synchronous: bool = True) -> None:
         """For a resumed run, ``last_step`` is the last step number reported before the resume, and ``steps`` is the
         step count at that point."""
         self._run_start_time_s = started_s
+        self._is_synchronous = is_synchronous
+        self._uses_network = False
+        self._last_network_s = math.inf  # of the last synchronous step
+        self._last_reporting_workers = set[int]()
+        self._uncorrected_times_by_worker = defaultdict[int, TimeBreakdown](TimeBreakdown)
         self._pending_steps: dict[int, _PendingStepMetrics] = {}
         self._next_step_to_emit = last_step + 1
         self._num_steps = steps
@@ -149,22 +77,42 @@ class MetricsMerger:
             step = int(row.step)
             self._last_step_by_worker[worker] = max(step, self._last_step_by_worker.get(worker, 0))
             if (merged := self._pending_steps.get(step)) is None:
-                self._pending_steps[step] = _PendingStepMetrics(int(row.num_contributors), row, {worker})
-            else:
-                merged.total.merge(row)
-                merged.num_rows += 1
-                self._has_repeat_pushes_per_step |= worker in merged.reporting_workers
-                merged.reporting_workers.add(worker)
+                merged = _PendingStepMetrics(int(row.num_contributors))
+                self._pending_steps[step] = merged
+            merged.rows.append(row)
+            self._has_repeat_pushes_per_step |= worker in merged.reporting_workers
+            merged.reporting_workers.add(worker)
             self._reported_samples_by_worker[worker] = self._reported_samples_by_worker.get(worker, 0.0) + row.samples
-            if worker not in self.time_breakdown_by_worker:
-                self.time_breakdown_by_worker[worker] = TimeBreakdown()
-            self.time_breakdown_by_worker[worker].add(row)
+            self._add_worker_times(worker, row)
             if row.dropped:
                 self.dropped_gradients_by_worker[worker] = self.dropped_gradients_by_worker.get(worker, 0) + int(
                     row.dropped
                 )
             start_s = row.time_s - row.computing_s - row.waiting_s - row.exchanging_s
             self.first_step_start_s = min(start_s, self.first_step_start_s or start_s)
+
+    def _add_worker_times(self, worker: int, row: StepMetricsRow) -> None:
+        self._uses_network |= row.bytes_sent > 0
+        if self._uses_network and not self._is_synchronous:
+            uncorrected = self._uncorrected_times_by_worker
+            uncorrected[worker].add(row)
+            split_asynchronous_step(row, uncorrected[worker], uncorrected.values())
+        if worker not in self.time_breakdown_by_worker:
+            self.time_breakdown_by_worker[worker] = TimeBreakdown()
+        if self._uses_network and self._is_synchronous:
+            self._pending_steps[int(row.step)].unsplit_rows.append((worker, row))
+        else:
+            self.time_breakdown_by_worker[worker].add(row)
+
+    def _split_network_time(self, merged: _PendingStepMetrics) -> None:
+        # If a worker is missing or new, all others may have waited for it, and that is not due to the network.
+        has_same_workers = merged.reporting_workers == self._last_reporting_workers
+        is_complete = has_same_workers and len(merged.rows) >= merged.num_contributors
+        split_synchronous_step(merged.rows, math.inf if is_complete else self._last_network_s)
+        self._last_network_s = merged.rows[0].network_s
+        self._last_reporting_workers = merged.reporting_workers
+        for worker, row in merged.unsplit_rows:
+            self.time_breakdown_by_worker[worker].add(row)
 
     def add_logged_values(self, step: int, values: dict[str, float]) -> None:
         """Records the values that worker 0 has logged in a step, or the per-layer gradient norms of any worker."""
@@ -208,6 +156,7 @@ class MetricsMerger:
     def stop_waiting_for_worker(self, worker: int) -> None:
         """Expects no more metrics from this worker."""
         self._last_step_by_worker.pop(worker, None)
+        self._uncorrected_times_by_worker.pop(worker, None)
 
     def pop_ready_metrics(self, *, include_incomplete: bool = False) -> Iterator[Metric]:
         """Yields the records of complete steps in order; with ``include_incomplete``, also of incomplete steps."""
@@ -236,11 +185,11 @@ class MetricsMerger:
             if (
                 not include_incomplete
                 and step >= final_below
-                and (step != self._next_step_to_emit or merged.num_rows < merged.num_contributors)
+                and (step != self._next_step_to_emit or len(merged.rows) < merged.num_contributors)
             ):
                 return
             if self._epoch_end_values:
-                yield from self._pop_epoch_end_metrics(before=int(merged.total.epoch))
+                yield from self._pop_epoch_end_metrics(before=int(max(row.epoch for row in merged.rows)))
             is_late = step < self._next_step_to_emit  # this step was already reported, without this worker's metrics
             self._next_step_to_emit = max(self._next_step_to_emit, step + 1)
             yield self._merge_step(step, self._pending_steps.pop(step), is_late=is_late)
@@ -260,7 +209,11 @@ class MetricsMerger:
                 yield Metric(self._num_steps, epoch, self._elapsed_s, loss, 0, 0.0, 0.0, 0.0, values=epoch_end.values)
 
     def _merge_step(self, step: int, merged: _PendingStepMetrics, *, is_late: bool) -> Metric:
-        total = merged.total
+        if merged.unsplit_rows:
+            self._split_network_time(merged)
+        total, *others = merged.rows
+        for row in others:
+            total.merge(row)
         if not is_late:
             # Raise the step count to at least the step's number, since a killed worker may have left steps unreported.
             self._num_steps = max(self._num_steps + int(total.steps), step)
@@ -279,15 +232,16 @@ class MetricsMerger:
             time_s=time_s,
             loss=total.loss_sum / total.loss_samples if total.loss_samples else None,
             samples=round(samples),
-            computing_s=round(total.computing_s / merged.num_rows, 6),
-            waiting_s=round(total.waiting_s / merged.num_rows, 6),
-            exchanging_s=round(total.exchanging_s / merged.num_rows, 6),
+            computing_s=round(total.computing_s / len(merged.rows), 6),
+            waiting_s=round(total.waiting_s / len(merged.rows), 6),
+            exchanging_s=round(total.exchanging_s / len(merged.rows), 6),
             bytes_sent=round(total.bytes_sent),
-            staleness=round(total.staleness / merged.num_rows, 3),
+            staleness=round(total.staleness / len(merged.rows), 3),
             dropped=round(total.dropped),
             values=self._pop_logged_values(step) if self._logged_values_by_step else {},
             gradients=self._pop_grad_norms(step) if self._layer_grad_norms_by_step else {},
             contributors=merged.num_contributors,
+            network_s=round(total.network_s / len(merged.rows), 6),
         )
 
     def _pop_logged_values(self, step: int) -> dict[str, float | None]:

@@ -11,7 +11,7 @@ from paceline.core.exchange.synchronizer import StepResult
 from paceline.core.memory.channel import ChannelClosedError
 from paceline.core.memory.run_state import RunAbortedError
 from paceline.core.process.process_context import ProcessContext
-from paceline.core.steps.metrics import StepMetricsRow
+from paceline.core.steps.metric_rows import StepMetricsRow
 from paceline.core.steps.primary_optimizer import PrimaryOptimizerTracker
 from paceline.core.steps.sample_weights import GradientSampleCounter
 from paceline.protocol import messages
@@ -75,11 +75,12 @@ class WorkerProgress:
         self._last_flush_s = time.monotonic()
         self._timer_start_s = self._last_flush_s
         self._waited_at_timer_start_s = 0.0  # this worker's total waiting time, in seconds, when the last step ended
-        # For a remote worker: this step's computing time in seconds, measured on its own host. Otherwise 0.
-        self.remote_compute_s = 0.0
+        # For a remote worker: its computing time since the last step, measured on its own host. Otherwise None.
+        self.remote_compute_s: float | None = None
+        self._remote_compute_at_timer_start_s = 0.0
         self.total_compute_s = 0.0  # total seconds that this worker has computed, excluding waits
         self._simulated_slowdown_factor = context.job.slowed.get(context.rank, 1.0)
-        self._is_after_grad_check = False  # True from a gradient check until the next step has ended
+        self._counts_next_wait = False  # False from the start, or a gradient check, until the next exchange has ended
         self._longest_step_compute_s = 0.0  # longest computing time between two steps
 
     @property
@@ -201,43 +202,61 @@ class WorkerProgress:
     def record_compute_time(self) -> None:
         """Adds the time since the last step to the computing time, minus any wait for a gradient norm."""
         waited_s = self._run_state.total_wait_s - self._waited_at_timer_start_s
-        computing_s = time.monotonic() - self._timer_start_s - waited_s
-        if self.remote_compute_s > 0:
-            # The rest of the elapsed time was spent on communication. Reports of local steps arrive together, so the
-            # later ones take their time from the rest that the first one has left.
-            available_s = self.step_metrics.exchanging_s + computing_s
-            computing_s = min(self.remote_compute_s, available_s)
-            self.step_metrics.exchanging_s = available_s - computing_s
+        elapsed_s = time.monotonic() - self._timer_start_s - waited_s
+        computing_s = self._deduct_communication(elapsed_s)
+        if self.remote_compute_s is not None:  # the remote worker restarts its timer in each step
+            self.remote_compute_s = 0.0
         if self._simulated_slowdown_factor > 1:
             time.sleep((self._simulated_slowdown_factor - 1) * computing_s)
             computing_s *= self._simulated_slowdown_factor
         self.total_compute_s += computing_s
         self.step_metrics.computing_s += computing_s
         self.step_metrics.waiting_s += waited_s
-        self._timer_start_s = time.monotonic()
-        if computing_s > self._longest_step_compute_s:
-            self._longest_step_compute_s = computing_s
-            self._run_state.longest_step_ns[self._rank] = int(computing_s * 1e9)
+        self.restart_compute_timer()
+        # Timeouts depend on the longest step, and a proxy sees a whole period of local steps as one.
+        step_s = computing_s if self._pace.sends_gradients else max(computing_s, elapsed_s)
+        if step_s > self._longest_step_compute_s:
+            self._longest_step_compute_s = step_s
+            self._run_state.longest_step_ns[self._rank] = int(step_s * 1e9)
+
+    def _deduct_communication(self, elapsed_s: float) -> float:
+        """Returns how much of ``elapsed_s`` the worker has computed, and counts the rest as exchange time."""
+        if self.remote_compute_s is None:
+            return elapsed_s
+        # Reports of local steps arrive together, so the later ones take their time from what the first one has left.
+        available_s = self.step_metrics.exchanging_s + elapsed_s
+        computing_s = max(0.0, min(self.remote_compute_s - self._remote_compute_at_timer_start_s, available_s))
+        self.step_metrics.exchanging_s = available_s - computing_s
+        return computing_s
 
     def record_exchange_time(self, step_result: StepResult | None) -> None:
         row = self.step_metrics
         now = time.monotonic()
-        waited = step_result.waiting_s if step_result is not None else 0.0
-        # Do not count the wait in the first step, when other workers' scripts may still be starting up.
-        row.waiting_s += waited * (self.num_worker_steps > 1 and not self._is_after_grad_check)
-        self._is_after_grad_check = False
-        row.exchanging_s += now - self._timer_start_s - waited
+        fragment_wait_s = self._run_state.total_wait_s - self._waited_at_timer_start_s
+        waited = fragment_wait_s if step_result is None else step_result.waiting_s
+        # Do not count the wait in the first exchange, when other workers' scripts may still be starting up.
+        if self._counts_next_wait:
+            row.waiting_s += waited
+        else:
+            row.uncounted_wait_s += waited
+        self._counts_next_wait |= step_result is not None
+        if step_result is None and self.remote_compute_s is None:  # a local step in this process
+            row.computing_s += now - self._timer_start_s - waited
+        else:
+            row.exchanging_s += now - self._timer_start_s - waited
+        row.updating_s += step_result.updating_s if step_result is not None else 0.0
         self._timer_start_s = now
         row.time_s = now
         self._waited_at_timer_start_s = self._run_state.total_wait_s
 
     def record_wait_time(self, start_s: float) -> None:
+        self._deduct_communication(max(start_s - self._timer_start_s, 0.0))  # such as the last step's download
         self.step_metrics.waiting_s += time.monotonic() - start_s
         self.restart_compute_timer()
 
     def exclude_grad_check_time(self) -> None:
         """Excludes a gradient check, and the wait for other workers' checks, from the next step's times."""
-        self._is_after_grad_check = True
+        self._counts_next_wait = False
         self.restart_compute_timer()
 
     def exclude_startup_time(self) -> None:
@@ -250,6 +269,7 @@ class WorkerProgress:
 
     def restart_compute_timer(self) -> None:
         """Restarts the timer for computing time."""
+        self._remote_compute_at_timer_start_s = self.remote_compute_s or 0.0
         self._timer_start_s = time.monotonic()
         self._waited_at_timer_start_s = self._run_state.total_wait_s
 

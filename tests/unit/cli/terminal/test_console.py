@@ -285,6 +285,8 @@ def test_result_line_summarizes_run() -> None:
     )
     by_step = msgspec.structs.replace(end, samples=0, samples_per_s=0.0)  # nobody knows how many there were
     assert format_result_line(by_step) == "done in 0:58 · loss 1.98 · 0.155 steps/s · waited 4 % of the time"
+    on_hosts = msgspec.structs.replace(by_step, network=0.9)
+    assert format_result_line(on_hosts).endswith(" · computing 6 %, network 90 %, waited 4 % of the time")
     end = Summary(
         run="a", status="failed", pace="sync", workers=2, servers=0, steps=0, samples=0, seconds=0.0,
         samples_per_s=0.0, loss=None, waiting=0.0, bytes_sent=0,

@@ -163,3 +163,10 @@ def test_shortened_table_keeps_lost_worker_and_straggler() -> None:
         "      25  lost                -        -",
         "  and 28 more (waits: 28)",
     ]
+
+
+def test_table_has_network_column_on_several_machines() -> None:
+    workers = [WorkerStatus(0, "a", "waits", 10.0, 1.0, waiting=0.04, network=0.9)]
+    header, row = format_worker_table(workers, width=80, height=5)
+    assert "network  waiting" in header.plain
+    assert "90 %      4 %" in row.plain

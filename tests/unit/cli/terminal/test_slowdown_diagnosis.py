@@ -33,8 +33,8 @@ def test_slow_worker_is_named_despite_little_waiting() -> None:
 
 def test_waiting_for_lost_host_is_not_blamed_on_network() -> None:
     job = Job("train", workers=2, engine="ray")
-    end = msgspec.structs.replace(summary(job, Path("runs/a")), waiting=0.5, bytes_sent=1000)
-    assert "exchange gradients" in explain_waiting(job, end, cores=2)
+    end = msgspec.structs.replace(summary(job, Path("runs/a")), waiting=0.3, network=0.4)
+    assert "the network takes 40 %" in explain_waiting(job, end, cores=2)
     assert explain_waiting(job, end, cores=2, has_lost_worker=True) == ""
     assert explain_waiting(Job("train", workers=2), end, cores=2, has_lost_worker=True) == ""
 

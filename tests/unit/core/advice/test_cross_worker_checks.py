@@ -7,7 +7,7 @@ import os
 import pytest
 
 from paceline.core.advice.cross_worker_checks import CrossWorkerChecks
-from paceline.core.steps.metrics import StepMetricsRow
+from paceline.core.steps.metric_rows import StepMetricsRow
 from paceline.protocol.messages import (
     FileWriteStarted,
     GradientFingerprint,

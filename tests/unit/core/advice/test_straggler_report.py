@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from paceline.core.advice.straggler_report import MIN_STEPS, straggler_advice
-from paceline.core.steps.metrics import MetricsMerger, StepMetricsRow, TimeBreakdown
+from paceline.core.steps.metric_rows import StepMetricsRow, TimeBreakdown
+from paceline.core.steps.metrics import MetricsMerger
 
 
 def time_breakdowns(*seconds_a_step: float, steps: int = 100) -> dict[int, TimeBreakdown]:

@@ -6,7 +6,7 @@ import pytest
 
 from paceline.core.launcher.worker_monitor import WorkerMonitor
 from paceline.core.memory.run_state import AWAITS_CONNECTION, AWAITS_PEERS, RunState
-from paceline.core.steps.metrics import StepMetricsRow, TimeBreakdown
+from paceline.core.steps.metric_rows import StepMetricsRow, TimeBreakdown
 from paceline.events import WorkerStatus
 from paceline.protocol.sync_steps import EXITED
 from paceline.system import segment

@@ -1,0 +1,57 @@
+"""Notices that the network takes most of a run's time, and suggests options that send less."""
+
+from __future__ import annotations
+
+from paceline.config import Job
+from paceline.events import Metric, is_after_epoch
+
+WINDOW_S = 20.0  # the steps of at least this many seconds are judged together
+
+
+class SlowNetworkCheck:
+    """Reads a run's metrics, and reports a slow network at most once."""
+
+    def __init__(self, job: Job) -> None:
+        self._job = job
+        self._has_reported = False
+        self._window_start_s = 0.0
+        self._network_and_total_s: list[tuple[float, float]] = []
+
+    def add_metric(self, metric: Metric) -> str:
+        """Returns the message to show now, or ""."""
+        window = self._network_and_total_s
+        if self._has_reported or is_after_epoch(metric) or not (window or metric.network_s):
+            return ""
+        step_s = metric.computing_s + metric.waiting_s + metric.exchanging_s
+        if not window:
+            self._window_start_s = metric.time_s - step_s
+        window.append((metric.network_s, step_s))
+        if len(window) < 2 or metric.time_s - self._window_start_s < WINDOW_S:
+            return ""
+        window.remove(max(window))  # one outage does not make a network slow
+        network_s, total_s = map(sum, zip(*window, strict=True))
+        window.clear()
+        if network_s <= total_s / 2:
+            return ""
+        self._has_reported = True
+        return slow_network_advice(self._job, network_s / total_s)
+
+
+def slow_network_advice(job: Job, network_fraction: float) -> str:
+    """Returns ``the network takes 94 % of the time: use --pace auto --codec auto``."""
+    options = " ".join(
+        f"PACELINE_{name.upper()}={value}" if job.engine == "torchrun" else f"--{name} {value}"
+        for name, value in _options_that_send_less(job).items()
+    )
+    return f"the network takes {100 * network_fraction:.0f} % of the time: use {options or 'a larger batch_size'}"
+
+
+def _options_that_send_less(job: Job) -> dict[str, str]:
+    if job.batches_per_step:
+        return {}
+    if job.split_batches or job.stages > 1 or job.server_hosts > 1:  # these need a gradient in each step
+        return {"codec": "auto"} if job.codec == "none" else {}
+    if job.pace.averages_parameters and job.codec != "none":  # this may be what auto has chosen
+        name, _, *others = str(job.pace).split(":")
+        return {"pace": ":".join([name, str(2 * job.pace.local_steps), *others])}
+    return {"pace": "auto", "codec": "auto"}
