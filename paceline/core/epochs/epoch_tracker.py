@@ -141,7 +141,7 @@ class EpochTracker:
             for dist_optimizer in self._components.dist_optimizers:
                 dist_optimizer.load_broadcaster.broadcast_pending_load()
             self.replay.epoch_hashes.rewrite_last_epoch_record()
-        if self._progress.step_number == 0:
+        if self._progress.step_number == 0 or not self._progress.num_worker_steps:
             self._progress.restart_compute_timer()  # do not count the script's setup as training time
         self._progress.discard_pending_loss()
         record.samples_at_epoch_start = self._progress.num_samples
