@@ -104,6 +104,8 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
         failure = None
         try:
             for call in [*request.notifications, request.call]:
+                if call is request.call:
+                    self._runtime.components.progress.remote_compute_s = request.compute_time_s
                 if call.belongs_to_protocol(LoopCalls):
                     value = self.handle_loop_call(call)
                 else:
@@ -132,8 +134,10 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
         skip_gradient: bool,
         nonfinite_param: int | None = None,
         update: PushedGradientsInfo | None = None,
+        compute_time_s: float = 0.0,
     ) -> None:
         proxy_optimizer = self._get_optimizer(dist_optimizer)
+        self._runtime.components.progress.remote_compute_s = compute_time_s
         proxy_optimizer.period.prepare_step(nonfinite_param, update)
         if update is None:
             self._step_if_allowed(dist_optimizer, skip_gradient=skip_gradient)

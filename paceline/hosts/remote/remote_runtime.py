@@ -372,11 +372,15 @@ class RemoteRuntime:
         ends_period = dist_optimizer.period.step(
             PushMetadata(-1.0 if skip_gradient or nonfinite_param is not None else 1.0, (0.0, 0.0), ACTION_CONTINUE)
         )
+        compute_time_s = self.channel.compute_time_s()
         update = None
         if ends_period:
             host_key = self.state.groups.host_key_if_able_to_join(dist_optimizer)
             update = msgspec.structs.replace(dist_optimizer.end_period(), group_host_key=host_key)
-        self.client.notification_stub.report_local_step(dist_optimizer.index, skip_gradient, nonfinite_param, update)
+        self.channel.start_compute_timer()
+        self.client.notification_stub.report_local_step(
+            dist_optimizer.index, skip_gradient, nonfinite_param, update, compute_time_s
+        )
         self.client.num_unreported_local_steps += dist_optimizer.index == 0
         steps = self.job.steps
         is_last = self.finished or (steps is not None and self.step_number >= steps)
@@ -385,12 +389,10 @@ class RemoteRuntime:
 
     def averaged_gradient_norm(self, index: int, param_mask: bytes, norm_type: float) -> float:
         dist_optimizer = self.dist_optimizers[index]
-        return self.proxy.grad_norm(
-            index,
-            PushedGradientsInfo() if dist_optimizer.spec.batches_per_step else dist_optimizer.sender.push_for_norm(),
-            param_mask,
-            norm_type,
-        )
+        with self.channel.track_blocking_call():
+            is_sent = dist_optimizer.spec.batches_per_step > 0
+            pushed = PushedGradientsInfo() if is_sent else dist_optimizer.sender.push_for_norm()
+        return self.proxy.grad_norm(index, pushed, param_mask, norm_type)
 
     # --- parameters and optimizer state that the script loads ---
 
