@@ -217,7 +217,7 @@ def balance_conflict(job: JobView) -> UsageError | None:
     """Returns an error if ``--balance`` (slower workers get smaller parts of each batch) conflicts with another option,
     else None."""
     for option, is_set, suggestion, why in (
-        ("pace", not isinstance(job.pace, Sync), "sync", "only at sync, each step waits for the slowest worker"),
+        ("pace", not job.pace.is_synchronous, "sync", "at this pace, an update does not wait for the slowest worker"),
         ("data", job.data != "shared", "shared", "it divides batches that all workers can read"),
         ("assign", job.assign != "round_robin", "round_robin", "it needs round-robin assignment of batches"),
         ("layout", job.stages > 1, "none", "the speed of pipeline stages is not measured"),

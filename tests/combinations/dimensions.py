@@ -155,7 +155,7 @@ REFUSED = {
     **dict.fromkeys(product(UNWRAPPED, _PACES - SYNCHRONOUS), r"--pace \S+ does not work with this .*script"),
     **dict.fromkeys(product(UNWRAPPED, ["servers"]), "--servers 2 does not work with this .*script"),
     **dict.fromkeys(product(UNWRAPPED, ["balance"]), "--balance does not work with this .*script"),
-    **dict.fromkeys(product(_PACES - {"sync"}, ["balance"]), "balance does not work with pace"),
+    **dict.fromkeys(product(_PACES - SYNCHRONOUS, ["balance"]), "balance does not work with pace"),
 }
 # Pair -> why it has no meaning
 MEANINGLESS = {

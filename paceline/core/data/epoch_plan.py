@@ -23,7 +23,7 @@ from paceline.core.data.batch_sharder import shard_stream
 from paceline.core.data.consumed_batches import TrainedBatches
 from paceline.core.data.data_shard import DataShard
 from paceline.core.data.fingerprint import summarize_sampler_attributes
-from paceline.core.data.load_balancing import BatchSizesFn, cache_per_rebalance_interval, resplit_global_batch
+from paceline.core.data.load_balancing import BatchSizesFn, resplit_global_batch
 from paceline.core.data.loader_iterator import LeaseSource
 from paceline.core.data.sample_assignment import batch_bounds
 from paceline.core.data.seeds import iter_with_isolated_rng, temporary_seed
@@ -276,11 +276,8 @@ class ShardedSampler:
                 and isinstance(batches, _LazyBatchList)
                 and isinstance(order.items, np.ndarray)
             ):
-                batch_sizes_fn = data_shard.balanced_batch_sizes.make_batch_sizes_fn(
+                batches.batch_sizes_fn = data_shard.balanced_batch_sizes.make_batch_sizes_fn(
                     self._loader_id, epoch, len(data_shard.trained_before_reshard)
-                )
-                batches.batch_sizes_fn = (
-                    None if batch_sizes_fn is None else cache_per_rebalance_interval(batch_sizes_fn)
                 )
                 batches.num_workers = data_shard.num_workers
             return (batches[batch_index] for batch_index in batch_indices[skip:])

@@ -17,6 +17,7 @@ if TYPE_CHECKING:  # the launcher imports this module, and does not load numpy
 
 WorkerBatchSizes: TypeAlias = tuple[int, ...]  # each worker's batch size within one global batch
 BatchSizesFn: TypeAlias = Callable[[int], WorkerBatchSizes]  # index of a global batch -> each worker's batch size
+SizesAndStop: TypeAlias = tuple[WorkerBatchSizes, int]  # the sizes, and the first global batch that may have others
 # The changes of batch sizes in an epoch: (index of the first global batch, each worker's size). Before the first
 # change, all sizes are equal.
 BatchSizeChanges: TypeAlias = tuple[tuple[int, WorkerBatchSizes], ...]
@@ -34,6 +35,7 @@ MIN_SIZE_DIFFERENCE = 0.3
 MIN_VARIABLE_FRACTION = 0.25  # at least this fraction of a batch's compute time is assumed to scale with its size
 MIN_SPEEDUP = 1.1  # batch sizes change only if that speeds up a step by more than this factor
 # Batch sizes are chosen once per this many global batches, since choosing takes a lock and maybe a network round trip.
+# The interval is rounded up to whole steps, or to whole periods of local steps.
 REBALANCE_INTERVAL = 8
 MAX_CHANGES_PER_EPOCH = 8  # limit on the changes of batch sizes in one epoch
 
@@ -57,6 +59,7 @@ class BatchCostEstimator:
         # Batch size -> seconds of each step since the last measurement.
         self._step_times_by_size: dict[int, list[float]] = {}
         self._measurement_start_s = 0.0  # when the first step of the current measurement ended
+        self._measured_s = 0.0  # the sum of its step times
         self._mean_time_by_size: dict[int, float] = {}  # batch size -> seconds; at most two sizes, the latest is last
         self._cost_model = BatchCostModel(0.0, 0.0)
 
@@ -66,11 +69,14 @@ class BatchCostEstimator:
         """
         if not self._step_times_by_size:
             self._measurement_start_s = now_s
+            self._measured_s = 0.0
+        self._measured_s += busy_s
         steps = self._step_times_by_size.setdefault(size, [])
         steps.append(busy_s)
         if (
             len(steps) < (MIN_STEPS if self._mean_time_by_size else MIN_STEPS_AT_START)
-            or now_s < self._measurement_start_s + MIN_MEASUREMENT_S
+            # The clock is not enough: a remote worker reports all local steps of a period at once.
+            or max(now_s - self._measurement_start_s, self._measured_s) < MIN_MEASUREMENT_S
         ):
             return None
         self._step_times_by_size = {}
@@ -122,18 +128,17 @@ def balance_batch_sizes(total: int, costs: Sequence[BatchCostModel]) -> WorkerBa
     return tuple(sizes)
 
 
-def cache_per_rebalance_interval(choose_sizes: BatchSizesFn) -> BatchSizesFn:
-    """Wraps ``choose_sizes`` so that it is called once per REBALANCE_INTERVAL global batches, which all get the same
-    batch sizes. All workers must use this wrapper, so that they ask about the same global batches.
-    """
-    cached: tuple[int, WorkerBatchSizes] | None = None
+def cache_per_rebalance_interval(choose_sizes: Callable[[int], SizesAndStop]) -> BatchSizesFn:
+    """Wraps ``choose_sizes`` so that it is called only for a global batch that its last answer does not cover."""
+    sizes: WorkerBatchSizes = ()
+    covered = range(0)
 
     def cached_sizes(global_batch: int) -> WorkerBatchSizes:
-        nonlocal cached
-        first = global_batch - global_batch % REBALANCE_INTERVAL
-        if cached is None or cached[0] != first:
-            cached = first, choose_sizes(first)
-        return cached[1]
+        nonlocal sizes, covered
+        if global_batch not in covered:
+            sizes, stop = choose_sizes(global_batch)
+            covered = range(global_batch, stop)
+        return sizes
 
     return cached_sizes
 
@@ -177,12 +182,13 @@ class BatchSizeTable:
     """The workers' measured speeds and the batch sizes chosen for them, in shared memory (``words``, initially zero).
 
     The methods' ``epoch_id`` is a nonzero ID of the epoch, which changes when the epoch is resharded. Hold the run's
-    lock for each call.
+    lock for each call. ``period_steps``: the number of steps from one average to the next.
     """
 
-    def __init__(self, words: MutableSequence[int], max_workers: int) -> None:
+    def __init__(self, words: MutableSequence[int], max_workers: int, period_steps: int = 1) -> None:
         self._words = words
         self._max_workers = max_workers
+        self._period_steps = period_steps
         # Capacity of the log of batch size changes, for two epochs. Beyond MAX_CHANGES_PER_EPOCH, an epoch may need one
         # entry per lost worker, and one for going back to equal sizes.
         self._change_log_capacity = 2 * (MAX_CHANGES_PER_EPOCH + 1 + max_workers)
@@ -239,7 +245,8 @@ class BatchSizeTable:
             self._append_size_change(epoch_id, global_batch, equal)
             words[_NUM_CHANGES] += 1
             return equal
-        if may_differ and len(changes) < MAX_CHANGES_PER_EPOCH and self._is_step_start(global_batch, workers):
+        period = self._batches_per_period(workers)
+        if may_differ and len(changes) < MAX_CHANGES_PER_EPOCH and period and global_batch % period == 0:
             costs = self.worker_cost_models(workers)
             num_measurements = sum(words[_HEADER_WORDS + w * _WORDS_PER_WORKER + _NUM_MEASUREMENTS] for w in workers)
             if costs is not None and num_measurements != words[_MEASUREMENTS_USED]:
@@ -251,12 +258,22 @@ class BatchSizeTable:
                     return better
         return sizes
 
-    def _is_step_start(self, global_batch: int, workers: Sequence[int]) -> bool:
-        """True if an optimizer step begins with global batch ``global_batch``. Sizes may change only there: batches
-        whose gradients are accumulated must all have the same size, or their samples would get unequal weights.
+    def hold_batch_sizes(self, epoch_id: int, global_batch: int, workers: Sequence[int]) -> int:
+        """Keeps the sizes just chosen for ``global_batch`` until the end of its interval. Returns the first global
+        batch that may have other sizes."""
+        period = self._batches_per_period(workers) or self._period_steps
+        interval = -(-REBALANCE_INTERVAL // period) * period
+        stop = (global_batch // interval + 1) * interval
+        if epoch_id == self._words[_EPOCH_ID]:
+            self._words[_GLOBAL_BATCH] = max(self._words[_GLOBAL_BATCH], stop - 1)
+        return min([stop, *(first for first, _ in self.batch_size_changes(epoch_id) if first > global_batch)])
+
+    def _batches_per_period(self, workers: Sequence[int]) -> int:
+        """Returns how many batches each worker reads between two averages; 0 if that is unknown or varies. These
+        batches should all have one size, or their samples get unequal weights.
         """
         batches = {self._words[_HEADER_WORDS + worker * _WORDS_PER_WORKER + _BATCHES_PER_STEP] for worker in workers}
-        return len(batches) == 1 and 0 not in batches and global_batch % batches.pop() == 0
+        return batches.pop() * self._period_steps if len(batches) == 1 else 0
 
     @property
     def num_size_changes(self) -> int:

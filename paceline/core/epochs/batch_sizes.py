@@ -7,7 +7,14 @@ from collections.abc import Callable, Sequence
 
 from torch import nn
 
-from paceline.core.data.load_balancing import BatchCostEstimator, BatchSizeChanges, BatchSizesFn, BatchSizeTable
+from paceline.core.data.load_balancing import (
+    BatchCostEstimator,
+    BatchSizeChanges,
+    BatchSizesFn,
+    BatchSizeTable,
+    SizesAndStop,
+    cache_per_rebalance_interval,
+)
 from paceline.core.data.load_balancing import WorkerBatchSizes as BatchSizes
 from paceline.core.positions.data_position import loader_from_epoch_id, make_epoch_id
 from paceline.core.process.process_context import ProcessContext
@@ -36,7 +43,9 @@ class BatchSizeBalancer:
         self._lock = context.lock
         self._rank = context.rank
         self._channel = context.channel
-        self._batch_size_table = BatchSizeTable(context.run_state.batch_size_table, context.run_state.max_workers)
+        self._batch_size_table = BatchSizeTable(
+            context.run_state.batch_size_table, context.run_state.max_workers, context.job.pace.local_steps
+        )
         self._batch_cost_estimator = BatchCostEstimator()
         self._loaders = loaders
         self._allows_unequal_sizes = allows_unequal
@@ -45,9 +54,15 @@ class BatchSizeBalancer:
         self._balanced_or_warned_loaders: set[int] = set()
         self._last_data_position = (0, 0)  # ID of the epoch, and number of batches read, at the last step
         self._total_compute_at_last_step_s = 0.0  # total computing time up to the last step, in seconds
+        self._total_samples_at_last_step = 0
         self._batches_per_step: int | None = None  # batches that the script reads per optimizer step; 0 if that varies
 
     def make_batch_sizes_fn(self, loader_id: int, epoch: int, sharding_id: int) -> BatchSizesFn | None:
+        choose_sizes = self.make_size_chooser(loader_id, epoch, sharding_id)
+        return None if choose_sizes is None else cache_per_rebalance_interval(choose_sizes)
+
+    def make_size_chooser(self, loader_id: int, epoch: int, sharding_id: int) -> Callable[[int], SizesAndStop] | None:
+        """Returns a function that takes the run's lock and divides a global batch; None if the sizes stay equal."""
         history = self._run_state.sharding_state.sharding_history(loader_id, epoch)
         self._balanced_or_warned_loaders.add(loader_id)
         if history is None or self._loaders[loader_id].shard.sharding is None:
@@ -56,7 +71,7 @@ class BatchSizeBalancer:
         epoch_id = make_epoch_id(loader_id, epoch, sharding_id)
         size = self._loaders[loader_id].batch_size
 
-        def split_global_batch(global_batch: int) -> BatchSizes:
+        def split_global_batch(global_batch: int) -> SizesAndStop:
             global_batches = self._batch_size_table
             allows_unequal = self._allows_unequal_sizes(loader_id)
             with self._lock:
@@ -64,25 +79,28 @@ class BatchSizeBalancer:
                 sizes = global_batches.choose_batch_sizes(
                     epoch_id, global_batch, workers, size, may_differ=allows_unequal
                 )
+                stop = global_batches.hold_batch_sizes(epoch_id, global_batch, workers)
                 after = global_batches.num_size_changes
             if after > before and not allows_unequal:
                 self._channel.send(messages.UserNotice(_TWO_LOADERS_NOTICE))
             elif after > before == 0:
                 self._announce_new_sizes(workers, sizes, size)
-            return sizes
+            return sizes, stop
 
         return split_global_batch
 
     def batch_size_changes(self, loader_id: int, epoch: int, sharding_id: int) -> BatchSizeChanges:
         return self._batch_size_table.batch_size_changes(make_epoch_id(loader_id, epoch, sharding_id))
 
-    def measure_step_speed(self, position: tuple[int, int], computed_s: float, samples: int) -> None:
+    def measure_step_speed(self, position: tuple[int, int], computed_s: float, total_samples: int) -> None:
         """Measures this worker's speed after each step. ``position``: (ID of the epoch, number of batches read).
-        ``computed_s``: total computing time so far. ``samples``: number of this worker's samples in the step.
+        ``computed_s``: total computing time so far. ``total_samples``: number of this worker's samples so far.
         """
         epoch_id, num_read = position
         previous_epoch_id, previous_num_read = self._last_data_position
         elapsed_s = computed_s - self._total_compute_at_last_step_s
+        samples = total_samples - self._total_samples_at_last_step
+        self._total_samples_at_last_step = total_samples
         self._last_data_position = position
         self._total_compute_at_last_step_s = computed_s
         if epoch_id and loader_from_epoch_id(epoch_id) not in self._balanced_or_warned_loaders:

@@ -106,6 +106,8 @@ class BatchTracker:
             return False
         trained = self._context.run_state.loader_trained
         evaluated = self._context.run_state.loader_evaluated
+        if self._context.job.pace.averages_parameters and trained[loader]:
+            return True  # equal sizes would last for a whole period, which may be the whole epoch
         has_stepped = self._progress.num_worker_steps > loop.step_count_at_start
         return has_stepped or all(evaluated[index] and not trained[index] for index in other_loaders)
 

@@ -208,7 +208,7 @@ class RuntimeSteps:
         self._progress.record_exchange_time(step_result)
         if self._epoch_tracker.batches.batch_balancer is not None and is_primary and not skip_gradient:
             self._epoch_tracker.batches.batch_balancer.measure_step_speed(
-                push.data_position, self._progress.total_compute_s, int(self._progress.step_metrics.samples)
+                push.data_position, self._progress.total_compute_s, self._progress.num_samples
             )
         self._warn_of_unwrapped()
         if step_result is not None:

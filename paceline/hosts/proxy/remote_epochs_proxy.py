@@ -6,6 +6,7 @@ from typing import Any
 
 import torch
 
+from paceline.core.data.load_balancing import SizesAndStop
 from paceline.core.data.loader_iterator import LeaseSource
 from paceline.core.params.flat_layout import FlatLayout
 from paceline.core.worker.local_runtime import LocalRuntime
@@ -98,14 +99,14 @@ class ProxyEpochHandler:
     def wrap_loader(self, fingerprint: int, batch_size: int, num_shards: int) -> int:
         return self._runtime.register_loader(fingerprint, batch_size, num_shards)
 
-    def get_split_sizes(self, loader: int, epoch: int, sharding: int, global_batch: int) -> list[int]:
+    def get_split_sizes(self, loader: int, epoch: int, sharding: int, global_batch: int) -> SizesAndStop:
         sizes = self._runtime.epoch_tracker.batches.batch_balancer
         sizes_of = (
             None
             if sizes is None
-            else sizes.make_batch_sizes_fn(self._require_started_epoch(loader, self._started_loaders), epoch, sharding)
+            else sizes.make_size_chooser(self._require_started_epoch(loader, self._started_loaders), epoch, sharding)
         )
-        return [] if sizes_of is None else list(sizes_of(global_batch))
+        return ((), 0) if sizes_of is None else sizes_of(global_batch)
 
     def get_split_history(self, loader: int, epoch: int, sharding: int) -> list[tuple[int, list[int]]]:
         sizes = self._runtime.epoch_tracker.batches.batch_balancer

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
-from paceline.core.data.load_balancing import BatchSizeChanges, BatchSizesFn
+from paceline.core.data.load_balancing import BatchSizeChanges, BatchSizesFn, cache_per_rebalance_interval
 from paceline.hosts.remote.rpc_client import RpcClient
 from paceline.protocol.hosts import remote_messages
 from paceline.protocol.hosts.rpc_methods import RpcMethods
@@ -76,7 +76,7 @@ class RemoteLoopState:
 
 class RemoteBatchSizes:
     """Asks the coordinator how each global batch is divided among the workers (``--balance``). Each query is a round
-    trip. Implements ``BalancedBatchSizes`` (``core/data/data_shard.py``)."""
+    trip, and covers at least a period of local steps. Implements ``BalancedBatchSizes`` (``data_shard.py``)."""
 
     def __init__(self, proxy: RpcMethods) -> None:
         self._proxy = proxy
@@ -84,9 +84,8 @@ class RemoteBatchSizes:
         self.batch_size_changes = cache(self._fetch_split_history)
 
     def make_batch_sizes_fn(self, loader_id: int, epoch: int, sharding_id: int) -> BatchSizesFn | None:
-        if not self._proxy.get_split_sizes(loader_id, epoch, sharding_id, 0):
-            return None
-        return lambda global_batch: tuple(self._proxy.get_split_sizes(loader_id, epoch, sharding_id, global_batch))
+        sizes_fn = cache_per_rebalance_interval(partial(self._proxy.get_split_sizes, loader_id, epoch, sharding_id))
+        return sizes_fn if sizes_fn(0) else None
 
     def _fetch_split_history(self, loader: int, epoch: int, sharding: int) -> BatchSizeChanges:
         return tuple((first, tuple(sizes)) for first, sizes in self._proxy.get_split_history(loader, epoch, sharding))

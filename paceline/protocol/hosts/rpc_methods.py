@@ -328,9 +328,9 @@ class ProxyCalls(ProxyNotifications, Protocol):
 
     def get_split_sizes(
         self, loader: NonNegativeInt, epoch: NonNegativeInt, sharding: NonNegativeInt, global_batch: NonNegativeInt
-    ) -> list[NonNegativeInt]:
-        """For ``--balance``: returns each worker's batch size in the epoch's global batch number ``global_batch``.
-        Returns [] if all batches of the epoch have the same size."""
+    ) -> tuple[tuple[NonNegativeInt, ...], NonNegativeInt]:
+        """For ``--balance``: returns each worker's batch size in the epoch's global batch number ``global_batch``, and
+        the first global batch that may have other sizes. The sizes are empty if the whole epoch has equal batches."""
 
     def get_split_history(
         self, loader: NonNegativeInt, epoch: NonNegativeInt, sharding: NonNegativeInt
