@@ -336,7 +336,7 @@ class Job:
     ).with_default(None)
     balance: bool = Option(
         "--balance", SWITCH, HelpGroup.TUNING, position=9,
-        help="give slower workers smaller parts of each global batch; the result stays the same (sync)",
+        help="give slower workers smaller parts of each global batch (sync, local, overlap)",
         plan_baseline=False,
         needs_wrap=DIVIDES_DATA,
     ).with_default(False)

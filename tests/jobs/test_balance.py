@@ -1,15 +1,18 @@
-"""Batches of unequal size at pace sync, compared with their oracle: one process on the global batch."""
+"""Batches of unequal size compared with their oracle: one process that computes the pace's formula."""
 
 from __future__ import annotations
 
 import copy
+import time
 from typing import Any
 
 import pytest
 import torch
 from torch import nn, optim
+from torch.nn.utils import parameters_to_vector, vector_to_parameters
 from torch.utils.data import DataLoader
 
+from paceline.hosts.proxy.remote_epochs_proxy import ProxyEpochHandler
 from tests.support.jobs.driver import run_job
 from tests.support.jobs.regression import assert_close, loss_of, make_data, make_model
 
@@ -64,6 +67,74 @@ def test_balance_matches_single_process_on_global_batch(
     windows = list(zip(*(sizes for _, sizes in found), strict=True))
     assert {sum(window) for window in windows} == {BATCH * workers}
     assert windows[-1][1] < BATCH  # of the slow worker
+
+
+PERIOD = 5
+STEPS = 32  # in an epoch, whose last period is short
+DATA = make_data(3 * BATCH * STEPS)
+
+
+def step_on_samples(model: nn.Module, optimizer: optim.Optimizer, indices: list[int]) -> None:
+    optimizer.zero_grad()
+    loss_of(model, *DATA[indices]).backward()
+    optimizer.step()
+
+
+def compute_epoch(model: nn.Module, batches_by_rank: Any, pace: str) -> None:
+    """Trains ``model`` by local steps on copies, and averages these weighted by each period's samples. Both paces have
+    one fragment: ``overlap`` sends it after a period's first step, and ``local`` after the last."""
+    replicas = [copy.deepcopy(model) for _ in batches_by_rank]
+    for step, batches in enumerate(zip(*batches_by_rank, strict=True)):
+        for replica, batch in zip(replicas, batches, strict=True):
+            step_on_samples(replica, optim.SGD(replica.parameters(), lr=0.1), batch)
+        shares = torch.tensor([*map(len, batches)], dtype=torch.float64) / sum(map(len, batches))
+        weights = torch.stack([parameters_to_vector(replica.parameters()) for replica in replicas]).detach()
+        if pace.startswith("local") or step % PERIOD == 0:
+            corrections = shares @ weights - weights
+        if step % PERIOD == PERIOD - 1:
+            for replica, corrected in zip(replicas, weights + corrections, strict=True):
+                vector_to_parameters(corrected.clone(), replica.parameters())
+    vector_to_parameters(shares @ weights, model.parameters())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pace", [f"local:{PERIOD}", f"overlap:{PERIOD}:{PERIOD - 1}"])
+@pytest.mark.parametrize("hosts", [[], ["", "b", "c"], pytest.param(["", "b", "b"], marks=pytest.mark.long)], ids=str)
+def test_balance_changes_sizes_between_periods(pace: str, hosts: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    requested_batches = set()
+    get_split_sizes = ProxyEpochHandler.get_split_sizes
+
+    def record_request(proxy: Any, loader: int, epoch: int, sharding: int, global_batch: int) -> Any:
+        requested_batches.add(global_batch)
+        return get_split_sizes(proxy, loader, epoch, sharding, global_batch)
+
+    monkeypatch.setattr(ProxyEpochHandler, "get_split_sizes", record_request)
+    reference = make_model()
+
+    def body(run: Any) -> Any:
+        model = copy.deepcopy(reference)
+        samples: Any = range(len(DATA))
+        loaders = DataLoader(samples, BATCH), DataLoader(samples)  # the second one might be for a final test
+        model, optimizer, loader, _ = run.wrap(model, optim.SGD(model.parameters(), lr=0.1), *loaders)
+        epochs: list[list[list[int]]] = [[], []]
+        for batches in epochs:
+            for batch in loader:
+                time.sleep(0.004 * len(batch) * (run.rank == 1))  # a slow machine
+                batches.append(batch.tolist())
+                step_on_samples(model, optimizer, batches[-1])
+        return [parameter.detach().clone() for parameter in model.parameters()], epochs
+
+    found = run_job(body, workers=3, pace=pace, balance=True, elsewhere=bool(hosts), hosts=hosts)
+    assert requested_batches == ({0, 10, 20, 30} if hosts else set())
+    for batches_by_rank in zip(*(epochs for _, epochs in found), strict=True):
+        in_order = [index for step in zip(*batches_by_rank, strict=True) for batch in step for index in batch]
+        assert in_order == list(range(len(DATA)))
+        for batches in batches_by_rank:
+            assert all(len(batch) == len(batches[step - step % PERIOD]) for step, batch in enumerate(batches))
+        compute_epoch(reference, batches_by_rank, pace)
+    assert max(map(len, batches_by_rank[1])) < BATCH  # in the whole second epoch
+    for parameters, _ in found:
+        assert_close(parameters, list(reference.parameters()), 1e-12)
 
 
 def train_on_two_loaders(run: Any, model: nn.Module, batch: int) -> Any:

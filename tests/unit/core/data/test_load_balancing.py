@@ -16,10 +16,13 @@ from paceline.core.data.load_balancing import (
     MIN_STEPS_AT_START,
     BatchCostEstimator,
     BatchCostModel,
+    BatchSizesFn,
     BatchSizeTable,
+    SizesAndStop,
     WorkerBatchSizes,
     apply_batch_size_changes,
     balance_batch_sizes,
+    cache_per_rebalance_interval,
     predicted_step_time_s,
     resplit_global_batch,
 )
@@ -29,8 +32,19 @@ from paceline.protocol.sharding import ALL_BATCHES
 COSTS = st.lists(st.builds(BatchCostModel, st.floats(0, 3), st.floats(0.01, 3)), min_size=1, max_size=3)
 
 
-def make_batch_size_table(places: int) -> BatchSizeTable:
-    return BatchSizeTable([0] * BatchSizeTable.words_needed(places), places)
+def make_batch_size_table(places: int, period_steps: int = 1) -> BatchSizeTable:
+    return BatchSizeTable([0] * BatchSizeTable.words_needed(places), places, period_steps)
+
+
+def make_sizes_fn(table: BatchSizeTable, ranks: Sequence[int], size: int, requests: list[int]) -> BatchSizesFn:
+    """Returns one worker's view of the sizes in epoch 7. Appends to ``requests`` whenever it reads the table."""
+
+    def choose_sizes(global_batch: int) -> SizesAndStop:
+        requests.append(global_batch)
+        sizes = table.choose_batch_sizes(7, global_batch, ranks, size, may_differ=True)
+        return sizes, table.hold_batch_sizes(7, global_batch, ranks)
+
+    return cache_per_rebalance_interval(choose_sizes)
 
 
 @given(COSTS, st.integers(6, 20))
@@ -95,21 +109,47 @@ def test_recovered_worker_regains_batch_size(cost: BatchCostModel) -> None:
     assert predicted_step_time_s(seen[-1], (cost, cost)) < 1.2 * cost.time_s(64)
 
 
+@pytest.mark.parametrize(("period_steps", "batches_per_step"), [(2, 1), (5, 1), (10, 3), (32, 1)])
+def test_sizes_settle_early_and_are_requested_once_per_period(period_steps: int, batches_per_step: int) -> None:
+    """Workers with speeds 3, 1, 1 and noise of 10 % report their steps at the end of each period, as remote ones do."""
+    costs = [BatchCostModel(0.01, 0.002), BatchCostModel(0.03, 0.006), BatchCostModel(0.03, 0.006)]
+    table = make_batch_size_table(3, period_steps)
+    requests: list[int] = []
+    sizes_fn = make_sizes_fn(table, range(3), 64, requests)
+    estimators = [BatchCostEstimator() for _ in costs]
+    rng = np.random.default_rng(0)
+    best_s = predicted_step_time_s(balance_batch_sizes(3 * 64, costs), costs)
+    period = period_steps * batches_per_step
+    for first in range(0, 1000, period):
+        requests.clear()
+        (sizes,) = set(map(sizes_fn, range(first, first + period)))
+        if first >= 24 * batches_per_step:
+            assert requests in ([], [first])
+            assert predicted_step_time_s(sizes, costs) < 1.2 * best_s
+        for rank, _ in itertools.product(range(3), range(period_steps)):
+            busy_s = batches_per_step * costs[rank].time_s(sizes[rank]) * rng.uniform(0.9, 1.1)
+            if cost := estimators[rank].add_step_time(busy_s, sizes[rank], now_s=0.4 * first):
+                table.record_cost_model(rank, cost, batches_per_step)
+    assert table.num_size_changes <= 2
+
+
 @given(st.integers(1, 4), st.integers(1, 9), st.integers(0, 200), st.booleans(), st.integers(1, 3), st.data())
 def test_each_sample_is_read_once_in_same_global_batch(
     workers: int, size: int, samples: int, drop_last: bool, batches: int, data: st.DataObject
 ) -> None:
     """Workers read ahead as far as they like, and measure anything meanwhile."""
-    windows = make_batch_size_table(6)
+    period_steps = data.draw(st.sampled_from([1, 3, 10]))
+    windows = make_batch_size_table(6, period_steps)
     ranks = sorted(data.draw(st.sets(st.integers(0, 5), min_size=workers, max_size=workers)))
     equal = batch_bounds(samples, size, workers, drop_last)
+    sizes_fns = [make_sizes_fn(windows, ranks, size, []) for _ in ranks]
     bounds = [equal.copy() for _ in ranks]
     left = {place: list(range(place, len(equal) - 1, workers)) for place in range(workers)}
     read: dict[int, list[int]] = {}
     while any(left.values()):
         place = data.draw(st.sampled_from([place for place in left if left[place]]))
         ordinal = left[place].pop(0)
-        sizes = windows.choose_batch_sizes(7, ordinal // workers, ranks, size, may_differ=True)
+        sizes = sizes_fns[place](ordinal // workers)
         resplit_global_batch(bounds[place], ordinal // workers, sizes)
         read[ordinal] = list(range(bounds[place][ordinal], bounds[place][ordinal + 1]))
         for rank in ranks:
@@ -118,7 +158,7 @@ def test_each_sample_is_read_once_in_same_global_batch(
         stop = min(first + workers, len(equal) - 1)
         window = [sample for ordinal in range(first, stop) for sample in read[ordinal]]
         assert window == list(range(equal[first], equal[stop]))
-    assert all(window % batches == 0 for window, _ in windows.batch_size_changes(7))
+    assert all(window % (batches * period_steps) == 0 for window, _ in windows.batch_size_changes(7))
     recorded = equal.copy()
     apply_batch_size_changes(recorded, windows.batch_size_changes(7))
     assert all(read[i] == list(range(recorded[i], recorded[i + 1])) for i in range(len(equal) - 1))
