@@ -57,6 +57,7 @@ class ProxyParameterSender:
         self._worker_has_optimizer_state = False  # True if the worker has the latest optimizer state
         # True if the worker's parameters are inexact, since they were sent compressed.
         self.has_lossy_parameters = False
+        self._was_sent_at_shard_end = False  # True if the worker got its parameters when it ran out of batches
         self.forget_sent_rows()
 
     def forget_sent_rows(self) -> None:
@@ -144,6 +145,8 @@ class ProxyParameterSender:
             return is_for_this
         if call.is_call_to(RpcMethods.wrap_optimizer):
             return self._worker_param_step < 0
+        if self._would_repeat_at_epoch_end(call):
+            return False
         if has_epochs_to_replay:
             return False  # the worker gets the parameters when it joins, not once for each replayed epoch
         if call.is_call_to(RpcMethods.flush) and not getattr(call, "settings", None):
@@ -156,6 +159,19 @@ class ProxyParameterSender:
         if self._dist_optimizer.spec.num_async_shards and call.is_call_to(RpcMethods.barrier):
             return True  # other workers may have changed rows of embedding tables
         return is_newer and call.is_call_to(*_PARAMETER_SYNC_CALLS)
+
+    def _would_repeat_at_epoch_end(self, call: RpcCall) -> bool:
+        """True if this call needs no parameters, since the other of an epoch's last two calls carries them."""
+        dist_optimizer = self._dist_optimizer
+        if (
+            self._context.job.pace.is_synchronous
+            or dist_optimizer.synchronizer.version != self._worker_param_step
+            or dist_optimizer.memory.num_checkpoint_loads[0] != self.worker_num_checkpoint_loads
+        ):
+            return False
+        return call.is_call_to(RpcMethods.wait_for_more_batches) or (
+            call.is_call_to(RpcMethods.end_loop) and self._was_sent_at_shard_end
+        )
 
     def take_mirror_step_command(self) -> mirror_messages.ApplyStep | None:
         """Returns the last step, for the worker to apply to its host's copy of the parameters. Returns None if the host
@@ -185,6 +201,7 @@ class ProxyParameterSender:
         of the tables with changed rows."""
         self.worker_num_checkpoint_loads = self._dist_optimizer.memory.num_checkpoint_loads[0]
         self._dist_optimizer.has_pulled_peer_param_edits = False
+        self._was_sent_at_shard_end = call.is_call_to(RpcMethods.wait_for_more_batches)
         vectors = self._dist_optimizer.latest_flat_parameters()
         has_parameters = self._worker_param_step >= 0
         is_step = call.is_call_to(RpcMethods.step_optimizer, RpcMethods.flush)
