@@ -1,0 +1,93 @@
+"""Bounds the bytes that each host sends and receives at each pace. All bounds are in copies of the model."""
+
+from __future__ import annotations
+
+import math
+import threading
+from typing import Any
+
+import pytest
+import torch
+from torch import nn, optim
+from torch.utils.data import DataLoader
+
+from paceline.paces import parse_pace
+from tests.support.jobs.driver import run_job
+from tests.support.jobs.link_traffic import LinkTraffic
+from tests.support.timeouts import scaled_timeout
+
+HOSTS = ["", "b", "c", "d"]  # the first is the coordinator's
+NUM_PARAMETERS = 1 << 16
+STEPS = 24  # of a worker, on average
+MESSAGES = 0.5  # room for all that is not a tensor
+COMPRESSION = {"none": 1.0, "int4": 0.145}
+
+pytestmark = pytest.mark.slow
+
+
+def train(monkeypatch: pytest.MonkeyPatch, *, calls_sum: bool, **options: Any) -> list[tuple[int, float, float]]:
+    """Trains for an epoch. Returns each host's steps, and how much it has sent and received since run.wrap."""
+    traffic = LinkTraffic(monkeypatch)
+    all_wrapped = threading.Barrier(len(HOSTS), action=traffic.clear, timeout=scaled_timeout(60))
+
+    def body(run: Any) -> int:
+        weights = [nn.Parameter(torch.zeros(NUM_PARAMETERS // 4)) for _ in range(4)]
+        optimizer = optim.SGD(weights, lr=0.1, momentum=0.9)
+        scheduler = optim.lr_scheduler.ExponentialLR(optimizer, 0.99)
+        samples: Any = range(STEPS * len(HOSTS))
+        optimizer, loader = run.wrap(optimizer, DataLoader(samples))
+        all_wrapped.wait()
+        num_steps = 0
+        for batch in loader:
+            optimizer.zero_grad()
+            (torch.cat([*weights]) - batch).square().mean().backward()
+            optimizer.step()
+            scheduler.step()
+            num_steps += 1
+            if calls_sum:
+                run.sum(1)
+        return num_steps
+
+    steps = run_job(body, workers=len(HOSTS), elsewhere=True, hosts=HOSTS, **options)
+    return [
+        (num_steps, sent / (4 * NUM_PARAMETERS), received / (4 * NUM_PARAMETERS))
+        for num_steps, (sent, received) in zip(steps, traffic.count_bytes(HOSTS).values(), strict=True)
+    ]
+
+
+# A call within a period, such as run.sum or the request for a lease, must not carry the period's update.
+with_variants = pytest.mark.parametrize(
+    ("calls_sum", "codec"),
+    [(True, "none"), *(pytest.param(False, codec, marks=pytest.mark.long) for codec in COMPRESSION)],
+)
+
+
+@with_variants
+@pytest.mark.parametrize(
+    ("pace", "servers"), [("quorum:3", 0), ("bounded:2", 0), ("async", 0), ("async:4", 0), ("local:4", 1)]
+)
+def test_star_carries_one_model_each_way_per_update(
+    pace: str, servers: int, calls_sum: bool, codec: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first, *others = train(monkeypatch, calls_sum=calls_sum, pace=pace, servers=servers, codec=codec)
+    for num_steps, sent, received in others:
+        updates = math.ceil(num_steps / parse_pace(pace).local_steps) * COMPRESSION[codec]
+        assert 0.8 * updates <= sent < updates + MESSAGES
+        # The exact weights follow at the epoch's end, and also after a period that the end has cut short.
+        num_exact = 2 if num_steps % parse_pace(pace).local_steps else 1
+        assert received < updates + num_exact + MESSAGES
+    assert first[1] == pytest.approx(sum(received for _, _, received in others))
+    assert first[2] == pytest.approx(sum(sent for _, sent, _ in others))
+
+
+@with_variants
+@pytest.mark.parametrize("pace", ["sync", "local:4", "local:4:nesterov", "overlap:4"])
+def test_allreduce_loads_all_hosts_equally(
+    pace: str, calls_sum: bool, codec: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    allreduce = 2 * (len(HOSTS) - 1) / len(HOSTS) * COMPRESSION[codec]
+    num_averages = STEPS // parse_pace(pace).local_steps + pace.startswith("overlap")  # one more ends the epoch
+    first, *others = train(monkeypatch, calls_sum=calls_sum, pace=pace, codec=codec)
+    for _, *directions in (first, *others):
+        assert all(0.8 * num_averages * allreduce < size < num_averages * allreduce + MESSAGES for size in directions)
+    assert max(first[1:]) < min(min(directions) for _, *directions in others) + MESSAGES
