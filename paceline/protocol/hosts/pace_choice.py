@@ -93,9 +93,10 @@ def _choose_pace_and_codec(transfers: dict[str, float], round_trip: float) -> tu
     for codec, transfer in transfers.items():
         if _wait_per_step(Sync(), transfer, round_trip) <= CHEAP_FRACTION:
             return Sync(), codec
-    periods = {codec: _shortest_period(transfer, round_trip) for codec, transfer in transfers.items()}
+    # A period that is long for its round trips gets no milder codec: a full link would make them longer still.
+    periods = {codec: _shortest_period(transfer, 0.0) for codec, transfer in transfers.items()}
     codec = next(codec for codec, period in periods.items() if period <= max(SMALL_PERIOD, min(periods.values())))
-    period = min(periods[codec], MAX_PERIOD)
+    period = min(_shortest_period(transfers[codec], round_trip), MAX_PERIOD)
     return Overlap(period, _shortest_delay(period, transfers[codec], round_trip)), codec
 
 

@@ -30,7 +30,7 @@ def measured(mbit_s: float, round_trip_s: float = 1e-4, speeds: Sequence[float] 
         (measured(150), "overlap:4 bf16"),
         (measured(40), "overlap:4 int4"),
         (measured(10), "overlap:11 int4"),
-        (measured(40, round_trip_s=0.05), "overlap:11 bf16"),
+        (measured(40, round_trip_s=0.05), "overlap:11 int4"),
         (measured(10_000, round_trip_s=0.125), "overlap:26:3 none"),
         (replace(measured(40), compressible_bytes=0, other_bytes=2_200_000), "overlap:18 none"),
     ],
