@@ -193,5 +193,5 @@ class EpochBarrier:
 
 def _refresh_after_wait(dist_optimizer: DistOptimizer, peer_ranks: Sequence[int] = ()) -> None:
     """Copies the shared parameters, unless the copy would undo local steps that are not averaged yet."""
-    if not dist_optimizer.period.num_steps:
+    if not dist_optimizer.period.has_unsent_changes:
         dist_optimizer.refresh_parameters(peer_ranks)

@@ -20,6 +20,7 @@ from paceline.core.exchange.step_synchronizer import StepSynchronizer
 from paceline.core.memory.optimizer_layout import OptimizerSpec
 from paceline.core.memory.optimizer_memory import OptimizerMemory
 from paceline.core.memory.process_lock import InterProcessLock
+from paceline.core.params.flat_layout import checksum
 
 
 class LoadBroadcastOptimizer(Protocol):
@@ -56,6 +57,15 @@ class LoadedStateBroadcaster:
         # Sequence number of the load whose parameters are not shared yet, as counted by ``num_checkpoints_loaded``; 0
         # if there is none.
         self._unbroadcast_load_number = 0
+        self._checksums_before_load: list[int] | None = None  # only of weights that shared memory does not have
+
+    def before_load(self) -> None:
+        if not self.has_pending_load:
+            has_own_weights = self._dist_optimizer.period.has_unsent_changes
+            self._checksums_before_load = self._compute_checksums() if has_own_weights else None
+
+    def _compute_checksums(self) -> list[int]:
+        return [checksum(parameter) for parameter in self._dist_optimizer.replica.parameters]
 
     @property
     def has_pending_load(self) -> bool:
@@ -79,7 +89,8 @@ class LoadedStateBroadcaster:
             self.sends_params_with_gradient and not is_optimizer_state
         ):
             return
-        self.broadcast_pending_load()
+        if is_optimizer_state or self._checksums_before_load is None:
+            self.broadcast_pending_load()
         self.num_checkpoints_loaded += 1
         if is_optimizer_state:
             self._broadcast_load(self.num_checkpoints_loaded, is_optimizer_state=True)
@@ -90,9 +101,11 @@ class LoadedStateBroadcaster:
         """Shares loaded parameters with all workers. Does nothing if the script has restored the old values since."""
         load_seq, self._unbroadcast_load_number = self._unbroadcast_load_number, 0
         replica = self._dist_optimizer.replica
-        if load_seq:
-            self._dist_optimizer.period.on_load()
-        if load_seq and (replica.has_shared_views or replica.find_edited_params_mask()):
+        checksums, self._checksums_before_load = self._checksums_before_load, None
+        if not load_seq or (checksums is not None and checksums == self._compute_checksums()):
+            return
+        self._dist_optimizer.period.on_load()
+        if replica.has_shared_views or replica.find_edited_params_mask():
             self._broadcast_load(load_seq, is_optimizer_state=False)
 
     def _broadcast_load(self, load_seq: int, *, is_optimizer_state: bool) -> None:

@@ -401,7 +401,7 @@ class LocalRuntime:
     # --- what the script loads ---
 
     def before_load(self, index: int) -> None:
-        """Does nothing: the values before the load need no backup, since shared memory still has them."""
+        self.dist_optimizers[index].load_broadcaster.before_load()
 
     def broadcast_loaded_parameters(self, index: int) -> None:
         self._share_or_revert_script_load(self.dist_optimizers[index], is_optimizer_state=False)

@@ -249,8 +249,8 @@ class RemoteOptimizer(DistOptimizerBase):
         old_checksums, self._checksums_before_load = self._checksums_before_load, None
         # In two cases, a load must be broadcast even though the checksums are unchanged. Another worker of this host
         # may have loaded the same values into the shared parameters. Or this worker has not joined yet, and got these
-        # values from the run.
-        is_unclear = self.host_mirror is not None or not has_joined
+        # values from the run. Weights with unsent changes are the worker's own, so the first case does not apply.
+        is_unclear = (self.host_mirror is not None and not self.period.has_unsent_changes) or not has_joined
         return old_checksums is not None and (
             is_unclear or old_checksums != [checksum(parameter) for parameter in self.parameters]
         )
