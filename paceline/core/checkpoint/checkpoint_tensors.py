@@ -24,7 +24,12 @@ from paceline.config import Job
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.checkpoint.sync_mode_conversion import convert_step_counts
 from paceline.core.exchange.dist_optimizer import DistOptimizer
-from paceline.core.exchange.periods.open_periods import PERIOD_FILE_PREFIX, find_periods_to_continue
+from paceline.core.exchange.periods.open_periods import (
+    PERIOD_FILE_PREFIX,
+    average_unsent_changes,
+    continues_same_run,
+    find_periods_to_continue,
+)
 from paceline.core.memory.channel import Channel
 from paceline.core.params.flat_layout import DTYPES_BY_NAME, dtype_name, is_active_rows_weight, is_remote
 from paceline.core.params.packing import TensorsByKey
@@ -183,6 +188,14 @@ class ResumeCheckpoint:
         self._saved_pace = parse_pace(self.training_state["pace"])
         self._current_pace = pace
         documents = self._checkpoint.json_documents
+        stems = (stem for stem in documents if stem.startswith(PERIOD_FILE_PREFIX))
+        self._period_ranks = sorted(int(stem.removeprefix(PERIOD_FILE_PREFIX)) for stem in stems)
+        # True if each worker gets its unsent change back. Otherwise their average is added to the model.
+        self._keeps_unsent_changes = (
+            job is not None
+            and continues_same_run(documents["state"], job)
+            and all(rank < job.workers for rank in self._period_ranks)
+        )
         # Optimizer whose period continues -> the rank that has saved the shared state of the period's start.
         self._period_rank_by_optimizer = {} if job is None else find_periods_to_continue(documents, job)
         for index, rank in self._period_rank_by_optimizer.items():
@@ -202,7 +215,7 @@ class ResumeCheckpoint:
             if index < len(self.training_state["exchanges"])
             and dist_optimizer.step == self.training_state["exchanges"][index]["number"]
             and (own := self._read_period(rank, index, "own"))
-            and (index in self._period_rank_by_optimizer if own["steps"] else self._current_pace.num_fragments)
+            and (index in self._period_rank_by_optimizer if own["steps"] else self._keeps_unsent_changes)
         }
 
     def _read_period(self, rank: int, index: int, key: str) -> Any:
@@ -296,6 +309,10 @@ class ResumeCheckpoint:
             values |= {prefix + name: tensor for name, tensor in shared["weights"].items()}
             named_states = {prefix + name: state for name, state in shared["states"].items()}
             states = self._states_by_param_index(named_states, index, dist_optimizer)
+        elif self._saved_pace.num_fragments and not self._keeps_unsent_changes:
+            periods = (self._read_period(rank, index, "own") for rank in self._period_ranks)
+            for name, change in average_unsent_changes(filter(None, periods)).items():
+                values[prefix + name].add_(change)
         dist_optimizer.load_parameters_and_state(
             [values[name] for name, _ in shapes], [states.get(param_index, {}) for param_index in range(len(shapes))]
         )

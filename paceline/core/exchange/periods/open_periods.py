@@ -5,11 +5,12 @@ N's own weights, and one of them has the shared weights and the outer momentum f
 the same workers and pace starts from these, and averages when the period would have ended.
 
 At ``--pace overlap``, each checkpoint between two periods has these files too, with the workers' unsent changes.
+A resume with other workers or another pace adds their average to the model.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import zip_longest
 from pathlib import Path
 from typing import Any, TypeAlias
@@ -86,14 +87,30 @@ def has_open_period(checkpoint: Path, rank: int) -> bool:
     return (checkpoint / f"{PERIOD_FILE_PREFIX}{rank}.json").exists()
 
 
+def continues_same_run(state: Mapping[str, Any], job: Job) -> bool:
+    """True if ``job`` has the workers and the pace of the checkpoint with this ``state.json``, and steps left."""
+    has_steps_left = job.steps is None or job.steps > state["step"]
+    return has_steps_left and (parse_pace(state["pace"]), state["workers"]) == (job.pace, job.workers)
+
+
+def average_unsent_changes(periods: Iterable[dict[str, Any]]) -> TensorsByKey:
+    """Returns what an early average would have added to each parameter. ``periods``: each worker's ``state_dict``."""
+    sums: TensorsByKey = {}
+    total = 0.0
+    for period in periods:
+        if not period["steps"] and period["samples"]:
+            total += period["samples"]
+            for name, change in period["base"].items():
+                sums[name] = change * period["samples"] + sums.get(name, 0.0)
+    return {name: values.div_(total) for name, values in sums.items()}
+
+
 def find_periods_to_continue(documents: Mapping[str, Any], job: Job) -> dict[int, int]:
     """Returns, for each optimizer whose period ``job`` continues, the rank whose file has the shared state.
     ``documents``: the checkpoint's JSON files."""
     state = documents["state"]
-    is_same_run = (parse_pace(state["pace"]), state["workers"]) == (job.pace, job.workers)
-    has_steps_left = job.steps is None or job.steps > state["step"]
     # A script with run.wrap but no wrapped loader has computed its first gradient before it could get its own weights.
-    if not (is_same_run and has_steps_left and (state["loaders"] or job.is_ddp_script)):
+    if not (continues_same_run(state, job) and (state["loaders"] or job.is_ddp_script)):
         return {}
     files = {rank: documents.get(f"{PERIOD_FILE_PREFIX}{rank}") for rank in range(job.workers)}
     rank_by_optimizer = {}
