@@ -86,6 +86,8 @@ class Period:
         """Takes a local step, and returns True if the period must end now. A negative ``push.weight`` means that the
         gradient must not be used: the parameters stay unchanged."""
         totals = self._totals if self.num_steps else _NO_STEPS
+        if self.has_only_earlier_changes:  # these must be sent even if the period has no usable gradient
+            totals = replace(totals, weight=0.0)
         self.num_ends_without_steps = 0
         if push.weight >= 0:
             self.original_step()
@@ -104,7 +106,9 @@ class Period:
         totals = self._totals
         leaves_changes = self._is_full and self._pace.num_fragments > 0
         self.num_ends_without_steps += not self.num_steps
-        if self._pace.num_fragments and totals.weight > 0:
+        if self._pace.num_fragments and totals.weight == 0:
+            totals = replace(totals, weight=1.0)
+        elif self._pace.num_fragments and totals.weight > 0:
             # An early average must guess the weights, so these must not depend on the number of steps.
             totals = replace(totals, weight=totals.weight / max(self.num_steps, 1) if self._is_balanced else 1.0)
         carried = PushMetadata(max(totals.weight, 0.0), (0.0, 0.0), ACTION_CONTINUE, 0, totals.data_position)
