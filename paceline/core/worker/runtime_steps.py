@@ -234,7 +234,7 @@ class RuntimeSteps:
         elif not step_result.is_applied:
             self._progress.record_dropped_step()
         elif is_primary:
-            self._progress.record_step_metrics(step_result, self.gradient_weight_by_rank.values())
+            self._progress.record_step_metrics(step_result, self._estimate_samples_per_worker())
         if not self._progress.is_synchronous:
             if is_primary:
                 self._progress.loss_since_last_stop_check = (0.0, 0.0)
@@ -246,6 +246,13 @@ class RuntimeSteps:
             # With loaders, KeyboardInterrupt is raised at the next batch instead; else after the last optimizer's step.
             if not self._epoch_tracker.loaders.num_wrapped and len(self._components.dist_optimizers) == 1:
                 self._components.termination.raise_if_interrupted()
+
+    def _estimate_samples_per_worker(self) -> list[float]:
+        """The weights of the last average are numbers of samples, but at ``--pace overlap`` only in proportion."""
+        weights = self.gradient_weight_by_rank
+        own_weight = weights.get(self._rank) if self._pace.num_fragments else None
+        scale = self._progress.step_metrics.samples / own_weight if own_weight else 1.0
+        return [scale * weight for weight in weights.values()]
 
     def record_async_step(self, dist_optimizer: DistOptimizer, index: int, entry: LogEntry) -> None:
         """Counts the samples and the loss of an asynchronous step, when the step is appended to the log of steps."""
