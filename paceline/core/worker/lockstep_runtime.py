@@ -148,7 +148,12 @@ class LockstepRuntime:
         self._components.fast_forward.clear_restore_callback()
 
     def average_local_steps(self) -> None:
+        components = self._components
+        is_between_periods = not any(each.period.num_steps for each in components.dist_optimizers)
         try:
+            # A replay continues right after the last step, so it needs the weights from before this average.
+            if is_between_periods and components.context.job.is_ddp_script and not components.termination.finished:
+                components.checkpointer.save_if_due()
             self._components.local_step_flusher.flush_local_steps()
             self._components.termination.raise_if_interrupted()
         except RankGoneError as error:

@@ -38,6 +38,8 @@ class ProxyPeriod(Period):
         self._nonfinite_param: int | None = None
         self._step_at_start = route.dist_optimizer.step
         self.has_ended_in_call = False  # then the answer to the worker's call must have the new parameters
+        # From this fragment on, the period's fragments count as not sent: the worker may have lost a link to a peer.
+        self.first_missed_fragment: int | None = None
 
     def prepare_step(self, nonfinite_param: int | None, update: PushedGradientsInfo | None) -> None:
         """Takes the arguments of ``report_local_step``. Raises ConfigError."""
@@ -57,7 +59,8 @@ class ProxyPeriod(Period):
         if not self.num_steps:
             self._step_at_start = self._route.dist_optimizer.step
         super().step(push)
-        self.fragment_exchange.send(self.num_steps)
+        missed = self.first_missed_fragment
+        self.fragment_exchange.send(self.num_steps if missed is None else min(missed, self.num_steps))
         return self._update is not None
 
     def _write_update(self) -> None:
@@ -71,6 +74,7 @@ class ProxyPeriod(Period):
         self._route.pusher.write_gradient(skip_gradient=False, is_local_step=False)
         self._imitate_nonfinite_gradient()  # the warning after the step names the parameter
         self.has_ended_in_call = True
+        self.first_missed_fragment = None
 
     def _fetch_update(self) -> PushedGradientsInfo:
         response = self._channel.call_worker(remote_messages.EndPeriod(self._route.index))

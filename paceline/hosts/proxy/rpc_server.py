@@ -237,6 +237,15 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
     ) -> tuple[int, int] | None:
         return self._get_optimizer(dist_optimizer).join_allreduce(placement, same_host_ranks)
 
+    def save_before_local_step(self, dist_optimizer: int) -> None:
+        components = self._runtime.components
+        index = self._get_optimizer(dist_optimizer).index
+        if not components.progress.primary_optimizer.has_yet_to_step_after_primary(index):
+            components.checkpointer.save_if_due()
+
+    def report_missed_average(self, dist_optimizer: int, fragment: int) -> None:
+        self._get_optimizer(dist_optimizer).period.first_missed_fragment = fragment
+
     def may_fragment_arrive(self, dist_optimizer: int, fragment: int) -> bool:
         is_sent = self._get_optimizer(dist_optimizer).period.fragment_exchange.check_sent(fragment)
         return is_sent is not False and self.is_host_healthy(dist_optimizer)

@@ -106,6 +106,10 @@ class HostAggregator:
         return self._placement_policy.job.pace
 
     @property
+    def has_lost_peer(self) -> bool:
+        return self._peer_links is not None and self._peer_links.is_any_host_lost(())
+
+    @property
     def host_name(self) -> str:
         return self._topology.host_name(self.rank)
 

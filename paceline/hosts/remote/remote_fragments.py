@@ -7,6 +7,7 @@ the memory that the host's workers share. Without an all-reduce, the fragments w
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from itertools import accumulate
 
 from paceline.core.exchange.periods.fragments import make_fragments
@@ -21,10 +22,11 @@ _MIN_TIMEOUT_S = 30.0
 
 
 class AllReduceFragments(FragmentExchange):
-    def __init__(self, dist_optimizer: RemoteOptimizer, client: RpcClient) -> None:
+    def __init__(self, dist_optimizer: RemoteOptimizer, client: RpcClient, has_lost_peer: Callable[[], bool]) -> None:
         self._dist_optimizer = dist_optimizer
         self._sender = dist_optimizer.sender
         self._client = client
+        self._has_lost_peer = has_lost_peer
         fragments = make_fragments(dist_optimizer.spec.param_layout, client.job.pace.num_fragments)
         # Fragment -> the number of buckets in it and in all earlier fragments.
         self._bucket_counts = [*accumulate(len(fragment.range_by_vector) for fragment in fragments)]
@@ -48,8 +50,9 @@ class AllReduceFragments(FragmentExchange):
                     return memory.worker_slots[self._dist_optimizer.average_slot_rank].gradient
                 if time.monotonic() > deadline_s or not self._may_arrive(fragment):
                     break
+        self._client.notification_stub.report_missed_average(self._dist_optimizer.index, fragment)
         return None
 
     def _may_arrive(self, fragment: int) -> bool:
-        has_failed = self._sender.allreduce is not None and self._sender.allreduce.has_ended
+        has_failed = self._has_lost_peer() or (self._sender.allreduce is not None and self._sender.allreduce.has_ended)
         return not has_failed and self._client.proxy.may_fragment_arrive(self._dist_optimizer.index, fragment)

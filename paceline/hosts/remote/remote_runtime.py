@@ -155,7 +155,9 @@ class RemoteRuntime:
         index = len(self.dist_optimizers) if replaces is None else replaces
         dist_optimizer = RemoteOptimizer(self.client, optimizer, names, sparse_param_ids, index)
         if self.job.pace.num_fragments:
-            dist_optimizer.period.fragment_exchange = AllReduceFragments(dist_optimizer, self.client)
+            dist_optimizer.period.fragment_exchange = AllReduceFragments(
+                dist_optimizer, self.client, lambda: self.state.groups[index].has_lost_peer
+            )
         if self._server_links is not None:
             if replaces is not None:
                 raise ConfigError(
@@ -269,6 +271,9 @@ class RemoteRuntime:
             return False
         if not self.join_run_unless_replaying():
             return False
+        status = self.client.status
+        if dist_optimizer.period.takes_local_steps and status.is_checkpoint_due and not status.loader_epochs:
+            self.proxy.save_before_local_step(index)
         if self.state.standby_checkpointer is not None:
             self.state.standby_checkpointer.snapshot_if_step_repeats(index)
         self._training_loader_indices.update(range(len(self.client.status.loader_epochs)))

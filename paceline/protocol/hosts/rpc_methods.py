@@ -118,6 +118,9 @@ class RuntimeCalls(RuntimeNotifications, Protocol):
 class ProxyNotifications(Protocol):
     """Calls that a remote worker makes to its proxy on the coordinator's host without waiting for an answer."""
 
+    def report_missed_average(self, dist_optimizer: NonNegativeInt, fragment: NonNegativeInt) -> None:
+        """The worker has stopped waiting for this fragment's early average, so the others need not wait either."""
+
     def report_local_step(
         self,
         dist_optimizer: NonNegativeInt,
@@ -311,6 +314,9 @@ class ProxyCalls(ProxyNotifications, Protocol):
     def count_checkpoint_steps(self) -> list[NonNegativeInt] | None: ...
 
     def join_after_replay(self, has_stepped: bool) -> None: ...
+
+    def save_before_local_step(self, dist_optimizer: NonNegativeInt) -> None:
+        """Saves a due checkpoint of a script without a wrapped loader. The step's own report would come too late."""
 
     def may_fragment_arrive(self, dist_optimizer: NonNegativeInt, fragment: NonNegativeInt) -> bool:
         """Returns False if the worker must stop waiting for the early average of a fragment (``--pace overlap``)."""
