@@ -8,6 +8,7 @@ from itertools import product
 
 from tests.combinations.pairwise import Row
 
+OVERLAP_STEPS = 5  # with fewer than four, no average would arrive within a period
 _DDP = {
     "imports": "import torch.distributed as dist",
     "sampler": "sampler=DistributedSampler(samples)",
@@ -59,6 +60,7 @@ DIMENSIONS: dict[str, dict[str, dict[str, str]]] = {
         "downpour": {"PACE": "async:3"},
         "local": {"PACE": "local:3"},
         "diloco": {"PACE": "local:3:nesterov"},
+        "overlap": {"PACE": f"overlap:{OVERLAP_STEPS}", "before_batch": "faults.record_batch(*position, batch)"},
     },
     "hosts": {"1_host": {}, "2_hosts": {}, "5_hosts": {}},
     "servers": {"no_servers": {}, "servers": {"SERVERS": "2"}},
@@ -135,6 +137,7 @@ DIMENSIONS: dict[str, dict[str, dict[str, str]]] = {
         "kill_last": {"fault": "faults.kill_worker"},
     },
     # The epoch of the last fold, and the step in it. At a pace without periods, steps 4 and 5 are like any other.
+    # At overlap, step 4 ends a period and step 5 begins one.
     "moment": {
         "first_step": {"moment": "0, 0"},
         "in_period": {"moment": "2, 4"},
@@ -147,7 +150,7 @@ VALUES = {name: value for values in DIMENSIONS.values() for name, value in value
 
 _PACES = set(DIMENSIONS["pace"])
 UNWRAPPED = {"plain", "ddp", "spawn"}
-SYNCHRONOUS = {"sync", "local", "diloco"}
+SYNCHRONOUS = {"sync", "local", "diloco", "overlap"}
 KILLS = {"kill_first", "kill_last"}
 
 # Pair -> what paceline's error says

@@ -12,6 +12,11 @@ from contextlib import suppress
 from pathlib import Path
 
 IS_RESTARTED = os.path.islink("injected")
+_batches = []
+
+
+def record_batch(epoch, step, batch):
+    _batches.append((epoch, step, batch.tolist()))
 
 
 def inject_once(fault):
@@ -26,6 +31,7 @@ def wait_until_injected():
 
 
 def kill_worker():
+    os.symlink(json.dumps(_batches[-20:]), "last_batches")
     os.kill(os.getpid(), signal.SIGKILL)
 
 

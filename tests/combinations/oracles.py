@@ -1,9 +1,10 @@
 """What the manual promises of a row's results. Each function yields a sentence for each broken promise."""
 
 from collections.abc import Iterator
+from itertools import product
 from typing import Any
 
-from tests.combinations.dimensions import KILLS, SYNCHRONOUS, UNWRAPPED, count_workers, has_leases
+from tests.combinations.dimensions import KILLS, OVERLAP_STEPS, SYNCHRONOUS, UNWRAPPED, count_workers, has_leases
 from tests.combinations.pairwise import Row
 from tests.combinations.script import BATCH_SIZE, EPOCHS, STEPS
 
@@ -21,6 +22,23 @@ def list_inexact_variables(row: Row) -> set[str]:
     """Returns the variables of a restarted script that may differ if the run says so (design/variables.md)."""
     names = {"average", "evaluations"} if row & KILLS else set()
     return names if row & SYNCHRONOUS else names | {"num_steps"}
+
+
+def excuse_unsent_changes(row: Row, results: Results, last_batches: list[tuple[int, int, list[int]]]) -> None:
+    """At overlap, the batches of a dead worker's last full period may be missing from a fragment, unless an early
+    average has followed. Counts these as trained. ``last_batches``: that worker's (epoch, step, samples)."""
+    last_epoch, last_step, _ = last_batches[-1]
+    first_epoch = last_epoch  # since the last early average
+    if "break" in row and row & UNWRAPPED:  # then only a barrier ends a period early
+        first_epoch = 2 if "freezing" in row and "plain" not in row and last_epoch >= 2 else 0
+    elif "in_eval" in row:
+        return
+    num_periods = ((last_epoch - first_epoch) * STEPS + last_step + ("in_eval" in row)) // OVERLAP_STEPS
+    last_fold = max(fold for _, fold in results)
+    halves = [half for (_, fold), result in results.items() if fold == last_fold for half in result["counts"]]
+    for (epoch, step, samples), half in product(last_batches, halves):
+        if num_periods and ((epoch - first_epoch) * STEPS + step) // OVERLAP_STEPS == num_periods - 1:
+            half[epoch] = "".join(max(count, "1") if i in samples else count for i, count in enumerate(half[epoch]))
 
 
 def compare_bits(results: Results, undisturbed: Results) -> Iterator[str]:

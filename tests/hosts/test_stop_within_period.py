@@ -11,7 +11,12 @@ import pytest
 from tests.support.hosts.namespaces import Host
 from tests.support.hosts.ssh_server import SERVER, ssh_server, trust
 from tests.support.processes.runner import Runner
-from tests.support.processes.two_optimizers import Command, assert_each_sample_and_step_counts_once, train
+from tests.support.processes.two_optimizers import (
+    Command,
+    assert_each_sample_and_step_counts_once,
+    assert_first_checkpoint_resumes_exactly,
+    train,
+)
 
 pytestmark = [
     pytest.mark.timeout(400),
@@ -30,11 +35,17 @@ def paceline(hosts: tuple[Host, Host], runner: Runner, tmp_path_factory: pytest.
         yield lambda command, *arguments: start(command, *options, *arguments).end()
 
 
-@pytest.mark.parametrize(("pace", "stops"), [("local:8:nesterov", (11, 16)), ("sync", (11,))])
+@pytest.mark.parametrize(
+    ("pace", "stops"), [("local:8:nesterov", (11, 16)), ("overlap:5", (9, 15, 20)), ("sync", (11,))]
+)
 @pytest.mark.parametrize("script", ["wrap", "ddp"])
 def test_resume_is_bit_exact(script: str, pace: str, stops: tuple[int, ...], paceline: Command, runner: Runner) -> None:
     run = partial(train, paceline, runner.cwd, script, f"--pace {pace}")
     assert run(stops=stops) == run()
+
+
+def test_checkpoint_without_wrapped_loader_is_saved_before_next_local_step(paceline: Command, runner: Runner) -> None:
+    assert_first_checkpoint_resumes_exactly(paceline, runner.cwd, "ddp", "--pace overlap:5 --checkpoint-every 10")
 
 
 @pytest.mark.parametrize("pace", ["async:8", "async"])

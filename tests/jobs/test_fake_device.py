@@ -11,7 +11,7 @@ from torch import nn, optim
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from paceline.core.exchange import data_access
-from paceline.paces import Async, Bounded, Local, Pace, Quorum, Sync
+from paceline.paces import Async, Bounded, Local, Overlap, Pace, Quorum, Sync
 from tests.support.jobs.device_training import PACES, adam, train
 from tests.support.jobs.driver import local_runtime, run_job
 from tests.support.jobs.imitated_device import DEVICE, Gloo, waits
@@ -39,7 +39,7 @@ def test_device_matches_cpu_bitwise(pace: Pace, workers: int, servers: int) -> N
     assert_matches_cpu((DEVICE,), workers=workers, servers=servers, pace=pace)
 
 
-@pytest.mark.parametrize("pace", [Sync(), Local(4), Local(3, outer_momentum=0.5)], ids=str)
+@pytest.mark.parametrize("pace", [Sync(), Local(4), Overlap(5), Local(3, outer_momentum=0.5)], ids=str)
 def test_cpu_and_device_train_together(pace: Pace) -> None:
     assert_matches_cpu(MIXED, pace=pace)
 

@@ -22,6 +22,7 @@ SAMPLES, EPOCHS, KILLS = 1200, 3, 6
         pytest.param("--pace bounded:1", marks=pytest.mark.long),
         pytest.param("--pace async", marks=pytest.mark.long),
         pytest.param("--pace local:4", marks=pytest.mark.long),
+        pytest.param("--pace overlap:5", marks=pytest.mark.long),
         pytest.param("--pace async:4", marks=pytest.mark.long),
         pytest.param("--pace async --assign hash", marks=pytest.mark.long),
         pytest.param("--pace async --servers 2", marks=pytest.mark.long),  # test_scale_servers.py kills servers too
@@ -31,9 +32,9 @@ def test_random_kills_count_each_sample_once_per_epoch(options: str, runner: Run
     given = ["--workers", "3", *options.split()]
     ended = kills.run(runner, *given, samples=SAMPLES, epochs=EPOCHS, kills=KILLS, chance=0.03, seed=1)
     assert ended.code == 0, ended.err
-    assert json.loads((ended.directory / "counts.json").read_text()) == [EPOCHS] * SAMPLES
+    assert kills.read_counts(ended, options.split()[1]) == [EPOCHS] * SAMPLES
     pace = options.split()[1].partition(":")[0]
-    if pace not in ("sync", "local"):  # these do not report a step whose workers were all killed at once
+    if pace not in ("sync", "local", "overlap"):  # these do not report a step whose workers were all killed at once
         assert ended.json_output["samples"] == SAMPLES * EPOCHS
     died = [event for event in ended.events if event.get("kind") == "died"]
     assert died

@@ -2,8 +2,8 @@
 
 At every pace jobs run one after the other, each with several kills at random moments, until so many workers have died
 there, and so many servers where there are any. Where the launcher dies, the job is resumed from its last checkpoint.
-Every sample must have counted exactly once an epoch in every job. Where there are servers, they come and leave
-meanwhile. The last line of each pace is its sum.
+Every sample must have counted exactly once an epoch in every job, except for a dead worker's last period at overlap.
+Where there are servers, they come and leave meanwhile. The last line of each pace is its sum.
 
 Then KILLS jobs run with ``--batches-per-step`` (alone: ``--pace hash``), disturbed at random as in ``hashes.py``. Each
 must end with the hash of one undisturbed worker.
@@ -12,7 +12,6 @@ must end with the hash of one undisturbed worker.
 from __future__ import annotations
 
 import argparse
-import json
 import os
 import signal
 import sys
@@ -33,6 +32,7 @@ CONFIGS = (
     "--pace bounded:1",
     "--pace async",
     "--pace local:4",
+    "--pace overlap:5",
     "--pace async:4",
     "--pace bounded:1 --servers 1 --max-servers 4",
     "--pace async --servers 2 --max-servers 4",
@@ -123,7 +123,7 @@ def run_with_kills(way: str, seed: int) -> tuple[str, Counter[str]]:
             deaths["launcher"] = launchers
             if ended.code:
                 return f"exit {ended.code}: {ended.err[-2000:]}", deaths
-            counts = json.loads((ended.directory / "counts.json").read_text())
+            counts = kills.read_counts(ended, way.split()[1])
             return "" if counts == [EPOCHS] * SAMPLES else f"{sum(c != EPOCHS for c in counts)} counts are off", deaths
         except AssertionError as error:
             return str(error)[-2000:], Counter()

@@ -13,7 +13,7 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 from paceline.core.exchange.periods.fragments import make_fragments
 from paceline.core.params.flat_layout import build_layout
 from paceline.hosts.allreduce import peers
-from paceline.hosts.remote import host_aggregation
+from paceline.hosts.remote import host_aggregation, remote_fragments
 from paceline.paces import parse_pace
 from tests.support.jobs.driver import run_job
 from tests.support.jobs.host_traffic import run_remote_and_local
@@ -148,6 +148,65 @@ def test_load_discards_changes_that_are_in_flight_or_unsent(places, steps):
         return flat(model)
 
     assert all(torch.equal(result, flat(make_model())) for result in run_on(places, body, pace="overlap:5"))
+
+
+@pytest.mark.parametrize("places", [PLACEMENTS["one-host"], PLACEMENTS["2+2+1"]])
+@pytest.mark.parametrize("pace", ["overlap:4", "local:4"])
+def test_weights_loaded_for_evaluation_and_put_back_change_nothing(pace, places):
+    def body(run, evaluated_steps=(2, 3)):
+        model, optimizer = wrap(run, make_model())
+        for step in range(6):
+            take_step(model, optimizer, run.rank, step)
+            if step in evaluated_steps:
+                own = deepcopy(model.state_dict())
+                model.load_state_dict(make_model().state_dict())
+                model.load_state_dict(own)
+        run.barrier()
+        return flat(model).tolist()
+
+    assert run_on(places, body, pace=pace) == run_on(places, lambda run: body(run, ()), pace=pace)
+
+
+@pytest.mark.parametrize("places", [PLACEMENTS["one-host"], PLACEMENTS["3"]])
+def test_period_of_skipped_gradients_sends_earlier_changes(places):
+    def body(run):
+        weights = nn.Parameter(torch.zeros(300))
+        optimizer = run.wrap(optim.SGD([weights], lr=1.0))
+        for step in range(9):
+            weights.grad = torch.full_like(weights, torch.nan if (run.rank, step // 2) == (1, 1) else -3.0)
+            optimizer.step()
+        run.barrier()
+        return weights.tolist()
+
+    assert run_on(places, body, pace="overlap:2") == [pytest.approx([3 * 9 - 2] * 300)] * 3
+
+
+@pytest.mark.slow
+def test_cut_link_between_peers_loses_no_step_and_needs_no_timeout(monkeypatch):
+    send = peers.PeerLinks.send
+
+    def send_or_cut(self, peer, message, payload=None):
+        if (self.rank, peer) == (1, 2) and cuts:
+            self._links[peer].abort(cuts.pop())
+        send(self, peer, message, payload)
+
+    def body(run):
+        weights = nn.Parameter(torch.zeros(30000, dtype=torch.float64))
+        optimizer = run.wrap(optim.SGD([weights], lr=1.0))
+        for step in range(17):
+            if (run.rank, step) == (1, 6):
+                cuts.append("it is cut")
+            weights.grad = torch.full_like(weights, -run.rank)
+            optimizer.step()
+        run.barrier()
+        return weights.detach().clone()
+
+    cuts = []
+    monkeypatch.setattr(peers.PeerLinks, "send", send_or_cut)
+    monkeypatch.setattr(remote_fragments, "_MIN_TIMEOUT_S", float("inf"))
+    for weights in run_on(PLACEMENTS["2+2+1"], body, pace="overlap:5"):
+        torch.testing.assert_close(weights, torch.full_like(weights, 17 * 2))
+    assert not cuts
 
 
 @pytest.mark.parametrize("places", [PLACEMENTS["3"], PLACEMENTS["2+2+1"]])

@@ -5,6 +5,8 @@ What it is worth: whoever dies, whenever, every sample counts exactly once an ep
 
 from __future__ import annotations
 
+import json
+
 from tests.support.processes.runner import CommandResult, Runner
 
 # Where servers can import it.
@@ -172,6 +174,40 @@ AVERAGED_SCRIPT = "from averaged import AveragedCounts\n" + (
     .replace("counts.detach()", "averaged.counts()")
 )
 
+# At ``--pace overlap``, it also lists the samples that are missing. Each worker that dies leaves a list of its batches.
+OVERLAP_SCRIPT = AVERAGED_SCRIPT.replace(
+    "        draw_lots()\n",
+    """\
+        with open(run.directory / f"batches-{os.getpid()}", "a") as file:
+            print([[epoch, number] for number in numbers.tolist()], file=file)
+        draw_lots()
+""",
+).replace(
+    "if run.is_main:\n",
+    """\
+(run.directory / f"batches-{os.getpid()}").unlink(missing_ok=True)
+if run.is_main:
+    (run.directory / "missing.json").write_text(json.dumps((averaged.moments[..., 0] == 0).nonzero().tolist()))
+""",
+)
+
+
+def read_counts(ended: CommandResult, pace: str) -> list[float]:
+    """Returns in how many epochs each sample has counted once. At ``overlap:H``, a death may cost H of that worker's
+    batches, which come before the H or fewer that are trained again. These count too."""
+    counts: list[float] = json.loads((ended.directory / "counts.json").read_text())
+    if pace.startswith("overlap:"):
+        period = int(pace.split(":")[1])
+        missing = json.loads((ended.directory / "missing.json").read_text())
+        excused = set()
+        for path in ended.directory.glob("batches-*"):
+            batches = map(json.loads, path.read_text().splitlines()[-2 * period :])
+            lost = [batch for batch in batches if any(each in missing for each in batch)][:period]
+            excused |= {tuple(each) for batch in lost for each in batch if each in missing}
+        for _, sample in excused:
+            counts[sample] += 1
+    return counts
+
 
 def run(
     runner: Runner,
@@ -190,5 +226,6 @@ def run(
     arguments = [str(samples), str(epochs), str(kills), str(chance), str(seed)]
     arguments += ["launcher"] * launcher + ["wishes"] * scale_servers
     runner.write("averaged.py", AVERAGED_MODULE)
-    script = AVERAGED_SCRIPT if any(option.startswith("local:") for option in options) else SCRIPT
+    words = {option.partition(":")[0] for option in options}
+    script = OVERLAP_SCRIPT if "overlap" in words else AVERAGED_SCRIPT if "local" in words else SCRIPT
     return runner.run(script, "--restarts", "1000", *options, args=arguments)

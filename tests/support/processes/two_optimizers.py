@@ -59,6 +59,7 @@ for epoch in range(2):
         first.step()
         second.step()
         scheduler.step()
+        inject_faults(f"after-{scheduler.last_epoch}")
         moving_average += 0.1 * (net.layers[2].bias.item() - moving_average)
         COLLECTIVE
 result = {"counts": [each.tolist() for each in net.counts], "steps": scheduler.last_epoch, "average": moving_average}
@@ -97,7 +98,19 @@ def train(
         saved = max(ended.directory.glob("checkpoints/step-*"))
         assert "local:" not in options or json.loads((saved / "state.json").read_text())["step"] == step
         arguments = ["resume", *resume.split()]
-    ended = paceline(*arguments)
+    return _read_results(paceline(*arguments), directory)
+
+
+def assert_first_checkpoint_resumes_exactly(paceline: Command, directory: Path, script: str, options: str) -> None:
+    expected = train(paceline, directory, script, f"{options} --keep-checkpoints 9")
+    for later in sorted(directory.glob("runs/*/checkpoints/step-*"))[1:]:
+        shutil.rmtree(later)
+    for path in directory.glob("result-*.json"):
+        path.unlink()
+    assert _read_results(paceline("resume"), directory) == expected
+
+
+def _read_results(ended: CommandResult, directory: Path) -> list[dict[str, Any]]:
     assert ended.code == 0, ended.out + ended.err
     return [json.loads(path.read_text()) for path in sorted(directory.glob("result-*.json"))]
 
