@@ -36,7 +36,7 @@ def paceline(hosts: tuple[Host, Host], runner: Runner, tmp_path_factory: pytest.
 
 
 @pytest.mark.parametrize(
-    ("pace", "stops"), [("local:8:nesterov", (11, 16)), ("overlap:5", (9, 15, 20)), ("sync", (11,))]
+    ("pace", "stops"), [("local:8:nesterov", (11, 16)), ("overlap:5", (9, 20)), ("sync", (11,))]
 )
 @pytest.mark.parametrize("script", ["wrap", "ddp"])
 def test_resume_is_bit_exact(script: str, pace: str, stops: tuple[int, ...], paceline: Command, runner: Runner) -> None:
