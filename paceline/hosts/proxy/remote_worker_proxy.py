@@ -239,5 +239,6 @@ class _RemoteScriptState(ScriptState):
             remote_messages.SetScriptState(send_packed(self._channel.link, "keep", document, tensors), with_rng)
         )
         self._model_buffers.receive_buffers()
-        for dist_optimizer, settings in zip(dist_optimizers, document["settings"], strict=True):
+        # A replayed script joins after its last counted step, so its peer may have more optimizers.
+        for dist_optimizer, settings in zip(dist_optimizers, document["settings"], strict=False):
             dist_optimizer.load_hyperparameters(unpack(settings, tensors))
