@@ -2,7 +2,7 @@
 
 Each half of the model has a *marks* parameter, with one element for each process, epoch and sample. An element stays
 zero until that process's gradient of that sample is applied. So the marks count samples with any optimizer and pace.
-They are float64, which no codec rounds.
+They are float64, which no codec rounds. A row is a sample, so that at overlap its fragment is the same after a restart.
 """
 
 import re
@@ -37,13 +37,13 @@ class Half(nn.Module):
     def __init__(self):
         super().__init__()
         self.layer = nn.Linear(WIDTH, WIDTH)
-        self.marks = nn.Parameter(torch.zeros(2 * WORKERS, MAX_EPOCHS, SAMPLES, dtype=torch.float64))
+        self.marks = nn.Parameter(torch.zeros(SAMPLES, MAX_EPOCHS, 2 * WORKERS, dtype=torch.float64))
 
 class Model(nn.ModuleList):
     def forward(self, batch, process=0, epoch=0):
         hidden = nn.functional.dropout(self[0].layer(INPUTS[batch]).tanh(), 0.1, self.training)
         loss = nn.functional.mse_loss(self[1].layer(hidden), INPUTS[batch])
-        return loss + sum((half.marks - half.marks.detach())[process, epoch, batch].mean() for half in self)
+        return loss + sum((half.marks - half.marks.detach())[batch, epoch, process].mean() for half in self)
 
 def digest(*tensors):
     return hashlib.sha256(b"".join(tensor.detach().numpy().tobytes() for tensor in tensors)).hexdigest()[:12]
@@ -83,8 +83,8 @@ def train(rank, fold):
     $loop
     $after_training
     return dict(
-        weights=digest(*(tensor for half in model for tensor in (*half.layer.parameters(), half.marks.sum(0)))),
-        counts=[["".join(map(str, row)) for row in half.marks.count_nonzero(0).tolist()] for half in model],
+        weights=digest(*(tensor for half in model for tensor in (*half.layer.parameters(), half.marks.sum(2)))),
+        counts=[["".join(map(str, row)) for row in half.marks.count_nonzero(2).T.tolist()] for half in model],
         num_steps=num_steps,
         schedulers=[scheduler.last_epoch for scheduler in schedulers],
         evaluations=evaluations,
