@@ -35,9 +35,7 @@ def paceline(hosts: tuple[Host, Host], runner: Runner, tmp_path_factory: pytest.
         yield lambda command, *arguments: start(command, *options, *arguments).end()
 
 
-@pytest.mark.parametrize(
-    ("pace", "stops"), [("local:8:nesterov", (11, 16)), ("overlap:5", (9, 20)), ("sync", (11,))]
-)
+@pytest.mark.parametrize(("pace", "stops"), [("local:8:nesterov", (11, 16)), ("overlap:5", (9, 20)), ("sync", (11,))])
 @pytest.mark.parametrize("script", ["wrap", "ddp"])
 def test_resume_is_bit_exact(script: str, pace: str, stops: tuple[int, ...], paceline: Command, runner: Runner) -> None:
     run = partial(train, paceline, runner.cwd, script, f"--pace {pace}")

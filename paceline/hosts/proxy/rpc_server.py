@@ -526,6 +526,7 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
                 if (members := each.route.take_new_group())
             },
             optimizers_with_ended_period=ended,
+            are_steps_ignored=runtime.components.fast_forward.are_steps_ignored,
             optimizers_finishing_batch=[*filter(runtime.may_finish_batch, self._proxy_optimizer_by_index)],
             pending_join=epoch_tracker.batches.pending_join,
             gradient_weights=runtime.gradient_weight_by_rank

@@ -272,8 +272,11 @@ class RemoteRuntime:
         if not self.join_run_unless_replaying():
             return False
         status = self.client.status
-        if dist_optimizer.period.takes_local_steps and status.is_checkpoint_due and not status.loader_epochs:
-            self.proxy.save_before_local_step(index)
+        if dist_optimizer.period.takes_local_steps:  # the proxy learns of such a step only after it is taken
+            if status.are_steps_ignored and not self.proxy.join_run_unless_replaying():
+                return False
+            if status.is_checkpoint_due and not status.loader_epochs:
+                self.proxy.save_before_local_step(index)
         if self.state.standby_checkpointer is not None:
             self.state.standby_checkpointer.snapshot_if_step_repeats(index)
         self._training_loader_indices.update(range(len(self.client.status.loader_epochs)))

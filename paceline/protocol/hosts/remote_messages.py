@@ -222,6 +222,7 @@ class RemoteStatus(msgspec.Struct, frozen=True, array_like=True):
     optimizers_with_ended_period: list[int] = []  # those whose local steps were sent during this call
     pending_join: PendingJoin | None = None
     optimizers_finishing_batch: list[int] = []  # optimizers that may step once more, although training has ended
+    are_steps_ignored: bool = False  # True while the script has a dummy batch, or replays batches
 
 
 class RpcResponse(RemoteMessage, frozen=True, tag=3):
