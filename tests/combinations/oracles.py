@@ -24,7 +24,7 @@ def list_inexact_variables(row: Row) -> set[str]:
     return names if row & SYNCHRONOUS else names | {"num_steps"}
 
 
-def excuse_unsent_changes(row: Row, results: Results, last_batches: list[tuple[int, int, list[int]]]) -> None:
+def allow_unsent_changes(row: Row, results: Results, last_batches: list[tuple[int, int, list[int]]]) -> None:
     """At overlap, the batches of a dead worker's last full period may be missing from a fragment, unless an early
     average has followed. Counts these as trained. ``last_batches``: that worker's (epoch, step, samples)."""
     last_epoch, last_step, _ = last_batches[-1]

@@ -103,7 +103,7 @@ def test_row_keeps_promises_after_fault(row: Row, hosts: tuple[Host, ...], tmp_p
         restarted = [event["rank"] for event in ended.events if event.get("kind") == "died"]
         assert restarted == [0 if "kill_first" in row else count_workers(row) - 1]
         if "overlap" in row:
-            oracles.excuse_unsent_changes(row, results, json.loads(os.readlink(tmp_path / "last_batches")))
+            oracles.allow_unsent_changes(row, results, json.loads(os.readlink(tmp_path / "last_batches")))
     else:
         assert ended.info["status"] == "interrupted", ended.out + ended.err
         assert list(ended.directory.glob("checkpoints/step-*")), ended.out + ended.err

@@ -199,12 +199,12 @@ def read_counts(ended: CommandResult, pace: str) -> list[float]:
     if pace.startswith("overlap:"):
         period = int(pace.split(":")[1])
         missing = json.loads((ended.directory / "missing.json").read_text())
-        excused = set()
+        allowed = set()
         for path in ended.directory.glob("batches-*"):
             batches = map(json.loads, path.read_text().splitlines()[-2 * period :])
             lost = [batch for batch in batches if any(each in missing for each in batch)][:period]
-            excused |= {tuple(each) for batch in lost for each in batch if each in missing}
-        for _, sample in excused:
+            allowed |= {tuple(each) for batch in lost for each in batch if each in missing}
+        for _, sample in allowed:
             counts[sample] += 1
     return counts
 
