@@ -62,7 +62,7 @@ def draw_losses(title: str, rows: Mapping[str, Sequence[Score]], path: Path) -> 
     axes.grid(alpha=0.25)
     axes.spines[["top", "right"]].set_visible(False)
     figure.suptitle(title, fontsize=10)
-    figure.legend(loc="outside center right", title="times as soon at the same loss", frameon=False)
+    figure.legend(loc="outside right center", title="times as soon at the same loss", frameon=False)
     figure.savefig(path)
 
 

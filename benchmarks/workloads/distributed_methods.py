@@ -67,7 +67,7 @@ def _diloco(trial: Trial, parts: Parts) -> _Prepared:
     if dist.get_rank() == 0:
         _lighthouse = LighthouseServer(lighthouse_address, min_replicas=num_hosts, heartbeat_timeout_ms=60_000)
     dist.barrier()
-    store = dist.TCPStore(address, 0, is_master=True, wait_for_workers=False)
+    store = dist.TCPStore(address, 0, is_master=True, wait_for_workers=False)  # type: ignore[attr-defined]
     manager = Manager(
         ProcessGroupGloo(),
         parts.model.load_state_dict,

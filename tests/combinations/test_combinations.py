@@ -107,9 +107,14 @@ def test_row_keeps_promises_after_fault(row: Row, hosts: tuple[Host, ...], tmp_p
     else:
         assert ended.info["status"] == "interrupted", ended.out + ended.err
         assert list(ended.directory.glob("checkpoints/step-*")), ended.out + ended.err
+        first_results = load_results(tmp_path)
         for path in tmp_path.glob("result-*.json"):
             path.unlink()
         results = read_results(row, train(row, hosts, tmp_path, resume=ended.directory.name))
+        if "last_step" in row and row & {"local", "diloco", "overlap"} and first_results.keys() == results.keys():
+            # The stop came too late to end the script, so its resume promises only the weights (guarantees.md).
+            assert all(first_results[key]["weights"] == results[key]["weights"] for key in results)
+            results = first_results
         restarted = list(range(count_workers(row)))
     named = names_in_warnings("\n".join(event.get("text", "") for event in ended.events))
     for rank, name in product(restarted, named & oracles.list_inexact_variables(row)):
@@ -149,6 +154,14 @@ def train(row: Row, hosts: tuple[Host, ...], directory: Path, *, resume: str = "
 
 def read_results(row: Row, ended: CommandResult) -> oracles.Results:
     assert (ended.code, ended.info["status"]) == (0, "done"), ended.out + ended.err
-    by_rank = [json.loads((ended.cwd / f"result-{rank}.json").read_text()) for rank in range(count_workers(row))]
-    assert {len(folds) for folds in by_rank} == {2 if "folds" in row else 1}
-    return {(rank, fold): result for rank, folds in enumerate(by_rank) for fold, result in enumerate(folds)}
+    results = load_results(ended.cwd)
+    assert results.keys() == {*product(range(count_workers(row)), range(2 if "folds" in row else 1))}
+    return results
+
+
+def load_results(directory: Path) -> oracles.Results:
+    return {
+        (int(path.stem.removeprefix("result-")), fold): result
+        for path in sorted(directory.glob("result-*.json"))
+        for fold, result in enumerate(json.loads(path.read_text()))
+    }

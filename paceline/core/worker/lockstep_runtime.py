@@ -151,9 +151,12 @@ class LockstepRuntime:
         components = self._components
         is_between_periods = not any(each.period.num_steps for each in components.dist_optimizers)
         try:
-            # A replay continues right after the last step, so it needs the weights from before this average.
-            if is_between_periods and components.context.job.is_ddp_script and not components.termination.finished:
-                components.checkpointer.save_if_due()
+            # A replay continues right after the last step, so its checkpoint must not have this average.
+            if components.context.job.is_ddp_script and not components.termination.finished:
+                if is_between_periods:
+                    components.checkpointer.save_if_due()
+                for dist_optimizer in components.dist_optimizers:
+                    dist_optimizer.period.postpone_stop()
             self._components.local_step_flusher.flush_local_steps()
             self._components.termination.raise_if_interrupted()
         except RankGoneError as error:

@@ -35,7 +35,7 @@ from paceline.core.restart.epoch_hashes import params_fingerprint
 from paceline.core.steps import determinism_errors
 from paceline.core.steps.termination import FinalWeightsWriter
 from paceline.core.worker.scalar_allreduce import ReduceRequest
-from paceline.errors import ConfigError
+from paceline.errors import ConfigError, format_warning
 from paceline.hosts.allreduce.mirror import arithmetic_fingerprint
 from paceline.hosts.allreduce.topology import Topology
 from paceline.hosts.links.describe_optimizer import check_rebuildable, describe_optimizer, state_by_param_index
@@ -55,6 +55,12 @@ from paceline.protocol.batch_claims import BatchClaim
 from paceline.protocol.hosts import mirror_messages
 from paceline.protocol.hosts.regrouping_rules import COORDINATOR_HOST_KEY
 from paceline.protocol.hosts.rpc_methods import PushedGradientsInfo, RpcMethods, make_rpc_stub
+
+_NO_OVERLAP_WARNING = format_warning(
+    "--pace overlap has no all-reduce in this run, so the workers wait for the network at each average",
+    why="the all-reduce needs worker 0 on the coordinator's machine, open ports, no servers and no 16-bit parameters",
+    fix="change one of these, or average less often: --pace local:64",
+)
 
 
 class RemoteRuntime:
@@ -177,6 +183,9 @@ class RemoteRuntime:
                 self.state.groups[index].leave_allreduce(self.dist_optimizers[index])
             placement = mirror_messages.PRIVATE_COPY
             dist_optimizer.allocate_memory(placement)
+        is_first_start = self.client.status.has_joined and replaces is None and self.client.is_multi_host
+        if self.job.pace.num_fragments and is_first_start and not dist_optimizer.sender.is_in_allreduce:
+            self.show_notice(_NO_OVERLAP_WARNING, messages.SHOW_ONCE)
         host_ranks, allreduce_ranks = self.state.groups.first.host_and_allreduce_ranks(dist_optimizer, placement)
         description = describe_optimizer(optimizer, dist_optimizer.spec, sparse_param_ids)
         fingerprint = 0 if self.client.status.has_joined else params_fingerprint(dist_optimizer.parameters)

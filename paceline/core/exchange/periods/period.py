@@ -125,6 +125,11 @@ class Period:
         """Makes the next synchronization the run's last."""
         self._totals = replace(self._totals, action_after_step=ACTION_STOP)
 
+    def postpone_stop(self) -> None:
+        """Leaves a requested stop to the next step."""
+        if self._totals.action_after_step == ACTION_STOP:
+            self._totals = replace(self._totals, action_after_step=ACTION_CONTINUE)
+
     def after_pull(self) -> None:
         """Called when the shared parameters have been copied into the script's model."""
 
