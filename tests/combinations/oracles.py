@@ -4,6 +4,8 @@ from collections.abc import Iterator
 from itertools import product
 from typing import Any
 
+import pytest
+
 from tests.combinations.dimensions import KILLS, OVERLAP_STEPS, SYNCHRONOUS, UNWRAPPED, count_workers, has_leases
 from tests.combinations.pairwise import Row
 from tests.combinations.script import BATCH_SIZE, EPOCHS, STEPS
@@ -12,7 +14,7 @@ Results = dict[tuple[int, int], dict[str, Any]]  # by rank and fold
 
 
 def is_repeatable(row: Row) -> bool:
-    """True if the run must end with the bits of an undisturbed one (faults.md, torchrun-scripts.md)."""
+    """True if the run must end with the results of an undisturbed one (faults.md, torchrun-scripts.md)."""
     if row & {"balance", "codec"}:
         return False
     return bool(row & UNWRAPPED and "sync" in row if row & KILLS else row & SYNCHRONOUS)
@@ -41,10 +43,23 @@ def allow_unsent_changes(row: Row, results: Results, last_batches: list[tuple[in
             half[epoch] = "".join(max(count, "1") if i in samples else count for i, count in enumerate(half[epoch]))
 
 
-def compare_bits(results: Results, undisturbed: Results) -> Iterator[str]:
+def compare_with_undisturbed(row: Row, results: Results, undisturbed: Results) -> Iterator[str]:
+    """Compares bits, except after a kill on five hosts: the star adds in another order than a ring (guarantees.md)."""
+    last_fold = max(fold for _, fold in results)
     for (rank, fold), result in results.items():
-        if names := [name for name in result if result[name] != undisturbed[rank, fold][name]]:
+        expected = undisturbed[rank, fold]
+        if "5_hosts" in row and row & KILLS and fold == last_fold:
+            expected = _allow_rounding(expected)
+        if names := [name for name in result if name in expected and result[name] != expected[name]]:
             yield f"worker {rank}, fold {fold}: not as in the undisturbed run: {names}"
+
+
+def _allow_rounding(result: dict[str, Any]) -> dict[str, Any]:
+    """Returns the result without its hashes, and with tolerances for float32. A step moves a weight by about 1e-3."""
+    return {name: value for name, value in result.items() if name not in {"weights", "average", "frozen"}} | {
+        "weight_sums": pytest.approx(result["weight_sums"], abs=1e-5),
+        "evaluations": [pytest.approx(evaluation, rel=1e-6) for evaluation in result["evaluations"]],
+    }
 
 
 def check_counts(row: Row, results: Results) -> Iterator[str]:

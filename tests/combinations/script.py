@@ -84,6 +84,7 @@ def train(rank, fold):
     $after_training
     return dict(
         weights=digest(*(tensor for half in model for tensor in (*half.layer.parameters(), half.marks.sum(2)))),
+        weight_sums=torch.cat([half.layer.weight.detach().sum(1) for half in model])[::8].tolist(),
         counts=[["".join(map(str, row)) for row in half.marks.count_nonzero(2).T.tolist()] for half in model],
         num_steps=num_steps,
         schedulers=[scheduler.last_epoch for scheduler in schedulers],

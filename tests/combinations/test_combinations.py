@@ -123,7 +123,7 @@ def test_row_keeps_promises_after_fault(row: Row, hosts: tuple[Host, ...], tmp_p
     if oracles.is_repeatable(row):
         (directory := tmp_path / "undisturbed").mkdir()
         (directory / "injected").symlink_to("nothing")
-        problems += oracles.compare_bits(results, read_results(row, train(row, hosts, directory)))
+        problems += oracles.compare_with_undisturbed(row, results, read_results(row, train(row, hosts, directory)))
     if problems:
         pytest.fail("\n".join([*problems, f"script and output: {tmp_path}"]), pytrace=False)
 
