@@ -172,6 +172,22 @@ def test_each_sample_counts_once_per_epoch_and_model(pace: Pace, servers: int) -
         assert all(torch.equal(counts, torch.full_like(counts, 2)) for counts in found), found
 
 
+@pytest.mark.parametrize("servers", [0, 2])
+def test_full_quorum_averages_all_workers_for_both_optimizers(servers: int) -> None:
+    def body(run: Any) -> Tensors:
+        counts = [nn.Parameter(torch.zeros(30)) for _ in range(2)]
+        *optimizers, loader = run.wrap(*(optim.SGD([count], lr=3.0) for count in counts), DataLoader(range(30)))
+        for sample in loader:
+            (-torch.stack(counts)[:, sample].sum()).backward()
+            for optimizer in optimizers:
+                optimizer.step()
+                optimizer.zero_grad()
+        return [count.detach().clone() for count in counts]
+
+    for counts in run_job(body, workers=3, servers=servers, pace=parse_pace("quorum:3")):
+        torch.testing.assert_close(torch.stack(counts), torch.ones(2, 30))
+
+
 @pytest.mark.parametrize("quorum", [1, 2])
 def test_quorum_gives_each_sample_to_both_optimizers(quorum: int) -> None:
     def body(run: Any) -> Tensors:

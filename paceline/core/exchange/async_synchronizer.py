@@ -18,7 +18,7 @@ from paceline.core.memory.process_lock import InterProcessLock
 from paceline.core.memory.run_state import RunState
 from paceline.paces import Pace
 from paceline.protocol.server_group import server_group_size
-from paceline.protocol.sync_steps import NEVER_STEP, Waiting, check_quorum, check_staleness, is_excluded
+from paceline.protocol.sync_steps import NEVER_STEP, NOT_WAITING, Waiting, check_quorum, check_staleness, is_excluded
 from paceline.protocol.update_log import COPY, LOAD, SAVE, STEP, LogEntry
 
 LogEntryCallback = Callable[[LogEntry], None]  # called under the run's lock for each new log entry with gradients
@@ -57,7 +57,14 @@ class AsyncSynchronizer(Synchronizer):
 
     def _publish_log(self) -> None:
         """Lets other processes read the new log entries. Called just before the run's lock is released."""
-        if self._update_log.publish():
+        log = self._update_log
+        if self._quorum_size and not max(self._run_state.end_status):
+            # The workers of a complete quorum stop waiting now, not when they wake up. Otherwise the first one to reach
+            # another optimizer would step without the rest. This follows the commit: ``wait_state`` has no journal.
+            for entry in map(log.read_entry, range(log.last_published_seq + 1, log.last_appended_seq + 1)):
+                for worker in entry.members if entry.kind == STEP else ():
+                    self._run_state.wait_state[worker] = NOT_WAITING
+        if log.publish():
             self._run_state.notify(self._run_state.any_rank)
 
     @property
