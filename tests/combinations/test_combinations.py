@@ -111,7 +111,8 @@ def test_row_keeps_promises_after_fault(row: Row, hosts: tuple[Host, ...], tmp_p
         for path in tmp_path.glob("result-*.json"):
             path.unlink()
         results = read_results(row, train(row, hosts, tmp_path, resume=ended.directory.name))
-        if "last_step" in row and row & {"local", "diloco", "overlap"} and first_results.keys() == results.keys():
+        may_run_to_end = row & {"local", "diloco", "overlap"} or ("counted" in row and "sync" not in row)
+        if "last_step" in row and may_run_to_end and first_results.keys() == results.keys():
             # The stop came too late to end the script, so its resume promises only the weights (guarantees.md).
             assert all(first_results[key]["weights"] == results[key]["weights"] for key in results)
             results = first_results

@@ -48,6 +48,7 @@ class _SchedulerProgress:
     num_calls_in_batch: int = 0
     streak: int = 0  # number of batches in a row with exactly one ``step()``
     min_streak: int = _MIN_STREAK
+    was_stepped_on_dummy_batch: bool = False
 
     @property
     def is_per_batch(self) -> bool:
@@ -73,6 +74,8 @@ class _LoaderProgress:
     # The steps that ``break`` has left out: in all epochs before ``epoch``, and in the last of these.
     num_left_out: int = 0
     num_left_out_last: int = 0
+    # (epoch, the run's steps in it) if that epoch has just ended, and this restarted process has had no batch yet.
+    missed_epoch_end: tuple[int, int] | None = None
 
 
 class _SavedProgress(msgspec.Struct, frozen=True):
@@ -128,6 +131,9 @@ class LeasedSchedules:
 
     def on_scheduler_step(self, scheduler: LRScheduler) -> bool:
         """Called for the script's ``scheduler.step()``. Returns False if the caller must step the scheduler itself."""
+        for each in () if self._open_loaders or self._is_stepping else self._progress_by_loader.values():
+            if each.missed_epoch_end is not None and id(scheduler) in each.schedulers:
+                each.schedulers[id(scheduler)].was_stepped_on_dummy_batch = True
         if not self._open_loaders or self._is_stepping:  # a scheduler may step others, as ``SequentialLR`` does
             return False
         progress = self._progress_by_loader[loader := self._open_loaders[-1]]
@@ -190,15 +196,27 @@ class LeasedSchedules:
             self._add_lag(progress, position)
         self._add_new_schedulers(loader)
         progress.epoch = epoch
+        progress.missed_epoch_end = None
         progress.batch_position = progress.position
         progress.is_in_batch = True
         self._open_loaders = [*(other for other in self._open_loaders if other != loader), loader]
 
     def on_batches_exhausted(self, loader: int, *, is_epoch_over: bool) -> None:
         """Called when no batch is left for this worker, and again when none is left for any worker."""
+        if (progress := self._progress_by_loader.get(loader)) is None:
+            return
+        position = (self._run.started_batch_counts(loader)[1] - 1) // self._num_workers + is_epoch_over
         if loader in self._open_loaders:
-            num_started = self._run.started_batch_counts(loader)[1]
-            self._end_batch(self._progress_by_loader[loader], (num_started - 1) // self._num_workers + is_epoch_over)
+            self._end_batch(progress, position)
+        elif is_epoch_over and self._is_restarted and progress.epoch is None:
+            progress.missed_epoch_end = self._run.epoch(loader), position
+
+    def after_epoch(self, loader: int) -> None:
+        """Aligns the schedulers of a restarted worker that got no batch, since no further epoch may follow. Called
+        after the effects of its dummy batch are undone."""
+        if (progress := self._progress_by_loader.get(loader)) is not None and progress.missed_epoch_end is not None:
+            self._align_restored_schedulers(loader, *progress.missed_epoch_end)
+            progress.missed_epoch_end = None
 
     def end_loop(self, loader: int) -> None:
         if loader in self._open_loaders:
@@ -270,7 +288,7 @@ class LeasedSchedules:
 
     def _align_restored_schedulers(self, loader: int, epoch: int, position: int) -> None:
         """Computes how many steps each restored scheduler is behind the run. Called before a restarted worker's first
-        batch.
+        batch, and after each epoch that ends before that batch.
 
         A scheduler is left unchanged if it had skipped batches, or if its step count shows that it does not step once
         per batch.
@@ -297,7 +315,7 @@ class LeasedSchedules:
             if min_steps - _MAX_MISSING_STEPS <= steps <= epoch_start + progress.length:
                 state.lag = epoch_start + position - steps
                 # Treat the scheduler as per-batch if it has stepped on each batch of an epoch, and is still in use.
-                if steps > min_steps > initial_steps:
+                if steps + state.was_stepped_on_dummy_batch > min_steps > initial_steps:
                     state.streak = state.min_streak
                     state.scheduler.optimizer._opt_called = True  # type: ignore[attr-defined]  # else torch warns
                     self._catch_up(state)

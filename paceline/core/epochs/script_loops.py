@@ -361,6 +361,8 @@ class ScriptLoopTracker:
     def end_loop(self, loader: int) -> None:
         self.has_trained |= self.loaders[loader].is_training
         self._report_loop_end(loader, self.loop_calls.end_loop, exited_early=False)
+        if self.loaders[loader].is_leased and not self.finished:
+            self.leased_schedules.after_epoch(loader)
 
     def on_loop_break(self, loader: int) -> None:
         self._report_loop_end(loader, self.loop_calls.on_loop_break, exited_early=True)

@@ -22,6 +22,7 @@ from paceline.core.restart.restart_states import CatchUpState, ReplayState, Snap
 from paceline.core.restart.script_restart import RunConnection, ScriptLoops, ScriptRestart
 from paceline.core.restart.variable_saver import VariableSaver
 from paceline.core.variables.rng_states import global_rng_states
+from paceline.core.variables.saved_variables import SnapshotTimeBudget
 from paceline.protocol.script_loaders import OutermostLoaderLoop
 
 
@@ -94,6 +95,7 @@ class ScriptVariables(VariableHooks):
             runtime.show_notice,
         )
         self.time_budget = self._saver.time_budget
+        self._epoch_start_budget = SnapshotTimeBudget()
         self._thread_id = threading.get_ident()
         self.restart: ScriptRestart = ScriptRestart(runtime, loops, self._saver)
         self._roles = LoaderRoles(runtime, self.restart, loops)
@@ -304,6 +306,11 @@ class ScriptVariables(VariableHooks):
             or (may_follow_evaluation and self._saver.has_unsaved_model_copy())
         ):
             self.restart.save_snapshot(loop)
+        elif not (loop.is_for_loop or loop.num_batches) and self._epoch_start_budget.has_budget_left:
+            # A script that calls ``next`` counts its batches, and would train too long with an earlier epoch's count.
+            start_s = time.monotonic()
+            self.restart.save_snapshot(loop)
+            self._epoch_start_budget.record_snapshot_cost(time.monotonic() - start_s, self._runtime.step_number)
         self._should_save_soon = False
 
     def _can_save_snapshot(self, loop: OutermostLoaderLoop) -> bool:
