@@ -196,6 +196,7 @@ class SimulatedRunState(RunState):
         )
         # For the launcher's watch alone, which is not played; when they are written depends on a clock.
         self.current_batch, self.longest_step_ns = [0] * host.workers, [0] * host.workers
+        self.last_save_ns = [0] * host.workers
         self.wait_state.on_write = host.on_park  # type: ignore[attr-defined]
         self.excluded.on_write = host.on_leave  # type: ignore[attr-defined]
         self.drained_epochs._memory.on_write = host.on_drain  # type: ignore[attr-defined]

@@ -62,5 +62,8 @@ class CheckpointTimer:
     def restart_and_adapt_interval(self, copy_time_s: float) -> None:
         """Called when this worker has copied its part of a checkpoint, which took ``copy_time_s``."""
         self.restart()
+        self.adapt_interval(copy_time_s)
+
+    def adapt_interval(self, copy_time_s: float) -> None:
         if self.is_interval_automatic:
             self._interval_s = min(max(copy_time_s / MAX_SAVE_TIME_FRACTION, MIN_INTERVAL_S), MAX_INTERVAL_S)

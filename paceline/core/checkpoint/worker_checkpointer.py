@@ -88,9 +88,13 @@ class WorkerCheckpointer:
     @property
     def should_request_timed_save(self) -> bool:
         """True if a timed checkpoint is due, and this worker is the lowest training rank, which must request it."""
+        run_state = self._run_state
         if not self._timer.is_due:
             return False
-        run_state = self._run_state
+        if slowest_ns := max(run_state.last_save_ns):  # on a slow link, a remote worker takes far longer than this one
+            self._timer.adapt_interval(slowest_ns / 1e9)
+            if not self._timer.is_due:
+                return False
         if self._timer.is_interval_automatic and any(flags & 1 for flags in run_state.nonfinite_history):
             return False  # training may be diverging: keeps the last good checkpoint
         return all(
@@ -162,7 +166,9 @@ class WorkerCheckpointer:
                 what = f"the checkpoint of step {self._due_checkpoint_step} was not saved: {error.what}"
                 self._context.channel.send(messages.UserNotice(format_warning(what, why=error.why, fix=error.fix)))
             self._has_warned_of_failed_save = self._is_checkpoint_unrequested
-        self._timer.restart_and_adapt_interval(time.monotonic() - start_s + self._embedding_save_time_s)
+        save_s = time.monotonic() - start_s + self._embedding_save_time_s
+        self._run_state.last_save_ns[self._context.rank] = int(save_s * 1e9)
+        self._timer.restart_and_adapt_interval(save_s)
         self._due_checkpoint_id = 0
         self._should_save_shared_state = False
 

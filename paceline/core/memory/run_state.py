@@ -154,6 +154,7 @@ class RunState(TrackedRunState):
     current_batch = _shared_array_field()
     # The longest time that the worker has computed for one step, in nanoseconds.
     longest_step_ns = _shared_array_field()
+    last_save_ns = _shared_array_field()  # how long the worker took for its part of the last checkpoint
     last_gradient_samples = _shared_array_field()  # number of samples in the worker's last gradient
     # In asynchronous training: the total number of samples in the worker's gradients that were applied.
     trained_samples = _journaled_array_field()

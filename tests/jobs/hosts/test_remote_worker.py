@@ -418,3 +418,10 @@ def _plain(options: dict[str, Any]) -> dict[str, Any]:
     from paceline.paces import parse_pace
 
     return options | ({"pace": parse_pace(options["pace"])} if "pace" in options else {})
+
+
+@pytest.mark.parametrize("servers", [1, 0])
+def test_overlap_without_allreduce_warns(launcher_events: list[Any], servers: int) -> None:
+    options = {"workers": 3, "hosts": ("", "b", "c"), "servers": servers, "pace": "overlap:4"}
+    run_job(lambda run: train(run, OPTIMIZER_FACTORIES["adam"]), elsewhere=True, **options)
+    assert any("has no all-reduce" in line for line in user_notices(launcher_events)) == bool(servers)
