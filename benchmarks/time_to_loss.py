@@ -32,7 +32,7 @@ from tests.support.hosts.namespaces import unavailable_reason
 
 class Setting(NamedTuple):
     speeds: tuple[float, ...]
-    batch_ms: float = 50  # long enough for all hosts to share two cores
+    batch_ms: float = 100  # long enough for all hosts to share two cores
     all_reduce_batches: float = 2  # with int4
     round_trip_batches: float = 0
 
@@ -41,9 +41,9 @@ SETTINGS = {
     "equal": Setting((1, 1, 1, 1)),
     "slow": Setting((1, 1, 1, 1), all_reduce_batches=8),
     "latency": Setting((1, 1, 1, 1), round_trip_batches=1),
-    "2211": Setting((2, 2, 1, 1), batch_ms=40),
-    "311": Setting((3, 1, 1), batch_ms=30),
-    "eight": Setting((1,) * 8, batch_ms=100),
+    "2211": Setting((2, 2, 1, 1), batch_ms=80),
+    "311": Setting((3, 1, 1), batch_ms=60),
+    "eight": Setting((1,) * 8, batch_ms=200),
 }
 MODES = {"sync": "sync", "local": "local:64", "async": "async"}
 _MIN_STEPS = 8  # the machine alone also trains for an eighth of the steps

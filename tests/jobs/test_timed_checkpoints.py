@@ -107,3 +107,16 @@ def test_timed_checkpoints_are_off_if_steps_or_none_requested(every: int | str, 
 )
 def test_early_failure_leaves_no_checkpoint(options: dict[str, Any], trained_s: float, is_worth: bool) -> None:
     assert is_worth_saving_on_error(Job("test", **options), trained_s) == is_worth
+
+
+def test_automatic_interval_follows_slowest_workers_part(clock: Clock) -> None:
+    def body(run: Run) -> list[bool]:
+        runtime = local_runtime(run)
+        runtime.context.run_state.last_save_ns[1] = 2 * 10**9
+        requests = []
+        for seconds in () if run.rank else (0, 399, 2):
+            clock.now_s += seconds
+            requests.append(runtime.components.checkpointer.should_request_timed_save)
+        return requests
+
+    assert run_job(body)[0] == [False, False, True]
