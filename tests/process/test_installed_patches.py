@@ -81,6 +81,7 @@ def test_doctor_lists_patches_in_their_order(runner: Runner) -> None:
     assert [record["name"] for record in records if "torch.save" in record["targets"]] == [
         "ATOMIC_SAVE",
         "WRITE_PROTECTION",
+        "TRIAL_END",
     ]
     text = " ".join(runner.paceline("doctor", "--patches").out.split())
     assert all(value in text for record in records for value in (record["when"], record["why"], *record["targets"]))

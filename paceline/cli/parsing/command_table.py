@@ -64,7 +64,7 @@ class Command:
 _SHORT_RUN_DESCRIPTIONS = {
     "--workers": "number of data-parallel workers [default: 2]",
     "--hosts": "machines to use over SSH: localhost,10.0.0.7",
-    "--pace": "sync (default), async, bounded:S, quorum:K, local:H or overlap:H",
+    "--pace": "sync (default), async, local:H, overlap:H, auto, ...",
     "--servers": "number of parameter servers [default: 0]",
     "--layout": "pipeline:S splits the model's layers over S processes",
     "--epochs": "stop after N epochs",
