@@ -27,7 +27,7 @@ class LocalWeightsCheck:
         self._should_check_edits = rank == 0 and job.pace.has_outer_step
         self._has_read_own_weights = False  # True if the last read since the last iteration lacked an average
         if rank == 0 and job.worker_limit > 1 and not job.pace.sends_gradients:
-            _checks.add(self)
+            _checks.append(weakref.ref(self, _checks.remove))
             for name, method in _OBSERVING_METHODS.items():
                 patch_list.SAVED_MODELS.replace(name, method)
 
@@ -65,12 +65,13 @@ class LocalWeightsCheck:
 def _observing(method: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(method)
     def call(module: nn.Module, *args: Any, **kwargs: Any) -> Any:
-        for check in _checks:
-            check.on_model_read(module)
+        for reference in _checks.copy():
+            if (check := reference()) is not None:
+                check.on_model_read(module)
         return method(module, *args, **kwargs)
 
     return call
 
 
-_checks = weakref.WeakSet[LocalWeightsCheck]()
+_checks: list[weakref.ref[LocalWeightsCheck]] = []  # no WeakSet: one thread may add to it while another iterates
 _OBSERVING_METHODS = {name: _observing(getattr(nn.Module, name)) for name in ("_save_to_state_dict", "__getstate__")}
