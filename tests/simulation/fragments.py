@@ -39,12 +39,14 @@ class WatchedFragments(SharedMemoryFragments):
     def receive(self, fragment):
         averages = super().receive(fragment)
         self._claims.met["an early average is missed" if averages is None else "an early average"] += 1
+        step = self._dist_optimizer.step + 1
+        for rank, found in (averages or {}).items():
+            assert found == step, f"worker {self._rank} averages fragment {fragment} of {rank} for {step}: {found}"
         return averages
 
     def _average(self, fragment, ranks):
-        step = self._dist_optimizer.step + 1
+        step_by_rank = {}
         for rank in ranks:
             self._claims.turn()
-            found = self._memory.step_by_fragment.get((rank, fragment))
-            assert found == step, f"worker {self._rank} averages fragment {fragment} of {rank} for {step}: {found}"
-        return {}
+            step_by_rank[rank] = self._memory.step_by_fragment.get((rank, fragment))
+        return step_by_rank
