@@ -253,7 +253,7 @@ class ShardedSampler:
         if order is None:
             return 0
         items = (
-            order.items.tobytes()
+            np.ascontiguousarray(order.items).data
             if isinstance(order.items, np.ndarray)
             else repr(order.items[:_NUM_FINGERPRINT_ITEMS]).encode()
         )
