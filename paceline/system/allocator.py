@@ -14,10 +14,10 @@ from collections.abc import Mapping, MutableMapping
 _TUNABLES_VARIABLE = "GLIBC_TUNABLES"
 # Blocks up to 32 MB (glibc's limit) come from a heap, which keeps up to 256 MB of freed memory. Each larger block gets
 # a new mapping, in huge pages.
-_MMAP_THRESHOLD_BYTES = 2**25
+MMAP_THRESHOLD_BYTES = 2**25
 _TRIM_THRESHOLD_BYTES = 2**28
 _TUNABLES = (
-    f"glibc.malloc.mmap_threshold={_MMAP_THRESHOLD_BYTES}:glibc.malloc.trim_threshold={_TRIM_THRESHOLD_BYTES}"
+    f"glibc.malloc.mmap_threshold={MMAP_THRESHOLD_BYTES}:glibc.malloc.trim_threshold={_TRIM_THRESHOLD_BYTES}"
     ":glibc.malloc.hugetlb=1"
 )
 # options of the C function mallopt
@@ -37,7 +37,7 @@ def retain_freed_memory(environment: Mapping[str, str]) -> None:
     """Makes glibc keep the memory that this process frees, unless the user has configured an allocator."""
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is not None and malloc_environment(environment):
-        mallopt(_MMAP_THRESHOLD, _MMAP_THRESHOLD_BYTES)
+        mallopt(_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES)
         mallopt(_TRIM_THRESHOLD, _TRIM_THRESHOLD_BYTES)
 
 

@@ -15,6 +15,7 @@ from typing import TypeAlias
 import numpy as np
 
 from paceline.system import segment
+from paceline.system.process_memory import count_page_faults
 from paceline.system.system_calls import check_libc_result, libc
 
 ByteRange: TypeAlias = tuple[int, int]  # a range of bytes [start, stop)
@@ -44,10 +45,7 @@ class CopyOnWriteMapping:
     def dirty_ranges(self) -> list[ByteRange]:
         """Returns the byte ranges of the pages that this process has written to. Takes a microsecond if the process has
         had no page fault since the last call."""
-        import resource  # imported late, since Windows does not have it
-
-        usage = resource.getrusage(resource.RUSAGE_SELF)
-        if (faults := usage.ru_minflt + usage.ru_majflt) != self._page_faults_at_last_scan:
+        if (faults := count_page_faults()) != self._page_faults_at_last_scan:
             self._dirty_ranges = self._scan_dirty_ranges()
             self._page_faults_at_last_scan = faults
         return self._dirty_ranges

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import ctypes
+import mmap
 import os
+import re
 from collections.abc import Sequence
 from pathlib import Path
 
 from paceline.system.process_stats import descendant_pids
+from paceline.system.segment import HUGE_PAGE_BYTES
+from paceline.system.system_calls import libc
 
 
 def read_memory_stats(process: int | str = "self", file: str = "status") -> dict[str, int]:
@@ -45,3 +49,24 @@ def return_freed_memory_to_os() -> None:
     trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
     if trim is not None:
         trim(0)
+
+
+def discard_huge_pages(address: int, size_bytes: int) -> int:
+    """Frees the whole huge pages within this range of private memory, whose values are lost. Returns their bytes."""
+    start = -(-address // HUGE_PAGE_BYTES) * HUGE_PAGE_BYTES
+    size = (address + size_bytes - start) // HUGE_PAGE_BYTES * HUGE_PAGE_BYTES
+    return size if size > 0 and libc().madvise(start, size, mmap.MADV_DONTNEED) == 0 else 0
+
+
+def count_page_faults() -> int:
+    import resource  # imported late, since Windows does not have it
+
+    usage = resource.getrusage(resource.RUSAGE_SELF)
+    return usage.ru_minflt + usage.ru_majflt
+
+
+def private_file_mappings() -> list[tuple[range, str]]:
+    """Returns the addresses and the path of each file that this process has mapped copy-on-write."""
+    maps = Path("/proc/self/maps").read_text(errors="surrogateescape")
+    found = re.findall(r"^(\w+)-(\w+) rw-p \w+ \S+ \d+ +(/.*)$", maps, re.MULTILINE)
+    return [(range(int(start, 16), int(stop, 16)), path) for start, stop, path in found]

@@ -55,12 +55,23 @@ def create(name: str, size_bytes: int, per_worker_regions: PerWorkerRegions = ()
 
 def reserve_worker_memory(fd: int, name: str, per_worker_regions: PerWorkerRegions, rank: int) -> None:
     """Reserves the memory of one more worker, whose rank is ``rank``. Raises HostError."""
-    ranges = [
+    _reserve_ranges(fd, name, _worker_ranges(per_worker_regions, rank))
+
+
+def reserve_own_memory(fd: int, memory: MappedMemory, per_worker_regions: PerWorkerRegions, rank: int) -> None:
+    """Reserves the areas of worker ``rank`` in huge pages. Does not check for free memory, since they are reserved
+    already, or the worker has just freed as much. Raises HostError."""
+    ranges = _worker_ranges(per_worker_regions, rank)
+    _allocate_ranges(fd, f"worker {rank}", ranges)
+    use_huge_pages(memory, ranges)
+
+
+def _worker_ranges(per_worker_regions: PerWorkerRegions, rank: int) -> list[tuple[int, int]]:
+    return [
         (start + rank * area_bytes, start + (rank + 1) * area_bytes)
         for start, area_bytes, count in per_worker_regions
         if count
     ]
-    _reserve_ranges(fd, name, ranges)
 
 
 def reserved_ranges(size_bytes: int, per_worker_regions: PerWorkerRegions, num_workers: int) -> list[tuple[int, int]]:
@@ -83,6 +94,11 @@ def _reserve_ranges(fd: int, name: str, ranges: Sequence[tuple[int, int]], total
             "--batches-per-step also once per batch of a step",
             fix="use fewer workers (--workers), a smaller model, or an optimizer with less state, such as SGD",
         )
+    _allocate_ranges(fd, name, ranges, total_bytes)
+
+
+def _allocate_ranges(fd: int, name: str, ranges: Sequence[tuple[int, int]], total_bytes: int = 0) -> None:
+    size_bytes = sum(stop - start for start, stop in ranges)
     try:
         if total_bytes:
             os.ftruncate(fd, total_bytes)

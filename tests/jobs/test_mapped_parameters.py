@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import copy
 import os
+from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
+from safetensors.torch import load_file, save_file
 from torch import nn, optim
 
 from paceline.core.exchange.mapped_parameters import MappedParameters, can_map_parameters
@@ -125,3 +127,17 @@ def test_forked_process_keeps_parameter_snapshot() -> None:
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 1
     mapped.pull(has_stepped=False)
     assert (own == 2.0).all()
+
+
+def test_parameters_in_safetensors_file_are_mapped(tmp_path: Path) -> None:
+    save_file(_MODEL.state_dict(), tmp_path / "blob")
+
+    def body(run: Run) -> torch.Tensor:
+        model = _made()[0]
+        model.load_state_dict(load_file(tmp_path / "blob"), assign=True)
+        model, optimizer = run.wrap(model, optim.SGD(model.parameters(), lr=0.1))
+        assert not local_runtime(run).dist_optimizers[0].replica._copied_param_indices
+        return _train(model, optimizer, 2)
+
+    for found in run_job(body):
+        torch.testing.assert_close(found, _train(*_made(), 2), rtol=0, atol=1e-12)

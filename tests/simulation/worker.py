@@ -462,6 +462,7 @@ class SimulatedReplica:
 
     has_shared_views = True
     mapped_parameters = None
+    mapped_gradients = None
 
     def __init__(
         self,

@@ -21,7 +21,8 @@ from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.exchange.gradient_push import GradientPusher
 from paceline.core.exchange.load_broadcast import LoadedStateBroadcaster
 from paceline.core.exchange.lockstep_synchronizer import LockstepSynchronizer
-from paceline.core.exchange.mapped_parameters import can_map_parameters
+from paceline.core.exchange.mapped_gradients import MappedGradients
+from paceline.core.exchange.mapped_parameters import can_map_parameters, would_mapping_free
 from paceline.core.exchange.process_group_synchronizer import ProcessGroupSynchronizer
 from paceline.core.exchange.process_groups import ReduceBackend
 from paceline.core.exchange.replica import ParameterReplica
@@ -35,8 +36,13 @@ from paceline.core.process.process_context import ProcessContext
 from paceline.errors import format_warning
 from paceline.paces import Pace
 from paceline.protocol import messages
+from paceline.protocol.sync_steps import NORM_IDS_PER_STEP, is_excluded
 from paceline.protocol.update_log import LogEntry
 from paceline.system.copy_on_write import CopyOnWriteMapping
+from paceline.system.process_memory import return_freed_memory_to_os
+
+# From this size of the parameters on, saving copies is worth some time. A worker's process alone takes about as much.
+LARGE_MODEL_BYTES = 64 << 20
 
 
 class DistOptimizer(DistOptimizerBase):
@@ -82,6 +88,16 @@ class DistOptimizer(DistOptimizerBase):
     @property
     def has_pending_load(self) -> bool:
         return self.load_broadcaster.has_pending_load
+
+    @property
+    def is_large(self) -> bool:
+        return self.spec.param_layout.vector_byte_offsets()[""] >= LARGE_MODEL_BYTES
+
+    @property
+    def should_reserve_slots_late(self) -> bool:
+        """True if each worker is to reserve its slot only after it has freed its initial parameters."""
+        is_one_host = not self._should_use_shared_views and self._context.gradient_pusher_class is None
+        return is_one_host and self.is_large and self._pace.averages_gradients and would_mapping_free(self.parameters)
 
     def attach_shared_memory(self, memory: OptimizerMemory, segment_id: int, on_step_entry: LogEntryCallback) -> None:
         """Connects this optimizer to its shared memory.
@@ -156,10 +172,10 @@ class DistOptimizer(DistOptimizerBase):
     def prepare_to_leave(self) -> None:
         """Prepares this worker to leave the run.
 
-        Makes its memory-mapped parameters private copies. With NCCL or gloo, copies the parameters to shared memory if
-        another worker lacks them.
+        Makes its memory-mapped parameters private copies, unless training has ended for all workers. With NCCL or
+        gloo, copies the parameters to shared memory if another worker lacks them.
         """
-        if self.replica.mapped_parameters is not None:
+        if self.replica.mapped_parameters is not None and not self._context.run_state.end_status[self._context.rank]:
             self.replica.mapped_parameters.make_pages_private()
 
     def register_sibling_optimizers(self, dist_optimizers: Sequence[DistOptimizer]) -> None:
@@ -261,8 +277,27 @@ class DistOptimizer(DistOptimizerBase):
         """
         self.synchronizer.refresh_parameters()
         self.replica.bind_to_shared_parameters(None if fd is None else self._map_copy_on_write(fd))
+        if fd is not None and (mapped := self.replica.mapped_parameters) is not None:
+            if self.is_large:
+                return_freed_memory_to_os()  # the script's initial parameters
+                self._map_gradients(fd)
+            if not self._is_awaited_from_first_step:
+                mapped.make_pages_private()
         self._pulled_version = self._latest_version
         self._install_state_dict_hook(self.replica.pull_optimizer_state)
+
+    @property
+    def _is_awaited_from_first_step(self) -> bool:
+        """False if other workers may step without this one, or with its dead predecessor's gradient."""
+        run_state = self._context.run_state
+        rank = self._context.rank
+        return not (run_state.num_deaths[rank] or self.memory.first_step[rank] or is_excluded(rank, run_state))
+
+    def _map_gradients(self, fd: int) -> None:
+        if not self.spec.batches_per_step:
+            gradients = MappedGradients(fd, self._worker_slot, self.spec.param_layout, self.parameters)
+            gradients.is_enabled = self._is_awaited_from_first_step
+            self.replica.mapped_gradients = gradients
 
     def _map_copy_on_write(self, fd: int) -> CopyOnWriteMapping | None:
         """Returns a copy-on-write mapping of the shared parameters, or None if that is impossible or unsafe.
@@ -304,6 +339,8 @@ class DistOptimizer(DistOptimizerBase):
             self._write_parameter_edits(push_seq)
             result = self._sync_and_pull(push)
             self.pusher.reset_after_step()
+            if self.replica.mapped_gradients is not None:
+                self.replica.mapped_gradients.after_step()
             self._version_after_step = self.synchronizer.version
             if result.staleness and self._worker_slot.has_manual_param_edits(push_seq):
                 self._warn_param_edits_lost("the change is lost if another worker's gradient is applied first")
@@ -422,6 +459,10 @@ class DistOptimizer(DistOptimizerBase):
             self._pulled_version = None
         self.replica.wait_for_device()
         self.synchronizer.join()
+        if self.replica.mapped_gradients is not None:
+            # Other workers may still read the slot for a norm that this worker's dead predecessor has requested.
+            norm_step = self.memory.last_norm_request[self._context.rank] // NORM_IDS_PER_STEP
+            self.replica.mapped_gradients.is_enabled = norm_step <= self.step
         self._pull_if_outdated()
 
     def await_slower_workers(self) -> None:

@@ -1,8 +1,8 @@
 """Makes a script's parameters a copy-on-write mapping of the shared ones, so that steps need not copy them back.
 
 This is safe only if no other process writes to the shared parameters while the script runs. That holds at
-``--pace sync`` on one host, for a worker that takes part in every step. Before the worker's first step, when it leaves,
-and before a fork, the parameters are *detached*: every page is a private copy.
+``--pace sync`` on one host, for a worker that takes part in every step. Before a worker joins a running job, when it
+leaves one, and before a fork, the parameters are *detached*: every page is a private copy.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import ctypes
 import os
 from collections.abc import Sequence
+from contextlib import suppress
 from weakref import WeakValueDictionary
 
 import torch
@@ -19,8 +20,10 @@ from torch.autograd.graph import increment_version
 from paceline.core.exchange import data_access
 from paceline.core.memory.worker_slot import tensor_view
 from paceline.core.params.flat_layout import DTYPES_BY_NAME, FlatLayout, load_memcmp
+from paceline.core.process.run_in_fork import is_fork_awaited
 from paceline.system import copy_on_write
 from paceline.system.copy_on_write import ByteRange, CopyOnWriteMapping
+from paceline.system.process_memory import private_file_mappings
 from paceline.system.segment import MappedMemory, mapped_address
 
 
@@ -41,15 +44,16 @@ class MappedParameters:
         self._byte_range_by_param: dict[int, ByteRange] = {}  # index of a mapped parameter -> its bytes in the mapping
         # Indices of the parameters that the script has modified; None if they must be compared again.
         self._edited_param_indices: list[int] | None = None
+        files = private_file_mappings()
         starts = layout.vector_byte_offsets()
         for index, (entry, parameter) in enumerate(zip(layout.entries, parameters, strict=True)):
-            if entry.numel and _is_sole_storage_owner(parameter):
+            if entry.numel and _is_sole_storage_owner(parameter, files):
                 dtype = DTYPES_BY_NAME[entry.dtype]
                 start = starts[entry.vector_name] + entry.offset * dtype.itemsize
                 values = tensor_view(pages.memory, dtype, start, entry.numel)
                 data_access.set_data_untracked(parameter, values.as_strided(entry.shape, entry.stride))
                 self._byte_range_by_param[index] = start, start + entry.numel * dtype.itemsize
-        self.make_pages_private()
+        self.has_script_ended = False
         _mappings_by_id[id(self)] = self
 
     def __contains__(self, index: int) -> bool:
@@ -105,7 +109,14 @@ class MappedParameters:
         increment_version([self._parameters[index] for index in self._byte_range_by_param])
 
     def make_pages_private(self) -> None:
-        self._copy_on_write_mapping.make_all_pages_private()
+        if not self.has_script_ended:
+            self._copy_on_write_mapping.make_all_pages_private()
+
+
+def mark_script_ended() -> None:
+    """Records that the script and its exit handlers have ended, so that nothing needs a copy of the parameters."""
+    for mapping in _live_mappings():
+        mapping.has_script_ended = True
 
 
 def can_map_parameters() -> bool:
@@ -114,7 +125,13 @@ def can_map_parameters() -> bool:
     return hasattr(torch._C, "_storage_Use_Count") and copy_on_write.is_supported()
 
 
-def _is_sole_storage_owner(parameter: nn.Parameter) -> bool:
+def would_mapping_free(parameters: Sequence[nn.Parameter]) -> bool:
+    """True if mapping these parameters frees nearly all the memory that they have now."""
+    freed_bytes = (p.nbytes for p in parameters if _is_sole_storage_owner(p, ()) and not _is_parameter_mapped(p))
+    return can_map_parameters() and sum(freed_bytes) > 0.9 * sum(parameter.nbytes for parameter in parameters)
+
+
+def _is_sole_storage_owner(parameter: nn.Parameter, files: Sequence[tuple[range, str]]) -> bool:
     if type(parameter) is not nn.Parameter or not parameter.is_cpu:
         return False
     storage = parameter.untyped_storage()
@@ -125,9 +142,19 @@ def _is_sole_storage_owner(parameter: nn.Parameter) -> bool:
     return (
         use_count == 2
         and fills_storage
-        and (storage.resizable() or _is_parameter_mapped(parameter))
+        and (storage.resizable() or _is_parameter_mapped(parameter) or _is_in_safetensors_file(parameter, files))
         and not storage.is_shared()
     )
+
+
+def _is_in_safetensors_file(parameter: nn.Parameter, files: Sequence[tuple[range, str]]) -> bool:
+    """True if the parameter is still in the file that it was loaded from, as after ``from_pretrained``. Goes by the
+    start of the header, since files in Hugging Face's cache have no suffix."""
+    address = parameter.data_ptr()
+    for path in (path for addresses, path in files if address in addresses and os.path.isfile(path)):
+        with suppress(OSError), open(path, "rb") as file:
+            return file.read(10)[4:] == b'\0\0\0\0{"'
+    return False
 
 
 def _is_parameter_mapped(parameter: nn.Parameter) -> bool:
@@ -148,7 +175,7 @@ def _live_mappings() -> list[MappedParameters]:
 def _make_all_mappings_private() -> None:
     """Makes all mapped parameters private copies before a fork, so that later steps do not change the child process's
     parameters."""
-    for mapping in _live_mappings():
+    for mapping in () if is_fork_awaited.get() else _live_mappings():
         mapping.make_pages_private()
 
 

@@ -20,6 +20,7 @@ import torch
 from torch import nn, optim
 
 from paceline.core.exchange import data_access
+from paceline.core.exchange.mapped_gradients import MappedGradients
 from paceline.core.exchange.mapped_parameters import MappedParameters
 from paceline.core.exchange.norms import dense_or_sparse_values, densify, is_finite, per_tensor_norms, total_norm
 from paceline.core.memory.optimizer_layout import OptimizerSpec
@@ -98,6 +99,7 @@ class ParameterReplica:
         ]
         self._layout = spec.param_layout
         self.mapped_parameters: MappedParameters | None = None
+        self.mapped_gradients: MappedGradients | None = None
         # Native code that copies gradients and skips blocks of zeros; None: torch copies them.
         self._native_gradient_writer: GradientWriter | None = None
         # Clears "this block is all zeros" flags that a dead worker may have left.
@@ -347,6 +349,10 @@ class ParameterReplica:
         parameter.
         """
         gradients = self._checked_gradients()
+        if self.mapped_gradients is not None:
+            self._has_grad_mask = b""  # a backward pass may have written where the last step had no gradient
+            for index in self.mapped_gradients.prepare_write(gradients):
+                gradients[index] = self._dense_grad_views[index]
         params: Collection[int] = self._dense_grad_views
         vectors = self._dense_vector_names
         are_finite = not self.nonfinite_embedding_names

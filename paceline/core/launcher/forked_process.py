@@ -22,6 +22,7 @@ import torch
 from paceline.core.advice.unwrapped_optimizers import warn_if_script_never_wraps
 from paceline.core.data.repeatable_streams import seed_hugging_face_streams
 from paceline.core.data.seeds import seed_all
+from paceline.core.exchange.mapped_parameters import mark_script_ended
 from paceline.core.exchange.parameter_server import run_parameter_server
 from paceline.core.launcher.emergency_checkpoint import checkpoint_after_error
 from paceline.core.memory.channel import Channel, ChannelClosedError
@@ -150,6 +151,7 @@ def _run_worker_script(forked: ForkArguments) -> None:
             report_script_error_exit(context, exit_request.code)
             raise
     run_exit_handlers()
+    mark_script_ended()
     _report_script_finished(context)
 
 

@@ -57,6 +57,8 @@ class GradientSlot:
             param: tensor_view(buffer, torch.int64, offset, spec.param_layout.entries[param].num_sparse_rows + 1)
             for param, offset in layout.sparse_index_offsets.items()
         }
+        # Offset of the gradient in the optimizer's shared memory, in bytes.
+        self.gradient_offset = layout.slots_offset + slot_index * layout.slot_bytes + layout.gradient_offset
         # Flat vectors, padded with zeros.
         self.gradient = vector_views(buffer, layout.gradient_offset, spec.param_layout.vector_sizes)
         # A flag for each fixed-size chunk of the float32 gradient: 1 if the chunk is known to be all zeros

@@ -14,6 +14,7 @@ from functools import cache
 from zlib import crc32
 
 import msgspec
+import numpy as np
 import torch
 from torch import nn, optim
 from torch._subclasses import FakeTensor
@@ -169,7 +170,11 @@ def is_bitwise_equal(a: torch.Tensor, b: torch.Tensor) -> bool:
 
 def checksum(tensor: torch.Tensor) -> int:
     flat = tensor.detach().cpu().contiguous().view(-1)
-    return crc32(flat.view(torch.uint8).numpy().data) if flat.numel() else 0
+    if not flat.numel():
+        return 0
+    data = flat.view(torch.uint8)
+    # ``numpy()`` marks the storage as not resizable, and ``mapped_parameters.py`` would then keep a private copy.
+    return crc32((np.from_dlpack(data) if type(data) is torch.Tensor else data.numpy()).data)
 
 
 @cache

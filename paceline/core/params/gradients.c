@@ -20,7 +20,7 @@ typedef struct {
     int64_t size;
 } Place;
 
-/* Copies `size` values of one block. Returns the bit pattern of the largest magnitude. */
+/* Copies `size` values of one block, unless they are in place. Returns the bit pattern of the largest magnitude. */
 INLINE uint32_t write_block(uint32_t *to, uint8_t *is_zero, const uint32_t *from, int64_t size)
 {
     uint32_t any = 0, highest = 0;
@@ -35,10 +35,12 @@ INLINE uint32_t write_block(uint32_t *to, uint8_t *is_zero, const uint32_t *from
     if (*is_zero)
         *is_zero = 0;
     atomic_signal_fence(memory_order_seq_cst);
-    for (int64_t i = 0; any && i < BLOCK; i += 16)
-        __builtin_prefetch(to + AHEAD + i, 1);
-    for (int64_t i = 0; i < size; i++)
-        to[i] = from[i];
+    if (to != from) {
+        for (int64_t i = 0; any && i < BLOCK; i += 16)
+            __builtin_prefetch(to + AHEAD + i, 1);
+        for (int64_t i = 0; i < size; i++)
+            to[i] = from[i];
+    }
     atomic_signal_fence(memory_order_seq_cst);
     if (!any)
         *is_zero = 1;

@@ -18,6 +18,7 @@ import time
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass
 from multiprocessing import Pipe
 from multiprocessing.connection import wait
@@ -43,6 +44,8 @@ _SCRIPT_IDLE_S = 2.0
 _POLL_INTERVAL_S = 0.5
 _MAX_REASON_BYTES = 300
 _failure_reason_fd = -1  # in a forked copy and its children: the file that ``exit_fork_with_reason`` writes to
+# True during a fork whose parent waits until the child has ended. The child then needs no copy of shared tensors.
+is_fork_awaited = ContextVar("is_fork_awaited", default=False)
 
 T = TypeVar("T")
 
@@ -190,9 +193,15 @@ def exit_fork_with_reason(reason: str, *, has_isolation_failed: bool = False) ->
 
 
 def fork_with_pipe() -> tuple[int, int]:
-    """Forks this process. Returns the PID, or 0 in the new process, and this process's end of a pipe between them."""
+    """Forks this process. Returns the PID, or 0 in the new process, and this process's end of a pipe between them.
+    The parent must not train until the new process has ended."""
     receiver, sender = os.pipe()
-    if pid := _fork(die_with_parent):
+    token = is_fork_awaited.set(True)
+    try:
+        pid = _fork(die_with_parent)
+    finally:
+        is_fork_awaited.reset(token)
+    if pid:
         os.close(sender)
         return pid, receiver
     try:

@@ -39,6 +39,7 @@ from paceline.core.worker.local_runtime import LocalRuntime
 from paceline.core.worker.worker import Worker
 from paceline.errors import ConfigError, format_warning
 from paceline.extensions.first_step.fork_isolation import exit_fork_with_error, isolate_fork
+from paceline.extensions.first_step.fork_turns import take_turn_to_fork
 from paceline.extensions.first_step.forked_script import (
     BATCH_NORM_CLASS,
     EVAL_LOOP_REASON,
@@ -153,7 +154,8 @@ class FirstStepCheck:
         if self._has_stepped and not is_recheck and not is_any_model_training(self._models):
             # Skip loops in eval mode, but only after the first step: until then, model.train() may still follow.
             return None
-        result = self._run_check_in_fork(sharder)
+        with take_turn_to_fork(self._worker):
+            result = self._run_check_in_fork(sharder)
         if not isinstance(result, FirstStepResult):
             return result
         if is_recheck:

@@ -82,7 +82,8 @@ def random_projection(tensor: Tensor) -> list[float]:
             .tolist()
         )
     values = tensor.flatten()
-    rows = nn.functional.pad(values, (0, -len(values) % PROJECTION_SIZE)).view(-1, PROJECTION_SIZE)
+    padding = -len(values) % PROJECTION_SIZE
+    rows = (nn.functional.pad(values, (0, padding)) if padding else values.contiguous()).view(-1, PROJECTION_SIZE)
     rows = rows.double() if len(rows) < 1000 or rows.dtype == torch.float64 else rows.float()
     return (_random_signs(len(rows)).to(rows.dtype) @ rows).tolist()
 

@@ -29,6 +29,7 @@ from paceline.core.worker.local_runtime import LocalRuntime
 from paceline.core.worker.worker import Worker
 from paceline.extensions.first_step.first_step_check import RECHECK_EPOCHS, FirstStepCheck
 from paceline.extensions.first_step.fork_isolation import exit_fork_with_error, isolate_fork
+from paceline.extensions.first_step.fork_turns import take_turn_to_fork
 from paceline.extensions.first_step.forked_script import (
     ForkGradientRecorder,
     cannot_fork_reason,
@@ -85,7 +86,7 @@ class ReplicaConsistencyCheck:
         if cannot_fork_reason(self._worker, sharder) or not is_any_model_training(self._models):
             return None
         try:
-            with forked_script_copy() as fork:
+            with take_turn_to_fork(self._worker), forked_script_copy() as fork:
                 if not fork.pid:
                     return self._isolate_fork_and_feed_batches(sharder, fork)
                 response = fork.wait_for_result(time.monotonic() + _TIMEOUT_S)
