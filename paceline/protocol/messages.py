@@ -37,6 +37,7 @@ class RequestMemory(Message, frozen=True, tag=1):
     per_worker_regions: tuple[tuple[int, int, int], ...] = ()
     call_site: str = ""  # where the script made the call, such as ``run.wrap at train.py:41``
     wrapped: Wrapped | None = None  # for "exchange": the event to log; the launcher sets its time and size
+    is_reserved_by_workers: bool = False  # True if each worker reserves its own areas of ``per_worker_regions``
 
 
 # Reserved call number with which a worker can request the shared memory for run.sum at any time.

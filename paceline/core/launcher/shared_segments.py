@@ -34,9 +34,8 @@ class SharedSegments:
         if request.kind == "barrier" and self._barrier_segment_fd >= 0:
             self._segment_by_collective_id[memory.collective_id] = memory, self._barrier_segment_fd
             return
-        fd = segment.create(
-            request.description, request.size_bytes, request.per_worker_regions, self._run_state.rank_limit
-        )
+        num_workers = 0 if request.is_reserved_by_workers else self._run_state.rank_limit
+        fd = segment.create(request.description, request.size_bytes, request.per_worker_regions, num_workers)
         self._segment_by_collective_id[memory.collective_id] = memory, fd
         if request.kind == "barrier":
             self._barrier_segment_fd = fd
@@ -55,8 +54,10 @@ class SharedSegments:
             segment.reserve_worker_memory(fd, f"worker {rank}", memory.per_worker_regions, rank)
 
     def size_bytes(self, seq: int) -> int:
-        """Returns how much shared memory is allocated now for collective call ``seq``."""
-        return os.fstat(self._segment_by_collective_id[seq][1]).st_blocks * 512
+        """Returns how much shared memory collective call ``seq`` reserves for the current workers."""
+        memory, fd = self._segment_by_collective_id[seq]
+        ranges = segment.reserved_ranges(os.fstat(fd).st_size, memory.per_worker_regions, self._run_state.rank_limit)
+        return sum(stop - start for start, stop in ranges)
 
     def close(self) -> None:
         for fd in {fd for _, fd in self._segment_by_collective_id.values()}:

@@ -73,6 +73,7 @@ class Collectives:
         *,
         keep_descriptor: bool = False,
         wrapped: Wrapped | None = None,
+        is_reserved_by_workers: bool = False,
     ) -> tuple[Any, bytes]:
         """Allocates memory that all workers share. Returns it and the ``spec`` bytes that worker 0 has passed.
 
@@ -94,6 +95,7 @@ class Collectives:
                 per_worker_regions,
                 self._get_call_site(),
                 wrapped,
+                is_reserved_by_workers,
             )
         )
         # Mark this worker as waiting, so that other workers' steps do not wait for it. A restarted worker that has not
@@ -257,15 +259,24 @@ class Collectives:
         data = msgspec.msgpack.encode(spec)
         size = size_bytes(spec)
         regions = lazily_reserved_regions(spec)
+        is_late = dist_optimizer.should_reserve_slots_late
         memory, first = self.allocate_shared(
-            "exchange", data, size, description, regions, keep_descriptor=True, wrapped=wrapped
+            "exchange",
+            data,
+            size,
+            description,
+            regions,
+            keep_descriptor=True,
+            wrapped=wrapped,
+            is_reserved_by_workers=is_late,
         )
         try:
             check_spec_matches(spec, first, self._rank, is_restarted=not self.has_joined_run)
             dist_optimizer.attach_shared_memory(OptimizerMemory(memory, spec), self.last_collective_id, on_log_entry)
             on_attached()  # from now on, this worker may have to finish a dead worker's update in this memory
             if not self._wait_for_initial_values():
-                segment.use_huge_pages(memory, segment.reserved_ranges(size, regions, self._run_state.rank_limit))
+                num_slots = 0 if is_late else self._run_state.rank_limit
+                segment.use_huge_pages(memory, segment.reserved_ranges(size, regions, num_slots))
                 if fetch is not None:
                     fetch()
                 resumed = checkpoint()
@@ -282,6 +293,8 @@ class Collectives:
                     dist_optimizer.load_checkpoint_counters(counters)
                 self._mark_shared_memory_filled()
             dist_optimizer.pull_initial_parameters(self.open_memory_fd)
+            if is_late:
+                segment.reserve_own_memory(self.open_memory_fd, memory, regions, self._rank)
         finally:
             if not self.should_keep_memory_fd_open:
                 os.close(self.open_memory_fd)
