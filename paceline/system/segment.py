@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import TypeAlias
 
 from paceline.errors import HostError
-from paceline.system.host_limits import available_memory_bytes
+from paceline.system.host_limits import page_cache_capacity_bytes
 from paceline.system.system_calls import allocate_file_range, errno_error, libc, memfd_create, seal_size
 
 # Parts of shared memory that hold one area per worker, each as (start, bytes per area, number of areas). A worker's
@@ -75,7 +75,7 @@ def reserved_ranges(size_bytes: int, per_worker_regions: PerWorkerRegions, num_w
 
 def _reserve_ranges(fd: int, name: str, ranges: Sequence[tuple[int, int]], total_bytes: int = 0) -> None:
     size_bytes = sum(stop - start for start, stop in ranges)
-    free = available_memory_bytes()
+    free = page_cache_capacity_bytes()  # a checkpoint that was just read may fill the cache
     if size_bytes > free:
         raise HostError(
             f"{name} needs {_format_mb(size_bytes)} of shared memory; this machine has {_format_mb(free)} left",
