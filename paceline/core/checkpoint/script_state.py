@@ -23,7 +23,8 @@ from paceline.core.checkpoint.kept_values import KeptValues, Values
 from paceline.core.checkpoint.script_setup import ResumeSetupChecker
 from paceline.core.exchange.average_buffers import ModelBuffers
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
-from paceline.core.params.packing import TensorsByKey, bytes_to_tensor, pack, unpack
+from paceline.core.memory import spill_files
+from paceline.core.params.packing import TensorsByKey, pack, unpack
 from paceline.core.process import table_scalings
 from paceline.errors import ConfigError
 from paceline.protocol.applied_steps import RecentSteps
@@ -46,7 +47,8 @@ class LocalOptimizerState(schedulers.HasOptimizer, Protocol):
 
     def load_hyperparameters(self, groups: Any) -> None: ...
 
-    def load_local_state(self, state: dict[int, dict[str, Any]]) -> None: ...
+    def load_local_state(self, state: dict[int, dict[str, Any]]) -> None:
+        """Copies ``state``, whose tensors may be read-only."""
 
 
 class ScriptState:
@@ -118,7 +120,7 @@ class ScriptState:
         states = {"random": pack(get_random_states(), tensors, "random")} if with_rng else {}
         if with_rng and (variables := self.take_variable_snapshot()) is not None:
             states[VARIABLES_KEY] = variables[0]
-            tensors[VARIABLES_KEY] = bytes_to_tensor(variables[1])
+            tensors[VARIABLES_KEY] = spill_files.read_only_tensor(variables[1], torch.uint8)
         buffers = [buffer for model in self.model_buffers for _, buffer in model]
         objects = self._non_scheduler_objects()
         return states | {
@@ -185,7 +187,7 @@ class ScriptState:
     ) -> None:
         """Restores only the state of the optimizers that take local steps."""
         for dist_optimizer, local_state in zip(dist_optimizers, document["own"], strict=False):
-            dist_optimizer.load_local_state(unpack(local_state, tensors))
+            dist_optimizer.load_local_state(unpack(local_state, tensors, copy=False))
 
     def continue_periods(
         self, periods: dict[int, dict[str, Any]], dist_optimizers: Sequence[DistOptimizerBase]
@@ -207,7 +209,7 @@ class ScriptState:
             dist_optimizers, document["settings"], document["own"], strict=True
         ):
             dist_optimizer.load_hyperparameters(unpack(settings, tensors))
-            dist_optimizer.load_local_state(unpack(local_state, tensors))
+            dist_optimizer.load_local_state(unpack(local_state, tensors, copy=False))
         if self.setup_checker is not None:
             self.setup_checker.apply_edits_after_restore(document.get("setup"), is_checkpoint="random" in document)
         positions = [(model, index) for model in self.model_buffers for index in range(len(model))]
@@ -223,7 +225,8 @@ class ScriptState:
         tensors: TensorsByKey = {}
         document = self.pack_state(dist_optimizers, tensors)
         states = get_random_states()
-        tensors = {key: tensor.clone() for key, tensor in tensors.items()}
+        copies = spill_files.read_only_copies({key: tensor for key, tensor in tensors.items() if tensor.is_cpu})
+        tensors = {key: copies[key] if key in copies else tensor.clone() for key, tensor in tensors.items()}
         try:
             with schedulers.freeze_schedulers(self.find_schedulers(dist_optimizers)):
                 yield partial(self.load_state, document, tensors, dist_optimizers)

@@ -53,8 +53,6 @@ class Membership:
             self._context.job.batches_per_step and self._context.run_state.num_deaths[self._context.rank]
         )
         self._may_have_state_requests = False  # True if joining workers may be waiting for this script's state
-        # Script state from another worker or a checkpoint, to load with the next batch.
-        self._pending_script_state: SavedWorkerState | None = None
 
     def recover_and_serve_peers(self, poll: Callable[[], object] = lambda: None) -> None:
         """Cleans up after dead workers, and sends this script's state to joining workers. If this worker waits between
@@ -109,7 +107,7 @@ class Membership:
         if not self._may_have_state_requests:
             return
         resumed = self._fast_forward.resume_checkpoint
-        saved_state = self._pending_script_state if self._fast_forward.is_restore_pending else None
+        saved_state = self._fast_forward.pending_script_state if self._fast_forward.is_restore_pending else None
         if resumed is not None:
             saved_state = resumed.worker_state(self._rank, self._dist_optimizers)
         if saved_state is not None or self._fast_forward.is_script_state_current:
@@ -277,7 +275,7 @@ class Membership:
             self._components.script_counters.restore, partial(self._state_transfer.load_state, peer_state)
         )
         if defer:
-            self._pending_script_state = peer_state
+            self._fast_forward.pending_script_state = peer_state
             self._fast_forward.defer_script_state_restore(restore)
         else:
             restore()
@@ -286,7 +284,7 @@ class Membership:
         """Restores the parameters from a checkpoint now, and the script's state with the next batch."""
         saved_state = resumed.worker_state(self._rank, self._dist_optimizers)
         progress = self._progress
-        self._pending_script_state = saved_state
+        self._fast_forward.pending_script_state = saved_state
         if saved_state is not None:
             document, tensors, is_same_rank = saved_state
             loss, samples = document["look"]

@@ -251,6 +251,11 @@ class DistOptimizer(DistOptimizerBase):
         """Copies this worker's parameters and optimizer state to the shared memory. Only worker 0 calls it."""
         self.replica.publish_parameters()
         self.replica.publish_optimizer_state(self.global_optimizer)
+        # The state may consist of read-only views of a checkpoint.
+        if self.has_shared_optimizer_state and self.period.takes_local_steps:
+            self.load_local_state(self.local_state())
+        else:
+            self.global_optimizer.state.clear()
 
     def pull_initial_parameters(self, fd: int | None = None) -> None:
         """Copies the shared parameters to the script's model. Every worker calls it after worker 0 has called

@@ -28,6 +28,7 @@ from paceline.core.memory.worker_slot import GradientSlot, ManualParamEdits
 from paceline.core.params import compiled, optimizers, sparse_gradients
 from paceline.core.params.flat_layout import FlatLayout, is_bitwise_equal, vector_dtype
 from paceline.core.params.gradient_writer import FLOAT32_VECTOR_NAME, GradientWriter
+from paceline.core.params.optimizer_state import SharedOptimizerState
 from paceline.errors import ConfigError
 from paceline.system.copy_on_write import CopyOnWriteMapping
 
@@ -207,7 +208,7 @@ class ParameterReplica:
         state = self._memory.state
         with torch.no_grad():
             states = [
-                {key: _detach_from_shared_memory(value) for key, value in optimizer.state.get(p, {}).items()}
+                {key: _detach_from_shared_memory(value, state) for key, value in optimizer.state.get(p, {}).items()}
                 for p in self.parameters
             ]
             state.clear()
@@ -523,14 +524,12 @@ class ParameterReplica:
                 torch.accelerator.synchronize(device)
 
 
-def _detach_from_shared_memory(value: object) -> object:
-    """Returns ``value``, an item of optimizer state, in a form that stays intact if shared memory is overwritten.
-
-    Clones a CPU tensor, which may be a view of shared memory. Does not clone GPU tensors, which could exhaust the GPU.
-    """
+def _detach_from_shared_memory(value: object, shared: SharedOptimizerState) -> object:
+    """Returns ``value``, an item of optimizer state, in a form that stays intact if shared memory is overwritten."""
     if not isinstance(value, torch.Tensor):
         return value
-    return densify(value.detach().clone() if value.device.type == "cpu" else value.detach())
+    dense = value.detach().to_dense()
+    return dense.clone() if shared.holds(dense) else dense
 
 
 def _has_nonzero(values: torch.Tensor) -> bool:

@@ -192,8 +192,13 @@ class SharedOptimizerState:
 
     def write_param_state(self, param: int, state: dict[str, Any]) -> None:
         """Copies the state of a whole parameter from the user's optimizer to shared memory."""
+        state = dict(state)  # the first block replaces the tensors by views, so later blocks copy only scalars
         for start in self.layout.block_starts(param):
-            self.save_block_state(self._whole_param_slice(param, start), dict(state), keep_shapes=True)
+            self.save_block_state(self._whole_param_slice(param, start), state, keep_shapes=True)
+
+    def holds(self, tensor: torch.Tensor) -> bool:
+        """True if the dense ``tensor`` is a view of this state."""
+        return tensor.is_cpu and 0 <= tensor.data_ptr() - self.block_has_state.data_ptr() < self.layout.size_bytes
 
     def clear(self) -> None:
         self.block_has_state.zero_()

@@ -17,6 +17,7 @@ import msgspec
 import numpy as np
 import torch
 from torch import optim
+from torch.utils import _pytree as pytree
 
 from paceline.core.params.flat_layout import FlatLayout
 from paceline.errors import ConfigError
@@ -191,7 +192,7 @@ def load_optimizer_state(optimizer: optim.Optimizer, states: Iterable[tuple[torc
         optimizer.state[parameter] = {
             key: value.to("cpu" if key == "step" and parameter not in step_on_device else parameter.device, copy=True)
             if isinstance(value, torch.Tensor)
-            else value
+            else pytree.tree_map_only(torch.Tensor, torch.clone, value)
             for key, value in state.items()
         }
 

@@ -73,11 +73,11 @@ def pack(value: Any, tensors: TensorsByKey, path: str) -> Any:
     ) from cause
 
 
-def unpack(document: Any, tensors: TensorsByKey) -> Any:
-    """Returns the value that ``pack`` has converted, with copies of its tensors."""
+def unpack(document: Any, tensors: TensorsByKey, *, copy: bool = True) -> Any:
+    """Returns the value that ``pack`` has converted, with copies of its tensors if ``copy``."""
     match document:
         case list():
-            return [unpack(item, tensors) for item in document]
+            return [unpack(item, tensors, copy=copy) for item in document]
         case {"$": "float", "is": str(text)}:
             return float(text)
         case {"$": "int", "is": str(text)}:
@@ -85,19 +85,19 @@ def unpack(document: Any, tensors: TensorsByKey) -> Any:
         case {"$": "bytes", "is": str(text)}:
             return base64.b85decode(text)
         case {"$": "tensor", "key": str(key)}:
-            return tensors[key].clone()
+            return tensors[key].clone() if copy else tensors[key]
         case {"$": "array", "key": str(key), "dtype": str(dtype)}:
             return tensors[key].numpy().copy().view(_parse_array_dtype(dtype))
         case {"$": "tuple", "is": list(items)}:
-            return tuple(unpack(item, tensors) for item in items)
+            return tuple(unpack(item, tensors, copy=copy) for item in items)
         case {"$": "deque", "is": list(items), "most": int() | None as maxlen}:
-            return deque(unpack(items, tensors), maxlen)
+            return deque(unpack(items, tensors, copy=copy), maxlen)
         case {"$": "counter", "is": dict(counts)}:
-            return Counter(unpack(counts, tensors))
+            return Counter(unpack(counts, tensors, copy=copy))
         case {"$": "pairs", "is": list(pairs)}:
-            return {unpack(key, tensors): unpack(item, tensors) for key, item in pairs}
+            return {unpack(key, tensors, copy=copy): unpack(item, tensors, copy=copy) for key, item in pairs}
         case dict():
-            return {key: unpack(item, tensors) for key, item in document.items()}
+            return {key: unpack(item, tensors, copy=copy) for key, item in document.items()}
     return document
 
 

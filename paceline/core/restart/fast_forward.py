@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from paceline.core.checkpoint.checkpoint_tensors import ResumeCheckpoint
+from paceline.core.checkpoint.checkpoint_tensors import ResumeCheckpoint, SavedWorkerState
 from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.core.memory.run_state import COLLECTIVES_LOADER_ID
 from paceline.core.positions.data_position import epoch_from_epoch_id, loader_from_epoch_id
@@ -36,6 +36,8 @@ class FastForward:
         )
         # True once this worker takes part in the run's steps.
         self.has_joined = not is_joiner and self.resume_checkpoint is None
+        # Script state from another worker or a checkpoint, to load with the next batch.
+        self.pending_script_state: SavedWorkerState | None = None
         self._epochs_to_replay_by_loader: dict[int, int] = {}  # loader -> number of finished epochs left to replay
         self._replayed_epochs_by_loader: dict[int, int] = {}  # loader -> number of epochs that the script has replayed
         # Loader -> kind of epoch being replayed: _EVALUATED, _TRAINED, 0 for none.
@@ -323,6 +325,7 @@ class FastForward:
     def clear_restore_callback(self) -> None:
         """Forgets the callback that restores schedulers after a dummy batch: the script now gets a real batch."""
         self._restore_callback = None
+        self.pending_script_state = None
 
 
 def _is_saved_mid_epoch(loader_state: Mapping[str, Any]) -> bool:

@@ -12,6 +12,8 @@ from contextlib import contextmanager
 
 import torch
 
+from paceline.core.memory.spill_files import read_only_copies
+
 
 class InitialWeights:
     """Swaps the initial and the trained weights. Swaps in place, since the script may keep views of its parameters
@@ -49,7 +51,13 @@ class InitialWeights:
 
     def _exchange(self) -> None:
         self._are_swapped_in = not self._are_swapped_in
-        for index, (parameter, values) in enumerate(self._stored):
-            self._stored[index] = parameter, parameter.detach().to("cpu", copy=True)
-            with torch.no_grad():
+        current = copy_values(parameter for parameter, _ in self._stored)
+        with torch.no_grad():
+            for parameter, values in self._stored:
                 parameter.copy_(values)
+        self._stored = current
+
+
+def copy_values(parameters: Iterable[torch.Tensor]) -> list[tuple[torch.Tensor, torch.Tensor]]:
+    """Returns each parameter with a read-only copy of its values."""
+    return [*read_only_copies({parameter: parameter for parameter in parameters}).items()]

@@ -30,6 +30,7 @@ from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.memory.reduce_buffer import ReduceValues
 from paceline.core.params.optimizers import parameter_set
 from paceline.core.process.sandboxed_run import BATCH_FACTOR_ENV_VAR
+from paceline.core.restart.initial_weights import copy_values
 from paceline.core.steps import clipping
 from paceline.core.steps.sample_weights import ZeroGradTracker
 from paceline.core.steps.stop_points import StopPoints
@@ -132,11 +133,11 @@ class Worker:
         if restart is None or self.job.stages > 1 or not restart.will_loop_over_loader:
             return []
         excluded_ids = sparse_param_ids.union(*(map(id, wrapped.parameters) for wrapped in self.dist_optimizers))
-        return [
-            (parameter, parameter.detach().to("cpu", copy=True))
+        return copy_values(
+            parameter
             for parameter in parameter_set(optimizer)
             if id(parameter) not in excluded_ids and parameter.requires_grad and is_plain_dense(parameter)
-        ]
+        )
 
     def wrap_loader(self, loader: Any, count: CountSamplesFn | None) -> Any:
         """Returns a loader that yields this worker's shard of the batches. All workers must call this together with

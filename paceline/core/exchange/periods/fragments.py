@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import torch
 
 from paceline.core.exchange.periods.period import ReplicaOwner
+from paceline.core.memory.spill_files import read_only_copies
 from paceline.core.params.average import FlatVectors
 from paceline.core.params.flat_layout import FlatLayout, vector_dtype
 
@@ -114,7 +115,7 @@ class FragmentBuffers:
 
     def state_dict(self, *, with_gradient: bool) -> dict[str, Any]:
         return {
-            key: {name: values.clone() for name, values in views.items()}
+            key: read_only_copies(views)
             for key, views in self._views_by_key().items()
             if with_gradient or key == "base"
         }

@@ -7,6 +7,7 @@ from typing import Any
 import torch
 
 from paceline.core.exchange.periods.period import Period
+from paceline.core.memory.spill_files import read_only_copies
 
 
 class LocalSGDPeriod(Period):
@@ -22,8 +23,7 @@ class LocalSGDPeriod(Period):
         return dict(zip(self._owner.replica.parameter_names, self._owner.replica.parameters, strict=True))
 
     def state_dict(self) -> dict[str, Any]:
-        weights = {name: each.detach().to("cpu", copy=True) for name, each in self._parameters_by_name.items()}
-        return super().state_dict() | {"weights": weights}
+        return super().state_dict() | {"weights": read_only_copies(self._parameters_by_name)}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         super().load_state_dict(state)

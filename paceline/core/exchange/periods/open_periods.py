@@ -19,7 +19,8 @@ import torch
 
 from paceline.config import Job
 from paceline.core.exchange.dist_optimizer import DistOptimizer
-from paceline.core.params.packing import TensorsByKey, pack
+from paceline.core.memory.spill_files import read_only_copies
+from paceline.core.params.packing import TensorsByKey, pack, unpack
 from paceline.paces import Pace, parse_pace
 
 PERIOD_FILE_PREFIX = "period-"
@@ -59,14 +60,17 @@ def make_empty_changes(dist_optimizers: Sequence[DistOptimizer], rank: int, pace
 
 
 def _copy_shared_state(dist_optimizer: DistOptimizer) -> dict[str, Any]:
-    return {
+    shared = {
         "steps": dist_optimizer.counters()["steps"],
-        "weights": {name: values.clone() for name, values in dist_optimizer.named_parameter_values()},
+        "weights": dict(dist_optimizer.named_parameter_values()),
         "states": {
-            name: {key: value.clone() for key, value in state.items() if isinstance(value, torch.Tensor)}
+            name: {key: value for key, value in state.items() if isinstance(value, torch.Tensor)}
             for name, state in dist_optimizer.named_optimizer_states()
         },
     }
+    tensors: TensorsByKey = {}
+    document = pack(shared, tensors, "shared")
+    return dict(unpack(document, read_only_copies(tensors), copy=False))
 
 
 def pack_open_periods(periods: OpenPeriods, dist_optimizers: Sequence[DistOptimizer], tensors: TensorsByKey) -> Any:
