@@ -186,11 +186,13 @@ class CheckpointPart(Message, frozen=True, tag=14):
     to shared memory with the tensors.
 
     ``layout`` is msgpack: {file name: {tensor name: (dtype, shape, offset)}} and {file name: JSON}, without suffixes.
+    ``written_files`` names the further descriptors: safetensors files that the process has written directly.
     """
 
     checkpoint_id: int
     step: int
     layout: bytes
+    written_files: tuple[str, ...] = ()
 
 
 class EmbeddingServersStarted(Message, frozen=True, tag=61):

@@ -20,7 +20,7 @@ from unittest.mock import patch
 import msgspec
 
 from paceline.config import Job
-from paceline.core.checkpoint import checkpoint_schedule, worker_checkpointer
+from paceline.core.checkpoint import checkpoint_schedule, part_sender, worker_checkpointer
 from paceline.core.data import lease_table
 from paceline.core.data.batch_sharder import shard_stream_with_sample_counts
 from paceline.core.data.data_shard import DataShard
@@ -646,7 +646,7 @@ class Snapshots:
             channel.send(messages.CheckpointPart(number, step, msgspec.json.encode(documents["state"])))
 
     @staticmethod
-    def pack_to_shared_memory(groups: Any, documents: Any) -> tuple[bytes, int]:
+    def pack_to_shared_memory(groups: Any, documents: Any, *, may_spill: bool) -> tuple[bytes, int]:
         return msgspec.json.encode(documents), os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)
 
     @staticmethod
@@ -733,6 +733,7 @@ def simulated_backend(host: Host, claims: Invariants, ring: int) -> Iterator[Non
         # A schedule that is paused for a minute would otherwise save an automatic checkpoint.
         patch.object(checkpoint_schedule, "time", SimpleNamespace(monotonic=lambda: 0.0)),
         patch.object(state_transfer, "checkpoint_tensors", Snapshots),
+        patch.object(part_sender, "checkpoint_tensors", Snapshots),
         patch.object(worker_checkpointer, "checkpoint_tensors", Snapshots),
         patch.object(fast_forward, "ResumeCheckpoint", lambda *_: Resumed(host.resumed)),
         patch.object(local_runtime, "ResumeCheckpoint", lambda *_: Resumed(host.resumed)),

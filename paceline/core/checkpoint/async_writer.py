@@ -1,6 +1,6 @@
 """Collects the workers' parts of a checkpoint in the launcher, and writes them while training continues.
 
-Each part is in its own shared memory, which no process changes any more. Needs no torch.
+Each part is in its own shared memory or files (``part_sender.py``), which no process changes any more. Needs no torch.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import Any
 import msgspec
 
 from paceline.core.checkpoint.checkpoint_format import EMBEDDING_FILE_PREFIX
-from paceline.core.checkpoint.checkpoints import CheckpointCleanupError, CheckpointStore
+from paceline.core.checkpoint.checkpoints import CheckpointCleanupError, CheckpointStore, UnnamedFile
 from paceline.core.checkpoint.embedding_manifest import EmbeddingManifest, EmbeddingServerHandle
 from paceline.core.checkpoint.missing_workers import (
     LOST_WORKERS_DOCUMENT,
@@ -40,6 +40,7 @@ class _PendingCheckpoint:
     has_model_and_optimizer: bool = False
     step: int = 0
     tensors: dict[str, dict[str, RawTensor]] = field(default_factory=dict)
+    unnamed_files: dict[str, UnnamedFile] = field(default_factory=dict)
     json_documents: dict[str, Any] = field(default_factory=dict)
 
     @property
@@ -81,6 +82,7 @@ class AsyncCheckpointWriter:
         self._last_complete_id = 0
         self._queued_checkpoints = list[_PendingCheckpoint]()
         self._thread: threading.Thread | None = None
+        self._last_started_id = 0
         # Connection to the embedding servers, if the run has any.
         self.embedding_servers: EmbeddingServerHandle | None = None
         self.launcher_json_documents: dict[str, Any] = {}  # the launcher's own JSON files, added to every checkpoint
@@ -89,8 +91,19 @@ class AsyncCheckpointWriter:
         # Callbacks that the writer thread queues, and ``poll`` runs.
         self._pending_reports = deque[Callable[[], None]]()
 
-    def add_worker_part(self, rank: int, part: messages.CheckpointPart, fd: int) -> None:
-        """Adds a worker's part to its checkpoint. ``fd``: the shared memory with the part's tensors; closed here."""
+    @property
+    def last_released_id(self) -> int:
+        """The ID up to which all checkpoints are written or dropped, and so take no memory."""
+        if self._thread is not None:
+            return self._last_started_id - 1
+        return self._queued_checkpoints[0].checkpoint_id - 1 if self._queued_checkpoints else self._last_complete_id
+
+    def add_worker_part(self, rank: int, part: messages.CheckpointPart, fd: int, *file_fds: int) -> None:
+        """Adds a worker's part to its checkpoint. ``fd``: the shared memory with the part's tensors. ``file_fds``: its
+        ``written_files``. Closes all descriptors."""
+        files = {
+            f"{stem}.safetensors": UnnamedFile(each) for stem, each in zip(part.written_files, file_fds, strict=True)
+        }
         try:
             if part.checkpoint_id <= self._last_complete_id:
                 return
@@ -103,6 +116,7 @@ class AsyncCheckpointWriter:
         layout, documents = msgspec.msgpack.decode(part.layout)
         for stem, group in layout.items():
             pending.tensors[stem] = {name: _tensor_view(memory, *location) for name, location in group.items()}
+        pending.unnamed_files |= files
         pending.json_documents |= documents
         if "state" in documents:
             pending.has_model_and_optimizer = True
@@ -141,6 +155,7 @@ class AsyncCheckpointWriter:
             self._pending_reports.popleft()()
         if self._thread is None and self._queued_checkpoints:
             pending = self._queued_checkpoints.pop(0)
+            self._last_started_id = pending.checkpoint_id
             self.before_write(pending.json_documents["state"])
             self._thread = threading.Thread(target=self._write, args=(pending,))
             self._thread.start()
@@ -218,7 +233,9 @@ class AsyncCheckpointWriter:
         store = self._checkpoint_store
         documents = pending.json_documents | self.launcher_json_documents
         if self.embedding_servers is None or EMBEDDING_FILE_PREFIX not in documents:
-            return store.write(pending.step, pending.tensors, documents, is_optional=is_optional)
+            return store.write(
+                pending.step, pending.tensors, documents, is_optional=is_optional, streamed=pending.unnamed_files
+            )
         manifest = msgspec.json.decode(documents[EMBEDDING_FILE_PREFIX], type=EmbeddingManifest)
         with self.embedding_servers.stream_checkpoint_files(
             pending.checkpoint_id, manifest, store.reusable_files()
@@ -229,7 +246,7 @@ class AsyncCheckpointWriter:
                 pending.tensors,
                 documents,
                 is_optional=is_optional,
-                streamed=rows.streamed,
+                streamed={**pending.unnamed_files, **rows.streamed},
                 reused=rows.reused,
             )
 

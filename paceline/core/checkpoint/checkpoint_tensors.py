@@ -13,6 +13,7 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Protocol, TypeAlias
 
@@ -30,16 +31,16 @@ from paceline.core.exchange.periods.open_periods import (
     continues_same_run,
     find_periods_to_continue,
 )
+from paceline.core.memory import spill_files
 from paceline.core.memory.channel import Channel
 from paceline.core.params.flat_layout import DTYPES_BY_NAME, dtype_name, is_active_rows_weight, is_remote
 from paceline.core.params.packing import TensorsByKey
 from paceline.core.params.packing import pack as pack_state
 from paceline.core.params.packing import unpack as unpack_state
-from paceline.errors import ConfigError, HostError
+from paceline.errors import ConfigError
 from paceline.paces import Pace, parse_pace
 from paceline.protocol import messages
 from paceline.system import segment
-from paceline.system.host_limits import available_memory_bytes
 
 # A worker's saved state: (JSON document, tensors, True if it was saved by a worker of the same rank).
 SavedWorkerState: TypeAlias = "tuple[dict[str, Any], TensorsByKey, bool]"
@@ -60,51 +61,52 @@ class CheckpointableOptimizer(Protocol):
 
 
 def send_checkpoint_part(
-    channel: Channel, checkpoint_id: int, step: int, groups: TensorsByFile, documents: Mapping[str, Any]
+    channel: Channel,
+    checkpoint_id: int,
+    step: int,
+    groups: TensorsByFile,
+    documents: Mapping[str, Any],
+    written_files: Mapping[str, int] | None = None,
 ) -> None:
-    """Sends documents and copies of the tensors to the launcher, in new shared memory. Raises HostError."""
+    """Sends documents and copies of the tensors to the launcher, in new shared memory. ``written_files``: descriptors
+    of further files, by name without suffix. Raises HostError."""
+    files = written_files or {}
     layout, fd = pack_to_shared_memory(groups, documents)
     try:
-        channel.send(messages.CheckpointPart(checkpoint_id, step, layout), (fd,))
+        channel.send(messages.CheckpointPart(checkpoint_id, step, layout, tuple(files)), (fd, *files.values()))
     finally:
         os.close(fd)
 
 
-def check_free_memory(groups: TensorsByFile) -> None:
-    """Raises HostError if copies of the tensors would take more than half of the host's free memory."""
-    size_bytes = sum(tensor.numel() * tensor.element_size() for group in groups.values() for tensor in group.values())
-    free_bytes = available_memory_bytes()
-    if 2 * size_bytes > free_bytes:
-        raise HostError(
-            f"a copy in memory needs {size_bytes / 1e6:,.0f} MB, and {free_bytes / 1e6:,.0f} MB are free",
-            why="automatic checkpoints leave half of the free memory to the training",
-            fix="end other programs; or save checkpoints anyway: --checkpoint-every 30m",
-        )
-
-
-def pack_to_shared_memory(groups: TensorsByFile, documents: Mapping[str, Any]) -> tuple[bytes, int]:
-    """Copies tensors to new shared memory. Returns (layout and documents, file descriptor). Raises HostError."""
-    layout: dict[str, dict[str, tuple[str, tuple[int, ...], int]]] = {stem: {} for stem in groups}
-    offset = 0
-    for stem, group in groups.items():
-        for name, tensor in group.items():
-            layout[stem][name] = dtype_name(tensor.dtype, name), tuple(tensor.shape), offset
-            offset += -(-tensor.numel() * tensor.element_size() // 64) * 64
-    fd = segment.create("a checkpoint", offset)
+def pack_to_shared_memory(
+    groups: TensorsByFile, documents: Mapping[str, Any], *, may_spill: bool = False
+) -> tuple[bytes, int]:
+    """Copies tensors to new shared memory. Returns (layout and documents, file descriptor). ``may_spill``: a temporary
+    file backs the memory if it is large. Raises HostError."""
+    tensors = [tensor for group in groups.values() for tensor in group.values()]
+    *offsets, size_bytes = spill_files.aligned_offsets(tensors)
+    starts = iter(offsets)
+    locations = {
+        stem: {name: (dtype_name(each.dtype, name), tuple(each.shape), next(starts)) for name, each in group.items()}
+        for stem, group in groups.items()
+    }
+    encoded = {stem: msgspec.json.encode(document) for stem, document in documents.items()}
+    layout = msgspec.msgpack.encode((locations, encoded))
+    if may_spill and spill_files.is_worth_spilling(tensors):
+        with suppress(OSError):
+            return layout, spill_files.spill(tensors)
+    fd = segment.create("a checkpoint", size_bytes)
     try:
         memory = segment.attach(fd)
         with torch.no_grad():
-            for stem, group in groups.items():
-                for name, tensor in group.items():
-                    if tensor.numel():
-                        start = layout[stem][name][2]
-                        target = torch.frombuffer(memory, dtype=tensor.dtype, offset=start, count=tensor.numel())
-                        target.view(tensor.shape).copy_(tensor)
+            for tensor, start in zip(tensors, offsets, strict=True):
+                if tensor.numel():
+                    target = torch.frombuffer(memory, dtype=tensor.dtype, offset=start, count=tensor.numel())
+                    target.view(tensor.shape).copy_(tensor)
     except BaseException:  # also for KeyboardInterrupt
         os.close(fd)
         raise
-    encoded = {stem: msgspec.json.encode(document) for stem, document in documents.items()}
-    return msgspec.msgpack.encode((layout, encoded)), fd
+    return layout, fd
 
 
 def unpack_from_shared_memory(layout: bytes, fd: int) -> tuple[dict[str, TensorsByKey], dict[str, Any]]:
@@ -180,7 +182,10 @@ def _remote_parameters(dist_optimizer: CheckpointableOptimizer) -> list[tuple[st
 
 class ResumeCheckpoint:
     """The checkpoint from which this run resumes. ``pace``: the synchronization mode of this run. Raises ConfigError if
-    the checkpoint is damaged. With ``job``, undoes a stop's early average if that job can continue the period."""
+    the checkpoint is damaged. With ``job``, undoes a stop's early average if that job can continue the period.
+
+    All tensors that it returns are read-only views of the mapped files.
+    """
 
     def __init__(self, path: Path, pace: Pace, job: Job | None = None) -> None:
         self._checkpoint = CheckpointStore(path.parent.parent).load(path, with_embeddings=False)
@@ -221,7 +226,8 @@ class ResumeCheckpoint:
     def _read_period(self, rank: int, index: int, key: str) -> Any:
         stem = f"{PERIOD_FILE_PREFIX}{rank}"
         periods = self._checkpoint.json_documents.get(stem)
-        return periods and periods[index] and unpack_state(periods[index][key], dict(self._iter_file_tensors(stem)))
+        tensors = dict(self._iter_file_tensors(stem))
+        return periods and periods[index] and unpack_state(periods[index][key], tensors, copy=False)
 
     def has_worker_state(self, rank: int) -> bool:
         return f"worker-{rank}" in self._checkpoint.json_documents
@@ -273,7 +279,7 @@ class ResumeCheckpoint:
             return self._states_by_param_index(self._optimizer_states_by_name(), index, dist_optimizer)
         worker_state = self.worker_state(0, ()) if self._saved_pace.averages_parameters else None
         states: dict[int, TensorsByKey] = (
-            {} if worker_state is None else unpack_state(worker_state[0]["own"][index], worker_state[1])
+            {} if worker_state is None else unpack_state(worker_state[0]["own"][index], worker_state[1], copy=False)
         )
         return states
 
@@ -312,7 +318,7 @@ class ResumeCheckpoint:
         elif self._saved_pace.num_fragments and not self._keeps_unsent_changes:
             periods = (self._read_period(rank, index, "own") for rank in self._period_ranks)
             for name, change in average_unsent_changes(filter(None, periods)).items():
-                values[prefix + name].add_(change)
+                values[prefix + name] = change.add_(values[prefix + name])
         dist_optimizer.load_parameters_and_state(
             [values[name] for name, _ in shapes], [states.get(param_index, {}) for param_index in range(len(shapes))]
         )
@@ -323,12 +329,7 @@ class ResumeCheckpoint:
 
     def _iter_file_tensors(self, stem: str) -> Iterator[tuple[str, torch.Tensor]]:
         for name, (dtype, shape, data) in self._checkpoint.tensors.get(stem, {}).items():
-            kind = DTYPES_BY_NAME[dtype]
-            if raw := bytearray(data):
-                flat = torch.frombuffer(raw, dtype=kind)
-            else:
-                flat = torch.zeros(0, dtype=kind, device="cpu")
-            yield name, flat.view(shape)
+            yield name, spill_files.read_only_tensor(data, DTYPES_BY_NAME[dtype], shape)
 
 
 def _optimizer_key_prefix(index: int) -> str:

@@ -14,7 +14,8 @@ import math
 import os
 import shlex
 import shutil
-from collections.abc import Callable, Collection, Iterable, Mapping
+import weakref
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
@@ -64,6 +65,25 @@ class CheckpointCleanupError(HostError):
     """A checkpoint was saved, but older ones could not be deleted."""
 
 
+class UnnamedFile:
+    """A complete file of a checkpoint, which a worker has written. Closes ``fd`` when the object is deleted."""
+
+    def __init__(self, fd: int) -> None:
+        weakref.finalize(self, os.close, fd)
+        self.fd = fd
+        self.size_bytes = os.fstat(fd).st_size
+
+    @property
+    def chunks(self) -> Iterator[memoryview]:
+        offset = 0
+        while chunk := os.pread(self.fd, CHUNK_BYTES, offset):
+            offset += len(chunk)
+            yield memoryview(chunk)
+
+
+FileContent = StreamedFileContent | UnnamedFile
+
+
 class CheckpointStore:
     """The checkpoints in ``run_directory``. Only the ``keep`` latest stay, and the newest whole one
     (``missing_workers.py``). Only one process at a time may write."""
@@ -85,7 +105,7 @@ class CheckpointStore:
         documents: Mapping[str, Any],
         *,
         is_optional: bool = False,
-        streamed: Mapping[str, StreamedFileContent] | None = None,
+        streamed: Mapping[str, FileContent] | None = None,
         reused: Collection[str] = (),
     ) -> Path:
         """Writes a checkpoint and returns its directory. Blocks until it is on disk; the tensors must not change
@@ -210,7 +230,7 @@ class CheckpointStore:
         return replace(self.load(), tensors={})
 
     def _write_atomically(
-        self, step: int, files: Mapping[str, StreamedFileContent], reused: Collection[str], *, is_optional: bool
+        self, step: int, files: Mapping[str, FileContent], reused: Collection[str], *, is_optional: bool
     ) -> Path:
         """Writes a checkpoint and returns its directory. Keeps all older checkpoints. Raises OSError."""
         if not self.directory.exists():
@@ -221,7 +241,8 @@ class CheckpointStore:
         # Check the free space first: the run's log files are on the same disk, which must not become full.
         existing = self.list_checkpoint_paths()
         size_bytes = _total_size_bytes(files)
-        free_bytes = self._free_bytes()
+        written_bytes = sum(file.size_bytes for file in files.values() if isinstance(file, UnnamedFile))
+        free_bytes = self._free_bytes() + written_bytes
         # Estimated size of the old checkpoints that are deleted once this one is written.
         retired_bytes = size_bytes * max(len(existing) + 1 - self._max_checkpoints, 0)
         if size_bytes > free_bytes or (is_optional and 2 * size_bytes > free_bytes + retired_bytes):
@@ -232,7 +253,7 @@ class CheckpointStore:
         try:
             temporary.mkdir()
             written = {name: self._reuse_file(temporary / name) for name in reused}
-            written |= {name: _write_file(temporary / name, file.chunks) for name, file in files.items()}
+            written |= {name: _link_or_write_file(temporary / name, file) for name, file in files.items()}
             modified_ns = {name: (temporary / name).stat().st_mtime_ns for name in written}
             version = FORMAT_VERSION_WITH_ROWS if any(map(has_embedding_rows, written)) else FORMAT_VERSION
             time = datetime.now().astimezone().isoformat(timespec="seconds")
@@ -346,6 +367,22 @@ def _encode_json_document(file: str, value: Any) -> memoryview:
     return memoryview(text)
 
 
+def _link_or_write_file(path: Path, file: FileContent) -> ManifestEntry:
+    """Creates ``path``, and returns when it is on disk. Raises OSError."""
+    if not isinstance(file, UnnamedFile):
+        return _write_file(path, file.chunks)
+    try:
+        # CPython 3.11 follows the symbolic link only if it gets a ``src_dir_fd``, which an absolute path does not use.
+        os.link(f"/proc/self/fd/{file.fd}", path, src_dir_fd=file.fd)
+    except OSError:  # the file system has no O_TMPFILE, or the checkpoints are on another one
+        return _write_file(path, file.chunks)
+    digest = hashlib.sha256()
+    for chunk in file.chunks:
+        digest.update(chunk)
+    os.fsync(file.fd)
+    return ManifestEntry(file.size_bytes, digest.hexdigest())
+
+
 def _write_file(path: Path, buffers: Iterable[memoryview]) -> ManifestEntry:
     """Writes a new file, and returns when the file is on disk. Raises OSError."""
     digest = hashlib.sha256()
@@ -386,7 +423,7 @@ def fsync_path(path: Path) -> None:
         os.close(descriptor)
 
 
-def _total_size_bytes(files: Mapping[str, StreamedFileContent]) -> int:
+def _total_size_bytes(files: Mapping[str, FileContent]) -> int:
     return sum(file.size_bytes for file in files.values())
 
 

@@ -78,28 +78,38 @@ def encode_to_buffers(
     """Returns the content of a safetensors file as a list of buffers: the header, then the tensors' data, widest dtypes
     first to align all values. ``metadata``: metadata for the header. Raises ConfigError.
     """
-    for name, tensor in group.items():
+    header, names = plan_file(file, {name: (tensor.dtype, tensor.shape) for name, tensor in group.items()}, metadata)
+    buffers = [memoryview(header)]
+    for name in names:
+        tensor = group[name]
+        view = memoryview(tensor.data)
+        view = view.cast("B") if view.nbytes else memoryview(b"")  # an empty memoryview cannot be cast
+        assert len(view) == math.prod(tensor.shape) * DTYPES[tensor.dtype][1], (name, tensor.shape, len(view))
+        buffers.append(view)
+    return buffers
+
+
+def plan_file(
+    file: str, group: Mapping[str, tuple[str, tuple[int, ...]]], metadata: Mapping[str, str] | None = None
+) -> tuple[bytes, list[str]]:
+    """Returns a file's header, and the tensors' names in the order of their data. ``group``: name -> (dtype, shape).
+    Raises ConfigError."""
+    for name, (dtype, _) in group.items():
         if not 1 <= len(name) <= _MAX_TENSOR_NAME_LEN or not name.isprintable() or name == _METADATA_KEY:
             raise ConfigError(
                 f"{file} cannot hold a tensor named {name!r}",
                 fix=f"use 1 to {_MAX_TENSOR_NAME_LEN} printable characters, not {_METADATA_KEY}",
             )
-        if tensor.dtype not in DTYPES:
+        if dtype not in DTYPES:
             raise ConfigError(
-                f"{file} cannot hold {name}, which is {tensor.dtype}",
+                f"{file} cannot hold {name}, which is {dtype}",
                 why=f"the safetensors format has {', '.join(DTYPES)}",
             )
-    ordered = dict(sorted(group.items(), key=lambda item: -DTYPES[item[1].dtype][1]))
-    buffers = []
-    for name, tensor in ordered.items():
-        view = memoryview(tensor.data)
-        view = view.cast("B") if view.nbytes else memoryview(b"")  # an empty memoryview cannot be cast
-        assert len(view) == math.prod(tensor.shape) * DTYPES[tensor.dtype][1], (name, tensor.shape, len(view))
-        buffers.append(view)
-    header = encode_header({name: (tensor.dtype, tensor.shape) for name, tensor in ordered.items()}, metadata)
+    ordered = dict(sorted(group.items(), key=lambda item: -DTYPES[item[1][0]][1]))
+    header = encode_header(ordered, metadata)
     if len(header) - 8 > _MAX_HEADER_BYTES:
         raise ConfigError(f"{file} cannot hold {len(group):,} tensors: their names and shapes are too long")
-    return [memoryview(header), *buffers]
+    return header, [*ordered]
 
 
 def encode_header(

@@ -11,9 +11,13 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
-from paceline.core.checkpoint import checkpoint_tensors
+import torch
+
+from paceline.core.checkpoint import checkpoint_tensors, part_sender
+from paceline.core.checkpoint.backup_writer import BackupWriter
 from paceline.core.checkpoint.checkpoint_format import EMBEDDING_FILE_PREFIX
 from paceline.core.checkpoint.checkpoint_schedule import CheckpointTimer
 from paceline.core.checkpoint.script_state import VARIABLES_KEY, ScriptState
@@ -25,7 +29,8 @@ from paceline.core.exchange.periods.open_periods import (
     pack_open_periods,
 )
 from paceline.core.exchange.recent_steps import read_recent_steps
-from paceline.core.params.packing import TensorsByKey, bytes_to_tensor
+from paceline.core.memory import spill_files
+from paceline.core.params.packing import TensorsByKey
 from paceline.core.process.process_context import ProcessContext
 from paceline.core.variables.variable_files import CHECKPOINT_FILE_PREFIX
 from paceline.errors import PacelineError, format_warning
@@ -63,11 +68,13 @@ class WorkerCheckpointer:
         self._due_checkpoint_step = 0
         self._last_saved_checkpoint_id = 0
         self._should_save_shared_state = False
+        self._backup_writer: BackupWriter | None = None
+        self.has_training_ended = False
         self.script_state = script_state
         self.open_periods: OpenPeriods = []  # set by a stop within a period of ``local:H``
         # Called with a new snapshot of the script's variables, or None. Returns the file content of the latest
         # snapshot.
-        self.get_variables_file_bytes: Callable[[tuple[int, memoryview] | None], bytes] = lambda _: b""
+        self.get_variables_file_bytes: Callable[[tuple[int, memoryview] | None], bytes | memoryview] = lambda _: b""
         # Index of each optimizer with embeddings on servers -> the last step that was reported for these servers.
         self.embedding_step_by_optimizer: Mapping[int, int] = {}
         # Estimated training time lost to writing the last checkpoint's embedding rows.
@@ -124,6 +131,12 @@ class WorkerCheckpointer:
             self._due_checkpoint_step = step
             self._should_save_shared_state = with_shared_state
 
+    def assign_backup_writer(self, contributors: Sequence[int]) -> None:
+        """Lets the second worker of a stopping run's last step save a large model if the first one dies."""
+        parameters = (parameter for each in self._dist_optimizers for parameter in each.parameters)
+        if len(contributors) > 1 and not self.embedding_step_by_optimizer and spill_files.is_worth_spilling(parameters):
+            self._backup_writer = BackupWriter(self._run_state, first_rank=contributors[0], rank=contributors[1])
+
     @property
     def is_due(self) -> bool:
         """True if this worker must save its part of a checkpoint before its next step."""
@@ -140,26 +153,21 @@ class WorkerCheckpointer:
     def _save(self) -> None:
         self._before_save()
         start_s = time.monotonic()
+        backup, self._backup_writer = self._backup_writer, None
         try:
-            if self._due_checkpoint_id > self._run_state.requested_checkpoint_step and self._should_save_shared_state:
-                self._send_model_and_optimizer()
-            self._last_saved_checkpoint_id = max(self._due_checkpoint_id, self._run_state.requested_checkpoint_step)
-            tensors: TensorsByKey = {}
-            name = f"worker-{self._context.rank}"
-            worker_state = (
-                self.script_state.pack_state(self._dist_optimizers, tensors, with_rng=True) | self._get_extra_state()
-            )
-            groups = {name: tensors} | self._extract_variables_file(worker_state, tensors)
-            documents = {name: worker_state}
-            periods = add_unsent_changes(self.open_periods, self._dist_optimizers)
-            self.open_periods = []
-            if any(periods):
-                stem = f"{PERIOD_FILE_PREFIX}{self._context.rank}"
-                groups[stem] = {}
-                documents[stem] = pack_open_periods(periods, self._dist_optimizers, groups[stem])
-            checkpoint_tensors.send_checkpoint_part(
-                self._context.channel, self._last_saved_checkpoint_id, 0, groups, documents
-            )
+            if backup is not None and self._context.rank == backup.first_rank:
+                with backup.first_attempt():
+                    send_shared_state = self._begin_checkpoint()
+                    try:
+                        self._send_worker_state()  # first, since no other worker has it
+                    finally:
+                        send_shared_state()
+            elif backup is not None and self._context.rank == backup.rank:
+                self._save_as_backup(backup)
+            else:
+                send_shared_state = self._begin_checkpoint()
+                send_shared_state()
+                self._send_worker_state()
         except PacelineError as error:
             self._last_saved_checkpoint_id = max(self._due_checkpoint_id, self._last_saved_checkpoint_id)
             if not (self._is_checkpoint_unrequested and self._has_warned_of_failed_save):
@@ -172,40 +180,77 @@ class WorkerCheckpointer:
         self._due_checkpoint_id = 0
         self._should_save_shared_state = False
 
+    def _save_as_backup(self, backup: BackupWriter) -> None:
+        with self._context.lock:
+            send_shared_state = self._prepare_shared_state()  # before a death can change the positions in the data
+        self._send_worker_state()
+        if backup.wait_and_check_needed(self._due_checkpoint_id):
+            send_shared_state()
+
+    def _send_worker_state(self) -> None:
+        self._last_saved_checkpoint_id = max(self._due_checkpoint_id, self._run_state.requested_checkpoint_step)
+        tensors: TensorsByKey = {}
+        name = f"worker-{self._context.rank}"
+        worker_state = (
+            self.script_state.pack_state(self._dist_optimizers, tensors, with_rng=True) | self._get_extra_state()
+        )
+        groups = {name: tensors} | self._extract_variables_file(worker_state, tensors)
+        documents = {name: worker_state}
+        periods = add_unsent_changes(self.open_periods, self._dist_optimizers)
+        self.open_periods = []
+        if any(periods):
+            stem = f"{PERIOD_FILE_PREFIX}{self._context.rank}"
+            groups[stem] = {}
+            documents[stem] = pack_open_periods(periods, self._dist_optimizers, groups[stem])
+        self._send_part(self._last_saved_checkpoint_id, 0, groups, documents)
+
+    def _send_part(
+        self, checkpoint_id: int, step: int, groups: checkpoint_tensors.TensorsByFile, documents: Mapping[str, Any]
+    ) -> None:
+        part_sender.send_part(self._context, checkpoint_id, step, groups, documents, is_last=self.has_training_ended)
+
     def _extract_variables_file(self, worker_state: dict[str, Any], tensors: TensorsByKey) -> dict[str, TensorsByKey]:
         """Takes the script's variables out of the worker's state, and returns them as a file of their own."""
         loader = worker_state.pop(VARIABLES_KEY, None)
         new = tensors.pop(VARIABLES_KEY, None)
         data = self.get_variables_file_bytes(None if new is None else (loader, new.numpy().data))
-        return {f"{CHECKPOINT_FILE_PREFIX}{self._context.rank}": {VARIABLES_KEY: bytes_to_tensor(data)}} if data else {}
+        file = spill_files.read_only_tensor(data, torch.uint8)
+        return {f"{CHECKPOINT_FILE_PREFIX}{self._context.rank}": {VARIABLES_KEY: file}} if data else {}
 
     @property
     def _is_checkpoint_unrequested(self) -> bool:
         """True if paceline saves this checkpoint on its own, not because of an option or Ctrl-C."""
         return self._timer.is_interval_automatic and not self._run_state.is_interrupted
 
-    def _send_model_and_optimizer(self) -> None:
+    def _begin_checkpoint(self) -> Callable[[], None]:
+        """Returns a function that sends the shared state, or that does nothing if another worker sends it."""
         run_state = self._run_state
-        checkpoint_id = self._due_checkpoint_id
-        with self._context.lock:
-            if checkpoint_id <= run_state.requested_checkpoint_step:
-                return
-            entries = [dist_optimizer.append_checkpoint_entry() for dist_optimizer in self._dist_optimizers]
-            state = self._get_data_position() | {
-                "step": self._due_checkpoint_step,
-                "exchanges": [dist_optimizer.counters() for dist_optimizer in self._dist_optimizers],
-                "pace": str(self._context.job.pace),
-            }
-            run_state.request_checkpoint(checkpoint_id)
+        if self._due_checkpoint_id > run_state.requested_checkpoint_step and self._should_save_shared_state:
+            with self._context.lock:
+                if self._due_checkpoint_id > run_state.requested_checkpoint_step:
+                    send = self._prepare_shared_state()
+                    run_state.request_checkpoint(self._due_checkpoint_id)
+                    return send
+        return lambda: None
+
+    def _prepare_shared_state(self) -> Callable[[], None]:
+        """Reads the run's position, and returns a function that sends it with the model. Call it under the lock."""
+        entries = [dist_optimizer.append_checkpoint_entry() for dist_optimizer in self._dist_optimizers]
+        state = self._get_data_position() | {
+            "step": self._due_checkpoint_step,
+            "exchanges": [dist_optimizer.counters() for dist_optimizer in self._dist_optimizers],
+            "pace": str(self._context.job.pace),
+        }
+        return partial(self._send_model_and_optimizer, self._due_checkpoint_id, state, entries)
+
+    def _send_model_and_optimizer(
+        self, checkpoint_id: int, state: dict[str, Any], entries: Sequence[LogEntry | None]
+    ) -> None:
         groups = checkpoint_tensors.model_and_optimizer_tensors(self._dist_optimizers, self.script_state.models)
-        if self._is_checkpoint_unrequested:
-            checkpoint_tensors.check_free_memory(groups)
 
         def send() -> None:
             documents = {"state": state} | self._snapshot_embeddings(checkpoint_id, entries)
-            checkpoint_tensors.send_checkpoint_part(
-                self._context.channel, checkpoint_id, self._due_checkpoint_step, groups, documents
-            )
+            self._send_part(checkpoint_id, state["step"], groups, documents)
 
         self._copy_while_updates_paused(list(zip(self._dist_optimizers, entries, strict=True)), send)
 

@@ -74,6 +74,7 @@ def checkpoint_after_error(error: BaseException, runtime: LocalRuntime) -> None:
         or not runtime.components.checkpointer.should_save_on_error
     ):
         return
+    runtime.components.checkpointer.has_training_ended = True
     with suppress(RunAbortedError, ChannelClosedError):
         runtime.components.checkpointer.schedule_checkpoint(
             runtime.components.progress.num_global_updates, runtime.step_number, with_shared_state=True

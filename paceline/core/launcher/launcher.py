@@ -183,6 +183,7 @@ class Launcher:
             self._handle_message("launcher", 0, report)
         self._reporter.write_and_show_ready_metrics()
         self._checkpoint_writer.poll(is_diverging=self._reporter.is_latest_loss_nonfinite)
+        self._run_state.released_checkpoint_id[0] = self._checkpoint_writer.last_released_id
         if self._control_socket is not None:
             self._control_socket.serve_pending_requests(self._handle_control_request)
         self._autotuner.tune_if_due(self._handle_control_request)
@@ -246,7 +247,7 @@ class Launcher:
             ):
                 pass
             case messages.CheckpointPart():
-                self._checkpoint_writer.add_worker_part(rank, message, descriptors[0])
+                self._checkpoint_writer.add_worker_part(rank, message, *descriptors)
             case messages.EmbeddingServersStarted(encoded_tables=payload):
                 self._embedding_monitor.register_embedding_tables(payload)
             case messages.ScriptStateSent(rank=joiner):

@@ -170,6 +170,9 @@ class RunState(TrackedRunState):
     # 1 once the launcher no longer expects a checkpoint from the workers that it has asked to stop
     stop_overdue = _shared_array_field(1)
     is_stop_agreed = _shared_array_field(1)
+    copied_checkpoint_id = _shared_array_field(1)  # the last checkpoint of which a large part was copied to memory
+    released_checkpoint_id = _shared_array_field(1)  # the launcher holds no checkpoint up to this one
+    is_stop_saved = _shared_array_field(1)  # 1 once a stopping worker has saved the model (``backup_writer.py``)
     # Number of early averages at ``local:H`` that a resume has undone (``open_periods.py``). They keep their numbers.
     num_undone_averages = _shared_array_field(1)
     num_exclusions = _shared_array_field(1)

@@ -114,7 +114,7 @@ class ScriptStateTransfer:
         try:
             document, tensors, _ = pending_state or self._capture_state()
             layout, fd = checkpoint_tensors.pack_to_shared_memory(
-                {"kept": tensors}, {"kept": document | {"is_behind": is_stale}}
+                {"kept": tensors}, {"kept": document | {"is_behind": is_stale}}, may_spill=True
             )
         except PacelineError as error:
             what = f"worker {worker} could not copy the schedulers and settings of worker {self._rank}"

@@ -168,12 +168,11 @@ class VariableSnapshotStore:
                 )
             self._has_warned_of_write_error = True
 
-    def snapshot_bytes_for_checkpoint(self, new_snapshot: tuple[int, memoryview] | None) -> bytes:
+    def snapshot_bytes_for_checkpoint(self, new_snapshot: tuple[int, memoryview] | None) -> bytes | memoryview:
         """Returns the content of this worker's snapshot file. ``new_snapshot``: (loader, snapshot) to save first."""
         if new_snapshot is not None:
             self.save_variables(*new_snapshot)
-        stored = variable_files.read_snapshot(self._snapshot_path) if self._context.job.save_variables else None
-        return b"" if stored is None else variable_files.encode_header(stored[0]) + stored[1]
+        return variable_files.map_snapshot_file(self._snapshot_path) if self._context.job.save_variables else b""
 
     def load_variables(self, rank: int) -> bytes:
         if rank == self._rank and self.restart_reason == ADDED:

@@ -141,6 +141,7 @@ class TrainingTermination:
         next_action = synchronizer.action_after_step(step, contributors)
         if next_action == ACTION_STOP:
             self._checkpointer.schedule_checkpoint(global_step, step_number, with_shared_state=is_lowest_rank)
+            self._checkpointer.assign_backup_writer(contributors)
             self.end_training(messages.INTERRUPTED, _INTERRUPTED)
             self._is_interrupt_pending = True
             return
@@ -344,6 +345,7 @@ class TrainingTermination:
         """Requests this worker's part of the final checkpoint, if the run should end with one. The first worker that
         passes ``with_shared_state`` saves the shared state; later calls do nothing."""
         job = self._job
+        self._checkpointer.has_training_ended = True
         is_wanted = job.copies_last_step or (job.keeps_checkpoints and self._checkpointer.embedding_step_by_optimizer)
         if self._run_state.is_interrupted:  # the script may reach its end before a step could stop it
             is_cut_short = self._run_state.stop_overdue[0] or any(self._run_state.permanently_lost)
@@ -384,6 +386,7 @@ class TrainingTermination:
 
     def end_training(self, reason: str, status: int = _DONE) -> None:
         """Ends training for this worker. ``reason``: reported to the launcher if not empty."""
+        self._checkpointer.has_training_ended = True
         if not self.finished:
             if self.final_weights_writer is not None:
                 self.final_weights_writer.snapshot_buffers()

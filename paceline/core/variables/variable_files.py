@@ -5,6 +5,7 @@ The position tells a restarted worker how many batches it had trained on after t
 
 from __future__ import annotations
 
+import mmap
 import os
 import re
 import struct
@@ -88,6 +89,16 @@ def read_snapshot(path: Path) -> tuple[SnapshotHeader, memoryview] | None:
             if stored := split_snapshot_file(name.read_bytes()):
                 return stored
     return None
+
+
+def map_snapshot_file(path: Path) -> bytes | memoryview:
+    """Returns the header and the snapshot, without a copy if possible. Empty if there is no whole file."""
+    with suppress(OSError, ValueError), path.open("rb") as file:  # ValueError: the file is empty
+        data = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
+        if stored := split_snapshot_file(data):
+            return data[: _HEADER_STRUCT.size + stored[0].size_bytes]
+    stored = read_snapshot(path)
+    return b"" if stored is None else encode_header(stored[0]) + stored[1]
 
 
 def remove_snapshot(path: Path) -> None:
