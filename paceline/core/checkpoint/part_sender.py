@@ -32,9 +32,9 @@ def send_part(
     groups: TensorsByFile,
     documents: Mapping[str, Any],
     *,
-    is_last: bool,
+    prefers_direct_write: bool,
 ) -> None:
-    """Returns when the tensors may change again. ``is_last``: no training follows. Raises ConfigError, HostError."""
+    """Returns when the tensors may change again. Raises ConfigError, HostError."""
     run_state = context.run_state
     tensors = [tensor for group in groups.values() for tensor in group.values()]
     if spill_files.is_worth_spilling(tensors):
@@ -42,7 +42,7 @@ def send_part(
         num_copies = 1 if "state" in documents else run_state.rank_limit  # all workers copy their own state at once
         is_earlier_in_memory = run_state.released_checkpoint_id[0] < run_state.copied_checkpoint_id[0] < checkpoint_id
         has_room = 2 * num_copies * size_bytes <= _spare_memory_bytes(run_state.rank_limit)
-        if is_last or is_earlier_in_memory or not has_room:
+        if prefers_direct_write or is_earlier_in_memory or not has_room:
             try:
                 _write_and_send(context, checkpoint_id, step, groups, documents)
                 return

@@ -133,9 +133,14 @@ class WorkerCheckpointer:
 
     def assign_backup_writer(self, contributors: Sequence[int]) -> None:
         """Lets the second worker of a stopping run's last step save a large model if the first one dies."""
-        parameters = (parameter for each in self._dist_optimizers for parameter in each.parameters)
-        if len(contributors) > 1 and not self.embedding_step_by_optimizer and spill_files.is_worth_spilling(parameters):
+        model_bytes = sum(spill_files.total_bytes(model.parameters()) for model in self.script_state.models)
+        is_large = max(model_bytes, self._trained_bytes) >= spill_files.MIN_SPILL_BYTES
+        if len(contributors) > 1 and is_large and not self.embedding_step_by_optimizer:
             self._backup_writer = BackupWriter(self._run_state, first_rank=contributors[0], rank=contributors[1])
+
+    @property
+    def _trained_bytes(self) -> int:
+        return sum(spill_files.total_bytes(each.parameters) for each in self._dist_optimizers)
 
     @property
     def is_due(self) -> bool:
@@ -207,7 +212,15 @@ class WorkerCheckpointer:
     def _send_part(
         self, checkpoint_id: int, step: int, groups: checkpoint_tensors.TensorsByFile, documents: Mapping[str, Any]
     ) -> None:
-        part_sender.send_part(self._context, checkpoint_id, step, groups, documents, is_last=self.has_training_ended)
+        is_mostly_frozen = spill_files.total_bytes(groups.get("model", {}).values()) > 2 * self._trained_bytes
+        part_sender.send_part(
+            self._context,
+            checkpoint_id,
+            step,
+            groups,
+            documents,
+            prefers_direct_write=self.has_training_ended or is_mostly_frozen,
+        )
 
     def _extract_variables_file(self, worker_state: dict[str, Any], tensors: TensorsByKey) -> dict[str, TensorsByKey]:
         """Takes the script's variables out of the worker's state, and returns them as a file of their own."""

@@ -17,6 +17,7 @@ from paceline.core.checkpoint.async_writer import AsyncCheckpointWriter
 from paceline.core.checkpoint.checkpoint_tensors import send_checkpoint_part
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.checkpoint.missing_workers import read_missing_workers
+from paceline.core.checkpoint.part_sender import write_tensor_file
 from paceline.core.launcher.resume_progress import missing_state_warning
 from paceline.core.memory.channel import Channel
 from tests.support.paths import ROOT
@@ -86,6 +87,52 @@ def test_checkpoint_is_written_once_all_parts_arrive(tmp_path: Path) -> None:
     dtype, shape, data = loaded.tensors["model"]["w"]
     assert (dtype, shape) == ("float32", (3, 2))
     assert torch.frombuffer(bytearray(data), dtype=torch.float32).tolist() == [0.0, 3.0, 1.0, 4.0, 2.0, 5.0]
+
+
+@pytest.mark.parametrize("can_link", [True, False])
+def test_directly_written_file_equals_copied_one(
+    can_link: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if not can_link:
+        monkeypatch.setattr(os, "O_TMPFILE", os.O_DIRECTORY)  # as a kernel without that flag sees it
+    group = {
+        "flags": torch.tensor([True, False, True]),
+        "transposed": torch.rand(1_100_000, 2).t(),
+        "expanded": torch.rand(1).bfloat16().expand(3, 5),
+        "conjugated": torch.rand(3, dtype=torch.complex64).conj(),
+        "empty": torch.zeros(2, 0),
+        "scalar": torch.tensor(7),
+        "trained": torch.nn.Parameter(torch.rand(3)),
+    }
+    job = WriterHarness(tmp_path, workers=1)
+    fd = write_tensor_file(tmp_path, "direct", group)
+    assert not any(tmp_path.iterdir())
+    assert group["trained"].untyped_storage().resizable()
+    sender, receiver = Channel.pair()
+    send_checkpoint_part(sender, 7, 7, {"copied": group}, {"state": {}}, {"direct": fd})
+    ((message, descriptors),) = receiver.receive_available()
+    job.saver.add_worker_part(0, message, *descriptors)
+    job.own(0, 7)
+    job.saver.close()
+    path = job.store.load().path
+    assert (path / "direct.safetensors").read_bytes() == (path / "copied.safetensors").read_bytes()
+    assert os.fstat(fd).st_nlink == can_link
+    assert not Path(f"/proc/self/fd/{descriptors[1]}").exists()
+    os.close(fd)
+    sender.close()
+    receiver.close()
+
+
+def test_checkpoint_is_released_only_after_it_is_written(tmp_path: Path) -> None:
+    job = WriterHarness(tmp_path, workers=1)
+    job.shared(0, 7, step=7)
+    assert job.saver.last_released_id < 7
+    job.own(0, 7)
+    assert job.saver.last_released_id < 7
+    job.saver.poll()
+    assert job.saver.last_released_id < 7
+    job.saver.close()
+    assert job.saver.last_released_id == 7
 
 
 def test_checkpoint_without_script_state_is_not_written(tmp_path: Path) -> None:
