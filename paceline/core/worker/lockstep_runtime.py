@@ -120,7 +120,7 @@ class LockstepRuntime:
             raise self._storage_error(error) from None
         self._history_bytes += len(data)
 
-    def _history_file_for_checkpoint(self, new_history: tuple[int, memoryview] | None) -> bytes:
+    def _history_file_for_checkpoint(self, new_history: tuple[int, memoryview] | None) -> bytes | memoryview:
         if new_history is not None:
             self.replace_history(bytes(new_history[1]))
         return self._components.stored_variables.snapshot_bytes_for_checkpoint(None)
