@@ -70,6 +70,14 @@ print("weights:", hashlib.sha256(torch.cat([p.detach().flatten() for p in model.
 WRAPPED = SCRIPT.format(
     setup="""
 import paceline
+from paceline.core.checkpoint.worker_checkpointer import WorkerCheckpointer
+
+def schedule_after_writer(*arguments, schedule=WorkerCheckpointer.schedule_checkpoint, **options):
+    while context.rank and context.job.pace.sends_gradients and not context.run_state.requested_checkpoint_step:
+        os.sched_yield()
+    schedule(*arguments, **options)
+
+WorkerCheckpointer.schedule_checkpoint = schedule_after_writer
 model, optimizer, loader = paceline.init().wrap(model, optimizer, torch.utils.data.DataLoader(data))
 """
 )

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from paceline.core.memory.run_state import RunState
-from paceline.protocol.sync_steps import Waiting
+from paceline.protocol.sync_steps import EXITED, Waiting
 
 _BEGIN_TIMEOUT_S = 3.0
 _POLL_INTERVAL_S = 0.01
@@ -47,8 +47,9 @@ class BackupWriter:
     def _poll(self) -> bool | Waiting:
         run_state = self._run_state
         first = self.first_rank
+        has_left = run_state.worker_state[first] == EXITED
         if run_state.is_stop_saved[0]:
             return False
         if run_state.num_deaths[first] > self._num_earlier_deaths or run_state.permanently_lost[first]:
             return True
-        return Waiting(first, f"worker {first} has not saved the checkpoint")
+        return False if has_left else Waiting(first, f"worker {first} has not saved the checkpoint")

@@ -131,12 +131,15 @@ class WorkerCheckpointer:
             self._due_checkpoint_step = step
             self._should_save_shared_state = with_shared_state
 
-    def assign_backup_writer(self, contributors: Sequence[int]) -> None:
+    def assign_backup_writer(self, checkpoint_id: int, step: int, contributors: Sequence[int]) -> None:
         """Lets the second worker of a stopping run's last step save a large model if the first one dies."""
         model_bytes = sum(spill_files.total_bytes(model.parameters()) for model in self.script_state.models)
         is_large = max(model_bytes, self._trained_bytes) >= spill_files.MIN_SPILL_BYTES
         if len(contributors) > 1 and is_large and not self.embedding_step_by_optimizer:
             self._backup_writer = BackupWriter(self._run_state, first_rank=contributors[0], rank=contributors[1])
+            # ``schedule_checkpoint`` records neither if the first worker has begun already.
+            self._due_checkpoint_id = checkpoint_id
+            self._due_checkpoint_step = step
 
     @property
     def _trained_bytes(self) -> int:

@@ -141,7 +141,7 @@ class TrainingTermination:
         next_action = synchronizer.action_after_step(step, contributors)
         if next_action == ACTION_STOP:
             self._checkpointer.schedule_checkpoint(global_step, step_number, with_shared_state=is_lowest_rank)
-            self._checkpointer.assign_backup_writer(contributors)
+            self._checkpointer.assign_backup_writer(global_step, step_number, contributors)
             self.end_training(messages.INTERRUPTED, _INTERRUPTED)
             self._is_interrupt_pending = True
             return
