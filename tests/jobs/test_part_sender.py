@@ -34,7 +34,7 @@ def is_written_directly(context: ProcessContext, checkpoint_id: int, *, prefers_
     return bool(part.written_files)
 
 
-def test_part_goes_to_memory_or_disk_whichever_has_room(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_part_placement_follows_free_memory_and_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(spill_files, "MIN_SPILL_BYTES", 1000)
     monkeypatch.setattr(part_sender, "page_cache_capacity_bytes", lambda: 2**60)
 

@@ -404,6 +404,12 @@ class Parameter:
     def batches(self) -> tuple[Batch, ...]:
         return self._gradient.batches if self.grad is not None else ()
 
+    def numel(self) -> int:
+        return 1
+
+    def element_size(self) -> int:
+        return 4
+
 
 class SimulatedExchange(DistOptimizer):
     def __init__(self, context: ProcessContext, host: Host) -> None:
