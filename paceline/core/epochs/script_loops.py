@@ -110,7 +110,7 @@ class ScriptLoopTracker:
         self.loaders = ScriptLoaders()
         self.models: list[nn.Module] = []
         self.script_variables = VariableHooks()  # ``paceline.init`` replaces it if the script's variables are saved
-        self.initial_weights = InitialWeights()
+        self.initial_weights = InitialWeights(dist_optimizers)
         # Called when a restarted script may have caught up.
         self.after_fast_forward_callback: Callable[[], object] = lambda: None
         self.before_loop_callback: Callable[[], None] = lambda: None

@@ -9,7 +9,7 @@ With ``--pace sync`` and ``local``, all workers then update the parameters in a 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from typing import Any
 
@@ -64,6 +64,7 @@ class DistOptimizer(DistOptimizerBase):
         super().__init__(optimizer, names, sparse_param_ids, context.job, pace, backend=reduce_backend.group_backend)
         self._context = context
         self._pace = pace
+        self.after_first_step = ExitStack()
         self._should_use_shared_views = use_shared_views
         self.lock = context.lock
         self.reduce_backend = reduce_backend
@@ -298,6 +299,10 @@ class DistOptimizer(DistOptimizerBase):
         rank = self._context.rank
         return not (run_state.num_deaths[rank] or self.memory.first_step[rank] or is_excluded(rank, run_state))
 
+    def after_initial_weights(self) -> None:
+        if self.replica.mapped_parameters is not None and self._is_awaited_from_first_step:
+            self.replica.mapped_parameters.discard_unedited_pages()
+
     def _map_gradients(self, fd: int) -> None:
         if not self.spec.batches_per_step:
             gradients = MappedGradients(fd, self._worker_slot, self.spec.param_layout, self.parameters)
@@ -344,6 +349,7 @@ class DistOptimizer(DistOptimizerBase):
             self._write_parameter_edits(push_seq)
             result = self._sync_and_pull(push)
             self.pusher.reset_after_step()
+            self.after_first_step.close()
             if self.replica.mapped_gradients is not None:
                 self.replica.mapped_gradients.after_step()
             self._version_after_step = self.synchronizer.version

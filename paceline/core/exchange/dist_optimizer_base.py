@@ -82,6 +82,9 @@ class DistOptimizerBase:
             self.optimizer.state.clear()
             self._state_dict_hook_handle = self.optimizer.register_state_dict_pre_hook(lambda _: copy_state())
 
+    def after_initial_weights(self) -> None:
+        """Called when a restarted script has the run's weights for good (``initial_weights.py``)."""
+
     def clear_gradients(self) -> None:
         for parameter in self.params_and_embedding_rows:
             parameter.grad = None

@@ -108,6 +108,13 @@ class MappedParameters:
         # Bump ``_version`` as an in-place optimizer step would, so that autograd notices the change.
         increment_version([self._parameters[index] for index in self._byte_range_by_param])
 
+    def discard_unedited_pages(self) -> None:
+        """Frees the private copies of parameters that equal the shared ones."""
+        pages = self._copy_on_write_mapping
+        written = pages.dirty_ranges()
+        edited = sorted(span for span in self._byte_range_by_param.values() if self._differs_from_shared(span, written))
+        pages.discard_writes(pages.ranges_minus_excluded_pages(written, edited))
+
     def make_pages_private(self) -> None:
         if not self.has_script_ended:
             self._copy_on_write_mapping.make_all_pages_private()

@@ -7,11 +7,12 @@ until the script trains.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 
 import torch
 
+from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.memory.spill_files import read_only_copies
 
 
@@ -19,7 +20,8 @@ class InitialWeights:
     """Swaps the initial and the trained weights. Swaps in place, since the script may keep views of its parameters
     (from ``state_dict()``, for example)."""
 
-    def __init__(self) -> None:
+    def __init__(self, dist_optimizers: Sequence[DistOptimizerBase]) -> None:
+        self._dist_optimizers = dist_optimizers
         self._stored: list[tuple[torch.Tensor, torch.Tensor]] = []  # (parameter, its swapped-out values)
         self._are_swapped_in = False
 
@@ -47,6 +49,8 @@ class InitialWeights:
 
     def discard(self) -> None:
         self.swap_out()
+        for dist_optimizer in self._dist_optimizers if self._stored else ():
+            dist_optimizer.after_initial_weights()
         self._stored = []
 
     def _exchange(self) -> None:

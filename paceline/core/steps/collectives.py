@@ -293,7 +293,11 @@ class Collectives:
                     dist_optimizer.load_checkpoint_counters(counters)
                 self._mark_shared_memory_filled()
             dist_optimizer.pull_initial_parameters(self.open_memory_fd)
-            if is_late:
+            if is_late and dist_optimizer.step:  # a resumed script first needs that memory for its initial weights
+                fd = os.dup(self.open_memory_fd)
+                dist_optimizer.after_first_step.callback(os.close, fd)
+                dist_optimizer.after_first_step.callback(segment.reserve_own_memory, fd, memory, regions, self._rank)
+            elif is_late:
                 segment.reserve_own_memory(self.open_memory_fd, memory, regions, self._rank)
         finally:
             if not self.should_keep_memory_fd_open:
