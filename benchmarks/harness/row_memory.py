@@ -25,9 +25,9 @@ def processes_in(directory: Path) -> list[psutil.Process]:
 
 class MemoryCgroup:
     """A new child cgroup while entered. A command after ``exec_prefix`` runs in it, with all its descendants. The limit
-    covers shared memory and the pages of files, too. Raises OSError if the cgroup cannot be made."""
+    covers shared memory and the pages of files, too; -1 is no limit. Raises OSError if the cgroup cannot be made."""
 
-    def __init__(self, name: str, limit_bytes: int) -> None:
+    def __init__(self, name: str, limit_bytes: int = -1) -> None:
         lines = [line.split(":", 2) for line in Path("/proc/self/cgroup").read_text().splitlines()]
         own = next((path for _, kinds, path in lines if "memory" in kinds.split(",")), None)
         if own is None:
@@ -49,6 +49,12 @@ class MemoryCgroup:
     @property
     def peak_bytes(self) -> int:
         return int(self._read("memory.max_usage_in_bytes"))
+
+    @property
+    def used_bytes(self) -> int:
+        """Anonymous and shared memory, each page once. Leaves out the pages of files, which the kernel can drop."""
+        sizes = dict(line.split() for line in self._read("memory.stat").splitlines())
+        return int(sizes["total_rss"]) + int(sizes["total_shmem"])
 
     @property
     def kills(self) -> int:
