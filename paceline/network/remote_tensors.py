@@ -20,6 +20,7 @@ from paceline.core.memory import disk_tensors
 from paceline.core.params.packing import TensorsByKey, pack, unpack
 from paceline.network import tensor_commands
 from paceline.network.tensor_commands import ParameterOptimizerState, TensorRef
+from paceline.system.process_memory import return_freed_memory_to_os
 
 _data_descriptor: Any = torch.Tensor.data
 # ``_METADATA_METHODS``: tensor methods that read only metadata, such as the shape. ``_VALUE_ATTRIBUTES``: tensor
@@ -52,7 +53,7 @@ class RemoteTensorAccessor:
 
     def fetch(self) -> Tensor:
         _, (values,) = self.client.request(tensor_commands.READ, self.tensor_ref)
-        return disk_tensors.move_to_file_if_large(values)
+        return _move_out_of_heap(values)
 
     def put(self, values: Tensor) -> None:
         self.client.request(tensor_commands.WRITE, self.tensor_ref, [values.detach()])
@@ -71,14 +72,22 @@ class RemoteTensorAccessor:
     def state(self) -> dict[str, Any]:
         response, tensors = self.client.request(tensor_commands.READ_STATE, self.tensor_ref.name)
         state = msgpack.decode(response, type=ParameterOptimizerState)
-        values = dict(zip(state.tensor_names, map(disk_tensors.move_to_file_if_large, tensors), strict=True))
-        unpacked: dict[str, Any] = unpack(state.packed_state, values)
-        return unpacked
+        unpacked = unpack(state.packed_state, dict(zip(state.tensor_names, tensors, strict=True)))
+        return dict(pytree.tree_map_only(Tensor, _move_out_of_heap, unpacked))
 
     def put_state(self, state: dict[str, Any]) -> None:
         tensors: TensorsByKey = {}
         argument = ParameterOptimizerState(self.tensor_ref.name, pack(state, tensors, ""), list(tensors))
         self.client.request(tensor_commands.WRITE_STATE, argument, list(tensors.values()))
+
+
+def _move_out_of_heap(received: Tensor) -> Tensor:
+    """Returns the tensor, or a copy in a file if it is large."""
+    moved = disk_tensors.move_to_file_if_large(received)
+    if moved is not received:
+        # glibc often does not reuse the buffers of earlier tensors, so the heap would grow throughout a checkpoint.
+        return_freed_memory_to_os()
+    return moved
 
 
 class RemoteTensor(Tensor):
