@@ -41,3 +41,24 @@ def test_lost_stage_resumes_from_checkpoint(runner: Runner, hosts: tuple[Host, H
     runner.python("train.py")
     for a, b in zip(resumed, parameters(runner), strict=True):
         assert a == pytest.approx(b, rel=1e-12, abs=1e-12)
+
+
+def test_resume_with_less_memory_moves_layers_and_matches_single_process(
+    runner: Runner, hosts: tuple[Host, Host]
+) -> None:
+    more_layers = "nn.Tanh(),", "*(nn.Linear(16, 16) for _ in range(6)),"
+    less_memory = "from paceline.system import host_limits\nhost_limits.page_cache_capacity_bytes = lambda: 45_000\n"
+    variables = {"PACELINE_LAYOUT": "pipeline:2", "PACELINE_CHECKPOINT_EVERY": "5"}
+    runner.write("train.py", (script := STAGE_KILLING_SCRIPT.replace(*more_layers)))
+    killed, _ = (process.end() for process in start(runner, hosts, "train.py", **variables))
+    assert "stage 1: 4 to 7" in killed.out + killed.err
+    (runner.cwd / "job.key").unlink()
+    runner.write("train.py", script.replace("run = paceline.init()\n", f"run = paceline.init()\n{less_memory}"))
+    ended, _ = (process.end() for process in start(runner, hosts, "train.py", PACELINE_RESUME="last", **variables))
+    assert ended.code == 0, ended.err
+    assert "stage 1: 3 to 7" in ended.out + ended.err
+    resumed = parameters(runner)
+    runner.write("train.py", SCRIPT.replace(*more_layers))
+    runner.python("train.py")
+    for a, b in zip(resumed, parameters(runner), strict=True):
+        assert a == pytest.approx(b, rel=1e-10, abs=1e-10)

@@ -22,6 +22,8 @@ from paceline.system.host_limits import available_memory_bytes, ulimit_headroom_
 
 # The trial run needs 8 times the parameters' memory: float64 values and gradients, in two processes.
 _TRIAL_MEMORY_FACTOR = 8
+_STAGE_COPIES = 4  # of a trained parameter: its values, its gradient, and Adam's two averages
+_WORKER_COPIES = 6  # a worker has its values and its gradient in shared memory, too
 
 
 def choose_verified_layers(
@@ -93,6 +95,24 @@ def _owning_module_classes(model: nn.Module, value_paths: Sequence[str]) -> set[
     names = [name for name, _ in model.named_modules() if name]
     owners = [[name for name in names if f"{value}.".startswith(f"the model.{name}.")] for value in value_paths]
     return {type(model.get_submodule(max(candidates, key=len))) for candidates in owners if candidates}
+
+
+def partition_chain(model: nn.Module, chain: LayerChain, num_stages: int) -> list[int]:
+    """Returns the bounds of ``partition_layers``. Across hosts, the worker gets fewer layers if its memory is short,
+    since it also holds all parameters outside the chain. Assumes that all hosts have as much memory as the first."""
+    if chain.host_free_bytes is None:
+        return partition_layers(chain.layer_flops, num_stages)
+
+    def needed_bytes(module: nn.Module) -> int:
+        return sum(p.nbytes * (_STAGE_COPIES if p.requires_grad else 1) for p in module.parameters())
+
+    sizes = [needed_bytes(model.get_submodule(layer.module_name)) for layer in chain.layers]
+    # Autograd holds both gradients of a tied weight beside their sum, and unfused Adam has two temporary tensors.
+    temporary_bytes = 2 * max((p.nbytes for p in model.parameters() if p.requires_grad), default=0)
+    worker_free_bytes = (chain.host_free_bytes - temporary_bytes) * _STAGE_COPIES // _WORKER_COPIES
+    worker_free_bytes -= needed_bytes(model) - sum(sizes)
+    free_bytes = [worker_free_bytes, *[chain.host_free_bytes] * (num_stages - 1)]
+    return partition_layers(chain.layer_flops, num_stages, sizes, free_bytes)
 
 
 def partition_layers(

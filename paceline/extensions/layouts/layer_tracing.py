@@ -27,6 +27,7 @@ from paceline.extensions.layouts.deferred_layers import (
     run_with_deferred_layers,
 )
 from paceline.extensions.layouts.layer_calls import LayerCall, PipelineLayer, force_eager_mode, has_hooks, is_compiled
+from paceline.system import host_limits
 
 _LAYER_REQUIREMENTS_TEXT = (
     "a layer must get the output of the one before it, which the model uses for nothing else; layers with hooks or "
@@ -49,6 +50,7 @@ class LayerChain(msgspec.Struct, frozen=True):
     is_input_batched: list[bool] | None
     uses_rng: bool  # True if a layer draws random numbers from torch's generator
     activation_bytes: list[int] = []  # bytes output by each layer's operations; an upper bound on its saved activations
+    host_free_bytes: int | None = None  # free memory of worker 0's host; None if the stages share the worker's memory
 
 
 @dataclass(eq=False)
@@ -80,6 +82,7 @@ def propose_layer_chain(
     """Returns at least ``num_stages`` layers to spread over processes. Raises ConfigError if there are fewer.
     ``excluded_classes``: classes of modules that stay in the worker. ``has_separate_memory``: True if stages do not
     share the worker's memory."""
+    host_free_bytes = host_limits.page_cache_capacity_bytes() if has_separate_memory else None
     model.train()  # layers are traced in training mode, even if the script's first batch is an evaluation batch
     names = {module: name for name, module in model.named_modules()}
     run = partial(model.forward, *args, **kwargs)
@@ -111,6 +114,7 @@ def propose_layer_chain(
             is_input_batched,
             is_random,
             activation_bytes,
+            host_free_bytes,
         )
         return torch.zeros(**best_calls[-1].output_size_and_dtype, device=x.device)
 

@@ -41,7 +41,7 @@ from paceline.extensions.layouts.layer_calls import (
 from paceline.extensions.layouts.layer_partitioning import (
     cannot_pipeline_error,
     choose_verified_layers,
-    partition_layers,
+    partition_chain,
 )
 from paceline.extensions.layouts.layer_tracing import LayerChain, propose_layer_chain
 from paceline.extensions.layouts.pipeline_schedule import GPipeSchedule
@@ -300,7 +300,7 @@ class PipelinedModel:
         self._num_micro_batches = self._num_micro_batches or min(
             max(sum(chain.layer_flops) // (_MIN_FLOPS_PER_PARAMETER * max(weights, 1)), 1), DEFAULT_MAX_MICRO_BATCHES
         )
-        self._layer_boundaries = partition_layers(chain.layer_flops, self._num_stages)
+        self._layer_boundaries = partition_chain(model, chain, self._num_stages)
         self._create_schedule()
 
     def _create_schedule(self, remote: Any = None) -> None:
