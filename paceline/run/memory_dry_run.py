@@ -33,7 +33,7 @@ from paceline.core.process.sandboxed_run import enter_sandbox
 from paceline.core.process.user_traceback import format_user_error_location, format_user_traceback
 from paceline.errors import PacelineError
 from paceline.extensions.layouts.layout_memory import MemoryDryRunResult, MemoryEstimate, estimates_for_separate_hosts
-from paceline.extensions.layouts.memory_estimator import MemoryEstimator, StopAtBackward
+from paceline.extensions.layouts.memory_estimator import MemoryEstimator, StopAtBackward, tied_gradient_bytes
 from paceline.paces import Pace, Sync
 from paceline.run import initialization
 from paceline.run.session import Run
@@ -42,6 +42,7 @@ from paceline.system.process_memory import read_memory_stats
 from paceline.system.segment import reserved_ranges
 
 RESULT_FILE_NAME = "plan.json"  # name of the file for the result, in ``ProcessConfig.directory``
+_COORDINATOR_BYTES = 500 * 10**6  # the other processes on worker 0's host, measured with --hosts and torch 2.13
 
 
 def main(parent_pid: int) -> NoReturn:
@@ -58,7 +59,7 @@ def main(parent_pid: int) -> NoReturn:
 
 def _estimate_memory(config: ProcessConfig) -> MemoryDryRunResult:
     job = decode_job(config.job)
-    estimator = MemoryEstimator(parse_layout(job.layout)[0])
+    estimator = MemoryEstimator(parse_layout(job.layout)[0], has_separate_memory=job.has_remote_stages)
     before_bytes = _anonymous_rss_bytes()
     # Warm-up: triggers the imports that the measurement needs, so that their memory can be subtracted.
     with MemoryEstimator(1).fake_parameters_mode():
@@ -161,7 +162,10 @@ class MemoryEstimateRun(Run):
         estimates[0] = replace(estimates[0], optimizer_bytes=local_state_bytes)
         estimates = [replace(estimate, program_bytes=self._baseline_rss_bytes) for estimate in estimates]
         if job.has_remote_stages:
-            return tuple(estimates_for_separate_hosts(estimates, shared, job.workers))
+            worker, *stages = estimates_for_separate_hosts(estimates, shared, job.workers)
+            gradients_bytes = worker.gradients_bytes + sum(map(tied_gradient_bytes, self.models))
+            program_bytes = worker.program_bytes + _COORDINATOR_BYTES
+            return (replace(worker, gradients_bytes=gradients_bytes, program_bytes=program_bytes), *stages)
         # Worker 0 also has a copy of the stages' gradients.
         gradient_copy_bytes = sum(estimate.gradients_bytes for estimate in estimates[1:])
         estimates[0] = replace(estimates[0], gradients_bytes=estimates[0].gradients_bytes + gradient_copy_bytes)

@@ -60,6 +60,16 @@ def test_dry_run_json_has_same_figures(runner: Runner) -> None:
 
 
 @pytest.mark.long
+def test_dry_run_across_hosts_keeps_tied_weight_in_worker(runner: Runner) -> None:
+    script = SCRIPT.replace("optimizer = ", "model[5].weight = model[0].weight\noptimizer = ")
+    ended = runner.run(script, "--hosts", "localhost:2", "--layout", "pipeline:2", "--dry-run")
+    worker, stage = ended.json_output["memory"]["processes"]
+    assert stage["layers"] == "3 to 4"
+    assert worker["gradients_bytes"] == (2 * 3 + 2) * 100 * 100 * 4  # three matrices twice, and two terms of a sum
+    assert worker["program_bytes"] > stage["program_bytes"]
+
+
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("old", "new", "code", "note"),
     [

@@ -6,6 +6,7 @@ Parameters are torch's fake tensors: they have a shape and a dtype, but no memor
 from __future__ import annotations
 
 import weakref
+from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
@@ -38,7 +39,8 @@ class _SavedActivation:
 class MemoryEstimator:
     """Measures how much memory a script's models need if each model is spread over ``num_stages`` processes."""
 
-    def __init__(self, num_stages: int) -> None:
+    def __init__(self, num_stages: int, *, has_separate_memory: bool = False) -> None:
+        self._has_separate_memory = has_separate_memory
         self._num_stages = num_stages
         self._pipelined_models: list[tuple[nn.Module, PipelinedModel]] = []
         self._saved_activations: weakref.WeakSet[_SavedActivation] = weakref.WeakSet()
@@ -81,7 +83,7 @@ class MemoryEstimator:
         pipeline = install_model_pipeline(model, self._num_stages, 1, notify_user)
         pipeline.compute_layers = partial(self._run_layers_tracking_activations, pipeline)  # type: ignore[method-assign]
         pipeline.choose_layers_to_pipeline = partial(  # type: ignore[method-assign]
-            propose_layer_chain, num_stages=self._num_stages, has_separate_memory=False
+            propose_layer_chain, num_stages=self._num_stages, has_separate_memory=self._has_separate_memory
         )
         self._pipelined_models.append((model, pipeline))
 
@@ -146,3 +148,9 @@ class MemoryEstimator:
 
         hooks: Any = torch.autograd.graph.saved_tensors_hooks(pack, lambda saved: saved.tensor)
         return hooks  # type: ignore[no-any-return]
+
+
+def tied_gradient_bytes(model: nn.Module) -> int:
+    """Returns the bytes that autograd holds beside the gradient of the largest tied weight: the two that it adds."""
+    uses = Counter(id(parameter) for _, parameter in model.named_parameters(remove_duplicate=False))
+    return 2 * max((p.nbytes for p in model.parameters() if p.requires_grad and uses[id(p)] > 1), default=0)
