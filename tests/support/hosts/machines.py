@@ -268,16 +268,18 @@ def start_machines(
     variables: str = "",
     firewall: bool = False,
     as_root: bool = True,
+    cgroup_prefixes: Sequence[tuple[str, ...]] = (),
 ) -> Iterator[Machines]:
     """``shares``: the machines have one disk, as with a file server. ``variables``: names of those that SSH passes.
     ``firewall``: each machine lets only SSH and OPEN_PORT in, and ``Machines.run`` uses that port.
-    ``as_root``: False for a user without privileges, who must be able to read this Python and ``directory``."""
+    ``as_root``: False for a user without privileges, who must be able to read this Python and ``directory``.
+    ``cgroup_prefixes``: the ``Host.cgroup_prefix`` of each machine."""
     for name in ("work", "board", "bin"):
         (directory / name).mkdir()
     runner, settings = Runner(directory / "work", timeout_s), ["IdentitiesOnly yes", "IdentityAgent none"]
     settings += [f"SendEnv {variables}"] if variables else []
     accepted = f"AcceptEnv {variables}" if variables else ""
-    with some_hosts(count) as hosts, ExitStack() as opened:
+    with some_hosts(count, cgroup_prefixes) as hosts, ExitStack() as opened:
         opened.callback(runner.close)
         disks = [directory / f"disk-{machine}" for machine in range(count)]
         homes = [] if as_root else [directory / f"home-{machine}" for machine in range(count)]

@@ -7,7 +7,7 @@ import os
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -62,10 +62,13 @@ class Host:
     namespace: str
     address: str
     interface: str
+    cgroup_prefix: tuple[str, ...] = ()  # before a command, to have it run in this host's cgroup
 
     @property
     def exec_prefix(self) -> tuple[str, ...]:
         """Before a command, to have it run on this host."""
+        if self.cgroup_prefix:  # ``ip netns exec`` mounts a new /sys, in which a process cannot read its limits
+            return (*self.cgroup_prefix, "nsenter", f"--net=/run/netns/{self.namespace}", "unshare", "--mount")
         return ("ip", "netns", "exec", self.namespace)
 
     @property
@@ -144,11 +147,12 @@ def two_hosts() -> Iterator[tuple[Host, Host]]:
 
 
 @contextmanager
-def some_hosts(count: int) -> Iterator[tuple[Host, ...]]:
+def some_hosts(count: int, cgroup_prefixes: Sequence[tuple[str, ...]] = ()) -> Iterator[tuple[Host, ...]]:
     """So many that reach each other."""
     mark = os.getpid()
     bridge = _bridge_name(str(mark))
-    hosts = tuple(Host(f"paceline-{mark}-{n}", f"10.77.0.{n}", f"pc{mark}n{n}") for n in range(1, count + 1))
+    prefixes = enumerate(cgroup_prefixes or [()] * count, 1)
+    hosts = tuple(Host(f"paceline-{mark}-{n}", f"10.77.0.{n}", f"pc{mark}n{n}", prefix) for n, prefix in prefixes)
     try:
         _ip(*_bridge(bridge))
         _ip("link", "set", bridge, "up")
