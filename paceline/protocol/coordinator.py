@@ -105,7 +105,7 @@ class Coordinator:
             (
                 collective_id
                 for collective_id in self._allocated_collectives
-                if collective_id != messages.REDUCE_COLLECTIVE_ID
+                if collective_id < messages.REDUCE_COLLECTIVE_ID
             ),
             default=0,
         )
@@ -205,7 +205,7 @@ class Coordinator:
             if request.kind != allocated.kind:
                 return self._fail_run("worker", rank, _collective_kind_failure(rank, request, allocated))
             return [SendSharedMemory(rank, request.collective_id)]
-        if request.collective_id == messages.REDUCE_COLLECTIVE_ID:
+        if request.collective_id >= messages.REDUCE_COLLECTIVE_ID:
             self._allocated_collectives[request.collective_id] = request
             return [AllocateSharedMemory(request, include_servers=False, workers=(rank,))]
         self._pending_collectives.setdefault(request.collective_id, {})[rank] = request

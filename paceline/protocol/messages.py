@@ -39,7 +39,8 @@ class RequestMemory(Message, frozen=True, tag=1):
     wrapped: Wrapped | None = None  # for "exchange": the event to log; the launcher sets its time and size
 
 
-# Reserved call number with which a worker can request the shared memory for run.sum at any time.
+# Reserved call number with which a worker can request the shared memory for run.sum at any time. Higher
+# numbers work alike, for other memory.
 REDUCE_COLLECTIVE_ID = 1 << 20
 
 

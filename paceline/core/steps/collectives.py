@@ -114,15 +114,17 @@ class Collectives:
 
     def request_reduce_memory(self, size: int, per_worker_regions: tuple[tuple[int, int, int], ...]) -> Any:
         """Returns the shared memory of ``run.sum``. Does not wait for other workers."""
-        if self._reduce_memory is not None:
-            return self._reduce_memory
-        self._channel.send(
-            messages.RequestMemory(messages.REDUCE_COLLECTIVE_ID, "sums", b"", size, "sums", per_worker_regions)
-        )
-        _, descriptor = self._receive_memory(messages.REDUCE_COLLECTIVE_ID)
-        self._reduce_memory = segment.attach(descriptor)
-        os.close(descriptor)
+        if self._reduce_memory is None:
+            self._reduce_memory = self.request_memory(messages.REDUCE_COLLECTIVE_ID, "sums", size, per_worker_regions)
         return self._reduce_memory
+
+    def request_memory(self, segment_id: int, kind: str, size: int, regions: tuple[tuple[int, int, int], ...]) -> Any:
+        """Maps the shared memory with an ID of at least REDUCE_COLLECTIVE_ID. Does not wait for other workers."""
+        self._channel.send(messages.RequestMemory(segment_id, kind, b"", size, kind, regions))
+        _, descriptor = self._receive_memory(segment_id)
+        memory = segment.attach(descriptor)
+        os.close(descriptor)
+        return memory
 
     def _receive_memory(self, collective_id: int) -> tuple[messages.MemoryGranted, int]:
         while True:
