@@ -31,6 +31,7 @@ from paceline.network.tensor_inbox import TensorInbox
 from paceline.protocol import messages
 from paceline.protocol.applied_steps import AppliedStep, RecentSteps
 from paceline.protocol.frame import FrameError
+from paceline.protocol.gradient_chunks import GradientRange
 from paceline.protocol.hosts import mirror_messages, reduce_scatter, remote_messages
 from paceline.protocol.hosts.link_session import InvalidMessageError
 from paceline.protocol.hosts.rpc_methods import (
@@ -211,6 +212,9 @@ def _calls() -> list[Any]:
     proxy.wait_for_store(0)
     proxy.probe_link(8)
     proxy.all_gather(3)
+    proxy.run_chunk_round(1, GradientRange(8, 16, "float32"), GradientRange(0, 8, "float32"))
+    proxy.send_chunk_sum(GradientRange(0, 8, "float32"))
+    proxy.last_chunked_call_id()
     proxy.save_history(True)
     proxy.count_pushed_steps(0)
     proxy.count_checkpoint_steps()

@@ -162,6 +162,7 @@ class RunState(TrackedRunState):
     worker_record_headers = _shared_array_field()
     # Number of the script's collectives that this rank has entered (``lockstep.py``).
     num_all_gathers = _shared_array_field()
+    last_chunk_rounds = _shared_array_field()  # the last round that this rank has finished (``chunked_allreduce.py``)
     stop_positions = _shared_array_field()  # 1 + the position at which the worker waits to stop (``stop_agreement.py``)
     script_signal_masks = _shared_array_field()  # bit N is set if the script has a handler for signal N
     # Process ID of a worker that torchrun or Ray has started on this host, else 0.

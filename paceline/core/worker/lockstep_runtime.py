@@ -15,6 +15,7 @@ from typing import NoReturn, Protocol
 from paceline.core.epochs.worker_components import WorkerComponents
 from paceline.core.exchange.lockstep_synchronizer import LockstepSynchronizer
 from paceline.core.variables import variable_files
+from paceline.core.worker.chunked_allreduce import ChunkedAllReduce, SharedChunkedAllReduce
 from paceline.core.worker.runtime_steps import RuntimeSteps
 from paceline.errors import HostError
 from paceline.protocol.lockstep import RankGoneError, check_all_arrived
@@ -25,6 +26,9 @@ _SIZE_STRUCT = struct.Struct("=Q")
 
 
 class LockstepCalls(Protocol):
+    @property
+    def allreduce(self) -> ChunkedAllReduce: ...
+
     def all_gather(self, call_id: int, data: bytes) -> list[bytes]:
         """Returns each rank's ``data``; waits for the replacements of dead ranks. If this rank's dead predecessor had
         already entered the call, the predecessor's data is used. Raises RankGoneError, HostError."""
@@ -60,6 +64,9 @@ class LockstepRuntime:
         self._steps = steps
         self._run_state = components.context.run_state
         self._rank = components.context.rank
+        self.allreduce = SharedChunkedAllReduce(
+            self._run_state, components.collectives, self._rank, self.stop_without_rank
+        )
         self._history_fd = -1
         self._history_bytes = 0
         if components.context.job.is_ddp_script:

@@ -23,6 +23,7 @@ from paceline.core.params.packing import bytes_to_tensor
 from paceline.core.process import table_scalings
 from paceline.core.process.process_config import encode_job
 from paceline.core.process.process_context import ProcessContext
+from paceline.core.worker.chunked_allreduce import CHUNK_TENSOR_NAMES, SUM_TENSOR_NAME
 from paceline.core.worker.local_runtime import LocalRuntime
 from paceline.core.worker.lockstep_runtime import LOCKSTEP_TENSOR_NAME
 from paceline.core.worker.scalar_allreduce import ReduceRequest
@@ -42,6 +43,7 @@ from paceline.network.tensor_inbox import send_tensor
 from paceline.protocol import messages
 from paceline.protocol.applied_steps import RecentSteps
 from paceline.protocol.batch_claims import BatchClaim
+from paceline.protocol.gradient_chunks import GradientRange
 from paceline.protocol.hosts import mirror_messages, remote_messages
 from paceline.protocol.hosts.rpc_methods import (
     OptimizerDescription,
@@ -307,6 +309,20 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
         data = self._channel.inbox.take(LOCKSTEP_TENSOR_NAME, torch.uint8).numpy().tobytes()
         for rank, part in enumerate(self._runtime.lockstep_calls.all_gather(call_id, data)):
             send_tensor(self._channel.link, f"{LOCKSTEP_TENSOR_NAME}/{rank}", bytes_to_tensor(part))
+
+    def run_chunk_round(self, number: int, chunk: GradientRange | None, previous: GradientRange | None) -> None:
+        def write(values: torch.Tensor) -> None:
+            values.copy_(self._channel.inbox.take(CHUNK_TENSOR_NAMES[number % 2], values.dtype, values.shape))
+
+        self._runtime.lockstep_calls.allreduce.run_round(number, chunk, previous, write)
+        if previous is not None:
+            self.send_chunk_sum(previous)
+
+    def send_chunk_sum(self, chunk: GradientRange) -> None:
+        send_tensor(self._channel.link, SUM_TENSOR_NAME, self._runtime.lockstep_calls.allreduce.read_sum(chunk))
+
+    def last_chunked_call_id(self) -> int:
+        return self._runtime.lockstep_calls.allreduce.last_call_id()
 
     def save_history(self, is_appended: bool) -> None:
         calls = self._runtime.lockstep_calls

@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from functools import partial
+
 import torch
 
 from paceline.core.checkpoint.script_state import VARIABLES_KEY
+from paceline.core.params.flat_layout import DTYPES_BY_NAME
 from paceline.core.params.packing import bytes_to_tensor
+from paceline.core.worker.chunked_allreduce import CHUNK_TENSOR_NAMES, ROUNDS_PER_CALL, SUM_TENSOR_NAME, ChunkFn
 from paceline.core.worker.lockstep_runtime import LOCKSTEP_TENSOR_NAME
 from paceline.hosts.remote.remote_parameters import RemoteOptimizer
 from paceline.hosts.remote.rpc_client import RpcClient
+from paceline.protocol.gradient_chunks import GradientRange
+from paceline.protocol.hosts.rpc_methods import RpcMethods, make_rpc_stub
 
 # New history records up to this size are queued. Larger ones are sent as a tensor, since a message has a size limit.
 _MAX_QUEUED_BYTES = 1 << 16
@@ -20,6 +27,7 @@ class RemoteLockstepCalls:
     def __init__(self, rpc_client: RpcClient, dist_optimizers: list[RemoteOptimizer]) -> None:
         self._optimizers = dist_optimizers
         self._client = rpc_client
+        self.allreduce = RemoteChunkedAllReduce(rpc_client)
         self.count_pushed_steps = rpc_client.proxy.count_pushed_steps
         self.join_after_replay = rpc_client.proxy.join_after_replay
         self.count_checkpoint_steps = rpc_client.proxy.count_checkpoint_steps
@@ -46,3 +54,43 @@ class RemoteLockstepCalls:
         self._client.proxy.average_local_steps(
             {each.index: each.take_changed_hyperparameters() for each in self._optimizers}
         )
+
+
+class RemoteChunkedAllReduce:
+    """Implements ``ChunkedAllReduce``. The next chunk is sent while a sum arrives, which uses both directions."""
+
+    def __init__(self, rpc_client: RpcClient) -> None:
+        self._client = rpc_client
+        self._last_call_id: int | None = None
+
+    def all_reduce(self, call_id: int, chunks: Sequence[GradientRange], write: ChunkFn, read: ChunkFn) -> None:
+        def send(index: int) -> None:
+            if index < len(chunks):
+                chunk = chunks[index]
+                values = torch.empty(_numel(chunk), dtype=DTYPES_BY_NAME[chunk.dtype], device="cpu")
+                write(index, values)
+                self._client.channel.send_tensor(CHUNK_TENSOR_NAMES[index % 2], values)
+
+        send(0)
+        for index, (chunk, previous) in enumerate(zip([*chunks, None], [None, *chunks], strict=True)):
+            proxy: RpcMethods = make_rpc_stub(partial(self._client.call_proxy, after_send=partial(send, index + 1)))
+            proxy.run_chunk_round(call_id * ROUNDS_PER_CALL + index, chunk, previous)
+            if previous is not None:
+                read(index - 1, self._take_sum(previous))
+        self._last_call_id = call_id
+
+    def last_call_id(self) -> int:
+        if self._last_call_id is None:
+            self._last_call_id = self._client.proxy.last_chunked_call_id()
+        return self._last_call_id
+
+    def read_sum(self, chunk: GradientRange) -> torch.Tensor:
+        self._client.proxy.send_chunk_sum(chunk)
+        return self._take_sum(chunk)
+
+    def _take_sum(self, chunk: GradientRange) -> torch.Tensor:
+        return self._client.channel.inbox.take(SUM_TENSOR_NAME, DTYPES_BY_NAME[chunk.dtype], (_numel(chunk),))
+
+
+def _numel(chunk: GradientRange) -> int:
+    return (chunk.stop - chunk.start) // DTYPES_BY_NAME[chunk.dtype].itemsize

@@ -63,11 +63,12 @@ class RpcClient:
         """True if the queued reports must be sent now, before they become too large for one message."""
         return len(self.queued_notifications) > _MAX_QUEUED_NOTIFICATIONS
 
-    def call_proxy(self, call: RpcCall) -> Any:
+    def call_proxy(self, call: RpcCall, after_send: Callable[[], None] = lambda: None) -> Any:
         """Sends a call and returns the proxy's answer. Raises the exception that the call has raised in the proxy. Ends
         the process if the run is being stopped, or the coordinator is lost."""
         with self.channel.track_blocking_call():
             self._send_request(call)
+            after_send()
             self._is_awaiting_step_response = call.is_call_to(RpcMethods.step_optimizer)
             response = self.channel.wait_for_response(self._answer_proxy_request)
             self._is_awaiting_step_response = False

@@ -17,6 +17,7 @@ from typing import Any, ClassVar, Protocol, get_type_hints
 import msgspec
 
 from paceline.protocol.batch_claims import BatchClaim
+from paceline.protocol.gradient_chunks import GradientRange
 from paceline.protocol.hosts.mirror_messages import PRIVATE_COPY
 from paceline.protocol.loop_calls import LoopCalls, LoopNotifications
 from paceline.protocol.messages import NonNegativeInt, ProcessFailed
@@ -306,6 +307,15 @@ class ProxyCalls(ProxyNotifications, Protocol):
     # tensors before the call or its answer ---
 
     def all_gather(self, call_id: NonNegativeInt) -> None: ...
+
+    def run_chunk_round(
+        self, number: NonNegativeInt, chunk: GradientRange | None, previous: GradientRange | None
+    ) -> None:
+        """Takes ``chunk``, and sends the sum of ``previous`` (``core/worker/chunked_allreduce.py``)."""
+
+    def send_chunk_sum(self, chunk: GradientRange) -> None: ...
+
+    def last_chunked_call_id(self) -> NonNegativeInt: ...
 
     def save_history(self, is_appended: bool) -> None: ...
 
