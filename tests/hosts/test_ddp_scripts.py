@@ -58,6 +58,15 @@ def test_two_hosts_match_torchrun(
     assert_matches_torchrun(run_on_hosts(script), oracle(script), faults)
 
 
+@pytest.mark.parametrize("faults", ["1:average:5,0:before_step:9"])
+def test_read_gradients_on_two_hosts_match_torchrun(
+    faults: str, runner: Runner, run_on_hosts: RunOnHosts, oracle: Oracle
+) -> None:
+    command = "read_gradients.py accumulate decide"
+    copy_script_with_faults(runner, command, faults)
+    assert_matches_torchrun(run_on_hosts(*command.split()), oracle(command), faults)
+
+
 @pytest.mark.parametrize("run_on_hosts", ["out"], indirect=True)
 @pytest.mark.parametrize("faults", ["", "0:end:0", "1:end:0"])
 def test_trainer_ends_with_best_model_on_host_without_checkpoints(

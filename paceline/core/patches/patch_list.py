@@ -351,6 +351,11 @@ GRADIENT_READS_BEFORE_STEP = Patch(
     when="in an unchanged script on several ranks at sync, until it is known to read p.grad",
     why="backward must average the gradients if the script reads them",
 )
+WATCHED_GRADIENTS = Patch(
+    "torch.utils._foreach_utils:_foreach_supported_types.append",
+    when="in an unchanged script on several ranks at sync",
+    why="clipping treats averaged gradients, whose class records reads for a replay, like plain tensors",
+)
 SPAWNED_RANKS = Patch(
     *_in_each("torch.multiprocessing torch.multiprocessing.spawn", "start_processes"),
     "torch.distributed.distributed_c10d:_update_default_pg",

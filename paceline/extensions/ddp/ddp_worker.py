@@ -30,7 +30,8 @@ from paceline.core.worker.runtime import WorkerRuntime
 from paceline.core.worker.worker import Worker
 from paceline.errors import ConfigError, format_warning
 from paceline.extensions.ddp.evaluations import EvaluationRecorder
-from paceline.extensions.ddp.gradient_reads import AVERAGE_CALL, BackwardAverager
+from paceline.extensions.ddp.gradient_averages import AVERAGE_CALL, GradientAverages
+from paceline.extensions.ddp.gradient_reads import BackwardAverager
 from paceline.extensions.ddp.loader_positions import LoaderTracker
 from paceline.extensions.ddp.plain_models import PlainModels
 from paceline.extensions.ddp.refusals import refuse
@@ -68,8 +69,11 @@ class DdpWorker(Worker):
         self._loaders = LoaderTracker(lambda: self.log.num_steps, self.average_local_steps)
         self._gradient_averager = None
         if self.job.workers > 1 and self.is_exact:
+            averages = GradientAverages(
+                self.log, self._lockstep.allreduce, self.job.workers, self.models, self._report_unrecorded_gradients
+            )
             self._gradient_averager = BackwardAverager(
-                self.log, self.job.workers, self.models, self._notify_of_gradient_reads
+                self.log, self.job.workers, averages, self._notify_of_gradient_reads
             )
         self.evaluations = EvaluationRecorder(self.models, self.log)
         self._plain_models = PlainModels(self._before_plain_forward, self.remember_outputs, self.evaluations)
@@ -229,9 +233,15 @@ class DdpWorker(Worker):
         if self.rank == 0 and not self.log.has_steps_to_replay:
             self.runtime.show_notice(text, kind)
 
+    def _report_unrecorded_gradients(self) -> None:
+        reason = "the averaged gradients of a replayed step were not kept, so it read other ones"
+        self._restore_report.add_unrestored(["what follows from p.grad"], reason, suggests_keep=False)
+
     def before_backward(self, loss: Tensor, scale: float) -> None:
         """Called before each backward pass. ``scale``: the factor that a GradScaler has applied to ``loss``."""
         self.wrap_new_optimizers()
+        if self._gradient_averager is not None:
+            self._gradient_averager.averages.watcher.pause()
         self._num_backward_passes += 1
         is_unsaved = self.job.workers == 1 and not (self.dist_optimizers or self._has_warned_of_unwrapped_step)
         if is_unsaved and self._num_backward_passes == _BACKWARD_PASSES_BEFORE_WARNING and not self.log.is_replaying:
@@ -246,7 +256,9 @@ class DdpWorker(Worker):
         # Request the norm even if the history contains it: the run counts each rank's requests.
         if not self.log.is_replaying:
             self.log.flush()
-            norm = super().averaged_gradient_norm(dist_optimizer, param_mask, norm_type)
+            averager = self._gradient_averager
+            with nullcontext() if averager is None else averager.averages.watcher.paused():
+                norm = super().averaged_gradient_norm(dist_optimizer, param_mask, norm_type)
         result: float = _FLOAT_STRUCT.unpack(self.log.remember("clip_grad_norm_", lambda: _FLOAT_STRUCT.pack(norm)))[0]
         return result
 
@@ -274,7 +286,7 @@ class DdpWorker(Worker):
         if (averager := self._gradient_averager) is not None:
             self._are_gradients_averaged = averager.is_averaging
             averager.before_step()
-            self.has_true_outputs &= not averager.is_averaging or averager.size_bytes <= MAX_RECORDED_OUTPUT_BYTES
+            self.has_true_outputs &= averager.averages.has_true_values
         self._loaders.count_epoch_at_step()
         self.log.remember_tensors(
             [each for each in self._plain_models.buffers() if each.nbytes <= MAX_RECORDED_OUTPUT_BYTES]
@@ -298,6 +310,8 @@ class DdpWorker(Worker):
         finally:
             self._unsaved_step_kind = None
             self.evaluations.after_step()
+            if averager is not None:
+                averager.after_step()
             self._last_step_s = time.monotonic()
 
     def _record_step(self, index: int, step_kind: tuple[int, ...]) -> None:
@@ -409,6 +423,8 @@ class DdpWorker(Worker):
         self._restore_report.add_unrestored(self._changed_texts, reason, suggests_keep=False)
         reason = "is a new directory; the earlier files are in that of the first start"
         self._restore_report.add_unrestored(self._file_hider.find_renamed_directories(), reason, suggests_keep=False)
+        reason = "the history had no room for the results of early steps, so their replay used this rank's own values"
+        self._restore_report.add_unrestored(self.log.dropped_calls, reason, suggests_keep=False)
         self.log.end_replay()
         gradients = [(parameter, parameter.grad) for each in self.dist_optimizers for parameter in each.parameters]
         self._lockstep.join_after_replay(has_stepped)

@@ -18,23 +18,20 @@ from pathlib import Path
 from types import CodeType
 from typing import Any
 
-import msgspec
 import torch
 from torch import Tensor, nn
 
 from paceline.core.patches import patch_list
 from paceline.core.process.user_traceback import is_paceline_file, is_user_module
 from paceline.errors import format_warning
-from paceline.extensions.ddp.replay_log import ReplayLog, tensor_from_bytes, tensor_to_bytes
+from paceline.extensions.ddp.gradient_averages import GradientAverages
+from paceline.extensions.ddp.replay_log import ReplayLog
 
-AVERAGE_CALL = "the average of the gradients"
 _SOURCE_CALL = "the search for p.grad in the source"
 _FIRST_STEP_CALL = "the reads of p.grad in the first step"
 # If averaging transfers at most this many bytes in total, the first step averages in backward as a precaution, since a
 # library may read ``p.grad``.
 _MAX_TRIAL_BYTES = 64 << 20
-# Gradients are averaged in backward only up to this total size, since each average is stored for a replay.
-_MAX_BYTES = 128 << 20
 # Uses of ``.grad`` that give the same result as under torchrun, even without averaging.
 _HARMLESS_PATTERN = re.compile(r"\.grad\s+is\b|\.grad\s*=[^=]|\.grad(\.data)?\.(zero_|detach_)\(|.*get_total_norm.*")
 # These packages read gradients only to clip or scale them through torch, or to check their type.
@@ -47,14 +44,13 @@ class BackwardAverager:
     ``notify_user`` is called with a message's text and kind."""
 
     def __init__(
-        self, log: ReplayLog, num_ranks: int, models: Sequence[nn.Module], notify_user: Callable[[str, str], None]
+        self, log: ReplayLog, num_ranks: int, averages: GradientAverages, notify_user: Callable[[str, str], None]
     ) -> None:
         self._log = log
         self._num_ranks = num_ranks
-        self._models = models
+        self.averages = averages
         self._notify_user = notify_user
         self.is_averaging = False
-        self.size_bytes = 0
         self._has_begun = False
         self._is_trial = False  # True while the first step averages in backward only as a precaution
         self._is_queued = False
@@ -65,64 +61,52 @@ class BackwardAverager:
 
     @property
     def _parameters(self) -> list[nn.Parameter]:
-        return [*dict.fromkeys(p for model in self._models for p in model.parameters() if p.requires_grad)]
+        return [parameter for parameter in self.averages.list_parameters() if parameter.requires_grad]
 
     def after_forward(self, outputs: Sequence[Tensor]) -> None:
         """Called for a forward pass outside of ``no_sync``."""
         if not self._has_begun:
             self._has_begun = True
-            self.size_bytes = sum(parameter.nbytes for parameter in self._parameters)
+            size_bytes = sum(parameter.nbytes for parameter in self._parameters)
             # Skip this when replaying a history of an earlier paceline version, which did not record these calls.
             if not self._log.has_steps_to_replay or self._log.find_remembered(_SOURCE_CALL) is not None:
                 self._begin_if_read(_SOURCE_CALL, next(_reads_in_user_sources(), ""))
                 self._is_trial = not self.is_averaging
-                self.is_averaging |= self.size_bytes * self._num_ranks**2 <= _MAX_TRIAL_BYTES
+                self.is_averaging |= size_bytes * self._num_ranks**2 <= _MAX_TRIAL_BYTES
         for output in outputs if self.is_averaging else ():
             if output.requires_grad:
                 output.register_hook(self._queue_average)
 
     def before_step(self) -> None:
-        if self._is_trial:
+        # Version 0.4 also made this call if the source reads the gradients of a large model.
+        if self._is_trial or self._log.next_collective_name == _FIRST_STEP_CALL:
+            self.is_averaging &= not self._is_trial
             self._is_trial = False
             self._begin_if_read(_FIRST_STEP_CALL, self._first_read)
+        if self.is_averaging:
+            self.averages.before_step()
+
+    def after_step(self) -> None:
+        if self.is_averaging:
+            self.averages.after_step()
 
     def _begin_if_read(self, call: str, own_location: str) -> None:
         location = self._log.collective(call, own_location.encode(errors="replace"), max).decode(errors="replace")
-        self.is_averaging = bool(location) and self.size_bytes <= _MAX_BYTES
-        if self.is_averaging:
+        if location and not self.is_averaging:
+            self.is_averaging = True
+            self.averages.place_parameters()
             patch_list.GRADIENT_READS_BEFORE_STEP.restore("grad")
             self._notify_user(f"note: {location} reads p.grad, so each backward pass averages, which is slower", "note")
 
     def _queue_average(self, _: Tensor) -> None:
         if not self._is_queued:
             self._is_queued = True
+            self.averages.watcher.pause()
             torch.autograd.Variable._execution_engine.queue_callback(self._average)
 
     def _average(self) -> None:
-        """Averages the dense gradients, counting a missing one as zeros. ``step()`` averages the sparse ones."""
         self._is_queued = False
-        parameters = self._parameters
-        gradients: list[Tensor | None] = [*map(_original_grad.__get__, parameters)]
-        own = [None if gradient is None or gradient.is_sparse else tensor_to_bytes(gradient) for gradient in gradients]
-
-        def combine(parts: list[bytes]) -> bytes:
-            by_rank = [msgspec.msgpack.decode(part, type=list[bytes | None]) for part in parts]
-            shares = (
-                [tensor_from_bytes(data, parameter) / len(parts) for data in by_parameter if data is not None]
-                for parameter, *by_parameter in zip(parameters, *by_rank, strict=True)
-            )
-            return msgspec.msgpack.encode(
-                [tensor_to_bytes(sum(each[1:], each[0])) if each else None for each in shares]
-            )
-
-        result = self._log.collective(AVERAGE_CALL, msgspec.msgpack.encode(own), combine)
-        # In a replay, the result is empty if these averages were dropped from the history.
-        averages = msgspec.msgpack.decode(result, type=list[bytes | None]) if result else []
-        for parameter, gradient, data in zip(parameters, gradients, averages, strict=False):
-            if data is not None:
-                target = torch.empty_like(parameter) if gradient is None else gradient
-                _original_grad.__set__(parameter, target)
-                target.detach().copy_(tensor_from_bytes(data, parameter))
+        self.averages.average(is_trial=self._is_trial)
 
     def _get_grad(self, parameter: nn.Parameter) -> Tensor | None:
         gradient: Tensor | None = _original_grad.__get__(parameter)
@@ -137,7 +121,7 @@ class BackwardAverager:
     def _format_warning(self) -> str:
         return format_warning(
             f"{self._first_read} reads p.grad, which is each rank's own gradient there, and not the average",
-            why=f"backward averages only up to {_MAX_BYTES >> 20} MB, and only if the script's source or its first "
+            why="backward averages only if the script's source or its first "
             "step reads p.grad; in a large model that first step itself is not averaged",
             fix="ignore this if the value is only logged or scaled by a constant; else start the script with torchrun",
         )

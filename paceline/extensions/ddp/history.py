@@ -17,15 +17,18 @@ _SIZE_STRUCT = struct.Struct("<Q")
 # The steps before the latest snapshot keep this many bytes of tensors, and as many of evaluations' outputs. The whole
 # history is written again with each snapshot.
 MAX_EARLIER_VALUES_BYTES = 1 << 23
+# They also keep this many bytes of results that a replay can do without.
+MAX_EARLIER_RESULTS_BYTES = 16 << 20
 
 
 class CallRecord(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=0):
     is_collective: bool  # False for a result that only this rank needs; these calls are numbered separately
-    call_id: int
+    call_id: int  # negative for a value that a replay looks up by its step (``ReplayLog.store_value``)
     num_steps_before: int
     name: str
     location: str
     result: bytes | None  # None if the result did not fit into the history
+    is_optional: bool = False  # True if a replay can reach a later snapshot without the result
 
 
 class ScriptSnapshot(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -110,10 +113,15 @@ def compact(records: Sequence[HistoryRecord], num_counted_steps: int) -> list[Hi
     previous = 0
     tensor_bytes = 0
     output_bytes = 0
+    result_bytes = 0
     for record in records:
         if isinstance(record, CallRecord):
-            if not start <= record.num_steps_before < latest:
-                kept.append(record)
+            if start <= record.num_steps_before < latest:
+                continue
+            is_limited = record.is_optional and record.result is not None and 0 < record.num_steps_before < latest
+            result_bytes += len(record.result or b"") * is_limited
+            is_dropped = is_limited and result_bytes > MAX_EARLIER_RESULTS_BYTES
+            kept.append(replace(record, result=None) if is_dropped else record)
         elif not start < record.number < latest:
             step = record
             if step.number != previous + 1:  # a replay skips the code before this step

@@ -20,6 +20,7 @@ from paceline.extensions.ddp.refusals import refuse, refusing_function
 from paceline.extensions.ddp.replay_log import ReplayLog, tensor_from_bytes, tensor_to_bytes
 
 BACKEND = "paceline"
+_MAX_METRIC_BYTES = 1024
 _Tensors = Tensor | Sequence[Tensor] | Sequence[Sequence[Tensor]]
 _REDUCTIONS: dict[str, Callable[[Tensor, Tensor], Tensor]] = {
     "SUM": torch.add,
@@ -71,10 +72,15 @@ class RecordedProcessGroup(dist.ProcessGroup):
     group_name = property(getGroupName)
     group_desc = property(lambda self: self._description)
 
-    def _gather_bytes(self, name: str, data: bytes, root: int | None = None) -> list[bytes]:
+    def _gather_bytes(self, name: str, tensor: Tensor, root: int | None = None) -> list[bytes]:
         """Gathers the data of all ranks on ``root``, or on every rank if ``root`` is None."""
         is_receiver = root in (None, self._rank)
-        result = self._log.collective(name, data, lambda parts: msgspec.msgpack.encode(parts if is_receiver else []))
+        result = self._log.collective(
+            name,
+            tensor_to_bytes(tensor),
+            lambda parts: msgspec.msgpack.encode(parts if is_receiver else []),
+            is_optional=_is_optional(tensor),
+        )
         return _parts_decoder.decode(result)
 
     def _reduce(self, name: str, tensor: Tensor, op: Any) -> Tensor:
@@ -90,7 +96,9 @@ class RecordedProcessGroup(dist.ProcessGroup):
             total = reduce(_REDUCTIONS[op_name], (tensor_from_bytes(part, tensor) for part in parts))
             return tensor_to_bytes((total / len(parts)).to(total.dtype) if op_name == "AVG" else total)
 
-        return tensor_from_bytes(self._log.collective(f"{name}({op_name})", tensor_to_bytes(tensor), combine), tensor)
+        data = tensor_to_bytes(tensor)
+        result = self._log.collective(f"{name}({op_name})", data, combine, is_optional=_is_optional(tensor))
+        return tensor_from_bytes(result, tensor)
 
     def allreduce(self, tensors: _Tensors, *args: Any, **kwargs: Any) -> dist.Work:
         _, op = _root_and_op(*args, **kwargs)
@@ -121,18 +129,18 @@ class RecordedProcessGroup(dist.ProcessGroup):
 
     def allgather(self, outputs: _Tensors, inputs: _Tensors, *_: Any, **__: Any) -> dist.Work:
         """All-gathers each input. With several inputs (the coalesced form), ``outputs`` has one list per rank."""
-        gathered = [self._gather_bytes("all_gather", tensor_to_bytes(tensor)) for tensor in _flatten(inputs)]
+        gathered = [self._gather_bytes("all_gather", tensor) for tensor in _flatten(inputs)]
         _fill(outputs, [part for parts in zip(*gathered, strict=True) for part in parts])
         return FinishedWork(outputs)
 
     def all_gather_single(self, outputs: _Tensors, inputs: _Tensors, *_: Any, **__: Any) -> dist.Work:
-        _fill(outputs, [b"".join(self._gather_bytes("all_gather", tensor_to_bytes(each))) for each in _flatten(inputs)])
+        _fill(outputs, [b"".join(self._gather_bytes("all_gather", each)) for each in _flatten(inputs)])
         return FinishedWork(outputs)
 
     def gather(self, outputs: _Tensors, inputs: _Tensors, *args: Any, **kwargs: Any) -> dist.Work:
         root, _ = _root_and_op(*args, **kwargs)
         (tensor,) = _flatten(inputs)
-        if parts := self._gather_bytes("gather", tensor_to_bytes(tensor), root):
+        if parts := self._gather_bytes("gather", tensor, root):
             _fill(outputs, parts)
         return FinishedWork(outputs)
 
@@ -231,6 +239,11 @@ class RefusingStore(Store):
     delete_key = _refuse
     num_keys = _refuse
     clone = _refuse
+
+
+def _is_optional(tensor: Tensor) -> bool:
+    """True for features and statistics of a training step. Scripts decide by metrics, sizes and objects instead."""
+    return tensor.is_floating_point() and tensor.nbytes > _MAX_METRIC_BYTES
 
 
 def _root_and_op(*args: Any, **kwargs: Any) -> tuple[int, Any]:

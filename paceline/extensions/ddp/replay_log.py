@@ -13,11 +13,14 @@ from torch import Tensor
 from paceline.core.steps.call_site import script_call_site
 from paceline.core.variables.checksums import as_byte_array, is_plain_dense
 from paceline.core.worker.runtime import WorkerRuntime
-from paceline.errors import ConfigError
+from paceline.errors import ConfigError, format_warning
 from paceline.extensions.ddp import history
 from paceline.extensions.ddp.history import CallRecord, HistoryRecord, ScriptSnapshot, StepRecord
 
 MAX_HISTORY_BYTES = 1 << 30
+# A snapshot is due when the history has grown by the size of the last one, but at least and at most by these sizes.
+_MIN_GROWTH_BYTES = 16 << 20
+_MAX_GROWTH_BYTES = 128 << 20
 
 
 class ReplayLog:
@@ -27,6 +30,10 @@ class ReplayLog:
     def __init__(self, runtime: WorkerRuntime) -> None:
         self._calls = runtime.lockstep_calls
         self._rank = runtime.rank
+        self._num_ranks = runtime.job.workers
+        self._show_notice = runtime.show_notice
+        self._has_warned_of_size = False
+        self.dropped_calls = set[str]()  # describes the collectives that were replayed without their results
         self.is_replaying = bool(runtime.variable_calls.restart_reason)
         self.num_steps = 0
         self._num_calls = [0, 0]  # see ``ScriptSnapshot.num_calls``
@@ -35,6 +42,7 @@ class ReplayLog:
         self._pushed_steps_by_registration: list[int] = []
         self._unsaved = list[HistoryRecord]()
         self._size_bytes = 0
+        self._snapshot_bytes = 0
         self._size_bytes_after_compaction = 0
         self.has_new_barrier = False  # True if the ranks have met in a barrier since the last step
         self._step_tensors = list[Tensor]()
@@ -51,7 +59,9 @@ class ReplayLog:
         elif runtime.job.pace.averages_gradients:
             self._records = history.compact(self._records, last - 1)
         self._steps_to_replay = deque(record for record in self._records if isinstance(record, StepRecord))
-        self._recorded_calls = {(r.is_collective, r.call_id): r for r in self._records if isinstance(r, CallRecord)}
+        calls = [record for record in self._records if isinstance(record, CallRecord)]
+        self._recorded_calls = {(r.is_collective, r.call_id): r for r in calls if r.call_id >= 0}
+        self._recorded_values = {(r.name, r.num_steps_before, ~r.call_id): r.result for r in calls if r.call_id < 0}
         self._load_next_tensors()
         self._save_all()
 
@@ -60,6 +70,10 @@ class ReplayLog:
     @property
     def has_steps_to_replay(self) -> bool:
         return bool(self._steps_to_replay)
+
+    @property
+    def num_steps_to_replay(self) -> int:
+        return len(self._steps_to_replay)
 
     def register_optimizer(self, index: int) -> int:
         """Called when an optimizer has shared its parameters. Returns the number of this registration."""
@@ -102,8 +116,11 @@ class ReplayLog:
         """The name of the next recorded collective; "" if the history has none."""
         return getattr(self._recorded_calls.get((True, self._num_calls[True])), "name", "")
 
-    def collective(self, name: str, data: bytes, combine: Callable[[list[bytes]], bytes]) -> bytes:
-        """Returns ``combine`` applied to all ranks' ``data``. Raises ConfigError if the ranks disagree on ``name``."""
+    def collective(
+        self, name: str, data: bytes, combine: Callable[[list[bytes]], bytes], *, is_optional: bool = False
+    ) -> bytes:
+        """Returns ``combine`` applied to all ranks' ``data``. Raises ConfigError if the ranks disagree on ``name``.
+        ``is_optional``: once a later snapshot exists, a replay may use this rank's ``data`` for all ranks, and warn."""
         self.has_new_barrier |= "barrier" in name
 
         def gather() -> bytes:
@@ -117,7 +134,8 @@ class ReplayLog:
                     )
             return combine([part[len(name) + 1 :] for part in parts])
 
-        return self._call(name, gather, is_collective=True)
+        substitute = (lambda: combine([data] * self._num_ranks)) if is_optional else None
+        return self._call(name, gather, is_collective=True, substitute=substitute)
 
     def remember(self, name: str, compute: Callable[[], bytes]) -> bytes:
         """Calls ``compute`` and records its result. In a restarted script, returns the recorded result instead."""
@@ -127,12 +145,33 @@ class ReplayLog:
         """Returns the recorded result of the call ``name`` without consuming it; None if the history lacks it."""
         return next((call.result for call in self._recorded_calls.values() if call.name == name), None)
 
-    def _call(self, name: str, compute: Callable[[], bytes], *, is_collective: bool) -> bytes:
+    def store_value(self, name: str, position: tuple[int, int], value: bytes) -> None:
+        """Records a value that a replay may look up. ``position``: the number of steps before it, and an index."""
+        num_steps, index = position
+        if self.find_value(name, position) is None and self._size_bytes + len(value) <= MAX_HISTORY_BYTES:
+            self._append(CallRecord(False, ~index, num_steps, name, "", value, is_optional=True))
+
+    def find_value(self, name: str, position: tuple[int, int]) -> bytes | None:
+        """Returns what this rank has passed to ``store_value`` before its restart; None if the history lacks it."""
+        return self._recorded_values.get((name, *position))
+
+    def _call(
+        self,
+        name: str,
+        compute: Callable[[], bytes],
+        *,
+        is_collective: bool,
+        substitute: Callable[[], bytes] | None = None,
+    ) -> bytes:
         call_id = self._num_calls[is_collective]
         if (recorded := self._recorded_calls.pop((is_collective, call_id), None)) is not None:
             if recorded.name != name:
                 raise self.divergence_error(f"{recorded.name} at {recorded.location}", name)
-            if (result := recorded.result) is None:
+            result = recorded.result
+            if result is None and recorded.is_optional and substitute is not None:
+                self.dropped_calls.add(f"what follows from {name} at {recorded.location}")
+                result = substitute()
+            if result is None:
                 raise ConfigError(
                     f"worker {self._rank} cannot be replayed: the result of {name} at {recorded.location} was not kept",
                     why=f"its collectives since the last snapshot had more than {MAX_HISTORY_BYTES >> 20} MB",
@@ -143,9 +182,24 @@ class ReplayLog:
         else:
             result = compute()
             kept = result if self._size_bytes + len(result) <= MAX_HISTORY_BYTES else None
-            self._append(CallRecord(is_collective, call_id, self.num_steps, name, script_call_site()[1], kept))
+            is_optional = substitute is not None and kept is not None
+            self._append(
+                CallRecord(is_collective, call_id, self.num_steps, name, script_call_site()[1], kept, is_optional)
+            )
+            if kept is None:
+                self._warn_of_size(name)
         self._num_calls[is_collective] += 1
         return result
+
+    def _warn_of_size(self, name: str) -> None:
+        if not self._has_warned_of_size:
+            self._has_warned_of_size = True
+            text = format_warning(
+                f"a restart of worker {self._rank} will fail if it must repeat {name} at {script_call_site()[1]}",
+                why=f"the results of its collectives exceed {MAX_HISTORY_BYTES >> 20} MB, so this one is not kept",
+                fix="pass the model, the optimizer and a DataLoader to run.wrap",
+            )
+            self._show_notice(text)
 
     def divergence_error(self, before: str, now: str) -> ConfigError:
         return ConfigError(
@@ -177,6 +231,7 @@ class ReplayLog:
     ) -> None:
         tensors = [tensor_to_bytes(tensor) for tensor in self._step_tensors]
         self._step_tensors = []
+        self._recorded_values = {}
         self.has_new_barrier = False
         self.num_steps += 1
         self._append(
@@ -186,6 +241,7 @@ class ReplayLog:
     def add_snapshot(self, snapshot: ScriptSnapshot, num_counted_steps: int) -> list[StepRecord]:
         """Adds a snapshot to the last step, and shortens the history, which must then be stored whole. Returns the
         steps that a replay would repeat before its snapshot."""
+        self._snapshot_bytes = len(snapshot.state) if isinstance(snapshot.state, bytes) else _MAX_GROWTH_BYTES
         records = [
             replace(r, snapshot=snapshot) if isinstance(r, StepRecord) and r.number == self.num_steps else r
             for r in self._records
@@ -195,7 +251,8 @@ class ReplayLog:
 
     @property
     def is_large(self) -> bool:
-        return self._size_bytes - self._size_bytes_after_compaction > MAX_HISTORY_BYTES // 8
+        max_growth_bytes = min(max(self._snapshot_bytes, _MIN_GROWTH_BYTES), _MAX_GROWTH_BYTES)
+        return self._size_bytes - self._size_bytes_after_compaction > max_growth_bytes
 
     def drop_large_results(self, name: str, max_bytes: int) -> None:
         """Drops the results of ``name`` calls if they exceed ``max_bytes``. Keeps those of the last two steps."""

@@ -157,3 +157,35 @@ def test_downloaded_directory_is_not_hidden(runner: Runner) -> None:
     download = "if not os.path.exists('data1'):\n    os.mkdir('data1')\n    os.system('echo x >> data1/rows')\n"
     read_results(stop_and_resume(runner, download + MOVING_AVERAGE, 1))
     assert (runner.cwd / "data1/rows").read_text() == "x\n"
+
+
+GATHERED_FEATURES = """
+scales = {}
+total = 0
+for step in range(100):
+    features = [torch.empty(1 << 17) for _ in range(2)]
+    torch.distributed.all_gather(features, torch.full((1 << 17,), float(step * rank)))
+    total += next(scales) * sum(each[0].item() for each in features)
+    train_step()
+finish([total, module.weight.item()])
+"""
+
+
+@pytest.mark.parametrize(
+    ("scales", "num_warnings"),
+    [
+        pytest.param("itertools.count(1, 0)", 0, marks=pytest.mark.long),
+        pytest.param("itertools.cycle([1])", 2, marks=pytest.mark.slow),
+    ],
+)
+def test_history_of_collectives_is_bounded(scales: str, num_warnings: int, runner: Runner) -> None:
+    """Each rank gathers 1 MB in each step. With the cycle, a resume repeats all steps, and names what it lacks."""
+    pause_points.prepare(runner, [])
+    (runner.cwd / "stood-14").touch()
+    script = COUNTING_SETUP[2] + GATHERED_FEATURES.format(scales)
+    stopped = runner.run(script, "--workers", "2", "--checkpoint-every", "95", "--steps", "95")
+    sizes = [path.stat().st_size for path in runner.cwd.glob("**/checkpoints/**/*") if path.is_file()]
+    assert 0 < sum(sizes) < 2 * (50 << 20)
+    resumed = resume_run(runner, stopped, "--steps", "200")
+    assert read_results(resumed, num_warnings) == [[sum(range(100)), 100]] * 2
+    assert ("what follows from all_gather" in resumed.err) == bool(num_warnings)
