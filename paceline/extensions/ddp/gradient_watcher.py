@@ -26,6 +26,7 @@ _MAX_RECORDED_BYTES = 512
 # Operations of torch 2.13 whose Python result, or whose result's shape, depends on the values.
 _SCALAR_READS = {"item", "__bool__", "__float__", "__int__", "__contains__", "is_nonzero", "equal", "allclose"}
 _UNRECORDED_READS = {"tolist", "__repr__", "__format__", "nonzero", "argwhere", "masked_select", "unique", "bincount"}
+_FREQUENT_OPERATIONS = {"__get__", "detach", "norm"}
 _METADATA_TYPES = (type(None), int, str, torch.dtype, torch.device, torch.layout)
 
 
@@ -91,15 +92,31 @@ class GradientWatcher:
         return self._has_unrecorded_read or is_rewritten or self.has_copies(gradients)
 
     def call(self, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        name = getattr(function, "__name__", "")
+        if name in _FREQUENT_OPERATIONS and args and type(args[0]) is WatchedGradient and kwargs.get("out") is None:
+            return self._call_frequent(name, function, args, kwargs)
         inputs = [each for each in _leaves((*args, *kwargs.values())) if isinstance(each, Tensor)]
-        watched = [tensor for tensor in inputs if type(tensor) is WatchedGradient]
+        watched: list[Tensor] = [tensor for tensor in inputs if type(tensor) is WatchedGradient]
         _set_class(watched, Tensor)  # torch.save and deepcopy must see plain tensors
         try:
             with torch._C.DisableTorchFunctionSubclass():
                 result = function(*args, **kwargs)
-                return self._observe(getattr(function, "__name__", ""), args, inputs, watched, result)
+                return self._observe(name, args, inputs, watched, result)
         finally:
             _set_class(watched, WatchedGradient)
+
+    def _call_frequent(self, name: str, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Takes a shorter path for ``p.grad.data.norm()``, which many scripts call for each parameter in each step."""
+        with torch._C.DisableTorchFunctionSubclass():
+            result = function(*args, **kwargs)
+            if type(result) is Tensor and name != "norm":
+                self._add_tensor(result)
+            elif type(result) is Tensor and not (result.dim() or result.requires_grad):
+                value = self._record_or_replay(f"{name} {args[0].numel()}", result.item())
+                return result if self.is_exact else result.fill_(value)
+            else:
+                self._observe(name, args, [args[0]], [args[0]], result)
+            return result
 
     def _observe(
         self, name: str, args: tuple[Any, ...], inputs: list[Tensor], watched: list[Tensor], result: Any
@@ -142,16 +159,19 @@ class GradientWatcher:
                 return
             self.has_computed_tensors = True
         self._storages.add(storage)
-        self._tensors[id(output)] = output
-        output.__class__ = WatchedGradient
+        self._add_tensor(output)
+
+    def _add_tensor(self, tensor: Tensor) -> None:
+        self._tensors[id(tensor)] = tensor
+        tensor.__class__ = WatchedGradient
 
     def _record_or_replay(self, key: str, value: Any) -> Any:
         values = self.reads.setdefault(key, [])
         if self.is_exact:
             values.append(value)
             return value
-        recorded = values.pop(0) if values else None
-        if type(recorded) is type(value) and (not isinstance(recorded, bytes) or len(recorded) == len(value)):
+        recorded: Any = values.pop(0) if values else None
+        if type(recorded) is type(value) and (not isinstance(value, bytes) or len(recorded) == len(value)):
             return recorded
         self._on_unrecorded_read()
         return value

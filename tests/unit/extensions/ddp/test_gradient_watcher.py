@@ -17,6 +17,7 @@ Read = Callable[[Tensor], Any]
 
 RECORDED: dict[str, Read] = {
     "norm": lambda g: g.data.norm(2).item(),
+    "norms": lambda g: torch.norm(g, dim=0).tolist(),
     "concatenated": lambda g: float(torch.cat([g.flatten(), g.detach().view(-1) ** 2]).abs().max()),
     "foreach": lambda g: torch.stack(torch._foreach_norm([g, g[0]])).tolist(),
     "element": lambda g: (g[0, 0].item(), bool(g[1, 1] > 0), g.shape, g.numel()),
@@ -31,7 +32,7 @@ UNRECORDED: dict[str, Read] = {
     "tolist": lambda g: g.long().tolist(),
     "printed": repr,
     "selected": lambda g: len(g[g > 0]),
-    "saved": lambda g: torch.save(g, io.BytesIO()),
+    "saved": lambda g: torch.save(g, io.BytesIO()),  # noqa: TID251  as a script may
     "moving_average": lambda g: torch.zeros(40, 20).lerp_(g, 0.1),
     "out": lambda g: torch.mul(g, 2, out=torch.empty(40, 20)),
 }
@@ -60,7 +61,8 @@ def test_small_values_are_replayed(name: str) -> None:
     first, watcher, _ = watch(read, gradient)
     replayed, _, is_reported = watch(read, make_gradient(1), watcher.reads)
     assert first == replayed == read(make_gradient(0))
-    assert not (is_reported or watcher.needs_average([gradient], has_stepped=False))
+    assert not is_reported
+    assert not watcher.needs_average([gradient], has_stepped=False)
     assert watch(read, make_gradient(1), {})[2]
 
 
