@@ -23,7 +23,7 @@ class GradientRange(msgspec.Struct, frozen=True, array_like=True):
         return is_aligned and self.start < self.stop <= _next_boundary(self.start)
 
 
-class GradientPiece(NamedTuple):
+class ChunkPiece(NamedTuple):
     """The bytes ``[start, stop)`` of one gradient."""
 
     gradient_index: int
@@ -31,11 +31,11 @@ class GradientPiece(NamedTuple):
     stop: int
 
 
-def split_into_chunks(gradients: Iterable[GradientRange]) -> tuple[list[GradientRange], list[list[GradientPiece]]]:
+def split_into_chunks(gradients: Iterable[GradientRange]) -> tuple[list[GradientRange], list[list[ChunkPiece]]]:
     """Returns the chunks, and the pieces of each. A chunk has one dtype, has no gap, and crosses no multiple of
     CHUNK_BYTES."""
     chunks = list[GradientRange]()
-    pieces = list[list[GradientPiece]]()
+    pieces = list[list[ChunkPiece]]()
     for index, gradient in enumerate(gradients):
         start = gradient.start
         while start < gradient.stop:
@@ -45,7 +45,7 @@ def split_into_chunks(gradients: Iterable[GradientRange]) -> tuple[list[Gradient
             else:
                 chunks.append(GradientRange(start, stop, gradient.dtype))
                 pieces.append([])
-            pieces[-1].append(GradientPiece(index, start - gradient.start, stop - gradient.start))
+            pieces[-1].append(ChunkPiece(index, start - gradient.start, stop - gradient.start))
             start = stop
     return chunks, pieces
 

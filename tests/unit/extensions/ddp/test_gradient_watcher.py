@@ -74,7 +74,7 @@ def test_other_reads_need_average(name: str) -> None:
     assert watch(UNRECORDED[name], make_gradient(1), watcher.reads)[2]
 
 
-def test_copy_needs_average_only_within_its_step() -> None:
+def test_copy_needs_average_only_within_step() -> None:
     gradient = make_gradient(0)
     kept, watcher, _ = watch(torch.clone, gradient)
     assert type(kept) is Tensor
