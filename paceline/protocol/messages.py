@@ -40,7 +40,8 @@ class RequestMemory(Message, frozen=True, tag=1):
     is_reserved_by_workers: bool = False  # True if each worker reserves its own areas of ``per_worker_regions``
 
 
-# Reserved call number with which a worker can request the shared memory for run.sum at any time.
+# Reserved call number with which a worker can request the shared memory for run.sum at any time. Higher
+# numbers work alike, for other memory.
 REDUCE_COLLECTIVE_ID = 1 << 20
 
 
