@@ -190,6 +190,17 @@ class SliceAverager:
         return compiled.UnaveragedSparseGradients(index_buffers, values, average.weights, start_row, stop_row)
 
 
+def average_flat_range(average: LazyAverage, vector: str, start: int, stop: int) -> torch.Tensor:
+    """Returns a new tensor with the values ``[start, stop)`` of the averaged dense vector ``vector``."""
+    gradients = [
+        average_flat_range(source, vector, start, stop)
+        if isinstance(source, LazyAverage)
+        else source.gradient[vector][start:stop]
+        for source in average.sources
+    ]
+    return _weighted_sum(gradients, average.weights, average.scale)
+
+
 def _weighted_sum(gradients: Sequence[torch.Tensor], weights: Sequence[float], scale: float = 1.0) -> torch.Tensor:
     """Returns the weighted sum of the gradients times ``scale``. Sums 16-bit gradients in 32 bits, and rounds once."""
     dtype = gradients[0].dtype
