@@ -287,13 +287,19 @@ class RemoteServer:
         return dist_optimizer
 
     def _send_parameters(
-        self, dist_optimizer: ServerOptimizer, worker: int, shard: int, version: int, vectors: FlatVectors
+        self,
+        dist_optimizer: ServerOptimizer,
+        worker: int,
+        shard: int,
+        version: int,
+        vectors: FlatVectors,
+        checksum: bytes = b"",
     ) -> None:
         link = self._worker_links.get(worker)
         if link is None:
             return  # the worker has died
         try:
-            dist_optimizer.send_parameters(link, worker, shard, version, vectors)
+            dist_optimizer.send_parameters(link, worker, shard, version, vectors, checksum)
         except LinkEndedError:
             self._worker_links.pop(worker, None)
 
@@ -311,7 +317,9 @@ class RemoteServer:
                 if pull.needs_exact_values and dist_optimizer.spec.num_async_shards
                 else memory.params
             )
-            self._send_parameters(dist_optimizer, worker, server_protocol.ALL_SHARDS, pull.request_id, vectors)
+            self._send_parameters(
+                dist_optimizer, worker, server_protocol.ALL_SHARDS, pull.request_id, vectors, pull.dense_checksum
+            )
             with suppress(LinkEndedError, KeyError):
                 # Wait until the values have arrived, since the next step overwrites them.
                 self._worker_links[worker].flush()

@@ -280,11 +280,14 @@ class _RemoteServerShard(ServerShard):
     def sync_remote_server(self) -> None:
         with self._raise_on_disconnect():
             if self.memory.num_checkpoint_loads[0] > self._num_checkpoint_loads_sent:
+                is_first = self._num_checkpoint_loads_sent < 0
                 self._num_checkpoint_loads_sent = self.memory.num_checkpoint_loads[0]
                 send_parameters(
                     self._link, self._optimizer_index, self.memory, self.spec.param_layout, self._param_range
                 )
-                send_optimizer_state(self._link, self._optimizer_index, self.memory, self._param_range)
+                send_optimizer_state(
+                    self._link, self._optimizer_index, self.memory, self._param_range, skip_zeros=is_first
+                )
                 # Waits until the server has received the parameters, since a later fetch overwrites ``self.memory``.
                 self._link.flush()
                 self._link.send(

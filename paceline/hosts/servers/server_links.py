@@ -25,7 +25,7 @@ from paceline.hosts.allreduce.gradient_buckets import Bucket, make_buckets
 from paceline.hosts.allreduce.sparse_allgather import read_sparse_gradient
 from paceline.hosts.codecs.codec import Codec
 from paceline.hosts.servers.remote_server import SERVER_ROLE
-from paceline.hosts.servers.server_sharding import param_range_of_servers, server_shards
+from paceline.hosts.servers.server_sharding import dense_checksum, param_range_of_servers, server_shards
 from paceline.network.connect import connect
 from paceline.network.link import Link, LinkClosed, LinkEndedError, LinkEvent, PeerMessage
 from paceline.network.shared_port import format_address
@@ -74,16 +74,21 @@ class ServerLinks:
         for link in self.links_by_server.values():
             link.flush()
 
-    def request_parameters(self, optimizer_index: int, num_loads: int, *, needs_exact_values: bool) -> int:
+    def request_parameters(
+        self, optimizer_index: int, num_loads: int, *, needs_exact_values: bool, checksum_by_server: Mapping[int, bytes]
+    ) -> int:
         """Requests all parameters of optimizer ``optimizer_index`` from all servers, and returns the request's number.
 
         ``num_loads``: servers answer once the run has loaded this many checkpoints. ``needs_exact_values``: True to
         request exact values instead of compressed ones. Raises LinkEndedError.
         """
         self._last_request_id += 1
-        for link in self.links_by_server.values():
+        for server, link in self.links_by_server.items():
+            checksum = checksum_by_server.get(server, b"")
             link.send(
-                server_protocol.PullParameters(optimizer_index, self._last_request_id, num_loads, needs_exact_values)
+                server_protocol.PullParameters(
+                    optimizer_index, self._last_request_id, num_loads, needs_exact_values, checksum
+                )
             )
         return self._last_request_id
 
@@ -152,6 +157,7 @@ class ShardedPushPull:
         self._optimizer_index = optimizer_index
         self._spec = spec
         self._links = links
+        self._initial_params: FlatVectors | None = None  # the script's own values, until the first pull
         self.coordinator_param_range = param_range_of_servers(
             spec, [server for server in range(spec.max_servers) if server not in links.links_by_server]
         )
@@ -167,6 +173,7 @@ class ShardedPushPull:
     def register_param_receive_buffers(self, memory: OptimizerMemory, codec: Codec | None) -> None:
         """Prepares to receive the servers' new parameters in ``memory``."""
         layout = self._spec.param_layout
+        self._initial_params = memory.params
         for server in self._param_range_by_server:
             inbox = self._links.inbox_by_server[server]
             flush = self._links.links_by_server[server].flush
@@ -235,11 +242,17 @@ class ShardedPushPull:
         """Waits for the latest parameters. Writes changed rows of a sparse parameter to the tensor
         ``get_shared_param(param)``. Raises LinkEndedError, HostError, ConfigError."""
         updates: list[tuple[int, server_protocol.ParametersUpdated]] = []
+        initial, self._initial_params = self._initial_params, None
         if command.is_sent_unrequested:
             updates += self._links.wait_for_parameters(self._optimizer_index, self._shards_by_server, command.version)
         if command.needs_exact_values or not command.is_sent_unrequested:
+            ranges = self._param_range_by_server
+            checksums = {server: dense_checksum(ranges[server], initial) for server in ranges} if initial else {}
             request_id = self._links.request_parameters(
-                self._optimizer_index, command.num_checkpoints_loaded, needs_exact_values=command.needs_exact_values
+                self._optimizer_index,
+                command.num_checkpoints_loaded,
+                needs_exact_values=command.needs_exact_values,
+                checksum_by_server=checksums,
             )
             updates += self._links.wait_for_parameters(
                 self._optimizer_index,

@@ -23,7 +23,13 @@ from paceline.hosts.allreduce.gradient_buckets import make_buckets
 from paceline.hosts.allreduce.mirror import write_step_metadata
 from paceline.hosts.allreduce.multi_host_push import group_sources_by_host
 from paceline.hosts.codecs.codec_registry import make_codec
-from paceline.hosts.servers.server_sharding import send_parameter_span, send_sparse_parameter_rows, server_shards
+from paceline.hosts.servers.server_sharding import (
+    dense_checksum,
+    param_range_of_servers,
+    send_parameter_span,
+    send_sparse_parameter_rows,
+    server_shards,
+)
 from paceline.network.link import Link
 from paceline.network.tensor_inbox import TensorInbox, send_tensor
 from paceline.protocol.hosts import server_protocol
@@ -178,8 +184,14 @@ class ServerOptimizer:
                 if int(row_buffer[0]) > 0 and bool((row_indices[1:] <= row_indices[:-1]).any()):
                     raise HostError(f"worker {worker} sent rows of table {param} in the wrong order")
 
-    def send_parameters(self, link: Link, worker: int, shard: int, step: int, vectors: FlatVectors) -> None:
-        """Sends a worker the new values of parameter range ``shard``, or of all ranges, then a completion message."""
+    def send_parameters(
+        self, link: Link, worker: int, shard: int, step: int, vectors: FlatVectors, checksum: bytes = b""
+    ) -> None:
+        """Sends a worker the new values of parameter range ``shard``, or of all ranges, then a completion message.
+        ``checksum``: of the dense values that the worker has in all ranges."""
+        has_dense = bool(checksum) and checksum == dense_checksum(
+            param_range_of_servers(self.spec, [self._server_index]), vectors
+        )
         shards = (
             self.param_range_by_shard
             if shard == server_protocol.ALL_SHARDS
@@ -199,7 +211,7 @@ class ServerOptimizer:
         for shard_index, param_range in shards.items():
             for name, data in compressors[shard_index].encode_parameter_deltas(vectors) if is_compressed else ():
                 send_tensor(link, name, data)
-            for vector, start, stop in param_range.dense_spans:
+            for vector, start, stop in () if has_dense else param_range.dense_spans:
                 if not is_compressed or vector not in compressors[shard_index].compressed_vector_names:
                     send_parameter_span(link, self.index, vectors, vector, start, stop)
             if shard_index in compressors and not is_compressed:

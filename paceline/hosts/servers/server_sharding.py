@@ -3,6 +3,7 @@ sends may raise LinkEndedError."""
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
@@ -14,7 +15,9 @@ from paceline.core.memory.optimizer_memory import OptimizerMemory
 from paceline.core.params.average import FlatVectors, merged_dense_ranges
 from paceline.core.params.flat_layout import FlatLayout
 from paceline.hosts.allreduce.gradient_buckets import Bucket
+from paceline.network.block_checksums import find_nonzero_blocks
 from paceline.network.link import Link
+from paceline.network.tensor_bytes import as_bytes
 from paceline.network.tensor_inbox import send_range, send_tensor
 from paceline.protocol.hosts.server_protocol import server_shard_indices
 from paceline.protocol.partition import ParamSlice
@@ -103,11 +106,26 @@ def send_parameters(
 
 
 def send_optimizer_state(
-    link: Link, optimizer_index: int, memory: OptimizerMemory, param_range: ServerParamRange
+    link: Link,
+    optimizer_index: int,
+    memory: OptimizerMemory,
+    param_range: ServerParamRange,
+    *,
+    skip_zeros: bool = False,
 ) -> None:
+    """``skip_zeros``: the receiver's memory is new, so it has only zeros."""
     state = memory.optimizer_state_byte_view()
     for first, end in memory.state.layout.state_byte_ranges(param_range.blocks):
-        send_range(link, f"state/{optimizer_index}", state, first, end)
+        for start, stop in find_nonzero_blocks(as_bytes(state[first:end])) if skip_zeros else [(0, end - first)]:
+            send_range(link, f"state/{optimizer_index}", state, first + start, first + stop)
+
+
+def dense_checksum(param_range: ServerParamRange, vectors: FlatVectors) -> bytes:
+    """Returns the SHA-256 of the dense parameters in this range."""
+    digest = hashlib.sha256()
+    for vector, start, stop in param_range.dense_spans:
+        digest.update(as_bytes(vectors[vector][start:stop]))
+    return digest.digest()
 
 
 def send_parameter_span(

@@ -151,6 +151,7 @@ class PullParameters(OptimizerMessage, frozen=True, tag=95):
     request_id: NonNegativeInt
     min_checkpoints_loaded: NonNegativeInt  # the server answers once the run has loaded this many checkpoints
     needs_exact_values: bool = False  # the worker has values from lossy compression, and now needs the exact values
+    dense_checksum: bytes = b""  # of the worker's dense parameters in the server's range, which are not sent if equal
 
 
 class ParametersUpdated(OptimizerMessage, frozen=True, tag=96):
