@@ -164,6 +164,12 @@ class TensorInbox:
             self._exact_size_buffer_by_name[name] = as_bytes(tensor)
             self._fragment_callbacks[name] = on_fragment
 
+    def get_destination(self, name: str) -> memoryview:
+        """Returns the memory that ``register_destination`` was given for ``name``. Raises ConfigError."""
+        if name not in self._exact_size_buffer_by_name:
+            raise ConfigError(f"received a request about {name}, which this process does not have")
+        return self._exact_size_buffer_by_name[name]
+
     def register_buffer(self, name: str, tensor: torch.Tensor) -> None:
         """Makes received tensors named ``name`` arrive directly in ``tensor``. Smaller tensors fill its beginning."""
         self._max_size_buffer_by_name[name] = as_bytes(tensor)

@@ -256,6 +256,8 @@ def _all_messages() -> list[Any]:
         remote_messages.IdleReport(1.5),
         remote_messages.ActivityReport(is_transferring=True),
         remote_messages.GetCallSite(),
+        remote_messages.GetChecksums("state/0", 0, 64),
+        mirror_messages.ApplyAverage(0, 7, b"\1\1", b""),
         remote_messages.EndPeriod(0),
         remote_messages.GetPeriod(0),
         remote_messages.ContinuePeriods(_STATE),

@@ -112,7 +112,7 @@ class Mirror:
         step_markers = {self.memory.replica_versions[member] for member in self.member_ranks}
         return step_markers.pop() - 1 if len(step_markers) == 1 and step_markers != {0} else None
 
-    def _mark_inconsistent(self) -> None:
+    def mark_inconsistent(self) -> None:
         self.memory.replica_versions[self._rank] = 0
 
     def register_receive_buffers(self, inbox: TensorInbox) -> None:
@@ -120,7 +120,7 @@ class Mirror:
         layout = self._spec.param_layout
         memory = self.memory
         optimizer_index = self._optimizer_index
-        register_param_and_state_buffers(inbox, optimizer_index, memory, layout, self._mark_inconsistent)
+        register_param_and_state_buffers(inbox, optimizer_index, memory, layout, self.mark_inconsistent)
         for worker, slot in enumerate(memory.worker_slots):
             if worker == self._rank:
                 continue
@@ -167,7 +167,7 @@ class Mirror:
             # ``saves=False`` keeps no undo log, since this copy of the parameters is discarded after a crash.
             self._shard_updater = ShardUpdater(shards, self.memory, keeps_undo=False, sources=group_sources_by_host)
         contributors = tuple(source[0] for source in command.contributors)
-        self._mark_inconsistent()
+        self.mark_inconsistent()
         self._shard_updater.average_and_update(command.step, contributors, shard, num_shards)
         self.memory.replica_versions[self._rank] = 1 + command.step
 

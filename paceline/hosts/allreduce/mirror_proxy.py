@@ -71,9 +71,6 @@ class MirrorForwarder:
                 dist_optimizer.step + 1,
                 send_sparse_rows=self._send_sparse_rows,
             )
-        synchronizer = dist_optimizer.step_synchronizer
-        assert synchronizer is not None
-        synchronizer.remote_step_forwarder = self
 
     @property
     def sent_bytes(self) -> int:

@@ -34,6 +34,8 @@ ProxyRequest: TypeAlias = (
     | mirror_messages.SendAverage
     | mirror_messages.SendLocalGradient
     | mirror_messages.ApplyMirrorStep
+    | mirror_messages.ApplyAverage
+    | remote_messages.GetChecksums
 )
 _KILL_GRACE_S = 2.0  # how long the script may continue after the run has ended, before its process is killed
 

@@ -42,6 +42,13 @@ class ChangedRowTracker:
         row_indices = torch.from_numpy(np.concatenate(changed))
         return row_indices, weight[row_indices]
 
+    def mark_all_sent(self, param: int, weight: torch.Tensor) -> None:
+        """Records that the worker has the table as it is now. The caller must then make sure of that."""
+        if param in self._memory.row_versions:
+            self._sent_version_by_table[param] = self._last_applied_step(), self._memory.num_checkpoint_loads[0]
+        else:
+            self._sent_values_by_table[param] = weight.clone()
+
     def _last_applied_step(self) -> int:
         """Returns the number of the last optimizer step that was applied to all parameters."""
         memory = self._memory

@@ -172,12 +172,18 @@ class GradientRoute:
         if self.aggregating_pusher is None and self.mirror_forwarder is None:
             self._new_group = self.membership.agree_on_group(step)
             return
-        states = self._context.run_state.worker_state
-        contributors = {*self.membership.contributors_of(step)}
-        has_left = any(states[worker] == EXITED for worker in self._allreduce_ranks if worker not in contributors)
-        if has_left or not contributors <= {*self._expected_ranks}:
+        if self._differs_from_group(self.membership.contributors_of(step)):
             self._have_workers_changed = True
             opt_out_of_aggregation(self.dist_optimizer.memory, self._context)
+
+    def will_group_end(self, contributors: Sequence[int]) -> bool:
+        """True if the worker will leave its group after a step with these contributors."""
+        return self.is_group_intact is False or self._differs_from_group(contributors)
+
+    def _differs_from_group(self, contributors: Sequence[int]) -> bool:
+        states = self._context.run_state.worker_state
+        has_left = any(states[worker] == EXITED for worker in self._allreduce_ranks if worker not in contributors)
+        return has_left or not {*contributors} <= {*self._expected_ranks}
 
     def take_new_group(self) -> list[int]:
         members, self._new_group = self._new_group, []
@@ -205,9 +211,6 @@ class GradientRoute:
         self.stop()
         self._sent_bytes = self.sent_bytes
         opt_out_of_aggregation(self.dist_optimizer.memory, self._context)
-        synchronizer = self.dist_optimizer.step_synchronizer
-        assert synchronizer is not None
-        synchronizer.remote_step_forwarder = None
         self.aggregating_pusher = None
         self.mirror_forwarder = None
         self._have_workers_changed = False

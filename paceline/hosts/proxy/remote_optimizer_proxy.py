@@ -112,9 +112,12 @@ class ProxyOptimizer:
 
     def join_allreduce(self, placement: str, same_host_ranks: Sequence[int]) -> tuple[int, int] | None:
         self.sender.forget_worker_parameters()
+        self.sender.average_relay.on_state_lost()  # until the new mirror is compared
         return self.route.join_allreduce(placement, same_host_ranks)
 
     def leave_allreduce(self) -> None:
+        if self.route.mirror_forwarder is None:  # a new group could not be formed, and the worker has freed the state
+            self.sender.average_relay.on_state_lost()
         self.route.leave_allreduce()
         if self.route.param_placement == mirror_messages.PRIVATE_COPY:
             self.sender.forget_worker_parameters()

@@ -9,17 +9,21 @@ from collections.abc import Collection, Sequence
 from contextlib import suppress
 from typing import Any
 
+import msgspec
 import torch
 
 from paceline.core.process.process_context import ProcessContext
+from paceline.errors import ConfigError
 from paceline.hosts.links.worker_link_proxy import WorkerConnection
 from paceline.hosts.proxy.changed_rows import ChangedRowTracker
 from paceline.hosts.proxy.gradient_route_proxy import GradientRoute
 from paceline.hosts.proxy.host_aggregation_proxy import opt_out_of_aggregation
+from paceline.hosts.proxy.relayed_average_proxy import AverageRelay
 from paceline.hosts.proxy.standby_checkpoint_proxy import StandbyMetadataBuilder
-from paceline.hosts.servers.server_sharding import send_parameter_span
+from paceline.network import block_checksums
 from paceline.network.link import LinkEndedError
-from paceline.network.tensor_inbox import send_nested_dict, send_tensor
+from paceline.network.tensor_bytes import as_bytes
+from paceline.network.tensor_inbox import FRAGMENT_BYTES, send_nested_dict, send_range, send_tensor
 from paceline.protocol.hosts import mirror_messages, remote_messages
 from paceline.protocol.hosts.rpc_methods import RpcCall, RpcMethods
 
@@ -50,6 +54,9 @@ class ProxyParameterSender:
         self.worker_num_checkpoint_loads = 0  # number of checkpoint loads applied to the worker's parameters
         # reports the data position with each step; None unless the worker is on the backup machine
         self.standby_metadata_builder: StandbyMetadataBuilder | None = None
+        self.average_relay = AverageRelay(route, context, channel)
+        if route.dist_optimizer.step_synchronizer is not None:
+            route.dist_optimizer.step_synchronizer.remote_step_forwarder = self.average_relay
         self.forget_worker_parameters()
 
     def forget_worker_parameters(self) -> None:
@@ -109,7 +116,7 @@ class ProxyParameterSender:
             is_sent = not step or is_stateless or is_up_to_date or host_pusher.have_all_contributed(step)
             self._worker_has_optimizer_state = is_sent
             if self._route.param_placement != mirror_messages.COORDINATOR_MEMORY:
-                self._send_all_parameters(with_state=is_sent)
+                self._send_all_parameters(should_compare=self._prepare_transfer(), with_state=is_sent)
             self._worker_param_step = step
             return mirror_messages.ParametersSent(step, num_loads, is_sent)
         # The host's lowest rank creates the shared copy when it wraps its optimizer; other workers open it later.
@@ -117,10 +124,11 @@ class ProxyParameterSender:
             step, num_loads
         )
         if is_sent:
-            self._send_all_parameters()
+            self._send_all_parameters(should_compare=self._prepare_transfer())
             self._channel.flush()
             host_pusher.mark_parameters_arrived(step, num_loads)
         self._worker_param_step = step
+        self.average_relay.on_mirror_current(step)
         self._route.allow_sending_next_step(step)
         return mirror_messages.ParametersSent(step, num_loads, is_sent)
 
@@ -182,12 +190,14 @@ class ProxyParameterSender:
         if command is None or self._has_missed_checkpoint_load(command):
             return None
         self._worker_param_step = self._dist_optimizer.step
+        self.average_relay.on_mirror_current(command.step)
         return command
 
     def send_step(self, command: mirror_messages.ApplyStep) -> None:
         """Tells the worker to apply a step to its copy of the parameters, while the coordinator applies it too."""
         if self._worker_param_step == command.step - 1 and not self._has_missed_checkpoint_load(command):
             self._worker_param_step = command.step
+            self.average_relay.on_mirror_current(command.step)
             metadata = (
                 None
                 if self.standby_metadata_builder is None
@@ -205,11 +215,12 @@ class ProxyParameterSender:
         vectors = self._dist_optimizer.latest_flat_parameters()
         has_parameters = self._worker_param_step >= 0
         is_step = call.is_call_to(RpcMethods.step_optimizer, RpcMethods.flush)
+        should_compare = self._prepare_transfer(is_step=is_step)
         self._worker_param_step = self._dist_optimizer.synchronizer.version
         if self._route.param_placement == mirror_messages.COORDINATOR_MEMORY:
             return []  # nothing to send: the worker maps the same memory
         if self._route.mirror_forwarder is not None:
-            self._send_all_parameters()
+            self._send_all_parameters(should_compare=should_compare)
             self._route.mirror_forwarder.allow_sending_next_step(self._dist_optimizer.step)
             return []
         compressor = self._route.compressor
@@ -235,9 +246,10 @@ class ProxyParameterSender:
                 tables[param_index].append((first, end))
         for vector, start, stop in spans:
             if vector not in sent_vectors:
-                self._route.add_sent_bytes(
-                    send_parameter_span(self._channel.link, self._route.index, vectors, vector, start, stop)
-                )
+                name = f"parameters/{self._route.index}/{vector}"
+                self._send_range(name, vectors[vector], start, stop, should_compare=should_compare)
+        for param_index, row_ranges in tables.items() if not has_parameters else ():
+            self._send_differing_rows(param_index, vectors, row_ranges)
         return [
             param_index
             for param_index, row_ranges in tables.items()
@@ -262,14 +274,63 @@ class ProxyParameterSender:
         is_sent = 0 <= self._worker_param_step < step and dist_optimizer.replica.worker_slot.has_pushed_gradient(step)
         return remote_messages.WaitForServers(step, is_sent, dist_optimizer.memory.num_checkpoint_loads[0])
 
-    def _send_all_parameters(self, *, with_state: bool = True) -> None:
+    def _prepare_transfer(self, *, is_step: bool = False) -> bool:
+        """Lets the worker repeat the last step if it can. Returns True if the worker may have the latest values."""
+        is_same_step = not is_step and self._worker_param_step == self._dist_optimizer.synchronizer.version
+        return self.average_relay.apply_on_worker() or self._worker_param_step < 0 or is_same_step
+
+    def _send_all_parameters(self, *, should_compare: bool, with_state: bool = True) -> None:
         if self._context.job.keeps_own_weights:
             return
         vectors = self._dist_optimizer.latest_flat_parameters()
-        for vector in self._layout.vector_sizes:
-            self._send_tensor(f"parameters/{self._route.index}/{vector}", vectors[vector])
+        index = self._route.index
+        for vector, size in self._layout.vector_sizes.items():
+            self._send_range(f"parameters/{index}/{vector}", vectors[vector], 0, size, should_compare=should_compare)
         if with_state:
-            self._send_tensor(f"state/{self._route.index}", self._dist_optimizer.memory.optimizer_state_byte_view())
+            state = self._dist_optimizer.memory.optimizer_state_byte_view()
+            self._send_range(f"state/{index}", state, 0, len(state), should_compare=should_compare)
+            self.average_relay.on_mirror_current(self._dist_optimizer.step)
+
+    def _send_range(self, name: str, vector: torch.Tensor, start: int, stop: int, *, should_compare: bool) -> None:
+        """Gives the worker the values ``[start, stop)``. ``should_compare``: first asks which blocks it has."""
+        data = as_bytes(vector[start:stop])
+        if not should_compare or len(data) <= block_checksums.MIN_BLOCK_BYTES:
+            self._route.add_sent_bytes(send_range(self._channel.link, name, vector, start, stop))
+            return
+        raw = vector.view(torch.uint8)
+        for first, end in self._find_missing_bytes(name, data, start * vector.itemsize):
+            self.average_relay.on_state_lost()
+            self._route.add_sent_bytes(send_range(self._channel.link, name, raw, first, end))
+
+    def _find_missing_bytes(self, name: str, data: memoryview, offset: int) -> list[tuple[int, int]]:
+        """Returns the byte ranges of tensor ``name`` that the worker lacks. ``data``: its bytes from ``offset`` on."""
+        answer = self._channel.call_worker(remote_messages.GetChecksums(name, offset, offset + len(data))).value
+        try:
+            blocks = block_checksums.find_differing_blocks(data, msgspec.convert(answer, list[bytes]))
+        except (msgspec.ValidationError, ValueError):
+            raise ConfigError(f"worker {self._channel.rank} sent invalid checksums of {name}") from None
+        return [(offset + first, offset + end) for first, end in blocks]
+
+    def _send_differing_rows(
+        self, param_index: int, vectors: dict[str, torch.Tensor], row_ranges: Sequence[tuple[int, int]]
+    ) -> None:
+        """Sends the blocks of a large embedding table that a worker with new memory lacks."""
+        entry = self._layout.entries[param_index]
+        vector = vectors[entry.vector_name]
+        if entry.numel * vector.itemsize <= block_checksums.MIN_BLOCK_BYTES:
+            return
+        # Rows that change from now on are sent again later.
+        self._changed_row_tracker.mark_all_sent(param_index, self._layout.param_view(entry, vector))
+        name = f"parameters/{self._route.index}/{entry.vector_name}"
+        data = as_bytes(vector)
+        for rows in row_ranges or [(0, entry.num_sparse_rows)]:
+            start, stop = ((entry.offset + row * entry.sparse_row_length) * vector.itemsize for row in rows)
+            for first, end in self._find_missing_bytes(name, data[start:stop], start):
+                for offset in range(first, end, FRAGMENT_BYTES):
+                    # A copy, since other workers may write rows while these are sent.
+                    fragment = bytes(data[offset : min(offset + FRAGMENT_BYTES, end)])
+                    self._channel.link.send(remote_messages.TensorFragment(name, offset, len(data)), fragment)
+                self._route.add_sent_bytes(end - first)
 
     def _send_changed_rows(
         self, param_index: int, vectors: dict[str, torch.Tensor], row_ranges: Sequence[tuple[int, int]] = ()

@@ -23,6 +23,7 @@ from paceline.errors import ConfigError, HostError
 from paceline.hosts.allreduce.compressed_push_pull import WorkerCompressor
 from paceline.hosts.allreduce.gradient_buckets import Bucket, make_buckets
 from paceline.hosts.allreduce.mirror import AVERAGE_SLOT, HostMirror, Mirror
+from paceline.hosts.allreduce.relayed_average import apply_average, should_relay_averages
 from paceline.hosts.codecs import codec_registry
 from paceline.hosts.links.describe_optimizer import check_rebuildable
 from paceline.hosts.remote.gradient_upload import GradientUploader
@@ -57,6 +58,7 @@ class RemoteOptimizer(DistOptimizerBase):
         self.average_slot_rank = AVERAGE_SLOT  # whose gradient buffer in ``memory`` gets the average of all hosts
         self._memory: OptimizerMemory | None = None
         self.mirror: Mirror | None = None
+        self._has_optimizer_state = False  # True if ``memory`` is a mirror, or has kept the state of one
         # The number of times that the script has loaded parameters since they were last broadcast to all workers.
         self.num_loads_since_broadcast = 0
         # Checksums of the parameters from before the script loaded new ones. None if no load is waiting to be shared.
@@ -104,12 +106,16 @@ class RemoteOptimizer(DistOptimizerBase):
             spec = msgspec.structs.replace(self.spec, batches_per_step=0)
             self.use_mirror(Mirror(spec, self.index, self._client.rank, OptimizerMemory.create_private(spec)))
         elif placement == mirror_messages.PRIVATE_COPY:
+            keeps_state = self._is_mirror_owner and should_relay_averages(self._client.job, self.spec)
             self.mirror = None
             private_spec = msgspec.structs.replace(
                 self.spec, max_workers=1, max_servers=0, num_async_shards=0, state_items=(), batches_per_step=0
             )
+            if keeps_state:
+                private_spec = self.spec
             memory = OptimizerMemory.create_private(private_spec)
-            for vector in self.spec.param_layout.dense_vector_sizes:
+            self._copy_known_values(memory, with_state=keeps_state)
+            for vector in self.spec.param_layout.vector_sizes:
                 self._client.channel.inbox.register_destination(
                     f"parameters/{self.index}/{vector}", memory.params[vector]
                 )
@@ -134,10 +140,26 @@ class RemoteOptimizer(DistOptimizerBase):
 
     def use_mirror(self, mirror: Mirror) -> None:
         self.mirror = mirror
+        if self._is_mirror_owner:
+            self._copy_known_values(mirror.memory, with_state=True)
         mirror.register_receive_buffers(self._client.channel.inbox)
         self._use_memory(mirror.memory, self.spec, self._client.rank)
         if self._client.job.keeps_own_weights:
             self.replica.publish_parameters()
+
+    @property
+    def _is_mirror_owner(self) -> bool:
+        return self.mirror is not None and self.mirror.member_ranks[0] == self._client.rank
+
+    def _copy_known_values(self, memory: OptimizerMemory, *, with_state: bool) -> None:
+        """Fills new memory with the values that this worker has. The proxy then sends only those that differ."""
+        layout = self.spec.param_layout
+        known = self.replica.shared_parameters if self.has_pulled_initial_params else self.parameters
+        for entry, values in zip(layout.entries, known, strict=True):
+            layout.param_view(entry, memory.params[entry.vector_name]).copy_(values.detach())
+        if with_state and self._has_optimizer_state:
+            memory.optimizer_state_byte_view().copy_(self.memory.optimizer_state_byte_view())
+        self._has_optimizer_state = with_state
 
     def _use_memory(self, memory: OptimizerMemory, spec: OptimizerSpec, rank: int) -> None:
         """From now on, reads parameters from this memory, and writes gradients to the buffer of ``rank`` in it."""
@@ -168,6 +190,14 @@ class RemoteOptimizer(DistOptimizerBase):
             raise HostError(f"the coordinator sent this worker an invalid step: {problem or 'it has no mirror'}")
         self.mirror.apply_step(command, self.global_optimizer)
         self.replica.pull_parameters()
+
+    def apply_average(self, request: mirror_messages.ApplyAverage) -> None:
+        """Repeats the coordinator's step in ``memory``, but not yet in the script's model. Raises HostError."""
+        if not self._has_optimizer_state:
+            return  # the checksums will differ, so the proxy sends the parameters
+        if self.mirror is not None:
+            self.mirror.mark_inconsistent()
+        apply_average(request, self._client.channel.inbox, self.spec, self.memory, self.global_optimizer)
 
     def pull_initial_parameters(self, fetch_state: Callable[[], None]) -> None:
         """Copies the shared parameters into the script's model. ``fetch_state`` is called before the script reads

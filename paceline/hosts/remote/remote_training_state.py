@@ -22,6 +22,7 @@ from paceline.hosts.remote.remote_final_weights import send_final_weights
 from paceline.hosts.remote.remote_parameters import RemoteOptimizer
 from paceline.hosts.remote.rpc_client import RpcClient
 from paceline.hosts.remote.standby_checkpoint import StandbyCheckpointer
+from paceline.network.block_checksums import block_checksums
 from paceline.network.tensor_inbox import send_packed
 from paceline.protocol.hosts import mirror_messages, remote_messages
 from paceline.protocol.hosts.rpc_methods import Notifications, RpcCall, RpcMethods
@@ -85,6 +86,11 @@ class RemoteTrainingState:
                 return self.groups[request.dist_optimizer].handle_gradient_request(
                     request, self._get_optimizer(request.dist_optimizer)
                 )
+            case mirror_messages.ApplyAverage():
+                self._get_optimizer(request.dist_optimizer).apply_average(request)
+            case remote_messages.GetChecksums():
+                destination = self._client.channel.inbox.get_destination(request.name)
+                return block_checksums(destination[request.start_bytes : request.stop_bytes])
             case remote_messages.GetInitialParameters():
                 return self.initial_values_sender()
             case remote_messages.GetFinalWeights() if self.final_weights_writer is not None:

@@ -91,6 +91,14 @@ class ApplyMirrorStep(OptimizerMessage, frozen=True, tag=67):
     checkpoint_metadata: CheckpointMetadata | None = None
 
 
+class ApplyAverage(OptimizerMessage, frozen=True, tag=101):
+    """Makes a worker take step ``step`` with the averaged gradient that it was sent. Answer: WorkerResponse."""
+
+    step: NonNegativeInt
+    has_grad_mask: bytes
+    hyperparameters: bytes
+
+
 class ParametersSent(msgspec.Struct, frozen=True, array_like=True):
     """Announces that the coordinator has sent new parameters to a host. ``step`` and ``num_checkpoints_loaded``
     identify their version. ``is_recipient``: True if they went to this worker, False if to another worker of the same

@@ -19,6 +19,8 @@ from paceline.protocol.sync_steps import IntColumn
 # A group forms only after this many steps with the same workers. This keeps groups from forming in the last steps of an
 # epoch, in which some workers have no batch.
 MIN_STABLE_STEPS = 8
+# A host keeps its optimizer state current for this many steps without a group. Each costs it an update and a checksum.
+MAX_RELAYED_STEPS = 64
 CANNOT_JOIN = 0
 COORDINATOR_HOST_KEY = 1  # the host key of a worker that can map the coordinator's memory
 _COST_FACTOR = 10

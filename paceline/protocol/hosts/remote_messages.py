@@ -15,6 +15,7 @@ import msgspec
 
 from paceline.protocol.applied_steps import RecentSteps
 from paceline.protocol.hosts.mirror_messages import (
+    ApplyAverage,
     ApplyMirrorStep,
     ApplyStep,
     ParametersSent,
@@ -114,6 +115,15 @@ class SeekSchedulers(RemoteMessage, frozen=True, tag=78):
 class GetInitialParameters(RemoteMessage, frozen=True, tag=69):
     """Asks a worker for its parameters, which become the initial parameters of all workers. Answer: WorkerResponse,
     with optimizer state."""
+
+
+class GetChecksums(RemoteMessage, frozen=True, tag=100):
+    """Asks what the worker has where tensor ``name`` would arrive. Answer: WorkerResponse, with a checksum for each
+    block of the byte range (``network/block_checksums.py``)."""
+
+    name: str
+    start_bytes: NonNegativeInt
+    stop_bytes: NonNegativeInt
 
 
 class GetCallSite(RemoteMessage, frozen=True, tag=56):
@@ -281,5 +291,7 @@ ProxyToWorker: TypeAlias = (
     | SendAverage
     | SendLocalGradient
     | ApplyMirrorStep
+    | ApplyAverage
+    | GetChecksums
 )
 AnyRemoteMessage: TypeAlias = TensorFragment | CoalescedTensors | WorkerToProxy | ProxyToWorker

@@ -13,6 +13,7 @@ from torch.utils.data import DataLoader
 from paceline.hosts.allreduce import gradient_buckets, peers
 from paceline.hosts.remote.host_aggregation import HostAggregator
 from paceline.hosts.remote.remote_runtime import RemoteRuntime
+from paceline.network import block_checksums
 from paceline.protocol.hosts import regrouping_rules
 from tests.support.jobs.driver import run_job
 from tests.support.jobs.host_traffic import TrafficCounts, run_remote_and_local
@@ -38,6 +39,7 @@ def joins(monkeypatch: pytest.MonkeyPatch) -> Counter[bool]:
     monkeypatch.setattr(regrouping_rules, "_COST_FACTOR", 0)
     monkeypatch.setattr(gradient_buckets, "BUCKET_BYTES", 128)
     monkeypatch.setattr(gradient_buckets, "MIN_OVERLAP_BYTES", 0)
+    monkeypatch.setattr(block_checksums, "MIN_BLOCK_BYTES", 128)
     return outcomes
 
 

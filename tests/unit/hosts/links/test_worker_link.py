@@ -18,6 +18,8 @@ PROXY_REQUESTS: list[ProxyRequest] = [
     remote_messages.GetInitialParameters(),
     remote_messages.GetFinalWeights(),
     remote_messages.GetCallSite(),
+    remote_messages.GetChecksums("state/0", 0, 64),
+    mirror_messages.ApplyAverage(0, 1, b"", b""),
     remote_messages.EndPeriod(0),
     remote_messages.GetPeriod(0),
     remote_messages.ContinuePeriods(None),

@@ -1,0 +1,60 @@
+"""Decides in which steps a remote worker gets the averaged gradient (``allreduce/relayed_average.py``)."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from paceline.core.memory.run_state import AWAITS_SERVED_WORKER
+from paceline.core.process.process_context import ProcessContext
+from paceline.hosts.allreduce.relayed_average import send_average, should_relay_averages
+from paceline.hosts.links.worker_link_proxy import WorkerConnection
+from paceline.hosts.proxy.gradient_route_proxy import GradientRoute
+from paceline.network.link import LinkEndedError
+from paceline.protocol.hosts import mirror_messages, regrouping_rules
+
+
+class AverageRelay:
+    """Sends each step's average to a host that has the optimizer's state, if the host cannot compute it."""
+
+    def __init__(self, route: GradientRoute, context: ProcessContext, channel: WorkerConnection) -> None:
+        self._route = route
+        self._run_state = context.run_state
+        self._channel = channel
+        self._is_enabled = should_relay_averages(context.job, route.dist_optimizer.spec)
+        self._steps_to_relay = range(0)  # begins after the last step that the worker's optimizer state includes
+        self._pending_request: mirror_messages.ApplyAverage | None = None
+
+    def on_mirror_current(self, step: int) -> None:
+        if self._is_enabled and self._route.is_local_root:
+            self._steps_to_relay = range(step + 1, step + 1 + regrouping_rules.MAX_RELAYED_STEPS)
+
+    def on_state_lost(self) -> None:
+        self._steps_to_relay = range(0)
+        self._pending_request = None
+
+    def forward_step(self, step: int, contributors: tuple[int, ...]) -> None:
+        """Called once the contributors of a step are known, while their gradients cannot change."""
+        route = self._route
+        self._pending_request = None
+        if route.mirror_forwarder is not None:
+            route.mirror_forwarder.forward_step(step, contributors)
+            if route.mirror_forwarder.get_step_command(step) is not None:
+                return
+        # A mirror that several workers go on sharing is refreshed by whichever of their proxies comes first.
+        is_shared = route.param_placement == mirror_messages.HOST_MIRROR and not route.will_group_end(contributors)
+        if is_shared or step not in self._steps_to_relay[:1]:
+            return
+        memory = route.dist_optimizer.memory
+        # If the link has ended, sending the next answer raises the same error.
+        with suppress(LinkEndedError), self._run_state.report_waiting(AWAITS_SERVED_WORKER):
+            self._pending_request = send_average(self._channel.link, route.index, memory, step, contributors)
+        if self._pending_request is not None:
+            route.add_sent_bytes(sum(vector.nbytes for vector in memory.params.values()))
+
+    def apply_on_worker(self) -> bool:
+        """Makes the worker apply the average that it was sent. Returns False if there is none."""
+        request, self._pending_request = self._pending_request, None
+        if request is not None:
+            self._channel.call_worker(request)
+            self._steps_to_relay = self._steps_to_relay[1:]
+        return request is not None
