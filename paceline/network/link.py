@@ -385,6 +385,7 @@ class Link:
             resources = [self._connection, self._pending_connection, *self._pop_unpaired_sockets()]
             self._connection = None
             self._pending_connection = None
+            self._send_window.replace_unacked((b"", None))  # a payload may be a view of a whole model's memory
             self._notify_all()
         for resource in resources:
             if resource is not None:

@@ -168,6 +168,13 @@ class TensorInbox:
         """Makes received tensors named ``name`` arrive directly in ``tensor``. Smaller tensors fill its beginning."""
         self._max_size_buffer_by_name[name] = as_bytes(tensor)
 
+    def unregister(self, prefix: str) -> None:
+        """Drops the tensors registered as ``prefix`` or ``prefix/...``, so that their memory can be freed. Call it only
+        when the peer sends no more of them."""
+        for registered in (self._exact_size_buffer_by_name, self._fragment_callbacks, self._max_size_buffer_by_name):
+            for name in [name for name in registered if f"{name}/".startswith(f"{prefix}/")]:
+                del registered[name]
+
     def on_event(self, event: LinkEvent) -> None:
         """Queues a link's event. A StepApplied message (a worker has applied a step) is not queued, but passed to
         ``on_step_applied`` immediately."""

@@ -46,6 +46,17 @@ class PeerMessageHandler(Protocol):
     def on_link_closed(self) -> None: ...
 
 
+class _DiscardingHandler:
+    """Discards the messages that other hosts send before they notice that this worker has left an all-reduce."""
+
+    def get_buffer(self, sender: int, message: Any, size_bytes: int) -> memoryview:
+        return memoryview(bytearray(size_bytes))
+
+    def on_message(self, sender: int, message: Any, size_bytes: int) -> None: ...
+
+    def on_link_closed(self) -> None: ...
+
+
 class PeerSender:
     """Sends messages about one optimizer to the other hosts. Joins small messages into one. Not thread-safe."""
 
@@ -168,6 +179,11 @@ class PeerLinks:
 
     def register_allreduce(self, optimizer_index: int, allreduce: PeerMessageHandler) -> None:
         self._allreduce_by_optimizer[optimizer_index] = allreduce
+
+    def unregister_allreduce(self, optimizer_index: int) -> None:
+        """Drops a stopped all-reduce, so that its memory is freed. Other optimizers may still use the links."""
+        if optimizer_index in self._allreduce_by_optimizer:
+            self._allreduce_by_optimizer[optimizer_index] = _DiscardingHandler()
 
     def send(self, peer: int, message: reduce_scatter.ReducerMessage, payload: memoryview | None = None) -> None:
         """Sends a message. Does nothing if the link has ended; the threads waiting for a reply detect that

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import mmap
 from collections.abc import Sequence
 
 import torch
@@ -39,7 +40,7 @@ def rebuild_optimizer(description: OptimizerDescription) -> tuple[optim.Optimize
                 f"{param_description.name} has parameter group {param_description.param_group}; the optimizer has "
                 f"{len(groups)}"
             )
-        tensor = zeros_strided(param_description.shape, param_description.stride, param_description.dtype)
+        tensor = _make_lazy_zeros(param_description)
         parameter = nn.Parameter(tensor, requires_grad=tensor.is_floating_point() or tensor.is_complex())
         groups[param_description.param_group]["params"].append(parameter)
         parameters.append(parameter)
@@ -95,7 +96,17 @@ def validate_tensor_descriptions(entries: Sequence[ParameterDescription | Parame
 def make_zero_tensors(entries: Sequence[ParameterEntry]) -> list[torch.Tensor]:
     """Returns a tensor of zeros for each description in ``entries``. Raises ConfigError for an invalid description."""
     validate_tensor_descriptions(entries)
-    return [zeros_strided(entry.shape, entry.stride, entry.dtype) for entry in entries]
+    return [_make_lazy_zeros(entry) for entry in entries]
+
+
+def _make_lazy_zeros(entry: ParameterDescription | ParameterEntry) -> torch.Tensor:
+    """Returns zeros that take memory only once they are written. Most are never written: they just describe a tensor of
+    the worker."""
+    size_bytes = validate_tensor_descriptions([entry])
+    if size_bytes < mmap.PAGESIZE:
+        return zeros_strided(entry.shape, entry.stride, entry.dtype)
+    pages = mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+    return torch.frombuffer(pages, dtype=DTYPES_BY_NAME[entry.dtype]).as_strided_(entry.shape, entry.stride)
 
 
 def _import_optimizer_class(path: str) -> type[optim.Optimizer]:

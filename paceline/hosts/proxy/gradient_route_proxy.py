@@ -17,6 +17,7 @@ from paceline.hosts.codecs import codec_registry
 from paceline.hosts.links.worker_link_proxy import WorkerConnection
 from paceline.hosts.proxy.host_aggregation_proxy import AggregatingPusher, ProxyGradientPusher, opt_out_of_aggregation
 from paceline.hosts.proxy.regrouping_proxy import GroupMembership
+from paceline.hosts.proxy.unused_slot import SlotReleaser
 from paceline.hosts.servers.server_sharding import param_range_of_servers
 from paceline.protocol.hosts import mirror_messages
 from paceline.protocol.hosts.rpc_methods import OptimizerDescription
@@ -52,6 +53,7 @@ class GradientRoute:
         self.compressor = self._make_compressor()
         self._sent_bytes = 0
         self.membership = GroupMembership(dist_optimizer.memory, context)
+        self._slot_releaser = SlotReleaser(dist_optimizer.memory.worker_slots[context.rank], context.rank)
         self.mirror_forwarder: MirrorForwarder | None = None
         # (process ID, file descriptor) for a worker that may map the coordinator's memory.
         self.memory_handle: tuple[int, int] | None = None
@@ -169,6 +171,8 @@ class GradientRoute:
         step = self.dist_optimizer.step
         if not self._context.job.pace.is_synchronous or has_training_ended:
             return
+        if self.param_placement != mirror_messages.COORDINATOR_MEMORY:
+            self._slot_releaser.after_step(step)
         if self.aggregating_pusher is None and self.mirror_forwarder is None:
             self._new_group = self.membership.agree_on_group(step)
             return
@@ -195,6 +199,7 @@ class GradientRoute:
         self._channel.worker_uses_shared_memory |= maps_memory
         self.param_placement = placement
         self.compressor = None
+        self._channel.inbox.unregister(f"coded/{self.index}")
         self._start_aggregation(same_host_ranks, members)
         self.membership.wait_for_members(partial(opt_out_of_aggregation, self.dist_optimizer.memory, self._context))
         return self.memory_handle if maps_memory else None

@@ -46,6 +46,7 @@ from paceline.protocol.hosts import mirror_messages, regrouping_rules
 from paceline.protocol.hosts.rpc_methods import RpcMethods
 from paceline.protocol.sync_steps import NEVER_STEP
 from paceline.system.map_via_proc import can_map_process_fd, map_process_fd
+from paceline.system.process_memory import return_freed_memory_to_os
 
 _VOTE_TIMEOUT_S = 45.0
 VOTE_YES = "yes"
@@ -136,7 +137,10 @@ class HostAggregator:
         memory_handle = self._proxy.join_allreduce(dist_optimizer.index, placement, self._same_host_ranks)
         if memory_handle is not None:
             dist_optimizer.map_coordinator_memory(memory_handle)
+            self._channel.inbox.unregister(f"parameters/{dist_optimizer.index}")
+        self._channel.inbox.unregister(f"difference/{dist_optimizer.index}")
         dist_optimizer.replica.bind_to_shared_parameters()
+        return_freed_memory_to_os()
         return True
 
     def release(self, dist_optimizer: RemoteOptimizer) -> None:
@@ -414,6 +418,16 @@ class HostAggregator:
         self._proxy.leave_allreduce(dist_optimizer.index)
         if dist_optimizer.has_pulled_initial_params and not dist_optimizer.sender.uses_coordinator_memory:
             dist_optimizer.replica.bind_to_shared_parameters()
+        self._free_unused_memory(dist_optimizer)
+
+    def _free_unused_memory(self, dist_optimizer: RemoteOptimizer) -> None:
+        """Drops the links' references to an all-reduce that this worker has left, and to its mirror."""
+        if self._peer_links is not None:
+            self._peer_links.unregister_allreduce(dist_optimizer.index)
+        if dist_optimizer.mirror is None:
+            for name in ("state", "push"):
+                self._channel.inbox.unregister(f"{name}/{dist_optimizer.index}")
+        return_freed_memory_to_os()
 
     def handle_gradient_request(
         self, request: mirror_messages.SendAverage | mirror_messages.SendLocalGradient, dist_optimizer: RemoteOptimizer

@@ -112,6 +112,10 @@ class SendWindow(Generic[T]):
             freed.append(message)
         return freed
 
+    def replace_unacked(self, placeholder: T) -> None:
+        """Drops the unacknowledged messages of a session that has ended. They still count as unacknowledged."""
+        self._unacked_messages = deque((placeholder, size_bytes) for _, size_bytes in self._unacked_messages)
+
     def resume(self, received_seq: int) -> list[T]:
         """Continues on a new connection. ``received_seq``: number of the last message that the peer has. Returns the
         messages that this newly acknowledges. Raises SessionLostError."""
