@@ -21,6 +21,7 @@ from paceline.hosts.allreduce.gradient_buckets import make_buckets
 from paceline.hosts.allreduce.mirror import describe_contributors
 from paceline.hosts.allreduce.send_buffer import AveragingSender
 from paceline.hosts.allreduce.sparse_allgather import view_encoded_sparse_gradient
+from paceline.hosts.allreduce.streaming_sender import choose_sender_class
 from paceline.network.link import Link
 from paceline.network.tensor_inbox import MAX_COALESCED_BYTES, CoalescingSender
 from paceline.protocol.hosts import mirror_messages
@@ -61,7 +62,7 @@ class MirrorForwarder:
         self._averaging_sender: AveragingSender | None = None
         if link is not None:
             name = f"push/{optimizer_index}/{self._source_ranks[0]}"
-            self._averaging_sender = AveragingSender(
+            self._averaging_sender = choose_sender_class(self._layout)(
                 self._memory,
                 self._layout,
                 make_buckets(self._layout),

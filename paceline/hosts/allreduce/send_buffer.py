@@ -78,9 +78,7 @@ class AveragingSender(PublishOnlyAllReduce):
         self._source_ranks = self.workers
         self._coalescer = CoalescingSender(link, write_directly=True)
         self._buckets = all_buckets
-        self._sent_averages = {
-            v: torch.zeros(size, dtype=vector_dtype(v), device="cpu") for v, size in layout.dense_vector_sizes.items()
-        }
+        self._allocate_buffers(layout)
         # Each worker's weight in the last average.
         self._averaging_weight_by_worker = dict.fromkeys(workers, 1 / len(workers))
         # ``_step_allowed_to_send``: the step whose gradients may be sent. ``_last_finished_step``: the last finished
@@ -95,6 +93,11 @@ class AveragingSender(PublishOnlyAllReduce):
             target=self._send_during_backward, name="paceline-send_buffer", daemon=True
         )
         self._sender_thread.start()
+
+    def _allocate_buffers(self, layout: FlatLayout) -> None:
+        self._sent_averages = {
+            v: torch.zeros(size, dtype=vector_dtype(v), device="cpu") for v, size in layout.dense_vector_sizes.items()
+        }
 
     def stop(self) -> None:
         """Ends the sending thread. A thread that is blocked in sending ends later, when the link closes."""
@@ -137,10 +140,8 @@ class AveragingSender(PublishOnlyAllReduce):
         with self._send_lock, suppress(LinkEndedError):
             self._last_finished_step = step
             for bucket_index, bucket in enumerate(self._buckets):
-                vector = bucket.vector_name
-                span = slice(bucket.start, bucket.stop)
-                if store_average_if_changed(self._sent_averages[vector][span], [gradient[vector][span]], [1.0]):
-                    self._send_slice(step, bucket_index, bucket.start, bucket.stop)
+                for start, stop in self._bucket_slices(bucket_index):
+                    self._send_if_changed(step, bucket_index, start, [gradient[bucket.vector_name][start:stop]], [1.0])
             self._coalescer.flush()
 
     def _are_all_buckets_sent(self, step: int) -> bool:
@@ -164,21 +165,26 @@ class AveragingSender(PublishOnlyAllReduce):
         coefs = list(self._averaging_weight_by_worker.values())
         for bucket_index in range(first_bucket, min(num_ready, len(self._buckets))):
             vector = self._buckets[bucket_index].vector_name
-            sent = self._sent_averages[vector]
             for start, stop in self._bucket_slices(bucket_index):
                 gradients = [
                     self._worker_gradients(worker)[vector][start:stop] for worker in self._averaging_weight_by_worker
                 ]
-                if store_average_if_changed(sent[start:stop], gradients, coefs) or self._must_send_bucket(
-                    step, bucket_index
-                ):
-                    self._send_slice(step, bucket_index, start, stop)
+                self._send_if_changed(step, bucket_index, start, gradients, coefs)
+
+    def _send_if_changed(
+        self, step: int, bucket_index: int, start: int, gradients: Sequence[torch.Tensor], coefs: Sequence[float]
+    ) -> None:
+        """Sends the average of ``gradients``, the slices that begin at ``start``, unless the receiver has it."""
+        stop = start + len(gradients[0])
+        sent = self._sent_averages[self._buckets[bucket_index].vector_name][start:stop]
+        if store_average_if_changed(sent, gradients, coefs) or self._must_send_bucket(step, bucket_index):
+            self._send_slice(step, bucket_index, start, stop)
 
     def _bucket_slices(self, bucket_index: int) -> Iterator[tuple[int, int]]:
         """Yields a bucket's ``(start, stop)`` slices. A step's first slices are small, so that sending starts soon."""
         bucket = self._buckets[bucket_index]
         start = bucket.start
-        size = _FIRST_SLICE_BYTES // self._sent_averages[bucket.vector_name].element_size()
+        size = _FIRST_SLICE_BYTES // vector_dtype(bucket.vector_name).itemsize
         while bucket_index == 0 and start + 2 * size < bucket.stop:
             yield start, start + size
             start += size
