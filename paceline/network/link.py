@@ -553,6 +553,7 @@ class Link:
     def _write_forever(self) -> None:
         while (frame := self._wait_for_next_frame()) is not None:
             self._write_or_disconnect(frame)
+            del frame  # or its payload would stay in memory until the next frame
 
     def _wait_for_next_frame(self) -> _OutgoingFrame | None:
         with self._state_changed_condition:

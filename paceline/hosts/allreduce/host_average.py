@@ -5,7 +5,7 @@ gradients of the host's workers -> average of each bucket, once all workers have
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 
 import torch
 
@@ -65,8 +65,10 @@ class HierarchicalAllReduce(AveragingSender):
     def host_dense_averages(self) -> FlatVectors:
         return self._sent_averages
 
-    def host_sparse_average(self, param: int) -> EncodedSparseGradient:
-        return self._sparse_average_by_param[param]
+    @property
+    def host_sparse_average(self) -> Callable[[int], EncodedSparseGradient]:
+        """Looks up a parameter's average. A method would form a reference cycle with the inter-host all-reduce."""
+        return self._sparse_average_by_param.__getitem__
 
     def start_average(self, step: int, *, is_enabled: bool) -> None:
         self._inter_host_allreduce.start_average(step, is_enabled=is_enabled)

@@ -54,6 +54,7 @@ from paceline.protocol.hosts.rpc_methods import (
 )
 from paceline.protocol.loop_calls import LoopCalls
 from paceline.system.map_via_proc import host_id
+from paceline.system.process_memory import return_freed_memory_to_os
 from paceline.system.system_calls import memfd_create
 
 _POLL_INTERVAL_S = 0.02
@@ -88,6 +89,8 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
                 request = self._channel.receive_request()
                 with self._channel.raise_on_disconnect():
                     response = self._handle_request(request)
+                if request.call.is_call_to(RpcMethods.wrap_optimizer, RpcMethods.broadcast, RpcMethods.load_checkpoint):
+                    return_freed_memory_to_os()  # these calls may have brought a whole model
                 self._channel.forward_stop_request()
                 with suppress(LinkEndedError) if self._is_script_finished else self._channel.raise_on_disconnect():
                     self._channel.link.send(response)

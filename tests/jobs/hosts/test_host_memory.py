@@ -1,0 +1,131 @@
+"""Proxies hold no copy of the model, and faults leave no memory behind. ``run_job`` turns the garbage collector off."""
+
+from __future__ import annotations
+
+import ctypes
+import mmap
+import weakref
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from torch import nn, optim
+
+from paceline.core.exchange.replica import ParameterReplica
+from paceline.core.params.flat_layout import build_layout
+from paceline.hosts.allreduce import dense_buffers, mirror, scheduled_allreduce, send_buffer, streaming_sender
+from paceline.hosts.links.rebuild_optimizer import make_zero_tensors
+from paceline.hosts.proxy import unused_slot
+from paceline.hosts.remote.remote_runtime import RemoteRuntime
+from paceline.protocol.hosts import regrouping_rules
+from paceline.system import segment
+from paceline.system.system_calls import libc
+from tests.support.jobs.driver import local_runtime, run_job
+from tests.support.jobs.remote_training import with_fixed_weights
+
+
+def resident_share(tensor: torch.Tensor) -> float:
+    pages = np.zeros(tensor.nbytes // mmap.PAGESIZE, np.uint8)
+    start = ctypes.c_void_p(tensor.data_ptr() // mmap.PAGESIZE * mmap.PAGESIZE)
+    assert libc().mincore(start, ctypes.c_size_t(len(pages) * mmap.PAGESIZE), pages.ctypes) == 0
+    return float((pages & 1).mean())
+
+
+def test_described_tensors_take_no_memory_until_written() -> None:
+    original = torch.ones(300, 500).t()
+    (tensor,) = make_zero_tensors(build_layout([("weight", 0, original)]).entries)
+    assert (resident_share(tensor), tensor.stride(), bool(tensor.any())) == (0, original.stride(), False)
+    assert torch.equal(tensor.copy_(original), original)
+
+
+@pytest.mark.parametrize(
+    ("hosts", "options", "num_faults"),
+    [
+        pytest.param(("", "b", "c"), {}, 2, marks=pytest.mark.slow),
+        pytest.param(("", "b", "c"), {}, 10, marks=pytest.mark.long),
+        pytest.param(("", "b", "c", "b", ""), {}, 3, marks=pytest.mark.long),
+        pytest.param(("", "b", "c", "d", "e"), {}, 3, marks=pytest.mark.long),
+        pytest.param(("", "b", "c"), {"codec": "int8"}, 3, marks=pytest.mark.long),
+        pytest.param(("", "b", "c"), {"pace": "local:2"}, 3, marks=pytest.mark.long),
+    ],
+    ids=str,
+)
+def test_faults_leave_no_memory_behind(hosts, options, num_faults, monkeypatch: pytest.MonkeyPatch) -> None:
+    alive = weakref.WeakSet[Any]()
+
+    def track(owner: Any, name: str, select: Any) -> None:
+        original = getattr(owner, name)
+
+        def tracked(*args: Any, **kwargs: Any) -> Any:
+            result = original(*args, **kwargs)
+            alive.add(select(args[0], result))
+            return result
+
+        monkeypatch.setattr(owner, name, tracked)
+
+    track(segment, "allocate_private", lambda _, pages: pages)
+    track(mirror.HostMirror, "allocate_memory", lambda _, result: result[1].parameter_bytes().obj)
+    for owner in (
+        dense_buffers.DenseReduceBuffers,
+        scheduled_allreduce.ScheduledAllReduce,
+        send_buffer.AveragingSender,
+        ParameterReplica,
+    ):
+        track(owner, "__init__", lambda self, _: self)
+    monkeypatch.setattr(regrouping_rules, "MIN_STABLE_STEPS", 1)
+    monkeypatch.setattr(regrouping_rules, "_COST_FACTOR", 0)
+    monkeypatch.setattr(unused_slot, "HUGE_PAGE_BYTES", mmap.PAGESIZE)
+    counts, shares = [], []
+
+    def body(run: Any) -> list[float]:
+        net = with_fixed_weights(nn.Linear(256, 256))
+        net, optimizer = run.wrap(net, optim.SGD(net.parameters(), lr=0.01, momentum=0.5))
+        is_observer = run.rank == 0 and isinstance(run.worker.runtime, RemoteRuntime)
+        for fault in range(1 + num_faults):
+            if fault and is_observer:
+                run.worker.runtime.state.groups[0]._peer_links._links[1].abort("it is cut")
+            for _ in range(16):
+                optimizer.zero_grad()
+                net(torch.full((256,), run.rank / 10)).square().mean().backward()
+                optimizer.step()
+            if is_observer:
+                slots = local_runtime(run).dist_optimizers[0].memory.worker_slots
+                shares.extend(resident_share(slots[r].gradient["float32"]) for r, host in enumerate(hosts) if host)
+                counts.append(len(alive))
+        run.barrier()
+        return net.bias.tolist()
+
+    biases = run_job(body, workers=len(hosts), elsewhere=True, hosts=hosts, **options)
+    assert counts == counts[:1] * (1 + num_faults)
+    assert max(shares) < 0.1
+    expected = run_job(body, workers=len(hosts), elsewhere=False, **options)[0]
+    assert biases == [pytest.approx(expected, abs=1e-3 if "codec" in options else 1e-6)] * len(hosts)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("hosts", [("", "b"), ("", "", "b")], ids=str)
+def test_streamed_gradients_have_same_bits_and_skip_unchanged_slices(hosts, monkeypatch: pytest.MonkeyPatch) -> None:
+    senders, allocate = [], streaming_sender.StreamingSender._allocate_buffers
+
+    def body(run: Any) -> list[float]:
+        net = with_fixed_weights(nn.ModuleList([nn.Linear(200, 200), nn.Linear(200, 4000)]))  # the second is unused
+        net, optimizer = run.wrap(net, optim.SGD(net.parameters(), lr=0.1))
+        for step in range(6):
+            optimizer.zero_grad()
+            (net[0](torch.full((200,), 1 + run.rank / 10)).square().mean() * (step != 3)).backward()
+            if step % 2:
+                net[0].weight.grad[100, 7] += 1
+            optimizer.step()
+        return net[0].weight.flatten().tolist()
+
+    expected = run_job(body, workers=len(hosts), elsewhere=True, hosts=hosts)
+    monkeypatch.setattr(streaming_sender, "MIN_STREAMED_BYTES", 0)
+    monkeypatch.setattr(streaming_sender, "FRAGMENT_BYTES", 1 << 16)
+    monkeypatch.setattr(
+        streaming_sender.StreamingSender,
+        "_allocate_buffers",
+        lambda self, layout: (senders.append(self), allocate(self, layout)),
+    )
+    assert run_job(body, workers=len(hosts), elsewhere=True, hosts=hosts) == expected
+    assert 0 < sum(sender.sent_bytes for sender in senders) < 200 * 4000 * 4
