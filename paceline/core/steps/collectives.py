@@ -229,7 +229,10 @@ class Collectives:
                     shared.copy_(local)
                 self._mark_shared_memory_filled()
             for shared, local in pairs:
-                local.copy_(shared)
+                if fetch is None:
+                    local.copy_(shared)
+                else:
+                    local.data = shared  # a proxy only sends the values on, so it needs no copy
 
     def open_optimizer_memory(
         self,
