@@ -385,6 +385,7 @@ class Link:
             resources = [self._connection, self._pending_connection, *self._pop_unpaired_sockets()]
             self._connection = None
             self._pending_connection = None
+            self._send_window.replace_unacked((b"", None))  # a payload may be a view of a whole model's memory
             self._notify_all()
         for resource in resources:
             if resource is not None:
@@ -552,6 +553,7 @@ class Link:
     def _write_forever(self) -> None:
         while (frame := self._wait_for_next_frame()) is not None:
             self._write_or_disconnect(frame)
+            del frame  # or its payload would stay in memory until the next frame
 
     def _wait_for_next_frame(self) -> _OutgoingFrame | None:
         with self._state_changed_condition:
