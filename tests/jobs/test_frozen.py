@@ -177,3 +177,14 @@ def test_identical_frozen_parameters_are_not_sent() -> None:
         return int(run.worker.runtime.channel.inbox.received_bytes)
 
     assert max(run_job(body, elsewhere=True, hosts=("b", "c"))) < 300 * 300
+
+
+def test_frozen_parameter_is_sent_only_to_worker_that_differs() -> None:
+    def body(run: Any) -> tuple[list[float], bool]:
+        model = nn.Linear(300, 300, bias=False).requires_grad_(False)
+        model.weight.fill_(0.5 + (run.rank == 2))
+        run.wrap(model)
+        return model.weight.unique().tolist(), run.worker.runtime.channel.inbox.received_bytes > 300 * 300
+
+    found = run_job(body, workers=3, elsewhere=True, hosts=("b", "c", "d"))
+    assert found == [([0.5], False), ([0.5], False), ([0.5], True)]

@@ -167,8 +167,8 @@ class Collectives:
         """Broadcasts worker 0's values into these tensors, in place. Blocks until all workers have called it.
 
         Usually all workers already have the same values, which may be gigabytes in the case of a frozen model. So they
-        compare checksums first, and copy only tensors that differ on some worker. Returns the indices of the copied
-        tensors.
+        compare checksums first, and copy only tensors that differ on some worker. Returns the indices of the
+        tensors that have changed on this worker.
 
         For a worker on another host, pass the ``checksums`` of its values; ``tensors`` are then just buffers, which
         ``fetch`` fills. The last ``num_buffers`` tensors may differ in a restarted worker, which receives them when it
@@ -206,30 +206,24 @@ class Collectives:
                 f"worker {self._rank} joined the run later and built a model with other values than the other workers",
                 fix="call torch.manual_seed(0) before building the model, or load its values from a file",
             )
-        if requested:
-            vectors = vector_views(memory, flags_bytes, layout.vector_sizes)
-            self._broadcast_tensors(
-                [
-                    (layout.param_view(layout.entries[i], vectors[layout.entries[i].vector_name]), tensors[i][1])
-                    for i in requested
-                ],
-                fetch,
-            )
-        return requested
-
-    def _broadcast_tensors(
-        self, pairs: Sequence[tuple[torch.Tensor, torch.Tensor]], fetch: FetchRemoteValuesCallback | None
-    ) -> None:
-        """Copies worker 0's values to all workers. ``pairs``: (view of shared memory, this worker's tensor)."""
+        if not requested:
+            return []
+        vectors = vector_views(memory, flags_bytes, layout.vector_sizes)
+        shared = {i: layout.param_view(layout.entries[i], vectors[layout.entries[i].vector_name]) for i in requested}
         with torch.no_grad():
             if not self._wait_for_initial_values():
                 if fetch is not None:
                     fetch()
-                for shared, local in pairs:
-                    shared.copy_(local)
+                for index in requested:
+                    shared[index].copy_(tensors[index][1])
                 self._mark_shared_memory_filled()
-            for shared, local in pairs:
-                local.copy_(shared)
+                return []
+            # Skip equal tensors, which would cross a link, or leave their mapped file. ``differs`` cannot tell, since
+            # the values are another worker's if worker 0 is lost.
+            changed = [index for index in requested if checksum(shared[index]) != local_header.checksums[index]]
+            for index in changed:
+                tensors[index][1].copy_(shared[index])
+        return changed
 
     def open_optimizer_memory(
         self,
