@@ -16,7 +16,7 @@ from paceline.network import wire
 from paceline.protocol.frame import FrameError
 from paceline.protocol.hosts.link_session import InvalidMessageError
 from paceline.protocol.messages import ProcessFailed
-from paceline.starters.copies import run_replication, run_transfer
+from paceline.starters.copies import model_chunks, run_replication, run_transfer
 from paceline.starters.copies.job_identity import JobIdentity
 from paceline.starters.copies.received_run import LocalRunPaths, RunCopyStarted, store_received_run
 from paceline.starters.copies.saved_runs import SavedRunDescription
@@ -50,6 +50,9 @@ OTHER_MESSAGES = [
     run_transfer.ProbeSharedDirectory(_NAME, ".shared-0123456789abcdef"),
     run_transfer.SharedDirectoryResponse(is_shared=False),
     run_transfer.RunStored(),
+    model_chunks.ListModelChunks(),
+    model_chunks.ModelChunksListed({"0" * 32: 8}),
+    model_chunks.ReusedModelChunk(0, 8, 16),
     run_transfer.TransferRefused(ProcessFailed.from_error(ConfigError("it is damaged"))),
     run_replication.ReplicationFailed("the disk is full"),
     run_replication.RowFilesStored({"rows-000001.safetensors": "0" * 64}),

@@ -21,6 +21,7 @@ from paceline.events import Metric, Summary
 from paceline.protocol import messages
 from paceline.report.run_directories import is_running, read_run_directory
 from paceline.run_lock import COORDINATOR_FILE, agent_directory
+from paceline.starters.copies.model_chunks import ModelChunksListed
 from paceline.starters.copies.result_files import ScriptFilesFinished, iter_script_file_messages
 from paceline.starters.copies.run_replication import CheckpointCopyFinished, RunFileSender
 from paceline.starters.ssh.remote_hosts import RemoteHost, begin_answer, send_answer, session_start_ns, takeover_time_ns
@@ -48,6 +49,7 @@ class SendResults(msgspec.Struct, frozen=True, tag=2):
     run: RunReference
     with_run: bool
     with_checkpoint: bool
+    stored_chunks: ModelChunksListed = msgspec.field(default_factory=ModelChunksListed)
 
 
 class RunCopy(msgspec.Struct, frozen=True):
@@ -121,7 +123,7 @@ def _send_results(request: SendResults) -> None:
     directory, start_ns = found
     end_ns = _summary_time_ns(directory)
     if request.with_run:
-        sender = RunFileSender(directory, send_answer)
+        sender = RunFileSender(directory, send_answer, lambda timeout_s: request.stored_chunks)
         step = None
         for checkpoint in CheckpointStore(directory).list_checkpoint_paths()[-1:] if request.with_checkpoint else ():
             step = step_from_checkpoint_path(checkpoint)

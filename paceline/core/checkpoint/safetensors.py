@@ -9,7 +9,7 @@ import math
 import mmap
 from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
+from typing import TYPE_CHECKING, Annotated, Any, BinaryIO, NamedTuple
 
 import msgspec
 
@@ -121,13 +121,28 @@ def encode_header(
 def read_metadata(path: Path) -> dict[str, str]:
     """Returns the metadata in the header of a safetensors file. Raises OSError, InvalidFileError."""
     with path.open("rb") as file:
-        length = int.from_bytes(file.read(8), "little")
-        text = file.read(length) if length <= _MAX_HEADER_BYTES else b""
-    entries = decode_json(path.name, msgspec.json.Decoder(dict[str, msgspec.Raw]), text)
+        entries = _read_header(path.name, file)
     metadata: dict[str, str] = decode_json(
         path.name, msgspec.json.Decoder(dict[str, str]), entries.get(_METADATA_KEY, b"{}")
     )
     return metadata
+
+
+def read_tensor_ranges(file: BinaryIO) -> list[tuple[int, int]]:
+    """Returns the bytes ``[start, stop)`` of each tensor in a file that was just opened, as its header states them.
+    Raises OSError, InvalidFileError."""
+    entries = _read_header(file.name, file)
+    entries.pop(_METADATA_KEY, None)
+    decoder = msgspec.json.Decoder(_HeaderEntry)
+    ranges = (decode_json(file.name, decoder, raw).data_offsets for raw in entries.values())
+    return [(file.tell() + start, file.tell() + stop) for start, stop in ranges]
+
+
+def _read_header(name: str, file: BinaryIO) -> dict[str, msgspec.Raw]:
+    length = int.from_bytes(file.read(8), "little")
+    text = file.read(length) if length <= _MAX_HEADER_BYTES else b""
+    entries: dict[str, msgspec.Raw] = decode_json(name, msgspec.json.Decoder(dict[str, msgspec.Raw]), text)
+    return entries
 
 
 def release_mapped_pages(data: Buffer) -> None:

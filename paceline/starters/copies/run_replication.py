@@ -5,7 +5,7 @@ With ``--hosts``, a ``ReplicaSender`` sends settings, metrics, events and logs t
 newest checkpoint. A checkpoint replaces the older one only after it has been fully verified. Under torchrun,
 ``run_transfer.py`` sends all of these in one pass. ``store_writer.py`` keeps the messages in an object store, so later
 versions must still be able to read them. Files of embedding rows that the receiver has from an earlier checkpoint are
-not sent.
+not sent, nor are the unchanged parts of the model (``model_chunks.py``).
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 from pathlib import Path
+from queue import Empty, SimpleQueue
 from typing import Annotated, BinaryIO
 
 import msgspec
@@ -29,9 +30,12 @@ from paceline.core.launcher.run_files import replace_file_atomically
 from paceline.core.restart import epoch_hashes, reduce_history
 from paceline.errors import ConfigError, PacelineError
 from paceline.network.link import Link, LinkEndedError, LinkEvent, PeerMessage
+from paceline.network.tcp_connection import TransferDetector
 from paceline.protocol.hosts.link_session import InvalidMessageError
 from paceline.protocol.messages import NonNegativeInt
+from paceline.starters.copies import model_chunks
 from paceline.starters.copies.disk_space import check_free_space
+from paceline.starters.copies.model_chunks import MODEL_FILE, ListModelChunks, ModelChunksListed, ReusedModelChunk
 from paceline.starters.copies.saved_runs import STORE_ID_FILE
 from paceline.starters.copies.variable_copies import (
     RanksWithVariableSnapshots,
@@ -102,6 +106,9 @@ ReplicationMessage = (
     | CheckpointCopyFinished
     | ReplicationFailed
     | RowFilesStored
+    | ListModelChunks
+    | ModelChunksListed
+    | ReusedModelChunk
     | VariableSnapshotChunk
     | RanksWithVariableSnapshots
 )
@@ -109,9 +116,18 @@ ReplicationMessage = (
 
 class RunFileSender:
     """Passes the files of a run's ``directory`` to ``send``, as messages for one ``ReplicaReceiver``. The run may be
-    training. Exceptions from ``send`` propagate to the caller."""
+    training. Exceptions from ``send`` propagate to the caller.
 
-    def __init__(self, directory: Path, send: Callable[[ReplicationMessage], None]) -> None:
+    ``list_stored_chunks(timeout_s)``: returns the chunks of the model that the receiver has.
+    """
+
+    def __init__(
+        self,
+        directory: Path,
+        send: Callable[[ReplicationMessage], None],
+        list_stored_chunks: Callable[[float], ModelChunksListed] = lambda timeout_s: ModelChunksListed(),
+    ) -> None:
+        self._list_stored_chunks = list_stored_chunks
         self._directory = directory
         self._send = send
         # by file name: the content last sent; for append-only files, the number of bytes sent
@@ -165,9 +181,23 @@ class RunFileSender:
             paths = [path for path in paths if path.name not in reused]
             files = {path.name: exit_stack.enter_context(path.open("rb")) for path in (*sidecars, *paths)}
             sizes = {name: os.fstat(file.fileno()).st_size for name, file in files.items()}
+            stored_chunks = ModelChunksListed()
+            if sizes.get(MODEL_FILE, 0) > model_chunks.MODEL_CHUNK_BYTES:
+                stored_chunks = self._list_stored_chunks(model_chunks.listing_timeout_s(sizes[MODEL_FILE]))
             self._send(CheckpointCopyStarted(sum(sizes.values()), reused))
             for name, file in files.items():
-                self._send_file_range(name, file, None, sizes[name], is_checkpoint_file=True)
+                if name == MODEL_FILE and stored_chunks.offset_by_hash:
+                    self._send_model_changes(file, stored_chunks)
+                else:
+                    self._send_file_range(name, file, None, sizes[name], is_checkpoint_file=True)
+
+    def _send_model_changes(self, file: BinaryIO, stored: ModelChunksListed) -> None:
+        for offset, data in model_chunks.iter_model_chunks(file):
+            if (stored_offset := stored.offset_by_hash.get(model_chunks.hash_chunk(data))) is None:
+                self._send(ReplicatedFileChunk(MODEL_FILE, offset, data, is_checkpoint_file=True))
+            else:
+                self._send(ReusedModelChunk(offset, stored_offset, len(data)))
+                TransferDetector.record(len(data))  # a shutdown waits only for a copy that makes progress
 
     def _send_file_range(
         self, name: str, file: BinaryIO, start: int | None, stop: int, *, is_checkpoint_file: bool = False
@@ -219,7 +249,8 @@ class ReplicaSender(threading.Thread):
         self._is_directory_shared = is_shared
         self._is_peer_standby_fn = is_standby
         self._get_samples_for_step = get_samples_for_step
-        self._file_sender = RunFileSender(directory, link.send)
+        self._file_sender = RunFileSender(directory, link.send, self._request_stored_chunks)
+        self.chunk_listings = SimpleQueue[ModelChunksListed]()  # the peer's answers to ``ListModelChunks``
         # Name of the checkpoint that was sent last; "" if the run had none.
         self._last_sent_checkpoint_name: str | None = None
         self._checkpoint_throttle = TransferThrottle(_CHECKPOINT_TIME_FRACTION)
@@ -278,6 +309,16 @@ class ReplicaSender(threading.Thread):
             self._checkpoint_throttle.record_transfer(start_s, time.monotonic())
         self._last_sent_checkpoint_name = name
 
+    def _request_stored_chunks(self, timeout_s: float) -> ModelChunksListed:
+        self.link.send(ListModelChunks())
+        deadline_s = time.monotonic() + timeout_s
+        while self.link.end_reason is None and time.monotonic() < deadline_s:
+            with suppress(Empty):
+                return self.chunk_listings.get(timeout=_SEND_INTERVAL_S)
+        # A late answer would be taken for the next one. The peer opens a new link.
+        self.link.abort(f"it has not listed its checkpoint within {timeout_s:.0f} s")
+        return ModelChunksListed()
+
 
 class ReplicaSenderGroup:
     """The threads that copy the run's files from the coordinator's machine, one for each other machine."""
@@ -297,6 +338,11 @@ class ReplicaSenderGroup:
         for sender in self._senders:
             if sender.link is link:
                 sender.stored_row_files = message.sha256_by_name
+
+    def record_stored_chunks(self, link: Link, message: ModelChunksListed) -> None:
+        for sender in self._senders:
+            if sender.link is link:
+                sender.chunk_listings.put(message)
 
     def set_failing_over(self, is_failing_over: bool) -> None:
         for sender in self._senders:
@@ -340,7 +386,7 @@ class ReplicaReceiver:
         earlier_copy: Path | None = None,
     ) -> None:
         self._may_fill_disk = may_fill_disk
-        self._earlier_checkpoints = CheckpointStore(earlier_copy or directory)
+        self._earlier_copy = earlier_copy or directory
         self._reused_files = dict[str, str]()  # name -> SHA-256 of the files to reuse from an earlier checkpoint
         self._directory = directory
         self._staging_directory = staging_directory
@@ -354,6 +400,10 @@ class ReplicaReceiver:
 
     def __call__(self, event: LinkEvent) -> None:
         if not isinstance(event, PeerMessage):
+            return
+        if isinstance(event.message, ListModelChunks):
+            with suppress(LinkEndedError, TimeoutError):
+                event.link.send(model_chunks.list_model_chunks(self._earlier_copy), timeout_s=0)
             return
         try:
             self.handle_message(event.message)
@@ -379,6 +429,9 @@ class ReplicaReceiver:
         match message:
             case ReplicatedFileChunk(is_checkpoint_file=True):
                 self._store_checkpoint_fragment(message)
+            case ReusedModelChunk(offset=offset):
+                data = model_chunks.read_reused_chunk(self._earlier_copy, message)
+                self._store_checkpoint_fragment(ReplicatedFileChunk(MODEL_FILE, offset, data, is_checkpoint_file=True))
             case ReplicatedFileChunk():
                 self._store_run_file_fragment(message)
             case VariableSnapshotChunk() | RanksWithVariableSnapshots():
@@ -400,7 +453,7 @@ class ReplicaReceiver:
 
     def _link_reused_files(self) -> None:
         """Links files of the newest stored checkpoint into the arriving one. Raises ConfigError if one is missing."""
-        newest = self._earlier_checkpoints.list_checkpoint_paths()[-1:] if self._reused_files else []
+        newest = CheckpointStore(self._earlier_copy).list_checkpoint_paths()[-1:] if self._reused_files else []
         stored = embedding_file_hashes(newest[0]) if newest else {}
         for name, sha256 in self._reused_files.items():
             if stored.get(name) != sha256:

@@ -3,6 +3,8 @@
     sender:   RunCopyStarted   checkpoint, variables, other files   CheckpointCopyFinished
     receiver:                                                                               RunStored
 
+Before a large model, the sender also sends ListModelChunks, and waits for the answer.
+
 Either side may send TransferRefused instead of its last message; the receiver may also send it earlier. The link can
 then be used again. Every wait has a time limit.
 """
@@ -35,7 +37,8 @@ from paceline.network.tls import TlsCredentials
 from paceline.protocol.hosts.link_session import InvalidMessageError, LinkLimits, PeerIdentity
 from paceline.protocol.messages import ProcessFailed
 from paceline.starters.copies.job_identity import JobIdentity
-from paceline.starters.copies.received_run import LocalRunPaths, RunCopyStarted, store_received_run
+from paceline.starters.copies.model_chunks import ListModelChunks, ModelChunksListed, list_model_chunks
+from paceline.starters.copies.received_run import LocalRunPaths, RunCopyStarted, find_existing_copy, store_received_run
 from paceline.starters.copies.run_replication import (
     CheckpointCopyFinished,
     CheckpointCopyStarted,
@@ -220,10 +223,19 @@ def send_run(link: RunTransferLink, directory: Path, checkpoint: str | None) -> 
         if not link.has_queued_event:
             link.send(message)
 
+    def request_stored_chunks(listing_timeout_s: float) -> ModelChunksListed:
+        link.send(ListModelChunks())
+        try:
+            return link.receive(ModelChunksListed, listing_timeout_s)
+        except PacelineError:
+            with suppress(NodeLostError):  # a receiver that has refused the run discards messages up to this one
+                link.send(CheckpointCopyFinished(step, samples=0))
+            raise
+
     with suppress(OSError):  # if config.toml is missing, the receiver will refuse the run
         start_time_ns = (directory / "config.toml").stat().st_mtime_ns
     link.send(RunCopyStarted(read_run_id(directory), directory.name, start_time_ns, step))
-    sender = RunFileSender(directory, send_unless_refused)
+    sender = RunFileSender(directory, send_unless_refused, request_stored_chunks)
     stored, link.stored_row_files = link.stored_row_files, {}  # after a failure, all files are sent again
     try:
         # Send the checkpoint first: the run may soon delete it, and the other files must not be older than it.
@@ -257,9 +269,17 @@ def receive_run(
             yield (message := link.receive_expected_event(ReplicationMessage, _RESPONSE_TIMEOUT_S).message)
             on_progress()
 
+    def answer_requests(messages: Iterator[ReplicationMessage]) -> Iterator[ReplicationMessage]:
+        for message in messages:
+            if isinstance(message, ListModelChunks):
+                earlier_copy = find_existing_copy(location.runs_directory, run.run_id, run.name)
+                link.send(list_model_chunks(earlier_copy) if earlier_copy else ModelChunksListed())
+            else:
+                yield message
+
     messages = iter_messages()
     try:
-        directory = store_received_run(run, messages, location, may_fill_disk=may_fill_disk)
+        directory = store_received_run(run, answer_requests(messages), location, may_fill_disk=may_fill_disk)
     except InvalidMessageError as error:
         raise link.abort_and_make_error(str(error)) from None
     except PacelineError as error:

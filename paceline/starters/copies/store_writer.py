@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from zlib import crc32
 
 import msgspec
 
@@ -19,6 +20,7 @@ from paceline.core.launcher.run_files import replace_file_atomically
 from paceline.core.process.entrypoint import Script
 from paceline.errors import HostError, PacelineError, format_warning
 from paceline.starters.copies.job_identity import identify_saved_run
+from paceline.starters.copies.model_chunks import MODEL_FILE
 from paceline.starters.copies.object_store import StoreDirectory
 from paceline.starters.copies.run_replication import (
     FRAGMENT_BYTES,
@@ -64,6 +66,8 @@ class StoreWriter:
         self._block_by_sha256 = dict[str, StoredBlock]()  # SHA-256 -> block that the current upload need not send again
         # The blocks of each file of embedding rows that this writer has uploaded, by the file's name and SHA-256.
         self._blocks_by_row_file = dict[tuple[str, str], list[StoredBlock]]()
+        # Offset of a chunk of the model -> its checksum at the first upload; None once it has changed.
+        self._checksum_by_model_offset = dict[int, int | None]()
         self.last_progress_time_s = time.monotonic()
 
     def probe(self) -> bool:
@@ -210,13 +214,24 @@ class StoreWriter:
             if isinstance(message, CheckpointCopyStarted):
                 message = CheckpointCopyStarted(message.size_bytes + reused_bytes)
             # Start a new block for each file, so that a file's blocks stay the same when other files change.
-            if not getattr(message, "offset", 0) or len(messages) == BLOCK_BYTES // FRAGMENT_BYTES:
+            if not getattr(message, "offset", 0) % BLOCK_BYTES or len(messages) == BLOCK_BYTES // FRAGMENT_BYTES:
+                flush()
+            if isinstance(message, ReplicatedFileChunk) and message.name == MODEL_FILE and self._track_chunk(message):
                 flush()
             messages.append(message)
 
         send_files(RunFileSender(self._directory, add))
         flush()
         return blocks
+
+    def _track_chunk(self, chunk: ReplicatedFileChunk) -> bool:
+        """Records whether a chunk of the model has changed. Returns True if it must begin a block, so that frozen and
+        trained values are in separate blocks."""
+        checksums = self._checksum_by_model_offset
+        checksum = crc32(chunk.data)
+        if checksums.setdefault(chunk.offset, checksum) != checksum:
+            checksums[chunk.offset] = None
+        return (checksums[chunk.offset] is None) != (checksums.get(chunk.offset - FRAGMENT_BYTES) is None)
 
     def _upload_block_if_new(self, number: int, data: bytes) -> StoredBlock:
         sha256 = hashlib.sha256(data).hexdigest()

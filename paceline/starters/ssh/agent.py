@@ -45,6 +45,7 @@ from paceline.protocol import messages
 from paceline.protocol.hosts.leader_election import NO_CHECKPOINT, ElectionHeartbeat, LeaderElection
 from paceline.run_lock import COORDINATOR_FILE, agent_directory, is_locked, lock_run_directory
 from paceline.starters.coordinator_address import local_address_for_peer
+from paceline.starters.copies.model_chunks import ModelChunksListed
 from paceline.starters.copies.run_replication import (
     ReplicaReceiver,
     ReplicaSender,
@@ -115,7 +116,7 @@ class Agent:
         self._links = AgentLinks(
             config,
             _choose_listen_address(config),
-            lambda event: self._callback_queue.put(partial(self._on_link_event, event)),
+            self._queue_link_event,
         )
         self._agent_config = config
         # Which coordinator is the current one, and whether its heartbeats arrive. The file-copy thread reads both.
@@ -297,6 +298,13 @@ class Agent:
             self._election.shut_down()
 
     # --- the agents of other machines ---
+
+    def _queue_link_event(self, event: LinkEvent) -> None:
+        if isinstance(event, PeerMessage) and isinstance(event.message, ModelChunksListed):
+            # Bypass the main thread, which at its end waits for the sender that needs this answer.
+            self._replica_senders.record_stored_chunks(event.link, event.message)
+        else:
+            self._callback_queue.put(partial(self._on_link_event, event))
 
     def _on_link_event(self, event: LinkEvent) -> None:
         peer_host = event.link.peer.rank

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import random
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -26,6 +27,7 @@ from paceline.report.run_directories import list_runs
 from paceline.run_lock import lock_run_directory
 from paceline.starters.copies import received_run, run_transfer
 from paceline.starters.copies.job_identity import identify_settings
+from paceline.starters.copies.model_chunks import MODEL_FILE, ReusedModelChunk, list_model_chunks
 from paceline.starters.copies.received_run import LocalRunPaths, RunCopyStarted
 from paceline.starters.copies.run_replication import (
     FRAGMENT_BYTES,
@@ -154,6 +156,51 @@ def test_chunk_cannot_change_reused_file(tmp_path: Path) -> None:
     assert CheckpointStore(tmp_path / "copy").load().step == 1
 
 
+def save_with_frozen_base(directory: Path, step: int) -> Path:
+    """Writes a checkpoint whose adapter grows with the step, so that the base moves in the file."""
+    contents = {"adapter": random.randbytes(1000 * step), "base": random.Random(0).randbytes(3 * FRAGMENT_BYTES + 5)}
+    contents["buffer"] = random.randbytes(8)
+    model = {name: RawTensor("uint8", (len(data),), data) for name, data in contents.items()}
+    return CheckpointStore(directory).write(step, {"model": model}, {"state": {"step": step}})
+
+
+def messages_with_frozen_base(directory: Path, step: int) -> list[ReplicationMessage]:
+    messages = list[ReplicationMessage]()
+    sender = RunFileSender(directory, messages.append, lambda timeout_s: list_model_chunks(directory / "copy"))
+    sender.send_checkpoint_files(save_with_frozen_base(directory, step))
+    return [*messages, CheckpointCopyFinished(step, 0)]
+
+
+def flip_byte_of_model(directory: Path, offset: int) -> None:
+    path = CheckpointStore(directory).list_checkpoint_paths()[-1] / MODEL_FILE
+    data = bytearray(path.read_bytes())
+    data[offset] ^= 0xFF
+    path.write_bytes(data)
+
+
+@pytest.mark.parametrize(("damaged_offset", "num_resent_chunks"), [(None, 0), (5000, 1), (8, 3)])
+def test_frozen_base_is_sent_again_only_where_damaged(
+    tmp_path: Path, damaged_offset: int | None, num_resent_chunks: int
+) -> None:
+    receive(tmp_path, messages_with_frozen_base(tmp_path, 1), [])
+    if damaged_offset is not None:
+        flip_byte_of_model(tmp_path / "copy", damaged_offset)
+    messages = messages_with_frozen_base(tmp_path, 2)
+    assert len(msgspec.msgpack.encode(messages)) < num_resent_chunks * FRAGMENT_BYTES + 10_000
+    receive(tmp_path, messages, [])
+    copied, original = (CheckpointStore(directory).load().path for directory in (tmp_path / "copy", tmp_path))
+    assert file_contents(copied) == file_contents(original)
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_copy_is_refused_if_listed_model_has_changed(tmp_path: Path, is_deleted: bool) -> None:
+    receive(tmp_path, messages_with_frozen_base(tmp_path, 1), [])
+    messages = messages_with_frozen_base(tmp_path, 2)
+    CheckpointStore(tmp_path / "copy").clear() if is_deleted else flip_byte_of_model(tmp_path / "copy", 5000)
+    with pytest.raises(ConfigError, match="SHA-256 differs"):
+        receive(tmp_path, messages, [])
+
+
 def test_resent_file_replaces_old_lines(tmp_path: Path) -> None:
     receive(tmp_path, [ReplicatedFileChunk("metrics.jsonl", 0, b"1\n2\n3\n")], [])
     receive(
@@ -169,6 +216,7 @@ def test_resent_file_replaces_old_lines(tmp_path: Path) -> None:
         [ReplicatedFileChunk("logs/../../worker-0.log", 0, b"x")],
         [ReplicatedFileChunk("/x.log", 0, b"x")],
         [ReplicatedFileChunk("id", 0, b"x")],
+        [CheckpointCopyStarted(1), ReusedModelChunk(0, 0, 2)],
         [ReplicatedFileChunk("checkpoints/step-00000002/a", 0, b"x")],
         [ReplicatedFileChunk("events.out.tfevents./../../x", 0, b"x")],
         [CheckpointCopyStarted(1), ReplicatedFileChunk("..", 0, b"x", is_checkpoint_file=True)],
@@ -404,6 +452,21 @@ def test_link_works_after_either_side_has_refused_copy(places: list[LocalRunPath
             run_transfer.receive_run(link, link.receive(RunCopyStarted), places[0])
         assert fetch_latest_run_from_nodes(nodes, places[0], lambda: None) == directory
     assert saved_steps(directory) == [10, 20]
+
+
+def test_frozen_base_that_node_has_is_not_fetched(places: list[LocalRunPaths], monkeypatch: pytest.MonkeyPatch) -> None:
+    """The first attempt is refused while the sender waits for the list of chunks."""
+    directory, source = run(places[0]), run(places[1])
+    save_with_frozen_base(directory, 1)
+    newest = save_with_frozen_base(source, 2)
+    sent, send = list[object](), RunTransferLink.send
+    monkeypatch.setattr(RunTransferLink, "send", lambda link, message: (sent.append(message), send(link, message)))
+    with job(places[1]) as nodes:
+        with lock_run_directory(directory), pytest.raises(UsageError, match="is still running"):
+            fetch_latest_run_from_nodes(nodes, places[0], lambda: None)
+        assert fetch_latest_run_from_nodes(nodes, places[0], lambda: None) == directory
+    assert file_contents(CheckpointStore(directory).load().path) == file_contents(newest)
+    assert len(msgspec.msgpack.encode(sent)) < 20_000
 
 
 def test_variables_and_tracker_files_survive_copy_and_fetch(places: list[LocalRunPaths]) -> None:
