@@ -16,9 +16,12 @@ from functools import cache
 _MFD_CLOEXEC = 1
 _MFD_ALLOW_SEALING = 2
 _F_ADD_SEALS = 1033
+_F_GET_SEALS = 1034
 _F_SEAL_SEAL = 1
 _F_SEAL_SHRINK = 2
 _F_SEAL_GROW = 4
+_F_SEAL_WRITE = 8
+_CONTENT_SEALS = _F_SEAL_SHRINK | _F_SEAL_GROW | _F_SEAL_WRITE
 _FALLOC_FL_KEEP_SIZE = 1
 # numbers of system calls, the same on every processor
 _PIDFD_SEND_SIGNAL = 424
@@ -62,6 +65,15 @@ def seal_size(memfd: int) -> None:
     import fcntl  # imported late, since Windows does not have it
 
     fcntl.fcntl(memfd, _F_ADD_SEALS, _F_SEAL_SHRINK | _F_SEAL_GROW | _F_SEAL_SEAL)
+
+
+def seal_content(memfd: int) -> None:
+    """Prevents all processes from changing the file. Raises OSError while it has a writable shared mapping."""
+    check_libc_result(libc().fcntl(memfd, _F_ADD_SEALS, _CONTENT_SEALS))
+
+
+def is_content_sealed(memfd: int) -> bool:
+    return check_libc_result(libc().fcntl(memfd, _F_GET_SEALS)) & _CONTENT_SEALS == _CONTENT_SEALS
 
 
 def reserve_disk_space(fd: int, start: int, size_bytes: int) -> None:
