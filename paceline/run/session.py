@@ -370,7 +370,8 @@ class Run:
         }
         new_buffers = [(name, buffer) for name, buffer in model.named_buffers() if id(buffer) in unsent]
         if unsent:
-            self.worker.runtime_for_collective.broadcast(list(unsent.values()), num_buffers=len(new_buffers))
+            with self.worker.frozen_parameters.share_after_broadcast(model):
+                self.worker.runtime_for_collective.broadcast(list(unsent.values()), num_buffers=len(new_buffers))
             self._already_broadcast_tensors |= {key: tensor for key, (_, tensor) in unsent.items()}
         self.worker.runtime.script_state.register_model_buffers(ModelBuffers(model, new_buffers))
         if new_buffers and (self.worker.job.worker_limit > 1 or self.worker.job.batches_per_step):

@@ -35,6 +35,7 @@ from paceline.core.steps.sample_weights import ZeroGradTracker
 from paceline.core.steps.stop_points import StopPoints
 from paceline.core.variables.checksums import is_plain_dense
 from paceline.core.worker.extension import Extension
+from paceline.core.worker.frozen_parameters import FrozenParameters
 from paceline.core.worker.restart_probe import probes_of_paceline_check
 from paceline.core.worker.runtime import WorkerRuntime
 from paceline.core.worker.scalar_allreduce import ReduceRequest
@@ -51,6 +52,7 @@ class Worker:
         self.rank = runtime.rank
         self.job = runtime.job
         self.dist_optimizers = runtime.dist_optimizers
+        self.frozen_parameters = FrozenParameters(runtime)
         self._step_claims = StepBatchClaims(runtime) if self.job.batches_per_step else None
         self.script_loops = ScriptLoopTracker(
             runtime.loop_calls,
@@ -111,6 +113,7 @@ class Worker:
                 extension.on_optimizer_rewrap(replaces, optimizer)
         else:
             self.resume_setup_checker.add_optimizer(optimizer)
+        self.frozen_parameters.unshare_unfrozen(parameter_set(optimizer))
         self.script_loops.script_variables.record_first_wrap()
         initial_values = self._copy_initial_values(optimizer, sparse_param_ids)
         self.script_loops.initial_weights.swap_out()

@@ -117,6 +117,10 @@ class DdpWorker(Worker):
 
     def register_model(self, model: nn.Module, *, sync_buffers: bool) -> None:
         """Broadcasts rank 0's values to the model on all ranks, as ``DistributedDataParallel`` does. A collective."""
+        with self.frozen_parameters.share_after_broadcast(model):
+            self._broadcast_and_add_model(model, sync_buffers=sync_buffers)
+
+    def _broadcast_and_add_model(self, model: nn.Module, *, sync_buffers: bool) -> None:
         if not self.models:
             self._check_initial_weights("DistributedDataParallel", list(model.parameters()))
         self._num_registrations += 1
