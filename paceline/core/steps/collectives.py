@@ -160,7 +160,7 @@ class Collectives:
         self,
         tensors: Sequence[tuple[str, torch.Tensor]],
         checksums: list[int] | None = None,
-        fetch: FetchRemoteValuesCallback | None = None,
+        fetch: Callable[[list[int]], None] | None = None,
         *,
         num_buffers: int = 0,
     ) -> list[int]:
@@ -171,8 +171,8 @@ class Collectives:
         tensors that have changed on this worker.
 
         For a worker on another host, pass the ``checksums`` of its values; ``tensors`` are then just buffers, which
-        ``fetch`` fills. The last ``num_buffers`` tensors may differ in a restarted worker, which receives them when it
-        joins.
+        ``fetch(indices)`` fills. The last ``num_buffers`` tensors may differ in a restarted worker, which receives them
+        when it joins.
         """
         layout = build_layout((name, 0, tensor) for name, tensor in tensors)
         local_header = _BroadcastHeader(
@@ -213,7 +213,7 @@ class Collectives:
         with torch.no_grad():
             if not self._wait_for_initial_values():
                 if fetch is not None:
-                    fetch()
+                    fetch(requested)
                 for index in requested:
                     shared[index].copy_(tensors[index][1])
                 self._mark_shared_memory_filled()

@@ -33,7 +33,7 @@ from paceline.hosts.links.rebuild_optimizer import make_zero_tensors
 from paceline.hosts.links.worker_link_proxy import WorkerConnection
 from paceline.hosts.proxy.remote_epochs_proxy import ProxyEpochHandler, ProxyModelBuffers
 from paceline.hosts.proxy.remote_final_weights_proxy import write_final_weights
-from paceline.hosts.proxy.remote_optimizer_proxy import ProxyOptimizer, fetch_initial_values, wrap_remote_optimizer
+from paceline.hosts.proxy.remote_optimizer_proxy import ProxyOptimizer, wrap_remote_optimizer
 from paceline.hosts.proxy.remote_store_proxy import ProxyStore
 from paceline.hosts.remote.link_probe import PROBE_TENSOR_NAME, make_probe_tensor
 from paceline.hosts.servers.remote_server_proxy import read_server_addresses
@@ -388,7 +388,12 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
             raise ConfigError(f"received {len(checksums)} checksums for {len(entries)} tensors")
         tensors = make_zero_tensors(entries)
         named = [(entry.name, tensor) for entry, tensor in zip(entries, tensors, strict=True)]
-        fetch = partial(fetch_initial_values, self._channel, tensors)
+
+        def fetch(indices: list[int]) -> None:
+            self._channel.call_worker(remote_messages.GetInitialParameters(tuple(indices)))
+            for index in indices:
+                self._channel.inbox.take_into(f"value/{index}", tensors[index])
+
         copied = self._runtime.components.collectives.broadcast(named, checksums, fetch, num_buffers=num_buffers)
         for position, index in enumerate(copied):
             send_tensor(self._channel.link, f"copied/{position}", tensors[index])

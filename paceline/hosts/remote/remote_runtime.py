@@ -234,7 +234,7 @@ class RemoteRuntime:
     def broadcast(self, tensors: Sequence[tuple[str, torch.Tensor]], *, num_buffers: int = 0) -> None:
         layout = build_layout((name, 0, tensor) for name, tensor in tensors)
         values = [tensor for _, tensor in tensors]
-        self.state.initial_values_sender = lambda: self._send_values(values)
+        self.state.broadcast_values = values
         copied = set(self.proxy.broadcast(msgspec.msgpack.encode(layout), [*map(checksum, values)], num_buffers))
         self.state.copy_from_inbox(
             [value for param_index, value in enumerate(values) if param_index in copied], "copied"

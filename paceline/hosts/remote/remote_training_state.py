@@ -45,6 +45,7 @@ class RemoteTrainingState:
         self.embedding_calls = RemoteEmbeddingCalls(client.proxy)
         # Sends the initial values of new tensors if the proxy asks.
         self.initial_values_sender: Callable[[], Any] = lambda: None
+        self.broadcast_values: list[torch.Tensor] = []  # the tensors of the latest broadcast
         # describes the file for the trained weights; None without ``--save-weights``
         self.final_weights_writer: FinalWeightsWriter | None = None
         self.dist_optimizers: list[RemoteOptimizer] = []
@@ -85,6 +86,9 @@ class RemoteTrainingState:
                 return self.groups[request.dist_optimizer].handle_gradient_request(
                     request, self._get_optimizer(request.dist_optimizer)
                 )
+            case remote_messages.GetInitialParameters(broadcast_indices=indices) if indices:
+                for index in sorted({*indices} & {*range(len(self.broadcast_values))}):
+                    self._client.channel.send_tensor(f"value/{index}", self.broadcast_values[index])
             case remote_messages.GetInitialParameters():
                 return self.initial_values_sender()
             case remote_messages.GetFinalWeights() if self.final_weights_writer is not None:

@@ -115,6 +115,8 @@ class GetInitialParameters(RemoteMessage, frozen=True, tag=69):
     """Asks a worker for its parameters, which become the initial parameters of all workers. Answer: WorkerResponse,
     with optimizer state."""
 
+    broadcast_indices: tuple[int, ...] = ()  # in a broadcast: the only tensors to send
+
 
 class GetCallSite(RemoteMessage, frozen=True, tag=56):
     """Requests the line of the script at which the worker waits. Answer: WorkerResponse."""

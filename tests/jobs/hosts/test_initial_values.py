@@ -78,3 +78,15 @@ def test_initial_values_come_from_worker_0(hosts: tuple[str, ...], pace: str, se
 def test_initial_values_come_from_worker_1_if_worker_0_is_lost(hosts: tuple[str, ...], exclude_worker_0: None) -> None:
     assert run_job(share, elsewhere=False) == [[2.0] * 3 + [4.0] + [6.0] * 3 + [8.0] * 2] * 2
     assert run_job(share, elsewhere=True, hosts=hosts) == [[2.0] * 3 + [4.0] + [6.0] * 3 + [8.0] * 2] * 2
+
+
+def test_broadcast_sends_only_differing_tensor(sent: list[str]) -> None:
+    def body(run: Any) -> list[float]:
+        net = nn.Linear(1, 1).requires_grad_(False)
+        net.weight.fill_(1.0)
+        net.bias.fill_(2.0 + run.rank)
+        run.wrap(net)
+        return [net.weight.item(), net.bias.item()]
+
+    assert run_job(body, elsewhere=True, hosts=("a", "b")) == [[1.0, 2.0]] * 2
+    assert [name for name in sent if name.startswith(("value/", "copied/"))] == ["value/1", "copied/0"]
