@@ -31,7 +31,7 @@ from paceline.errors import HostError, PacelineError, UsageError, WorkersLost, f
 from paceline.protocol.hosts.link_session import InvalidMessageError
 from paceline.report.run_directories import RunDirectoryContents, is_running, read_run_directory
 from paceline.run_lock import AGENT_CONFIG_FILE, COORDINATOR_FILE, agent_directory
-from paceline.starters.copies.model_chunks import ModelChunksListed, list_model_chunks
+from paceline.starters.copies.model_chunks import ModelChunksListed, StoredModel
 from paceline.starters.copies.received_run import update_original_run
 from paceline.starters.copies.result_files import FetchedFiles, ScriptFileMessage, store_script_files
 from paceline.starters.copies.run_replication import ReplicationMessage
@@ -247,7 +247,7 @@ def _download(directory: Path, hosts: RunHosts, host: RemoteHost, copy: RunCopy,
     is_shared = session_start_ns(agent_directory(directory, host.host_index), hosts.session_id) is not None
     local_step = newest_checkpoint_step(directory)
     with_checkpoint = copy.is_done or copy.checkpoint_step >= local_step
-    stored_chunks = list_model_chunks(directory) if with_checkpoint and not is_shared else ModelChunksListed()
+    stored_chunks = StoredModel().list_chunks(directory) if with_checkpoint and not is_shared else ModelChunksListed()
     request = SendResults(RunReference(hosts.session_id, host), not is_shared, with_checkpoint, stored_chunks)
     log(f"fetching the results from {host.name}:{host.working_directory} ...")
     with closing(call_over_ssh(host, remote_run_copy.__name__, request, timeout_s=_TRANSFER_TIMEOUT_S)) as frames:

@@ -129,8 +129,9 @@ def read_metadata(path: Path) -> dict[str, str]:
 
 
 def read_tensor_ranges(file: BinaryIO) -> list[tuple[int, int]]:
-    """Returns the bytes ``[start, stop)`` of each tensor in a file that was just opened, as its header states them.
+    """Returns the bytes ``[start, stop)`` of each tensor in an open file, as its header states them.
     Raises OSError, InvalidFileError."""
+    file.seek(0)
     entries = _read_header(file.name, file)
     entries.pop(_METADATA_KEY, None)
     decoder = msgspec.json.Decoder(_HeaderEntry)

@@ -9,7 +9,8 @@ from __future__ import annotations
 import hashlib
 import itertools
 import os
-from collections.abc import Iterator
+import weakref
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, BinaryIO
@@ -34,38 +35,65 @@ class ListModelChunks(msgspec.Struct, frozen=True, tag=17):
 
 
 class ModelChunksListed(msgspec.Struct, frozen=True, tag=18):
-    """Lists the chunks of the model in the receiver's newest checkpoint."""
+    """Lists the chunks of the receiver's ``StoredModel``."""
 
     offset_by_hash: dict[str, NonNegativeInt] = {}
 
 
 class ReusedModelChunk(msgspec.Struct, frozen=True, tag=19):
-    """Stands for a chunk of the arriving model, which the receiver's newest model has at ``stored_offset``."""
+    """Stands for a chunk of the arriving model, which the receiver's listed model has at ``stored_offset``."""
 
     offset: NonNegativeInt
     stored_offset: NonNegativeInt
     size_bytes: Annotated[int, msgspec.Meta(ge=1, le=MODEL_CHUNK_BYTES)]
 
 
-def list_model_chunks(run_directory: Path) -> ModelChunksListed:
-    """Reads and hashes the model of a run's newest checkpoint. Lists nothing if it cannot be read."""
-    with suppress(OSError, HostError), _open_newest_model(run_directory) as file:
-        chunks = itertools.islice(iter_model_chunks(file), _MAX_LISTED_CHUNKS)
-        return ModelChunksListed({hash_chunk(data): offset for offset, data in chunks})
-    return ModelChunksListed()
+class StoredModel:
+    """Keeps a receiver's model file open, to take chunks from it even after its checkpoint is deleted."""
+
+    def __init__(self) -> None:
+        self._file: BinaryIO | None = None
+        self._size_bytes = 0
+        self._close_file: Callable[[], object] = lambda: None
+
+    def open_newest(self, run_directory: Path) -> None:
+        """Switches to the model of the run's newest checkpoint, unless it lacks the base or cannot be opened."""
+        with suppress(OSError, HostError):
+            for checkpoint in CheckpointStore(run_directory).list_checkpoint_paths()[-1:]:
+                size_bytes = (checkpoint / MODEL_FILE).stat().st_size
+                if not lacks_frozen_base(size_bytes, self._size_bytes):
+                    self._file = (checkpoint / MODEL_FILE).open("rb")
+                    self._size_bytes = size_bytes
+                    self._close_file()
+                    self._close_file = weakref.finalize(self, self._file.close)
+
+    def list_chunks(self, run_directory: Path) -> ModelChunksListed:
+        """Calls ``open_newest``, and hashes the model. Lists nothing if it cannot be read."""
+        self.open_newest(run_directory)
+        if self._file is not None:
+            with suppress(OSError):
+                chunks = itertools.islice(iter_model_chunks(self._file), _MAX_LISTED_CHUNKS)
+                return ModelChunksListed({hash_chunk(data): offset for offset, data in chunks})
+        return ModelChunksListed()
+
+    def read(self, chunk: ReusedModelChunk) -> bytes:
+        """Returns the bytes that ``chunk`` stands for. Bytes that cannot be read are zeros, so that the checkpoint is
+        refused like any other damaged one."""
+        data = b""
+        if self._file is not None:
+            with suppress(OSError):
+                data = os.pread(self._file.fileno(), chunk.size_bytes, chunk.stored_offset)
+        return data.ljust(chunk.size_bytes, b"\0")
+
+
+def lacks_frozen_base(size_bytes: int, earlier_size_bytes: int) -> bool:
+    """True if a model is far smaller than an earlier one. A remote worker's proxy saves only trained parameters, and
+    the next checkpoint may have the frozen ones again."""
+    return 2 * size_bytes < earlier_size_bytes
 
 
 def listing_timeout_s(model_bytes: int) -> float:
     return _RESPONSE_TIMEOUT_S + model_bytes / _MIN_HASHED_BYTES_PER_S
-
-
-def read_reused_chunk(run_directory: Path, chunk: ReusedModelChunk) -> bytes:
-    """Returns the bytes that ``chunk`` stands for. Bytes that cannot be read are zeros, so that the checkpoint is
-    refused like any other damaged one."""
-    data = b""
-    with suppress(OSError, HostError), _open_newest_model(run_directory) as file:
-        data = os.pread(file.fileno(), chunk.size_bytes, chunk.stored_offset)
-    return data.ljust(chunk.size_bytes, b"\0")
 
 
 def iter_model_chunks(file: BinaryIO) -> Iterator[tuple[int, bytes]]:
@@ -84,10 +112,3 @@ def iter_model_chunks(file: BinaryIO) -> Iterator[tuple[int, bytes]]:
 
 def hash_chunk(data: bytes) -> str:
     return hashlib.sha256(data).hexdigest()[:32]
-
-
-def _open_newest_model(run_directory: Path) -> BinaryIO:
-    checkpoints = CheckpointStore(run_directory).list_checkpoint_paths()
-    if not checkpoints:
-        raise FileNotFoundError(run_directory)
-    return (checkpoints[-1] / MODEL_FILE).open("rb")

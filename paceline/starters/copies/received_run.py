@@ -24,6 +24,7 @@ from paceline.errors import ConfigError, HostError
 from paceline.events import RunInfo
 from paceline.protocol.messages import NonNegativeInt
 from paceline.run_lock import is_locked, still_running_error
+from paceline.starters.copies.model_chunks import StoredModel
 from paceline.starters.copies.run_replication import CheckpointCopyFinished, ReplicaReceiver, ReplicationMessage
 from paceline.starters.copies.saved_runs import (
     RUN_ID_FILE,
@@ -52,7 +53,12 @@ class RunCopyStarted(msgspec.Struct, frozen=True, tag=25):
 
 
 def store_received_run(
-    run: RunCopyStarted, messages: Iterable[ReplicationMessage], location: LocalRunPaths, *, may_fill_disk: bool = False
+    run: RunCopyStarted,
+    messages: Iterable[ReplicationMessage],
+    location: LocalRunPaths,
+    *,
+    may_fill_disk: bool = False,
+    stored_model: StoredModel | None = None,
 ) -> Path:
     """Stores a copy of a run, or updates an earlier copy, and returns its directory.
 
@@ -67,7 +73,7 @@ def store_received_run(
         )
         if is_locked(directory):
             raise still_running_error(directory)
-        with _stage_run(directory, messages, may_fill_disk=may_fill_disk) as staging:
+        with _stage_run(directory, messages, may_fill_disk=may_fill_disk, stored_model=stored_model) as staging:
             _commit_staged_run(run, staging, directory, location.script_path)
     except OSError as error:
         raise HostError(
@@ -86,14 +92,21 @@ def update_original_run(directory: Path, messages: Iterable[object]) -> None:
 
 
 @contextmanager
-def _stage_run(directory: Path, messages: Iterable[object], *, may_fill_disk: bool) -> Iterator[Path]:
+def _stage_run(
+    directory: Path, messages: Iterable[object], *, may_fill_disk: bool, stored_model: StoredModel | None = None
+) -> Iterator[Path]:
     """Stores the messages up to ``CheckpointCopyFinished`` in a temporary directory, and yields it."""
     staging = CheckpointStore(directory).incoming_directory
     try:
         shutil.rmtree(staging, ignore_errors=True)  # removes files that a killed process has left
         staging.mkdir(parents=True)
         receiver = ReplicaReceiver(
-            staging, staging / "incoming", lambda samples: None, may_fill_disk=may_fill_disk, earlier_copy=directory
+            staging,
+            staging / "incoming",
+            lambda samples: None,
+            may_fill_disk=may_fill_disk,
+            earlier_copy=directory,
+            stored_model=stored_model,
         )
         for message in messages:
             receiver.handle_message(message)

@@ -35,7 +35,13 @@ from paceline.protocol.hosts.link_session import InvalidMessageError
 from paceline.protocol.messages import NonNegativeInt
 from paceline.starters.copies import model_chunks
 from paceline.starters.copies.disk_space import check_free_space
-from paceline.starters.copies.model_chunks import MODEL_FILE, ListModelChunks, ModelChunksListed, ReusedModelChunk
+from paceline.starters.copies.model_chunks import (
+    MODEL_FILE,
+    ListModelChunks,
+    ModelChunksListed,
+    ReusedModelChunk,
+    StoredModel,
+)
 from paceline.starters.copies.saved_runs import STORE_ID_FILE
 from paceline.starters.copies.variable_copies import (
     RanksWithVariableSnapshots,
@@ -373,7 +379,7 @@ class ReplicaReceiver:
     ``staging_directory``: a directory on the same disk, for an arriving checkpoint. ``on_copy_complete(samples)`` is
     called when the run can be continued from this copy. A checkpoint may take half of the free space, or all with
     ``may_fill_disk``. ``earlier_copy``: the run directory from which unchanged files are reused; by default
-    ``directory``.
+    ``directory``. ``stored_model``: the model whose chunks the caller lists for the sender.
     """
 
     def __init__(
@@ -384,9 +390,11 @@ class ReplicaReceiver:
         *,
         may_fill_disk: bool = False,
         earlier_copy: Path | None = None,
+        stored_model: StoredModel | None = None,
     ) -> None:
         self._may_fill_disk = may_fill_disk
         self._earlier_copy = earlier_copy or directory
+        self._stored_model = stored_model or StoredModel()
         self._reused_files = dict[str, str]()  # name -> SHA-256 of the files to reuse from an earlier checkpoint
         self._directory = directory
         self._staging_directory = staging_directory
@@ -403,7 +411,7 @@ class ReplicaReceiver:
             return
         if isinstance(event.message, ListModelChunks):
             with suppress(LinkEndedError, TimeoutError):
-                event.link.send(model_chunks.list_model_chunks(self._earlier_copy), timeout_s=0)
+                event.link.send(self._stored_model.list_chunks(self._earlier_copy), timeout_s=0)
             return
         try:
             self.handle_message(event.message)
@@ -430,7 +438,7 @@ class ReplicaReceiver:
             case ReplicatedFileChunk(is_checkpoint_file=True):
                 self._store_checkpoint_fragment(message)
             case ReusedModelChunk(offset=offset):
-                data = model_chunks.read_reused_chunk(self._earlier_copy, message)
+                data = self._stored_model.read(message)
                 self._store_checkpoint_fragment(ReplicatedFileChunk(MODEL_FILE, offset, data, is_checkpoint_file=True))
             case ReplicatedFileChunk():
                 self._store_run_file_fragment(message)
@@ -440,6 +448,7 @@ class ReplicaReceiver:
                 self._remaining_checkpoint_bytes = size_bytes
                 self._is_checkpoint_discarded = True
                 self._reused_files = message.reused
+                self._stored_model.open_newest(self._earlier_copy)
                 shutil.rmtree(self._staging_directory, ignore_errors=True)
                 self._staging_directory.mkdir()
                 check_free_space(self._staging_directory, size_bytes, may_fill_disk=self._may_fill_disk)
@@ -475,6 +484,7 @@ class ReplicaReceiver:
             else:
                 (self._directory / name).unlink(missing_ok=True)
         checkpoints.add_received_checkpoint(staging, step)
+        self._stored_model.open_newest(self._directory)
 
     def _store_run_file_fragment(self, fragment: ReplicatedFileChunk) -> None:
         is_whole_file = fragment.name in _REWRITTEN_FILES and not fragment.offset

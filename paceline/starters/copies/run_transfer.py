@@ -37,7 +37,7 @@ from paceline.network.tls import TlsCredentials
 from paceline.protocol.hosts.link_session import InvalidMessageError, LinkLimits, PeerIdentity
 from paceline.protocol.messages import ProcessFailed
 from paceline.starters.copies.job_identity import JobIdentity
-from paceline.starters.copies.model_chunks import ListModelChunks, ModelChunksListed, list_model_chunks
+from paceline.starters.copies.model_chunks import ListModelChunks, ModelChunksListed, StoredModel
 from paceline.starters.copies.received_run import LocalRunPaths, RunCopyStarted, find_existing_copy, store_received_run
 from paceline.starters.copies.run_replication import (
     CheckpointCopyFinished,
@@ -126,6 +126,7 @@ class RunTransferLink:
         self.link = link
         # The embedding row files that the peer has, from its last ``RunStored``.
         self.stored_row_files = dict[str, str]()
+        self.stored_model = StoredModel()
         self._inbox = SimpleQueue[PeerMessage | LinkClosed]()
         self._free_inbox_slots = threading.Semaphore(_MAX_QUEUED_MESSAGES)
 
@@ -273,13 +274,15 @@ def receive_run(
         for message in messages:
             if isinstance(message, ListModelChunks):
                 earlier_copy = find_existing_copy(location.runs_directory, run.run_id, run.name)
-                link.send(list_model_chunks(earlier_copy) if earlier_copy else ModelChunksListed())
+                link.send(link.stored_model.list_chunks(earlier_copy) if earlier_copy else ModelChunksListed())
             else:
                 yield message
 
     messages = iter_messages()
     try:
-        directory = store_received_run(run, answer_requests(messages), location, may_fill_disk=may_fill_disk)
+        directory = store_received_run(
+            run, answer_requests(messages), location, may_fill_disk=may_fill_disk, stored_model=link.stored_model
+        )
     except InvalidMessageError as error:
         raise link.abort_and_make_error(str(error)) from None
     except PacelineError as error:

@@ -20,7 +20,7 @@ from paceline.core.launcher.run_files import replace_file_atomically
 from paceline.core.process.entrypoint import Script
 from paceline.errors import HostError, PacelineError, format_warning
 from paceline.starters.copies.job_identity import identify_saved_run
-from paceline.starters.copies.model_chunks import MODEL_FILE
+from paceline.starters.copies.model_chunks import MODEL_FILE, lacks_frozen_base
 from paceline.starters.copies.object_store import StoreDirectory
 from paceline.starters.copies.run_replication import (
     FRAGMENT_BYTES,
@@ -66,6 +66,9 @@ class StoreWriter:
         self._block_by_sha256 = dict[str, StoredBlock]()  # SHA-256 -> block that the current upload need not send again
         # The blocks of each file of embedding rows that this writer has uploaded, by the file's name and SHA-256.
         self._blocks_by_row_file = dict[tuple[str, str], list[StoredBlock]]()
+        self._model_blocks = list[
+            StoredBlock
+        ]()  # of the last model with its frozen base; kept even if no commit has them
         # Offset of a chunk of the model -> its checksum at the first upload; None once it has changed.
         self._checksum_by_model_offset = dict[int, int | None]()
         self.last_progress_time_s = time.monotonic()
@@ -129,8 +132,11 @@ class StoreWriter:
         number = last_number + 1
         present = set(target.list_blocks())
         committed = newest.blocks if newest else []
-        self._block_by_sha256 = {block.sha256: block for block in committed if block.name in present}
+        self._block_by_sha256 = {
+            block.sha256: block for block in self._model_blocks + committed if block.name in present
+        }
         checkpoints, checkpoint_blocks = (newest.run.checkpoints, newest.checkpoint_blocks) if newest else ([], [])
+        committed_model_blocks = self._model_blocks
         should_keep_older = False  # a checkpoint that lacks a worker's state must not replace a whole one
         try:
             # Send the checkpoint first: the run may soon delete it, and the other files must not be older than it.
@@ -151,6 +157,7 @@ class StoreWriter:
             if not is_created or max(numbers := target.list_commits(), default=0) > number:
                 raise conflict
         except (PacelineError, OSError):
+            self._model_blocks = committed_model_blocks
             with suppress(HostError):
                 self._delete_failed_copy(number, committed)
             raise
@@ -158,7 +165,7 @@ class StoreWriter:
         if should_keep_older:
             return commit
         with self._warn_if_deleting_fails():  # the copy is complete, and the next upload retries the deletion
-            unused = unused_blocks(target.list_blocks(), commit.blocks, number, self._writer_id)
+            unused = unused_blocks(target.list_blocks(), commit.blocks + self._model_blocks, number, self._writer_id)
             self._delete([old for old in numbers if old < number], unused)
         return commit
 
@@ -193,6 +200,9 @@ class StoreWriter:
         self._blocks_by_row_file = {
             file: [block for name, block in new if name == file[0]] for file in hashes.items()
         } | stored
+        model_blocks = [block for name, block in new if name == MODEL_FILE]
+        if not lacks_frozen_base(_total_bytes(model_blocks), _total_bytes(self._model_blocks)):
+            self._model_blocks = model_blocks
         return [*(block for _, block in new), *(block for blocks in stored.values() for block in blocks)]
 
     def _upload(
@@ -245,6 +255,10 @@ class StoreWriter:
     def _delete(self, commit_numbers: Iterable[int], block_names: Iterable[str]) -> None:
         for _ in self.open().delete(commit_numbers, block_names):
             self.last_progress_time_s = time.monotonic()
+
+
+def _total_bytes(blocks: Iterable[StoredBlock]) -> int:
+    return sum(block.size_bytes for block in blocks)
 
 
 def _send_other_files(sender: RunFileSender) -> None:

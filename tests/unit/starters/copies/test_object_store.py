@@ -156,11 +156,11 @@ def test_store_keeps_unchanged_blocks_and_deletes_old_ones(address: str, run: Pa
 
 def test_frozen_base_is_not_uploaded_with_adapter(faulty: str, run: Path, tmp_path: Path) -> None:
     writer, base = StoreWriter(faulty, run, PROGRAM), random.randbytes(8 << 20)
-    for step in (1, 2, 3):
-        contents = {"adapter": random.randbytes(1000), "base": base, "buffer": random.randbytes(8)}
+    for step in (1, 2, 3, 4):  # a proxy has saved step 3, without the base
+        contents = {"adapter": random.randbytes(1000), "base": base * (step != 3), "buffer": random.randbytes(8)}
         model = {name: RawTensor("uint8", (len(data),), data) for name, data in contents.items()}
         commit = writer.write(CheckpointStore(run, keep=1).write(step, {"model": model}, {}).name)
-    assert sum(block.size_bytes for block in commit.blocks if block.name.startswith("00000003")) < 2 << 20
+    assert sum(block.size_bytes for block in commit.blocks if block.name.startswith("00000004")) < 2 << 20
     assert read_files(fetch_run(faulty, tmp_path / "copy")[0]) == read_files(run)
 
 

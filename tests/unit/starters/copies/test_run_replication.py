@@ -27,7 +27,7 @@ from paceline.report.run_directories import list_runs
 from paceline.run_lock import lock_run_directory
 from paceline.starters.copies import received_run, run_transfer
 from paceline.starters.copies.job_identity import identify_settings
-from paceline.starters.copies.model_chunks import MODEL_FILE, ReusedModelChunk, list_model_chunks
+from paceline.starters.copies.model_chunks import MODEL_FILE, ReusedModelChunk, StoredModel
 from paceline.starters.copies.received_run import LocalRunPaths, RunCopyStarted
 from paceline.starters.copies.run_replication import (
     FRAGMENT_BYTES,
@@ -166,7 +166,7 @@ def save_with_frozen_base(directory: Path, step: int) -> Path:
 
 def messages_with_frozen_base(directory: Path, step: int) -> list[ReplicationMessage]:
     messages = list[ReplicationMessage]()
-    sender = RunFileSender(directory, messages.append, lambda timeout_s: list_model_chunks(directory / "copy"))
+    sender = RunFileSender(directory, messages.append, lambda timeout_s: StoredModel().list_chunks(directory / "copy"))
     sender.send_checkpoint_files(save_with_frozen_base(directory, step))
     return [*messages, CheckpointCopyFinished(step, 0)]
 
@@ -467,6 +467,20 @@ def test_frozen_base_that_node_has_is_not_fetched(places: list[LocalRunPaths], m
         assert fetch_latest_run_from_nodes(nodes, places[0], lambda: None) == directory
     assert file_contents(CheckpointStore(directory).load().path) == file_contents(newest)
     assert len(msgspec.msgpack.encode(sent)) < 20_000
+
+
+def test_frozen_base_outlasts_checkpoint_without_it(
+    places: list[LocalRunPaths], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    source = run(places[0], more="keep = 1")
+    sent, send = list[object](), RunTransferLink.send
+    monkeypatch.setattr(RunTransferLink, "send", lambda link, message: (sent.append(message), send(link, message)))
+    with job(places[1]) as nodes:
+        for step, write in enumerate((save_with_frozen_base, save, save, save_with_frozen_base), 1):
+            write(source, step)
+            run_transfer.send_run(nodes.connected_links()[0], source, f"step-{step:08}")
+    assert saved_steps(places[1].runs_directory / NAME) == [4]
+    assert len(msgspec.msgpack.encode(sent)) < 4 * FRAGMENT_BYTES
 
 
 def test_variables_and_tracker_files_survive_copy_and_fetch(places: list[LocalRunPaths]) -> None:
