@@ -25,10 +25,10 @@ optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 for step, inputs in enumerate(loader):
     optimizer.zero_grad()
     model(inputs).square().mean().backward()
+    pathlib.Path(f"base-{{rank}}").write_text(describe_base())
     optimizer.step()
     if (rank, step) == (0, 2) and not os.system("mkdir killed"):
         os.kill(os.getpid(), 9)
-pathlib.Path(f"base-{{rank}}").write_text(describe_base())
 """
 WRAP = """
 import paceline
@@ -57,7 +57,9 @@ def test_frozen_base_stays_shared_after_replacement_and_resume(runner: Runner, w
         for path in paths:
             path.unlink()
 
-    ended = runner.run(SCRIPT.format(wrap=wrap), "--workers", "2", "--steps", "6", "--keep-checkpoints", "3")
+    ended = runner.run(
+        SCRIPT.format(wrap=wrap), "--workers", "2", "--steps", "6", "--checkpoint-every", "3", "--keep-checkpoints", "3"
+    )
     assert ended.code == 0, ended.err
     assert (runner.cwd / "killed").exists()
     check_mappings()

@@ -36,7 +36,7 @@ class FrozenParameters:
 
     def __init__(self, runtime: WorkerRuntime) -> None:
         self._runtime = runtime
-        self._address_by_parameter = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]
+        self._address_by_parameter = WeakIdKeyDictionary()
 
     @contextmanager
     def share_after_broadcast(self, model: nn.Module) -> Iterator[None]:
@@ -69,10 +69,14 @@ class FrozenParameters:
             set_data_untracked(parameter, values.as_strided(parameter.shape, parameter.stride()))
             self._address_by_parameter[parameter] = parameter.data_ptr()
 
-    def unshare_unfrozen(self, parameters: Iterable[nn.Parameter]) -> None:
+    def unshare_unfrozen(self, parameters: Iterable[torch.Tensor]) -> None:
         """Moves parameters that will be trained to ordinary memory. A group's memory is freed once all have left it."""
         for parameter in parameters:
-            if parameter.requires_grad and parameter in self._address_by_parameter:
+            if (
+                isinstance(parameter, nn.Parameter)
+                and parameter.requires_grad
+                and parameter in self._address_by_parameter
+            ):
                 address = self._address_by_parameter.pop(parameter)
                 if _owns_whole_storage(parameter) and parameter.data_ptr() == address:
                     set_data_untracked(parameter, parameter.detach().clone())
