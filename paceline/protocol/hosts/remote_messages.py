@@ -116,6 +116,8 @@ class GetInitialParameters(RemoteMessage, frozen=True, tag=69):
     """Asks a worker for its parameters, which become the initial parameters of all workers. Answer: WorkerResponse,
     with optimizer state."""
 
+    broadcast_indices: tuple[int, ...] = ()  # in a broadcast: the only tensors to send
+
 
 class GetChecksums(RemoteMessage, frozen=True, tag=100):
     """Asks what the worker has where tensor ``name`` would arrive. Answer: WorkerResponse, with a checksum for each
