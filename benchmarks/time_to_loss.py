@@ -43,7 +43,7 @@ SETTINGS = {
     "latency": Setting((1, 1, 1, 1), round_trip_batches=1),
     "2211": Setting((2, 2, 1, 1), batch_ms=80),
     "311": Setting((3, 1, 1), batch_ms=60),
-    "eight": Setting((1,) * 8, batch_ms=200),
+    "eight": Setting(speeds=(1,) * 8, batch_ms=200),
 }
 MODES = {"sync": "sync", "local": "local:64", "async": "async"}
 _MIN_STEPS = 8  # the machine alone also trains for an eighth of the steps
