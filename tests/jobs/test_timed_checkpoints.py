@@ -14,6 +14,7 @@ from paceline.config import Job
 from paceline.core.checkpoint import checkpoint_schedule
 from paceline.core.checkpoint.checkpoint_schedule import CheckpointTimer, is_worth_saving_on_error
 from paceline.paces import Async, Bounded, Pace, Quorum, Sync
+from paceline.protocol.sync_steps import EXITED, Waiting
 from paceline.run.session import Run
 from tests.support.jobs.driver import local_runtime, run_job
 
@@ -60,9 +61,9 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     return clock
 
 
-def seconds_until_due(times: CheckpointTimer, clock: Clock) -> int:
+def seconds_until_due(times: CheckpointTimer, clock: Clock, copied_s: float = 0.0) -> int:
     begun_s = clock.now_s
-    while not times.is_due:
+    while not (times.is_due and times.has_trained_enough_for(copied_s)):
         clock.now_s += 1
     return int(clock.now_s - begun_s)
 
@@ -77,15 +78,15 @@ def test_first_checkpoint_defaults_to_one_minute(clock: Clock) -> None:
 def test_slow_checkpoints_are_saved_less_often_by_default(copied_s: float, interval_s: int, clock: Clock) -> None:
     times = CheckpointTimer(Job("test"))
     seconds_until_due(times, clock)
-    times.restart_and_adapt_interval(copied_s)
-    assert seconds_until_due(times, clock) == interval_s
+    times.restart()
+    assert seconds_until_due(times, clock, copied_s) == interval_s
 
 
 def test_user_interval_is_kept(clock: Clock) -> None:
     times = CheckpointTimer(Job("test", checkpoint_every="10s"))
     for copied_s in (0.0, 5.0):
-        assert seconds_until_due(times, clock) == 10
-        times.restart_and_adapt_interval(copied_s)
+        assert seconds_until_due(times, clock, copied_s) == 10
+        times.restart()
 
 
 @pytest.mark.parametrize("every", [7, "never"])
@@ -117,6 +118,22 @@ def test_automatic_interval_follows_slowest_workers_part(clock: Clock) -> None:
         for seconds in () if run.rank else (0, 399, 2):
             clock.now_s += seconds
             requests.append(runtime.components.checkpointer.should_request_timed_save)
+        run.barrier()
         return requests
 
     assert run_job(body)[0] == [False, False, True]
+
+
+def test_automatic_interval_forgets_worker_that_has_left(clock: Clock) -> None:
+    def body(run: Run) -> bool:
+        runtime = local_runtime(run)
+        run_state = runtime.context.run_state
+        if run.rank:
+            run_state.last_save_ns[1] = 2 * 10**9
+            return False
+        run_state.wait_until(lambda: run_state.worker_state[1] == EXITED or Waiting(1, "worker 1 has not left"))
+        assert not runtime.components.checkpointer.should_request_timed_save
+        clock.now_s += 60
+        return runtime.components.checkpointer.should_request_timed_save
+
+    assert run_job(body)[0]

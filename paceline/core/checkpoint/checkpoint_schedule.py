@@ -7,8 +7,8 @@ import time
 
 from paceline.config import NEVER, Job
 
-FIRST_SAVE_DELAY_S = 60.0  # seconds from the first step to the first automatic checkpoint; shorter runs save none
 MIN_INTERVAL_S = 60.0
+FIRST_SAVE_DELAY_S = MIN_INTERVAL_S  # from the first step to the first automatic checkpoint; shorter runs save none
 MAX_INTERVAL_S = 1800.0
 # Fraction of the training time that a worker may spend copying tensors for automatic checkpoints. Writing them in the
 # background may cost about the same again.
@@ -29,7 +29,7 @@ class CheckpointTimer:
     def __init__(self, job: Job) -> None:
         self._job = job
         self.is_interval_automatic = job.saves_by_itself
-        self._interval_s = FIRST_SAVE_DELAY_S if self.is_interval_automatic else job.checkpoint_seconds
+        self._interval_s = MIN_INTERVAL_S if self.is_interval_automatic else job.checkpoint_seconds
         self._first_step_time_s: float | None = None  # time of the first step
         self._last_save_request_time_s = 0.0  # time of the last request for a checkpoint, or of the first step
 
@@ -59,11 +59,7 @@ class CheckpointTimer:
         """Begins to count the time until the next checkpoint."""
         self._last_save_request_time_s = time.monotonic()
 
-    def restart_and_adapt_interval(self, copy_time_s: float) -> None:
-        """Called when this worker has copied its part of a checkpoint, which took ``copy_time_s``."""
-        self.restart()
-        self.adapt_interval(copy_time_s)
-
-    def adapt_interval(self, copy_time_s: float) -> None:
-        if self.is_interval_automatic:
-            self._interval_s = min(max(copy_time_s / MAX_SAVE_TIME_FRACTION, MIN_INTERVAL_S), MAX_INTERVAL_S)
+    def has_trained_enough_for(self, save_time_s: float) -> bool:
+        """False while an automatic checkpoint that takes ``save_time_s`` would cost too much of the training time."""
+        interval_s = min(save_time_s / MAX_SAVE_TIME_FRACTION, MAX_INTERVAL_S) if self.is_interval_automatic else 0.0
+        return time.monotonic() >= self._last_save_request_time_s + interval_s

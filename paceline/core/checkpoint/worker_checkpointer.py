@@ -35,6 +35,7 @@ from paceline.core.process.process_context import ProcessContext
 from paceline.core.variables.variable_files import CHECKPOINT_FILE_PREFIX
 from paceline.errors import PacelineError, format_warning
 from paceline.protocol import messages
+from paceline.protocol.sync_steps import EXITED
 from paceline.protocol.update_log import LogEntry
 
 # Saving this many bytes of embedding rows is assumed to cost one second of training time. With this value, automatic
@@ -98,10 +99,11 @@ class WorkerCheckpointer:
         run_state = self._run_state
         if not self._timer.is_due:
             return False
-        if slowest_ns := max(run_state.last_save_ns):  # on a slow link, a remote worker takes far longer than this one
-            self._timer.adapt_interval(slowest_ns / 1e9)
-            if not self._timer.is_due:
-                return False
+        # On a slow link, a remote worker takes far longer than this one.
+        present = (rank for rank in range(run_state.rank_limit) if run_state.worker_state[rank] != EXITED)
+        slowest_ns = max((run_state.last_save_ns[rank] for rank in present), default=0)
+        if not self._timer.has_trained_enough_for(slowest_ns / 1e9):
+            return False
         if self._timer.is_interval_automatic and any(flags & 1 for flags in run_state.nonfinite_history):
             return False  # training may be diverging: keeps the last good checkpoint
         return all(
@@ -184,7 +186,7 @@ class WorkerCheckpointer:
             self._has_warned_of_failed_save = self._is_checkpoint_unrequested
         save_s = time.monotonic() - start_s + self._embedding_save_time_s
         self._run_state.last_save_ns[self._context.rank] = int(save_s * 1e9)
-        self._timer.restart_and_adapt_interval(save_s)
+        self._timer.restart()
         self._due_checkpoint_id = 0
         self._should_save_shared_state = False
 

@@ -37,7 +37,7 @@ class SharedMemoryFragments(FragmentExchange):
         self._run_state.notify(self._rank)
 
     def prepare_to_resend(self) -> None:
-        """Withdraws the fragments of a period that ends early: a worker that has just joined may be reading them."""
+        """Marks the fragments of a period that ends early as unsent: a joining worker may be reading them."""
         if self._dist_optimizer.period.num_steps < self._job.pace.local_steps:
             self._memory.publish_period_steps(self._rank, self._step, 0)
 
@@ -68,11 +68,11 @@ class SharedMemoryFragments(FragmentExchange):
         has_remote_peer = any(self._memory.ready_for_aggregation[rank] for rank in ranks)
         if has_remote_peer or not self._run_state.wait_until(lambda: self.check_sent(fragment)):
             return None
-        senders = self._senders(fragment, ranks)
+        senders = self._ranks_that_sent(fragment, ranks)
         averages = self._average(fragment, senders)
-        return averages if self._senders(fragment, senders) == senders else None
+        return averages if self._ranks_that_sent(fragment, senders) == senders else None
 
-    def _senders(self, fragment: int, ranks: list[int]) -> list[int]:
+    def _ranks_that_sent(self, fragment: int, ranks: list[int]) -> list[int]:
         return [rank for rank in ranks if self._memory.num_period_steps(rank, self._step) > fragment]
 
     def _average(self, fragment: int, ranks: list[int]) -> FlatVectors:

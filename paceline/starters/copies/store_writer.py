@@ -66,9 +66,8 @@ class StoreWriter:
         self._block_by_sha256 = dict[str, StoredBlock]()  # SHA-256 -> block that the current upload need not send again
         # The blocks of each file of embedding rows that this writer has uploaded, by the file's name and SHA-256.
         self._blocks_by_row_file = dict[tuple[str, str], list[StoredBlock]]()
-        self._model_blocks = list[
-            StoredBlock
-        ]()  # of the last model with its frozen base; kept even if no commit has them
+        # The blocks of the last model with its frozen base. They are kept even if no commit has them.
+        self._model_blocks = list[StoredBlock]()
         # Offset of a chunk of the model -> its checksum at the first upload; None once it has changed.
         self._checksum_by_model_offset = dict[int, int | None]()
         self.last_progress_time_s = time.monotonic()
