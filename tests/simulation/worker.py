@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -431,6 +431,7 @@ class SimulatedExchange(DistOptimizer):
         self.spec.process_group_backend = "simulated" if isinstance(self, ProcessGroupOptimizer) else ""
         self.period = make_period(self, self._pace)
         self.was_gradient_finite = True
+        self.after_first_step = ExitStack()
         self._version_after_step, self._pulled_version, self._has_warned_of_lost_edits = 0, None, False
 
     def _map_copy_on_write(self, fd: int) -> None:
