@@ -130,6 +130,19 @@ DIMENSIONS: dict[str, dict[str, dict[str, str]]] = {
             "result": "frozen=[frozen, digest(model[0].layer.weight)],",
         },
     },
+    "size": {"no_large_model": {}, "large": {"first_imports": "import thresholds"}},
+    "frozen base": {
+        "no_base": {},
+        "base": {
+            "base": "model[0].base = nn.Linear(WIDTH, WIDTH).requires_grad_(False)",
+            "inputs": "self[0].base(INPUTS[batch])",
+        },
+    },
+    "reads of p.grad": {
+        "no_grad_norm": {},
+        # The norm scales a gradient, so a wrong read shows in the weights.
+        "grad_norm": {"before_step": "model[1].layer.bias.grad.div_(1 + model[1].layer.weight.grad.norm().item())"},
+    },
     "fault": {
         "ctrl_c": {"fault": "faults.press_ctrl_c"},
         "sigterm": {"fault": "faults.terminate_all"},

@@ -23,6 +23,7 @@ from torch.optim import SGD, Adam
 from torch.optim.lr_scheduler import LambdaLR
 from torch.utils.data import DataLoader, DistributedSampler
 import faults
+$first_imports
 $imports
 
 $constants
@@ -41,7 +42,7 @@ class Half(nn.Module):
 
 class Model(nn.ModuleList):
     def forward(self, batch, process=0, epoch=0):
-        hidden = nn.functional.dropout(self[0].layer(INPUTS[batch]).tanh(), 0.1, self.training)
+        hidden = nn.functional.dropout(self[0].layer($inputs).tanh(), 0.1, self.training)
         loss = nn.functional.mse_loss(self[1].layer(hidden), INPUTS[batch])
         return loss + sum((half.marks - half.marks.detach())[batch, epoch, process].mean() for half in self)
 
@@ -72,6 +73,7 @@ def evaluate(model, validation, rank, fold, epoch):
 def train(rank, fold):
     torch.manual_seed(fold)
     forward = model = Model([Half(), Half()])
+    $base
     optimizers = [$optimizers]
     schedulers = [$schedulers]
     samples = range(SAMPLES)
@@ -107,6 +109,7 @@ if __name__ == "__main__":
 # The code of the places for which no value of the row has any.
 _DEFAULTS = {
     "optimizers": "Adam(model.parameters())",
+    "inputs": "INPUTS[batch]",
     "sampler": "shuffle=True",
     "epochs": "EPOCHS",
     "loop": """
@@ -127,6 +130,7 @@ _DEFAULTS = {
             $step
         $after_batch""",
     "step": """
+        $before_step
         for optimizer in optimizers:
             optimizer.step()
             optimizer.zero_grad()

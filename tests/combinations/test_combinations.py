@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 from paceline.cli.main import run_command_line
-from tests.combinations import faults, oracles
+from tests.combinations import oracles
 from tests.combinations.dimensions import (
     DIMENSIONS,
     KILLS,
@@ -35,7 +35,7 @@ from tests.support.hosts.namespaces import Host, some_hosts, unavailable_reason
 from tests.support.processes.generated_scripts import names_in_warnings
 from tests.support.processes.runner import CommandResult, Runner
 
-SEED = 16  # chosen for few rows
+SEED = 15  # chosen for few rows
 NUM_ROWS_IN_CI = 12  # the first rows have the most pairs
 TIMEOUT_S = 25  # for one start of a run
 
@@ -133,7 +133,8 @@ def train(row: Row, hosts: tuple[Host, ...], directory: Path, *, resume: str = "
     """Starts a run, or resumes the one of that name, and waits for its end."""
     if not resume:
         (directory / "train.py").write_text(generate_script(row))
-        shutil.copy(faults.__file__, directory)
+        for name in ("faults.py", "thresholds.py"):
+            shutil.copy(Path(__file__).with_name(name), directory)
     # The first-step check would run the script's fault in copies of the workers.
     variables = collect_options(row) | {"PACELINE_CHECK_FIRST_STEP": "off"}
     if hosts:
