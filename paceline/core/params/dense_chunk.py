@@ -164,9 +164,10 @@ class ParamChunk:
         if kernel is not None:
             kernel(self._averager.dense_inputs_for_c_step(average), *backup_addresses)
         else:
-            for param_slice, tensor, gradient in zip(
-                self._slices, self._params, self._averaged_gradients(average), strict=True
-            ):
+            gradients = self._averaged_gradients(average)
+            if len(average.sources) == 1:  # these may be views of a worker's slot, and an optimizer may edit them
+                gradients = [gradient.clone() for gradient in gradients]
+            for param_slice, tensor, gradient in zip(self._slices, self._params, gradients, strict=True):
                 tensor.grad = gradient if has_gradient is None or has_gradient[param_slice.param_index] else None
             self._step_with_torch()
         if undo is not None:
