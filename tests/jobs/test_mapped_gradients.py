@@ -48,6 +48,22 @@ class Script:
     def set_gradient(self, gradient: torch.Tensor | None) -> None:
         self.weight.grad = gradient
 
+    def redo_backward(self, loss: Any) -> None:
+        self.optimizer.zero_grad()
+        loss.backward()
+
+    def unscale(self) -> None:
+        scaler = torch.amp.GradScaler("cpu")
+        self.redo_backward(scaler.scale(self.loss()))
+        scaler.unscale_(self.optimizer)
+
+    def keep_in_hooks(self) -> list[torch.Tensor]:
+        kept: list[torch.Tensor] = []
+        for parameter in self.model.parameters():
+            parameter.register_hook(kept.append)
+            parameter.register_post_accumulate_grad_hook(lambda p: kept.append(p.grad.mul_(0.3)))
+        return kept
+
 
 # What a script does between the backward pass and the step. It keeps the result.
 _USES: dict[str, Callable[[Script], Any]] = {
@@ -63,6 +79,10 @@ _USES: dict[str, Callable[[Script], Any]] = {
     "clips": lambda script: nn.utils.clip_grad_norm_(script.model.parameters(), 0.01),
     "overflows": lambda script: script.weight.grad.numpy()[0].fill(float("inf") if script.rank else 0),
     "differentiates": lambda script: torch.autograd.grad(2 * script.loss(), script.weight),
+    "unscales": Script.unscale,
+    "hooks": Script.keep_in_hooks,
+    "skips_layer": lambda script: script.redo_backward(script.model[2](script.inputs).sum()),
+    "expands": lambda script: script.redo_backward(sum(p.sum() for p in script.model.parameters())),
     "edits_parameter": lambda script: script.weight.data.sub_(script.weight.grad).sum(),
 }
 
@@ -123,6 +143,37 @@ def test_forked_process_has_own_gradients(is_awaited: bool) -> None:
     run_job(body, workers=1)
 
 
+class InPlaceDecay(optim.Optimizer):
+    """Adds its weight decay to the gradient in place, as many older optimizers do."""
+
+    @torch.no_grad()
+    def step(self, closure: Any = None) -> Any:
+        for parameter in self.param_groups[0]["params"]:
+            if parameter.grad is not None:
+                parameter.sub_(parameter.grad.add_(parameter, alpha=0.5), alpha=0.125)
+
+
+@pytest.mark.parametrize("is_large", [False, True])
+def test_optimizer_does_not_edit_only_gradient_of_step(is_large: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The edit would show in ``p.grad``, and would stay in the slot's blocks that are flagged as zeros."""
+
+    def body(run: Run) -> None:
+        model = nn.Embedding.from_pretrained(torch.ones(4, 64), freeze=False)
+        optimizer = InPlaceDecay(model.parameters(), {})
+        run.wrap(model, optimizer)
+        for _ in range(3):
+            optimizer.zero_grad()
+            model(torch.tensor(0)).sum().backward()
+            optimizer.step()
+        assert model.weight[1:].unique().tolist() == [(15 / 16) ** 3]
+        assert model.weight.grad is not None
+        assert model.weight.grad.sum(1).tolist() == [64, 0, 0, 0]
+
+    if not is_large:
+        monkeypatch.undo()
+    run_job(body, workers=1)
+
+
 @pytest.mark.parametrize("keep", [torch.Tensor.detach, torch.Tensor.untyped_storage])
 def test_pages_in_use_are_not_released(keep: Any) -> None:
     releaser, tensor = PageReleaser(), torch.ones(2**21)
@@ -131,3 +182,9 @@ def test_pages_in_use_are_not_released(keep: Any) -> None:
     del tensor
     releaser.release()
     assert torch.empty(0).set_(kept).all()
+
+
+def test_pages_are_kept_only_for_few_reused_blocks() -> None:
+    releaser, size = PageReleaser(), 2**24
+    blocks = 0, 1, 1, 2, 2, 3, 3, 4, 4, 1
+    assert [block for block in blocks if releaser._should_keep(block * size, size)] == [1, 2, 3, 1]

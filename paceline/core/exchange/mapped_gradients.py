@@ -4,6 +4,9 @@ A hook copies each new gradient to the slot, and autograd takes that copy as ``p
 If autograd clones it instead, only the saving is lost. The script may treat it like any tensor: before another gradient
 overwrites one that is still referenced, that one becomes private memory at the same address.
 
+Autograd's own tensor is freed at once. The hooks help malloc to reuse that memory for the next layer (params/heap.c),
+which saves page faults.
+
 This is safe only if other processes read the slot just while this worker waits in a step, or for a gradient norm.
 """
 
@@ -21,6 +24,7 @@ from torch.autograd.graph import get_gradient_edge
 
 from paceline.core.exchange.page_release import PageReleaser
 from paceline.core.memory.worker_slot import GradientSlot
+from paceline.core.params import compiled
 from paceline.core.params.flat_layout import FlatLayout
 from paceline.core.params.gradient_writer import FLOAT32_VECTOR_NAME
 from paceline.core.process.run_in_fork import is_fork_awaited
@@ -42,16 +46,19 @@ class MappedGradients:
         self._releaser = PageReleaser()
         self.fd = os.dup(fd)
         weakref.finalize(self, os.close, self.fd).atexit = False
+        trained = {index: p for index, p in enumerate(parameters) if type(p) is nn.Parameter and p.requires_grad}
         self._gradients = {
             index: _MappedGradient(self.fd, slot, layout, index, parameter)
-            for index, parameter in enumerate(parameters)
-            if type(parameter) is nn.Parameter and parameter.requires_grad and parameter.nbytes >= MIN_GRADIENT_BYTES
+            for index, parameter in trained.items()
+            if parameter.nbytes >= MIN_GRADIENT_BYTES
         }
         # A parameter refers to its node only weakly, and the hooks would go with the node.
         with torch.inference_mode(False):
-            self._nodes = [get_gradient_edge(parameters[index]).node for index in self._gradients]
-        for index, node in zip(self._gradients, self._nodes, strict=True):
+            self._nodes = {index: get_gradient_edge(p).node for index, p in trained.items() if self._gradients}
+        for index, node in self._nodes.items():
             node.register_prehook(partial(_before_accumulation, weakref.ref(self), index))
+            if index in self._gradients:
+                node.register_hook(partial(_after_accumulation, self._releaser))
         parameter_ids = set(map(id, parameters))
         with _lock:
             for other in _instances:  # an earlier optimizer of the same parameters would copy each gradient in vain
@@ -59,9 +66,12 @@ class MappedGradients:
                     mapped.is_worthwhile &= id(mapped.parameter) not in parameter_ids
             _instances.add(self)
 
-    def _copy_to_slot(self, index: int, gradient: Tensor) -> Tensor:
+    def _move(self, index: int, gradient: Tensor) -> Tensor:
+        if index not in self._gradients:
+            # A bias's gradient is allocated right after its weight's, and its StorageImpl takes the spare bytes there.
+            return gradient.clone() if type(gradient) is Tensor and gradient.layout is torch.strided else gradient
+        compiled.merge_free_heap_blocks()  # or the copy's StorageImpl would take those bytes
         with _lock:
-            self._releaser.release()
             copy = self._gradients[index].copy_to_slot(gradient)
             if copy is not gradient:
                 self._releaser.release_later(gradient)
@@ -70,7 +80,6 @@ class MappedGradients:
     def prepare_write(self, gradients: Sequence[Tensor | None]) -> list[int]:
         """Returns the indices of the ``gradients`` that are in the slot already. The caller may overwrite the rest."""
         with _lock:
-            self._releaser.release()
             return [index for index, mapped in self._gradients.items() if mapped.prepare_write(gradients[index])]
 
     def after_step(self) -> None:
@@ -127,8 +136,9 @@ class _MappedGradient:
             return gradient
         buffer = self._mapping.memory[:]
         self._buffer_ref = weakref.ref(buffer)
-        values = torch.frombuffer(buffer, dtype=self._dtype)
-        return values.as_strided_(self._entry.shape, self._entry.stride).copy_(gradient)
+        copy = torch.frombuffer(buffer, dtype=self._dtype).as_strided_(self._entry.shape, self._entry.stride)
+        compiled.copy_non_temporal(copy, gradient)
+        return copy
 
     def prepare_write(self, gradient: Tensor | None) -> bool:
         """True if ``gradient`` is in the slot. Otherwise makes sure that no tensor of the script is."""
@@ -167,7 +177,14 @@ def _before_accumulation(
         return None
     if (owner := reference()) is None or not owner.is_enabled:
         return None
-    return (owner._copy_to_slot(index, gradients[0]),)
+    return (owner._move(index, gradients[0]),)
+
+
+def _after_accumulation(releaser: PageReleaser, *_: object) -> None:
+    if not torch.compiler.is_compiling():
+        with _lock:
+            releaser.release()
+        compiled.merge_free_heap_blocks()
 
 
 _instances = weakref.WeakSet[MappedGradients]()

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import torch
 
-from paceline.core.params.c_calls import CompiledLibrary, address_of
+from paceline.core.params.c_calls import CompiledLibrary, address_of, strided_address_of
 from paceline.protocol.partition import ALIGN
 
 _DTYPE_NAMES = {torch.float32: "float32", torch.float64: "float64"}
@@ -42,6 +42,8 @@ def _load_library() -> ctypes.CDLL | None:
         library = CompiledLibrary(str(Path(__file__).with_name("libcompiled.so")))
         library.paceline_step.argtypes = [pointer, pointer, int64, pointer, int64, pointer, pointer]
         library.paceline_write_gradients.argtypes = [pointer, pointer, int64]
+        library.paceline_copy_non_temporal.argtypes = [pointer, pointer, int64]
+        library.paceline_merge_free_blocks.argtypes = []
     except (OSError, AttributeError):  # not compiled, or compiled from older sources
         return None
     library.paceline_save.argtypes = [pointer, int64, pointer, int64, int64, int64, pointer, pointer]
@@ -65,6 +67,21 @@ def _load_library() -> ctypes.CDLL | None:
 
 
 c_library = _load_library()
+
+
+def merge_free_heap_blocks() -> None:
+    """Lets malloc reuse the memory of tensors that this thread has just freed (heap.c)."""
+    if c_library is not None:
+        c_library.paceline_merge_free_blocks()
+
+
+def copy_non_temporal(target: torch.Tensor, source: torch.Tensor) -> None:
+    """Copies ``source`` to ``target``, bypassing the CPU's cache if possible. The two must not overlap."""
+    addresses = [strided_address_of(t, target.dtype, target.stride(), target.numel()) for t in (target, source)]
+    if c_library is not None and all(addresses) and target.is_contiguous() and target.is_floating_point():
+        c_library.paceline_copy_non_temporal(*addresses, target.nbytes)
+    else:
+        target.copy_(source)
 
 
 def sparse_optimizer_step(

@@ -6,11 +6,17 @@
  */
 #include <stdatomic.h>
 #include <stdint.h>
+#include <string.h>
+#ifdef __SSE2__
+#include <emmintrin.h>
+#endif
 
 #include "../../target_clones.h"
 
 #define BLOCK 64 /* as in steps.c */
 #define AHEAD (4 * BLOCK)
+#define STREAMS 4
+#define LANES 16
 #define SIZE_BITS 0x7fffffffu
 #define INFINITE 0x7f800000u /* the bits of infinity; those of NaN are higher */
 
@@ -47,6 +53,32 @@ INLINE uint32_t write_block(uint32_t *to, uint8_t *is_zero, const uint32_t *from
     return highest;
 }
 
+/* Sets the flags of STREAMS * `blocks` blocks that are in place. Returns the bit pattern of the largest magnitude.
+ * Reads at several addresses in turn, since the processor then fetches more memory at a time. */
+INLINE uint32_t check_blocks(const uint32_t *values, uint8_t *is_zero, int64_t blocks)
+{
+    uint32_t lanes[LANES] = {0}, highest = 0;
+    for (int64_t first = 0; first < blocks; first++)
+        for (int64_t block = first; block < STREAMS * blocks; block += blocks) {
+            const uint32_t *from = values + block * BLOCK;
+#pragma GCC unroll 1 /* gcc would unroll this loop instead of vectorizing it */
+            for (int64_t lane = 0; lane < LANES; lane++)
+                for (int64_t i = 0; i < BLOCK; i += LANES) {
+                    const uint32_t size = from[i + lane] & SIZE_BITS;
+                    lanes[lane] = size > lanes[lane] ? size : lanes[lane];
+                }
+            uint32_t any = from[0];
+            if (!any)
+                for (int64_t i = 0; i < BLOCK; i++)
+                    any |= from[i];
+            if (is_zero[block] != !any)
+                is_zero[block] = !any;
+        }
+    for (int64_t lane = 0; lane < LANES; lane++)
+        highest = lanes[lane] > highest ? lanes[lane] : highest;
+    return highest;
+}
+
 /* Writes `count` gradients; NULL stands for zeros. Returns 1 if all values are finite. */
 CLONED("avx512f", "avx2")
 int64_t paceline_write_gradients(const Place *places, const uint32_t *const *gradients, int64_t count)
@@ -56,11 +88,28 @@ int64_t paceline_write_gradients(const Place *places, const uint32_t *const *gra
     for (int64_t k = 0; k < count; k++) {
         const Place place = places[k];
         const uint32_t *from = gradients[k];
-        int64_t at = 0;
+        const int64_t blocks = from == place.values ? place.size / BLOCK / STREAMS : 0;
+        is_finite &= check_blocks(place.values, place.is_zero, blocks) < INFINITE;
+        int64_t at = STREAMS * blocks * BLOCK;
         for (; at + BLOCK <= place.size; at += BLOCK)
             is_finite &= write_block(place.values + at, place.is_zero + at / BLOCK, from ? from + at : zeros, BLOCK) < INFINITE;
         if (at < place.size)
             is_finite &= write_block(place.values + at, place.is_zero + at / BLOCK, from ? from + at : zeros, place.size - at) < INFINITE;
     }
     return is_finite;
+}
+
+/* Copies bytes with non-temporal stores, which neither read the destination first nor evict the source from the cache. */
+void paceline_copy_non_temporal(char *to, const char *from, int64_t size)
+{
+    int64_t at = 0;
+#ifdef __SSE2__
+    for (; (uintptr_t)to % 16 == 0 && at + 64 <= size; at += 64) {
+        __builtin_prefetch(from + at + AHEAD * sizeof(float));
+        for (int64_t i = at; i < at + 64; i += 16)
+            _mm_stream_si128((__m128i *)(to + i), _mm_loadu_si128((const __m128i *)(from + i)));
+    }
+    _mm_sfence();
+#endif
+    memcpy(to + at, from + at, size - at);
 }

@@ -50,6 +50,26 @@ def test_nonfinite_values_are_detected(value: float, place: int) -> None:
     assert _make_writer()[0].write(gradients) is math.isfinite(value)
 
 
+@pytest.mark.parametrize("value", [math.nan, -math.inf, -3.4e38, -0.0])
+def test_gradient_in_place_is_checked_at_every_position(value: float) -> None:
+    writer, vector, is_zero = _make_writer()
+    gradient = TABLE.param_view(TABLE.entries[0], vector)
+    for position in range(gradient.numel()):
+        gradient.zero_().view(-1)[position] = value
+        assert writer.write([gradient, None, None]) is math.isfinite(value)
+        assert is_zero.eq(0).nonzero().tolist() == [[position // 64]]
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.complex64])
+@pytest.mark.parametrize(("start", "size"), [(0, 0), (0, 3), (0, 64), (8, 77), (1, 77)])
+def test_non_temporal_copy_equals_copy(dtype: torch.dtype, start: int, size: int) -> None:
+    values = torch.randn(2 * size, dtype=dtype)
+    for source in values[size:], values[::2], values[:size].conj():
+        vector = torch.zeros(100, dtype=dtype)
+        compiled.copy_non_temporal(vector[start : start + size], source)
+        assert vector.tolist() == [0] * start + source.tolist() + [0] * (100 - start - size)
+
+
 def test_unsupported_gradient_falls_back_to_torch() -> None:
     writer, vector, _ = _make_writer()
     assert writer.write([torch.ones(40, 16), None, torch.ones(19, 7).T]) is None
