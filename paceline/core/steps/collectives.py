@@ -58,6 +58,9 @@ class Collectives:
         self._get_call_site = get_call_site
         # If True, ``open_optimizer_memory`` leaves the shared memory's file descriptor open, in ``open_memory_fd``.
         self.should_keep_memory_fd_open = False
+        # Set by a proxy before it wraps an optimizer: an all-reduce between hosts uses only the slots of this host.
+        self.may_slots_stay_unused = False
+        self.is_own_slot_unused = False
         self.open_memory_fd = -1
         self._reduce_memory: Any = None
         # False in a restarted worker until it joins the run.
@@ -258,7 +261,7 @@ class Collectives:
         data = msgspec.msgpack.encode(spec)
         size = size_bytes(spec)
         regions = lazily_reserved_regions(spec)
-        is_late = dist_optimizer.should_reserve_slots_late
+        is_late = dist_optimizer.should_reserve_slots_late or (self.may_slots_stay_unused and dist_optimizer.is_large)
         memory, first = self.allocate_shared(
             "exchange",
             data,
@@ -292,11 +295,12 @@ class Collectives:
                     dist_optimizer.load_checkpoint_counters(counters)
                 self._mark_shared_memory_filled()
             dist_optimizer.pull_initial_parameters(self.open_memory_fd)
-            if is_late and dist_optimizer.step:  # a resumed script first needs that memory for its initial weights
+            # A resumed script first needs that memory for its initial weights.
+            if is_late and not self.may_slots_stay_unused and dist_optimizer.step:
                 fd = os.dup(self.open_memory_fd)
                 dist_optimizer.after_first_step.callback(os.close, fd)
                 dist_optimizer.after_first_step.callback(segment.reserve_own_memory, fd, memory, regions, self._rank)
-            elif is_late:
+            elif is_late and not self.is_own_slot_unused:
                 segment.reserve_own_memory(self.open_memory_fd, memory, regions, self._rank)
         finally:
             if not self.should_keep_memory_fd_open:

@@ -349,7 +349,8 @@ def _run_remote_server(context: ProcessContext) -> None:
 
 
 def _send_segment(channels: dict[tuple[str, int], Channel], request: messages.RequestMemory, servers: bool) -> None:
-    fd = segment.create(request.description, request.size_bytes)
+    regions = request.per_worker_regions if request.is_reserved_by_workers else ()
+    fd = segment.create(request.description, request.size_bytes, regions)
     memory = messages.MemoryGranted(request.collective_id, request.size_bytes, request.kind, request.spec)
     for (role, _), channel in channels.items():
         if role == "worker" or servers:
