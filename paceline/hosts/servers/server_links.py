@@ -245,13 +245,15 @@ class ShardedPushPull:
         initial, self._initial_params = self._initial_params, None
         if command.is_sent_unrequested:
             updates += self._links.wait_for_parameters(self._optimizer_index, self._shards_by_server, command.version)
-        if command.needs_exact_values or not command.is_sent_unrequested:
+        # At an asynchronous pace, servers send a new worker no dense values until it asks for them.
+        needs_exact_values = command.needs_exact_values or bool(initial and self._spec.num_async_shards)
+        if needs_exact_values or not command.is_sent_unrequested:
             ranges = self._param_range_by_server
             checksums = {server: dense_checksum(ranges[server], initial) for server in ranges} if initial else {}
             request_id = self._links.request_parameters(
                 self._optimizer_index,
                 command.num_checkpoints_loaded,
-                needs_exact_values=command.needs_exact_values,
+                needs_exact_values=needs_exact_values,
                 checksum_by_server=checksums,
             )
             updates += self._links.wait_for_parameters(

@@ -68,6 +68,7 @@ class ServerOptimizer:
         self.num_checkpoints_loaded = -1
         # (worker, shard) -> the last step whose parameters were sent to that worker.
         self._sent_step_by_worker_and_shard: dict[tuple[int, int], int] = {}
+        self._last_pull_link_by_worker: dict[int, Link] = {}  # a restarted worker has a new link
         self._reset_updaters()
 
     def _reset_updaters(self) -> None:
@@ -188,10 +189,18 @@ class ServerOptimizer:
         self, link: Link, worker: int, shard: int, step: int, vectors: FlatVectors, checksum: bytes = b""
     ) -> None:
         """Sends a worker the new values of parameter range ``shard``, or of all ranges, then a completion message.
-        ``checksum``: of the dense values that the worker has in all ranges."""
-        has_dense = bool(checksum) and checksum == dense_checksum(
-            param_range_of_servers(self.spec, [self._server_index]), vectors
-        )
+        ``checksum``: of the dense values that the worker has in all ranges.
+
+        At an asynchronous pace, a new worker gets no dense values until it has asked for all ranges, with its checksum.
+        """
+        if shard == server_protocol.ALL_SHARDS:
+            self._last_pull_link_by_worker[worker] = link
+            should_skip_dense = bool(checksum) and checksum == dense_checksum(
+                param_range_of_servers(self.spec, [self._server_index]), vectors
+            )
+        else:
+            is_new = self._last_pull_link_by_worker.get(worker) is not link
+            should_skip_dense = is_new and self.spec.num_async_shards > 0
         shards = (
             self.param_range_by_shard
             if shard == server_protocol.ALL_SHARDS
@@ -205,13 +214,14 @@ class ServerOptimizer:
         }
         is_compressed = (
             shard != server_protocol.ALL_SHARDS
+            and not should_skip_dense
             and bool(compressors)
             and all(end_row.has_worker_params_copy for end_row in compressors.values())
         )
         for shard_index, param_range in shards.items():
             for name, data in compressors[shard_index].encode_parameter_deltas(vectors) if is_compressed else ():
                 send_tensor(link, name, data)
-            for vector, start, stop in () if has_dense else param_range.dense_spans:
+            for vector, start, stop in () if should_skip_dense else param_range.dense_spans:
                 if not is_compressed or vector not in compressors[shard_index].compressed_vector_names:
                     send_parameter_span(link, self.index, vectors, vector, start, stop)
             if shard_index in compressors and not is_compressed:

@@ -77,14 +77,17 @@ def test_start_sends_only_blocks_that_differ(
 
 
 @pytest.mark.parametrize("differs", [False, True])
-def test_start_sends_server_only_weights(differs: bool, sent: dict[str, float]) -> None:
+@pytest.mark.parametrize(
+    ("pace", "codec"), [("sync", "none"), ("async", "none"), long("async", "int8"), long("bounded:2", "none")]
+)
+def test_start_sends_server_only_weights(pace: str, codec: str, differs: bool, sent: dict[str, float]) -> None:
     def body(run: Any) -> bool:
         weight = nn.Parameter(initial_values() + differs * run.rank)
         run.wrap(optim.AdamW([weight]))
         return torch.equal(weight, initial_values())
 
     servers: dict[str, Any] = {"servers": 2, "server_hosts": 2, "servers_apart": True, "engine": "torchrun"}
-    assert all(run_job(body, workers=2, elsewhere=True, hosts=HOSTS[1:3], **servers))
+    assert all(run_job(body, workers=2, elsewhere=True, hosts=HOSTS[1:3], pace=pace, codec=codec, **servers))
     assert sum(sent.values()) == pytest.approx(0.5 + differs, abs=0.1), sent
 
 
