@@ -17,8 +17,9 @@ from paceline.hosts.codecs import codec_registry
 from paceline.hosts.links.worker_link_proxy import WorkerConnection
 from paceline.hosts.proxy.host_aggregation_proxy import AggregatingPusher, ProxyGradientPusher, opt_out_of_aggregation
 from paceline.hosts.proxy.regrouping_proxy import GroupMembership
-from paceline.hosts.proxy.unused_slot import SlotReleaser
+from paceline.hosts.proxy.unused_slot import SlotReleaser, missing_memory_warning
 from paceline.hosts.servers.server_sharding import param_range_of_servers
+from paceline.protocol import messages
 from paceline.protocol.hosts import mirror_messages
 from paceline.protocol.hosts.rpc_methods import OptimizerDescription
 from paceline.protocol.sync_steps import EXITED
@@ -54,6 +55,7 @@ class GradientRoute:
         self._sent_bytes = 0
         self.membership = GroupMembership(dist_optimizer.memory, context)
         self._slot_releaser = SlotReleaser(dist_optimizer.memory.worker_slots[context.rank], context.rank)
+        self._has_checked_free_memory = False
         self.mirror_forwarder: MirrorForwarder | None = None
         # (process ID, file descriptor) for a worker that may map the coordinator's memory.
         self.memory_handle: tuple[int, int] | None = None
@@ -171,14 +173,27 @@ class GradientRoute:
         step = self.dist_optimizer.step
         if not self._context.job.pace.is_synchronous or has_training_ended:
             return
-        if self.param_placement != mirror_messages.COORDINATOR_MEMORY:
+        is_remote = self.param_placement != mirror_messages.COORDINATOR_MEMORY
+        if is_remote:
             self._slot_releaser.after_step(step)
+        elif self._allreduce_ranks and not self._has_checked_free_memory:
+            self._check_free_memory(step)
         if self.aggregating_pusher is None and self.mirror_forwarder is None:
             self._new_group = self.membership.agree_on_group(step)
+            if self._new_group and is_remote and self._context.job.pace.averages_gradients:
+                self._slot_releaser.release()  # before the first worker allocates the group's buffers
             return
         if self._differs_from_group(self.membership.contributors_of(step)):
             self._have_workers_changed = True
             opt_out_of_aggregation(self.dist_optimizer.memory, self._context)
+
+    def _check_free_memory(self, step: int) -> None:
+        """After the first all-reduced step, warns if a step without the all-reduce would not fit into memory."""
+        slot = self.dist_optimizer.memory.worker_slots[self._context.rank]
+        if slot.aggregator_rank(step) == self._context.rank:
+            self._has_checked_free_memory = True
+            if warning := missing_memory_warning(slot, len(self._allreduce_ranks) - len(self._same_host_ranks)):
+                self._context.channel.send(messages.UserNotice(warning, messages.SHOW_ONCE))
 
     def will_group_end(self, contributors: Sequence[int]) -> bool:
         """True if the worker will leave its group after a step with these contributors."""

@@ -57,6 +57,8 @@ def wrap_remote_optimizer(
         add_embedding_placeholder(optimizer)
     validate_averaging_ranks(description, runtime.rank, runtime.context.job.workers)
     collectives.should_keep_memory_fd_open = shares_memory or description.may_map_memory
+    collectives.may_slots_stay_unused = bool(description.allreduce_ranks)
+    collectives.is_own_slot_unused = collectives.may_slots_stay_unused and not shares_memory
     fetch = partial(fetch_initial_values, channel, non_embedding_parameters(optimizer), optimizer)
     dist_optimizer = runtime.register_optimizer(
         optimizer,

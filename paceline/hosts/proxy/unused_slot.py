@@ -5,6 +5,8 @@ from __future__ import annotations
 import mmap
 
 from paceline.core.memory.worker_slot import WorkerSlot
+from paceline.errors import format_warning
+from paceline.system.host_limits import page_cache_capacity_bytes
 from paceline.system.process_memory import return_freed_memory_to_os
 from paceline.system.segment import HUGE_PAGE_BYTES
 from paceline.system.system_calls import libc
@@ -27,9 +29,27 @@ class SlotReleaser:
             self._may_have_pages = True
         elif self._may_have_pages:
             self._may_have_pages = False
-            for vector in self._slot.gradient.values():
-                _free_shared_pages(vector.data_ptr(), vector.nbytes)
-            return_freed_memory_to_os()  # of the steps in which this proxy has updated a shard
+            self.release()
+
+    def release(self) -> None:
+        """Frees the gradient even if the last step has used it. Has the precondition of ``after_step``."""
+        for vector in self._slot.gradient.values():
+            _free_shared_pages(vector.data_ptr(), vector.nbytes)
+        return_freed_memory_to_os()  # of the steps in which this proxy has updated a shard
+
+
+def missing_memory_warning(slot: WorkerSlot, num_remote_workers: int) -> str:
+    """Returns a warning if this host has no room for the gradients of all remote workers; else ""."""
+    needed_bytes = num_remote_workers * sum(vector.nbytes for vector in slot.gradient.values())
+    free_bytes = page_cache_capacity_bytes()
+    if needed_bytes <= free_bytes:
+        return ""
+    return format_warning(
+        f"the first machine may run out of memory: it has {free_bytes / 1e6:,.0f} MB left, "
+        f"and some steps need {needed_bytes / 1e6:,.0f} MB more",
+        why="after a fault, and while a worker has no batch, it receives the gradient of each remote worker",
+        fix="put the machine with the most memory first, or use fewer workers",
+    )
 
 
 def _free_shared_pages(address: int, size_bytes: int) -> None:

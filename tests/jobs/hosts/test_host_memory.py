@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import mmap
+import os
 import weakref
 from typing import Any
 
@@ -12,11 +13,12 @@ import pytest
 import torch
 from torch import nn, optim
 
+from paceline.core.exchange import dist_optimizer
 from paceline.core.exchange.replica import ParameterReplica
 from paceline.core.params.flat_layout import build_layout
 from paceline.hosts.allreduce import dense_buffers, mirror, scheduled_allreduce, send_buffer, streaming_sender
 from paceline.hosts.links.rebuild_optimizer import make_zero_tensors
-from paceline.hosts.proxy import unused_slot
+from paceline.hosts.proxy import gradient_route_proxy, unused_slot
 from paceline.hosts.remote.remote_runtime import RemoteRuntime
 from paceline.protocol.hosts import regrouping_rules
 from paceline.system import segment
@@ -37,6 +39,45 @@ def test_described_tensors_take_no_memory_until_written() -> None:
     (tensor,) = make_zero_tensors(build_layout([("weight", 0, original)]).entries)
     assert (resident_share(tensor), tensor.stride(), bool(tensor.any())) == (0, original.stride(), False)
     assert torch.equal(tensor.copy_(original), original)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pace", ["sync", "local:2"])
+def test_start_reserves_no_slots_for_remote_workers(pace: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dist_optimizer, "LARGE_MODEL_BYTES", 0)
+    numel = 1 << 22
+
+    def body(run: Any) -> int:
+        run.wrap(optim.SGD([nn.Parameter(torch.ones(numel))], lr=0.1))
+        run.barrier()
+        return 0 if run.rank else os.fstat(local_runtime(run).components.collectives.open_memory_fd).st_blocks * 512
+
+    size_bytes = run_job(body, workers=4, elsewhere=True, hosts=("", "b", "c", "d"), pace=pace)[0]
+    assert 2 <= size_bytes / (4 * numel) < 3  # the parameters, and the first worker's gradient
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("free_bytes", "is_short"), [(3_000_000, False), (1_500_000, True)])
+def test_coordinator_warns_if_remote_gradients_would_not_fit(free_bytes, is_short, monkeypatch) -> None:
+    warnings = []
+
+    def record(*args: Any) -> str:
+        warnings.append(unused_slot.missing_memory_warning(*args))
+        return warnings[-1]
+
+    monkeypatch.setattr(unused_slot, "page_cache_capacity_bytes", lambda: free_bytes)
+    monkeypatch.setattr(gradient_route_proxy, "missing_memory_warning", record)
+
+    def body(run: Any) -> None:
+        weight = nn.Parameter(torch.ones(250_000))
+        optimizer = run.wrap(optim.SGD([weight], lr=0.1))
+        for _ in range(3):
+            optimizer.zero_grad()
+            weight.sum().backward()
+            optimizer.step()
+
+    run_job(body, workers=4, elsewhere=True, hosts=("", "", "b", "c"))
+    assert ["need 2 MB more" in warning for warning in warnings] == [is_short]
 
 
 @pytest.mark.parametrize(
@@ -77,6 +118,14 @@ def test_faults_leave_no_memory_behind(hosts, options, num_faults, monkeypatch: 
     monkeypatch.setattr(regrouping_rules, "_COST_FACTOR", 0)
     monkeypatch.setattr(unused_slot, "HUGE_PAGE_BYTES", mmap.PAGESIZE)
     counts, shares = [], []
+    join = gradient_route_proxy.GradientRoute.join_allreduce
+
+    def measure_and_join(route: Any, *args: Any) -> Any:
+        if hosts[route._context.rank] and "pace" not in options:
+            shares.append(resident_share(route.dist_optimizer.replica.worker_slot.gradient["float32"]))
+        return join(route, *args)
+
+    monkeypatch.setattr(gradient_route_proxy.GradientRoute, "join_allreduce", measure_and_join)
 
     def body(run: Any) -> list[float]:
         net = with_fixed_weights(nn.Linear(256, 256))
