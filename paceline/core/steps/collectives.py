@@ -21,7 +21,8 @@ from paceline.core.memory.channel import ChannelClosedError
 from paceline.core.memory.optimizer_memory import OptimizerMemory, lazily_reserved_regions, size_bytes
 from paceline.core.memory.run_state import COLLECTIVES_LOADER_ID, RunAbortedError
 from paceline.core.memory.worker_slot import vector_views
-from paceline.core.params.flat_layout import FlatLayout, build_layout, checksum, describe_mismatch
+from paceline.core.params.flat_layout import FlatLayout, build_layout, checksum, describe_mismatch, is_remote
+from paceline.core.params.optimizers import parameter_set
 from paceline.core.process.process_context import ProcessContext
 from paceline.errors import ConfigError
 from paceline.events import Wrapped
@@ -255,8 +256,10 @@ class Collectives:
         spec = dist_optimizer.spec
         backend = spec.process_group_backend
         reason = "" if backend else dist_optimizer.reduce_backend.fallback_reason
-        wrapped = Wrapped(0.0, spec.param_layout.numel, 0, type(dist_optimizer.optimizer).__name__, backend, reason)
-        description = f"{wrapped.optimizer} over {wrapped.parameters} parameters"
+        remote = (p for p in parameter_set(dist_optimizer.optimizer) if is_remote(p) and p.requires_grad)
+        num_parameters = spec.param_layout.numel + sum(p.numel() for p in remote if not p.home.is_private)  # type: ignore[attr-defined]
+        wrapped = Wrapped(0.0, num_parameters, 0, type(dist_optimizer.optimizer).__name__, backend, reason)
+        description = f"{wrapped.optimizer} over {spec.param_layout.numel} parameters"
         description += f" by {backend}" if backend else f" ({reason})" if reason else ""
         data = msgspec.msgpack.encode(spec)
         size = size_bytes(spec)
