@@ -136,6 +136,7 @@ class VariableTracker:
         self, view: VariablesView
     ) -> Iterator[tuple[VariablePath, DescribedValue, DescribedValue]]:
         seen = set[int]()
+        model_tensor_ids = set(map(id, view.value_capture.model_tensors))
         unused = {name: scope.variable_liveness.never_accessed_again for name, scope in view.scopes.items()}
         for key, now in view.describe_live_variables().items():
             before = self._initial_values.get(key, MISSING)
@@ -145,6 +146,8 @@ class VariableTracker:
                 and (key in self._initial_values or key[1] not in unused[key[0]])
             ):
                 for path, old, new in value_nodes.diff_values(key, before, now, seen):
+                    if _is_model_tensor(old, model_tensor_ids) and _is_same_object(old, new):
+                        continue  # only its index has changed, since an optimizer was wrapped
                     if not (is_timestamp(new) and old is not MISSING) and not (
                         isinstance(new, ValueNode) and new.kind in (value_nodes.IGNORED, value_nodes.CYCLE)
                     ):
@@ -172,6 +175,7 @@ class VariableTracker:
         view = self.current_view()
         view.describe_all(view.scopes)  # collects the classes of the objects that must be created
         restorer = ValueRestorer(view.scopes, view.value_capture)
+        changes = self._drop_index_changes(changes, view.value_capture)
         paths = {change.path for change in changes}
         for path, initial, _ in list(self._diff_against_initial(view)) if reset_other_changes else ():
             is_saved = any(path[:length] in paths for length in range(2, len(path) + 1))
@@ -193,6 +197,17 @@ class VariableTracker:
             else:
                 restorer.record_failure_if_different(change.path, change.value, TOO_LARGE_REASON)
         return failures | restorer.failure_reason_by_path
+
+    def _drop_index_changes(self, changes: Sequence[VariableChange], capture: ValueCapture) -> list[VariableChange]:
+        """Version 0.4 saved a parameter's new index as a change. That index may name another parameter now."""
+        model_tensor_ids = set(map(id, capture.model_tensors))
+
+        def is_index_change(change: VariableChange) -> bool:
+            node = change.value
+            is_same = isinstance(node, ValueNode) and node.kind == value_nodes.MODEL_TENSOR and node.is_changed_in_place
+            return is_same and _is_model_tensor(self.initial_value(change.path), model_tensor_ids)
+
+        return [change for change in changes if not is_index_change(change)]
 
     def find_other_initial_values(
         self, checksums: Mapping[str, int], changes: Iterable[VariableChange]
@@ -237,6 +252,17 @@ def _with_in_place_flags(initial: DescribedValue, capture: ValueCapture) -> Desc
         return initial
     items = [_with_in_place_flags(item, capture) for item in initial.items]
     return msgspec.structs.replace(initial, items=items, is_changed_in_place=initial.object_id in capture.values_by_id)
+
+
+def _is_model_tensor(value: DescribedValue, model_tensor_ids: set[int]) -> bool:
+    """False for a mere view of such a tensor."""
+    return (
+        isinstance(value, ValueNode) and value.kind == value_nodes.MODEL_TENSOR and value.object_id in model_tensor_ids
+    )
+
+
+def _is_same_object(old: DescribedValue, new: DescribedValue) -> bool:
+    return isinstance(old, ValueNode) and isinstance(new, ValueNode) and old.object_id == new.object_id
 
 
 def _is_plain_data(value: Any) -> bool:
