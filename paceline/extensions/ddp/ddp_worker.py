@@ -360,6 +360,8 @@ class DdpWorker(Worker):
         number = self.log.num_steps
         self.log.drop_large_results(AVERAGE_CALL, 2 * MAX_RECORDED_OUTPUT_BYTES)
         snapshot = self._snapshotter.take(self.log.num_calls, step_kind)
+        if (averager := self._gradient_averager) is not None and averager.is_averaging:
+            snapshot = averager.averages.add_to_snapshot(snapshot)
         repeated_steps = self.log.add_snapshot(snapshot, self._num_counted_steps)
         store_history(self.log.encode_for_storage())
         self._snapshot_cost_s = time.thread_time() - start_s
@@ -368,7 +370,8 @@ class DdpWorker(Worker):
         assert self._first_step is not None
         first_number, first_s = self._first_step
         step_s = (time.monotonic() - first_s) / max(number - first_number, 1)
-        self._replay_warnings.after_snapshot(repeated_steps, step_s, self._snapshotter.unsaved_names)
+        dropped_call = self.log.find_dropped_call(repeated_steps)
+        self._replay_warnings.after_snapshot(repeated_steps, step_s, self._snapshotter.unsaved_names, dropped_call)
 
     def _is_snapshot_due(self, number: int) -> bool:
         """True if step ``number`` should take a snapshot. One is due after an evaluation or a save, because a replay
@@ -401,6 +404,8 @@ class DdpWorker(Worker):
                 self._restored_step = self.log.num_steps
                 self._has_replayed_evaluation = False
                 self._snapshotter.restore(snapshot, step_kind, self._restore_report, skips=len(steps) > 1)
+            if snapshot.gradients and self._gradient_averager is not None:
+                self._gradient_averager.averages.restore_from_snapshot(snapshot)
         if not self.log.has_steps_to_replay and (count := self.log.num_steps - self._restored_step):
             is_exact = (
                 self.has_true_outputs and self._plain_models.are_all_observed and not self._has_replayed_evaluation

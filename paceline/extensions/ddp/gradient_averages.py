@@ -17,6 +17,7 @@ from paceline.core.params.flat_layout import DTYPES_BY_NAME
 from paceline.core.worker.chunked_allreduce import ChunkedAllReduce
 from paceline.extensions.ddp.chunked_gradients import AverageLayout, ChunkedGradients
 from paceline.extensions.ddp.gradient_watcher import GradientReads, GradientWatcher
+from paceline.extensions.ddp.history import ScriptSnapshot
 from paceline.extensions.ddp.replay_log import ReplayLog, tensor_from_bytes, tensor_to_bytes
 from paceline.protocol.gradient_chunks import GradientRange
 
@@ -25,6 +26,9 @@ _SHARED_AVERAGE_CALL = "the all-reduce of the gradients"
 _READS_RECORD = "the reads of p.grad"
 _MAX_TINY_BYTES = 1 << 15
 _MAX_STORED_BYTES = 128 << 20
+# A snapshot includes gradients up to these sizes: always, and if the script has read gradients after a step.
+_MAX_UNREAD_SNAPSHOT_BYTES = 1 << 20
+_MAX_SNAPSHOT_BYTES = 16 << 20
 
 
 class GradientAverages:
@@ -48,6 +52,7 @@ class GradientAverages:
         self._position = (0, 0)  # the number of steps, and of averages since the last step
         self._latest_position = self._position
         self._latest_chunks = list[GradientRange]()
+        self._reads_after_steps = False
         self.has_true_values = True  # False once a replay has left the script with copies of wrong gradients
 
     def list_parameters(self) -> list[nn.Parameter]:
@@ -63,6 +68,7 @@ class GradientAverages:
         self.watcher.pause()
         parameters = self.list_parameters()
         self._layout.add(parameters)
+        self._reads_after_steps |= self.watcher.has_reads and not self._position[1]
         self._store_reads()
         self._store_average_if_needed()
         self._move_to(self._position[1] + 1)
@@ -90,8 +96,25 @@ class GradientAverages:
         if self._log.num_steps > self._position[0] + 1:  # a replay has skipped ahead, but its gradients have not
             self.watcher.watch(self._list_gradients(), is_exact=False)
         self.watcher.has_computed_tensors = False
+        self.watcher.has_reads = False
         self._move_to(0)
         self._resume_watcher()
+
+    def add_to_snapshot(self, snapshot: ScriptSnapshot) -> ScriptSnapshot:
+        """Returns the snapshot with the gradients, if the script may read them after this step. Called in the step."""
+        max_bytes = _MAX_UNREAD_SNAPSHOT_BYTES
+        if self._reads_after_steps:  # version 0.4 restored larger gradients too, if the replay repeated all steps
+            max_bytes = _MAX_SNAPSHOT_BYTES if snapshot.is_complete else _MAX_STORED_BYTES
+        if not self.watcher.is_exact or sum(gradient.nbytes for gradient in self._list_gradients()) > max_bytes:
+            return snapshot
+        return msgspec.structs.replace(snapshot, gradients=_encode_gradients(self.list_parameters()))
+
+    def restore_from_snapshot(self, snapshot: ScriptSnapshot) -> None:
+        """Sets the gradients that ``add_to_snapshot`` has added. Called in a replayed step."""
+        _load_gradients(self.list_parameters(), snapshot.gradients)
+        self._reads_after_steps |= len(snapshot.gradients) > _MAX_UNREAD_SNAPSHOT_BYTES
+        self._move_to(0)
+        self.watcher.watch(self._list_gradients(), is_exact=True)
 
     def _average_in_shared_memory(self) -> bool:
         """Returns False if this is a replay of an average that is gone."""
@@ -156,9 +179,6 @@ def _merge_masks(masks: list[bytes]) -> bytes:
 
 
 def _average_in_history(log: ReplayLog, parameters: Sequence[nn.Parameter]) -> None:
-    gradients = [parameter.grad for parameter in parameters]
-    own = [None if gradient is None or gradient.is_sparse else tensor_to_bytes(gradient) for gradient in gradients]
-
     def combine(parts: list[bytes]) -> bytes:
         by_rank = [msgspec.msgpack.decode(part, type=list[bytes | None]) for part in parts]
         shares = (
@@ -167,10 +187,24 @@ def _average_in_history(log: ReplayLog, parameters: Sequence[nn.Parameter]) -> N
         )
         return msgspec.msgpack.encode([tensor_to_bytes(sum(each[1:], each[0])) if each else None for each in shares])
 
-    result = log.collective(AVERAGE_CALL, msgspec.msgpack.encode(own), combine)
     # In a replay, the result is empty if these averages were dropped from the history.
-    averages = msgspec.msgpack.decode(result, type=list[bytes | None]) if result else []
-    for parameter, gradient, data in zip(parameters, gradients, averages, strict=False):
+    if result := log.collective(AVERAGE_CALL, _encode_gradients(parameters), combine):
+        _load_gradients(parameters, result)
+
+
+def _encode_gradients(parameters: Sequence[nn.Parameter]) -> bytes:
+    gradients = (parameter.grad for parameter in parameters)
+    return msgspec.msgpack.encode(
+        [None if each is None or each.is_sparse else tensor_to_bytes(each) for each in gradients]
+    )
+
+
+def _load_gradients(parameters: Sequence[nn.Parameter], encoded: bytes) -> None:
+    """Sets the dense gradients, in place where they exist."""
+    for parameter, data in zip(parameters, msgspec.msgpack.decode(encoded, type=list[bytes | None]), strict=False):
+        gradient = parameter.grad
         if data is not None:
             parameter.grad = torch.empty_like(parameter) if gradient is None else gradient
             parameter.grad.detach().copy_(tensor_from_bytes(data, parameter))
+        elif gradient is not None and not gradient.is_sparse:
+            parameter.grad = None

@@ -51,6 +51,7 @@ class GradientWatcher:
         self._has_unrecorded_read = False
         self.has_computed_tensors = False  # True if a large one was computed since the last average or step
         self._has_edits = False
+        self.has_reads = False  # True once the script has read values; the caller resets it
         self._reuses_copies = False  # True once the script has used a tensor computed from an earlier average
         WatchedGradient.watcher = self
         patch_list.WATCHED_GRADIENTS.register("append", WatchedGradient)
@@ -158,6 +159,7 @@ class GradientWatcher:
                 self._report_unrecorded_read()
                 return
             self.has_computed_tensors = True
+            self.has_reads = True
         self._storages.add(storage)
         self._add_tensor(output)
 
@@ -166,6 +168,7 @@ class GradientWatcher:
         tensor.__class__ = WatchedGradient
 
     def _record_or_replay(self, key: str, value: Any) -> Any:
+        self.has_reads = True
         values = self.reads.setdefault(key, [])
         if self.is_exact:
             values.append(value)
@@ -178,6 +181,7 @@ class GradientWatcher:
 
     def _report_unrecorded_read(self) -> None:
         self._has_unrecorded_read = True
+        self.has_reads = True
         if not self.is_exact:
             self._on_unrecorded_read()
 

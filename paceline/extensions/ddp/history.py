@@ -6,6 +6,7 @@ A gap in the steps' numbers means that the replay skips ahead: the step after th
 from __future__ import annotations
 
 import itertools
+import math
 import struct
 from collections.abc import Iterable, Sequence
 from typing import TypeAlias
@@ -17,8 +18,6 @@ _SIZE_STRUCT = struct.Struct("<Q")
 # The steps before the latest snapshot keep this many bytes of tensors, and as many of evaluations' outputs. The whole
 # history is written again with each snapshot.
 MAX_EARLIER_VALUES_BYTES = 1 << 23
-# They also keep this many bytes of results that a replay can do without.
-MAX_EARLIER_RESULTS_BYTES = 16 << 20
 
 
 class CallRecord(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=0):
@@ -38,6 +37,7 @@ class ScriptSnapshot(msgspec.Struct, array_like=True, frozen=True, gc=False):
     num_calls: tuple[int, int]  # recorded calls so far: (rank-local calls, collectives)
     # The encoded state of the script, as ``split_state`` returns it; emptied once no replay needs it.
     state: bytes | list[bytes]
+    gradients: bytes = b""  # ``p.grad``, for the script's reads after this step; emptied with the state
 
     @property
     def joined_state(self) -> bytes:
@@ -96,9 +96,12 @@ def decode_records(data: bytes) -> list[HistoryRecord]:
     return records
 
 
-def compact(records: Sequence[HistoryRecord], num_counted_steps: int) -> list[HistoryRecord]:
+def compact(
+    records: Sequence[HistoryRecord], num_counted_steps: int, *, max_optional_bytes: float = math.inf
+) -> list[HistoryRecord]:
     """Shortens a history using its latest snapshot within the first ``num_counted_steps`` steps. Drops the steps that a
-    replay can skip, the snapshots of earlier steps, and their values beyond a size limit."""
+    replay can skip, the snapshots of earlier steps, and their values beyond a size limit. ``max_optional_bytes``: the
+    limit for their optional results."""
     snapshots = {
         record.number: record.snapshot
         for record in records
@@ -120,7 +123,7 @@ def compact(records: Sequence[HistoryRecord], num_counted_steps: int) -> list[Hi
                 continue
             is_limited = record.is_optional and record.result is not None and 0 < record.num_steps_before < latest
             result_bytes += len(record.result or b"") * is_limited
-            is_dropped = is_limited and result_bytes > MAX_EARLIER_RESULTS_BYTES
+            is_dropped = is_limited and result_bytes > max_optional_bytes
             kept.append(replace(record, result=None) if is_dropped else record)
         elif not start < record.number < latest:
             step = record
@@ -134,7 +137,7 @@ def compact(records: Sequence[HistoryRecord], num_counted_steps: int) -> list[Hi
                 if step.evaluation_outputs and output_bytes > MAX_EARLIER_VALUES_BYTES:
                     step = replace(step, evaluation_outputs=None)
                 if step.snapshot is not None:
-                    step = replace(step, snapshot=replace(step.snapshot, state=b""))
+                    step = replace(step, snapshot=replace(step.snapshot, state=b"", gradients=b""))
             kept.append(step)
             previous = step.number
     return kept

@@ -10,6 +10,7 @@ import torch
 from msgspec.structs import replace
 from torch import Tensor
 
+from paceline.config.job import Job
 from paceline.core.steps.call_site import script_call_site
 from paceline.core.variables.checksums import as_byte_array, is_plain_dense
 from paceline.core.worker.runtime import WorkerRuntime
@@ -21,6 +22,8 @@ MAX_HISTORY_BYTES = 1 << 30
 # A snapshot is due when the history has grown by the size of the last one, but at least and at most by these sizes.
 _MIN_GROWTH_BYTES = 16 << 20
 _MAX_GROWTH_BYTES = 128 << 20
+# The steps before the latest snapshot keep optional results up to this size, or up to a raised ``--save-variables``.
+_MAX_OPTIONAL_BYTES = 16 << 20
 
 
 class ReplayLog:
@@ -33,6 +36,8 @@ class ReplayLog:
         self._num_ranks = runtime.job.workers
         self._show_notice = runtime.show_notice
         self._has_warned_of_size = False
+        variables_mb = runtime.job.save_variables
+        self._max_optional_bytes = variables_mb << 20 if variables_mb > Job.save_variables else _MAX_OPTIONAL_BYTES
         self.dropped_calls = set[str]()  # describes the collectives that were replayed without their results
         self.is_replaying = bool(runtime.variable_calls.restart_reason)
         self.num_steps = 0
@@ -246,8 +251,14 @@ class ReplayLog:
             replace(r, snapshot=snapshot) if isinstance(r, StepRecord) and r.number == self.num_steps else r
             for r in self._records
         ]
-        self._records = history.compact(records, num_counted_steps)
+        self._records = history.compact(records, num_counted_steps, max_optional_bytes=self._max_optional_bytes)
         return history.find_repeated_steps(self._records, num_counted_steps)
+
+    def find_dropped_call(self, steps: Sequence[StepRecord]) -> CallRecord | None:
+        """Returns the first call of these steps whose optional result the history has dropped."""
+        numbers = {step.number for step in steps}
+        dropped = (r for r in self._records if isinstance(r, CallRecord) and r.is_optional and r.result is None)
+        return next((call for call in dropped if call.num_steps_before + 1 in numbers), None)
 
     @property
     def is_large(self) -> bool:

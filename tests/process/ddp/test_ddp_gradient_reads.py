@@ -41,12 +41,33 @@ def test_decisions_and_edits_survive_resume(runner: Runner, oracle: Oracle) -> N
 
 
 @pytest.mark.long
-def test_read_after_step_of_checkpoint_is_named(runner: Runner, oracle: Oracle) -> None:
-    command = "read_gradients.py after"
+@pytest.mark.parametrize("arguments", ["large", "large decide"])
+def test_gradients_in_slots_survive_kills_and_resume(arguments: str, runner: Runner, oracle: Oracle) -> None:
+    command = f"read_gradients.py {arguments}"
+    faults = "1:average:2,0:before_step:4,1:after_step:6"
+    stopped = start_paceline(runner, command, *STOP, faults=faults).end()
+    assert "warning:" not in stopped.err
+    assert_matches_torchrun(resume_run(runner, stopped, "--steps", "100"), oracle(command), faults)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("arguments", ["after", "decide cycle after", "numpy after"])
+def test_read_after_step_of_checkpoint_matches_torchrun(arguments: str, runner: Runner, oracle: Oracle) -> None:
+    command = f"read_gradients.py {arguments}"
+    stopped = start_paceline(runner, command, *STOP).end()
+    assert_matches_torchrun(resume_run(runner, stopped, "--steps", "100"), oracle(command))
+
+
+@pytest.mark.long
+def test_read_of_large_gradients_after_step_of_checkpoint_is_named(runner: Runner, oracle: Oracle) -> None:
+    command = "read_gradients.py large after"
     resumed = resume_run(runner, start_paceline(runner, command, *STOP).end(), "--steps", "100")
     assert_finished(resumed)
     assert "what follows from p.grad" in resumed.err
-    assert_close(read_outcome(runner.cwd).ranks[0]["parameters"], oracle(command).ranks[0]["parameters"])
+    actual = read_outcome(runner.cwd).ranks[0]
+    expected = oracle(command).ranks[0]
+    del actual["norms"][13], expected["norms"][13]  # the second norm of step 7
+    assert_close(actual, expected)
 
 
 @pytest.mark.long

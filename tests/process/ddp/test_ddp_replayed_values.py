@@ -175,7 +175,7 @@ finish([total, module.weight.item()])
     ("scales", "num_warnings"),
     [
         pytest.param("itertools.count(1, 0)", 0, marks=pytest.mark.long),
-        pytest.param("itertools.cycle([1])", 2, marks=pytest.mark.slow),
+        pytest.param("itertools.cycle([1])", 4, marks=pytest.mark.slow),
     ],
 )
 def test_history_of_collectives_is_bounded(scales: str, num_warnings: int, runner: Runner) -> None:
@@ -186,6 +186,17 @@ def test_history_of_collectives_is_bounded(scales: str, num_warnings: int, runne
     stopped = runner.run(script, "--workers", "2", "--checkpoint-every", "95", "--steps", "95")
     sizes = [path.stat().st_size for path in runner.cwd.glob("**/checkpoints/**/*") if path.is_file()]
     assert 0 < sum(sizes) < 2 * (50 << 20)
+    assert ("would repeat all_gather" in stopped.err) == bool(num_warnings)
     resumed = resume_run(runner, stopped, "--steps", "200")
     assert read_results(resumed, num_warnings) == [[sum(range(100)), 100]] * 2
     assert ("what follows from all_gather" in resumed.err) == bool(num_warnings)
+
+
+@pytest.mark.long
+def test_history_of_collectives_grows_with_save_variables(runner: Runner) -> None:
+    pause_points.prepare(runner, [])
+    (runner.cwd / "stood-14").touch()
+    script = COUNTING_SETUP[2] + GATHERED_FEATURES.format("itertools.cycle([1])")
+    options = "--workers", "2", "--checkpoint-every", "60", "--steps", "60", "--save-variables", "750"
+    resumed = resume_run(runner, runner.run(script, *options), "--steps", "200")
+    assert read_results(resumed) == [[sum(range(100)), 100]] * 2

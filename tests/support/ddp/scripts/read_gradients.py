@@ -1,4 +1,4 @@
-"""Logs the norm of 5 MB of gradients. Each argument adds another use of them."""
+"""Logs the norm of 5 MB of gradients. Each argument adds another use of them; "large" makes them 80 MB."""
 
 import itertools
 import sys
@@ -12,6 +12,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 NUM_PASSES = 3 if "accumulate" in sys.argv else 1
+WIDTH = 17_300 if "large" in sys.argv else 1100
 
 
 def add_place_in_average(gradients_class):
@@ -49,9 +50,9 @@ if module := sys.modules.get("paceline.extensions.ddp.chunked_gradients"):
 dist.init_process_group("gloo")
 torch.set_default_dtype(torch.float64)
 torch.manual_seed(rank := dist.get_rank())
-layers = nn.Sequential(nn.Conv2d(3, 64, 2), nn.Flatten(), nn.Linear(576, 1100), nn.Tanh(), nn.Linear(1100, 1))
+layers = nn.Sequential(nn.Conv2d(3, 64, 2), nn.Flatten(), nn.Linear(576, WIDTH), nn.Tanh(), nn.Linear(WIDTH, 1))
 model = DistributedDataParallel(layers.to(memory_format=torch.channels_last))
-optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.5)
+optimizer = torch.optim.SGD(model.parameters(), lr=11 / WIDTH, momentum=0.5)
 rates = itertools.cycle([1.0, 0.5]) if "cycle" in sys.argv else None  # makes a replay repeat all steps
 norms, step = [], 0
 while step < 12:
