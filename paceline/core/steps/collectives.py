@@ -256,8 +256,8 @@ class Collectives:
         spec = dist_optimizer.spec
         backend = spec.process_group_backend
         reason = "" if backend else dist_optimizer.reduce_backend.fallback_reason
-        remote = (p for p in parameter_set(dist_optimizer.optimizer) if is_remote(p) and p.requires_grad)
-        num_parameters = spec.param_layout.numel + sum(p.numel() for p in remote if not p.home.is_private)  # type: ignore[attr-defined]
+        remote: list[Any] = [p for p in parameter_set(dist_optimizer.optimizer) if is_remote(p) and p.requires_grad]
+        num_parameters = spec.param_layout.numel + sum(p.numel() for p in remote if not p.home.is_private)
         wrapped = Wrapped(0.0, num_parameters, 0, type(dist_optimizer.optimizer).__name__, backend, reason)
         description = f"{wrapped.optimizer} over {spec.param_layout.numel} parameters"
         description += f" by {backend}" if backend else f" ({reason})" if reason else ""
