@@ -154,6 +154,67 @@ def test_leased_schedule_ends_with_run_after_kill(runner: Runner, pace: str, dea
     assert len(list(ended.cwd.glob("died-*"))) == len(deaths)
 
 
+# Each worker takes three steps of two batches in an epoch. Worker 0 dies once, at the place that an argument names.
+ACCUMULATES = """
+import os
+import signal
+import sys
+
+import torch
+from torch.utils.data import DataLoader
+
+import paceline
+
+def reach(place):
+    if place in sys.argv and (run.rank, epoch) == (0, 1) and not os.path.exists("died"):
+        open("died", "w").close()
+        os.kill(os.getpid(), signal.SIGKILL)
+
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
+run = paceline.init()
+loader, tests = DataLoader(torch.ones(40, 1)), DataLoader(torch.ones(4, 1))
+model, optimizer, loader, tests, schedule = run.wrap(model, optimizer, loader, tests, schedule)
+for epoch in range(3):
+    model.train()
+    for index, x in enumerate(loader):
+        if index == 6:
+            break
+        model(x).mean().backward()
+        if index % 2:
+            reach("before_step")
+            optimizer.step()
+            optimizer.zero_grad()
+            schedule.step()
+            reach("after_step")
+        if index == 5 and "unused_batch" not in sys.argv:
+            break
+    model.eval()
+    with torch.no_grad():
+        for x in tests:
+            reach("evaluation")
+print("rate", optimizer.param_groups[0]["lr"])
+"""
+
+
+@pytest.mark.parametrize(
+    "args",
+    [
+        pytest.param(["evaluation"], marks=pytest.mark.slow),
+        pytest.param(["evaluation", "unused_batch"], marks=pytest.mark.long),
+        pytest.param(["before_step"], marks=pytest.mark.long),
+        pytest.param(["after_step"], marks=pytest.mark.long),
+    ],
+    ids="-".join,
+)
+def test_leased_schedule_with_accumulation_counts_each_step_after_kill(runner: Runner, args: list[str]) -> None:
+    ended = runner.run(ACCUMULATES, "--pace", "async", "--assign", "lease", args=args)
+    assert ended.code == 0, ended.err
+    assert (ended.cwd / "died").exists()
+    assert ended.log(0).splitlines()[-1] == f"rate {0.1 / 2**9}"
+
+
 @pytest.mark.long
 @pytest.mark.parametrize(("pace", "steps"), [("async", "50"), ("async", "40"), ("local:8", "50")])
 def test_leased_schedule_ends_with_run_after_resume(runner: Runner, pace: str, steps: str) -> None:

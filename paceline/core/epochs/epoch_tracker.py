@@ -428,6 +428,7 @@ class EpochTracker:
         if is_leased:
             # If a restarted script has reached ``break`` in its replay, the batch that it has read is still untrained.
             had_real_batch = record.loop.batch_count_at_last_batch > record.loop.batch_count_at_start
+            self._components.script_counters.mark_last_batch_unused(loader)
             self._components.leases[loader].release_leases(
                 trained=trained and had_real_batch, is_finished=self._termination.finished
             )

@@ -49,7 +49,7 @@ class WorkerComponents:
         self.fast_forward = FastForward(context, self.dist_optimizers, is_joiner=not self.collectives.has_joined_run)
         self.progress = WorkerProgress(context, self.dist_optimizers)
         self.script_counters = ScriptCounters(
-            context, self.dist_optimizers, self.progress, self.fast_forward, script_state
+            context, self.dist_optimizers, self.progress, self.fast_forward, script_state, self.leases
         )
         self.batch_gradients = BatchGradients(context, self.dist_optimizers) if context.job.batches_per_step else None
         self.checkpointer = WorkerCheckpointer(

@@ -7,7 +7,7 @@ variables have snapshots of their own (``script_variables.py``).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from weakref import ref
 
 import msgspec
@@ -19,7 +19,8 @@ from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.core.memory.run_state import RunState
 from paceline.core.memory.worker_records import MAX_RECORD_BYTES
 from paceline.core.params import optimizers
-from paceline.core.positions.data_position import num_trained_batches
+from paceline.core.positions.data_position import loader_from_epoch_id, num_trained_batches
+from paceline.core.positions.leases import WorkerLeases
 from paceline.core.process.process_context import ProcessContext
 from paceline.core.restart.fast_forward import FastForward
 from paceline.core.steps.worker_progress import WorkerProgress
@@ -36,6 +37,8 @@ class CounterRecord(msgspec.Struct, array_like=True):
     # Only in checkpoints of version 0.2.0: the name of a script's variable -> (its first value, its current value).
     legacy_variables: dict[str, tuple[CounterValue, CounterValue]] = {}
     period_start: CounterRecord | None = None  # the record from before the local steps that are not sent yet
+    # With leases: the batches that the worker has read in all epochs, including the upcoming one. Otherwise 0.
+    num_leased_batches: int = 0
 
 
 def epochs_finished_at_last_batch(run_state: RunState, worker: int) -> int:
@@ -52,11 +55,13 @@ class ScriptCounters:
         progress: WorkerProgress,
         fast_forward: FastForward,
         script_state: ScriptState,
+        leases: Mapping[int, WorkerLeases],
     ) -> None:
         self._context = context
         self._dist_optimizers = dist_optimizers
         self._progress = progress
         self._script_state = script_state
+        self._leases_by_loader = leases
         # The replaced process's last record; None once this process trains.
         self._replaced_process_record: CounterRecord | None = None
         is_replacement = (
@@ -67,6 +72,7 @@ class ScriptCounters:
             fast_forward.last_started_epoch_id = self._replaced_process_record.data_position[0]
         self._fast_forward = fast_forward
         self._period_start: CounterRecord | None = None  # the last record that was written without unsent local steps
+        self._num_steps_at_record: int | None = None  # this process's steps when it wrote its last record
         self._hyperparams_after_replay: object = None  # the hyper-parameters at the end of the last replayed epoch
         self.remote_scheduler_steps: list[int] = []  # in a proxy: the step counts that its worker has reported last
         self._scheduler_refs: list[ref[LRScheduler]] = []
@@ -101,24 +107,35 @@ class ScriptCounters:
             self._scheduler_steps_per_step,
             user_values,
         )
+        if (leases := self._leases_by_loader.get(loader_from_epoch_id(position[0]))) is not None:
+            record.num_leased_batches = leases.total_batches_read
         if not any(dist_optimizer.period.num_steps for dist_optimizer in self._dist_optimizers):
             self._period_start = record if position[0] else None
         elif self._context.job.assign != "lease":  # with leases, a replacement does not get the same batches again
             record.period_start = self._period_start
         self._replaced_process_record = None
+        self._num_steps_at_record = self._progress.num_worker_steps
         encoded = msgspec.msgpack.encode(record)
         if len(encoded) > MAX_RECORD_BYTES:  # only if the script has hundreds of variables or schedulers
             shorter = (
                 msgspec.structs.replace(record, period_start=None),
-                CounterRecord(
-                    record.num_finished_epochs, position, record.scheduler_steps, record.scheduler_step_rates
-                ),
+                msgspec.structs.replace(record, period_start=None, user_values={}),
                 CounterRecord(record.num_finished_epochs, position),
             )
             encoded = next(
                 candidate for candidate in map(msgspec.msgpack.encode, shorter) if len(candidate) <= MAX_RECORD_BYTES
             )
         self._context.run_state.worker_records.write(self._context.rank, encoded)
+
+    def mark_last_batch_unused(self, loader: int) -> None:
+        """Records that no step has followed the last leased batch, if that is so. Called before the end of a loop
+        counts all batches as trained on, including one at which the script has left with ``break``."""
+        records = self._context.run_state.worker_records
+        if self._progress.num_worker_steps == self._num_steps_at_record:
+            record = msgspec.msgpack.decode(records.read(self._context.rank), type=CounterRecord)
+            if loader_from_epoch_id(record.data_position[0]) == loader:
+                record.num_leased_batches = 0
+                records.write(self._context.rank, msgspec.msgpack.encode(record))
 
     def _count_scheduler_steps(self) -> list[int]:
         counts = self.remote_scheduler_steps or [scheduler.last_epoch for scheduler in self._top_level_schedulers()]
@@ -244,6 +261,8 @@ class ScriptCounters:
     def _is_batch_trained(self, record: CounterRecord) -> bool:
         """True if the batch before which the record was written counts as trained on."""
         epoch, batches = record.data_position
+        if (leases := self._leases_by_loader.get(loader_from_epoch_id(epoch))) is not None:
+            return 0 < record.num_leased_batches <= leases.lease_table.num_batches_trained(self._context.rank)
         positions = self._context.run_state.data_positions
         return epoch != 0 and num_trained_batches(positions, self._context.rank, epoch) >= batches
 
