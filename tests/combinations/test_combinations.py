@@ -38,6 +38,8 @@ from tests.support.processes.runner import CommandResult, Runner
 SEED = 15  # chosen for few rows
 NUM_ROWS_IN_CI = 12  # the first rows have the most pairs
 TIMEOUT_S = 25  # for one start of a run
+# Cases that need more than a pair of values, so another choice of rows may lack them.
+FIXED_ROWS = ["ddp-sync-2_hosts-codec-kill_last-last_step"]  # the script ends in a star, with rounded parameters
 
 
 def complete_row(*names: str) -> Row:
@@ -58,6 +60,8 @@ def make_cases() -> Iterator[Any]:
     for index, row in enumerate(ROWS):
         marks = [pytest.mark.slow if index < NUM_ROWS_IN_CI else pytest.mark.long]
         yield pytest.param(row, id=format_id(row), marks=marks)
+    for row in () if "COMBINATIONS" in os.environ else choose_rows(",".join(FIXED_ROWS)):
+        yield pytest.param(row, id=format_id(row), marks=pytest.mark.slow)
 
 
 def test_every_pair_occurs_or_is_refused_or_meaningless() -> None:

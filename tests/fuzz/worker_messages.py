@@ -222,6 +222,7 @@ def _calls() -> list[Any]:
     proxy.average_last_changes()
     proxy.save_before_local_step(0)
     proxy.may_fragment_arrive(0, 1)
+    proxy.pull_exact_parameters()
     proxy.average_local_steps({0: settings})
     proxy.agree_to_stop(3)
     proxy.stop_between_iterations({0: settings})

@@ -52,6 +52,9 @@ class LockstepCalls(Protocol):
     def average_local_steps(self) -> None:
         """Ends the current ``local:H`` period early. All ranks must call this after the same step."""
 
+    def pull_exact_parameters(self) -> None:
+        """Replaces parameters that a codec has rounded, unless the script has edited any. Waits for no other rank."""
+
     def report_batches(self, samples: int, epoch: int) -> None:
         """Reports the samples and the epoch of the next step, for metrics only."""
 
@@ -168,6 +171,9 @@ class LockstepRuntime:
             self._components.termination.raise_if_interrupted()
         except RankGoneError as error:
             self.stop_without_rank(error)
+
+    def pull_exact_parameters(self) -> None:
+        """Does nothing: no codec is used within a host."""
 
     def report_batches(self, samples: int, epoch: int) -> None:
         progress = self._components.progress

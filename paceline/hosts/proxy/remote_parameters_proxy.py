@@ -35,6 +35,7 @@ _PARAMETER_SYNC_CALLS = (
     RpcMethods.join_run_unless_replaying,
     RpcMethods.join_after_replay,
     RpcMethods.average_local_steps,
+    RpcMethods.pull_exact_parameters,
     RpcMethods.stop_between_iterations,
     RpcMethods.barrier,
     RpcMethods.broadcast,

@@ -347,6 +347,9 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
     def join_after_replay(self, has_stepped: bool) -> None:
         self._runtime.lockstep_calls.join_after_replay(has_stepped)
 
+    def pull_exact_parameters(self) -> None:
+        """Does nothing: the answer carries the parameters."""
+
     def average_local_steps(self, settings: dict[int, bytes]) -> None:
         self.flush(settings)
         self._runtime.lockstep_calls.average_local_steps()

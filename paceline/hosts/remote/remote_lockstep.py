@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import ExitStack
 from functools import partial
 
 import torch
@@ -54,6 +55,15 @@ class RemoteLockstepCalls:
         self._client.proxy.average_local_steps(
             {each.index: each.take_changed_hyperparameters() for each in self._optimizers}
         )
+
+    def pull_exact_parameters(self) -> None:
+        rounded = [each for each in self._optimizers if each.has_lossy_parameters and each.uploader.compressor]
+        if not rounded or any(each.replica.find_edited_params_mask() for each in rounded):
+            return
+        with ExitStack() as stack:  # the script may be between a forward and its backward pass
+            for parameter in (parameter for each in rounded for parameter in each.parameters):
+                stack.enter_context(torch.autograd.grad_mode._unsafe_preserve_version_counter(parameter))
+            self._client.proxy.pull_exact_parameters()
 
 
 class RemoteChunkedAllReduce:

@@ -63,6 +63,7 @@ class RemoteOptimizer(DistOptimizerBase):
         self.num_loads_since_broadcast = 0
         # Checksums of the parameters from before the script loaded new ones. None if no load is waiting to be shared.
         self._checksums_before_load: list[int] | None = None
+        self.has_lossy_parameters = False  # True if the last parameters from the coordinator were compressed
         # True once the script's parameters have the values that all workers share.
         self.has_pulled_initial_params = False
         self._hyperparameter_watcher = optimizers.HyperparameterWatcher(optimizer)
@@ -225,6 +226,7 @@ class RemoteOptimizer(DistOptimizerBase):
         """Copies the received parameters into the script's model. ``sparse_params``: indices of the embedding tables
         for which only changed rows were sent. ``is_compressed``: all other parameters were sent as compressed
         differences."""
+        self.has_lossy_parameters = is_compressed
         inbox = self._client.channel.inbox
         if self._memory is None:
             return  # ``map_coordinator_memory`` will map the coordinator's memory, which has the new parameters

@@ -331,6 +331,8 @@ class ProxyCalls(ProxyNotifications, Protocol):
     def may_fragment_arrive(self, dist_optimizer: NonNegativeInt, fragment: NonNegativeInt) -> bool:
         """Returns False if the worker must stop waiting for the early average of a fragment (``--pace overlap``)."""
 
+    def pull_exact_parameters(self) -> None: ...
+
     def average_local_steps(self, settings: dict[NonNegativeInt, bytes]) -> None: ...
 
     def stop_between_iterations(self, settings: dict[NonNegativeInt, bytes]) -> None:
