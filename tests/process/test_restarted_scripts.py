@@ -263,3 +263,46 @@ print(seen)
     assert (ended.code, ended.summary["steps"], "seen" in names_in_warnings(warning_text(ended))) == (0, 36, True), (
         ended.err
     )
+
+
+# Worker 0 dies at its first batch. Its replacement waits until worker 1 has taken all batches of that epoch.
+READS_LEFTOVER_GRADIENT = """
+import os
+import signal
+import time
+
+import torch
+from torch.utils.data import DataLoader
+
+import paceline
+
+weight = torch.nn.Parameter(torch.zeros(()))
+optimizer = torch.optim.SGD([weight], lr=1)
+run = paceline.init()
+while run.rank == 0 and os.path.islink("died") and not os.path.islink("drained"):
+    time.sleep(0.01)
+optimizer, loader = run.wrap(optimizer, DataLoader(torch.ones(8)))
+for index, x in enumerate(loader):
+    (weight * x).sum().backward()
+    if run.rank == 0 and not os.path.islink("died"):
+        os.symlink("nothing", "died")
+        os.kill(os.getpid(), signal.SIGKILL)
+    if index % 2:
+        optimizer.step()
+        optimizer.zero_grad()
+    if index == 7:
+        os.symlink("nothing", "drained")
+before = weight.item()
+if index % 2 == 0:
+    print("leftover", weight.grad.item())
+    optimizer.step()
+run.barrier()
+assert weight.item() == before < 0
+"""
+
+
+@pytest.mark.slow
+def test_accumulated_gradient_of_dummy_batch_reads_as_zero_after_loop(runner: Runner) -> None:
+    ended = runner.run(READS_LEFTOVER_GRADIENT, "--pace", "async", "--assign", "lease")
+    assert ended.code == 0, ended.err
+    assert "leftover 0.0" in ended.log(0)

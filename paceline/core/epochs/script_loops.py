@@ -132,6 +132,7 @@ class ScriptLoopTracker:
         self._has_stepped_on_last_batch = False
         # Optimizers whose next step will be on a dummy batch of a loop that has ended: prefetched, or accumulated.
         self._optimizers_on_dummy_batch = set[int]()
+        self._params_with_zeroed_gradient: list[torch.Tensor] = []
         # (version counter of the gradients, their last fingerprint).
         self._grad_version_cache: tuple[int, object] = (0, None)
 
@@ -235,6 +236,7 @@ class ScriptLoopTracker:
         self.has_iterated_loader = True
         self.before_loop_callback()
         self._optimizers_on_dummy_batch = set()
+        self._discard_zeroed_gradients()
         restart = self.script_variables.restart
         is_training = self._is_training_mode and not (restart and restart.is_at_stepless_loop)
         self.initial_weights.swap_out()
@@ -430,8 +432,10 @@ class ScriptLoopTracker:
             self._step_claims.end_epoch()
         if self.has_dummy_batch:
             self.has_dummy_batch = False
-            if not is_inner_evaluation:
+            if record.has_stepped_in_loop:
                 self.discard_gradients()
+            elif not is_inner_evaluation:
+                self._zero_accumulated_gradients()
         version = self._gradient_change_count()
         if version == record.grad_version_at_start:
             record.retry_buffer.drop_if_untrained()
@@ -442,6 +446,7 @@ class ScriptLoopTracker:
     def before_step(self) -> None:
         """Called before each optimizer step. Reports the batches that the script has prefetched for later steps."""
         call_deferred_handlers()  # normally a wrapped loader runs these signal handlers, but the script may have none
+        self._discard_zeroed_gradients()
         self.initial_weights.discard()
         self._last_loader.has_stepped_in_loop |= self._last_loader.is_open
         self._has_stepped_on_last_batch = True
@@ -490,6 +495,29 @@ class ScriptLoopTracker:
         for dist_optimizer in self._dist_optimizers:
             dist_optimizer.clear_gradients()
         self._ignore_gradient_change()
+
+    def _zero_accumulated_gradients(self) -> None:
+        """Replaces a dummy batch's gradients by zeros. A script that accumulates may read them after its loop."""
+        self._params_with_zeroed_gradient = [
+            parameter
+            for dist_optimizer in self._dist_optimizers
+            for parameter in dist_optimizer.parameters
+            if parameter.grad is not None and not parameter.grad.is_sparse
+        ]
+        self.discard_gradients()
+        for parameter in self._params_with_zeroed_gradient:
+            parameter.grad = torch.zeros_like(parameter)
+        self._ignore_gradient_change()
+
+    def _discard_zeroed_gradients(self) -> None:
+        """Clears those zeros, unless the script has added to them. A step on zeros would still apply momentum."""
+        if self._params_with_zeroed_gradient:
+            for parameter in self._params_with_zeroed_gradient:
+                if parameter.grad is not None and not parameter.grad.any():
+                    parameter.grad = None
+            if all(parameter.grad is None for parameter in self._params_with_zeroed_gradient):
+                self._ignore_gradient_change()
+            self._params_with_zeroed_gradient = []
 
     def _ignore_gradient_change(self) -> None:
         """Keeps the gradients' version counter unchanged after paceline itself has cleared gradients. Otherwise an
