@@ -90,7 +90,8 @@ class _FileSearch:
                 )
                 # A dynamic import, such as import_module(f"models.{name}"), may load any module of the package.
                 if self._has_dynamic_imports and name not in self._imported_module_names:
-                    pending += filter(_is_user_path, sorted(root.joinpath(*name.split(".")).glob("*.py")))
+                    with suppress(OSError):  # any string may be here, also one that is no valid path
+                        pending += filter(_is_user_path, sorted(root.joinpath(*name.split(".")).glob("*.py")))
 
     def add_paths_from_arguments(self, args: Iterable[str]) -> None:
         self._add_candidate_names({word.rpartition("=")[2] for word in args}, {self._script_directory})
