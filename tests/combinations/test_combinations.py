@@ -39,7 +39,10 @@ SEED = 15  # chosen for few rows
 NUM_ROWS_IN_CI = 12  # the first rows have the most pairs
 TIMEOUT_S = 25  # for one start of a run
 # Cases that need more than a pair of values, so another choice of rows may lack them.
-FIXED_ROWS = ["ddp-sync-2_hosts-codec-kill_last-last_step"]  # the script ends in a star, with rounded parameters
+FIXED_ROWS = [
+    "ddp-sync-2_hosts-codec-kill_last-last_step",  # the script ends in a star, with rounded parameters
+    "plain-overlap-folds-base-sigterm-first_step",  # the snapshot has frozen parameters of the optimizer
+]
 
 
 def complete_row(*names: str) -> Row:

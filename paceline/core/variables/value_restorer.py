@@ -23,6 +23,7 @@ from torch import nn
 from paceline.core.interpreter.iterator_positions import COUNTING_ITERATOR_TYPES, set_iterator_position
 from paceline.core.interpreter.stack_frames import UNSET, VariableScope
 from paceline.core.variables import value_nodes
+from paceline.core.variables.checksums import as_byte_array, is_plain_dense
 from paceline.core.variables.object_attributes import can_create_instance, set_attribute, state_attributes
 from paceline.core.variables.pandas_tables import decode_pandas
 from paceline.core.variables.rng_states import RNG_TYPES, create_rng, set_rng_state
@@ -129,6 +130,10 @@ class ValueRestorer:
                 )
             case value_nodes.TENSOR if self._keeps_graphs and is_reusable and current.grad_fn is not None:
                 return self._overwrite_graph_output(self._build_tensor(node, None), current)
+            case value_nodes.TENSOR if is_reusable and _is_equal_frozen_parameter(node, current):
+                # An optimizer that holds a new object would be wrapped again, which ends its period of local steps.
+                self._overwritten_ids.add(id(current))
+                return current
             case value_nodes.TENSOR | value_nodes.ARRAY:
                 return self._build_tensor(node, current if is_reusable and node.is_changed_in_place else None)
             case value_nodes.PANDAS_TABLE:
@@ -283,6 +288,16 @@ class ValueRestorer:
     def _classes_by_name(self) -> dict[str, Any]:
         seen = (value if isinstance(value, type) else type(value) for value in self._capture.values_by_id.values())
         return {qualified_type_name(kind): kind for kind in (*seen, *CONTAINER_TYPES, *RNG_TYPES)}
+
+
+def _is_equal_frozen_parameter(node: ValueNode, current: Any) -> bool:
+    return (
+        isinstance(current, nn.Parameter)
+        and not current.requires_grad
+        and is_plain_dense(current)
+        and node.details == [str(current.dtype), str(current.device), False, *current.shape]
+        and as_byte_array(current).tobytes() == node.data
+    )
 
 
 def _find_imported_enum(type_name: str) -> Any:
