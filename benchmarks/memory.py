@@ -41,8 +41,8 @@ ROWS = {
     "unchanged": ("ddp", "sync"),
     "unchanged-local": ("ddp", "local:2"),
     "unchanged-overlap": ("ddp", "overlap:2"),
-    "ddp-grad": ("grad", ""),  # reads p.grad in each step
-    "unchanged-grad": ("grad", "sync"),
+    "ddp-grad": ("ddp", ""),  # reads p.grad in each step
+    "unchanged-grad": ("ddp", "sync"),
 }
 _NUM_LAYERS = 24
 _WARM_UP_STEPS = 2  # the first makes the optimizer's state, and DDP rebuilds its buckets in the second
@@ -121,8 +121,10 @@ def measure(row: str, millions: int, workers: int, options: argparse.Namespace) 
         launcher = ["torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1"]
     arguments = script, _width(millions), _WARM_UP_STEPS + options.steps, options.batch
     command = [sys.executable, "-m", *launcher, "--nproc-per-node", str(workers)]
-    command += map(str, (_ROOT / "benchmarks/workloads/large_mlp.py", *arguments))
+    file = "large_mlp_with_norm.py" if row.endswith("-grad") else "large_mlp.py"
+    command += map(str, (_ROOT / "benchmarks/workloads" / file, *arguments))
     environment = os.environ | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", "CUDA_VISIBLE_DEVICES": ""}
+    environment["PYTHONPATH"] = str(_ROOT)
     with tempfile.TemporaryDirectory(prefix="memory-") as directory:
         samples = sample_memory(command, Path(directory), environment, _TIMEOUT_S)
         ends_s = sorted(end for path in Path(directory).glob("steps-*.json") for end in json.loads(path.read_text()))

@@ -2,11 +2,12 @@
 
     large_mlp.py SCRIPT WIDTH STEPS GLOBAL_BATCH
 
-SCRIPT is ``wrap``, or a script for torchrun: ``ddp``, ``view``, ``grad``, ``zero`` or ``fsdp2``.
+SCRIPT is ``wrap``, or a script for torchrun: ``ddp``, ``view``, ``zero`` or ``fsdp2``.
 """
 
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +18,14 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 
-def train(script: str, width: int, num_steps: int, global_batch: int) -> None:
+def train(
+    script: str,
+    width: int,
+    num_steps: int,
+    global_batch: int,
+    *,
+    after_backward: Callable[[nn.Module], None] = lambda model: None,
+) -> None:
     if script == "wrap":
         import paceline
 
@@ -38,8 +46,7 @@ def train(script: str, width: int, num_steps: int, global_batch: int) -> None:
     for inputs, targets in loader:
         optimizer.zero_grad()
         nn.MSELoss()(model(inputs), targets).backward()
-        if script == "grad":
-            print("norm", sum(p.grad.norm().item() ** 2 for p in model.parameters() if p.grad is not None) ** 0.5)
+        after_backward(model)
         optimizer.step()
         step_ends_s.append(time.monotonic())
     Path(f"steps-{run.rank if script == 'wrap' else dist.get_rank()}.json").write_text(str(step_ends_s))
