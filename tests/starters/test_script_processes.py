@@ -206,7 +206,9 @@ def test_script_that_ends_after_stop_request_is_saved_and_not_done(starter: str,
 @pytest.mark.slow
 def test_step_that_waits_for_ended_pool_says_what_is_saved(start, runner: Runner, monkeypatch) -> None:
     monkeypatch.setenv("PACELINE_CHECKPOINT_EVERY", "3")
-    body = f"train(5)\npool = fork.Pool(1)\n{HANDLER}pool.apply(os.system, ['echo it trains; sleep 1000'])"
+    # The pool replaces its ended process, and the new one would inherit the handler.
+    pool = "fork.Pool(1, signal.signal, (signal.SIGTERM, signal.SIG_DFL))"
+    body = f"train(5)\npool = {pool}\n{HANDLER}pool.apply(os.system, ['echo it trains; sleep 1000'])"
     ended = terminate_all(start("run", body))
     assert saved_steps(ended) == [3]
     assert "The last checkpoint is of step 3: the workers did not stop in time." in ended.err
