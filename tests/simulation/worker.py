@@ -386,8 +386,16 @@ class Parameter:
     """``grad`` is the batches that it was computed on, since it was last cleared."""
 
     def __init__(self) -> None:
-        self._gradient = SimpleNamespace(batches=(), _version=0)
+        self._gradient = SimpleNamespace(batches=(), _version=0, is_sparse=False, any=lambda: bool(self.batches))
         self.grad: Any = None
+
+    @classmethod
+    def __torch_function__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        assert function.__name__ == "zeros_like"
+        gradient = args[0]._gradient
+        gradient.batches = ()
+        gradient._version += 1
+        return gradient
 
     def backward(self, batch: Batch) -> None:
         if self.grad is None:
