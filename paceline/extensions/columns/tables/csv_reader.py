@@ -7,7 +7,7 @@ import csv
 import io
 import re
 import warnings
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
 from typing import Any
@@ -17,6 +17,7 @@ import pandas as pd
 
 from paceline.errors import ConfigError
 from paceline.extensions.columns.tables.non_data_rows import find_non_data_rows
+from paceline.extensions.columns.tables.stacked_tables import find_possible_notes, find_repeated_headers, find_titles
 from paceline.extensions.columns.tables.type_inference import differ_by_trailing_zeros
 
 _EXTRA_COLUMN_PREFIX = "\0"  # name prefix of the temporary columns that catch fields beyond the header's last column
@@ -40,6 +41,9 @@ class CsvSource:
     def columns_with_user_dtype(self) -> set[str]:
         dtype = self.read_csv_options.get("dtype")
         return set() if dtype is None else set(dtype) if isinstance(dtype, dict) else set(self.column_names)
+
+    def describe_line(self, position: int) -> str:
+        return f"line {self.num_rows_above_header + 2 + position:,} of {self.file_name}"
 
     def read(self, *, skip_rows: Sequence[int] = (), **extra_options: Any) -> Any:
         """Reads the rows below the header. The data frame's index holds each row's position in the file. ``skip_rows``:
@@ -121,8 +125,10 @@ def read_cleaned_frame(source: CsvSource, decimal: str, notices: list[str]) -> A
     if len(frame) and frame.isna().all(axis=1).any():
         cells = source.read(dtype=str, na_filter=False)  # read NA as text, so that only truly empty rows are found
         empty = np.flatnonzero((cells == "").all(axis=1))
-    non_data_rows = find_non_data_rows(frame, empty, decimal)
-    skip_rows = sorted([*empty.tolist(), *non_data_rows])
+    headers, reordered_headers = find_repeated_headers(frame, source.column_names)
+    titles = find_titles(frame, headers, source.num_rows_above_header)
+    non_data_rows = titles | find_non_data_rows(frame.drop(index=[*headers, *titles]), empty, decimal)
+    skip_rows = sorted([*empty.tolist(), *headers, *non_data_rows])
     if skip_rows:
         # Read the file again without the non-data rows, which made pandas parse integer columns as floats or text.
         frame = source.read(skip_rows=skip_rows)
@@ -153,7 +159,24 @@ def read_cleaned_frame(source: CsvSource, decimal: str, notices: list[str]) -> A
     if non_data_rows:
         what = "a row that is" if len(non_data_rows) == 1 else f"{len(non_data_rows)} rows that are"
         notices.append(f"{source.file_name} is read without {what} no data: {_format_examples(non_data_rows.values())}")
+    notices += _header_warnings(source, headers, reordered_headers)
+    if notes := find_possible_notes(frame, headers, set(empty.tolist())):
+        notices.append(
+            f"{source.describe_line(min(notes))} is read as data, but looks like the start of notes: "
+            f"{_format_examples(notes.values())}. If these are notes, delete them"
+        )
     return frame
+
+
+def _header_warnings(source: CsvSource, repeated: Sequence[int], reordered: Sequence[int]) -> Iterator[str]:
+    if repeated:
+        what = "a repeated header" if len(repeated) == 1 else f"{len(repeated):,} repeated headers"
+        yield f"{source.describe_line(repeated[0])} begins another table; the file is read without {what}"
+    if reordered:
+        yield (
+            f"{source.describe_line(reordered[0])} has the header's names in another order, and is read as data. "
+            "If it begins another table, that table's values are in the wrong columns: save it as a file of its own"
+        )
 
 
 def _format_examples(texts: Iterable[str]) -> str:

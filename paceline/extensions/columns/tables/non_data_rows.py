@@ -55,16 +55,16 @@ def find_non_data_rows(frame: Any, empty_rows: NDArray[np.int64], decimal: str) 
     rows = frame.drop(index=empty_rows) if len(empty_rows) else frame
     survey_headers = _find_survey_header_rows(rows)
     rows = rows.iloc[len(survey_headers) :]
-    first_rows = _frame_to_text_rows(rows.iloc[:_NUM_SAMPLED_ROWS])
-    last_rows = _frame_to_text_rows(rows.iloc[-_NUM_SAMPLED_ROWS:])
+    first_rows = frame_to_text_rows(rows.iloc[:_NUM_SAMPLED_ROWS])
+    last_rows = frame_to_text_rows(rows.iloc[-_NUM_SAMPLED_ROWS:])
     numeric_columns = {
         index for index, cells in enumerate(zip(*first_rows, strict=True)) if is_mostly_numeric_column(cells)
     }
     comments = _find_comment_rows(rows, numeric_columns)
     if comments:
         rows = rows.drop(index=list(comments))
-        first_rows = _frame_to_text_rows(rows.iloc[:_NUM_SAMPLED_ROWS])
-        last_rows = _frame_to_text_rows(rows.iloc[-_NUM_SAMPLED_ROWS:])
+        first_rows = frame_to_text_rows(rows.iloc[:_NUM_SAMPLED_ROWS])
+        last_rows = frame_to_text_rows(rows.iloc[-_NUM_SAMPLED_ROWS:])
     unit_rows: dict[int, str] = {}
     for row, next_row, position in zip(first_rows, first_rows[1:], rows.index, strict=False):
         if not _is_units_row(row, next_row, numeric_columns):
@@ -83,15 +83,15 @@ def find_non_data_rows(frame: Any, empty_rows: NDArray[np.int64], decimal: str) 
     for end in (-1, -1, 0):
         if (
             len(rows) > 2
-            and _has_numeric_cells(_frame_to_text_rows(rows.iloc[[end]]), numeric_columns)
+            and _has_numeric_cells(frame_to_text_rows(rows.iloc[[end]]), numeric_columns)
             and _is_grand_total_row(rows, end, decimal)
         ):
-            totals[rows.index[end]] = _first_nonempty_cell(_frame_to_text_rows(rows.iloc[[end]])[0])
+            totals[rows.index[end]] = _first_nonempty_cell(frame_to_text_rows(rows.iloc[[end]])[0])
             rows = rows.drop(index=rows.index[end])
     return dict(sorted({**survey_headers, **comments, **unit_rows, **notes, **totals}.items()))
 
 
-def _frame_to_text_rows(frame: Any) -> list[list[str]]:
+def frame_to_text_rows(frame: Any) -> list[list[str]]:
     rows = zip(frame.itertuples(index=False, name=None), frame.notna().to_numpy(), strict=True)
     return [[str(cell).strip() if is_present else "" for cell, is_present in zip(*row, strict=True)] for row in rows]
 
@@ -112,7 +112,7 @@ def _has_numeric_cells(rows: list[list[str]], numeric_columns: set[int]) -> bool
     return any(NUMERIC_CELL_PATTERN.fullmatch(row[index]) for row in rows for index in numeric_columns)
 
 
-def _regex_match_mask(column: Any, pattern: str) -> NDArray[np.bool_]:
+def regex_match_mask(column: Any, pattern: str) -> NDArray[np.bool_]:
     """Returns a mask of the cells that are texts and match the pattern, in any letter case."""
     if column.dtype.kind != "O":
         return np.zeros(len(column), bool)
@@ -124,7 +124,7 @@ def _regex_match_mask(column: Any, pattern: str) -> NDArray[np.bool_]:
 def _find_survey_header_rows(rows: Any) -> dict[int, str]:
     """Finds the extra header rows in a survey export: the questions and import ids of Qualtrics, or the answer types of
     SurveyMonkey. Returns row position -> first non-empty cell."""
-    first_rows = _frame_to_text_rows(rows.iloc[:2])
+    first_rows = frame_to_text_rows(rows.iloc[:2])
     num_rows = 0
     for index, row in enumerate(first_rows):
         if any(row) and all(map(_QUALTRICS_ID_PATTERN.fullmatch, filter(None, row))):
@@ -138,10 +138,10 @@ def _find_survey_header_rows(rows: Any) -> dict[int, str]:
 def _find_comment_rows(rows: Any, numeric_columns: set[int]) -> dict[int, str]:
     """Finds comments (# ...) and rules (-----) anywhere in the table. Returns row position -> first cell."""
     candidates = rows[
-        _regex_match_mask(rows.iloc[:, 0], rf"{_COMMENT_PATTERN.pattern}.*|{_HORIZONTAL_RULE_PATTERN.pattern}")
+        regex_match_mask(rows.iloc[:, 0], rf"{_COMMENT_PATTERN.pattern}.*|{_HORIZONTAL_RULE_PATTERN.pattern}")
     ]
     comment_rows: dict[int, str] = {}
-    for position, row in zip(candidates.index, _frame_to_text_rows(candidates), strict=True):
+    for position, row in zip(candidates.index, frame_to_text_rows(candidates), strict=True):
         if _HORIZONTAL_RULE_PATTERN.fullmatch(row[0]):
             is_no_data = bool(numeric_columns - {0}) and all(map(_HORIZONTAL_RULE_PATTERN.fullmatch, filter(None, row)))
         else:  # in a column of texts, #fff and #1 are data
@@ -160,11 +160,11 @@ def _find_subtotal_rows(rows: Any, numeric_columns: set[int], decimal: str) -> d
     plain = "|".join([_SUBTOTAL_LABEL_PATTERN, *_TOTAL_LABELS])
     is_labelled, is_plain = np.zeros((2, len(rows)), bool)
     for _, column in rows.items():
-        matches_label = _regex_match_mask(
+        matches_label = regex_match_mask(
             column, rf"({plain}):?|.{{1,40}} ({_SUBTOTAL_LABEL_PATTERN}):?|({_SUBTOTAL_LABEL_PATTERN}):? .{{1,40}}"
         )
         is_labelled |= matches_label
-        is_plain[matches_label] |= _regex_match_mask(column[matches_label], rf"({plain}):?")
+        is_plain[matches_label] |= regex_match_mask(column[matches_label], rf"({plain}):?")
     positions = np.flatnonzero(is_labelled)
     if not numeric_columns or not 0 < len(positions) < len(rows) - 1:
         return {}
@@ -179,7 +179,7 @@ def _find_subtotal_rows(rows: Any, numeric_columns: set[int], decimal: str) -> d
             | _mask_rows_equal_to_group_sum(values[::-1], len(rows) - 1 - positions[::-1])[::-1]
         )
     totals = rows.iloc[positions[is_total]]
-    return dict(zip(totals.index, map(_first_nonempty_cell, _frame_to_text_rows(totals)), strict=True))
+    return dict(zip(totals.index, map(_first_nonempty_cell, frame_to_text_rows(totals)), strict=True))
 
 
 def _column_to_floats(column: Any, decimal_mark: str) -> NDArray[np.float64]:
@@ -286,7 +286,7 @@ def _find_footnote_rows(
 def _is_grand_total_row(rows: Any, end: int, decimal: str) -> bool:
     """True if the row at position ``end`` is a row of totals. Either it is the only row with a label such as "Total",
     or it is the only row with an empty first cell and one of its numbers is the sum of the rest of its column."""
-    row = _frame_to_text_rows(rows.iloc[[end]])[0]
+    row = frame_to_text_rows(rows.iloc[[end]])[0]
     label = _first_nonempty_cell(row)
     if label.casefold().strip(" :*") in _TOTAL_LABELS:
         return int((rows.iloc[:, row.index(label)].astype(str).str.strip() == label).sum()) == 1
@@ -294,7 +294,7 @@ def _is_grand_total_row(rows: Any, end: int, decimal: str) -> bool:
         return False
     for index in np.flatnonzero(row):
         for decimal_mark in decimal or ".,":
-            values = parse_floats_or_nan(_frame_to_text_rows(rows.iloc[:, [index]].T)[0], decimal_mark)
+            values = parse_floats_or_nan(frame_to_text_rows(rows.iloc[:, [index]].T)[0], decimal_mark)
             if values[end] and np.isclose(np.nansum(values), 2 * values[end]):
                 return True
     return False

@@ -22,9 +22,9 @@ def read_table(path: str | PathLike[str], *, table: str = "", **how: Any) -> Tab
     Text files may be compressed as .zip, .gz or .bz2. Detects the format by the content, not by the file's name.
     ``table``: the table of a SQLite file or the sheet of a workbook, if there are several. ``how``: sheet_name, or
     options of ``pandas.read_csv``: encoding, sep, decimal, thousands, na_values, dayfirst and dtype. Options that are
-    not given are detected. Skips rows that are not data, with a warning: a survey's extra header rows, units, totals,
-    subtotals, comments, notes and legends. Refuses more than 1 GiB of text or 200 million cells. Raises ConfigError,
-    UsageError, HostError.
+    not given are detected. Skips rows that are not data, with a warning: repeated headers, a survey's extra header
+    rows, units, totals, subtotals, comments, notes and legends. Refuses more than 1 GiB of text or 200 million cells.
+    Raises ConfigError, UsageError, HostError.
     """
     unknown = next((name for name in how if name not in _SUPPORTED_OPTIONS), None)
     if unknown is not None:

@@ -136,7 +136,8 @@ def _header_index_after_metadata(rows: list[list[str]], header_index: int) -> in
         return header_index
     has_properties = any(NUMERIC_CELL_PATTERN.fullmatch(cell) for index in above[:-1] for cell in rows[index])
     are_names = all(re.match(r"(?!(na|nan|null|none)$)[^\W\d]", cell, re.IGNORECASE) for cell in rows[above[-1]])
-    return above[-1] if above[-1] < filled[-1] and has_properties and are_names else header_index
+    is_wide_enough = above[-1] < filled[-1] and not any(rows[filled[len(above)]][len(rows[above[-1]]) :])
+    return above[-1] if is_wide_enough and has_properties and are_names else header_index
 
 
 def _resembles_data(row: list[str], below: list[list[str]]) -> bool:
