@@ -216,3 +216,31 @@ def test_streams_without_a_seed_yield_each_sample_once(runner: Runner) -> None:
     assert ended.code == 0, ended.err
     assert json.loads((runner.cwd / "counts.json").read_text()) == [[1], [1], [1], [1], [2]]
     assert "different batches" not in ended.out + ended.err
+
+
+SUBCLASS = """
+import datasets, torch, paceline
+
+class Negated(datasets.IterableDataset):
+    def __iter__(self):
+        return (-row["x"] for row in super().__iter__())
+
+rows = datasets.Dataset.from_dict({"x": range(40)}).to_iterable_dataset(8)
+run = paceline.init()
+weight = torch.nn.Parameter(torch.zeros(1))
+optimizer = run.wrap(torch.optim.SGD([weight], lr=0.1))
+for numbers in run.wrap(torch.utils.data.DataLoader(Negated(rows._ex_iterable), 5)):
+    weight.sum().backward()
+    optimizer.step()
+    with open(f"numbers-{run.rank}", "a") as file:
+        print(*numbers.tolist(), file=file)
+"""
+
+
+@slow
+def test_subclass_of_hugging_face_stream_keeps_its_iteration(runner: Runner) -> None:
+    pytest.importorskip("datasets", reason="datasets is not installed (make ci installs it)")
+    ended = runner.run(SUBCLASS, "--workers", "2")
+    numbers = [int(word) for path in runner.cwd.glob("numbers-*") for word in path.read_text().split()]
+    assert sorted(numbers) == [*range(-39, 1)], ended.err
+    assert "an __iter__ of its own" in ended.out + ended.err

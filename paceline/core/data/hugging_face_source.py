@@ -31,7 +31,19 @@ _METHOD_BY_CLASS = {
 class HuggingFaceSource(ShardSource):
     may_divide_by_process = False
 
+    @property
+    def num_shards(self) -> int:
+        return super().num_shards if hasattr(self.dataset, "_ex_iterable") else 0  # a subclass may skip ``__init__``
+
+    @property
+    def has_own_iteration(self) -> bool:
+        methods = ("__iter__", "_iter_pytorch", "_prepare_ex_iterable_for_iteration")
+        return self._overrides_any(sys.modules["datasets"].IterableDataset, methods)
+
     def stages(self) -> Iterable[Stage]:
+        if not hasattr(self.dataset, "_ex_iterable"):
+            yield Stage(StageScope.STREAM, "an __iter__ of its own")
+            return
         if self.dataset._distributed is not None:
             yield Stage(StageScope.STREAM, "split_dataset_by_node")
         for step in _iter_steps(self.dataset._ex_iterable):
@@ -103,7 +115,7 @@ def is_hugging_face_stream(dataset: Any) -> bool:
 
 def has_filter_in_threads(dataset: Any) -> bool:
     """True if ``shuffle`` or ``interleave_datasets`` would call a filter from several threads, in any order."""
-    steps = _iter_steps(dataset._ex_iterable)
+    steps = _iter_steps(getattr(dataset, "_ex_iterable", None))
     threaded = (step for step in steps if type(step).__name__ == _INTERLEAVING or "Cycling" in type(step).__name__)
     return any(type(inner).__name__ == "FilteredExamplesIterable" for step in threaded for inner in _iter_steps(step))
 

@@ -73,6 +73,15 @@ class ShardSource:
     def num_shards(self) -> int:
         return int(self.dataset.num_shards)
 
+    @property
+    def has_own_iteration(self) -> bool:
+        """True if a subclass overrides a method of its library that ``open_group`` would not call. Such a stream is
+        read whole, unless a checkpoint has begun its epoch by shard."""
+        return False
+
+    def _overrides_any(self, base: type, methods: Iterable[str]) -> bool:
+        return any(getattr(type(self.dataset), name, None) is not getattr(base, name, None) for name in methods)
+
     def stages(self) -> Iterable[Stage]:
         """Returns the stages that ``open_group`` runs."""
         return ()

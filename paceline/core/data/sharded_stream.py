@@ -71,6 +71,12 @@ def cannot_divide_error(loader_id: int, rank: int) -> ConfigError:
 def by_shard_note(loader_id: int, source: ShardSource) -> tuple[str, str]:
     """Returns the kind and the text of the notice that says how the workers divide the shards."""
     scope, name = source.widest_stage
+    if source.has_own_iteration:
+        return "alarm", format_warning(
+            f"loader {loader_id} is read without the iteration that {type(source.dataset).__name__} defines",
+            why="the checkpoint has divided this stream by shard",
+            fix="start a new run if that class changes the samples",
+        )
     if scope and source.is_ungrouped:
         return "alarm", format_warning(
             f"loader {loader_id} runs {name} once for each shard, which may change its samples and their order",
@@ -87,6 +93,8 @@ def read_whole_note(loader_id: int, source: ShardSource, reason: str, job: Job) 
     ``read_whole_reason``."""
     if job.workers == 1 or job.data != "shared":
         return ""
+    if source.has_own_iteration:
+        reason = reason or "it uses an __iter__ of its own"
     has_too_few = source.num_shards < job.workers
     reason = reason or ("it has fewer shards than there are workers" if has_too_few else "the resumed epoch began so")
     return f"note: each worker reads all of loader {loader_id}, and keeps its share, since {reason}"

@@ -1,8 +1,9 @@
-"""Divides a WebDataset. Checked against webdataset 1.0.2, which is not imported here."""
+"""Divides a WebDataset. Checked against webdataset 0.2.86 and 1.0.2, which is not imported here."""
 
 from __future__ import annotations
 
 import inspect
+import random
 import sys
 from collections.abc import Iterable
 from functools import partial
@@ -46,6 +47,10 @@ class WebDatasetSource(ShardSource):
     @property
     def num_shards(self) -> int:
         return len(getattr(self.dataset.pipeline[0], "urls", ()))
+
+    @property
+    def has_own_iteration(self) -> bool:
+        return self._overrides_any(sys.modules["webdataset"].DataPipeline, ("iterator", "iterator1", "invoke"))
 
     def stages(self) -> Iterable[Stage]:
         if self.dataset.repetitions != 1:
@@ -114,5 +119,7 @@ def _stage_of(stage: Any) -> Stage:
 def _seeded(stage: Any, seed: int) -> Any:
     """Makes a shuffle repeatable. WebDataset seeds it from the clock, or from a count of its runs."""
     if (name := stage_name(stage)) == "_shuffle":
-        return type(stage)(stage.f, *stage.args[:2], **stage.kw | {"rng": None, "seed": seed})
+        # Version 0.2.86 has no ``seed``. The stage may run once for each file, and each run needs a new generator.
+        options = {key: value for key, value in stage.kw.items() if key not in ("rng", "seed")}
+        return lambda samples: stage.f(samples, *stage.args[:2], **options, rng=random.Random(seed))
     return type(stage)(stage.bufsize, stage.initial, seed) if name == "detshuffle" else stage

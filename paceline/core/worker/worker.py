@@ -168,7 +168,8 @@ class Worker:
         if (source := sharded_stream.shard_source_of_loader(loader)) is None:
             return self.runtime_for_collective.add_loader(loader, 0), None
         reason = sharded_stream.read_whole_reason(loader, source, self.job)
-        index = self.runtime_for_collective.add_loader(loader, 0 if reason else source.num_shards)
+        num_shards = 1 if source.has_own_iteration else source.num_shards  # one shard is too few to divide
+        index = self.runtime_for_collective.add_loader(loader, 0 if reason else num_shards)
         reading = self.runtime.loop_calls.stream_reading(index)
         if reading == READ_BY_UNGROUPED_SHARD:
             source = sharded_stream.shard_source_of_loader(loader, is_ungrouped=True)

@@ -226,6 +226,41 @@ def test_stages_that_need_the_whole_stream_are_named(tars: list[str]) -> None:
 
 
 @pytest.mark.slow
+def test_subclass_with_own_iteration_is_recognized(tars: list[str]) -> None:
+    class Negated(library("datasets").IterableDataset):
+        def __iter__(self):
+            return ({"x": -row["x"]} for row in super().__iter__())
+
+    class Uninitialized(Negated):
+        def __init__(self): ...
+
+    class Unchanged(library("datasets").IterableDataset): ...
+
+    class Doubled(library("webdataset").WebDataset):
+        def iterator(self):
+            return repeat_each(super().iterator())
+
+    steps = open_rows()._ex_iterable
+    for stream in (Negated(steps), Uninitialized(), Doubled(tars, shardshuffle=False)):
+        make_streams_repeatable(stream)
+        assert shard_source_of_loader(stream).has_own_iteration
+    assert reason_of(Uninitialized()) == "it uses an __iter__ of its own"
+    assert not shard_source_of_loader(Unchanged(steps)).has_own_iteration
+
+
+@pytest.mark.slow
+def test_webdataset_shuffle_without_seed_parameter_gives_same_order(tars: list[str]) -> None:
+    filters = library("webdataset").filters
+
+    def _shuffle(data, bufsize=1000, initial=100, rng=None, handler=None):  # the signature in version 0.2.86
+        return filters._shuffle(data, bufsize, initial, rng)
+
+    _shuffle.__module__ = filters.__name__
+    old = read_on_workers(open_tars(tars).compose(filters.pipelinefilter(_shuffle)(9)), 2)
+    assert old == read_on_workers(open_tars(tars).shuffle(9), 2)
+
+
+@pytest.mark.slow
 def test_resampled_stream_within_other_streams_is_the_same_on_all_workers(tars: list[str]) -> None:
     loader = DataLoader(torch.utils.data.ChainDataset([open_tars(tars, resampled=True).shuffle(20)]), None)
     make_streams_repeatable(loader)
