@@ -212,6 +212,7 @@ def _calls() -> list[Any]:
     proxy.wait_for_store(0)
     proxy.probe_link(8)
     proxy.all_gather(3)
+    proxy.share_secrets(0, b"{}")
     proxy.run_chunk_round(1, GradientRange(8, 16, "float32"), GradientRange(0, 8, "float32"))
     proxy.send_chunk_sum(GradientRange(0, 8, "float32"))
     proxy.last_chunked_call_id()

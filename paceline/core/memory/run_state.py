@@ -20,6 +20,7 @@ from paceline.core.memory.atomics import atomic_view
 from paceline.core.memory.evaluation_table import EvaluationTable
 from paceline.core.memory.journal import JOURNAL_WORDS, JournaledArray, UndoJournal
 from paceline.core.memory.participants import ParticipantTracker, TrackedRunState
+from paceline.core.memory.secret_log import SECRET_LOG_WORDS
 from paceline.core.memory.sharding_state import NUM_STORED_EPOCHS, ShardingState, num_join_words, num_shard_owner_words
 from paceline.core.memory.stop_stats import STOP_STATS_WORDS, EarlyStoppingStats
 from paceline.core.memory.worker_records import WorkerRecords, words_needed
@@ -219,6 +220,7 @@ class RunState(TrackedRunState):
     # One futex counter per process; incrementing it wakes everyone who is waiting for that process.
     _futex_counters = _shared_array_field(lambda workers, servers: (workers + servers + 1) * _CACHE_LINE_WORDS)
 
+    secret_log_words = _shared_array_field(SECRET_LOG_WORDS)
     _worker_record_words = _shared_array_field(lambda workers, _: words_needed(workers))
     _evaluation_words = _shared_array_field(lambda workers, _: EvaluationTable.words_needed(workers))
     _early_stopping_words = _journaled_array_field(STOP_STATS_WORDS)

@@ -14,6 +14,7 @@ from typing import NoReturn, Protocol
 
 from paceline.core.epochs.worker_components import WorkerComponents
 from paceline.core.exchange.lockstep_synchronizer import LockstepSynchronizer
+from paceline.core.memory.secret_log import SecretLog
 from paceline.core.variables import variable_files
 from paceline.core.worker.chunked_allreduce import ChunkedAllReduce, SharedChunkedAllReduce
 from paceline.core.worker.runtime_steps import RuntimeSteps
@@ -32,6 +33,10 @@ class LockstepCalls(Protocol):
     def all_gather(self, call_id: int, data: bytes) -> list[bytes]:
         """Returns each rank's ``data``; waits for the replacements of dead ranks. If this rank's dead predecessor had
         already entered the call, the predecessor's data is used. Raises RankGoneError, HostError."""
+
+    def share_secrets(self, index: int, data: bytes) -> bytes:
+        """Returns the ``data`` of rank 0's call number ``index``, and waits for it. The data stays in memory until the
+        launcher ends: a replacement gets the same, and a resumed rank 0 must call again. Raises ConfigError."""
 
     def replace_history(self, data: bytes) -> None:
         """Stores this rank's history, which checkpoints include and ``load_variables`` returns. Raises HostError."""
@@ -99,6 +104,18 @@ class LockstepRuntime:
             self.stop_without_rank(error)
         except OSError as error:
             raise self._storage_error(error) from None
+
+    def share_secrets(self, index: int, data: bytes) -> bytes:
+        run_state = self._run_state
+        log = SecretLog(run_state.secret_log_words)
+        if self._rank == 0 and len(log) == index:
+            log.append(data)
+            run_state.notify(self._rank)
+        try:
+            run_state.wait_until(lambda: check_all_arrived(index + 1, [len(log)] * run_state.rank_limit, run_state))
+        except RankGoneError as error:
+            self.stop_without_rank(error)
+        return log.read(index)
 
     def stop_without_rank(self, error: RankGoneError) -> NoReturn:
         """Raises ``error``. If the run is being stopped, saves the last step and raises KeyboardInterrupt instead."""

@@ -313,6 +313,9 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
         for rank, part in enumerate(self._runtime.lockstep_calls.all_gather(call_id, data)):
             send_tensor(self._channel.link, f"{LOCKSTEP_TENSOR_NAME}/{rank}", bytes_to_tensor(part))
 
+    def share_secrets(self, index: int, data: bytes) -> bytes:
+        return self._runtime.lockstep_calls.share_secrets(index, data)
+
     def run_chunk_round(self, number: int, chunk: GradientRange | None, previous: GradientRange | None) -> None:
         def write(values: torch.Tensor) -> None:
             values.copy_(self._channel.inbox.take(CHUNK_TENSOR_NAMES[number % 2], values.dtype, values.shape))

@@ -29,6 +29,7 @@ class RemoteLockstepCalls:
         self._optimizers = dist_optimizers
         self._client = rpc_client
         self.allreduce = RemoteChunkedAllReduce(rpc_client)
+        self.share_secrets = rpc_client.proxy.share_secrets
         self.count_pushed_steps = rpc_client.proxy.count_pushed_steps
         self.join_after_replay = rpc_client.proxy.join_after_replay
         self.count_checkpoint_steps = rpc_client.proxy.count_checkpoint_steps

@@ -308,6 +308,8 @@ class ProxyCalls(ProxyNotifications, Protocol):
 
     def all_gather(self, call_id: NonNegativeInt) -> None: ...
 
+    def share_secrets(self, index: NonNegativeInt, data: bytes) -> bytes: ...
+
     def run_chunk_round(
         self, number: NonNegativeInt, chunk: GradientRange | None, previous: GradientRange | None
     ) -> None:
