@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import dataclasses
 import itertools
+import os
 import re
 import weakref
 import zlib
@@ -50,6 +51,7 @@ from paceline.extensions.ddp.history import ScriptSnapshot, split_state
 from paceline.extensions.ddp.libraries import is_library_machinery
 from paceline.extensions.ddp.loader_positions import LoaderPosition, LoaderTracker, TrackedBatches
 from paceline.extensions.ddp.script_position import ScriptPosition, find_script_position, is_suspended_in_script
+from paceline.extensions.ddp.secret_values import may_be_secret
 
 # A pseudo-scope for the objects that training changes, even if no variable of the script refers to them.
 _TRAINING_SCOPE = "(training)"
@@ -293,7 +295,7 @@ def _other_position_error() -> ConfigError:
 
 def texts_with_digits() -> dict[str, str]:
     """Returns the script's strings and paths that may contain a timestamp or a random name. Also searches config
-    objects."""
+    objects. Leaves out secrets, since the history stores the result."""
     texts = {}
     for scope in user_scopes_on_stack().values():
         for name, value in scope.read_variables().items():
@@ -301,8 +303,8 @@ def texts_with_digits() -> dict[str, str]:
             members = getattr(value, "__dict__", {}) if is_settings else {}
             for label, each in {name: value, **{f"{name}.{key}": members[key] for key in members}}.items():
                 if isinstance(each, str | PurePath) and len(text := str(each)) < 500 and re.search(r"\d{4}", text):
-                    texts[label] = ascii(text)
-    return texts
+                    texts[label] = text
+    return {label: ascii(text) for label, text in texts.items() if not may_be_secret(label, text, os.environ)}
 
 
 def _as_object(attributes: dict[str, Any]) -> argparse.Namespace:
