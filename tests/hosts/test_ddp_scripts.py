@@ -121,3 +121,12 @@ def test_moving_average_survives_ctrl_c_on_two_hosts(
         resumed = runner.start_in(hosts[0].exec_prefix, "-m", "paceline", "resume", PATH=path).end()
     assert (resumed.code, "warning:" in resumed.err) == (0, False), resumed.err
     assert read_outcome(runner.cwd).ranks == pytest.approx([snippets.RIGHT_MOVING_AVERAGE] * 2)
+
+
+def test_spawned_rank_on_other_host_gets_secrets_and_path(runner: Runner, run_on_hosts: RunOnHosts) -> None:
+    faults = "1:before_step:9"
+    copy_script_with_faults(runner, "spawned_state.py", faults)
+    assert_finished(run_on_hosts("spawned_state.py"), faults)
+    local, remote = ((runner.cwd / f"seen-1-{rank}.json").read_text() for rank in range(2))
+    assert local == remote
+    assert "Bearer hidden1234-1" in remote

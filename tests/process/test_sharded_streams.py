@@ -238,7 +238,7 @@ for numbers in run.wrap(torch.utils.data.DataLoader(Negated(rows._ex_iterable), 
 
 
 @slow
-def test_subclass_of_hugging_face_stream_keeps_its_iteration(runner: Runner) -> None:
+def test_subclass_of_hugging_face_stream_yields_changed_rows(runner: Runner) -> None:
     pytest.importorskip("datasets", reason="datasets is not installed (make ci installs it)")
     ended = runner.run(SUBCLASS, "--workers", "2")
     numbers = [int(word) for path in runner.cwd.glob("numbers-*") for word in path.read_text().split()]

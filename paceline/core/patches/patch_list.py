@@ -364,6 +364,11 @@ SPAWNED_RANKS = Patch(
     why="the workers are the ranks of mp.spawn; a script that makes a process group without it runs in all workers; "
     "ranks that mp.Process starts are refused",
 )
+IMPORTED_SETTINGS = Patch(
+    "importlib._bootstrap:_load_unlocked",
+    when="in scripts with mp.spawn",
+    why="a rank starts without the parent's loggers and torch flags, but keeps those that a library's import has set",
+)
 REFUSED_STRATEGIES = Patch(
     *_in_each("torch.distributed.fsdp", "FullyShardedDataParallel.__init__ fully_shard"),
     "torch.distributed.optim:ZeroRedundancyOptimizer.__init__",

@@ -11,13 +11,12 @@ from __future__ import annotations
 
 import os
 import re
-import runpy
 import shlex
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from multiprocessing.process import BaseProcess
-from types import FunctionType, ModuleType
+from types import FunctionType
 from typing import Any, Literal, NoReturn
 
 import msgspec
@@ -29,15 +28,17 @@ from paceline.core.patches import patch_list
 from paceline.core.process.entrypoint import MODULE_FLAG
 from paceline.core.process.main_module import run_as_main, script_import_directory
 from paceline.core.process.script_children import exit_forks_at_end
-from paceline.core.process.user_traceback import is_user_file, is_user_module
+from paceline.core.process.user_traceback import is_user_file
 from paceline.core.variables.rng_states import global_rng_states, global_rngs, set_rng_state
 from paceline.errors import ConfigError, UsageError, format_names, format_warning
 from paceline.extensions.ddp.ddp_worker import DdpWorker
+from paceline.extensions.ddp.inherited_state import InheritedState
+from paceline.extensions.ddp.process_settings import ProcessSettings
 from paceline.extensions.ddp.refusals import refuse, torchrun_command
+from paceline.extensions.ddp.script_imports import ScriptImporter
 from paceline.extensions.ddp.script_snapshots import texts_with_digits
 from paceline.extensions.ddp.spawn_arguments import UnsupportedValueError, decode_value, encode_value
 
-_SECRET_NAME_PATTERN = re.compile(r"KEY|TOKEN|SECRET|PASSWORD", re.IGNORECASE)
 _PORT_PATTERN = re.compile(r"[':]\d{4,5}'$")
 
 
@@ -47,7 +48,7 @@ class _Order(msgspec.Struct, frozen=True):
 
     action: Literal["call", "run_script", "exit"]
     call: Any = None  # the encoded function and arguments
-    variables: dict[str, str] = {}  # the environment variables that the script has set
+    variables: dict[str, str] = {}  # the environment variables that the script has set, without secrets
     directory: str = "."  # the working directory that the script has changed to
 
 
@@ -59,15 +60,19 @@ class SpawnRunner:
         self._script = script
         self._args = args
         self._python_command = shlex.join(["python", script, *args])
-        self._first_variables = dict(os.environ)
-        self._first_directory = os.getcwd()
-        self._import_directory = script_import_directory(script)
+        path = [script_import_directory(script), *(entry or os.getcwd() for entry in sys.path)]
+        share_secrets = worker.runtime.lockstep_calls.share_secrets
+        self._inherited = InheritedState(path, [*args[script == MODULE_FLAG :]], share_secrets)
+        self._importer = ScriptImporter(path, worker.runtime.show_notice)
+        self._settings = ProcessSettings(self._importer.is_script_file)
         self._are_others_waiting = worker.job.script_kind == "spawn"
         self._has_spawned = False
         patch_list.SPAWNED_RANKS.replace("start_processes", self._start_processes)
         patch_list.SPAWNED_RANKS.wrap("BaseProcess.start", self._start_unless_rank)
 
     def run(self) -> None:
+        if self._are_others_waiting:
+            self._settings.watch_imports()
         if self._are_others_waiting and self._worker.rank:
             self._follow_orders()
             return
@@ -83,11 +88,10 @@ class SpawnRunner:
 
     def _follow_orders(self) -> None:
         while (order := self._broadcast_order(None)).action == "call":
-            if not self._has_spawned:
-                sys.path.insert(0, self._import_directory)
-                patch_list.SCRIPT_ARGUMENTS.replace("argv", [self._script, *self._args[self._script == MODULE_FLAG :]])
+            self._inherited.receive()
             self._run_spawned_rank(order)
         self._are_others_waiting = False
+        self._settings.stop_watching_imports()
         if order.action == "run_script":
             run_as_main(self._script, self._args)
 
@@ -104,6 +108,7 @@ class SpawnRunner:
     def _release_others(self) -> None:
         if self._are_others_waiting:
             self._are_others_waiting = False
+            self._settings.stop_watching_imports()
             self._broadcast_order(_Order("exit" if self._has_spawned else "run_script"))
 
     def _before_process_group(self, update: Callable[[Any], None], group: Any) -> None:
@@ -132,15 +137,10 @@ class SpawnRunner:
         except UnsupportedValueError as error:
             why = "the ranks get only data and the script's own functions; make other objects in the spawned function"
             self._refuse(f"mp.spawn with {error} among its arguments", why)
-        variables = {
-            name: value
-            for name, value in os.environ.items()
-            # Leave out secrets, since checkpoints store these variables.
-            if self._first_variables.get(name) != value and not _SECRET_NAME_PATTERN.search(name)
-        }
+        variables = self._inherited.send()
         self._warn_if_texts_changed()
         order = self._broadcast_order(
-            _Order("call", call, variables, os.path.relpath(os.getcwd(), self._first_directory))
+            _Order("call", call, variables, os.path.relpath(os.getcwd(), self._inherited.first_directory))
         )
         self._run_spawned_rank(order)
 
@@ -216,45 +216,26 @@ class SpawnRunner:
 
     @contextmanager
     def _like_new_process(self, order: _Order) -> Iterator[None]:
-        """Imitates a new process: the block runs with fresh user modules, RNG seeds and default dtype. The old ones are
-        restored afterwards."""
-        modules = self._remove_script_modules()
+        """Imitates a spawned process: the block runs with new user modules, seeds and settings, and with the state that
+        a child inherits. Its changes to these are undone afterwards."""
         rng_states = global_rng_states()
-        dtype = torch.get_default_dtype()
-        directory = os.getcwd()
-        os.environ.update(order.variables)
-        os.chdir(os.path.join(self._first_directory, order.directory))
-        seed_all(self._worker.job.seed + self._worker.rank)
-        torch.set_default_dtype(torch.float32)
-        try:
-            yield
-        finally:
-            self._remove_script_modules()
-            sys.modules.update(modules)
-            torch.set_default_dtype(dtype)
-            os.chdir(directory)
-            for generator, state in zip(global_rngs(), rng_states, strict=False):
-                set_rng_state(generator, state)
-
-    def _remove_script_modules(self) -> dict[str, ModuleType]:
-        """Removes the modules in the script's directory from ``sys.modules``. Returns them and the main module."""
-        files = {name: str(getattr(module, "__dict__", {}).get("__file__")) for name, module in [*sys.modules.items()]}
-        names = [
-            name
-            for name, file in files.items()
-            if name != "__main__" and file.startswith(self._import_directory + os.sep) and file.endswith(".py")
-        ]
-        own = {name: sys.modules.pop(name) for name in names if is_user_module(name)}
-        return own | {"__main__": sys.modules["__main__"]}
+        with (
+            self._settings.reset(),
+            self._inherited.apply(order.variables, order.directory),
+            self._importer.hide_script_modules(),
+        ):
+            seed_all(self._worker.job.seed + self._worker.rank)
+            try:
+                yield
+            finally:
+                for generator, state in zip(global_rngs(), rng_states, strict=False):
+                    set_rng_state(generator, state)
 
     def _import_script(self) -> None:
         if self._script == MODULE_FLAG:
-            variables = runpy.run_module(self._args[0], run_name="__mp_main__", alter_sys=True)
+            self._importer.import_module(self._args[0])
         else:
-            variables = runpy.run_path(os.path.join(self._first_directory, self._script), run_name="__mp_main__")
-        main = ModuleType("__mp_main__")
-        vars(main).update(variables)
-        sys.modules.update(__main__=main, __mp_main__=main)
+            self._importer.import_file(os.path.join(self._inherited.first_directory, self._script))
 
 
 def _may_make_process_group(values: Sequence[object]) -> bool:
