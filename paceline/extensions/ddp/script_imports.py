@@ -32,7 +32,7 @@ class ScriptImporter:
         self._show_warning = show_warning
         self._first_modules = dict(sys.modules)
         self._earlier_modules: dict[str, ModuleType] = {}
-        self._has_warned = False
+        self._reported_error_types = set[type[Exception]]()
 
     def is_script_file(self, file: str) -> bool:
         """True for the user's source files below the script's directory, or one that it has added to ``sys.path``."""
@@ -130,8 +130,8 @@ class ScriptImporter:
         return True
 
     def _warn(self, error: Exception, part: str) -> None:
-        if not self._has_warned:
-            self._has_warned = True
+        if type(error) not in self._reported_error_types:
+            self._reported_error_types.add(type(error))
             text = format_warning(
                 f"{format_user_error_location(error)} raises {type(error).__name__} when it runs again, so a rank of "
                 f"mp.spawn keeps the earlier result of {part}, with any changes since",
