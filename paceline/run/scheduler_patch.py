@@ -11,6 +11,7 @@ from typing import Any
 from weakref import WeakKeyDictionary, WeakSet, ref
 
 from torch import nn, optim
+from torch._compile import _disable_dynamo  # this import does not load torch's compiler
 from torch.optim.lr_scheduler import LRScheduler, OneCycleLR
 from torch.optim.swa_utils import AveragedModel
 
@@ -39,6 +40,7 @@ def patch_scheduler_step(scheduler: LRScheduler, worker: Worker) -> None:
             original_step(*args, **kwargs)
 
     @wraps(original_step)
+    @_disable_dynamo
     def step(*args: Any, **kwargs: Any) -> None:
         if args or kwargs or not leased_schedules.on_scheduler_step(scheduler):
             step_unless_ended(*args, **kwargs)

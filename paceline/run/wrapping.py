@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 from torch import nn, optim
+from torch._compile import _disable_dynamo  # this import does not load torch's compiler
 
 from paceline.core.advice.gradient_norms import GradientNormMeter
 from paceline.core.advice.lr_range_test import LrRangeTest
@@ -148,6 +149,7 @@ class WrappedOptimizer:
         optimizer = self._optimizer
 
         @wraps(self._original_step)
+        @_disable_dynamo  # torch.compile cannot trace shared memory and the waits for other workers
         def step(closure: Callable[[], Any] | None = None) -> Any:
             loss = None
             if closure is not None:
@@ -184,8 +186,8 @@ class WrappedOptimizer:
             unsharded_step.strip_hyperparams_from_state(saved["param_groups"], saved["state"], into_groups=True)
 
         def load(_: Any) -> None:
-            states = [optimizer.state.get(parameter, {}) for parameter in self.dist_optimizer.parameters]
-            unsharded_step.invalidate_stored_hyperparams(states, self.dist_optimizer.spec.state_items)
+            items = self.dist_optimizer.spec.state_items
+            unsharded_step.invalidate_stored_hyperparams(optimizer, self.dist_optimizer.parameters, items)
 
         optimizer.register_state_dict_post_hook(save)
         optimizer.register_load_state_dict_post_hook(load)
@@ -214,6 +216,7 @@ class WrappedOptimizer:
         original_zero_grad = optimizer.zero_grad
 
         @wraps(original_zero_grad)
+        @_disable_dynamo
         def zero_grad(*args: Any, **kwargs: Any) -> None:
             original_zero_grad(*args, **kwargs)
             self._worker.zero_grad_tracker.on_zero_grad(self._optimizer_index)

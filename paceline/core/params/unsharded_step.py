@@ -6,20 +6,22 @@ therefore kept in shared memory (core/params/optimizer_state.py), with the state
 
     group.d     the value after the last step
     group.d=    the script's value before that step; if the script has set a new value since, that one is used
+    group.f?    a flag (None, False or True) as a code; 0 unless a step has changed the script's value
+    none.k      in any parameter's state: its item ``k`` is None
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from functools import cache, partial
+from functools import cache
 from typing import Any
 
 import msgspec
 import torch
 from torch import optim
 
-from paceline.core.params import optimizer_probe, optimizers
+from paceline.core.params import optimizer_probe, optimizers, step_collectives
 from paceline.core.params.default_device import cpu_as_default_device
 from paceline.core.params.flat_layout import DTYPES_BY_NAME, FlatLayout, ParameterEntry
 from paceline.core.params.optimizers import OptimizerFromGroups, OptimizerStateItem, ParamGroup
@@ -27,6 +29,11 @@ from paceline.errors import ConfigError
 
 _GROUP_PREFIX = "group."
 _USER_VALUE_SUFFIX = "="
+_FLAG_SUFFIX = "?"
+_FLAG_BY_CODE = {1.0: None, 2.0: False, 3.0: True}
+_NONE_PREFIX = "none."
+# Stored as the script's value of a tensor that is no hyper-parameter, such as the step count of torch-optimi 0.3.
+_ANY_USER_VALUE = -math.inf
 # State key: 1 if the parameter has no optimizer state of its own, only stored copies of ``param_groups`` values.
 _ONLY_GROUP_VALUES_KEY = "group"
 _NUM_TRIAL_STEPS = 4
@@ -54,35 +61,57 @@ def describe_custom_optimizer_state(
     """Runs trial steps to find out which state a custom optimizer keeps, including numbers that it changes in
     ``param_groups``. Raises ConfigError if workers cannot share that state.
     """
-    make_optimizer = partial(clone_unsharded, source, optimizer_class)
-    first_param_by_group = {entry.group_index: index for index, entry in reversed(list(enumerate(layout.entries)))}
-    all_items: list[OptimizerStateItem] = []
     try:
-        groups = _groups_in_train_mode(groups, source, optimizer_class)
-        for index, entry in enumerate(layout.entries):
-            items = optimizer_probe.probe_state_items(
-                entry, groups[entry.group_index], make_optimizer, elementwise=False
-            )
-            items += optimizer_probe.describe_param_state(existing[index], entry.shape)
-            if index == first_param_by_group[entry.group_index]:
-                items.append(OptimizerStateItem(index, _ONLY_GROUP_VALUES_KEY, "float", "float64", ()))
-            else:
-                items = [item for item in items if not item.key.startswith(_GROUP_PREFIX)]
-            all_items += [
-                msgspec.structs.replace(item, param_index=index)
-                for item in {unique_item.key: unique_item for unique_item in items}.values()
-            ]
-        keys = frozenset(item.key for item in all_items)
-        if not _can_resume_from_state_keys(
-            layout, groups, make_optimizer, keys, partial(optimizers.clone_optimizer, source, optimizer_class)
-        ):
-            raise ConfigError(f"{optimizer_class.__name__} has state that workers cannot share")
+        with step_collectives.refuse_in_trial(optimizer_class.__name__):
+            return _probe_state(layout, groups, source, optimizer_class, existing)
     except ConfigError as error:
+        if error.fix:
+            raise
         raise ConfigError(error.what, why=_WHY, fix=_FIX) from None
     except Exception as error:  # the user's class may raise anything
         what = f"{optimizer_class.__name__} does not work with shared memory: {type(error).__name__}: {error}"
         raise ConfigError(what, why=_WHY, fix=_FIX) from error
+
+
+def _probe_state(
+    layout: FlatLayout,
+    groups: list[ParamGroup],
+    source: Mapping[str, Any],
+    optimizer_class: type,
+    existing: Sequence[Mapping[str, Any]],
+) -> tuple[OptimizerStateItem, ...]:
+    def make_optimizer(trial_groups: list[ParamGroup]) -> optim.Optimizer:
+        return clone_unsharded(source, optimizer_class, _with_cloned_tensors(trial_groups))
+
+    def make_plain(trial_groups: list[ParamGroup]) -> optim.Optimizer:
+        return optimizers.clone_optimizer(source, optimizer_class, _with_cloned_tensors(trial_groups))
+
+    first_param_by_group = {entry.group_index: index for index, entry in reversed(list(enumerate(layout.entries)))}
+    all_items: list[OptimizerStateItem] = []
+    groups = _groups_in_train_mode(groups, source, optimizer_class)
+    for index, entry in enumerate(layout.entries):
+        items = optimizer_probe.probe_state_items(entry, groups[entry.group_index], make_optimizer, elementwise=False)
+        items += optimizer_probe.describe_param_state(existing[index], entry.shape)
+        if index == first_param_by_group[entry.group_index]:
+            items.append(OptimizerStateItem(index, _ONLY_GROUP_VALUES_KEY, "float", "float64", ()))
+        else:
+            items = [item for item in items if not item.key.startswith(_GROUP_PREFIX)]
+        all_items += [
+            msgspec.structs.replace(item, param_index=index)
+            for item in {unique_item.key: unique_item for unique_item in items}.values()
+        ]
+    keys = frozenset(item.key for item in all_items)
+    if not _can_resume_from_state_keys(layout, groups, make_optimizer, keys, make_plain):
+        raise ConfigError(f"{optimizer_class.__name__} has state that workers cannot share")
     return tuple(all_items)
+
+
+def _with_cloned_tensors(groups: list[ParamGroup]) -> list[ParamGroup]:
+    """Keeps a trial step from changing a tensor in the script's groups, such as a step count that was loaded."""
+    return [
+        {key: value.clone() if isinstance(value, torch.Tensor) else value for key, value in group.items()}
+        for group in groups
+    ]
 
 
 def first_param_index_per_group(items: Sequence[OptimizerStateItem]) -> list[int]:
@@ -111,18 +140,29 @@ def strip_hyperparams_from_state(
     """
     for group in groups:
         for tensor in group["params"]:
+            _restore_none_items(states.get(tensor, {}))
             group_values = _pop_stored_hyperparams(states, tensor)
             if into_groups:
                 _restore_group_hyperparams(group, group_values)
 
 
-def invalidate_stored_hyperparams(states: Sequence[dict[str, Any]], items: Sequence[OptimizerStateItem]) -> None:
+def invalidate_stored_hyperparams(
+    optimizer: optim.Optimizer, parameters: Sequence[torch.Tensor], items: Sequence[OptimizerStateItem]
+) -> None:
     """Makes the next step use the hyper-parameters just loaded into ``param_groups``, by invalidating their older
-    copies in ``states``, the optimizer state of each parameter.
+    copies in the state of ``parameters``. Stores loaded tensors there, since only plain values reach other processes.
     """
+    group_by_param = {parameter: group for group in optimizer.param_groups for parameter in group["params"]}
     for item in items:
-        if item.key.startswith(_GROUP_PREFIX) and item.key.endswith(_USER_VALUE_SUFFIX) and states[item.param_index]:
-            states[item.param_index][item.key] = math.inf
+        parameter = parameters[item.param_index]
+        state = optimizer.state.get(parameter)
+        if state and item.key.startswith(_GROUP_PREFIX) and not item.key.endswith(_USER_VALUE_SUFFIX):
+            state[item.key + _USER_VALUE_SUFFIX] = math.inf
+            key = item.key.removeprefix(_GROUP_PREFIX)
+            value = group_by_param.get(parameter, {}).get(key)
+            if isinstance(value, torch.Tensor) and key not in optimizer.defaults:
+                state[item.key] = value
+                state[item.key + _USER_VALUE_SUFFIX] = _ANY_USER_VALUE
 
 
 def _groups_in_train_mode(
@@ -207,27 +247,57 @@ class _HyperparamsInStateMixin(optim.Optimizer):
         groups = [group for group in self.param_groups if group["params"]]
         attributes = dict(vars(self))
         user_groups = [dict(group) for group in groups]
-        group_values = [{key: _to_float_or_nan(value) for key, value in group.items()} for group in groups]
-        for group in groups:
-            _restore_group_hyperparams(group, _pop_stored_hyperparams(self.state, group["params"][0]))
-        super().step()
+        user_numbers = [{key: _to_float_or_nan(value) for key, value in group.items()} for group in groups]
+        none_items = [(state, key) for state in self.state.values() for key in _restore_none_items(state)]
+        stored_groups = [_pop_stored_hyperparams(self.state, group["params"][0]) for group in groups]
+        for group, stored in zip(groups, stored_groups, strict=True):
+            _restore_group_hyperparams(group, stored)
+        with step_collectives.mark_step(type(self).__name__):
+            super().step()
         changed = [name for name, value in vars(self).items() if attributes.get(name) is not value]
-        for group, before, user_values in zip(groups, user_groups, group_values, strict=True):
+        changed += [key for state, key in none_items if state.get(key) is not None]
+        for group, before, numbers, stored in zip(groups, user_groups, user_numbers, stored_groups, strict=True):
             state = self.state[group["params"][0]]
             if not state:
                 state[_ONLY_GROUP_VALUES_KEY] = 1.0
-            for key, value in list(group.items()):
+            state.update({name: 0.0 for name in stored if name.endswith(_FLAG_SUFFIX)})
+            for key, value in group.items():
+                name = _GROUP_PREFIX + key
                 is_tensor = isinstance(value, torch.Tensor)
-                if is_tensor or not math.isnan(_to_float_or_nan(value)):
-                    state[_GROUP_PREFIX + key] = value if is_tensor else float(value)
-                    state[_GROUP_PREFIX + key + _USER_VALUE_SUFFIX] = user_values.get(key, math.nan)
+                number = _to_float_or_nan(value)
+                user_number = numbers.get(key, math.nan)
+                if is_tensor or not math.isnan(number):
+                    is_own_tensor = is_tensor and key not in self.defaults and number != user_number
+                    state[name] = value if is_tensor else number
+                    state[name + _USER_VALUE_SUFFIX] = (
+                        _ANY_USER_VALUE if is_own_tensor and not math.isnan(number) else user_number
+                    )
+                # Shared memory has room only for the flags that exist after the first step.
+                elif (code := _flag_code(group, key)) and (not stored or name + _FLAG_SUFFIX in stored):
+                    user_code = _flag_code(before, key)
+                    state[name + _FLAG_SUFFIX] = 0.0 if code == user_code else code
+                    state[name + _FLAG_SUFFIX + _USER_VALUE_SUFFIX] = user_code
                 elif before.get(key) is not value:
                     changed.append(key)
             group.clear()
             group.update(before)  # restores the script's values; the new values are in ``state``
+        for state in self.state.values():
+            if isinstance(state, dict):
+                state.update({f"{_NONE_PREFIX}{key}": 1.0 for key, value in state.items() if value is None})
         if changed:
-            what = f"{type(self).__name__} changes {changed[0]!r} in step(), which is neither a tensor nor a number"
+            what = f"{type(self).__name__} changes {changed[0]!r} in step(), in a way that workers cannot share"
             raise ConfigError(what, why=_WHY, fix=_FIX)
+
+
+def _restore_none_items(state: Any) -> list[str]:
+    """Replaces the markers in a parameter's state by items that are None, and returns the keys of these items."""
+    if not isinstance(state, dict):  # some classes keep a step count directly in ``optimizer.state``
+        return []
+    keys = [name.removeprefix(_NONE_PREFIX) for name in map(str, state) if name.startswith(_NONE_PREFIX)]
+    for key in keys:
+        del state[_NONE_PREFIX + key]
+        state.setdefault(key, None)
+    return [key for key in keys if state[key] is None]
 
 
 def _pop_stored_hyperparams(states: dict[torch.Tensor, dict[str, Any]], tensor: torch.Tensor) -> dict[str, Any]:
@@ -243,15 +313,26 @@ def _restore_group_hyperparams(group: ParamGroup, group_values: Mapping[str, Any
     for name, value in group_values.items():
         if not name.endswith(_USER_VALUE_SUFFIX):
             key = name.removeprefix(_GROUP_PREFIX)
-            before = group_values[name + _USER_VALUE_SUFFIX]
-            now = _to_float_or_nan(group.get(key))
-            if before == now or (math.isnan(before) and math.isnan(now)):
+            before = group_values.get(name + _USER_VALUE_SUFFIX, math.inf)
+            is_flag = key.endswith(_FLAG_SUFFIX)
+            now = _flag_code(group, key.removesuffix(_FLAG_SUFFIX)) if is_flag else _to_float_or_nan(group.get(key))
+            is_own_tensor = before == _ANY_USER_VALUE and isinstance(value, torch.Tensor)
+            if is_own_tensor or before == now or (math.isnan(before) and math.isnan(now)):
                 _set_group_hyperparam(group, key, value)
 
 
 def _set_group_hyperparam(group: ParamGroup, key: str, value: Any) -> None:
+    if key.endswith(_FLAG_SUFFIX):
+        if value in _FLAG_BY_CODE:
+            group[key.removesuffix(_FLAG_SUFFIX)] = _FLAG_BY_CODE[value]
+        return
     is_integer = isinstance(value, float) and value.is_integer() and not isinstance(group.get(key), float)
     group[key] = int(value) if is_integer else value
+
+
+def _flag_code(group: ParamGroup, key: str) -> float:
+    """Returns 0 if the group has no flag of this name."""
+    return next((code for code, flag in _FLAG_BY_CODE.items() if key in group and group[key] is flag), 0.0)
 
 
 def _to_float_or_nan(value: Any) -> float:

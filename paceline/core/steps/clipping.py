@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from typing import Any, Protocol
 
 import torch
+from torch._compile import _disable_dynamo  # this import does not load torch's compiler
 from torch.nn.utils import clip_grad
 
 from paceline.core.params.flat_layout import is_active_rows_weight, is_remote
@@ -73,6 +74,7 @@ def patch_clipping(worker: ClippingWorker) -> None:
     patch_list.CLIPPING.replace_undecorated("clip_grad_norm_", _clip_grad_norm_)
 
 
+@_disable_dynamo
 def _clip_grad_norm_(
     parameters: Tensors,
     max_norm: float,
@@ -82,7 +84,7 @@ def _clip_grad_norm_(
 ) -> torch.Tensor:
     clipped = _as_list(parameters)
     if not clipped and isinstance(parameters, types.GeneratorType):  # torch gives the same warning
-        warnings.warn("`parameters` is an empty generator, no gradient clipping will occur.", stacklevel=3)
+        warnings.warn("`parameters` is an empty generator, no gradient clipping will occur.", stacklevel=5)
     gradients = [parameter.grad for parameter in clipped if parameter.grad is not None]
     groups = _group_by_optimizer(set(map(id, clipped)))
     if groups:
@@ -93,6 +95,7 @@ def _clip_grad_norm_(
     return norm
 
 
+@_disable_dynamo
 def _get_total_norm(
     tensors: Tensors, norm_type: float = 2.0, error_if_nonfinite: bool = False, foreach: bool | None = None
 ) -> torch.Tensor:
@@ -106,6 +109,7 @@ def _get_total_norm(
     return _global_grad_norm(groups, gradients, norm_type, must_be_finite=error_if_nonfinite)
 
 
+@_disable_dynamo
 def _clip_grads_with_norm_(
     parameters: Tensors, max_norm: float, total_norm: torch.Tensor, foreach: bool | None = None
 ) -> None:

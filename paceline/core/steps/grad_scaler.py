@@ -10,6 +10,7 @@ import weakref
 from typing import Any, Protocol
 
 from torch import optim
+from torch._compile import _disable_dynamo  # this import does not load torch's compiler
 from torch.amp.grad_scaler import GradScaler
 
 from paceline.core.patches import patch_list
@@ -34,6 +35,7 @@ def patch_grad_scaler(optimizer: optim.Optimizer, worker: SteppingWorker, index:
     patch_list.SKIPPED_STEPS.replace("_maybe_opt_step", _step_or_skip)
 
 
+@_disable_dynamo
 def _step_or_skip(
     scaler: GradScaler, optimizer: optim.Optimizer, optimizer_state: dict[str, Any], *args: Any, **kwargs: Any
 ) -> float | None:

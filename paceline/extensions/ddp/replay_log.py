@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from torch import Tensor
 
 from paceline.config.job import Job
+from paceline.core.params.step_collectives import collectives_error, stepping_class_name
 from paceline.core.steps.call_site import script_call_site
 from paceline.core.variables.checksums import as_byte_array, is_plain_dense
 from paceline.core.worker.runtime import WorkerRuntime
@@ -126,6 +127,10 @@ class ReplayLog:
     ) -> bytes:
         """Returns ``combine`` applied to all ranks' ``data``. Raises ConfigError if the ranks disagree on ``name``.
         ``is_optional``: once a later snapshot exists, a replay may use this rank's ``data`` for all ranks, and warn."""
+        if class_name := stepping_class_name.get():
+            if self._num_ranks > 1:
+                raise collectives_error(class_name)
+            return combine([data])  # not recorded, since a replay does not run the optimizer
         self.has_new_barrier |= "barrier" in name
 
         def gather() -> bytes:

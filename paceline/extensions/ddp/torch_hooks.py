@@ -12,6 +12,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn, optim
+from torch._compile import _disable_dynamo  # this import does not load torch's compiler
 from torch.amp.grad_scaler import GradScaler
 
 from paceline.core.params import sparse_kernels
@@ -81,6 +82,7 @@ def hook_backward(before_backward: Callable[[Tensor, float], None]) -> None:
     scales: list[float] = []
 
     @wraps(original_backward)
+    @_disable_dynamo
     def backward(loss: Tensor, *args: Any, **kwargs: Any) -> None:
         before_backward(loss, scales.pop() if scales else 1.0)
         original_backward(loss, *args, **kwargs)  # type: ignore[no-untyped-call]
