@@ -310,6 +310,11 @@ class UnwrappedCheck:
         wrapped_ids = {id(p) for dist_optimizer in dist_optimizers for p in dist_optimizer.parameters} | set(
             map(id, self.formerly_wrapped_params)
         )
+        in_models = {id(p) for model, _ in self._models_with_param_hashes for p in model.parameters()}
+        # A wrapped tensor outside the models may hold master weights, which the script copies to a narrower dtype.
+        masters = {
+            (p.numel(), p.itemsize) for each in dist_optimizers for p in each.parameters if id(p) not in in_models
+        }
         for model, fingerprints in self._models_with_param_hashes:
             changed_names = [
                 name
@@ -317,6 +322,7 @@ class UnwrappedCheck:
                 # A changed parameter without a gradient may have been assigned, not trained, so skip it. Exception: if
                 # no optimizer is wrapped, the script may have trained it and then cleared the gradient.
                 if p.requires_grad and not (p.grad is None and dist_optimizers)
+                if not any(numel >= p.numel() and itemsize > p.itemsize for numel, itemsize in masters)
                 if id(p) not in wrapped_ids and params_fingerprint([p]) != fingerprint
             ]
             if changed_names:
