@@ -330,6 +330,11 @@ LISTED_OPTIMIZERS = Patch(
     when=_IN_UNCHANGED_SCRIPTS,
     why="the worker wraps the script's optimizers, of which torch keeps no list",
 )
+STEP_REFERENCES = Patch(
+    *_in_each("torch.optim", "Optimizer.profile_hook_step SGD.step"),
+    when=_IN_UNCHANGED_SCRIPTS,
+    why="a reference to `optimizer.step` from before the first forward pass reaches the wrapped step",
+)
 OBSERVED_BACKWARD = Patch(
     "torch:Tensor.backward",
     *_in_each("torch.amp.grad_scaler", "GradScaler.scale GradScaler._unscale_grads_"),

@@ -39,6 +39,7 @@ from paceline.extensions.ddp.replay_log import ReplayLog
 from paceline.extensions.ddp.replay_warnings import ReplayWarnings
 from paceline.extensions.ddp.replayed_files import FileLookups, NewFileHider, RepeatedLineRemover
 from paceline.extensions.ddp.script_snapshots import ScriptSnapshotter, texts_with_digits
+from paceline.extensions.ddp.step_references import redirect_references
 from paceline.extensions.ddp.torch_hooks import live_optimizers
 from paceline.protocol.coordinator import NEVER_WRAPPED_WARNING
 from paceline.protocol.messages import UNWRAPPED
@@ -154,9 +155,12 @@ class DdpWorker(Worker):
 
     def wrap_new_optimizers(self) -> None:
         """Wraps the optimizers of DDP models, or all optimizers if there is only one worker. A collective."""
+        live_optimizers.find_master_weights(self.models)
         for optimizer in live_optimizers.unwrapped():
             parameters = [parameter for parameter in parameter_set(optimizer) if parameter.requires_grad]
             num_shared = sum(id(parameter) in self.shared_param_ids for parameter in parameters)
+            if self.shared_param_ids and optimizer in live_optimizers.with_master_weights:
+                num_shared = len(parameters)
             if inner_optimizers(optimizer) != [optimizer] or not (num_shared or (parameters and self.job.workers == 1)):
                 continue
             if 0 < num_shared < len(parameters) and self.rank == 0:
@@ -169,6 +173,7 @@ class DdpWorker(Worker):
                 self.runtime.script_state.models = list(self.models)
             self.average_local_steps()
             self.log.flush()
+            redirect_references(optimizer)
             with nullcontext() if num_shared else self._plain_models.keep_forward_pass(parameter_set(optimizer)):
                 self._wrap_optimizer(optimizer, self, self.models)
             for outer in live_optimizers.outer_optimizers(optimizer):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import wraps
 from typing import Any
@@ -18,6 +18,8 @@ from torch.amp.grad_scaler import GradScaler
 from paceline.core.params import sparse_kernels
 from paceline.core.params.optimizers import inner_optimizers
 from paceline.core.patches import patch_list
+from paceline.extensions.ddp.master_weights import are_master_weights
+from paceline.extensions.ddp.step_references import patch_optimizer_classes
 
 
 class OptimizerRegistry:
@@ -26,6 +28,8 @@ class OptimizerRegistry:
     def __init__(self) -> None:
         self._all, self._unwrapped = (weakref.WeakValueDictionary[int, optim.Optimizer]() for _ in range(2))
         self._counter = itertools.count()
+        self._unexamined = weakref.WeakValueDictionary[int, optim.Optimizer]()
+        self.with_master_weights = weakref.WeakSet[optim.Optimizer]()
 
     def install(self, on_unwrapped_step: Callable[[optim.Optimizer], None]) -> None:
         def create(optimizer_class: type[optim.Optimizer], *_: Any, **__: Any) -> optim.Optimizer:
@@ -33,6 +37,7 @@ class OptimizerRegistry:
             number = next(self._counter)
             self._all[number] = optimizer
             self._unwrapped[number] = optimizer
+            self._unexamined[number] = optimizer
             return optimizer
 
         def before_step(optimizer: optim.Optimizer, *_: Any) -> None:
@@ -40,13 +45,24 @@ class OptimizerRegistry:
                 on_unwrapped_step(optimizer)
 
         patch_list.LISTED_OPTIMIZERS.replace("__new__", create)
+        patch_optimizer_classes()
         sparse_kernels.internal_optimizer_hooks.add(before_step)
         patch_list.LISTED_OPTIMIZERS.register("register_optimizer_step_pre_hook", before_step)
+
+    def find_master_weights(self, models: Sequence[nn.Module]) -> None:
+        """Adds the new optimizers that train float32 copies of these models to ``with_master_weights``."""
+        for number, optimizer in list(self._unexamined.items()):
+            del self._unexamined[number]
+            tensors = [tensor for group in vars(optimizer).get("param_groups", ()) for tensor in group["params"]]
+            if number in self._unwrapped and are_master_weights(tensors, models):
+                self.with_master_weights.add(optimizer)
 
     def unwrapped(self) -> list[optim.Optimizer]:
         """Returns the optimizers that are not wrapped yet. Drops those without an ``nn.Parameter``: wrappers of other
         optimizers, and paceline's own."""
         for number, optimizer in list(self._unwrapped.items()):
+            if optimizer in self.with_master_weights:
+                continue
             groups = vars(optimizer).get("param_groups", ())
             if not any(isinstance(tensor, nn.Parameter) for group in groups for tensor in group["params"][:1]):
                 del self._unwrapped[number]
