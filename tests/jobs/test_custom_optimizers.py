@@ -273,6 +273,64 @@ def test_schedule_free_optimizer_has_state_in_train_and_eval(servers: int) -> No
     assert results[1] == results[0]
 
 
+class LazySetup(optim.Optimizer):
+    """Keeps flags and a tensor in its group, and None in the state of vectors, as torch-optimi 0.3 does."""
+
+    def __init__(self, params: Any) -> None:
+        super().__init__(params, {"is_ready": None, "is_slow": False})
+
+    @torch.no_grad()
+    def step(self, closure: Any = None) -> None:
+        for group in self.param_groups:
+            if group["is_ready"] is not True:
+                group.update(is_ready=True, count=torch.tensor(0))
+            rate = (0.05 if group["is_slow"] else 0.2) / int(group["count"].add_(1))
+            group["is_slow"] = 5 < int(group["count"]) < 9  # later than any trial step
+            for p in group["params"]:
+                state = self.state[p]
+                if "scale" not in state:
+                    state.update(speed=torch.zeros_like(p), scale=p.abs() if p.ndim > 1 else None)
+                speed = state["speed"].lerp_(p.grad, 0.5)
+                p.sub_(speed if state["scale"] is None else speed * state["scale"], alpha=rate)
+
+
+@pytest.mark.parametrize("options", [{}, {"servers": 1}, {"elsewhere": True, "hosts": ("", "b")}], ids=str)
+def test_flags_and_none_in_optimizer_match_single_process(options: dict[str, Any]) -> None:
+    model = make_model()
+    alone = train(model, LazySetup(model.parameters()), make_loader(12))
+    assert on_workers(LazySetup, **options) == pytest.approx(alone, rel=1e-10, abs=1e-12)
+
+
+@pytest.mark.local_workers
+@pytest.mark.parametrize("when", ["before_wrap", "after_wrap"])
+def test_flags_and_group_tensor_are_saved_and_loaded(when: str) -> None:
+    def body(wrap: Callable[[Any], Any], batch: int) -> list[float]:
+        model, loader = wrap(copy.deepcopy(common)), wrap(make_loader(batch))
+        first = wrap(LazySetup(model.parameters()))
+        train(model, first, loader, epochs=1)
+        assert first.param_groups[0]["is_slow"] is True
+        saved = copy.deepcopy(first.state_dict())
+        assert saved["state"][1].keys() == {"speed", "scale"}
+        second = LazySetup(model.parameters())
+        (wrap(second) if when == "after_wrap" else second).load_state_dict(saved)
+        return train(model, second if when == "after_wrap" else wrap(second), loader, epochs=1)
+
+    common = make_model()
+    alone = body(lambda item: item, 12)
+    assert run_job(lambda run: body(run.wrap, 6)) == [pytest.approx(alone, rel=1e-10, abs=1e-12)] * 2
+
+
+class Reducing(StepSumOptimizer):
+    def step(self, closure: Any = None) -> None:
+        torch.distributed.all_reduce(torch.ones(1))
+
+
+def test_collective_in_step_is_refused() -> None:
+    with pytest.raises(ConfigError, match=r"Reducing uses torch\.distributed in its step") as caught:
+        on_workers(Reducing)
+    assert "single device" in caught.value.fix
+
+
 class ListStateOptimizer(StepSumOptimizer):
     def step(self, closure: Any = None) -> None:
         super().step()

@@ -1,0 +1,33 @@
+"""Compiled and custom optimizers of an unchanged script end as under torchrun, or are refused with the reason."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.ddp.commands import Oracle, assert_matches_torchrun, assert_refused, start_paceline
+from tests.support.processes.resumes import resume_run
+from tests.support.processes.runner import Runner
+
+pytestmark = [pytest.mark.timeout(400), pytest.mark.slow]
+
+LONG_CASES = [("compiled_all", 2), ("compiled_method", 2), ("flag", 2), ("master", 2), ("collective", 1)]
+
+
+@pytest.mark.parametrize(
+    ("kind", "num_ranks"), [("compiled", 2), *(pytest.param(*case, marks=pytest.mark.long) for case in LONG_CASES)]
+)
+def test_optimizer_matches_torchrun_through_resume(kind: str, num_ranks: int, runner: Runner, oracle: Oracle) -> None:
+    command = f"optimizer_loop.py {kind}"
+    stopped = start_paceline(runner, command, "--steps", "7", "--checkpoint-every", "7", num_ranks=num_ranks).end()
+    assert stopped.code == 0, stopped.err
+    assert stopped.summary["steps"] == 7, stopped.err
+    assert "warning:" not in stopped.out + stopped.err, stopped.err
+    resumed = resume_run(runner, stopped, "--steps", "1000")
+    assert resumed.code == 0, resumed.err
+    assert_matches_torchrun(resumed, oracle(command, num_ranks))
+
+
+@pytest.mark.parametrize("pace", ["sync", "local:2"])
+def test_collective_in_step_is_refused(pace: str, runner: Runner) -> None:
+    ended = start_paceline(runner, "optimizer_loop.py collective", "--pace", pace).end()
+    assert_refused(ended, "Gathering uses torch.distributed in its step", fix="single device")

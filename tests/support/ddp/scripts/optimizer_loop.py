@@ -1,0 +1,80 @@
+"""Twelve steps with the optimizer that the first argument names. All ranks read the same batches if the model has 16
+bits, so that averaging does not round."""
+
+import sys
+
+import faults
+import results
+import torch
+import torch.distributed as dist
+from torch import nn
+
+
+class Flagged(torch.optim.SGD):
+    """Halves the weights once, in its first step."""
+
+    def step(self):
+        for group in self.param_groups:
+            for parameter in group["params"] if group["is_ready"] is None else ():
+                parameter.data.mul_(0.5)
+            group["is_ready"] = True
+        super().step()
+
+
+class Gathering(torch.optim.SGD):
+    def step(self):
+        super().step()
+        for parameter in self.param_groups[0]["params"]:
+            dist.all_gather([parameter.data] * dist.get_world_size(), parameter.data.clone())
+
+
+kind = sys.argv[1]
+has_masters = kind == "master"
+dtype = torch.bfloat16 if has_masters else torch.float64
+dist.init_process_group("gloo")
+torch.manual_seed(0)
+module = nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 1)).to(dtype)
+model = nn.parallel.DistributedDataParallel(module)
+torch.manual_seed(0 if has_masters else dist.get_rank())
+trained = list(model.parameters())
+if has_masters:
+    trained = [parameter.detach().float().requires_grad_() for parameter in trained]
+optimizer_class = {"flag": Flagged, "collective": Gathering}.get(kind, torch.optim.SGD)
+optimizer = optimizer_class([{"params": trained, "is_ready": None}], lr=0.125, momentum=0.5)
+scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 5, 0.5)
+
+
+def backward(inputs):
+    model(inputs).square().mean().backward()
+
+
+def update():
+    if kind == "compiled_all":
+        nn.utils.clip_grad_norm_(trained, 0.1)
+    optimizer.step()
+    scheduler.step()
+    optimizer.zero_grad()
+
+
+if kind == "compiled_method":
+    update = torch.compile(optimizer.step, backend="eager")
+elif kind.startswith("compiled"):
+    update = torch.compile(update, backend="eager")
+if kind == "compiled_all":
+    backward = torch.compile(backward, backend="eager")
+
+for step in range(12):
+    model.zero_grad()
+    backward(torch.randn(8, 4, dtype=dtype))
+    if has_masters:
+        for master, parameter in zip(trained, model.parameters(), strict=True):
+            # A plain read in the source would make every kind average its gradients in backward.
+            master.grad = getattr(parameter, "grad").float()  # noqa: B009
+    faults.point("before_step", step)
+    update()
+    if has_masters:
+        for master, parameter in zip(trained, model.parameters(), strict=True):
+            parameter.data.copy_(master.data)
+
+results.write(module, flag=repr(optimizer.param_groups[0]["is_ready"]))
+dist.destroy_process_group()
