@@ -30,7 +30,7 @@ def train(wrap, batch_size, is_compiled):
     torch.nn.init.ones_(model.weight)
     master = model.weight.detach().float().requires_grad_()
     optimizer = Flagged([master], {"lr": 0.03, "is_ready": None})
-    model, optimizer, loader = wrap(model, optimizer, DataLoader(torch.linspace(0, 1, 64).view(-1, 4), batch_size))
+    model, optimizer, loader = wrap(model, optimizer, DataLoader(torch.linspace(0, 1, 60).view(-1, 4), batch_size))
 
     def update():
         optimizer.step()
@@ -47,6 +47,7 @@ def train(wrap, batch_size, is_compiled):
                 master.grad += model.weight.grad.float() / len(batch)
             update()
             model.weight.data.copy_(master.data)
+        model.weight.data.copy_(master.data)  # worker 1 has no batch in the last step
     return master.tolist(), model.weight.tolist()
 
 
