@@ -21,8 +21,7 @@ stepping_class_name = ContextVar("stepping_class_name", default="")
 def collectives_error(class_name: str) -> ConfigError:
     return ConfigError(
         f"{class_name} uses torch.distributed in its step(), which paceline does not support",
-        why="a collective such as all_gather needs all ranks, but one process takes the step for all workers, or with "
-        "local steps, each worker takes its own",
+        why="a collective such as all_gather needs all ranks, but one process takes the step for all workers",
         fix="use the optimizer's class for a single device, such as SingleDeviceMuon or torch.optim.Muon; it gets the "
         "averaged gradients",
     )

@@ -37,6 +37,8 @@ class ReplayLog:
         self._num_ranks = runtime.job.workers
         self._show_notice = runtime.show_notice
         self._has_warned_of_size = False
+        self._has_warned_of_optimizer = False
+        self._does_each_rank_step = runtime.job.pace.averages_parameters
         variables_mb = runtime.job.save_variables
         self._max_optional_bytes = variables_mb << 20 if variables_mb > Job.save_variables else _MAX_OPTIONAL_BYTES
         self.dropped_calls = set[str]()  # describes the collectives that were replayed without their results
@@ -122,15 +124,25 @@ class ReplayLog:
         """The name of the next recorded collective; "" if the history has none."""
         return getattr(self._recorded_calls.get((True, self._num_calls[True])), "name", "")
 
+    def _check_collective_in_step(self, class_name: str) -> None:
+        error = collectives_error(class_name)
+        if not self._does_each_rank_step:
+            raise error
+        if self._rank == 0 and not self._has_warned_of_optimizer:
+            self._has_warned_of_optimizer = True
+            what = f"{class_name} uses torch.distributed in its step(), so a restart or a resume may fail"
+            why = "a replay does not run the optimizer; and with local steps, the ranks' gradients differ"
+            self._show_notice(format_warning(what, why=why, fix=error.fix))
+
     def collective(
         self, name: str, data: bytes, combine: Callable[[list[bytes]], bytes], *, is_optional: bool = False
     ) -> bytes:
         """Returns ``combine`` applied to all ranks' ``data``. Raises ConfigError if the ranks disagree on ``name``.
         ``is_optional``: once a later snapshot exists, a replay may use this rank's ``data`` for all ranks, and warn."""
         if class_name := stepping_class_name.get():
-            if self._num_ranks > 1:
-                raise collectives_error(class_name)
-            return combine([data])  # not recorded, since a replay does not run the optimizer
+            if self._num_ranks == 1:
+                return combine([data])  # not recorded, since a replay does not run the optimizer
+            self._check_collective_in_step(class_name)
         self.has_new_barrier |= "barrier" in name
 
         def gather() -> bytes:

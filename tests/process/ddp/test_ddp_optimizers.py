@@ -27,7 +27,12 @@ def test_optimizer_matches_torchrun_through_resume(kind: str, num_ranks: int, ru
     assert_matches_torchrun(resumed, oracle(command, num_ranks))
 
 
-@pytest.mark.parametrize("pace", ["sync", "local:2"])
-def test_collective_in_step_is_refused(pace: str, runner: Runner) -> None:
-    ended = start_paceline(runner, "optimizer_loop.py collective", "--pace", pace).end()
+def test_collective_in_local_step_trains_with_warning(runner: Runner) -> None:
+    ended = start_paceline(runner, "optimizer_loop.py collective", "--pace", "local:2").end()
+    assert ended.code == 0, ended.err
+    assert ended.err.count("Gathering uses torch.distributed in its step") == 1
+
+
+def test_collective_in_step_is_refused(runner: Runner) -> None:
+    ended = start_paceline(runner, "optimizer_loop.py collective").end()
     assert_refused(ended, "Gathering uses torch.distributed in its step", fix="single device")
