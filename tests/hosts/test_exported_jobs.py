@@ -10,6 +10,7 @@ import re
 import secrets
 import signal
 import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -180,6 +181,30 @@ def test_job_without_progress_is_not_requeued(nodes: SlurmNodes) -> None:
     nodes.command(FRONT, "scancel", "--batch", "--signal=USR1", "1")
     assert await_job_end(nodes) == ("FAILED", 0), nodes.report()
     assert "it has saved no new step" in nodes.logs(0)
+
+
+def test_job_preempted_with_grace_time_is_requeued_once(nodes: SlurmNodes) -> None:
+    """The job saves no step. After the preemption it fails by itself, which must not count as another preemption."""
+    script = "import os, signal, paceline\nassert 'PACELINE_RESUME' not in os.environ\nprint('loading')\nsignal.pause()"
+    for disk in nodes.disks:
+        (disk / "slow.py").write_text(script)
+    submit_script(nodes, "--restarts=0", "slow.py")
+    nodes.wait(lambda: "loading" in nodes.logs(0), "the script")
+    nodes.command(FRONT, "sbatch", "--partition=urgent", "--nodes=3", "--wrap=true")
+    assert await_job_end(nodes) == ("FAILED", 1), nodes.report()
+    assert nodes.logs(0).count("another job needs the nodes") == 1
+
+
+def test_job_trains_if_sbatch_exports_no_variables(nodes: SlurmNodes) -> None:
+    if why := slurm.slurm_unavailable_reason():
+        pytest.skip(why)
+    start_slurm(nodes)
+    activation = f"export PATH={Path(sys.executable).parent}:$PATH\n"
+    (nodes.disks[FRONT] / "job").write_text(export_job(nodes, "slurm").replace("set -euo", f"{activation}set -euo"))
+    (nodes.shared_directory / "end").touch()
+    nodes.command(FRONT, "sbatch", "--export=NONE", "job")
+    assert await_job_end(nodes) == ("COMPLETED", 0), nodes.report()
+    assert_counted_once(nodes, 0)
 
 
 def test_failed_script_for_torchrun_is_not_requeued(nodes: SlurmNodes) -> None:

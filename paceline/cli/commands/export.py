@@ -179,6 +179,7 @@ def render_slurm_script(job: Job, command: Sequence[str], user_options: Mapping[
 
 set -euo pipefail
 cd "${{SLURM_SUBMIT_DIR:-.}}"
+export SLURM_EXPORT_ENV=ALL # srun passes on this script's variables, even after sbatch --export=NONE
 {"" if job.insecure else _KEY_SNIPPET}{options}
 # A job that is requeued, also after a node failure or preemption, continues the newest run of the same job.
 # Jobs that differ only in their data, or in variables that the script reads, need a PACELINE_RUN_DIR each.
@@ -209,14 +210,20 @@ trap 'rm -f "${PROGRESS_FILE_ENV_VAR}"' EXIT
 """
 _REQUEUE_SNIPPET = f"""srun_pid=$! code=0
 wait $srun_pid || code=$?
-((is_time_up)) || exit $code
+# In a partition with a GraceTime, preemption signals only the tasks. SLURM before 24.05 does not requeue a job that
+# exits within that time.
+is_preempted=0 reason="the time limit is near"
+if [[ $(SLURM_TIME_FORMAT=standard scontrol show job "$job") == *PreemptTime=[0-9]* ]]; then
+  is_preempted=1 reason="another job needs the nodes"
+fi
+((is_time_up || is_preempted)) || exit $code
 trap '' USR1
 wait $srun_pid || true # the signal has ended the first wait
 
-case $(<"${PROGRESS_FILE_ENV_VAR}") in
-{DONE}) ;;
-{SAVED})
-  echo "paceline: the time limit is near, so job $job goes back in the queue"
+case $(<"${PROGRESS_FILE_ENV_VAR}"):$is_preempted in
+{DONE}:*) ;;
+{SAVED}:* | *:1)
+  echo "paceline: $reason, so job $job goes back in the queue"
   # Incomplete: not if the job has been cancelled meanwhile.
   scontrol requeue Incomplete "$job" || {{
     echo "error: job $job was not requeued" >&2

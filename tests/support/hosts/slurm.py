@@ -33,8 +33,12 @@ SlurmdParameters=config_overrides
 SlurmdTimeout={silence_s}
 MessageTimeout=5
 SchedulerParameters=sched_interval=2,batch_sched_delay=0
+PreemptType=preempt/partition_prio
+PreemptMode=REQUEUE
+SelectType=select/cons_tres
 NodeName=node[0-{workers}] CPUs=1
-PartitionName=all Nodes=ALL Default=YES
+PartitionName=all Nodes=ALL Default=YES PriorityTier=1 GraceTime=300
+PartitionName=urgent Nodes=ALL PriorityTier=2
 """
 _ON_NODE = (
     'hostname "$0" && mount --bind "$1/hosts" /etc/hosts && mount --bind "$2" "$1/work" && cd "$1/work" && shift 2 '
