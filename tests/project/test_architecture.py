@@ -61,7 +61,7 @@ RESERVED = {"rich": {"cli", "report"}, "matplotlib": {"report"}}  # library -> t
 NAMED_IN_STRINGS = {
     # entry points of commands and processes
     "cli/parsing/command_table.py": ("cli.commands", "cli.planning", "cli.run_command"),
-    "cli/commands/export.py": ("cli.torchrun_rank",),
+    "cli/commands/export_values.py": ("cli.torchrun_rank",),
     "cli/commands/run.py": ("cli.torchrun_rank",),
     "cli/planning/check_trial.py": ("cli.main",),
     "hosts/links/proxy_endpoints.py": ("hosts.proxy.remote_worker_proxy", "hosts.servers.remote_server_proxy"),

@@ -7,7 +7,7 @@ import shutil
 from collections.abc import Sequence
 from pathlib import Path
 
-from paceline.cli.commands.export import options_to_flags, safe_job_name, to_json
+from paceline.cli.commands.export_values import options_to_flags, safe_job_name, to_json
 from paceline.cli.parsing.options import Flags, int_option
 from paceline.cli.parsing.script import resolve_new_run
 from paceline.cli.parsing.script_kind import refuse_ddp_script

@@ -1,0 +1,80 @@
+"""Computes the names, sizes, arguments and variables that several kinds of exported jobs contain."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping, Sequence
+
+from paceline.cli.parsing.options import (
+    BOOLEAN_OPTIONS,
+    env_var_name,
+    option_to_flag,
+)
+from paceline.config import Job
+from paceline.core.process.entrypoint import MODULE_FLAG
+
+_MAX_NAME_LENGTH = 40  # limit on the length of a job's name; Kubernetes operators for Ray and torchrun accept 47
+LAUNCHER_OPTIONS = ("workers", "engine", "ray_address")  # options that torchrun or Ray sets in the exported job
+_RAY_ONLY_OPTIONS = ("max_workers", "gpus")  # options that only a RayJob uses: torchrun ignores them
+_DDP_SCRIPT_RUNNER = "paceline.cli.torchrun_rank"  # the module that runs a script that is written for torchrun
+_CONTROL_CHARS = re.compile(r"[\x7f-\x9f\u2028-\u202e\u2066-\u2069\ufeff]")
+
+
+def torchrun_script_args(job: Job, command: Sequence[str]) -> list[str]:
+    """Returns the arguments that make torchrun start a script or module with exactly the arguments in ``command``."""
+    if job.is_ddp_script:
+        command = [MODULE_FLAG, _DDP_SCRIPT_RUNNER, *command]
+    words = [*map(escape_dollars, command)]
+    # Without "--", torchrun rejects script flags such as --n or --log as ambiguous abbreviations of its own flags.
+    return [MODULE_FLAG, "--", *words[1:]] if words[0] == MODULE_FLAG else ["--", *words]
+
+
+def escape_dollars(text: str) -> str:
+    """Doubles each ``$``. Kubernetes (core/v1 Container: command, env) replaces ``$(NAME)``, torchrun 2.13 replaces
+    ``$local_rank``, and both turn ``$$`` into ``$``."""
+    return text.replace("$", "$$")
+
+
+def cpus_per_node(job: Job, nodes: int) -> int:
+    for_workers = job.processes // nodes * (job.threads or 1)
+    return max(for_workers, len(job.servers_on(0)) * (job.threads or 1)) if job.servers_apart else for_workers
+
+
+def num_server_only_nodes(job: Job) -> int:
+    return job.server_hosts if job.servers_apart else 0
+
+
+def processes_per_server_node(job: Job) -> int:
+    """Returns how many processes torchrun must start on a node that has parameter servers but no workers."""
+    return len(job.servers_on(1)) if job.server_hosts > 1 else 1
+
+
+def options_to_env(user_options: Mapping[str, str]) -> dict[str, str]:
+    excluded = (*LAUNCHER_OPTIONS, *_RAY_ONLY_OPTIONS)
+    return {env_var_name(option): value for option, value in user_options.items() if option not in excluded}
+
+
+def options_to_flags(job: Job, options: Sequence[str]) -> list[str]:
+    return [format_flag(option, format_option_value(job, option)) for option in options]
+
+
+def format_flag(option: str, value: str) -> str:
+    return option_to_flag(option) if option in BOOLEAN_OPTIONS else f"{option_to_flag(option)}={value}"
+
+
+def format_option_value(job: Job, option: str) -> str:
+    value = job.server_hosts_text if option == "server_hosts" else getattr(job, option)
+    return str(int(value)) if option in BOOLEAN_OPTIONS else str(value)
+
+
+def safe_job_name(text: str) -> str:
+    """Returns a name that SLURM and Kubernetes accept: lower-case letters, digits and hyphens, a letter first."""
+    name = re.sub(r"[^a-z0-9]+", "-", text.lower()).strip("-")[:_MAX_NAME_LENGTH].strip("-")
+    return name if name[:1].isalpha() else f"job-{name}".strip("-")
+
+
+def to_json(value: object) -> str:
+    """Returns a value as one line of JSON that is also valid YAML and TOML. Escapes the control characters that YAML or
+    TOML rejects."""
+    return _CONTROL_CHARS.sub(lambda match: f"\\u{ord(match[0]):04x}", json.dumps(value, ensure_ascii=False))
