@@ -15,6 +15,7 @@ TRAINS := .venv/.trains
 READY := .venv/.ready
 LIBRARIES := .venv/.libraries
 S3_SERVER := .cache/seaweedfs
+KUBERNETES := .cache/kubernetes
 
 APT_INSTALL = { apt-get update -qq || true; } >/dev/null; \
 	DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends
@@ -75,7 +76,7 @@ ci: $(LIBRARIES) ## what CI adds to test on one machine: the slow tests, other l
 	@$(PYTEST) -m ci $(HOST_TESTS:%=--ignore %) $(ARGS)
 
 # Only one test a core: a virtual machine that gets no CPU time misses its heartbeats, and counts as lost.
-hosts: $(LIBRARIES) ## what CI adds to test on several machines: SSH, torchrun, Ray, and a rotating part of long
+hosts: $(LIBRARIES) ## what CI adds to test on several machines: SSH, torchrun, Ray, Kubernetes, and a rotating part of long
 	@$(PYTEST) --numprocesses $(CORES) -m ci $(HOST_TESTS) $(ARGS)
 
 combinations: $(READY) ## every pair of a kind of script, a pace, hosts, a loop and a fault; several hosts need root
@@ -203,4 +204,6 @@ $(LIBRARIES): $(READY)
 	@$(INSTALL) -qq -e '.[test-libraries]'
 	@[ -x $(S3_SERVER)/bin/weed ] || micromamba create -qy -p "$$PWD/$(S3_SERVER)" --override-channels -c conda-forge seaweedfs \
 	  >/dev/null || echo "SeaweedFS could not be installed with micromamba: the tests with an S3 server skip"
+	@[ -x $(KUBERNETES)/bin/kube-apiserver ] || micromamba create -qy -p "$$PWD/$(KUBERNETES)" --override-channels -c conda-forge \
+	  kubernetes-server=1.34 etcd >/dev/null || echo "Kubernetes could not be installed with micromamba: its tests skip"
 	@touch $@

@@ -1,6 +1,7 @@
 """What ``paceline export`` writes continues its run after a node is lost, without a shared folder.
 
 SLURM is real. Kubernetes is not: ``Pods`` does what Kubeflow Trainer 2.3 and JobSet 0.12 ask Kubernetes to do.
+``test_kubernetes_job.py`` has a real control plane.
 """
 
 from __future__ import annotations
@@ -271,7 +272,7 @@ def test_trainjob_resumes_after_pod_replacement(nodes: SlurmNodes, index: int, f
     nodes.wait(lambda: pods.have_completed() or len(nodes.steps(2)) > 10, "steps in the new pod")
     (nodes.shared_directory / "end").touch()
     nodes.wait(pods.have_completed, "the end of the job")
-    assert pods.restarts < 6
+    assert pods.restarts <= (index != 0)  # only the first pod's container may restart
     if (index, fault) == (1, "lost"):  # the new pod joins the run, which has waited for it
         assert_counted_once(nodes, 0)
     else:

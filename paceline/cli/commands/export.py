@@ -13,7 +13,12 @@ from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
-from paceline.cli.commands.export_k8s import K8S_TORCHRUN_PORT, render_kubeflow_trainjob_yaml, render_kuberay_job_yaml
+from paceline.cli.commands.export_k8s import (
+    K8S_TORCHRUN_PORT,
+    render_indexed_job_yaml,
+    render_kubeflow_trainjob_yaml,
+    render_kuberay_job_yaml,
+)
 from paceline.cli.commands.export_slurm import SLURM_PORTS, render_slurm_script
 from paceline.cli.commands.export_values import (
     format_option_value,
@@ -31,7 +36,7 @@ from paceline.core.process.entrypoint import Script
 from paceline.core.process.script_source import find_script_file
 from paceline.errors import UsageError
 
-K8S_JOB_KINDS = ("trainjob", "rayjob")
+K8S_JOB_KINDS = ("trainjob", "job", "rayjob")
 
 
 def _export_slurm_or_k8s_job(target: str, arguments: Sequence[str], flags: Flags) -> int:
@@ -79,7 +84,8 @@ def _export_slurm_or_k8s_job(target: str, arguments: Sequence[str], flags: Flags
     elif engine == "ray":
         text = render_kuberay_job_yaml(job, arguments, user_options, nodes, image)
     else:
-        text = render_kubeflow_trainjob_yaml(job, arguments, user_options, nodes, image)
+        render = render_indexed_job_yaml if kind == "job" else render_kubeflow_trainjob_yaml
+        text = render(job, arguments, user_options, nodes, image)
         if job.script_kind is None and not find_script_file(program):
             sys.stderr.write(
                 f"note: {program.name} is not on this machine, so it is taken to call run.wrap. "

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from importlib import metadata
+from textwrap import indent
 from typing import Any
 
 from paceline.cli.commands.export_values import (
@@ -31,22 +32,40 @@ K8S_TORCHRUN_PORT = 29500  # torchrun's port in Kubernetes
 # The first version of Ray that supports access tokens; Ray 2.61 requires them by default.
 _MIN_RAY_TOKEN_VERSION = (2, 52)
 _KEY_FILE = "job.key"  # name of the encryption key's file, and of its entry in the Kubernetes Secret
-_RUNS = "/runs"  # path at which a TrainJob's pods mount the volume that holds the run directories
-# Wrapper that runs torchrun in a pod. It exits if the first pod, which hosts the rendezvous, has been replaced.
+_RUNS = "/runs"  # path at which the pods mount the volume that holds the run directories
+# Wrapper that runs torchrun in a pod. It restarts torchrun when the first pod has been replaced.
 _POD_WRAPPER_COMMAND = ("python3", "-m", "paceline.starters.torchrun.pod")
 _GPU_RESOURCE_NAME = "nvidia.com/gpu"
 
-# Text that explains restarts in the exported manifest. A Kubeflow TrainJob cannot set its restart policy, so the
-# defaults apply: OnFailure (from JobSet) and a backoffLimit of 6 (from Job).
+_GRACE_S = 120  # time that a terminated pod of a Job has to save a checkpoint
+# Kubernetes 1.34 marks a node as unreachable after 50 s of silence. By default it evicts the pods 300 s later.
+_TOLERATION = "{key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 10}"
+
 _RESTART_TEXT = f"""Kubernetes replaces a lost pod and restarts containers that fail. The run continues from the newest
-# checkpoint in {_RUNS}, of which the first two pods have a copy each. The job fails at the 6th restart, counted over
-# all containers. For more restarts, set backoffLimit in the runtime torch-distributed.
+# checkpoint in {_RUNS}, of which the first two pods have a copy each. The job fails at the 7th lost pod, or at the
+# 6th container restart. The number of restarts after a lost pod does not grow with the number of pods."""
+# A TrainJob cannot set its restart policy, so the defaults apply: OnFailure (JobSet) and a backoffLimit of 6 (Job).
+_TRAINJOB_TEXT = """# To allow more failures, set backoffLimit in the runtime torch-distributed.
 # A pod that is terminated saves a checkpoint. It is killed after 30 s, which is too short for a large model.
 # For more time, set terminationGracePeriodSeconds beside volumes (Trainer 2.3), and TORCH_ELASTIC_SHUTDOWN_TIMEOUT."""
 
-# The part of a TrainJob manifest that mounts volumes. It uses the fields of Kubeflow Trainer 2.2 and 2.3; earlier
+# The fields of a pod that a Job and a TrainJob share. They end inside the container.
+_POD_YAML = f"""tolerations:
+  # Replaces the pod of a lost node after about one minute instead of six.
+  - {_TOLERATION}
+volumes:
+  # An emptyDir is deleted with its pod. To keep the run when the job ends or all pods are lost,
+  # use a ReadWriteMany volume: {{name: runs, persistentVolumeClaim: {{claimName: NAME}}}}
+  - {{name: runs, emptyDir: {{}}}}
+  # The default of 64 MB is too small for a DataLoader with num_workers.
+  - {{name: shm, emptyDir: {{medium: Memory}}}}
+containers:
+  - name: node
+    volumeMounts: [{{name: runs, mountPath: {_RUNS}}}, {{name: shm, mountPath: /dev/shm}}]"""
+
+# The part of a TrainJob manifest that changes pods. It uses the fields of Kubeflow Trainer 2.2 and 2.3; earlier
 # versions have ``podTemplateOverrides`` instead.
-_VOLUMES_YAML = f"""
+_PATCHES_YAML = f"""
   runtimePatches: # needs Kubeflow Trainer 2.2 or later
     - manager: paceline
       trainingRuntimeSpec:
@@ -58,15 +77,8 @@ _VOLUMES_YAML = f"""
                   spec:
                     template:
                       spec:
-                        volumes:
-                          # An emptyDir is deleted with its pod. To keep the run when the job ends or all pods are lost,
-                          # use a ReadWriteMany volume: {{name: runs, persistentVolumeClaim: {{claimName: NAME}}}}
-                          - {{name: runs, emptyDir: {{}}}}
-                          # The default of 64 MB is too small for a DataLoader with num_workers.
-                          - {{name: shm, emptyDir: {{medium: Memory}}}}
-                        containers:
-                          - name: node
-                            volumeMounts: [{{name: runs, mountPath: {_RUNS}}}, {{name: shm, mountPath: /dev/shm}}]
+                        # These tolerations replace those of the runtime.
+{indent(_POD_YAML, " " * 24)}
 """
 
 
@@ -78,28 +90,9 @@ def render_kubeflow_trainjob_yaml(
     With ``--server-hosts own:N``, N additional nodes run parameter servers. Kubeflow starts the same number of
     processes on every node, so the surplus processes on these nodes stay idle.
     """
-    ranks_per_node = job.processes // nodes
-    if job.server_hosts > 1 and ranks_per_node < processes_per_server_node(job):
-        processes_text = "1 process" if ranks_per_node == 1 else f"{ranks_per_node} processes"
-        what = f"each node has {processes_text}, but one needs {processes_per_server_node(job)} for its servers"
-        raise UsageError(what, options={"kind": "rayjob"})
-    resume_env = {
-        "PACELINE_RESUME": "last",
-        env_var_name("run_dir"): f"{_RUNS}/{safe_job_name(job.name)}",
-    }
-    values = resume_env | options_to_env(user_options)
-    variables = [{"name": name, "value": escape_dollars(value)} for name, value in values.items()]
-    words = [
-        *_POD_WRAPPER_COMMAND,
-        "torchrun",
-        "--max-restarts",
-        str(job.restarts),
-        *torchrun_script_args(job, command),
-    ]
-    comment = _RESTART_TEXT
-    if "run_dir" in user_options and not job.run_dir.is_relative_to(_RUNS):
-        comment += f"\n# PACELINE_RUN_DIR is outside of {_RUNS}: mount a volume there, or a restart loses the run."
-    return f"""{_header_comment(job, comment)}
+    ranks_per_node = _ranks_per_pod(job, nodes)
+    return f"""{_torchrun_header_comment(job, user_options)}
+{_TRAINJOB_TEXT}
 apiVersion: trainer.kubeflow.org/v1alpha1
 kind: TrainJob
 metadata:
@@ -109,11 +102,64 @@ spec:
     name: torch-distributed
   trainer:
     image: {to_json(image)}
-    command: {to_json([*map(escape_dollars, words)])}
+    command: {to_json(_pod_command(job, command))}
     numNodes: {nodes + num_server_only_nodes(job)}
     numProcPerNode: {ranks_per_node}
-    env: {to_json([*variables, *_job_key_env_from_k8s_secret(job)])}
-    resourcesPerNode: {to_json(_resources(cpus_per_node(job, nodes), job.gpus_of(ranks_per_node)))}{_VOLUMES_YAML}"""
+    env: {to_json(_pod_env(job, options_to_env(user_options)))}
+    resourcesPerNode: {to_json(_resources(cpus_per_node(job, nodes), job.gpus_of(ranks_per_node)))}{_PATCHES_YAML}"""
+
+
+def render_indexed_job_yaml(
+    job: Job, command: Sequence[str], user_options: Mapping[str, str], nodes: int, image: str
+) -> str:
+    """Returns the manifests of an Indexed Job and its headless Service, which need no operator. The pods are those of
+    a TrainJob. Raises UsageError."""
+    name = safe_job_name(job.name)
+    ranks_per_node = _ranks_per_pod(job, nodes)
+    num_pods = nodes + num_server_only_nodes(job)
+    torchrun_values = {
+        "PET_NNODES": str(num_pods),
+        "PET_NPROC_PER_NODE": str(ranks_per_node),
+        "PET_MASTER_ADDR": f"{name}-0.{name}-pods",
+        "PET_MASTER_PORT": str(K8S_TORCHRUN_PORT),
+        "TORCH_ELASTIC_SHUTDOWN_TIMEOUT": str(_GRACE_S - 10),
+    }
+    index_field = {"fieldPath": "metadata.annotations['batch.kubernetes.io/job-completion-index']"}
+    variables = _pod_env(job, options_to_env(user_options) | torchrun_values)
+    variables.append({"name": "PET_NODE_RANK", "valueFrom": {"fieldRef": index_field}})
+    variable_lines = "".join(f"\n            - {to_json(variable)}" for variable in variables)
+    return f"""{_torchrun_header_comment(job, user_options)}
+# To allow more failures, raise backoffLimit.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {name}-pods
+spec:
+  clusterIP: None # gives each pod a DNS name
+  publishNotReadyAddresses: true
+  selector: {{job-name: {to_json(name)}}}
+---
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: {to_json(name)}
+spec:
+  completionMode: Indexed
+  completions: {num_pods}
+  parallelism: {num_pods}
+  backoffLimit: 6
+  template:
+    spec:
+      subdomain: {name}-pods
+      restartPolicy: OnFailure # keeps the pod's checkpoints
+      # Time to save a checkpoint; change it with TORCH_ELASTIC_SHUTDOWN_TIMEOUT. torch before 2.13 allows only 30 s.
+      terminationGracePeriodSeconds: {_GRACE_S}
+{indent(_POD_YAML, " " * 6)}
+          image: {to_json(image)}
+          command: {to_json(_pod_command(job, command))}
+          resources: {to_json(_resources(cpus_per_node(job, nodes), job.gpus_of(ranks_per_node)))}
+          env:{variable_lines}
+"""
 
 
 def render_kuberay_job_yaml(
@@ -167,6 +213,34 @@ spec:
       maxReplicas: {pods}
       rayStartParams: {{num-cpus: "{cpus}"}}{worker}
 """
+
+
+def _ranks_per_pod(job: Job, nodes: int) -> int:
+    """Returns how many processes torchrun starts in each pod. Raises UsageError if the servers need more."""
+    ranks_per_node = job.processes // nodes
+    if job.server_hosts > 1 and ranks_per_node < processes_per_server_node(job):
+        processes_text = "1 process" if ranks_per_node == 1 else f"{ranks_per_node} processes"
+        what = f"each node has {processes_text}, but one needs {processes_per_server_node(job)} for its servers"
+        raise UsageError(what, options={"kind": "rayjob"})
+    return ranks_per_node
+
+
+def _pod_command(job: Job, command: Sequence[str]) -> list[str]:
+    torchrun = ["torchrun", "--max-restarts", str(job.restarts), *torchrun_script_args(job, command)]
+    return [*_POD_WRAPPER_COMMAND, *map(escape_dollars, torchrun)]
+
+
+def _pod_env(job: Job, values: dict[str, str]) -> list[dict[str, Any]]:
+    defaults = {"PACELINE_RESUME": "last", env_var_name("run_dir"): f"{_RUNS}/{safe_job_name(job.name)}"}
+    variables = [{"name": name, "value": escape_dollars(value)} for name, value in (defaults | values).items()]
+    return [*variables, *_job_key_env_from_k8s_secret(job)]
+
+
+def _torchrun_header_comment(job: Job, user_options: Mapping[str, str]) -> str:
+    comment = _RESTART_TEXT
+    if "run_dir" in user_options and not job.run_dir.is_relative_to(_RUNS):
+        comment += f"\n# PACELINE_RUN_DIR is outside of {_RUNS}: mount a volume there, or a restart loses the run."
+    return _header_comment(job, comment)
 
 
 def _resources(cpus: int, gpus: int) -> dict[str, Any]:

@@ -71,7 +71,7 @@ SLURM_OPTIONS = {
     "--nodes N": "number of machines that share the workers equally [default: 1]",
     "--output FILE": "file to write [default: standard output]",
 }
-K8S_OPTIONS = {"--image IMAGE": "container image", "--kind KIND": "trainjob or rayjob [default: trainjob]"}
+K8S_OPTIONS = {"--image IMAGE": "container image", "--kind KIND": "trainjob, job or rayjob [default: trainjob]"}
 FLOWER_OPTIONS = {
     "--clients N": "number of clients [default: 2]",
     "--clients-at-least N": "begin a round when at least N clients are connected [default: all]",

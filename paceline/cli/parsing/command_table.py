@@ -392,9 +392,9 @@ Examples:
         {"SCRIPT": "path of the script in the image", **EXTRA_ARGUMENTS},
         {"Options": K8S_OPTIONS | SLURM_OPTIONS, **JOB_OPTIONS},
         """\
-Writes a TrainJob for Kubeflow's Trainer, or a RayJob for KubeRay. The container
-image must contain paceline, the script and its data. Comments in the manifest
-say how to create the Secret with the key that encrypts the pods' connections.
+Writes a TrainJob for Kubeflow's Trainer, a Job that needs no operator, or a
+RayJob for KubeRay. The image must contain paceline, the script and its data.
+Comments in the manifest say how to create the Secret with the job key.
 
 Examples:
   paceline export k8s --image me/train:1 --nodes 2 --workers 8 /app/train.py

@@ -215,6 +215,20 @@ def test_train_job_warns_if_run_dir_is_not_on_volume(
     assert ("mount a volume there" in text) == warns
 
 
+def test_indexed_job_has_same_pods_as_train_job(workdir: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    words = ["--nodes=2", "--workers=6", "--servers=2", "--server-hosts=own", "train.py", *TRICKY_ARGS]
+    train_job = manifest(capsys, *words)["spec"]
+    _, job = yaml.safe_load_all(run_export(capsys, "k8s", "--image=me/train:1", "--kind=job", *words))
+    trainer, pod = train_job["trainer"], job["spec"]["template"]["spec"]
+    (container,) = pod["containers"]
+    assert (container["command"], container["resources"]) == (trainer["command"], trainer["resourcesPerNode"])
+    sizes = [{"name": "PET_NNODES", "value": "3"}, {"name": "PET_NPROC_PER_NODE", "value": "3"}]
+    assert all(variable in container["env"] for variable in trainer["env"] + sizes)
+    assert job["spec"]["completions"] == job["spec"]["parallelism"] == 3
+    (node,) = train_job["runtimePatches"][0]["trainingRuntimeSpec"]["template"]["spec"]["replicatedJobs"]
+    assert node["template"]["spec"]["template"]["spec"]["tolerations"] == pod["tolerations"]
+
+
 def test_ray_job_has_fields_required_by_kuberay(workdir: Path, capsys: pytest.CaptureFixture[str]) -> None:
     options = ["--kind", "rayjob", "--nodes", "2", "--workers", "4", "--servers", "1", "--pace", "async"]
     job = manifest(capsys, *options, "--threads", "2", "/app/train.py", "--lr", "0.1")
@@ -280,7 +294,7 @@ def test_k8s_pod_requests_one_gpu_for_two_sharing_workers(workdir: Path, capsys:
         ("slurm --nodes 3 --workers 4 train.py", "fix:   paceline export slurm --nodes 3 --workers 6 train.py\n"),
         ("slurm absent.py", "script 'absent.py' does not exist"),
         ("k8s train.py", "fix:   paceline export k8s --image registry/train:1 train.py\n"),
-        ("k8s --image a --kind job train.py", "--kind is 'job'; it must be one of: trainjob, rayjob"),
+        ("k8s --image a --kind pod train.py", "--kind is 'pod'; it must be one of: trainjob, job, rayjob"),
         (
             "k8s --image a --workers 2 --nodes 2 --servers 4 --servers-apart --server-hosts 2 train.py",
             "each node has 1 process, but one needs 2 for its servers",
