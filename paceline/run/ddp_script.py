@@ -26,7 +26,6 @@ from paceline.extensions.ddp.process_group import RecordedProcessGroup, install_
 from paceline.extensions.ddp.spawned_ranks import SpawnRunner
 from paceline.extensions.ddp.torch_hooks import hook_backward, live_optimizers
 from paceline.run.wrapping import WrappedOptimizer
-from paceline.system.host_load import count_gpus
 
 _REPLAY_NOTICE = "the script repeats its last steps; what it prints there is left out"
 
@@ -110,9 +109,4 @@ def _environment_variables(job: Job, rank: int, local_rank: int, host_by_rank: S
         "TORCHELASTIC_MAX_RESTARTS": job.restarts,
         "OMP_NUM_THREADS": torch.get_num_threads(),
     }
-    # Count GPUs without torch, which would start the CUDA driver. Once started, the driver ignores the script's changes
-    # to CUDA_VISIBLE_DEVICES.
-    accelerator = torch._C._accelerator_getAccelerator()  # the device type that torch was built for
-    if accelerator is None or not (count_gpus() if accelerator.type == "cuda" else torch.accelerator.is_available()):
-        variables["ACCELERATE_USE_CPU"] = "true"  # like ``accelerate launch --cpu``; without it, each rank trains alone
     return {name: str(value) for name, value in variables.items()} | job.script_environment

@@ -382,6 +382,11 @@ REFUSED_STRATEGIES = Patch(
     when=_IN_UNCHANGED_SCRIPTS,
     why="sharded models are refused by name",
 )
+ACCELERATE = Patch(
+    "accelerate.state:AcceleratorState.__init__",
+    when=f"{_IN_UNCHANGED_SCRIPTS} that imports accelerate",
+    why="without a GPU, each rank would train alone unless ACCELERATE_USE_CPU is set",
+)
 TRANSFORMERS = Patch(
     "transformers.training_args:TrainingArguments.__post_init__",
     *_in_each("transformers.trainer", "DEFAULT_CALLBACKS.append ProgressCallback.on_step_end"),

@@ -83,6 +83,7 @@ def adapt_libraries(hooks: LibraryHooks) -> None:
         "torch.distributed.fsdp": _refuse_fsdp,
         "torch.distributed.optim": _refuse_zero,
         "deepspeed": lambda _: patch_list.REFUSED_STRATEGIES.replace("initialize", refusing_function("DeepSpeed")),
+        "accelerate.state": _adapt_accelerator_state,
         "accelerate.accelerator": _adapt_accelerator,
         "transformers.training_args": _adapt_training_arguments,
         "transformers.trainer": partial(_adapt_trainer, hooks),
@@ -122,6 +123,15 @@ def _refuse_zero(_: Any) -> None:
 
 
 # --- Hugging Face ---
+
+
+def _adapt_accelerator_state(_: Any) -> None:
+    # Asking torch earlier would start the CUDA driver, which then ignores the script's CUDA_VISIBLE_DEVICES.
+    def choose_device(*_: Any) -> None:
+        if not torch.accelerator.is_available():
+            os.environ.setdefault("ACCELERATE_USE_CPU", "true")  # like ``accelerate launch --cpu``
+
+    _call_before(patch_list.ACCELERATE, "AcceleratorState.__init__", choose_device)
 
 
 def _adapt_accelerator(_: Any) -> None:
