@@ -26,6 +26,11 @@ from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.memory import spill_files
 from paceline.core.params.packing import TensorsByKey, pack, unpack
 from paceline.core.process import table_scalings
+from paceline.core.variables.moved_devices import (
+    accelerator_names,
+    find_moved_devices,
+    restore_moved_cuda_rngs,
+)
 from paceline.errors import ConfigError
 from paceline.protocol.applied_steps import RecentSteps
 
@@ -118,6 +123,8 @@ class ScriptState:
         if with_rng:
             self.before_checkpoint_callback()
         states = {"random": pack(get_random_states(), tensors, "random")} if with_rng else {}
+        if with_rng and (devices := self._model_devices()):
+            states["model_devices"] = list(devices)
         if with_rng and (variables := self.take_variable_snapshot()) is not None:
             states[VARIABLES_KEY] = variables[0]
             tensors[VARIABLES_KEY] = spill_files.read_only_tensor(variables[1], torch.uint8)
@@ -180,7 +187,13 @@ class ScriptState:
         else:
             self._load_optimizers_and_buffers(document, tensors, dist_optimizers)
         if with_rng:
-            load_random_states(unpack(document["random"], tensors))
+            rng_states = unpack(document["random"], tensors)
+            load_random_states(rng_states)
+            moved = find_moved_devices(document.get("model_devices", ()), self._model_devices())
+            restore_moved_cuda_rngs([state.numpy().tobytes() for state in rng_states["cuda"]], moved)
+
+    def _model_devices(self) -> tuple[str, ...]:
+        return accelerator_names(parameter for model in self.models for parameter in model.parameters())
 
     def load_local_states(
         self, document: dict[str, Any], tensors: TensorsByKey, dist_optimizers: Sequence[LocalOptimizerState]

@@ -25,7 +25,12 @@ from paceline.core.interpreter.loop_positions import (
 from paceline.core.interpreter.stack_frames import user_scopes_on_stack
 from paceline.core.restart.restore_report import RestoreReport, changed_variable_names, format_variable_path
 from paceline.core.variables import value_nodes
-from paceline.core.variables.rng_states import global_rngs, set_rng_state
+from paceline.core.variables.moved_devices import (
+    accelerator_names,
+    find_moved_devices,
+    restore_moved_cuda_rngs,
+)
+from paceline.core.variables.rng_states import NUM_CPU_RNGS, global_rngs, set_rng_state
 from paceline.core.variables.saved_variables import SavedVariables, source_checksum
 from paceline.core.variables.temporary_paths import temporary_root
 from paceline.core.variables.value_nodes import DescribedValue, ValueNode, VariablePath
@@ -152,6 +157,9 @@ class VariableRestorer:
             states = zip_longest(self._snapshot.rng_states, self.initial_rng_states)
             for generator, (state, initial) in zip(global_rngs(), states, strict=False):
                 set_rng_state(generator, state or initial)
+            devices = accelerator_names(variables.current_view().value_capture.model_tensors)
+            moved = find_moved_devices(self._snapshot.model_devices, devices)
+            restore_moved_cuda_rngs(self._snapshot.rng_states[NUM_CPU_RNGS:], moved)
 
     def _report_repeated_step(self) -> None:
         if self.is_resumed and not self._num_batches_since_snapshot:

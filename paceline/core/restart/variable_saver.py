@@ -19,6 +19,9 @@ from paceline.core.variables.model_copies import (
     ModelCopyTracker,
     snapshot_limit_bytes,
 )
+from paceline.core.variables.moved_devices import (
+    accelerator_names,
+)
 from paceline.core.variables.rng_states import global_rng_states
 from paceline.core.variables.saved_variables import (
     EpochStart,
@@ -139,6 +142,7 @@ class VariableSaver:
                 epoch_start=self.describe_epoch_start(captured),
                 initial_checksums=self.variables.initial_checksums,
                 step=self.step,
+                model_devices=accelerator_names(captured.value_capture.model_tensors),
                 first_wrap=self.first_wrap,
                 stepless_call_sites=sorted(self.stepless_call_sites),
             )

@@ -66,7 +66,7 @@ def as_byte_array(value: torch.Tensor | np.ndarray[Any, Any]) -> np.ndarray[Any,
 def _tensor_checksum(tensor: torch.Tensor) -> int:
     if not tensor.numel():
         return 0
-    if tensor.is_cpu and tensor.nbytes <= _MAX_FULL_CHECKSUM_BYTES:
+    if tensor.nbytes <= _MAX_FULL_CHECKSUM_BYTES:
         return _full_checksum(as_byte_array(tensor))
     return zlib.crc32(as_byte_array(sample_elements(tensor)).data)
 

@@ -10,6 +10,7 @@ import numpy as np
 import torch
 
 RNG_TYPES = (random.Random, np.random.Generator, np.random.RandomState, torch.Generator)
+NUM_CPU_RNGS = 3  # ``global_rngs`` lists these before the GPUs' generators
 
 
 def global_rngs() -> list[Any]:

@@ -65,6 +65,7 @@ class SavedVariables(msgspec.Struct, frozen=True):
     stepless_call_sites: list[int] = []
     first_wrap: tuple[float, int] = (0.0, 0)  # the time of the first ``run.wrap``, and ``hash_script_and_args()``
     cached_loaders: list[int] = []  # loaders that the script reads through ``itertools.cycle``
+    model_devices: tuple[str, ...] = ()  # the model's accelerators
 
 
 class SnapshotTimeBudget:

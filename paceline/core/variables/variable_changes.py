@@ -17,6 +17,11 @@ import torch
 from paceline.core.interpreter.stack_frames import VariableScope, imported_module_scopes, user_scopes_on_stack
 from paceline.core.variables import value_nodes
 from paceline.core.variables.checksums import SCALAR_TYPES
+from paceline.core.variables.moved_devices import (
+    accelerator_names,
+    find_moved_devices,
+    with_moved_tensors,
+)
 from paceline.core.variables.temporary_paths import temporary_root
 from paceline.core.variables.value_capture import CONTAINER_TYPES, SizeLimitError, ValueCapture
 from paceline.core.variables.value_nodes import MISSING, DescribedValue, Scalar, ValueNode, VariablePath
@@ -32,6 +37,11 @@ class VariableChange(msgspec.Struct, array_like=True, frozen=True):
     value: Scalar | ValueNode
     initial: Scalar | ValueNode = MISSING  # the value when training began, if that was a scalar
     is_saved: bool = True  # False if only checksums were saved, because of the size limit
+    model_devices: tuple[str, ...] = ()  # the model's accelerators when the value was saved
+
+    def moved_to(self, model_devices: Sequence[str]) -> VariableChange:
+        moved = find_moved_devices(self.model_devices, model_devices)
+        return msgspec.structs.replace(self, value=with_moved_tensors(self.value, moved))
 
 
 class VariablesView:
@@ -114,6 +124,7 @@ class VariableTracker:
         changes = list[VariableChange]()
         capture = view.value_capture
         capture.remaining_byte_budget = max_bytes
+        devices = accelerator_names(capture.model_tensors)
         for diffs in sorted(
             by_variable.values(), key=lambda diffs: sum(_estimate_size_bytes(now, capture) for _, _, now in diffs)
         ):
@@ -128,7 +139,7 @@ class VariableTracker:
                 values = [(now, True) if _is_number(now) else (_drop_text_value(now), False) for _, _, now in diffs]
             for (path, before, _), (value, is_saved) in zip(diffs, values, strict=True):
                 changes.append(
-                    VariableChange(path, value, MISSING if isinstance(before, ValueNode) else before, is_saved)
+                    VariableChange(path, value, MISSING if isinstance(before, ValueNode) else before, is_saved, devices)
                 )
         return changes
 
@@ -175,7 +186,8 @@ class VariableTracker:
         view = self.current_view()
         view.describe_all(view.scopes)  # collects the classes of the objects that must be created
         restorer = ValueRestorer(view.scopes, view.value_capture)
-        changes = self._drop_index_changes(changes, view.value_capture)
+        devices = accelerator_names(view.value_capture.model_tensors)
+        changes = [change.moved_to(devices) for change in self._drop_index_changes(changes, view.value_capture)]
         paths = {change.path for change in changes}
         for path, initial, _ in list(self._diff_against_initial(view)) if reset_other_changes else ():
             is_saved = any(path[:length] in paths for length in range(2, len(path) + 1))

@@ -33,8 +33,13 @@ from paceline.core.restart.unsaved_variables import UnsavedVariableNotices
 from paceline.core.steps.call_site import script_call_site
 from paceline.core.variables import value_nodes
 from paceline.core.variables.model_copies import ModelCopyTracker, snapshot_limit_bytes
+from paceline.core.variables.moved_devices import (
+    accelerator_names,
+    find_moved_devices,
+    restore_moved_cuda_rngs,
+)
 from paceline.core.variables.object_attributes import is_captured_library, state_attributes
-from paceline.core.variables.rng_states import global_rng_states, global_rngs, set_rng_state
+from paceline.core.variables.rng_states import NUM_CPU_RNGS, global_rng_states, global_rngs, set_rng_state
 from paceline.core.variables.value_capture import ValueCapture
 from paceline.core.variables.value_nodes import DescribedValue, ValueNode, VariablePath
 from paceline.core.variables.value_restorer import NOT_SAVED_REASON
@@ -64,6 +69,7 @@ class _SavedScript(msgspec.Struct, frozen=True):
     loaders: list[LoaderPosition]
     epoch: int
     rng_states: list[bytes]
+    model_devices: tuple[str, ...] = ()  # the model's accelerators
 
 
 class ScriptSnapshotter:
@@ -150,6 +156,7 @@ class ScriptSnapshotter:
             [batches.checked_position() for batches in iterations.values()],
             self._loaders.epoch,
             global_rng_states(),
+            accelerator_names(view.value_capture.model_tensors),
         )
         return ScriptSnapshot(
             self._site(step_kind),
@@ -244,6 +251,8 @@ class ScriptSnapshotter:
                 report.add_unrestored([format_variable_path(path)], reason, suggests_keep=False)
         for generator, rng_state in zip(global_rngs(), saved.rng_states, strict=False):
             set_rng_state(generator, rng_state)
+        moved = find_moved_devices(saved.model_devices, accelerator_names(view.value_capture.model_tensors))
+        restore_moved_cuda_rngs(saved.rng_states[NUM_CPU_RNGS:], moved)
         self._loaders.epoch = saved.epoch
         self._values_after_restore = view.describe_live_variables()
         self._tensors_after_restore = weakref.WeakValueDictionary(
