@@ -68,6 +68,10 @@ class Started(msgspec.Struct, frozen=True, tag="started"):
     step: int = 0
 
 
+# Stands in for a backend if the only worker steps its optimizer on its device, and so exchanges no gradients.
+ON_DEVICE = "device"
+
+
 class Wrapped(msgspec.Struct, frozen=True, tag="wrapped"):
     """Event: ``run.wrap`` has moved a model and its optimizer to shared memory."""
 

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 import msgspec
 
 from paceline.errors import format_warning
+from paceline.events import ON_DEVICE
 from paceline.protocol import messages
 from paceline.protocol.effects import (
     AbortRun,
@@ -200,6 +201,8 @@ class Coordinator:
 
     def _on_memory_request(self, rank: int, request: messages.RequestMemory) -> list[Effect]:
         self._num_memory_requests += 1
+        if request.wrapped is not None and request.wrapped.groups == ON_DEVICE:
+            self._max_restarts = 0  # a replacement would lack the parameters, so the whole run must restart
         allocated = self._allocated_collectives.get(request.collective_id)
         if allocated is not None:
             if request.kind != allocated.kind:

@@ -32,6 +32,7 @@ from paceline.config.ddp_scripts import DDP_SCRIPT_LABELS
 from paceline.core.interpreter.stack_frames import CAN_READ_STACK
 from paceline.errors import WARNING_PREFIX, format_names, format_warning
 from paceline.events import (
+    ON_DEVICE,
     Epoch,
     LongWait,
     Metric,
@@ -164,7 +165,9 @@ class Console:
                     f"{self._job.name} · {formatting.format_abbreviated_count(record.parameters)} parameters · "
                     f"{record.optimizer}"
                 )
-                if record.groups or record.reason:
+                if record.groups == ON_DEVICE:
+                    line += " · steps on the device (after a kill, the run returns to its newest checkpoint)"
+                elif record.groups or record.reason:
                     line += f" · gradients by {record.groups or 'shared memory'}"
                 self.log(f"{line} ({record.reason})" if record.reason else line)
             case Notice():
