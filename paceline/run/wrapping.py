@@ -160,7 +160,7 @@ class WrappedOptimizer:
             self._broadcast_state_if_cleared()
             optimizer._opt_called = True  # type: ignore[attr-defined]  # else LR schedulers warn of a missing step
             # In this case ``_run_distributed_step`` calls the original ``step``, which runs the step hooks itself.
-            if self.dist_optimizer.original_step_caller is not None:
+            if self.dist_optimizer.runs_step_hooks:
                 self._run_distributed_step()
                 return loss
             for hook in list(optimizer._optimizer_step_pre_hooks.values()):

@@ -59,6 +59,11 @@ class DistOptimizerBase:
         return self.period if self.period.takes_local_steps else None
 
     @property
+    def runs_step_hooks(self) -> bool:
+        """True if the original ``optimizer.step`` runs the script's step hooks, so that the patched one must not."""
+        return self.original_step_caller is not None
+
+    @property
     def has_pending_load(self) -> bool:
         """True if the next ``step_optimizer`` begins by sharing parameters that the script has loaded."""
         return False
