@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import msgspec
 import torch
 from torch import optim
 
 from paceline.config import Job
+from paceline.core.exchange.device_trial_steps import subclass_stepping_on
 from paceline.core.memory.optimizer_layout import OptimizerSpec
 from paceline.core.params import optimizer_probe, optimizers, unsharded_step
 from paceline.core.params.flat_layout import (
@@ -79,9 +82,7 @@ def build_optimizer_spec(
     is_unsharded = optimizers.needs_unsharded_step(optimizer_class)
     existing = [global_optimizer.state.get(p) or {} for _, p in numbered]
     if is_unsharded:
-        state_items = unsharded_step.describe_custom_optimizer_state(
-            table, optimizers.decode_hyperparameters(encoded), vars(global_optimizer), optimizer_class, existing
-        )
+        state_items = _describe_custom_state(global_optimizer, table, encoded, existing, backend)
     else:
         state_items = optimizer_probe.describe_optimizer_state(
             table,
@@ -121,6 +122,34 @@ def build_optimizer_spec(
         else b"",
     )
     return spec, global_optimizer
+
+
+def _describe_custom_state(
+    optimizer: optim.Optimizer, layout: FlatLayout, hyperparameters: bytes, existing: list[dict[str, Any]], backend: str
+) -> tuple[optimizers.OptimizerStateItem, ...]:
+    """Runs a custom optimizer's trial steps where its real steps will run. Raises ConfigError."""
+
+    def describe(optimizer_class: type) -> tuple[optimizers.OptimizerStateItem, ...]:
+        groups = optimizers.decode_hyperparameters(hyperparameters)
+        return unsharded_step.describe_custom_optimizer_state(
+            layout, groups, vars(optimizer), optimizer_class, existing
+        )
+
+    device = next((p.device for _, p in trainable_parameters(optimizer) if not p.is_cpu), None)
+    if device is None:
+        return describe(type(optimizer))
+    device_class = subclass_stepping_on(device, type(optimizer))
+    if backend:
+        return describe(device_class)
+    try:
+        return describe(type(optimizer))
+    except ConfigError as error:
+        describe(device_class)  # raises if the CPU is not the cause
+        raise ConfigError(
+            error.what,
+            why=f"its step works on {device}, but this run steps optimizers on the CPU",
+            fix="--pace local:8, where each worker steps on its own device; or one worker on this machine",
+        ) from error
 
 
 def _num_async_shards(job: Job, numel: int) -> int:

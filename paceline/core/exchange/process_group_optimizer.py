@@ -8,6 +8,7 @@ Parameters and optimizer state are copied to shared memory only for workers that
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from typing import Any
@@ -27,6 +28,7 @@ from paceline.core.params.flat_layout import trainable_parameters
 from paceline.core.process.entrypoint import GROUP_FILE_PREFIX
 from paceline.core.process.gpu_assignment import splits_model_within_process
 from paceline.core.process.process_context import ProcessContext
+from paceline.events import ON_DEVICE
 from paceline.paces import Pace
 from paceline.protocol.update_log import LogEntry
 
@@ -53,18 +55,23 @@ def backend_for_optimizer(
     conflicts = {
         "workers on several machines": context.gradient_pusher_class is not None,
         "--batches-per-step": job.batches_per_step is not None,
-        "a script written for torchrun": job.is_ddp_script,
         "parameter servers": job.servers > 0,
         f"--layout {job.layout}": job.layout != "none" and not is_single_worker,
         "sparse gradients": any(id(parameter) in sparse_param_ids for parameter in parameters),
     }
-    return backend_for_parameters(
-        parameters, job.workers, count_distinct, next((reason for reason, applies in conflicts.items() if applies), "")
-    )
+    conflict = next((reason for reason, applies in conflicts.items() if applies), "")
+    if job.is_ddp_script and not conflict:
+        is_alone = job.workers == 1 and job.engine == "local" and os.environ.get("PACELINE_GROUPS") != "off"
+        if is_alone and not all(parameter.is_cpu for parameter in parameters):
+            return ReduceBackend(ON_DEVICE)
+        conflict = "a script written for torchrun"
+    return backend_for_parameters(parameters, job.workers, count_distinct, conflict)
 
 
 class ProcessGroupOptimizer(DistOptimizer):
     """A wrapped optimizer whose gradients NCCL or gloo averages. Each worker has its own parameters and state."""
+
+    _gradients_class: type[DeviceGradients] = DeviceGradients
 
     def attach_shared_memory(self, memory: OptimizerMemory, segment_id: int, on_step_entry: LogEntryCallback) -> None:
         super().attach_shared_memory(memory, segment_id, on_step_entry)
@@ -74,7 +81,9 @@ class ProcessGroupOptimizer(DistOptimizer):
         groups = ProcessGroups(
             self.spec.process_group_backend, context.directory / f"{GROUP_FILE_PREFIX}{segment_id}", context.rank
         )
-        self.device_gradients = DeviceGradients(self.parameters, self.optimizer, self.replica, memory, context.rank)
+        self.device_gradients = self._gradients_class(
+            self.parameters, self.optimizer, self.replica, memory, context.rank
+        )
         self.group_synchronizer.set_averager_and_groups(self.device_gradients, groups)
 
     def remove_hooks(self) -> None:

@@ -32,6 +32,7 @@ from paceline.core.exchange import average_buffers as buffers
 from paceline.core.exchange.average_buffers import BufferAverager
 from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.core.exchange.process_group_optimizer import ProcessGroupOptimizer, backend_for_optimizer
+from paceline.core.exchange.single_worker_optimizer import SingleWorkerOptimizer
 from paceline.core.exchange.store_optimizer import StoreOptimizer
 from paceline.core.memory.reduce_buffer import ReduceValues
 from paceline.core.params.flat_layout import build_layout
@@ -51,6 +52,7 @@ from paceline.core.worker.runtime_steps import RuntimeSteps
 from paceline.core.worker.scalar_allreduce import ReduceRequest, ScalarReducer
 from paceline.core.worker.shared_fragments import SharedMemoryFragments
 from paceline.core.worker.stop_barrier import StopBarrier
+from paceline.events import ON_DEVICE
 from paceline.paces import Async
 from paceline.protocol import messages
 from paceline.protocol.lockstep import RankGoneError
@@ -194,6 +196,8 @@ class LocalRuntime:
             self.components.collectives.count_distinct_across_workers,
         )
         optimizer_class = ProcessGroupOptimizer if backend.group_backend else DistOptimizer
+        if backend.group_backend == ON_DEVICE:
+            optimizer_class = SingleWorkerOptimizer
         dist_optimizer = optimizer_class(
             optimizer,
             names,

@@ -13,7 +13,6 @@ from functools import cached_property
 from typing import NoReturn, Protocol
 
 from paceline.core.epochs.worker_components import WorkerComponents
-from paceline.core.exchange.lockstep_synchronizer import LockstepSynchronizer
 from paceline.core.memory.secret_log import SecretLog
 from paceline.core.variables import variable_files
 from paceline.core.worker.chunked_allreduce import ChunkedAllReduce, SharedChunkedAllReduce
@@ -159,9 +158,7 @@ class LockstepRuntime:
         )
 
     def count_pushed_steps(self, index: int) -> int:
-        synchronizer = self._components.dist_optimizers[index].synchronizer
-        assert isinstance(synchronizer, LockstepSynchronizer)
-        return synchronizer.num_pushed_steps
+        return self._components.dist_optimizers[index].memory.last_pushed_step[self._rank]
 
     def count_checkpoint_steps(self) -> list[int] | None:
         resumed = self._components.fast_forward.resume_checkpoint
@@ -170,9 +167,19 @@ class LockstepRuntime:
     def join_after_replay(self, has_stepped: bool) -> None:
         if has_stepped:
             self._components.progress.primary_optimizer.keep_primary()
+        job = self._components.context.job
+        is_resumed = self._components.fast_forward.resume_checkpoint is not None
+        if is_resumed and has_stepped and job.engine == "local" and job.pace.averages_gradients:
+            self._components.fast_forward.discard_script_param_changes()  # the checkpoint has the replayed edits
         self._steps.join_run_unless_replaying()
         self._components.fast_forward.restore_if_pending()
         self._components.fast_forward.clear_restore_callback()
+
+    def save_if_iteration_ended(self) -> None:
+        """Saves a due checkpoint, unless another optimizer has yet to step."""
+        indices = range(len(self._components.dist_optimizers))
+        if not any(map(self._components.progress.primary_optimizer.has_yet_to_step_after_primary, indices)):
+            self._components.checkpointer.save_if_due()
 
     def average_local_steps(self) -> None:
         components = self._components

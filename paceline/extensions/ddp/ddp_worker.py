@@ -26,9 +26,11 @@ from paceline.core.restart.epoch_hashes import params_fingerprint
 from paceline.core.restart.restore_report import RestoreReport
 from paceline.core.restart.script_files import ScriptFileTracker
 from paceline.core.variables.saved_variables import SnapshotTimeBudget
+from paceline.core.worker.lockstep_runtime import LockstepRuntime
 from paceline.core.worker.runtime import WorkerRuntime
 from paceline.core.worker.worker import Worker
 from paceline.errors import ConfigError, format_warning
+from paceline.events import ON_DEVICE
 from paceline.extensions.ddp.evaluations import EvaluationRecorder
 from paceline.extensions.ddp.gradient_averages import AVERAGE_CALL, GradientAverages
 from paceline.extensions.ddp.gradient_reads import BackwardAverager
@@ -310,11 +312,17 @@ class DdpWorker(Worker):
                 return False
             self._record_step(index, step_kind)
             self._lockstep.report_batches(samples, self._loaders.epoch)
+            self._outdate_snapshot_if_on_device(index, step_kind)  # for a stop, which saves within the step
             result = super().step_optimizer(index, skip_gradient=skip_gradient)
+            self._outdate_snapshot_if_on_device(index, step_kind)
             if self.runtime.loop_state.is_checkpoint_due and not self.dist_optimizers[index].period.num_steps:
                 self._take_snapshot(self._lockstep.replace_history)
             if loss is not None and index == max(self._sync_step_by_index, key=self._sync_step_by_index.__getitem__):
                 self.runtime.log(float(loss), {})
+            if self._is_on_device(index) and not self.runtime.finished:
+                # A later checkpoint would include the script's next edits of its weights, which a resume repeats.
+                assert isinstance(self._lockstep, LockstepRuntime)
+                self._lockstep.save_if_iteration_ended()
             return result
         finally:
             self._unsaved_step_kind = None
@@ -322,6 +330,15 @@ class DdpWorker(Worker):
             if averager is not None:
                 averager.after_step()
             self._last_step_s = time.monotonic()
+
+    def _outdate_snapshot_if_on_device(self, index: int, step_kind: tuple[int, ...]) -> None:
+        """Makes a checkpoint take a new snapshot. On a device, the script's own optimizer takes the step, and may
+        change its ``param_groups`` or draw random numbers."""
+        if self._is_on_device(index):
+            self._unsaved_step_kind = step_kind
+
+    def _is_on_device(self, index: int) -> bool:
+        return self.dist_optimizers[index].spec.process_group_backend == ON_DEVICE
 
     def _record_step(self, index: int, step_kind: tuple[int, ...]) -> None:
         if self._has_replayed_gradients:
