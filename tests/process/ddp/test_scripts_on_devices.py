@@ -38,7 +38,7 @@ def _install_card(card_directory: Path, monkeypatch: pytest.MonkeyPatch) -> None
 
 
 @pytest.mark.slow
-def test_killed_script_continues_on_another_device_without_copying_its_model(runner: Runner) -> None:
+def test_killed_script_continues_on_second_device_without_model_copies(runner: Runner) -> None:
     assert_survives_kill(runner, ["card", "custom", "edit"])
 
 
@@ -83,7 +83,7 @@ def test_resume_after_error_keeps_what_steps_changed_in_groups(runner: Runner) -
 
 
 @pytest.mark.long
-def test_refusal_says_that_optimizer_needs_its_device(runner: Runner) -> None:
+def test_device_only_optimizer_is_refused_on_cpu(runner: Runner) -> None:
     assert "steps optimizers on the CPU" in run_paceline(runner, ["card", "custom"], PACELINE_GROUPS="off").error
 
 
