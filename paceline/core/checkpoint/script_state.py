@@ -193,6 +193,8 @@ class ScriptState:
             restore_moved_cuda_rngs([state.numpy().tobytes() for state in rng_states["cuda"]], moved)
 
     def _model_devices(self) -> tuple[str, ...]:
+        if not torch.cuda.is_initialized():  # only CUDA's generators are saved
+            return ()
         return accelerator_names(parameter for model in self.models for parameter in model.parameters())
 
     def load_local_states(
