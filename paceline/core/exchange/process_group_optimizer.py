@@ -71,7 +71,9 @@ def backend_for_optimizer(
 class ProcessGroupOptimizer(DistOptimizer):
     """A wrapped optimizer whose gradients NCCL or gloo averages. Each worker has its own parameters and state."""
 
-    _gradients_class: type[DeviceGradients] = DeviceGradients
+    @property
+    def _gradients_class(self) -> type[DeviceGradients]:
+        return DeviceGradients
 
     def attach_shared_memory(self, memory: OptimizerMemory, segment_id: int, on_step_entry: LogEntryCallback) -> None:
         super().attach_shared_memory(memory, segment_id, on_step_entry)

@@ -46,7 +46,9 @@ class _UnsharedLoads(LoadedStateBroadcaster):
 class SingleWorkerOptimizer(ProcessGroupOptimizer):
     """A wrapped optimizer whose steps have one member, so no process group is ever formed."""
 
-    _gradients_class = _OwnGradients
+    @property
+    def _gradients_class(self) -> type[DeviceGradients]:
+        return _OwnGradients
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
