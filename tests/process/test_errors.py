@@ -234,7 +234,7 @@ def test_launch_reports_unpicklable_objects(runner: Runner) -> None:
 LIMITED_FILES = """
 import resource, runpy, sys
 
-resource.setrlimit(resource.RLIMIT_FSIZE, (1 << 20, resource.RLIM_INFINITY))
+resource.setrlimit(resource.RLIMIT_FSIZE, (2 << 20, resource.RLIM_INFINITY))
 sys.argv = ["paceline", "run", "--json", "train.py"]
 runpy.run_module("paceline", run_name="__main__")
 """
