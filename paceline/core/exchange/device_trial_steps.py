@@ -7,7 +7,7 @@ from typing import Any
 import torch
 
 
-def subclass_stepping_on(device: torch.device, optimizer_class: Any) -> type:
+def make_device_optimizer_class(device: torch.device, optimizer_class: Any) -> type:
     """Returns a subclass that updates CPU parameters through copies on ``device``. Its state stays on the device."""
 
     def step(self: Any, closure: Any = None) -> None:

@@ -66,7 +66,7 @@ class MappedGradients:
                     mapped.is_worthwhile &= id(mapped.parameter) not in parameter_ids
             _instances.add(self)
 
-    def _move(self, index: int, gradient: Tensor) -> Tensor:
+    def _copy_gradient(self, index: int, gradient: Tensor) -> Tensor:
         if index not in self._gradients:
             # A bias's gradient is allocated right after its weight's, and its StorageImpl takes the spare bytes there.
             return gradient.clone() if type(gradient) is Tensor and gradient.layout is torch.strided else gradient
@@ -177,7 +177,7 @@ def _before_accumulation(
         return None
     if (owner := reference()) is None or not owner.is_enabled:
         return None
-    return (owner._move(index, gradients[0]),)
+    return (owner._copy_gradient(index, gradients[0]),)
 
 
 def _after_accumulation(releaser: PageReleaser, *_: object) -> None:

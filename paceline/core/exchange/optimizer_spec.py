@@ -9,7 +9,7 @@ import torch
 from torch import optim
 
 from paceline.config import Job
-from paceline.core.exchange.device_trial_steps import subclass_stepping_on
+from paceline.core.exchange.device_trial_steps import make_device_optimizer_class
 from paceline.core.memory.optimizer_layout import OptimizerSpec
 from paceline.core.params import optimizer_probe, optimizers, unsharded_step
 from paceline.core.params.flat_layout import (
@@ -138,7 +138,7 @@ def _describe_custom_state(
     device = next((p.device for _, p in trainable_parameters(optimizer) if not p.is_cpu), None)
     if device is None:
         return describe(type(optimizer))
-    device_class = subclass_stepping_on(device, type(optimizer))
+    device_class = make_device_optimizer_class(device, type(optimizer))
     if backend:
         return describe(device_class)
     try:

@@ -23,16 +23,16 @@ def find_moved_devices(saved: Sequence[str], present: Sequence[str]) -> dict[str
     return {old: new for old, new in zip(saved, present, strict=False) if old != new}
 
 
-def with_moved_tensors(value: DescribedValue, moved: Mapping[str, str]) -> DescribedValue:
+def remap_tensor_devices(value: DescribedValue, moved: Mapping[str, str]) -> DescribedValue:
     if not (moved and isinstance(value, ValueNode)):
         return value
     if value.kind == value_nodes.TENSOR:
         return replace(value, details=[moved.get(str(detail), detail) for detail in value.details])
-    return replace(value, items=[with_moved_tensors(item, moved) for item in value.items]) if value.items else value
+    return replace(value, items=[remap_tensor_devices(item, moved) for item in value.items]) if value.items else value
 
 
 def restore_moved_cuda_rngs(states: Sequence[bytes], moved: Mapping[str, str]) -> None:
-    """Gives each present GPU the random state of the GPU that it replaces. ``states``: by saved GPU number; empty bytes
+    """Restores each saved CUDA RNG state on the model's new GPU. ``states``: by saved GPU number; empty bytes
     for an unused generator."""
     generators = {f"cuda:{index}": generator for index, generator in enumerate(torch.cuda.default_generators)}
     for index, state in enumerate(states):

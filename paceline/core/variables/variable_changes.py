@@ -20,7 +20,7 @@ from paceline.core.variables.checksums import SCALAR_TYPES
 from paceline.core.variables.moved_devices import (
     accelerator_names,
     find_moved_devices,
-    with_moved_tensors,
+    remap_tensor_devices,
 )
 from paceline.core.variables.temporary_paths import temporary_root
 from paceline.core.variables.value_capture import CONTAINER_TYPES, SizeLimitError, ValueCapture
@@ -41,7 +41,7 @@ class VariableChange(msgspec.Struct, array_like=True, frozen=True):
 
     def moved_to(self, model_devices: Sequence[str]) -> VariableChange:
         moved = find_moved_devices(self.model_devices, model_devices)
-        return msgspec.structs.replace(self, value=with_moved_tensors(self.value, moved))
+        return msgspec.structs.replace(self, value=remap_tensor_devices(self.value, moved))
 
 
 class VariablesView:
@@ -267,7 +267,7 @@ def _with_in_place_flags(initial: DescribedValue, capture: ValueCapture) -> Desc
 
 
 def _is_model_tensor(value: DescribedValue, model_tensor_ids: set[int]) -> bool:
-    """False for a mere view of such a tensor."""
+    """True for a model's own parameter or buffer; False for a view of one."""
     return (
         isinstance(value, ValueNode) and value.kind == value_nodes.MODEL_TENSOR and value.object_id in model_tensor_ids
     )

@@ -57,7 +57,7 @@ class LockstepCalls(Protocol):
         """Ends the current ``local:H`` period early. All ranks must call this after the same step."""
 
     def pull_exact_parameters(self) -> None:
-        """Replaces parameters that a codec has rounded, unless the script has edited any. Waits for no other rank."""
+        """Fetches uncompressed parameters from the coordinator, unless the script has edited any. No collective."""
 
     def report_batches(self, samples: int, epoch: int) -> None:
         """Reports the samples and the epoch of the next step, for metrics only."""
@@ -175,7 +175,7 @@ class LockstepRuntime:
         self._components.fast_forward.restore_if_pending()
         self._components.fast_forward.clear_restore_callback()
 
-    def save_if_iteration_ended(self) -> None:
+    def checkpoint_if_all_stepped(self) -> None:
         """Saves a due checkpoint, unless another optimizer has yet to step."""
         indices = range(len(self._components.dist_optimizers))
         if not any(map(self._components.progress.primary_optimizer.has_yet_to_step_after_primary, indices)):

@@ -312,9 +312,9 @@ class DdpWorker(Worker):
                 return False
             self._record_step(index, step_kind)
             self._lockstep.report_batches(samples, self._loaders.epoch)
-            self._outdate_snapshot_if_on_device(index, step_kind)  # for a stop, which saves within the step
+            self._invalidate_snapshot_if_on_device(index, step_kind)  # for a stop, which saves within the step
             result = super().step_optimizer(index, skip_gradient=skip_gradient)
-            self._outdate_snapshot_if_on_device(index, step_kind)
+            self._invalidate_snapshot_if_on_device(index, step_kind)
             if self.runtime.loop_state.is_checkpoint_due and not self.dist_optimizers[index].period.num_steps:
                 self._take_snapshot(self._lockstep.replace_history)
             if loss is not None and index == max(self._sync_step_by_index, key=self._sync_step_by_index.__getitem__):
@@ -322,7 +322,7 @@ class DdpWorker(Worker):
             if self._is_on_device(index) and not self.runtime.finished:
                 # A later checkpoint would include the script's next edits of its weights, which a resume repeats.
                 assert isinstance(self._lockstep, LockstepRuntime)
-                self._lockstep.save_if_iteration_ended()
+                self._lockstep.checkpoint_if_all_stepped()
             return result
         finally:
             self._unsaved_step_kind = None
@@ -331,8 +331,8 @@ class DdpWorker(Worker):
                 averager.after_step()
             self._last_step_s = time.monotonic()
 
-    def _outdate_snapshot_if_on_device(self, index: int, step_kind: tuple[int, ...]) -> None:
-        """Makes a checkpoint take a new snapshot. On a device, the script's own optimizer takes the step, and may
+    def _invalidate_snapshot_if_on_device(self, index: int, step_kind: tuple[int, ...]) -> None:
+        """Marks the variable snapshot as stale. On a GPU, the script's own optimizer takes the step, and may
         change its ``param_groups`` or draw random numbers."""
         if self._is_on_device(index):
             self._unsaved_step_kind = step_kind

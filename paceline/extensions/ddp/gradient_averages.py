@@ -26,7 +26,7 @@ _SHARED_AVERAGE_CALL = "the all-reduce of the gradients"
 _READS_RECORD = "the reads of p.grad"
 _MAX_TINY_BYTES = 1 << 15
 _MAX_STORED_BYTES = 128 << 20
-# A snapshot includes gradients up to these sizes: always, and if the script has read gradients after a step.
+# Size limits for the gradients in a snapshot. The larger one applies if the script reads ``p.grad`` after a step.
 _MAX_UNREAD_SNAPSHOT_BYTES = 1 << 20
 _MAX_SNAPSHOT_BYTES = 16 << 20
 

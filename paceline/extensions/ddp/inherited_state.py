@@ -44,14 +44,14 @@ class InheritedState:
             "first_path": self._first_path,
             "first_directory": self.first_directory,
         }
-        self._exchange({key: value for key, value in parent.items() if self._parent.get(key) != value})
+        self._broadcast_changes({key: value for key, value in parent.items() if self._parent.get(key) != value})
         return {name: value for name, value in changed.items() if name not in secrets}
 
     def receive(self) -> None:
         """The other workers call this for each ``mp.spawn``. Waits until worker 0 has called ``send``."""
-        self._exchange({})
+        self._broadcast_changes({})
 
-    def _exchange(self, changes: dict[str, Any]) -> None:
+    def _broadcast_changes(self, changes: dict[str, Any]) -> None:
         self._parent |= json.loads(self._share_secrets(self._num_calls, json.dumps(changes).encode()))
         self._num_calls += 1
 

@@ -52,7 +52,7 @@ class ScriptImporter:
             sys.modules.update(modules)
 
     def _remove_script_modules(self) -> dict[str, ModuleType]:
-        """Removes the script's modules from ``sys.modules``. Returns them, and the main module, which stays."""
+        """Removes the user's modules from ``sys.modules``, except ``__main__``. Returns them with ``__main__``."""
         files = {name: str(getattr(module, "__dict__", {}).get("__file__")) for name, module in [*sys.modules.items()]}
         modules = {name: sys.modules[name] for name in ("__main__", _MAIN) if name in files}
         names = [name for name in files if name not in modules and self.is_script_file(files[name])]

@@ -69,7 +69,7 @@ class _Torchrun:
 
 
 def _follow_first_pod(torchrun: _Torchrun, first_pod: FirstPod) -> int:
-    """Runs torchrun with each new store of the first pod, and returns the container's exit code."""
+    """Runs torchrun, and restarts it whenever the first pod's TCPStore is replaced. Returns the exit code."""
     adopt_orphans()
     what = f"torchrun in the first pod, at {first_pod.name}:{first_pod.port}"
     store: StoreConnection | None = None

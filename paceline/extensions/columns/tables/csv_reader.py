@@ -17,7 +17,11 @@ import pandas as pd
 
 from paceline.errors import ConfigError
 from paceline.extensions.columns.tables.non_data_rows import find_non_data_rows
-from paceline.extensions.columns.tables.stacked_tables import find_possible_notes, find_repeated_headers, find_titles
+from paceline.extensions.columns.tables.stacked_tables import (
+    find_repeated_headers,
+    find_suspected_footnotes,
+    find_titles,
+)
 from paceline.extensions.columns.tables.type_inference import differ_by_trailing_zeros
 
 _EXTRA_COLUMN_PREFIX = "\0"  # name prefix of the temporary columns that catch fields beyond the header's last column
@@ -160,7 +164,7 @@ def read_cleaned_frame(source: CsvSource, decimal: str, notices: list[str]) -> A
         what = "a row that is" if len(non_data_rows) == 1 else f"{len(non_data_rows)} rows that are"
         notices.append(f"{source.file_name} is read without {what} no data: {_format_examples(non_data_rows.values())}")
     notices += _header_warnings(source, headers, reordered_headers)
-    if notes := find_possible_notes(frame, headers, set(empty.tolist())):
+    if notes := find_suspected_footnotes(frame, headers, set(empty.tolist())):
         notices.append(
             f"{source.describe_line(min(notes))} is read as data, but looks like the start of notes: "
             f"{_format_examples(notes.values())}. If these are notes, delete them"

@@ -78,8 +78,8 @@ def find_titles(frame: Any, headers: Sequence[int], num_title_rows: int) -> dict
     return titles
 
 
-def find_possible_notes(frame: Any, headers: Sequence[int], empty_rows: Collection[int]) -> dict[int, str]:
-    """Finds the short rows at the end of each table that look like notes, though they may be data with missing values.
+def find_suspected_footnotes(frame: Any, headers: Sequence[int], empty_rows: Collection[int]) -> dict[int, str]:
+    """Finds each table's last rows that have empty cells and look like footnotes. They may also be incomplete data.
     ``frame``: the rows that are kept. Returns position -> text."""
     if frame.empty:
         return {}

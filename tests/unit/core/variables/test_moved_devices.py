@@ -1,4 +1,4 @@
-"""Random states follow a model to another GPU."""
+"""CUDA RNG states are restored on the GPU that a restarted script uses."""
 
 from __future__ import annotations
 
