@@ -188,14 +188,16 @@ class DistOptimizer(DistOptimizerBase):
     # --- checkpoints ---
 
     def named_parameter_values(self) -> Iterator[tuple[str, torch.Tensor]]:
-        """Yields each parameter's name and latest values (not a copy), including changes by the script."""
+        """Yields each parameter's name and latest values (not a copy), including the edits of ``saved_edits_mask``."""
         is_local_current = (
             self.step_synchronizer is not None
             and not self.period.takes_local_steps
             and self._pulled_version == self._latest_version
         )
-        values = [p.detach() for p in self.parameters] if is_local_current else self.replica.shared_parameters
-        yield from zip((entry.name for entry in self.spec.param_layout.entries), values, strict=True)
+        mask = self.saved_edits_mask
+        for index, entry in enumerate(self.spec.param_layout.entries):
+            has_edits = is_local_current and (mask is None or (bool(mask) and mask[index]))
+            yield entry.name, self.parameters[index].detach() if has_edits else self.replica.shared_parameters[index]
 
     def named_optimizer_states(self) -> Iterator[tuple[str, dict[str, Any]]]:
         """Yields each parameter's name and its optimizer state, as views of shared memory."""

@@ -50,6 +50,8 @@ class DistOptimizerBase:
             optimizer, names, sparse_param_ids, job, pace, backend=backend
         )
         self.period = make_period(self, pace, is_balanced=job.balance)
+        # A byte for each parameter: 1 if a checkpoint includes the script's edits of it. b"" is none, and None is all.
+        self.saved_edits_mask: bytes | None = None
         self._state_dict_hook_handle: RemovableHandle | None = None
 
     @property

@@ -167,9 +167,7 @@ class LockstepRuntime:
     def join_after_replay(self, has_stepped: bool) -> None:
         if has_stepped:
             self._components.progress.primary_optimizer.keep_primary()
-        job = self._components.context.job
-        is_resumed = self._components.fast_forward.resume_checkpoint is not None
-        if is_resumed and has_stepped and job.engine == "local" and job.pace.averages_gradients:
+        if has_stepped and self._components.fast_forward.resume_checkpoint is not None:
             self._components.fast_forward.discard_script_param_changes()  # the checkpoint has the replayed edits
         self._steps.join_run_unless_replaying()
         self._components.fast_forward.restore_if_pending()

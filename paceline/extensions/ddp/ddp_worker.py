@@ -43,6 +43,7 @@ from paceline.extensions.ddp.replayed_files import FileLookups, NewFileHider, Re
 from paceline.extensions.ddp.script_snapshots import ScriptSnapshotter, texts_with_digits
 from paceline.extensions.ddp.step_references import redirect_references
 from paceline.extensions.ddp.torch_hooks import live_optimizers
+from paceline.extensions.ddp.weight_edits import WeightEditTracker
 from paceline.protocol.coordinator import NEVER_WRAPPED_WARNING
 from paceline.protocol.messages import UNWRAPPED
 
@@ -83,6 +84,8 @@ class DdpWorker(Worker):
         self._snapshotter = ScriptSnapshotter(
             self.models, self.dist_optimizers, self._loaders, self.job.save_variables << 20, runtime.show_notice
         )
+        self._weight_edits = WeightEditTracker(self.dist_optimizers, self.job.pace, self._report_lost_edit)
+        self.extensions.append(self._weight_edits)
         self._budget = SnapshotTimeBudget()
         self._restore_report = RestoreReport()
         self._registration_by_index: dict[int, int] = {}
@@ -320,7 +323,7 @@ class DdpWorker(Worker):
             if loss is not None and index == max(self._sync_step_by_index, key=self._sync_step_by_index.__getitem__):
                 self.runtime.log(float(loss), {})
             if self._is_on_device(index) and not self.runtime.finished:
-                # A later checkpoint would include the script's next edits of its weights, which a resume repeats.
+                # The device has the only copy of the weights, so a later checkpoint would include their next edits.
                 assert isinstance(self._lockstep, LockstepRuntime)
                 self._lockstep.checkpoint_if_all_stepped()
             return result
@@ -437,7 +440,16 @@ class DdpWorker(Worker):
             reason = f"the last {count} steps before the interruption were computed again, with newer weights"
             names += ["what follows from an evaluation"] * self._has_replayed_evaluation
             self._restore_report.add_unrestored(names, reason, suggests_keep=False)
+        if not self.log.has_steps_to_replay:
+            # Only a checkpoint at ``sync`` has edits, and only if worker 0 has saved it itself, not through a proxy.
+            is_resumed = self._lockstep.count_checkpoint_steps() is not None
+            is_writer_local = self.rank > 0 or isinstance(self._lockstep, LockstepRuntime)
+            self._weight_edits.after_replay(index, has_earlier_edits=is_resumed and self.is_exact and is_writer_local)
         self._end_replay_if_complete(has_stepped=True)
+
+    def _report_lost_edit(self) -> None:
+        reason = "the script edits them before another optimizer's step, and the restart may have lost one such edit"
+        self._restore_report.add_unrestored(["its weights"], reason, suggests_keep=False)
 
     def _compare_start_of_script(self) -> None:
         """Records the script's file lookups and string variables at the first step. In a replay, finds the strings that
@@ -502,6 +514,8 @@ class DdpWorker(Worker):
             raise self.log.divergence_error("optimizer.step", "its end")
         self._clean_up_after_restart()
         self.log.flush()
+        if not self.runtime.finished:  # a run that ``--steps`` has ended may be resumed
+            self._weight_edits.save_all_edits()
 
 
 _TAKEOVER_REASON = "paceline takes over an optimizer in the forward or backward pass before its first step"
