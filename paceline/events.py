@@ -1,6 +1,6 @@
 """Defines the events and metrics ("records") of a run, which the launcher writes to files and shows in the terminal.
 
-Files have one record per line, as JSON. docs/cli.md explains the keys.
+Files have one record per line, as JSON. docs/run-files.md explains the keys.
 """
 
 from __future__ import annotations

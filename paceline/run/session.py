@@ -138,7 +138,7 @@ class Run:
 
     @property
     def finished(self) -> bool:
-        """True once training is over: ``--steps``, ``--epochs`` or ``--until-loss`` is reached, or Ctrl-C was pressed.
+        """True once training is over: a limit such as ``--steps`` or ``--patience`` is reached, or Ctrl-C was pressed.
         Later optimizer steps have no effect, so the script can leave its loop: ``if run.finished: break``."""
         return self.worker.runtime.finished if self.worker else False
 
