@@ -23,6 +23,7 @@ from paceline.core.steps import grad_scaler
 from paceline.core.worker.worker import Worker
 from paceline.run import scheduler_patch
 from paceline.run.pickling import hide_patches_from_pickle, patch_optimizer_getstate
+from paceline.run.step_references import make_direct_step, redirect_references
 
 
 class _State(defaultdict[Any, Any]):
@@ -61,7 +62,7 @@ class WrappedOptimizer:
         self._worker = worker
         self._models = models
         self._after_step_callback = after_step
-        self._original_step = optimizer.step
+        self._original_step = make_direct_step(optimizer)
         self._optimizer_index = len(worker.dist_optimizers)
         self.dist_optimizer = self._register_with_worker()
         self._gradient_norm_meter = GradientNormMeter(worker.job.watch_gradients)
@@ -148,7 +149,7 @@ class WrappedOptimizer:
     def _patch_step(self) -> None:
         optimizer = self._optimizer
 
-        @wraps(self._original_step)
+        @wraps(optimizer.step)
         @_disable_dynamo  # torch.compile cannot trace shared memory and the waits for other workers
         def step(closure: Callable[[], Any] | None = None) -> Any:
             loss = None
@@ -176,6 +177,8 @@ class WrappedOptimizer:
 
         step._wrapped_by_lr_sched = True  # type: ignore[attr-defined]  # keeps LR schedulers from patching it again
         optimizer.step = step  # type: ignore[method-assign]
+        self._wrapped_step = step  # the script may replace ``optimizer.step``
+        redirect_references(optimizer, step)
 
     def _patch_methods_for_shared_state(self) -> None:
         """Patches ``state_dict()``, ``train()`` and ``eval()`` of a third-party optimizer, so that they see the

@@ -28,6 +28,8 @@ def is_paceline_code(value):
 
 targets = [target for patch in Patch.all for target in patch.targets if target.partition(":")[0] in sys.modules]
 listed = {id(getattr(owner, "__dict__", {}).get(name)) for owner, name in map(resolve_target, targets)}
+import torch
+listed.add(id(torch.optim.SGD.step))  # made by the listed ``profile_hook_step``
 found, unlisted = set(), set()
 for module_name, module in list(sys.modules.items()):
     if not module_name.startswith(("paceline", "__main__", "__mp_main__", "tests")):

@@ -25,18 +25,19 @@ class Flagged(torch.optim.Optimizer):
                 parameter.data -= group["lr"] * parameter.grad / group["count"]
 
 
-def train(wrap, batch_size, is_compiled):
+def train(wrap, batch_size, how):
     model = torch.nn.Linear(4, 1, bias=False).bfloat16()
     torch.nn.init.ones_(model.weight)
     master = model.weight.detach().float().requires_grad_()
     optimizer = Flagged([master], {"lr": 0.03, "is_ready": None})
+    step = torch.compile(optimizer.step, backend="eager") if how == "compiled_method" else optimizer.step
     model, optimizer, loader = wrap(model, optimizer, DataLoader(torch.linspace(0, 1, 60).view(-1, 4), batch_size))
 
     def update():
-        optimizer.step()
+        step() if how != "compiled" else optimizer.step()
         optimizer.zero_grad()
 
-    if is_compiled:
+    if how == "compiled":
         update = torch.compile(update, backend="eager")
     for epoch in range(3):
         for batch in loader:
@@ -51,15 +52,17 @@ def train(wrap, batch_size, is_compiled):
     return master.tolist(), model.weight.tolist()
 
 
-expected = train(lambda *items: items, 2, False)
-actual = train(paceline.init().wrap, 1, sys.argv[1] == "compiled")
+expected = train(lambda *items: items, 2, "eager")
+actual = train(paceline.init().wrap, 1, sys.argv[1])
 print("equal" if actual == expected else (actual, expected))
 """
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize("how", ["eager", pytest.param("compiled", marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    "how", ["eager", *(pytest.param(how, marks=pytest.mark.long) for how in ("compiled", "compiled_method"))]
+)
 def test_master_weights_match_single_process_through_resume(how: str, runner: Runner) -> None:
     stopped = runner.run(SCRIPT, "--workers", "2", "--steps", "12", "--checkpoint-every", "12", args=[how])
     assert stopped.code == 0, stopped.err

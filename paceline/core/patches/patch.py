@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial, update_wrapper
 from pkgutil import resolve_name
-from types import BuiltinFunctionType, CellType, FrameType
+from types import BuiltinFunctionType, CellType, FrameType, FunctionType
 from typing import Any, ClassVar
 
 _INHERITED = object()  # placeholder for the original value if a class inherits the patched attribute
@@ -82,6 +82,26 @@ class Patch:
             layer.function = _make_patched_function(layer, targets[0])
             layers.insert(position, layer)
             _link(outer, targets, layer.function)
+
+    def wrap_in_place(self, name: str, function: Any, wrapper: Callable[..., Any]) -> Callable[..., Any] | None:
+        """Makes calls of a function go to ``wrapper(function, original, *args, **kwargs)``, also through references
+        that exist already. The target is the decorator that has made the function; other decorators around it are
+        skipped. Returns the changed function, or None if the target has not made it."""
+        decorated_code = self.current(name)(lambda: None).__code__
+
+        def forward(*args: Any, _paceline_call: Any, **kwargs: Any) -> Any:
+            nonlocal function  # the code must have as many free variables as the one it replaces: one in torch 2.13
+            return _paceline_call(*args, **kwargs)
+
+        with _lock:
+            while function is not None and getattr(function, "__code__", 0) not in (decorated_code, forward.__code__):
+                function = getattr(function, "__wrapped__", None)
+            if function is not None and function.__code__ == decorated_code:
+                original = FunctionType(decorated_code, function.__globals__, closure=function.__closure__)
+                function.__kwdefaults__ = {"_paceline_call": partial(wrapper, function, original)}
+                function.__code__ = forward.__code__
+        changed: Callable[..., Any] | None = function
+        return changed
 
     def unwrap(self, name: str) -> None:
         """Undoes ``wrap``. If another library has since wrapped our wrapper, ours stays in place and only forwards

@@ -201,6 +201,11 @@ SKIPPED_STEPS = Patch(
     when="when an optimizer is wrapped",
     why="a worker whose gradient has overflowed still takes part in the step",
 )
+STEP_REFERENCES = Patch(
+    "torch.optim:Optimizer.profile_hook_step",
+    when="when an optimizer is wrapped",
+    why="the `step` of its class calls the wrapped step, so an earlier reference to `optimizer.step` reaches it",
+)
 LISTED_SCHEDULERS = Patch(
     "torch.optim.lr_scheduler:LRScheduler.__new__",
     when="in each process that loads paceline's worker, as paceline.init() does",
@@ -329,11 +334,6 @@ LISTED_OPTIMIZERS = Patch(
     _STEP_PRE_HOOK,
     when=_IN_UNCHANGED_SCRIPTS,
     why="the worker wraps the script's optimizers, of which torch keeps no list",
-)
-STEP_REFERENCES = Patch(
-    *_in_each("torch.optim", "Optimizer.profile_hook_step SGD.step"),
-    when=_IN_UNCHANGED_SCRIPTS,
-    why="a reference to `optimizer.step` from before the first forward pass reaches the wrapped step",
 )
 OBSERVED_BACKWARD = Patch(
     "torch:Tensor.backward",

@@ -41,7 +41,6 @@ from paceline.extensions.ddp.replay_log import ReplayLog
 from paceline.extensions.ddp.replay_warnings import ReplayWarnings
 from paceline.extensions.ddp.replayed_files import FileLookups, NewFileHider, RepeatedLineRemover
 from paceline.extensions.ddp.script_snapshots import ScriptSnapshotter, texts_with_digits
-from paceline.extensions.ddp.step_references import redirect_references
 from paceline.extensions.ddp.torch_hooks import live_optimizers
 from paceline.protocol.coordinator import NEVER_WRAPPED_WARNING
 from paceline.protocol.messages import UNWRAPPED
@@ -175,7 +174,6 @@ class DdpWorker(Worker):
                 self.runtime.script_state.models = list(self.models)
             self.average_local_steps()
             self.log.flush()
-            redirect_references(optimizer)
             with nullcontext() if num_shared else self._plain_models.keep_forward_pass(parameter_set(optimizer)):
                 self._wrap_optimizer(optimizer, self, self.models)
             for outer in live_optimizers.outer_optimizers(optimizer):

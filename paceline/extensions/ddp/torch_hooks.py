@@ -19,7 +19,6 @@ from paceline.core.params import sparse_kernels
 from paceline.core.params.optimizers import inner_optimizers
 from paceline.core.patches import patch_list
 from paceline.extensions.ddp.master_weights import are_master_weights
-from paceline.extensions.ddp.step_references import patch_optimizer_classes
 
 
 class OptimizerRegistry:
@@ -45,7 +44,6 @@ class OptimizerRegistry:
                 on_unwrapped_step(optimizer)
 
         patch_list.LISTED_OPTIMIZERS.replace("__new__", create)
-        patch_optimizer_classes()
         sparse_kernels.internal_optimizer_hooks.add(before_step)
         patch_list.LISTED_OPTIMIZERS.register("register_optimizer_step_pre_hook", before_step)
 
