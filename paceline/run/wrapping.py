@@ -17,7 +17,7 @@ from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.params import unsharded_step
 from paceline.core.params.flat_layout import is_excluded_from_layout, unique_parameter_names
-from paceline.core.params.optimizers import inner_optimizers
+from paceline.core.params.optimizers import inner_optimizers, parameter_set
 from paceline.core.params.sparse_gradients import sparse_parameter_ids
 from paceline.core.steps import grad_scaler
 from paceline.core.worker.worker import Worker
@@ -45,7 +45,7 @@ class WrappedOptimizer:
 
     If the optimizer wraps another one (SAM, Lookahead, accelerate), only the inner ``step()`` is replaced. When the
     script unfreezes parameters, or adds, removes or replaces some, the next step first shares the new set of parameters
-    with the other workers.
+    with the other workers. If the script clips new parameters before that step, the clipping shares them.
     """
 
     def __init__(
@@ -98,6 +98,7 @@ class WrappedOptimizer:
         trained = {id(parameter) for parameter in dist_optimizer.parameters}
         self._frozen_parameters = [parameter for parameter in all_parameters if id(parameter) not in trained]
         self._registered_param_ids = [id(parameter) for parameter in all_parameters]
+        dist_optimizer.before_grad_norm_callback = self._reregister_for_grad_norm
         if dist_optimizer.original_step_caller is not None:
             dist_optimizer.original_step_caller.original_step = self._original_step
         self._should_detect_state_clear = (
@@ -134,6 +135,15 @@ class WrappedOptimizer:
             if (unwrapped_check := self._worker.runtime.unwrapped_check) is not None:
                 unwrapped_check.formerly_wrapped_params += self.dist_optimizer.parameters
             self.dist_optimizer = self._register_with_worker(replaces=self._optimizer_index)
+
+    def _reregister_for_grad_norm(self, tensor_ids: set[int]) -> None:
+        """Shares new parameters, if ``tensor_ids`` has a parameter or a gradient of this optimizer."""
+        parameters = parameter_set(self._optimizer)
+        if not all(map(is_excluded_from_layout, parameters.difference(self.dist_optimizer.parameters))) and any(
+            id(parameter) in tensor_ids or id(parameter.grad) in tensor_ids for parameter in parameters
+        ):
+            self._worker.resume_setup_checker.before_step(self._optimizer_index)
+            self._reregister_if_params_changed()
 
     def _run_distributed_step(self) -> None:
         norms = None

@@ -29,7 +29,12 @@ def head_given(model: nn.Module) -> optim.Optimizer:
 
 
 def train(
-    run: Any, make: Callable[[Any], optim.Optimizer], workers: int = 1, epochs: int = 3, within: bool = False
+    run: Any,
+    make: Callable[[Any], optim.Optimizer],
+    workers: int = 1,
+    epochs: int = 3,
+    within: bool = False,
+    clip: Callable[[Any], object] = lambda _: None,
 ) -> list[float]:
     """Trains only the head in the first epoch, then all layers. ``within``: the body is unfrozen in the middle of an
     epoch."""
@@ -47,9 +52,10 @@ def train(
                     optimizer.add_param_group({"params": list(model[0].parameters()), "lr": 0.01})
             optimizer.zero_grad()
             (model(inputs) - targets).square().mean().backward()
+            clip(model)
             optimizer.step()
     if run is not None:
-        assert run.step == 4 * epochs
+        assert run.step == 4 * epochs or run.finished
     return torch.cat([parameter.detach().flatten() for parameter in model.parameters()]).tolist()
 
 
@@ -60,6 +66,38 @@ def test_unfrozen_parameters_match_single_process(
 ) -> None:
     expected = train(None, make, within=within)
     for found in run_job(lambda run: train(run, make, workers, within=within), workers=workers, servers=servers):
+        assert found == pytest.approx(expected, abs=1e-10)
+
+
+def clip_all(model: Any) -> None:
+    nn.utils.clip_grad_norm_(model.parameters(), 0.5)
+
+
+def clip_body(model: Any) -> None:
+    nn.utils.clip_grad_norm_(model[0].parameters(), 0.1)
+
+
+def clip_in_two_calls(model: Any) -> None:
+    norm = nn.utils.get_total_norm([parameter.grad for parameter in model.parameters() if parameter.grad is not None])
+    nn.utils.clip_grads_with_norm_(model.parameters(), 0.5, norm)
+
+
+@pytest.mark.parametrize("clip", [clip_all, clip_body, clip_in_two_calls])
+@pytest.mark.parametrize(
+    ("make", "workers", "options"),
+    [(all_given, 2, {}), (head_given, 1, {}), (head_given, 2, {"elsewhere": True, "hosts": ("", "b")})],
+)
+def test_clipping_of_unfrozen_parameters_matches_single_process(
+    clip: Callable[[Any], None], make: Callable[[Any], optim.Optimizer], workers: int, options: dict[str, Any]
+) -> None:
+    expected = train(None, make, within=True, clip=clip)
+    for found in run_job(lambda run: train(run, make, workers, within=True, clip=clip), workers=workers, **options):
+        assert found == pytest.approx(expected, abs=1e-10)
+
+
+def test_clipping_of_parameters_unfrozen_after_last_step_changes_nothing() -> None:
+    expected = train(None, all_given, epochs=1, clip=clip_all)
+    for found in run_job(lambda run: train(run, all_given, 2, clip=clip_all), steps=4):
         assert found == pytest.approx(expected, abs=1e-10)
 
 

@@ -51,6 +51,8 @@ class DistOptimizerBase:
         )
         self.period = make_period(self, pace, is_balanced=job.balance)
         self._state_dict_hook_handle: RemovableHandle | None = None
+        # Called with the ``id`` of each tensor in a gradient norm. May replace this object by one with more parameters.
+        self.before_grad_norm_callback: Callable[[set[int]], None] = lambda _: None
 
     @property
     def original_step_caller(self) -> Any:

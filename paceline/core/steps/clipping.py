@@ -23,7 +23,8 @@ import torch
 from torch._compile import _disable_dynamo  # this import does not load torch's compiler
 from torch.nn.utils import clip_grad
 
-from paceline.core.params.flat_layout import is_active_rows_weight, is_remote
+from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
+from paceline.core.params.flat_layout import is_active_rows_weight, is_remote, trainable_parameters
 from paceline.core.patches import patch_list
 from paceline.core.patches.patch import undecorated
 from paceline.errors import ConfigError
@@ -86,6 +87,7 @@ def _clip_grad_norm_(
     if not clipped and isinstance(parameters, types.GeneratorType):  # torch gives the same warning
         warnings.warn("`parameters` is an empty generator, no gradient clipping will occur.", stacklevel=5)
     gradients = [parameter.grad for parameter in clipped if parameter.grad is not None]
+    _share_new_parameters(clipped)
     groups = _group_by_optimizer(set(map(id, clipped)))
     if groups:
         norm = _global_grad_norm(groups, gradients, norm_type, must_be_finite=error_if_nonfinite)
@@ -100,6 +102,7 @@ def _get_total_norm(
     tensors: Tensors, norm_type: float = 2.0, error_if_nonfinite: bool = False, foreach: bool | None = None
 ) -> torch.Tensor:
     gradients = _as_list(tensors)
+    _share_new_parameters(gradients)
     tensor_ids = set(map(id, gradients))
     wrapped = [p for _, dist_optimizer in _wrapped_optimizers() for p in dist_optimizer.parameters]
     groups = _group_by_optimizer({id(p) for p in wrapped if p.grad is not None and id(p.grad) in tensor_ids})
@@ -122,6 +125,13 @@ def _clip_grads_with_norm_(
 
 def _as_list(tensors: Tensors) -> list[torch.Tensor]:
     return [tensors] if isinstance(tensors, torch.Tensor) else list(tensors)
+
+
+def _share_new_parameters(tensors: Sequence[torch.Tensor]) -> None:
+    """Shares parameters that the script has unfrozen or added since its last step, so that the norm includes them."""
+    for _, dist_optimizer in _wrapped_optimizers():
+        if isinstance(dist_optimizer, DistOptimizerBase):
+            dist_optimizer.before_grad_norm_callback(set(map(id, tensors)))
 
 
 def _wrapped_optimizers() -> list[tuple[ClippingWorker, Any]]:
@@ -157,6 +167,12 @@ def _group_by_optimizer(param_ids: set[int]) -> list[_ClippedParamsOfOptimizer]:
     return [groups[index] for index in sorted(groups)]
 
 
+def _are_in_optimizers(gradients: Sequence[torch.Tensor]) -> bool:
+    """True if wrapped optimizers have all these gradients. After the last step, new parameters are no longer shared."""
+    optimizers = [each.optimizer for _, each in _wrapped_optimizers() if isinstance(each, DistOptimizerBase)]
+    return set(map(id, gradients)) <= {id(p.grad) for each in optimizers for _, p in trainable_parameters(each)}
+
+
 def _global_grad_norm(
     groups: Sequence[_ClippedParamsOfOptimizer],
     gradients: Sequence[torch.Tensor],
@@ -177,7 +193,7 @@ def _global_grad_norm(
     ]
     num_wrapped = sum(p is not None and p.grad is not None for params in selected for p in params)
     num_gradients = len(set(map(id, gradients)))
-    if num_wrapped != num_gradients:
+    if num_wrapped != num_gradients and not _are_in_optimizers(gradients):
         raise ConfigError(
             f"clip_grad_norm_ got {num_gradients} gradients, but {num_gradients - num_wrapped} of them belong to no "
             f"wrapped optimizer",

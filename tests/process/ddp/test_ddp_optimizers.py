@@ -10,7 +10,14 @@ from tests.support.processes.runner import Runner
 
 pytestmark = [pytest.mark.timeout(400), pytest.mark.slow]
 
-LONG_CASES = [("compiled_all", 2), ("compiled_method", 2), ("flag", 2), ("master", 2), ("collective", 1)]
+LONG_CASES = [
+    ("compiled_all", 2),
+    ("compiled_method", 2),
+    ("flag", 2),
+    ("master", 2),
+    ("collective", 1),
+    ("unfreeze", 2),
+]
 
 
 @pytest.mark.parametrize(

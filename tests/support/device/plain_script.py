@@ -72,8 +72,7 @@ for step in range(14):
         model[3].weight.data.mul_(0.9)
         model.load_state_dict(copy.deepcopy(model.state_dict()))
         optimizer.load_state_dict(copy.deepcopy(optimizer.state_dict()))
-    if step != 3:
-        nn.utils.clip_grad_norm_(model.parameters(), 0.5)
+    nn.utils.clip_grad_norm_(model.parameters(), 0.5)
     optimizer.step()
     scheduler.step()
     total = total + loss.detach()

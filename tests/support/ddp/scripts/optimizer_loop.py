@@ -34,7 +34,8 @@ dtype = torch.bfloat16 if has_masters else torch.float64
 dist.init_process_group("gloo")
 torch.manual_seed(0)
 module = nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 1)).to(dtype)
-model = nn.parallel.DistributedDataParallel(module)
+model = nn.parallel.DistributedDataParallel(module, find_unused_parameters=kind == "unfreeze")
+module[0].requires_grad_(kind != "unfreeze")
 torch.manual_seed(0 if has_masters else dist.get_rank())
 trained = list(model.parameters())
 if has_masters:
@@ -49,7 +50,7 @@ def backward(inputs):
 
 
 def update():
-    if kind == "compiled_all":
+    if kind in ("compiled_all", "unfreeze"):
         nn.utils.clip_grad_norm_(trained, 0.1)
     optimizer.step()
     scheduler.step()
@@ -64,6 +65,8 @@ if kind == "compiled_all":
     backward = torch.compile(backward, backend="eager")
 
 for step in range(12):
+    if step == 3:
+        module.requires_grad_(True)
     model.zero_grad()
     backward(torch.randn(8, 4, dtype=dtype))
     if has_masters:
