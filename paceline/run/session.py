@@ -176,12 +176,13 @@ class Run:
         self.worker.register_models(self._wrapped_models)
         for extension in self.worker.extensions:
             extension.before_wrap(objects)
-        for item in objects:
-            if isinstance(item, optim.Optimizer):
-                self._wrap_or_defer(item, partial(self._wrap_optimizer, item))
-        for item in objects:
-            if isinstance(item, nn.Module):
-                self._wrap_or_defer(item, partial(self._wrap_model, item))
+        optimizers = [item for item in objects if isinstance(item, optim.Optimizer)]
+        with self.worker.master_weights.copy_changes(optimizers):
+            for optimizer in optimizers:
+                self._wrap_or_defer(optimizer, partial(self._wrap_optimizer, optimizer))
+            for item in objects:
+                if isinstance(item, nn.Module):
+                    self._wrap_or_defer(item, partial(self._wrap_model, item))
         self._per_rank_seeder.reseed()  # workers have built equal models; now each needs its own dropout masks
         if not self._has_called_wrap:
             self._has_called_wrap = True
@@ -238,7 +239,8 @@ class Run:
         """Blocks until every worker has called it. All workers must call ``barrier`` and ``wrap`` in the same order.
         Afterwards each worker has the weights that include all workers' steps, also their local steps."""
         if self.worker is not None:
-            self.worker.runtime_for_collective.barrier()
+            with self.worker.master_weights.copy_changes():
+                self.worker.runtime_for_collective.barrier()
 
     def sum(self, *values: Any) -> Any:
         """Adds each value over all workers: ``correct, seen = run.sum(correct, seen)``.

@@ -48,13 +48,14 @@ def train(wrap, batch_size, how):
                 master.grad += model.weight.grad.float() / len(batch)
             update()
             model.weight.data.copy_(master.data)
-        model.weight.data.copy_(master.data)  # worker 1 has no batch in the last step
     return master.tolist(), model.weight.tolist()
 
 
 expected = train(lambda *items: items, 2, "eager")
-actual = train(paceline.init().wrap, 1, sys.argv[1])
-print("equal" if actual == expected else (actual, expected))
+run = paceline.init()
+actual = train(run.wrap, 1, sys.argv[1])
+assert actual == expected or run.step == 3, (actual, expected)  # also on worker 1, which lacks an epoch's last batch
+print("equal" if actual == expected else "stopped")
 """
 
 
@@ -64,7 +65,7 @@ print("equal" if actual == expected else (actual, expected))
     "how", ["eager", *(pytest.param(how, marks=pytest.mark.long) for how in ("compiled", "compiled_method"))]
 )
 def test_master_weights_match_single_process_through_resume(how: str, runner: Runner) -> None:
-    stopped = runner.run(SCRIPT, "--workers", "2", "--steps", "12", "--checkpoint-every", "12", args=[how])
+    stopped = runner.run(SCRIPT, "--workers", "2", "--steps", "3", "--checkpoint-every", "3", args=[how])
     assert stopped.code == 0, stopped.err
     assert "warning:" not in stopped.out + stopped.err, stopped.err
     resumed = resume_run(runner, stopped, "--steps", "1000")

@@ -14,13 +14,15 @@ import torch
 
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.memory.spill_files import read_only_copies
+from paceline.core.params.master_weights import MasterWeightCopier
 
 
 class InitialWeights:
     """Swaps the initial and the trained weights. Swaps in place, since the script may keep views of its parameters
     (from ``state_dict()``, for example)."""
 
-    def __init__(self, dist_optimizers: Sequence[DistOptimizerBase]) -> None:
+    def __init__(self, dist_optimizers: Sequence[DistOptimizerBase], master_weights: MasterWeightCopier) -> None:
+        self._master_weights = master_weights
         self._dist_optimizers = dist_optimizers
         self._stored: list[tuple[torch.Tensor, torch.Tensor]] = []  # (parameter, its swapped-out values)
         self._are_swapped_in = False
@@ -55,8 +57,10 @@ class InitialWeights:
 
     def _exchange(self) -> None:
         self._are_swapped_in = not self._are_swapped_in
+        if not self._stored:
+            return
         current = copy_values(parameter for parameter, _ in self._stored)
-        with torch.no_grad():
+        with self._master_weights.copy_changes(), torch.no_grad():
             for parameter, values in self._stored:
                 parameter.copy_(values)
         self._stored = current

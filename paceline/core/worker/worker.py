@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
@@ -28,6 +29,7 @@ from paceline.core.epochs.script_loops import ScriptLoopTracker
 from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.memory.reduce_buffer import ReduceValues
+from paceline.core.params.master_weights import MasterWeightCopier
 from paceline.core.params.optimizers import parameter_set
 from paceline.core.process.sandboxed_run import BATCH_FACTOR_ENV_VAR
 from paceline.core.restart.initial_weights import copy_values
@@ -55,6 +57,13 @@ class Worker:
         self.dist_optimizers = runtime.dist_optimizers
         self.frozen_parameters = FrozenParameters(runtime)
         self._step_claims = StepBatchClaims(runtime) if self.job.batches_per_step else None
+        self.master_weights: MasterWeightCopier = MasterWeightCopier(
+            self.rank,
+            lambda: self.script_loops.models,
+            lambda: (dist_optimizer.optimizer for dist_optimizer in self.dist_optimizers),
+            runtime.show_notice,
+        )
+        self._has_taken_step = False  # replayed steps do not count
         self.script_loops = ScriptLoopTracker(
             runtime.loop_calls,
             runtime.loop_state,
@@ -62,6 +71,7 @@ class Worker:
             self._step_claims,
             self._run_checks_before_batch,
             LeasedSchedules(self.job, runtime.loop_state, is_restarted=bool(runtime.variable_calls.restart_reason)),
+            self.master_weights,
         )
         runtime.script_state.get_leased_schedules = self.script_loops.leased_schedules.state_dict
         runtime.script_state.load_leased_schedules = self.script_loops.leased_schedules.load_state_dict
@@ -256,6 +266,7 @@ class Worker:
         for extension in self.extensions:
             extension.send_gradients(index, skip_gradient=skip_gradient)
         self.script_loops.before_real_step()
+        self._has_taken_step = True
         is_applied = self.runtime.step_optimizer(index, skip_gradient=skip_gradient)
         if self.runtime.finished and self.dist_optimizers[index].period.has_only_earlier_changes:
             self.runtime.average_last_changes()
@@ -312,7 +323,8 @@ class Worker:
         ):
             return reduce_request.local_values
         # The worker may join the run here, which loads the run's parameters.
-        with self.script_loops.initial_weights.swapped_out():
+        copy_masters = nullcontext() if self._has_taken_step else self.master_weights.copy_changes()
+        with self.script_loops.initial_weights.swapped_out(), copy_masters:
             return self.runtime.all_reduce_sum(reduce_request)
 
     # --- what the script loads ---

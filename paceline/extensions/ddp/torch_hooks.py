@@ -16,9 +16,10 @@ from torch._compile import _disable_dynamo  # this import does not load torch's 
 from torch.amp.grad_scaler import GradScaler
 
 from paceline.core.params import sparse_kernels
+from paceline.core.params.master_weights import pair_with_masters
 from paceline.core.params.optimizers import inner_optimizers
 from paceline.core.patches import patch_list
-from paceline.extensions.ddp.master_weights import are_master_weights
+from paceline.extensions.ddp.plain_models import find_outermost_modules
 
 
 class OptimizerRegistry:
@@ -52,7 +53,7 @@ class OptimizerRegistry:
         for number, optimizer in list(self._unexamined.items()):
             del self._unexamined[number]
             tensors = [tensor for group in vars(optimizer).get("param_groups", ()) for tensor in group["params"]]
-            if number in self._unwrapped and are_master_weights(tensors, models):
+            if number in self._unwrapped and _are_master_weights(tensors, models):
                 self.with_master_weights.add(optimizer)
 
     def unwrapped(self) -> list[optim.Optimizer]:
@@ -85,6 +86,13 @@ class OptimizerRegistry:
 
 
 live_optimizers = OptimizerRegistry()
+
+
+def _are_master_weights(tensors: Sequence[Tensor], models: Sequence[nn.Module]) -> bool:
+    """True if each tensor belongs to no module, and rounds to a 16-bit parameter of the models."""
+    parameters = [parameter for model in models for parameter in model.parameters() if parameter.itemsize == 2]
+    masters = [tensor for tensor in tensors if tensor.requires_grad and tensor.dtype == torch.float32]
+    return 0 < len(tensors) == len(pair_with_masters(parameters, masters)) and not find_outermost_modules(tensors)
 
 
 def hook_backward(before_backward: Callable[[Tensor, float], None]) -> None:
