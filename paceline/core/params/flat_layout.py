@@ -246,7 +246,7 @@ def is_active_rows_weight(tensor: torch.Tensor) -> bool:
     return hasattr(tensor, ACTIVE_ROWS_ATTRIBUTE)
 
 
-def is_excluded_from_layout(parameter: nn.Parameter) -> bool:
+def is_excluded_from_layout(parameter: torch.Tensor) -> bool:
     """True if the parameter is not kept in the run's shared memory: it gets no gradient, or is stored elsewhere."""
     return (
         is_remote(parameter)
