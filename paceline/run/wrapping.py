@@ -17,12 +17,13 @@ from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.params import unsharded_step
 from paceline.core.params.flat_layout import is_excluded_from_layout, unique_parameter_names
-from paceline.core.params.optimizers import inner_optimizers
+from paceline.core.params.optimizers import inner_optimizers, parameter_set
 from paceline.core.params.sparse_gradients import sparse_parameter_ids
 from paceline.core.steps import grad_scaler
 from paceline.core.worker.worker import Worker
 from paceline.run import scheduler_patch
 from paceline.run.pickling import hide_patches_from_pickle, patch_optimizer_getstate
+from paceline.run.step_references import make_direct_step, redirect_references
 
 
 class _State(defaultdict[Any, Any]):
@@ -44,7 +45,7 @@ class WrappedOptimizer:
 
     If the optimizer wraps another one (SAM, Lookahead, accelerate), only the inner ``step()`` is replaced. When the
     script unfreezes parameters, or adds, removes or replaces some, the next step first shares the new set of parameters
-    with the other workers.
+    with the other workers. If the script clips new parameters before that step, the clipping shares them.
     """
 
     def __init__(
@@ -61,7 +62,7 @@ class WrappedOptimizer:
         self._worker = worker
         self._models = models
         self._after_step_callback = after_step
-        self._original_step = optimizer.step
+        self._original_step = make_direct_step(optimizer)
         self._optimizer_index = len(worker.dist_optimizers)
         self.dist_optimizer = self._register_with_worker()
         self._gradient_norm_meter = GradientNormMeter(worker.job.watch_gradients)
@@ -97,6 +98,7 @@ class WrappedOptimizer:
         trained = {id(parameter) for parameter in dist_optimizer.parameters}
         self._frozen_parameters = [parameter for parameter in all_parameters if id(parameter) not in trained]
         self._registered_param_ids = [id(parameter) for parameter in all_parameters]
+        dist_optimizer.before_grad_norm_callback = self._reregister_for_grad_norm
         if dist_optimizer.original_step_caller is not None:
             dist_optimizer.original_step_caller.original_step = self._original_step
         self._should_detect_state_clear = (
@@ -134,6 +136,15 @@ class WrappedOptimizer:
                 unwrapped_check.formerly_wrapped_params += self.dist_optimizer.parameters
             self.dist_optimizer = self._register_with_worker(replaces=self._optimizer_index)
 
+    def _reregister_for_grad_norm(self, tensor_ids: set[int]) -> None:
+        """Shares new parameters, if ``tensor_ids`` has a parameter or a gradient of this optimizer."""
+        parameters = parameter_set(self._optimizer)
+        if not all(map(is_excluded_from_layout, parameters.difference(self.dist_optimizer.parameters))) and any(
+            id(parameter) in tensor_ids or id(parameter.grad) in tensor_ids for parameter in parameters
+        ):
+            self._worker.resume_setup_checker.before_step(self._optimizer_index)
+            self._reregister_if_params_changed()
+
     def _run_distributed_step(self) -> None:
         norms = None
         if self._lr_range_test.is_enabled or self._gradient_norm_meter.is_enabled:
@@ -148,7 +159,7 @@ class WrappedOptimizer:
     def _patch_step(self) -> None:
         optimizer = self._optimizer
 
-        @wraps(self._original_step)
+        @wraps(optimizer.step)
         @_disable_dynamo  # torch.compile cannot trace shared memory and the waits for other workers
         def step(closure: Callable[[], Any] | None = None) -> Any:
             loss = None
@@ -176,6 +187,8 @@ class WrappedOptimizer:
 
         step._wrapped_by_lr_sched = True  # type: ignore[attr-defined]  # keeps LR schedulers from patching it again
         optimizer.step = step  # type: ignore[method-assign]
+        self._wrapped_step = step  # the script may replace ``optimizer.step``
+        redirect_references(optimizer, step)
 
     def _patch_methods_for_shared_state(self) -> None:
         """Patches ``state_dict()``, ``train()`` and ``eval()`` of a third-party optimizer, so that they see the

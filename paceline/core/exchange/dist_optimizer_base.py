@@ -53,6 +53,8 @@ class DistOptimizerBase:
         # A byte for each parameter: 1 if a checkpoint includes the script's edits of it. b"" is none, and None is all.
         self.saved_edits_mask: bytes | None = None
         self._state_dict_hook_handle: RemovableHandle | None = None
+        # Called with the ``id`` of each tensor in a gradient norm. May replace this object by one with more parameters.
+        self.before_grad_norm_callback: Callable[[set[int]], None] = lambda _: None
 
     @property
     def original_step_caller(self) -> Any:
