@@ -86,13 +86,15 @@ class Patch:
     def wrap_in_place(self, name: str, function: Any, wrapper: Callable[..., Any]) -> Callable[..., Any] | None:
         """Makes calls of a function go to ``wrapper(function, original, *args, **kwargs)``, also through references
         that exist already. The target is the decorator that has made the function; other decorators around it are
-        skipped. Returns the changed function, or None if the target has not made it."""
+        skipped. Returns the changed function, or None if the target has not made it or its code does not fit."""
         decorated_code = self.current(name)(lambda: None).__code__
 
         def forward(*args: Any, _paceline_call: Any, **kwargs: Any) -> Any:
-            nonlocal function  # the code must have as many free variables as the one it replaces: one in torch 2.13
+            nonlocal function  # the code must have as many free variables as the one it replaces: one in torch 2.14
             return _paceline_call(*args, **kwargs)
 
+        if len(decorated_code.co_freevars) != len(forward.__code__.co_freevars):
+            return None
         with _lock:
             while function is not None and getattr(function, "__code__", 0) not in (decorated_code, forward.__code__):
                 function = getattr(function, "__wrapped__", None)

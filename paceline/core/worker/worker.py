@@ -57,9 +57,9 @@ class Worker:
         self.dist_optimizers = runtime.dist_optimizers
         self.frozen_parameters = FrozenParameters(runtime)
         self._step_claims = StepBatchClaims(runtime) if self.job.batches_per_step else None
-        self.master_weights: MasterWeightCopier = MasterWeightCopier(
+        self.master_weights = MasterWeightCopier(
             self.rank,
-            lambda: self.script_loops.models,
+            lambda: runtime.script_state.models,
             lambda: (dist_optimizer.optimizer for dist_optimizer in self.dist_optimizers),
             runtime.show_notice,
         )

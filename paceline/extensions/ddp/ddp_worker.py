@@ -411,7 +411,8 @@ class DdpWorker(Worker):
 
     def average_local_steps(self) -> None:
         if any(each.period.has_unsent_changes for each in self.dist_optimizers):
-            self._lockstep.average_local_steps()
+            with self.master_weights.copy_changes():
+                self._lockstep.average_local_steps()
         self._lockstep.pull_exact_parameters()
 
     # --- replay ---

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.ddp.commands import Oracle, assert_matches_torchrun, assert_refused, start_paceline
+from tests.support.ddp.outcomes import read_outcome
 from tests.support.processes.resumes import resume_run
 from tests.support.processes.runner import Runner
 
@@ -32,6 +33,14 @@ def test_optimizer_matches_torchrun_through_resume(kind: str, num_ranks: int, ru
     resumed = resume_run(runner, stopped, "--steps", "1000")
     assert resumed.code == 0, resumed.err
     assert_matches_torchrun(resumed, oracle(command, num_ranks))
+
+
+@pytest.mark.long
+def test_barrier_gives_16_bit_model_the_averaged_master_weights(runner: Runner) -> None:
+    ended = start_paceline(runner, "optimizer_loop.py master_barrier", "--pace", "local:5").end()
+    assert ended.code == 0, ended.err
+    first, second = read_outcome(runner.cwd).ranks
+    assert first["parameters"] == second["parameters"]
 
 
 def test_collective_in_local_step_trains_with_warning(runner: Runner) -> None:

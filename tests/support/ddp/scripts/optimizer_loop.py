@@ -1,5 +1,5 @@
-"""Twelve steps with the optimizer that the first argument names. All ranks read the same batches if the model has 16
-bits, so that averaging does not round."""
+"""Twelve steps with the optimizer that the first argument names. With ``master``, all ranks read the same batches, so
+that averaging does not round."""
 
 import sys
 
@@ -29,14 +29,14 @@ class Gathering(torch.optim.SGD):
 
 
 kind = sys.argv[1]
-has_masters = kind == "master"
+has_masters = kind.startswith("master")
 dtype = torch.bfloat16 if has_masters else torch.float64
 dist.init_process_group("gloo")
 torch.manual_seed(0)
 module = nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 1)).to(dtype)
 model = nn.parallel.DistributedDataParallel(module, find_unused_parameters=kind == "unfreeze")
 module[0].requires_grad_(kind != "unfreeze")
-torch.manual_seed(0 if has_masters else dist.get_rank())
+torch.manual_seed(0 if kind == "master" else dist.get_rank())
 trained = list(model.parameters())
 if has_masters:
     trained = [parameter.detach().float().requires_grad_() for parameter in trained]
@@ -79,5 +79,7 @@ for step in range(12):
         for master, parameter in zip(trained, model.parameters(), strict=True):
             parameter.data.copy_(master.data)
 
+if kind == "master_barrier":
+    dist.barrier()
 results.write(module, flag=repr(optimizer.param_groups[0]["is_ready"]))
 dist.destroy_process_group()
