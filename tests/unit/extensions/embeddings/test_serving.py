@@ -199,6 +199,8 @@ def test_jit_script_works_with_ignored_table(table: Any) -> None:
         assert torch.equal(torch.jit.script(model)(model.table(ids)), expected)
 
 
+# Dynamo hides this warning of its own, unless warnings are errors. It occurs once a layout has patched Module.__call__.
+@pytest.mark.filterwarnings("ignore:The .grad attribute of a Tensor that is not a leaf")
 @pytest.mark.parametrize("table", [paceline.Embedding, paceline.EmbeddingBag])
 def test_compile_works_unless_it_needs_one_graph(table: Any) -> None:
     model = nn.Sequential(table(2), nn.Linear(2, 1))
