@@ -90,7 +90,7 @@ class SimulatedWorkerProcess:
         record: Any = runtime.components.script_counters
         record.write_counter_record = lambda *_: None
         record.restore = lambda load: load and load()
-        model: Any = SimpleNamespace(training=True)
+        model: Any = SimpleNamespace(parameters=tuple, training=True)
         worker.register_models([model])
         dist_optimizer = (SimulatedGroupExchange if plan.grouped else SimulatedExchange)(context, host)
         self._open(runtime, dist_optimizer, run_state)
