@@ -26,7 +26,7 @@ SAMPLES = 600
 _SCRIPT_EDITS = {
     '"end": torch.zeros(1)': '"end": torch.zeros(1), "wide": torch.zeros(SAMPLES, 64)',
     "sums = []": "sums, history, best, batches = [], [], None, 0",
-    "        loss.backward()": '        (loss - model["wide"][numbers].sum()).backward()',
+    "else loss).backward()": 'else loss - model["wide"][numbers].sum()).backward()',
     "        kept.steps += 1": "        kept.steps += 1\n        batches += 1",
     '    if model["end"].item():': """    if run.is_main:
         history.append(model["counts"].sum().item())

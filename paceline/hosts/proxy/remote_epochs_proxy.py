@@ -52,6 +52,13 @@ class ProxyModelBuffers:
         return True
 
 
+_CALLS_BEFORE_FIRST_EPOCH = (
+    RpcMethods.begin_loop,
+    RpcMethods.continue_second_loader,
+    RpcMethods.report_data_fingerprint,
+    RpcMethods.stream_reading,
+    RpcMethods.skip_first_epochs,
+)
 # calls that need real batches; they are invalid while a resumed script skips finished epochs
 _CALLS_NEEDING_BATCHES = (
     RpcMethods.on_batch_fetched,
@@ -79,9 +86,7 @@ class ProxyEpochHandler:
         """Validates a call about the script's loop over a data loader, and returns the answer to it."""
         loader: Any = getattr(call, "loader", None)
         is_continued = call.is_call_to(RpcMethods.continue_second_loader)
-        if is_continued or call.is_call_to(
-            RpcMethods.begin_loop, RpcMethods.report_data_fingerprint, RpcMethods.stream_reading
-        ):
+        if call.is_call_to(*_CALLS_BEFORE_FIRST_EPOCH):
             self._validate_loader_index(loader)
         elif loader is not None:
             self._require_started_epoch(
