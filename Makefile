@@ -82,8 +82,9 @@ hosts: $(LIBRARIES) ## what CI adds to test on several machines: SSH, torchrun, 
 combinations: $(READY) ## every pair of a kind of script, a pace, hosts, a loop and a fault; several hosts need root
 	@$(PYTEST) --numprocesses $(CORES) -m "" tests/combinations $(ARGS)
 
-long: $(LIBRARIES) ## all tests that test leaves out, then groups, defaults, elsewhere, trackers and newest: over an hour
-	@$(PYTEST) -m "long and not trackers" $(ARGS)
+long: $(LIBRARIES) ## all tests that test leaves out, then groups, defaults, elsewhere, trackers and newest: some hours
+	@$(if $(ARGS),,$(PYTEST) -m "long and not trackers" $(HOST_TESTS:%=--ignore %))
+	@$(PYTEST) --numprocesses $(CORES) -m "long and not trackers" $(or $(ARGS),$(HOST_TESTS))
 	@$(if $(ARGS),,$(MAKE) --no-print-directory groups defaults elsewhere trackers newest)
 
 # Makes a second environment that sees the packages of .venv, and has its own in front of them.
