@@ -186,8 +186,11 @@ def library_name_running_loop(scopes: Mapping[str, VariableScope]) -> str:
     """Returns the name of the library that runs the loop over the loader; "" if the script runs the loop itself."""
     inner = [scope for scope in scopes.values() if scope.frame is not None]
     for frame in inner[-1].library_frames if inner else ():
-        if not (frame.f_code.co_flags & inspect.CO_GENERATOR or frame.f_code.co_name in ("__iter__", "__next__")):
-            return str(frame.f_globals.get("__name__", "")).partition(".")[0]
+        module = str(frame.f_globals.get("__name__", ""))
+        is_iterator = frame.f_code.co_flags & inspect.CO_GENERATOR or frame.f_code.co_name in ("__iter__", "__next__")
+        # A wrapped step and clipping run inside the decorator that excludes them from ``torch.compile``.
+        if not (is_iterator or module.startswith(("torch._compile", "torch._dynamo"))):
+            return module.partition(".")[0]
     return ""
 
 
