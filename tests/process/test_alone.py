@@ -83,8 +83,8 @@ for module, names in MISSING.items():
     for name in names.split():
         vars(module).pop(name, None)
 sys.modules.update(fcntl=None, termios=None, resource=None)
-load = ctypes.CDLL
-ctypes.CDLL = lambda name, **options: load(name or "Linux's C library", **options)
+load = ctypes.CDLL.__init__
+ctypes.CDLL.__init__ = lambda library, name, **options: load(library, name or "Linux's C library", **options)
 """
 
 EMBEDDING = """
