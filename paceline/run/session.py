@@ -177,7 +177,7 @@ class Run:
         for extension in self.worker.extensions:
             extension.before_wrap(objects)
         optimizers = [item for item in objects if isinstance(item, optim.Optimizer)]
-        with self.worker.master_weights.copy_changes(optimizers):
+        with self.worker.master_weights.copy_changes_to_models(optimizers):
             for optimizer in optimizers:
                 self._wrap_or_defer(optimizer, partial(self._wrap_optimizer, optimizer))
             for item in objects:
@@ -239,7 +239,7 @@ class Run:
         """Blocks until every worker has called it. All workers must call ``barrier`` and ``wrap`` in the same order.
         Afterwards each worker has the weights that include all workers' steps, also their local steps."""
         if self.worker is not None:
-            with self.worker.master_weights.copy_changes():
+            with self.worker.master_weights.copy_changes_to_models():
                 self.worker.runtime_for_collective.barrier()
 
     def sum(self, *values: Any) -> Any:

@@ -251,7 +251,7 @@ class ScriptLoopTracker:
         if is_training:
             self.leased_schedules.before_loop(loader, length)
         num_remaining_epochs = count_remaining_epochs() if is_training else None
-        with self._allow_new_weights():
+        with self._allow_overwriting_weights():
             is_real, record.num_batches_to_skip, record.is_leased = self.loop_calls.begin_loop(
                 loader, length, is_training and not is_peek, record.grad_version_at_start, num_remaining_epochs
             )
@@ -269,12 +269,12 @@ class ScriptLoopTracker:
         self.after_fast_forward_callback()
         return is_real
 
-    def _allow_new_weights(self) -> ExitStack:
+    def _allow_overwriting_weights(self) -> ExitStack:
         """Preserves the parameters' version counters, so that a pending backward pass still works after a restart or an
         epoch's end has overwritten them. torch has only a private API for this, which accepts a single tensor in torch
         2.6 to 2.13. Also copies new master weights to the models."""
         stack = ExitStack()
-        stack.enter_context(self._master_weights.copy_changes())
+        stack.enter_context(self._master_weights.copy_changes_to_models())
         if self.loaders.may_read_within_step:
             for parameter in (parameter for each in self._dist_optimizers for parameter in each.parameters):
                 stack.enter_context(torch.autograd.grad_mode._unsafe_preserve_version_counter(parameter))
@@ -358,7 +358,7 @@ class ScriptLoopTracker:
         if self._loop_state.pending_join is not None:
             self.script_variables.save_snapshot_for_joining_worker(loader)
         self.leased_schedules.on_batches_exhausted(loader, is_epoch_over=False)
-        with self._allow_new_weights():
+        with self._allow_overwriting_weights():
             has_more = self.loop_calls.wait_for_more_batches(loader, can_end_early, is_early)
         self.leased_schedules.on_batches_exhausted(loader, is_epoch_over=not has_more)
         self.loaders[loader].num_batches_to_skip = 0  # batches taken over from other workers are never skipped
@@ -384,7 +384,7 @@ class ScriptLoopTracker:
             )
             self.script_variables.end_loop(loader, exited_early=exited_early, had_gradient=had_gradient)
         try:
-            with self._allow_new_weights():
+            with self._allow_overwriting_weights():
                 report(loader, self._close_loop(loader, exited_early=exited_early))
         finally:
             self.loaders.forget_finished_loop(loader)

@@ -20,7 +20,7 @@ _NUM_SAMPLED_VALUES = 64
 
 
 class MasterWeightCopier:
-    """Finds master weights by their values, so it changes only parameters that the script itself keeps equal to one."""
+    """Pairs a 16-bit parameter with the master weight that rounds to it. Parameters without a match stay unchanged."""
 
     def __init__(
         self,
@@ -38,8 +38,8 @@ class MasterWeightCopier:
         self._is_in_block = False
 
     @contextmanager
-    def copy_changes(self, new_optimizers: Iterable[optim.Optimizer] = ()) -> Iterator[None]:
-        """Copies to the models what the block changes in the master weights, or warns that it cannot."""
+    def copy_changes_to_models(self, new_optimizers: Iterable[optim.Optimizer] = ()) -> Iterator[None]:
+        """The copy follows the ``with`` block. Warns if the block changes a master weight that has no parameter."""
         if self._is_in_block:  # the outer block copies
             yield
             return

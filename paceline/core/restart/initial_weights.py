@@ -60,7 +60,7 @@ class InitialWeights:
         if not self._stored:
             return
         current = copy_values(parameter for parameter, _ in self._stored)
-        with self._master_weights.copy_changes(), torch.no_grad():
+        with self._master_weights.copy_changes_to_models(), torch.no_grad():
             for parameter, values in self._stored:
                 parameter.copy_(values)
         self._stored = current

@@ -167,8 +167,8 @@ def _group_by_optimizer(param_ids: set[int]) -> list[_ClippedParamsOfOptimizer]:
     return [groups[index] for index in sorted(groups)]
 
 
-def _are_in_optimizers(gradients: Sequence[torch.Tensor]) -> bool:
-    """True if wrapped optimizers have all these gradients. After the last step, new parameters are no longer shared."""
+def _belong_to_wrapped_optimizers(gradients: Sequence[torch.Tensor]) -> bool:
+    """Includes parameters that were unfrozen after the last step, and so are not in shared memory."""
     optimizers = [each.optimizer for _, each in _wrapped_optimizers() if isinstance(each, DistOptimizerBase)]
     return set(map(id, gradients)) <= {id(p.grad) for each in optimizers for _, p in trainable_parameters(each)}
 
@@ -193,7 +193,7 @@ def _global_grad_norm(
     ]
     num_wrapped = sum(p is not None and p.grad is not None for params in selected for p in params)
     num_gradients = len(set(map(id, gradients)))
-    if num_wrapped != num_gradients and not _are_in_optimizers(gradients):
+    if num_wrapped != num_gradients and not _belong_to_wrapped_optimizers(gradients):
         raise ConfigError(
             f"clip_grad_norm_ got {num_gradients} gradients, but {num_gradients - num_wrapped} of them belong to no "
             f"wrapped optimizer",

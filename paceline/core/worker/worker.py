@@ -323,7 +323,7 @@ class Worker:
         ):
             return reduce_request.local_values
         # The worker may join the run here, which loads the run's parameters.
-        copy_masters = nullcontext() if self._has_taken_step else self.master_weights.copy_changes()
+        copy_masters = nullcontext() if self._has_taken_step else self.master_weights.copy_changes_to_models()
         with self.script_loops.initial_weights.swapped_out(), copy_masters:
             return self.runtime.all_reduce_sum(reduce_request)
 

@@ -411,7 +411,7 @@ class DdpWorker(Worker):
 
     def average_local_steps(self) -> None:
         if any(each.period.has_unsent_changes for each in self.dist_optimizers):
-            with self.master_weights.copy_changes():
+            with self.master_weights.copy_changes_to_models():
                 self._lockstep.average_local_steps()
         self._lockstep.pull_exact_parameters()
 
