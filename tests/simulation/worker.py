@@ -353,7 +353,8 @@ class Loader(WorkerLoader):
                 self._loader_id, number
             )
         ]
-        return number, sharding, _data_shard(owned, sharding, before)
+        # After a join, only round_robin is sure to give a worker the further batch that ``len`` has announced.
+        return number, sharding, _data_shard(owned, sharding, before, reshards_round_robin=self._plan.asks_length)
 
     def _prefetched(self, named: list[Batch], leases: LeaseSource) -> Iterator[tuple[Batch, int]]:
         drawn: deque[int] = deque()
@@ -372,14 +373,16 @@ class Loader(WorkerLoader):
                 yield named[ordinal], 1
 
 
-def _data_shard(owned: dict[Batch, int], sharding: ShardAssignment, before: Sequence[Sequence[int]]) -> list[Batch]:
+def _data_shard(
+    owned: dict[Batch, int], sharding: ShardAssignment, before: Sequence[Sequence[int]], *, reshards_round_robin: bool
+) -> list[Batch]:
     """As ``core/data/epoch_plan.py``: of what the deals before this one have left. ``owned``: whose batch is which."""
-    left = list(owned)
     for done in before:
-        parts = [[batch for batch in left if owned[batch] % len(done) == which] for which in range(len(done))]
+        parts = [[batch for batch in owned if owned[batch] % len(done) == which] for which in range(len(done))]
         trained = {batch for part, count in zip(parts, done, strict=True) for batch in part[:count]}
-        left = [batch for batch in left if batch not in trained]
-    return [batch for batch in left if owned[batch] % sharding.num_shards == sharding.shard_index]
+        left = [batch for batch in owned if batch not in trained]
+        owned = {batch: position if reshards_round_robin else owned[batch] for position, batch in enumerate(left)}
+    return [batch for batch in owned if owned[batch] % sharding.num_shards == sharding.shard_index]
 
 
 class Parameter:
