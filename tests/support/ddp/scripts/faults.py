@@ -8,6 +8,7 @@ marker file records each fault that has happened.
 
 import os
 import signal
+import sys
 
 
 def point(place, step):
@@ -27,6 +28,12 @@ def point_in_backward(parameter, step):
     """Puts the place "backward" where the next backward pass reaches ``parameter``."""
     if _due_faults("backward", step):
         parameter.register_hook(lambda _: point("backward", step))
+
+
+def lift_snapshot_time_budget():
+    """Makes paceline take a snapshot after every evaluation, however slow this machine is."""
+    if module := sys.modules.get("paceline.core.variables.saved_variables"):
+        module._INITIAL_BUDGET_S = float("inf")
 
 
 def _due_faults(place, step):

@@ -39,6 +39,7 @@ def evaluate(ema, points, step):
 
 def main():
     dist.init_process_group("gloo")
+    faults.lift_snapshot_time_budget()  # a replay of several iterations would alter the EMA, with a warning
     rank = dist.get_rank()
     torch.set_default_dtype(torch.float64)
     torch.manual_seed(rank)
