@@ -6,6 +6,7 @@ A restarted script continues after its last step. So it repeats the edits that f
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from itertools import compress
 
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.worker.extension import Extension
@@ -24,14 +25,26 @@ class WeightEditTracker(Extension):
         self._on_lost_edit = on_lost_edit
         # The optimizer of the last replayed step, if the restart has dropped the edits of other optimizers' weights.
         self._last_replayed_index: int | None = None
+        self._recently_stepped: list[int] = []  # indices of optimizers, the latest first
 
     def after_step(self, index: int, gradient_weights: dict[int, float]) -> None:
         for other, each in enumerate(self._dist_optimizers):
             may_have_edits = other != index and self._has_shared_weights(each)
             each.saved_edits_mask = each.replica.find_edited_params_mask() if may_have_edits else b""
-        if index == self._last_replayed_index and any(each.saved_edits_mask for each in self._dist_optimizers):
+        self._recently_stepped = [index, *(other for other in self._recently_stepped if other != index)]
+        if index == self._last_replayed_index and self._has_script_edits():
             self._last_replayed_index = None
             self._on_lost_edit()
+
+    def _has_script_edits(self) -> bool:
+        """If optimizers share a parameter, each sees the others' steps as edits. So only the last to step counts."""
+        idle = [index for index in reversed(range(len(self._dist_optimizers))) if index not in self._recently_stepped]
+        seen_ids = set[int]()
+        for each in (self._dist_optimizers[index] for index in self._recently_stepped + idle):
+            if not seen_ids.issuperset(map(id, compress(each.parameters, each.saved_edits_mask or b""))):
+                return True
+            seen_ids.update(map(id, each.parameters))
+        return False
 
     def _has_shared_weights(self, dist_optimizer: DistOptimizerBase) -> bool:
         """True if only an edit can make this worker's weights differ from those in shared memory."""
