@@ -25,7 +25,7 @@ pytestmark = pytest.mark.timeout(400)
 # On which host each worker is.
 THREE, TWO = (0, 1, 2), (0, 0, 1, 1)
 SHAPES = pytest.mark.parametrize("places", [THREE, TWO], ids=["3x1", "2x2"])
-STEPS, ROWS, WIDTH, WORDS = 12, 8000, 4, 7
+STEPS, ROWS, WIDTH, WORDS = 12, 80000, 4, 7
 
 # A step takes 12 samples, whatever the number of workers: bags of words, of which some are common.
 TRAIN = f"""
@@ -128,11 +128,11 @@ def test_sparse_exchange_sends_rows_and_matches_single_process(
     assert all(own == many[0] for own in many)  # to the bit, on all hosts
     summary = ended[-1].summary
     assert (summary["status"], summary["workers"], summary["steps"]) == ("done", len(places), STEPS)
-    # Parameters to begin with, to the coordinator and to each mirror, and the state, where there is any. Then what each
+    # Parameters and any state go to the coordinator, and not to the other hosts, which have equal ones. Then what each
     # host's samples look up to the others, a number of 4 bytes and a row each; and the dense gradient, padded to 1 KiB,
     # in parts and as averages, as a ring would send it. All else is far less than a table.
     table, others = 8 * ROWS * WIDTH, max(places)
-    copies = (1 + others) * (2 if kind == "Adagrad" else 1)
+    copies = 2 if kind == "Adagrad" else 1
     steps = STEPS * others * (12 * WORDS * (4 + 8 * WIDTH) + 2 * 1024)
     assert steps < table / 2
     assert copies * table < summary["bytes_sent"] < (copies + 1 / 8) * table + steps
