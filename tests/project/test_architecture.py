@@ -307,7 +307,8 @@ def test_legal_imports_pass(tmp_path: Path) -> None:
     assert violations(plant(tmp_path, files)) == []
 
 
-@pytest.mark.parametrize("module", ["paceline", "paceline.cli.main"])
+# In the launcher of `paceline run`, torch would take 125 MB, and delay the start by its import.
+@pytest.mark.parametrize("module", ["paceline", "paceline.cli.main", "paceline.cli.run_command"])
 def test_import_does_not_load_torch(module: str) -> None:
     code = f"import sys, {module}; print([name for name in ('torch', 'matplotlib', 'ray') if name in sys.modules])"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, cwd=PACKAGE.parent)

@@ -60,14 +60,6 @@ def read_whole_reason(loader: Any, source: ShardSource, job: Job) -> str:
     return next((reason for reason, applies in conflicts.items() if applies), "")
 
 
-def cannot_divide_error(loader_id: int, rank: int) -> ConfigError:
-    return ConfigError(
-        f"this run divides loader {loader_id} by shard, but worker {rank} cannot",
-        why="its data set or an option has changed since the epoch began, or differs between the workers",
-        fix="keep the data set, --assign and --data until the epoch ends",
-    )
-
-
 def by_shard_note(loader_id: int, source: ShardSource) -> tuple[str, str]:
     """Returns the kind and the text of the notice that says how the workers divide the shards."""
     scope, name = source.widest_stage

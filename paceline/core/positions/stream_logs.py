@@ -14,7 +14,6 @@ from typing import Any
 
 import msgspec
 
-from paceline.core.data.sharded_stream import cannot_divide_error
 from paceline.core.process.process_context import ProcessContext
 from paceline.errors import ConfigError, HostError, format_warning
 from paceline.protocol import messages
@@ -211,3 +210,11 @@ class StreamLog:
                 self._num_claims_by_sharding[entry.sharding] += 1
             elif isinstance(entry, ShardOpened):
                 self._first_sample_by_shard.setdefault(entry.shard, entry.fingerprint)
+
+
+def cannot_divide_error(loader_id: int, rank: int) -> ConfigError:
+    return ConfigError(
+        f"this run divides loader {loader_id} by shard, but worker {rank} cannot",
+        why="its data set or an option has changed since the epoch began, or differs between the workers",
+        fix="keep the data set, --assign and --data until the epoch ends",
+    )
