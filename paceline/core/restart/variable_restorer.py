@@ -49,7 +49,9 @@ _REPEATED_STEP_REASON = (
     "it was interrupted halfway, and its first half was computed again with other random numbers or values"
 )
 _OTHER_PATH_REASON = "a new temporary path, which lacks the files that the script had written to the old one"
-OTHER_SETUP_REASON = "made with other values than at the first start, as from other random numbers, files or weights"
+OTHER_SETUP_REASON = (
+    "made with other values than at the first start, as from torch.empty, or other random numbers, files or weights"
+)
 
 
 class VariableRestorer:

@@ -19,7 +19,7 @@ run = paceline.init()
 torch.set_default_dtype(torch.float64)
 torch.manual_seed(0)
 users, films, targets = torch.randint(60, (SAMPLES,)) * 10**12, torch.randint(40, (SAMPLES,)), torch.randn(SAMPLES)
-buffers = [torch.empty(BATCH, dtype=one.dtype) for one in (users, films, targets)]
+buffers = [torch.zeros(BATCH, dtype=one.dtype) for one in (users, films, targets)]
 if "nan" in FEATURES:
     targets[50] = torch.nan
 
