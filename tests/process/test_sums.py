@@ -114,9 +114,10 @@ lot = random.Random(os.getpid())
 
 
 def may_die():
-    if lot.random() < 0.02 and (left := sorted(os.listdir("lots"))):
+    taken = f"lot-of-{os.getpid()}"  # only one for each process, which may come here again before it dies
+    if lot.random() < 0.02 and not os.path.exists(taken) and (left := sorted(os.listdir("lots"))):
         try:
-            os.remove(f"lots/{left[0]}")
+            os.rename(f"lots/{left[0]}", taken)
         except FileNotFoundError:
             return
         delay = lot.random() * 0.002
