@@ -128,7 +128,7 @@ def test_sparse_exchange_sends_rows_and_matches_single_process(
     assert all(own == many[0] for own in many)  # to the bit, on all hosts
     summary = ended[-1].summary
     assert (summary["status"], summary["workers"], summary["steps"]) == ("done", len(places), STEPS)
-    # Parameters and any state go to the coordinator, and not to the other hosts, which have equal ones. Then what each
+    # Only the coordinator is sent the parameters and optimizer state: all hosts start with equal ones. Then what each
     # host's samples look up to the others, a number of 4 bytes and a row each; and the dense gradient, padded to 1 KiB,
     # in parts and as averages, as a ring would send it. All else is far less than a table.
     table, others = 8 * ROWS * WIDTH, max(places)

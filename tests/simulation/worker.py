@@ -353,7 +353,7 @@ class Loader(WorkerLoader):
                 self._loader_id, number
             )
         ]
-        # After a join, only round_robin is sure to give a worker the further batch that ``len`` has announced.
+        # After a join, ``len(loader)`` stays exact only if the remaining batches are assigned round-robin.
         return number, sharding, _data_shard(owned, sharding, before, reshards_round_robin=self._plan.asks_length)
 
     def _prefetched(self, named: list[Batch], leases: LeaseSource) -> Iterator[tuple[Batch, int]]:
