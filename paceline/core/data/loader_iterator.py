@@ -322,6 +322,7 @@ class WorkerLoader(ABC):
             items = self._iter_with_retries(items, pending)
         elif training:  # detect prefetching; skipped if batches are kept for retries, which would look like prefetching
             prefetch_tracker.start_prefetch_detection(loader_id, 0 if restorer is None else restorer.num_prefetched)
+        on_batch_started = partial(epoch_tracker.on_batch_started, loader_id)
         try:
             for batch, samples in items:
                 if restorer is not None and (yield from restorer.replay_batches(batch, is_dummy=not training)):
@@ -329,7 +330,7 @@ class WorkerLoader(ABC):
                         continue
                     break
                 if training:
-                    epoch_tracker.on_batch_started(loader_id, prefetch_tracker.record_batch(loader_id, batch, samples))
+                    prefetch_tracker.record_batch(loader_id, batch, samples, on_batch_started)
                 else:
                     yield from self._iter_dummy_batches(batch)
                     break
@@ -358,11 +359,7 @@ class WorkerLoader(ABC):
             if is_latest and not has_ended:
                 epoch_tracker.on_loop_break(loader_id)
         if training and prefetch_tracker.num_prefetched(loader_id) and not epoch_tracker.finished:
-            prefetch_tracker.defer_epoch_end(
-                loader_id,
-                partial(epoch_tracker.on_batch_started, loader_id),
-                partial(epoch_tracker.end_loop, loader_id),
-            )
+            prefetch_tracker.defer_epoch_end(loader_id, on_batch_started, partial(epoch_tracker.end_loop, loader_id))
         else:
             epoch_tracker.end_loop(loader_id)
 

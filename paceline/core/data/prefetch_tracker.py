@@ -8,6 +8,7 @@ loader is exhausted. So the epoch stays open until the script does something oth
 
 from __future__ import annotations
 
+import threading
 import weakref
 from collections import deque
 from collections.abc import Callable
@@ -63,6 +64,7 @@ class PrefetchTracker:
         self._get_gradient_version = gradient_version
         self._on_prefetch_detected = on_prefetch
         self._is_nested_loop = is_nested_loop
+        self._lock = threading.RLock()  # one thread may read batches while another trains
         # Loader -> batches read before an epoch's first gradient.
         self._pre_gradient_batches_by_loader: dict[int, list[_WeakBatchRef]] = {}
         # ``gradient_version()`` at the epoch's start; its value changes with each new gradient.
@@ -83,16 +85,22 @@ class PrefetchTracker:
         script is already known to read ahead."""
         self.end_deferred_epochs()
         self._sum_call_sites.clear()
-        self._prefetched_batches_by_loader.pop(loader, None)
-        self._num_to_queue_by_loader[loader] = num_known
-        if torch.is_grad_enabled() and not num_known:
-            self._pre_gradient_batches_by_loader[loader] = []
-            self._grad_version_at_epoch_start = self._get_gradient_version()
+        with self._lock:
+            self._prefetched_batches_by_loader.pop(loader, None)
+            self._num_to_queue_by_loader[loader] = num_known
+            if torch.is_grad_enabled() and not num_known:
+                self._pre_gradient_batches_by_loader[loader] = []
+                self._grad_version_at_epoch_start = self._get_gradient_version()
 
-    def record_batch(self, loader: int, batch: Any, samples: int) -> int:
-        """Records that the script has read a batch. Returns the size of the batch that it now trains on, which is an
-        earlier one if it prefetches.
+    def record_batch(self, loader: int, batch: Any, samples: int, on_batch: Callable[[int], None]) -> None:
+        """Records that the script has read a batch. Calls ``on_batch`` with the size of the batch that it now trains
+        on, which is an earlier one if it prefetches.
         """
+        with self._lock:  # ``detect_prefetch`` must not discount a batch before ``on_batch`` has counted it
+            on_batch(self._enqueue_batch(loader, batch, samples))
+
+    def _enqueue_batch(self, loader: int, batch: Any, samples: int) -> int:
+        """Returns the size of the batch that the script now trains on."""
         if self._num_to_queue_by_loader.get(loader):
             self._num_to_queue_by_loader[loader] -= 1
             self._prefetched_batches_by_loader.setdefault(loader, deque()).append(_WeakBatchRef(batch, samples))
@@ -112,32 +120,34 @@ class PrefetchTracker:
 
     def detect_prefetch(self) -> None:
         """Detects whether the script prefetches batches. Called before it zeroes or clips gradients, or steps."""
-        for loader, early_batches in self._pre_gradient_batches_by_loader.items():
-            while len(early_batches) > 1 and early_batches[0].is_freed:
-                del early_batches[0]  # the script has dropped this batch without training
-            if len(early_batches) > 1:
-                current, *rest = early_batches
-                self._prefetched_batches_by_loader[loader] = deque(rest)
-                self._on_prefetch_detected(loader, current.num_samples, sum(batch.num_samples for batch in rest))
-        self._pre_gradient_batches_by_loader.clear()
-        for loader, (current, on_batch) in list(self._drain_state_by_loader.items()):
-            if self._prefetched_batches_by_loader[loader] and current.is_freed:
-                self._advance_to_next_batch(loader, on_batch)
+        with self._lock:
+            for loader, early_batches in self._pre_gradient_batches_by_loader.items():
+                while len(early_batches) > 1 and early_batches[0].is_freed:
+                    del early_batches[0]  # the script has dropped this batch without training
+                if len(early_batches) > 1:
+                    current, *rest = early_batches
+                    self._prefetched_batches_by_loader[loader] = deque(rest)
+                    self._on_prefetch_detected(loader, current.num_samples, sum(batch.num_samples for batch in rest))
+            self._pre_gradient_batches_by_loader.clear()
+            for loader, (current, on_batch) in list(self._drain_state_by_loader.items()):
+                if self._prefetched_batches_by_loader[loader] and current.is_freed:
+                    self._advance_to_next_batch(loader, on_batch)
 
     def detect_all_batches_kept(self, loader: int) -> bool:
         """Called at the end of an epoch over the loader. Returns True if the script has kept all batches and has not
         trained on any yet, as after ``batches = list(loader)``: then it trains on them later."""
-        early_batches = self._pre_gradient_batches_by_loader.pop(loader, [])
-        is_untouched = (
-            bool(early_batches)
-            and self._get_gradient_version() == self._grad_version_at_epoch_start
-            and not self._is_nested_loop(loader)
-        )
-        keeps_all_batches = is_untouched and not any(batch.is_freed for batch in early_batches)
-        if keeps_all_batches:
-            self._prefetched_batches_by_loader[loader] = deque(early_batches)
-            self._on_prefetch_detected(loader, 0, sum(batch.num_samples for batch in early_batches))
-        return keeps_all_batches
+        with self._lock:
+            early_batches = self._pre_gradient_batches_by_loader.pop(loader, [])
+            is_untouched = (
+                bool(early_batches)
+                and self._get_gradient_version() == self._grad_version_at_epoch_start
+                and not self._is_nested_loop(loader)
+            )
+            keeps_all_batches = is_untouched and not any(batch.is_freed for batch in early_batches)
+            if keeps_all_batches:
+                self._prefetched_batches_by_loader[loader] = deque(early_batches)
+                self._on_prefetch_detected(loader, 0, sum(batch.num_samples for batch in early_batches))
+            return keeps_all_batches
 
     def num_prefetched(self, loader: int) -> int:
         """Returns how many batches the script has read ahead, and will train on later."""
@@ -147,8 +157,9 @@ class PrefetchTracker:
         """Postpones the end of an epoch whose loader is exhausted while prefetched batches remain. Calls ``on_batch``
         with the size of each of these batches, and ``on_end`` after the last one.
         """
-        self._advance_to_next_batch(loader, on_batch)
-        self._deferred_epoch_end_callbacks.append(on_end)
+        with self._lock:
+            self._advance_to_next_batch(loader, on_batch)
+            self._deferred_epoch_end_callbacks.append(on_end)
 
     def _advance_to_next_batch(self, loader: int, on_batch: Callable[[int], None]) -> None:
         current = self._prefetched_batches_by_loader[loader].popleft()
