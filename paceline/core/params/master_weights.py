@@ -39,7 +39,7 @@ class MasterWeightCopier:
 
     @contextmanager
     def copy_changes_to_models(self, new_optimizers: Iterable[optim.Optimizer] = ()) -> Iterator[None]:
-        """The copy follows the ``with`` block. Warns if the block changes a master weight that has no parameter."""
+        """Copies when the ``with`` block exits. Warns if the block changes a master weight that has no parameter."""
         if self._is_in_block:  # the outer block copies
             yield
             return

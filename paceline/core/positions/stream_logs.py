@@ -79,7 +79,7 @@ class StreamLogs:
             has_enough = num_shards >= max(self._context.job.workers, 2)
             readings[loader] = readings[loader] or (READ_BY_SHARD if has_enough else READ_WHOLE)
         if readings[loader] == READ_BY_SHARD and not num_shards:
-            raise cannot_divide_error(loader, self._context.rank)
+            raise cannot_shard_stream_error(loader, self._context.rank)
 
     def stream_reading(self, loader: int) -> int:
         return int(self._context.run_state.stream_readings[loader])
@@ -212,7 +212,7 @@ class StreamLog:
                 self._first_sample_by_shard.setdefault(entry.shard, entry.fingerprint)
 
 
-def cannot_divide_error(loader_id: int, rank: int) -> ConfigError:
+def cannot_shard_stream_error(loader_id: int, rank: int) -> ConfigError:
     return ConfigError(
         f"this run divides loader {loader_id} by shard, but worker {rank} cannot",
         why="its data set or an option has changed since the epoch began, or differs between the workers",

@@ -50,7 +50,8 @@ _REPEATED_STEP_REASON = (
 )
 _OTHER_PATH_REASON = "a new temporary path, which lacks the files that the script had written to the old one"
 OTHER_SETUP_REASON = (
-    "made with other values than at the first start, as from torch.empty, or other random numbers, files or weights"
+    "initialized with other values than at the first start, because of torch.empty or different random numbers, files "
+    "or weights"
 )
 
 

@@ -31,7 +31,7 @@ from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.memory.reduce_buffer import ReduceValues
 from paceline.core.params.master_weights import MasterWeightCopier
 from paceline.core.params.optimizers import parameter_set
-from paceline.core.positions.stream_logs import cannot_divide_error
+from paceline.core.positions.stream_logs import cannot_shard_stream_error
 from paceline.core.process.sandboxed_run import BATCH_FACTOR_ENV_VAR
 from paceline.core.restart.initial_weights import copy_values
 from paceline.core.steps import clipping
@@ -185,7 +185,7 @@ class Worker:
         if reading == READ_BY_UNGROUPED_SHARD:
             source = sharded_stream.shard_source_of_loader(loader, is_ungrouped=True)
             if source is None or sharded_stream.read_whole_reason(loader, source, self.job):
-                raise cannot_divide_error(index, self.rank)
+                raise cannot_shard_stream_error(index, self.rank)
         is_by_shard = reading >= READ_BY_SHARD
         kind, note = (
             sharded_stream.by_shard_note(index, source)

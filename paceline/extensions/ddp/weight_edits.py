@@ -37,7 +37,8 @@ class WeightEditTracker(Extension):
             self._on_lost_edit()
 
     def _has_script_edits(self) -> bool:
-        """If optimizers share a parameter, each sees the others' steps as edits. So only the last to step counts."""
+        """A shared parameter is checked only by the optimizer that stepped it last, since the other optimizers would
+        mistake that step for an edit."""
         idle = [index for index in reversed(range(len(self._dist_optimizers))) if index not in self._recently_stepped]
         seen_ids = set[int]()
         for each in (self._dist_optimizers[index] for index in self._recently_stepped + idle):
