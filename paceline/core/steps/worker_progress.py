@@ -295,12 +295,12 @@ class WorkerProgress:
             self._last_flush_s = 0.0
 
     def send_metrics(self) -> None:
-        if self._unsent_metrics:
+        if rows := bytes(self._unsent_metrics):
+            del self._unsent_metrics[: len(rows)]  # before the send, in which another thread may queue or send rows
             try:
-                self._channel.send(messages.StepMetrics(bytes(self._unsent_metrics)))
+                self._channel.send(messages.StepMetrics(rows))
             except ChannelClosedError:
                 raise RunAbortedError("the launcher is gone") from None
-            self._unsent_metrics.clear()
         self._last_flush_s = time.monotonic()
 
 
