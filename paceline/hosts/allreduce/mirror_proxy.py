@@ -56,8 +56,9 @@ class MirrorForwarder:
         self._source_ranks = tuple(source_ranks)
         self._mirror_ranks = frozenset(mirror_ranks)
         self._last_step_command: mirror_messages.ApplyStep | None = None
-        # The hyper-parameters that were sent last: (their worker's rank, their version, their slot in the mirror).
-        self._sent_hyperparameters_version = (-1, -1, -1)
+        # The hyper-parameters of the last step: (their worker's rank, their version, their slot in the mirror).
+        self._hyperparameters_version = (-1, -1, -1)
+        self._sent_hyperparameters_version = self._hyperparameters_version
         self._sparse_sent_bytes = 0
         self._averaging_sender: AveragingSender | None = None
         if link is not None:
@@ -94,6 +95,11 @@ class MirrorForwarder:
             else None
         )
 
+    def mark_step_command_sent(self) -> None:
+        """Until this call, each command repeats changed hyper-parameters: the proxy may send parameters instead of a
+        command."""
+        self._sent_hyperparameters_version = self._hyperparameters_version
+
     def forward_step(self, step: int, contributors: tuple[int, ...]) -> None:
         """Called once the contributors of step ``step`` are known. Makes the mirror apply the step."""
         slots = self._memory.worker_slots
@@ -106,9 +112,9 @@ class MirrorForwarder:
         if not sources:
             return
         first = contributors[0]
-        settings_version = (first, slots[first].hyperparameters_version, sources[0][0])
-        settings = b"" if settings_version == self._sent_hyperparameters_version else slots[first].hyperparameters
-        self._sent_hyperparameters_version = settings_version
+        self._hyperparameters_version = (first, slots[first].hyperparameters_version, sources[0][0])
+        is_unchanged = self._hyperparameters_version == self._sent_hyperparameters_version
+        settings = b"" if is_unchanged else slots[first].hyperparameters
         # Use each worker's count of checkpoint loads as of this step, since ``memory.loads`` may include a later load.
         num_loads = max(slots[worker].num_checkpoint_loads(step) for worker in contributors)
         self._last_step_command = mirror_messages.ApplyStep(step, num_loads, sources, settings)

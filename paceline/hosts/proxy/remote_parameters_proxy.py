@@ -190,15 +190,19 @@ class ProxyParameterSender:
         command = self._route.mirror_forwarder.get_step_command(self._dist_optimizer.step)
         if command is None or self._has_missed_checkpoint_load(command):
             return None
-        self._worker_param_step = self._dist_optimizer.step
-        self.average_relay.on_mirror_current(command.step)
+        self._mark_step_command_sent(command.step)
         return command
+
+    def _mark_step_command_sent(self, step: int) -> None:
+        assert self._route.mirror_forwarder is not None
+        self._route.mirror_forwarder.mark_step_command_sent()
+        self._worker_param_step = step
+        self.average_relay.on_mirror_current(step)
 
     def send_step(self, command: mirror_messages.ApplyStep) -> None:
         """Tells the worker to apply a step to its copy of the parameters, while the coordinator applies it too."""
         if self._worker_param_step == command.step - 1 and not self._has_missed_checkpoint_load(command):
-            self._worker_param_step = command.step
-            self.average_relay.on_mirror_current(command.step)
+            self._mark_step_command_sent(command.step)
             metadata = (
                 None
                 if self.standby_metadata_builder is None

@@ -229,6 +229,30 @@ def test_state_loaded_by_one_worker_reaches_all(loads: int, places: tuple[str, .
     assert run_job(body, workers=len(places), elsewhere=True, hosts=places) == [[58.0, 56.0, 54.0]] * len(places)
 
 
+@pytest.mark.parametrize(
+    "places", [("", "b"), PLACEMENTS["3"], SEVERAL["1+2+1"], ("", "b", "b")], ids=["2", "3", "1+2+1", "1+2"]
+)
+@pytest.mark.parametrize("lr_change_step", [2, 0])
+def test_learning_rate_set_in_step_of_load_reaches_all(lr_change_step: int, places: tuple[str, ...]) -> None:
+    """A host that has missed the load gets that step's parameters, instead of applying the step itself."""
+    all_in_step = threading.Barrier(len(places), timeout=60)
+
+    def body(run: Any) -> float:
+        net = nn.Linear(1, 1, bias=False)
+        net, optimizer = run.wrap(net, optim.SGD(net.parameters(), lr=1.0))
+        for step in range(lr_change_step + 4):
+            if step == lr_change_step:
+                optimizer.param_groups[0]["lr"] = 0.5
+                all_in_step.wait()
+                if run.rank == 0:
+                    net.load_state_dict({"weight": torch.full((1, 1), 30.0)})
+            net.weight.grad = torch.ones_like(net.weight)
+            optimizer.step()
+        return float(net.weight.detach())
+
+    assert run_job(body, workers=len(places), elsewhere=True, hosts=places) == [28.0] * len(places)
+
+
 @pytest.mark.parametrize("places", [PLACEMENTS["3"], SEVERAL["1+2+1"]], ids=["3", "1+2+1"])
 def test_rows_of_earlier_step_do_not_count_again(places: tuple[str, ...]) -> None:
     multi_host, single_host = run_remote_and_local(train_alternating_tables, places)
