@@ -17,14 +17,17 @@ import torch
 from torch.overrides import TorchFunctionMode
 from torch.utils._device import _device_constructors
 
+from paceline.core.exchange.periods import period
+from paceline.core.patches import patch
+from paceline.run import step_references
 from tests.support.paths import ROOT
 
 FACTORY_NAMES = frozenset(function.__name__ for function in _device_constructors())
 _PACKAGE, _TESTS = f"{ROOT}/paceline/", f"{ROOT}/tests/"
 _TORCH = os.path.dirname(torch.__file__)
 # What these create is the script's, whoever calls them. The last one steps the script's own optimizer.
-_FOR_SCRIPT = _TESTS, f"{_TORCH}/utils/data/", f"{_TORCH}/nn/utils/", f"{_PACKAGE}core/exchange/local_sgd.py"
-_PASS_CALLS_ON = "jobs/random_numbers.py", "jobs/torch_defaults.py", "patches/patch.py"
+_FOR_SCRIPT = _TESTS, f"{_TORCH}/utils/data/", f"{_TORCH}/nn/utils/", period.__file__
+_PASS_CALLS_ON = "jobs/random_numbers.py", __file__, patch.__file__, step_references.__file__
 _current: list[str] = []
 
 
