@@ -39,7 +39,7 @@ A *column* of the run state has a value for each worker.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Protocol, TypeAlias
 
@@ -216,11 +216,16 @@ def is_epoch_drained(loader: int, epoch: int, run_state: RunStateView) -> bool:
     )
 
 
-def check_quorum(quorum: int, ready: Sequence[int], run_state: RunStateView) -> WaitDone | Waiting:
+def check_quorum(
+    quorum: int, ready: Sequence[int], run_state: RunStateView, is_in_sum: Callable[[int], bool] = lambda _: False
+) -> WaitDone | Waiting:
     """For ``--pace quorum``: returns the workers whose gradients the next step averages, or Waiting.
 
     ``ready``: the workers whose gradients are ready. The step begins when ``quorum`` gradients are ready, or when no
     other worker can still send one. Call it while holding the run's lock.
+
+    A straggler misses steps, so it must take further ones to reach a ``run.sum`` in which the others already wait. With
+    a quorum of all workers there are no stragglers: then that is a fault of the script, and the watchdog reports it.
     """
     if len(ready) >= quorum:
         return WaitDone(tuple(ready))
@@ -228,7 +233,7 @@ def check_quorum(quorum: int, ready: Sequence[int], run_state: RunStateView) -> 
     for worker in range(run_state.rank_limit):
         waits_elsewhere = (
             run_state.wait_state[worker] >= AWAITS_QUORUM and run_state.wait_state[worker] not in ready_states
-        )
+        ) or (quorum < run_state.rank_limit and is_in_sum(worker))
         if worker not in ready and not waits_elsewhere and not is_excluded(worker, run_state):
             return Waiting(worker, f"{len(ready)} of {quorum} pushes are there, worker {worker}'s is not")
     return WaitDone(tuple(ready))

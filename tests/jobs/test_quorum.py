@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import threading
 from collections.abc import Sequence
 from typing import Any
 
@@ -221,3 +222,26 @@ def test_log_replay_matches_run(name: str, count: int, servers: int, schedule: l
     assert at == [len(used[worker]) for worker in range(workers)]
     for result in results:
         assert_close(result, parameters(model), 1e-11)
+
+
+@pytest.mark.parametrize("options", [{}, {"servers": 1}, {"elsewhere": True}], ids=["local", "servers", "remote"])
+def test_straggler_catches_up_with_workers_waiting_in_sum(options: dict[str, Any]) -> None:
+    """A worker that has missed several steps reaches a sum within the epoch only by steps without the others."""
+    has_taken_first_steps = threading.Event()
+
+    def body(run: Any) -> tuple[list[int], list[float]]:
+        counts = torch.nn.Parameter(torch.zeros(18))
+        optimizer, loader = run.wrap(torch.optim.SGD([counts], lr=1.0), DataLoader(range(18)))
+        sums = []
+        for index, numbers in enumerate(loader):
+            if run.rank == 2:
+                assert has_taken_first_steps.wait(timeout=60)
+            counts.grad = torch.zeros(18).index_fill_(0, numbers, -1.0)
+            optimizer.step()
+            if index == 3:
+                has_taken_first_steps.set()
+                sums.append(run.sum(1))
+        run.barrier()
+        return sums, counts.detach().sign().tolist()
+
+    assert on_workers(body, workers=3, pace=Quorum(2), **options) == [([3], [1.0] * 18)] * 3

@@ -18,7 +18,15 @@ from paceline.core.memory.process_lock import InterProcessLock
 from paceline.core.memory.run_state import RunState
 from paceline.paces import Pace
 from paceline.protocol.server_group import server_group_size
-from paceline.protocol.sync_steps import NEVER_STEP, NOT_WAITING, Waiting, check_quorum, check_staleness, is_excluded
+from paceline.protocol.sync_steps import (
+    NEVER_STEP,
+    NOT_WAITING,
+    WaitDone,
+    Waiting,
+    check_quorum,
+    check_staleness,
+    is_excluded,
+)
 from paceline.protocol.update_log import COPY, LOAD, SAVE, STEP, LogEntry
 
 LogEntryCallback = Callable[[LogEntry], None]  # called under the run's lock for each new log entry with gradients
@@ -255,7 +263,7 @@ class AsyncSynchronizer(Synchronizer):
             )
         if max(run_state.end_status):
             return None
-        quorum = check_quorum(self._quorum_size, log.ready_workers, run_state)
+        quorum = self._check_quorum()
         if isinstance(quorum, Waiting):
             return Waiting(run_state.any_rank, quorum.reason)
         with self._lock:
@@ -265,12 +273,15 @@ class AsyncSynchronizer(Synchronizer):
 
     def _append_if_quorum(self) -> LogEntry | None:
         """Appends a log entry if enough gradients are waiting, else returns None. Call it under the run's lock."""
-        log = self._update_log
-        quorum = check_quorum(self._quorum_size, log.ready_workers, self._run_state)
+        quorum = self._check_quorum()
         if isinstance(quorum, Waiting):
             return None
-        log.clear_ready()
+        self._update_log.clear_ready()
         return self._append_entry(STEP, quorum.contributors)
+
+    def _check_quorum(self) -> WaitDone | Waiting:
+        is_in_sum = self._run_state.evaluation_table.is_in_sum
+        return check_quorum(self._quorum_size, self._update_log.ready_workers, self._run_state, is_in_sum)
 
     def _apply_or_await_entry(self, entry: LogEntry) -> None:
         """Blocks until all parameters include the log entry. Without servers, each worker applies its own entries."""

@@ -47,6 +47,11 @@ class EvaluationTable:
     def set_phase(self, worker: int, phase: EvaluationPhase) -> None:
         self._rows[worker][_PHASE] = phase
 
+    def is_in_sum(self, worker: int) -> bool:
+        """False for a restarted worker whose dead predecessor was in a sum."""
+        row = self._rows[worker]
+        return row[_PHASE] == EvaluationPhase.SUMMING and row[_DEATHS] == self._num_deaths[worker]
+
     def num_taken_over(self, worker: int) -> int:
         """Returns how many shards of other workers the worker has read in the evaluations before its current sum."""
         return self._rows[worker][_NUM_TAKEN_OVER]

@@ -112,7 +112,10 @@ class ScalarReducer:
         self._evaluation_table.set_phase(self._rank, EvaluationPhase.SUMMING)
         memory.submit_call(self._rank, call, reduce_request.call_description, local_values)
         self._reduce_if_all_arrived(call)
-        self._run_state.notify(self._rank)
+        if self._components.context.job.pace.quorum:  # a straggler's step may now go on without this worker
+            self._components.context.notify_waiters()
+        else:
+            self._run_state.notify(self._rank)
         while memory.is_waiting_for_result(self._rank):
             self._run_state.wait_until(
                 lambda: not memory.is_waiting_for_result(self._rank) or self._find_participants(call)

@@ -146,6 +146,13 @@ class RacingColumn(list[int]):
         return value
 
 
+def test_only_partial_quorum_ignores_workers_in_sum() -> None:
+    where = run_state("000", "000", loader0="000")
+    assert check_quorum(2, [1], where, {0, 2}.__contains__) == WaitDone((1,))
+    assert isinstance(check_quorum(2, [1], where, {0}.__contains__), Waiting)
+    assert isinstance(check_quorum(3, [1], where, {0, 2}.__contains__), Waiting)
+
+
 def test_quorum_ignores_worker_waiting_for_other_optimizer() -> None:
     where = run_state("000", "000", loader0="001")
     where.wait_state = [AWAITS_QUORUM + 1, AWAITS_QUORUM, 1]
