@@ -33,6 +33,6 @@ def count_samples_at_first_step(pool):
     return counter.samples_in_gradient(0)
 
 
-def test_step_in_another_thread_counts_only_its_own_batch():
+def test_step_during_read_counts_one_batch():
     with ThreadPoolExecutor(1) as pool:
         assert {count_samples_at_first_step(pool) for _ in range(20)} == {BATCH_SIZE}
