@@ -226,7 +226,7 @@ def test_log_replay_matches_run(name: str, count: int, servers: int, schedule: l
 
 @pytest.mark.parametrize("options", [{}, {"servers": 1}, {"elsewhere": True}], ids=["local", "servers", "remote"])
 def test_straggler_catches_up_with_workers_waiting_in_sum(options: dict[str, Any]) -> None:
-    """A worker that has missed several steps reaches a sum within the epoch only by steps without the others."""
+    """The other workers wait in ``run.sum``, so the straggler must take its remaining steps alone."""
     has_taken_first_steps = threading.Event()
 
     def body(run: Any) -> tuple[list[int], list[float]]:

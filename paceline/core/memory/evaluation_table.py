@@ -48,7 +48,7 @@ class EvaluationTable:
         self._rows[worker][_PHASE] = phase
 
     def is_in_sum(self, worker: int) -> bool:
-        """False for a restarted worker whose dead predecessor was in a sum."""
+        """True while the worker waits in ``run.sum``. A call from before its last restart does not count."""
         row = self._rows[worker]
         return row[_PHASE] == EvaluationPhase.SUMMING and row[_DEATHS] == self._num_deaths[worker]
 

@@ -96,8 +96,8 @@ class MirrorForwarder:
         )
 
     def mark_step_command_sent(self) -> None:
-        """Until this call, each command repeats changed hyper-parameters: the proxy may send parameters instead of a
-        command."""
+        """Records that the mirror gets the last step's hyper-parameters. If the proxy drops a command and sends
+        parameters instead, the next command includes the hyper-parameters again."""
         self._sent_hyperparameters_version = self._hyperparameters_version
 
     def forward_step(self, step: int, contributors: tuple[int, ...]) -> None:

@@ -234,7 +234,7 @@ def test_state_loaded_by_one_worker_reaches_all(loads: int, places: tuple[str, .
 )
 @pytest.mark.parametrize("lr_change_step", [2, 0])
 def test_learning_rate_set_in_step_of_load_reaches_all(lr_change_step: int, places: tuple[str, ...]) -> None:
-    """A host that has missed the load gets that step's parameters, instead of applying the step itself."""
+    """After ``load_state_dict`` on worker 0, the other hosts get parameters instead of that step's command."""
     all_in_step = threading.Barrier(len(places), timeout=60)
 
     def body(run: Any) -> float:
