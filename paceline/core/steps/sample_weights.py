@@ -7,6 +7,7 @@ the current batch's backward pass; which one is known only when the next batch i
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -14,10 +15,19 @@ from torch import nn
 
 from paceline.errors import ConfigError
 
+# Identifies a gradient tensor. ``id()`` cannot: after ``zero_grad``, the next gradient often gets the same address. A
+# weak reference would make ``torch.utils.swap_tensors`` refuse the gradient, and so ``model.to`` if it swaps.
+_SERIAL_NUMBER_ATTRIBUTE = "_paceline_serial_number"
+_serial_numbers = itertools.count()
+
 
 def gradient_versions(parameters: Sequence[nn.Parameter]) -> list[tuple[int, int]]:
     """Returns a value that changes whenever a backward pass has added to a gradient of these parameters."""
-    return [(id(gradient), gradient._version) for p in parameters if (gradient := p.grad) is not None]
+    return [
+        (vars(gradient).setdefault(_SERIAL_NUMBER_ATTRIBUTE, next(_serial_numbers)), gradient._version)
+        for parameter in parameters
+        if (gradient := parameter.grad) is not None
+    ]
 
 
 class GradientSampleCounter:
