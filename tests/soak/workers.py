@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import shutil
 import signal
 import sys
 import tempfile
@@ -79,18 +80,20 @@ def compare_hashes(seeds: range) -> int:
     total, wrong, begun_s = Counter[str](), 0, time.monotonic()
     for seed in seeds:
         way = hashes.Disturbance.from_seed(seed)
-        with tempfile.TemporaryDirectory() as directory:
-            if way.undisturbed not in right:
-                right[way.undisturbed], _ = hashes.train(Path(directory, "undisturbed"), way.undisturbed)
-            try:
-                found, happened = hashes.train(Path(directory), way)
-                fault = "" if found == right[way.undisturbed] or happened["told"] else "another hash"
-                total += happened
-            except AssertionError as error:
-                fault = str(error)[-2000:]
+        directory = Path(tempfile.mkdtemp(prefix="paceline-soak-"))
+        if way.undisturbed not in right:
+            right[way.undisturbed], _ = hashes.train(directory / "undisturbed", way.undisturbed)
+        try:
+            found, happened = hashes.train(directory, way)
+            fault = "" if found == right[way.undisturbed] or happened["told"] else "another hash"
+            total += happened
+        except AssertionError as error:
+            fault = str(error)[-2000:]
         if fault:
             wrong += 1
-            print(f"  {way}: {fault}", flush=True)
+            print(f"  {way}: {fault}\n  its run is kept in {directory}", flush=True)
+        else:
+            shutil.rmtree(directory)
     print(
         f"--batches-per-step: {total['died']} processes killed, {total['join']} added, {total['resumed']} resumes in "
         f"{len(seeds)} jobs, {wrong} wrong, {total['told']} warned that they may be, {time.monotonic() - begun_s:.0f} s"
