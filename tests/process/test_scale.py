@@ -144,3 +144,53 @@ def test_impossible_scale_requests_are_rejected(runner: Runner) -> None:
     code, text = scale("--workers", "2")
     assert code == 2
     assert "is not going on" in text
+
+
+# Worker 0 takes three more steps while worker 1 has left the run, but has not exited yet.
+SLOW_EXIT = """
+import os
+import paceline
+import torch
+from standing import stand
+
+run = paceline.init()
+model = torch.nn.Linear(1, 1)
+optimizer, loader = run.wrap(torch.optim.SGD(model.parameters(), lr=0.1), [torch.ones(1, 1)] * 4)
+schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.99)
+steps_alone = 0
+try:
+    while steps_alone < 4:
+        for batch in loader:
+            optimizer.zero_grad()
+            model(batch).sum().backward()
+            optimizer.step()
+            schedule.step()
+            if run.rank == 0:
+                stand(1)
+                steps_alone += os.path.exists("stood-2")
+                if steps_alone == 3:
+                    stand(3)
+finally:
+    if run.rank == 1:
+        stand(2)
+"""
+
+
+@pytest.mark.slow
+def test_worker_that_has_left_adds_no_state_to_later_checkpoints(runner: Runner) -> None:
+    """A resume with more workers would give that rank the learning rate of an earlier step."""
+    prepare(runner, (1, 2, 3))
+    running = runner.start_run(SLOW_EXIT, "--workers", "2", "--checkpoint-every", "1", "--keep-checkpoints", "1000")
+    with paused_at(runner, running, 1):
+        assert runner.paceline("scale", "--workers", "1").code == 0
+    with paused_at(runner, running, 3) as events:
+        runner.open_pipes["place-2"].write(b"!")
+        events.wait_for_output("worker 1 has left")
+    ended = running.end()
+    assert ended.code == 0, ended.err
+    assert "lacks the state" not in ended.err
+    states = list(ended.directory.glob("checkpoints/step-*/worker-*.json"))
+    assert states
+    for path in states:
+        ((_, schedule),) = json.loads(path.read_text())["schedulers"]
+        assert path.parent.name == f"step-{schedule['last_epoch']:08d}", path

@@ -68,6 +68,7 @@ class WorkerCheckpointer:
         self._due_checkpoint_id = 0
         self._due_checkpoint_step = 0
         self._last_saved_checkpoint_id = 0
+        self._requested_id_at_leave: int | None = None
         self._should_save_shared_state = False
         self._backup_writer: BackupWriter | None = None
         self.has_training_ended = False
@@ -150,10 +151,17 @@ class WorkerCheckpointer:
     @property
     def is_due(self) -> bool:
         """True if this worker must save its part of a checkpoint before its next step."""
-        return (
-            self._due_checkpoint_id > self._last_saved_checkpoint_id
-            or self._run_state.requested_checkpoint_step > self._last_saved_checkpoint_id
-        )
+        return max(self._due_checkpoint_id, self._requested_id) > self._last_saved_checkpoint_id
+
+    @property
+    def _requested_id(self) -> int:
+        at_leave = self._requested_id_at_leave
+        return self._run_state.requested_checkpoint_step if at_leave is None else at_leave
+
+    def ignore_later_requests(self) -> None:
+        """Keeps this worker's state out of checkpoints that the others begin while it exits, since that state is from
+        an earlier step. Call it under the run's lock, when the worker leaves the run."""
+        self._requested_id_at_leave = self._run_state.requested_checkpoint_step
 
     def save_if_due(self) -> None:
         """Saves this worker's part of a checkpoint if one is due. Call it between two steps."""
@@ -198,7 +206,7 @@ class WorkerCheckpointer:
             send_shared_state()
 
     def _send_worker_state(self) -> None:
-        self._last_saved_checkpoint_id = max(self._due_checkpoint_id, self._run_state.requested_checkpoint_step)
+        self._last_saved_checkpoint_id = max(self._due_checkpoint_id, self._requested_id)
         tensors: TensorsByKey = {}
         name = f"worker-{self._context.rank}"
         worker_state = (

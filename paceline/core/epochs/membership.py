@@ -367,6 +367,7 @@ class Membership:
             dist_optimizer.prepare_to_leave()
         with self._context.lock:
             self._components.reconciler.remove_worker(self._rank, include_read=True)
+            self._checkpointer.ignore_later_requests()
         self._context.notify_waiters()
         raise WorkerExit
 
