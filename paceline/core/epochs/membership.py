@@ -16,6 +16,7 @@ from paceline.core.epochs.epoch_barrier import EpochBarrier
 from paceline.core.epochs.worker_components import WorkerComponents
 from paceline.core.exchange.periods.open_periods import has_open_period, make_empty_changes
 from paceline.core.exchange.synchronizer import Synchronizer
+from paceline.core.positions.data_position import epoch_from_epoch_id, loader_from_epoch_id
 from paceline.core.restart.state_transfer import ScriptStateTransfer
 from paceline.core.steps import determinism_errors
 from paceline.core.steps.termination import WorkerExit
@@ -326,26 +327,33 @@ class Membership:
             peer_state = self._state_transfer.request_and_await_state()
             if peer_state is None or not peer_state[0]["is_behind"]:
                 break
-        peer_state = peer_state or self._script_state_from_checkpoint()
-        if not self._components.script_counters.advance_to_run_step(
-            position, None if peer_state is None else partial(self._state_transfer.load_state, peer_state)
-        ):
+        if not self._restore_state_for_step(peer_state, position):
             gradients.warn_once("schedule", determinism_errors.lr_schedule_lost_warning())
         gradients.load_latest_buffers()
         self.has_stale_script_state = False
         self._may_have_state_requests = True
         self.serve_state_requests()
 
-    def _script_state_from_checkpoint(self) -> SavedWorkerState | None:
-        """Returns the script state saved in the checkpoint from which the run was resumed. Returns None if there is no
-        such checkpoint, or the run has taken a step since.
-        """
+    def _restore_state_for_step(self, state: SavedWorkerState | None, position: tuple[int, int]) -> bool:
+        """Loads a peer's ``state``, or else the checkpoint's. Returns False if the schedulers may be wrong."""
+        counters = self._components.script_counters
+        resumed = self._checkpoint_of_current_step() if state is None else None
+        if resumed is not None:
+            state = resumed.worker_state(self._rank, self._dist_optimizers)
+        if state is None:
+            return counters.advance_to_run_step(position, None)
+        load = partial(self._state_transfer.load_state, state)
+        if resumed is not None and _is_saved_before_epoch(resumed, position[0]):
+            return counters.load_state_of_last_epoch(position, load)
+        return counters.advance_to_run_step(position, load)
+
+    def _checkpoint_of_current_step(self) -> ResumeCheckpoint | None:
+        """Returns the checkpoint from which the run was resumed, unless the run has taken a step since."""
         path = self._context.resume_checkpoint
         if path is None or self._run_state.requested_checkpoint_step:
             return None
         resumed = ResumeCheckpoint(path, self._context.job.pace)
-        is_latest = resumed.training_state["step"] == self._progress.step_number
-        return resumed.worker_state(self._rank, self._dist_optimizers) if is_latest else None
+        return resumed if resumed.training_state["step"] == self._progress.step_number else None
 
     # --- leaving ---
 
@@ -370,6 +378,12 @@ class Membership:
             self._checkpointer.ignore_later_requests()
         self._context.notify_waiters()
         raise WorkerExit
+
+
+def _is_saved_before_epoch(checkpoint: ResumeCheckpoint, epoch_id: int) -> bool:
+    loaders = checkpoint.training_state["loaders"]
+    loader = loader_from_epoch_id(epoch_id)
+    return loader < len(loaders) and loaders[loader]["passes"] < epoch_from_epoch_id(epoch_id)
 
 
 def _is_wait_over(poll: Callable[[], object]) -> bool:

@@ -8,6 +8,7 @@ variables have snapshots of their own (``script_variables.py``).
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from typing import Any
 from weakref import ref
 
 import msgspec
@@ -166,7 +167,7 @@ class ScriptCounters:
     def save_hyperparams_after_replay(self) -> None:
         self._hyperparams_after_replay = self._current_hyperparameters()
 
-    def _current_hyperparameters(self) -> object:
+    def _current_hyperparameters(self) -> list[Any]:
         return [dist_optimizer.hyperparameters for dist_optimizer in self._dist_optimizers]
 
     def restore(self, load: Callable[[], None] | None) -> None:
@@ -229,12 +230,26 @@ class ScriptCounters:
                 record.scheduler_steps[index] + rate * (record.data_position not in (position, (0, 0)))
                 for record in records
             ]
-            # Suppresses torch's warning that ``scheduler.step()`` was called before ``optimizer.step()``.
-            scheduler.optimizer._opt_called = True  # type: ignore[attr-defined]
-            for _ in range(max(counts, default=0) - scheduler.last_epoch):
-                scheduler.step()
+            _step_scheduler_to(scheduler, max(counts, default=0))
         is_known = bool(self._scheduler_steps_per_step) or any(record.data_position == position for record in records)
         return self._script_state.is_script_on_this_host and (is_known or not schedulers)
+
+    def load_state_of_last_epoch(self, position: tuple[int, int], load: Callable[[], None]) -> bool:
+        """Like ``advance_to_run_step``, if ``load`` restores the state after the last epoch's last step. Keeps what the
+        script has done to its hyper-parameters between the epochs, such as a scheduler's step."""
+        schedulers = self._top_level_schedulers()
+        replayed_counts = [scheduler.last_epoch for scheduler in schedulers]
+        hyperparameters = self._current_hyperparameters()
+        self.advance_to_run_step(position, load)
+        records = self._read_all_records(len(schedulers))
+        for index, scheduler in enumerate(schedulers):
+            recorded = [record.scheduler_steps[index] for record in records if record.data_position == position]
+            _step_scheduler_to(scheduler, max([replayed_counts[index], *recorded]))
+        has_scheduler = bool(self._script_state.find_schedulers(self._dist_optimizers))
+        if not has_scheduler and hyperparameters != self._hyperparams_after_replay:
+            for dist_optimizer, groups in zip(self._dist_optimizers, hyperparameters, strict=True):
+                dist_optimizer.load_hyperparameters(groups)
+        return self._script_state.is_script_on_this_host
 
     def _read_all_records(self, num_schedulers: int) -> list[CounterRecord]:
         """Returns the records of all workers that have this many schedulers."""
@@ -289,6 +304,13 @@ class ScriptCounters:
             groups = optimizers.decode_hyperparameters(data) if data else []
             if len(groups) == len(dist_optimizer.optimizer.param_groups):
                 dist_optimizer.load_hyperparameters(groups)
+
+
+def _step_scheduler_to(scheduler: LRScheduler, count: int) -> None:
+    # Suppresses torch's warning that ``scheduler.step()`` was called before ``optimizer.step()``.
+    scheduler.optimizer._opt_called = True  # type: ignore[attr-defined]
+    for _ in range(count - scheduler.last_epoch):
+        scheduler.step()
 
 
 def _first_known_rates(records: Sequence[CounterRecord]) -> list[int]:
