@@ -72,9 +72,9 @@ def test_dead_workers_batch_is_read_by_exhausted_loaders(loader: str, runner: Ru
     assert len({(runner.cwd / ended.json_output["run"] / "logs" / "worker-0.log").read_text() for ended in ends}) == 1
 
 
-# An epoch has two steps. If the file "die" exists, the only worker dies once before the second epoch's first step.
-DEATH_AFTER_FIRST_EPOCH = """
-import os, signal, sys
+# An epoch has two steps. If the file "die" exists, all workers die once before the third epoch's first step.
+DEATH_AFTER_RESUME = """
+import json, os, signal, sys
 
 import torch
 from standing import stand
@@ -85,51 +85,58 @@ schedule, place = sys.argv[1:]
 run = paceline.init()
 model = torch.nn.Sequential(torch.nn.BatchNorm1d(3), torch.nn.Linear(3, 1))
 loader = torch.utils.data.DataLoader(torch.randn(32, 3), 4)
-model, optimizer, loader = run.wrap(model, torch.optim.SGD(model.parameters(), lr=0.1), loader)
+checks = torch.utils.data.DataLoader(torch.randn(8, 3), 4)
+model, optimizer, loader, checks = run.wrap(model, torch.optim.SGD(model.parameters(), lr=0.1), loader, checks)
 scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5) if schedule != "by_hand" else None
 
 
 def die_at(here):
-    if here == place and os.path.exists("die"):
-        os.remove("die")
-        os.kill(os.getpid(), signal.SIGKILL)
+    if here == place and run.rank == 0 and os.path.exists("die") and not os.path.exists("died"):
+        os.close(os.open("died", os.O_CREAT))
+        processes = json.loads((run.directory / "run.json").read_text())["processes"]
+        for pid in [each["pid"] for each in processes if each["role"] == "worker" and each["rank"]] + [os.getpid()]:
+            os.kill(pid, signal.SIGKILL)
 
 
-for epoch in range(3):
+for epoch in range(4):
     if schedule == "by_hand":
         optimizer.param_groups[0]["lr"] = 0.1 / (epoch + 1)
+    model.train()
     for inputs in loader:
-        if epoch == 1:
-            die_at("in_batch")
+        die_at(f"in_epoch_{epoch}")
+        if epoch == 2 and run.rank == 0:
             stand(1)
         optimizer.zero_grad()
         model(inputs).square().mean().backward()
         optimizer.step()
         if schedule == "each_batch":
             scheduler.step()
+    model.eval()
+    with torch.no_grad():
+        run.sum(sum(float(model(inputs).sum()) for inputs in checks))
     if schedule == "each_epoch":
         scheduler.step()
-    die_at("between_epochs")
+    die_at(f"after_epoch_{epoch}")
 print("RESULT", [tensor.tolist() for tensor in model.state_dict().values()])
 """
 
 
 @pytest.mark.slow
 @pytest.mark.sampled
-@pytest.mark.parametrize("place", ["in_batch", "between_epochs"])
+@pytest.mark.parametrize("place", ["in_epoch_0", "in_epoch_1", "after_epoch_1", "in_epoch_2"])
 @pytest.mark.parametrize("schedule", ["each_epoch", "each_batch", "by_hand"])
 def test_death_right_after_resume_at_epoch_end_keeps_result(schedule: str, place: str, runner: Runner) -> None:
     prepare(runner, [1])
-    options = *PER_STEP, "--workers", "1", "--checkpoint-every", "2"
-    running = runner.start_run(DEATH_AFTER_FIRST_EPOCH, *options, args=[schedule, place])
+    options = *PER_STEP, "--workers", "2", "--checkpoint-every", "4"
+    running = runner.start_run(DEATH_AFTER_RESUME, *options, args=[schedule, place])
     with paused_at(runner, running, 1) as events:
-        events.wait_for_output("checkpoint of step 2 saved")
+        events.wait_for_output("checkpoint of step 4 saved")
         running.signal(signal.SIGKILL)
         running.end()
     (runner.cwd / "die").touch()
-    resumed = runner.paceline("resume", "--json")
+    resumed = runner.paceline("resume", "--json", "--workers", "3")
     assert resumed.code == 0, resumed.err
-    assert not (runner.cwd / "die").exists()
+    assert (runner.cwd / "died").exists()
     result = resumed.log(0).splitlines()[-1]
     assert result.startswith("RESULT")
-    assert result in runner.run(DEATH_AFTER_FIRST_EPOCH, *options, args=[schedule, place]).log(0)
+    assert result in runner.run(DEATH_AFTER_RESUME, *options, args=[schedule, place]).log(0)

@@ -272,9 +272,14 @@ class Membership:
             if not is_restored and (kinds := script_state.stateful_class_names(self._dist_optimizers)):
                 self._context.channel.send(messages.UserNotice(_state_lost_warning(kinds)))
             return
-        restore = partial(
-            self._components.script_counters.restore, partial(self._state_transfer.load_state, peer_state)
-        )
+        counters = self._components.script_counters
+        load: Callable[[], None] = partial(self._state_transfer.load_state, peer_state)
+        if self.has_stale_script_state:
+            # If no up-to-date peer is left at the first step, no second copy corrects this one. A restarted peer may be
+            # in any epoch, and another peer still at the last epoch's end.
+            is_peer_stale = peer_state[0]["is_behind"]
+            load = counters.keep_own_schedulers(load) if is_peer_stale else counters.keep_changes_between_epochs(load)
+        restore = partial(counters.restore, load)
         if defer:
             self._fast_forward.pending_script_state = peer_state
             self._fast_forward.defer_script_state_restore(restore)
@@ -344,7 +349,8 @@ class Membership:
             return counters.advance_to_run_step(position, None)
         load = partial(self._state_transfer.load_state, state)
         if resumed is not None and _is_saved_before_epoch(resumed, position[0]):
-            return counters.load_state_of_last_epoch(position, load)
+            counters.advance_to_run_step(position, counters.keep_changes_between_epochs(load))
+            return self._checkpointer.script_state.is_script_on_this_host
         return counters.advance_to_run_step(position, load)
 
     def _checkpoint_of_current_step(self) -> ResumeCheckpoint | None:

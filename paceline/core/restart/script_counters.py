@@ -14,12 +14,13 @@ from weakref import ref
 import msgspec
 from torch.optim.lr_scheduler import LRScheduler
 
-from paceline.core.checkpoint.schedulers import replayable_schedulers
+from paceline.core.checkpoint.schedulers import load_scheduler_states, pack_scheduler_states, replayable_schedulers
 from paceline.core.checkpoint.script_state import ScriptState
 from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.core.memory.run_state import RunState
 from paceline.core.memory.worker_records import MAX_RECORD_BYTES
 from paceline.core.params import optimizers
+from paceline.core.params.packing import TensorsByKey
 from paceline.core.positions.data_position import loader_from_epoch_id, num_trained_batches
 from paceline.core.positions.leases import WorkerLeases
 from paceline.core.process.process_context import ProcessContext
@@ -234,22 +235,40 @@ class ScriptCounters:
         is_known = bool(self._scheduler_steps_per_step) or any(record.data_position == position for record in records)
         return self._script_state.is_script_on_this_host and (is_known or not schedulers)
 
-    def load_state_of_last_epoch(self, position: tuple[int, int], load: Callable[[], None]) -> bool:
-        """Like ``advance_to_run_step``, if ``load`` restores the state after the last epoch's last step. Keeps what the
-        script has done to its hyper-parameters between the epochs, such as a scheduler's step."""
-        schedulers = self._top_level_schedulers()
-        replayed_counts = [scheduler.last_epoch for scheduler in schedulers]
+    def keep_changes_between_epochs(self, load: Callable[[], None]) -> Callable[[], None]:
+        """Wraps ``load``, whose state may be from the last epoch's end, so that it does not undo what this script has
+        done since: a scheduler's step, or without schedulers a new learning rate."""
+        counts = [(scheduler, scheduler.last_epoch) for scheduler in self._top_level_schedulers()]
         hyperparameters = self._current_hyperparameters()
-        self.advance_to_run_step(position, load)
-        records = self._read_all_records(len(schedulers))
-        for index, scheduler in enumerate(schedulers):
-            recorded = [record.scheduler_steps[index] for record in records if record.data_position == position]
-            _step_scheduler_to(scheduler, max([replayed_counts[index], *recorded]))
         has_scheduler = bool(self._script_state.find_schedulers(self._dist_optimizers))
-        if not has_scheduler and hyperparameters != self._hyperparams_after_replay:
-            for dist_optimizer, groups in zip(self._dist_optimizers, hyperparameters, strict=True):
-                dist_optimizer.load_hyperparameters(groups)
-        return self._script_state.is_script_on_this_host
+        is_set_by_hand = not has_scheduler and hyperparameters != self._hyperparams_after_replay
+
+        def load_and_redo_changes() -> None:
+            load()
+            for scheduler, count in counts:
+                _step_scheduler_to(scheduler, count)
+            if is_set_by_hand:
+                self._load_hyperparameters(hyperparameters)
+
+        return load_and_redo_changes if self._script_state.is_script_on_this_host else load
+
+    def keep_own_schedulers(self, load: Callable[[], None]) -> Callable[[], None]:
+        """Wraps ``load``, so that it leaves the schedulers and hyper-parameters as they are now."""
+        schedulers = self._script_state.find_schedulers(self._dist_optimizers)
+        tensors: TensorsByKey = {}
+        states = pack_scheduler_states(schedulers, tensors)
+        hyperparameters = self._current_hyperparameters()
+
+        def load_and_reset_schedulers() -> None:
+            load()
+            load_scheduler_states(schedulers, states, tensors)
+            self._load_hyperparameters(hyperparameters)
+
+        return load_and_reset_schedulers if self._script_state.is_script_on_this_host else load
+
+    def _load_hyperparameters(self, hyperparameters: list[Any]) -> None:
+        for dist_optimizer, groups in zip(self._dist_optimizers, hyperparameters, strict=True):
+            dist_optimizer.load_hyperparameters(groups)
 
     def _read_all_records(self, num_schedulers: int) -> list[CounterRecord]:
         """Returns the records of all workers that have this many schedulers."""
