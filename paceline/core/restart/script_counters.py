@@ -241,13 +241,13 @@ class ScriptCounters:
         counts = [(scheduler, scheduler.last_epoch) for scheduler in self._top_level_schedulers()]
         hyperparameters = self._current_hyperparameters()
         has_scheduler = bool(self._script_state.find_schedulers(self._dist_optimizers))
-        is_set_by_hand = not has_scheduler and hyperparameters != self._hyperparams_after_replay
+        is_set_by_script = not has_scheduler and hyperparameters != self._hyperparams_after_replay
 
         def load_and_redo_changes() -> None:
             load()
             for scheduler, count in counts:
                 _step_scheduler_to(scheduler, count)
-            if is_set_by_hand:
+            if is_set_by_script:
                 self._load_hyperparameters(hyperparameters)
 
         return load_and_redo_changes if self._script_state.is_script_on_this_host else load
