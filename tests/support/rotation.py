@@ -1,8 +1,7 @@
 """Decides which test cases `make test` runs, which CI always adds, and which CI runs in rotation.
 
 The first two sets depend only on the tests' markers. All other cases are divided into groups by a hash of their names,
-and the committed content of paceline/ selects a group. So a rebase, a change of the manual or a new test does not make
-CI select other groups than those that the change has passed.
+and the number in tests/rotation.txt selects a group. So a fix runs the same cases as the commit that failed.
 
     python -m tests.support.rotation    # prints the arguments of the `make` that ends CI at this commit
 """
@@ -11,7 +10,6 @@ from __future__ import annotations
 
 import math
 import os
-import subprocess
 from collections.abc import Iterable, Mapping, Sequence
 from enum import StrEnum, auto
 from hashlib import sha256
@@ -34,6 +32,7 @@ class Tier(StrEnum):
 
 
 VARIABLE = "TEST_ROTATION"
+NUMBER_FILE = ROOT / "tests" / "rotation.txt"
 NUM_GROUPS = {Tier.SAMPLED: 8, Tier.LONG: 100, Tier.LONG_HOSTS: 50}
 MAX_CASES = {Tier.LONG: 30, Tier.LONG_HOSTS: 4}  # in one run of CI; the cases of a larger group take turns
 # CI runs one of these. Their number shares no factor with --one-in, or some groups would never be selected.
@@ -43,16 +42,11 @@ _HOSTS = ("tests/hosts/", "tests/starters/")
 
 
 def rotation() -> int:
-    """Returns the number in TEST_ROTATION, or else one made of git's hash of the package. 0 without git."""
-    if value := os.environ.get(VARIABLE):
-        if not value.isdecimal():
-            raise pytest.UsageError(f"{VARIABLE} must be a number, not {value!r}")
-        return int(value)
-    try:
-        tree = subprocess.run(["git", "rev-parse", "HEAD:paceline"], cwd=ROOT, capture_output=True, check=True)
-    except (OSError, subprocess.CalledProcessError):
-        return 0
-    return int(tree.stdout[:5], 16)
+    """Returns the number in TEST_ROTATION, or else the committed one."""
+    value = os.environ.get(VARIABLE) or NUMBER_FILE.read_text().strip()
+    if not value.isdecimal():
+        raise pytest.UsageError(f"{VARIABLE} and {NUMBER_FILE.name} must hold a number, not {value!r}")
+    return int(value)
 
 
 def mark(items: Sequence[pytest.Item], turn: int) -> None:
