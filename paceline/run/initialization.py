@@ -11,14 +11,9 @@ from typing import TYPE_CHECKING, Any, cast
 from paceline.config import OPTIONS, check_option_names, translate_old_options
 from paceline.config.ddp_scripts import UNEXPECTED_INIT_MESSAGE
 from paceline.core.checkpoint import schedulers
-from paceline.core.checkpoint.script_setup import hash_script_and_args
-from paceline.core.interpreter.loop_counters import read_loop_counters
-from paceline.core.interpreter.stack_frames import call_stack_checksum
 from paceline.core.process import process_context as contexts
 from paceline.core.process.process_context import ProcessContext
 from paceline.core.restart import script_files
-from paceline.core.restart.script_restart import protect_files_until_caught_up
-from paceline.core.restart.script_variables import ScriptVariables
 from paceline.core.worker.file_write_tracker import install_file_write_guards, make_torch_save_atomic
 from paceline.core.worker.worker import Worker
 from paceline.errors import UsageError
@@ -111,33 +106,9 @@ def create_run_for_role(
         make_torch_save_atomic()
     contexts.current_worker = current_run.worker
     if current_run.worker is not None:
-        _set_up_restart_support(current_run.worker)
-
-
-def _set_up_restart_support(worker: Worker) -> None:
-    """Sets up the saving of the script's variables, and protects the run's files if the script was restarted."""
-    runtime = worker.runtime
-    loops = worker.script_loops
-    files = script_files.current_tracker or script_files.ScriptFileTracker(runtime.directory)
-    if runtime.job.save_variables:
-        loops.script_variables = ScriptVariables(runtime, loops, files.logs)
-        worker.resume_setup_checker.read_call_site = call_stack_checksum
-    # Only in synchronous modes: in the others, a worker's loop counters may be ahead of its checkpoint.
-    if runtime.job.save_variables and runtime.job.pace.is_synchronous:
-        worker.resume_setup_checker.read_loop_counters = lambda: (
-            read_loop_counters(runtime.step_number) if loops.has_iterated_loader else {}
-        )
-    loops.before_loop_callback = files.logs.flush
-    runtime.script_state.before_checkpoint_callback = loops.before_loop_callback
-    if runtime.variable_calls.restart_reason or files.write_protection is not None:
-        restart = loops.script_variables.restart
-        saved = None if restart is None else restart.snapshot_to_restore
-        protection = files.start_write_protection(saved)
-        # If the script is unchanged, also protect the files that it saved between ``run.wrap`` and its loop: after a
-        # restart it would overwrite them with the state of an already trained optimizer.
-        if saved is not None and saved.first_wrap[1] == hash_script_and_args():
-            protection.extend_back_to(saved.first_wrap[0])
-        protect_files_until_caught_up(protection, runtime, loops, restart)
+        directory = current_run.worker.runtime.directory
+        files = script_files.current_tracker or script_files.ScriptFileTracker(directory)
+        current_run.worker.script_loops.start_restart_support(files)
 
 
 class PipelineStageRun(Run):

@@ -34,7 +34,7 @@ from paceline.core.params.flat_layout import is_active_rows_weight, is_remote
 from paceline.core.params.optimizers import inner_optimizers
 from paceline.core.process.process_context import ProcessContext
 from paceline.core.process.sandboxed_run import is_sandboxed
-from paceline.core.restart.replay_output import PostTrainingSilencer, StdoutSilencer
+from paceline.core.restart.replay_output import StdoutSilencer
 from paceline.core.steps.call_site import report_call_site_on_wakeup, script_call_site
 from paceline.core.steps.model_hooks import observe_model
 from paceline.core.worker.local_runtime import LocalRuntime
@@ -85,9 +85,6 @@ class Run:
         self._per_rank_seeder = PerRankSeeder(0 if self.worker and self.worker.job.batches_per_step else self._rank)
         if self.worker is not None and self.worker.runtime.variable_calls.restart_reason:
             StdoutSilencer(self._is_output_silenced, self._notify_user)
-        self._post_training_silencer = PostTrainingSilencer(self._notify_user)
-        if self.worker is not None:
-            self.worker.step_after_end_callback = self._post_training_silencer.on_step
         self._partial_sum_check = PartialSumCheck(self, self._notify_user)
 
     @property
@@ -405,7 +402,7 @@ class Run:
         if not self.worker.script_loops.is_evaluating_within_loop:
             self.worker.resume_setup_checker.record_hyperparams_before_loop()
         self._per_rank_seeder.reseed()
-        self._post_training_silencer.before_epoch(has_training_ended=self.finished)
+        self.worker.post_training_silencer.before_epoch(has_training_ended=self.finished)
         is_divided = self.worker.runtime.num_workers > 1 and self.worker.job.data != "own"
         if (
             self._rank == 0

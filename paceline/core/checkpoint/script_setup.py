@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 from weakref import ref
 
 import msgspec
@@ -81,6 +81,16 @@ class _TrackedOptimizer:
         )
 
 
+class LoopPosition(Protocol):
+    """Tells where the script is in its loops (``core/epochs/script_loops.py``)."""
+
+    def has_evaluated(self, loader: int) -> bool: ...
+
+    def read_loop_counters(self) -> dict[str, int]: ...
+
+    def read_call_site(self) -> int: ...
+
+
 class ResumeSetupChecker:
     """Records the setup of one worker's script, and compares it with ``saved``: the result of ``state_dict()`` in the
     checkpoint from which the run resumes, or None. Methods raise ConfigError if the resume is refused.
@@ -98,13 +108,13 @@ class ResumeSetupChecker:
         run_name: str,
         notify_user: Callable[[str], None],
         kept_objects: Sequence[Any],
-        has_evaluated: Callable[[int], bool],
+        loops: LoopPosition,
     ) -> None:
         self._job = job
         self._rank = rank
         self._notify_user = notify_user
         self._kept_objects = kept_objects
-        self._was_loader_evaluated = has_evaluated
+        self._loops = loops
         self._saved_setup_record = _decode_setup_record(saved)
         self._allow_changes_hint = allow_changes_hint(job, run_name)
         self._tracked_optimizers: list[_TrackedOptimizer] = []
@@ -125,9 +135,6 @@ class ResumeSetupChecker:
         self._schedulers_to_continue: list[LRScheduler] = []
         self._resumed_step = 0
         self.has_other_data = False  # True if a loader's data differs from the checkpoint's
-        # Returns the loop counters to save in a checkpoint.
-        self.read_loop_counters: Callable[[], dict[str, int]] = dict
-        self.read_call_site: Callable[[], int] = int
 
     def state_dict(self, *, is_checkpoint: bool = False) -> dict[str, Any]:
         """Returns a ``SetupRecord`` in plain types."""
@@ -135,21 +142,21 @@ class ResumeSetupChecker:
         lenient = [
             loader
             for loader in loaders
-            if loader >= self._num_loaders_before_training or self._was_loader_evaluated(loader)
+            if loader >= self._num_loaders_before_training or self._loops.has_evaluated(loader)
         ]
         initial = [tracked.initial_hyperparameters for tracked in self._tracked_optimizers]
         shape = self._old_epoch_length_factors or self._epoch_length_factors
         record = SetupRecord(self._rank, self._job.workers, self._script_source_hash, initial, [], lenient, shape)
         if is_checkpoint:
-            record.loop_counters = self.read_loop_counters()
-            record.call_site = self.read_call_site()
+            record.loop_counters = self._loops.read_loop_counters()
+            record.call_site = self._loops.read_call_site()
             if not (self._loader_summaries or self._job.is_ddp_script):
                 record.schedules = [*map(schedule_position, self._replayable_schedulers())]
         return dict(msgspec.to_builtins(record), loaders=list(self._loader_summaries))
 
     @property
     def is_at_line_of_checkpoint(self) -> bool:
-        return self._saved_setup_record.call_site == self.read_call_site()
+        return self._saved_setup_record.call_site == self._loops.read_call_site()
 
     # --- what the script does ---
 

@@ -34,9 +34,6 @@ from paceline.core.variables.moved_devices import (
 from paceline.errors import ConfigError
 from paceline.protocol.applied_steps import RecentSteps
 
-# Makes the embedding servers snapshot their rows. Arguments: the checkpoint's number, and for each optimizer the recent
-# steps that the snapshot must include.
-SnapshotEmbeddingsFn = Callable[[int, dict[int, RecentSteps]], EmbeddingManifest]
 # Key under which a worker's saved state stores the snapshot of the script's variables. The same key marks the loader
 # that the script was iterating over at the snapshot.
 VARIABLES_KEY = "variables"
@@ -56,8 +53,37 @@ class LocalOptimizerState(schedulers.HasOptimizer, Protocol):
         """Copies ``state``, whose tensors may be read-only."""
 
 
+class Stateful(Protocol):
+    def state_dict(self) -> dict[str, Any]: ...
+
+    def load_state_dict(self, state: dict[str, Any], /) -> None: ...
+
+
+class StateOwner(Protocol):
+    """The worker whose state is saved (``core/worker/worker.py``). It holds the parts that need the script's loops."""
+
+    resume_setup_checker: ResumeSetupChecker  # applies edited hyper-parameters
+    # True if replaying the script restores everything except each worker's optimizer state (``extensions/ddp/``).
+    is_restored_by_replay: bool
+
+    @property
+    def leased_schedules(self) -> Stateful: ...
+
+    def snapshot_for_checkpoint(self) -> tuple[int, bytes] | None:
+        """Returns the current loop's loader and a new snapshot of the script's variables; None if the checkpoint must
+        use the last stored snapshot."""
+
+
+class EmbeddingTables(Protocol):
+    def take_checkpoint_snapshots(self, checkpoint: int, recent: dict[int, RecentSteps]) -> EmbeddingManifest:
+        """Makes the embedding servers snapshot their rows. ``recent``: the steps of each optimizer to include."""
+
+
 class ScriptState:
-    """Saves and restores a worker's own state, including all objects that the script has passed to ``run.keep``."""
+    """Saves and restores a worker's own state, including all objects that the script has passed to ``run.keep``.
+
+    The runtime creates it before the worker exists, so the worker registers itself, as the script's objects do.
+    """
 
     is_script_on_this_host = True  # False if the script runs on another host
 
@@ -70,20 +96,21 @@ class ScriptState:
         # A callback that restores hyper-parameters and model buffers. Set if a state was loaded before the script
         # wrapped its optimizers; call it once they are wrapped.
         self.deferred_load_callback: Callable[[], None] | None = None
-        # Takes a snapshot on the embedding servers, if the script uses any.
-        self.snapshot_embeddings: SnapshotEmbeddingsFn | None = None
-        # Applies edited hyper-parameters; None in a remote worker's proxy.
-        self.setup_checker: ResumeSetupChecker | None = None
-        self.before_checkpoint_callback: Callable[[], None] = lambda: None
+        self._owner: StateOwner | None = None  # None in a remote worker's proxy
+        self.embedding_tables: EmbeddingTables | None = None  # set if the script has tables on embedding servers
         # True if a replacement worker gets this state from the snapshot of the script's variables
         # (``single_worker_state.py``).
         self.is_saved_in_variable_snapshot = False
-        # True if replaying the script restores everything except each worker's optimizer state (``extensions/ddp/``).
-        self.is_restored_by_replay = False
-        self.take_variable_snapshot: Callable[[], tuple[int, bytes] | None] = lambda: None
-        # The state of ``LeasedSchedules`` (``core/epochs/leased_schedules.py``).
-        self.get_leased_schedules: Callable[[], dict[str, Any]] = dict
-        self.load_leased_schedules: Callable[[dict[str, Any]], None] = lambda _: None
+
+    def register_owner(self, owner: StateOwner) -> None:
+        self._owner = owner
+
+    def register_embedding_tables(self, tables: EmbeddingTables) -> None:
+        self.embedding_tables = tables
+
+    @property
+    def setup_checker(self) -> ResumeSetupChecker | None:
+        return None if self._owner is None else self._owner.resume_setup_checker
 
     @property
     def kept_objects(self) -> Sequence[Any]:
@@ -120,12 +147,10 @@ class ScriptState:
         """Returns the worker's state as a document, and adds its tensors to ``tensors`` (aliases, to be copied before
         the next step). ``with_rng``: includes random generators and the script's variables, as a checkpoint does.
         Raises ConfigError."""
-        if with_rng:
-            self.before_checkpoint_callback()
         states = {"random": pack(get_random_states(), tensors, "random")} if with_rng else {}
         if with_rng and (devices := self._model_devices()):
             states["model_devices"] = list(devices)
-        if with_rng and (variables := self.take_variable_snapshot()) is not None:
+        if with_rng and self._owner is not None and (variables := self._owner.snapshot_for_checkpoint()) is not None:
             states[VARIABLES_KEY] = variables[0]
             tensors[VARIABLES_KEY] = spill_files.read_only_tensor(variables[1], torch.uint8)
         buffers = [buffer for model in self.model_buffers for _, buffer in model]
@@ -135,7 +160,7 @@ class ScriptState:
             "kinds": [type(item).__qualname__ for item in objects],
             "values": pack(self.kept_values.state_dict(), tensors, "values"),
             "schedulers": schedulers.pack_scheduler_states(self.find_schedulers(dist_optimizers), tensors),
-            "leased_schedules": self.get_leased_schedules(),
+            "leased_schedules": {} if self._owner is None else self._owner.leased_schedules.state_dict(),
             "settings": [
                 pack(dist_optimizer.hyperparameters, tensors, f"settings.{i}")
                 for i, dist_optimizer in enumerate(dist_optimizers)
@@ -162,7 +187,7 @@ class ScriptState:
 
         Raises ConfigError if the script now passes other objects to ``run.keep``.
         """
-        if self.is_restored_by_replay:
+        if self._owner is not None and self._owner.is_restored_by_replay:
             self.load_local_states(document, tensors, dist_optimizers)
             return
         # Checkpoints of version 0.1.0 store only wrapped schedulers, and list them under "objects".
@@ -181,7 +206,8 @@ class ScriptState:
         for item, state in zip(objects, document["objects"], strict=True):
             item.load_state_dict(unpack(state, tensors))
         self.kept_values.load_state_dict(unpack(document.get("values", {}), tensors))
-        self.load_leased_schedules(document.get("leased_schedules", {}))
+        if self._owner is not None:
+            self._owner.leased_schedules.load_state_dict(document.get("leased_schedules", {}))
         if document["settings"] and not dist_optimizers:
             self.deferred_load_callback = partial(self._load_optimizers_and_buffers, document, tensors, dist_optimizers)
         else:

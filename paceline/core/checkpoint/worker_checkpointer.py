@@ -46,7 +46,8 @@ _EMBEDDING_SAVE_BYTES_PER_S = 2e9
 class WorkerCheckpointer:
     """Decides when a worker saves its part of a checkpoint. ``get_data_position`` returns all workers' positions in
     their data, and is called under the run's lock. ``get_extra_state`` returns additional state of this worker.
-    ``before_save`` is called before anything is sent to the launcher."""
+    ``get_variables_file_bytes`` takes a new snapshot of the script's variables or None, and returns the file content of
+    the latest one. ``before_save`` is called before anything is sent to the launcher."""
 
     def __init__(
         self,
@@ -56,6 +57,7 @@ class WorkerCheckpointer:
         *,
         get_data_position: Callable[[], dict[str, Any]],
         get_extra_state: Callable[[], dict[str, Any]],
+        get_variables_file_bytes: Callable[[tuple[int, memoryview] | None], bytes | memoryview],
         before_save: Callable[[], None],
     ) -> None:
         self._context = context
@@ -74,15 +76,13 @@ class WorkerCheckpointer:
         self.has_training_ended = False
         self.script_state = script_state
         self.open_periods: OpenPeriods = []  # set by a stop within a period of ``local:H``
-        # Called with a new snapshot of the script's variables, or None. Returns the file content of the latest
-        # snapshot.
-        self.get_variables_file_bytes: Callable[[tuple[int, memoryview] | None], bytes | memoryview] = lambda _: b""
         # Index of each optimizer with embeddings on servers -> the last step that was reported for these servers.
         self.embedding_step_by_optimizer: Mapping[int, int] = {}
         # Estimated training time lost to writing the last checkpoint's embedding rows.
         self._embedding_save_time_s = 0.0
         self._get_data_position = get_data_position
         self._get_extra_state = get_extra_state
+        self._get_variables_file_bytes = get_variables_file_bytes
         self._before_save = before_save
 
     @property
@@ -239,7 +239,7 @@ class WorkerCheckpointer:
         """Takes the script's variables out of the worker's state, and returns them as a file of their own."""
         loader = worker_state.pop(VARIABLES_KEY, None)
         new = tensors.pop(VARIABLES_KEY, None)
-        data = self.get_variables_file_bytes(None if new is None else (loader, new.numpy().data))
+        data = self._get_variables_file_bytes(None if new is None else (loader, new.numpy().data))
         file = spill_files.read_only_tensor(data, torch.uint8)
         return {f"{CHECKPOINT_FILE_PREFIX}{self._context.rank}": {VARIABLES_KEY: file}} if data else {}
 
@@ -284,13 +284,13 @@ class WorkerCheckpointer:
         """Makes the embedding servers snapshot their rows, which the launcher fetches later. Returns the checkpoint's
         JSON document that describes the snapshot.
         """
-        if not self.embedding_step_by_optimizer or self.script_state.snapshot_embeddings is None:
+        if not self.embedding_step_by_optimizer or (tables := self.script_state.embedding_tables) is None:
             return {}
         recent = {
             i: read_recent_steps(self._dist_optimizers[i], since, entries[i])
             for i, since in self.embedding_step_by_optimizer.items()
         }
-        saved = self.script_state.snapshot_embeddings(checkpoint_id, recent)
+        saved = tables.take_checkpoint_snapshots(checkpoint_id, recent)
         self._embedding_save_time_s = saved.size_bytes / _EMBEDDING_SAVE_BYTES_PER_S
         return {EMBEDDING_FILE_PREFIX: saved}
 

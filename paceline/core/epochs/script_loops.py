@@ -9,7 +9,7 @@ The script's process keeps one record for each loader (``protocol/script_loaders
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator
 from contextlib import ExitStack
 from typing import Any, Protocol
 
@@ -20,20 +20,20 @@ from paceline.core.data.indexed_batches import BatchClaimSource
 from paceline.core.data.loader_iterator import LeaseSource
 from paceline.core.data.prefetch_tracker import PrefetchTracker
 from paceline.core.epochs.leased_schedules import LeasedSchedules, LeaseProgress
-from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.interpreter.epoch_loop import count_remaining_epochs
-from paceline.core.interpreter.loop_counters import divides_by_loop_index
-from paceline.core.interpreter.stack_frames import is_in_next_without_stop_handler
+from paceline.core.interpreter.loop_counters import divides_by_loop_index, read_loop_counters
+from paceline.core.interpreter.stack_frames import call_stack_checksum, is_in_next_without_stop_handler
 from paceline.core.params.master_weights import MasterWeightCopier
 from paceline.core.process.worker_signals import call_deferred_handlers
 from paceline.core.restart.initial_weights import InitialWeights
 from paceline.core.restart.restart_states import ReplayState
-from paceline.core.restart.script_variables import VariableHooks
+from paceline.core.restart.script_files import ScriptFileTracker
+from paceline.core.restart.script_restart import RunConnection, ScriptFileGuard
+from paceline.core.restart.script_variables import ScriptVariables, VariableHooks
 from paceline.core.restart.second_loaders import ReadBatchesFn
 from paceline.core.restart.variable_restorer import VariableRestorer
 from paceline.core.steps.call_site import script_call_site
 from paceline.core.steps.sample_weights import gradient_versions
-from paceline.protocol.loop_calls import LoopCalls
 from paceline.protocol.reading_patterns import SecondLoaderPosition
 from paceline.protocol.script_loaders import (
     BatchRetryBuffer,
@@ -85,44 +85,48 @@ class EpochBatchClaims(BatchClaimSource, Protocol):
     def end_epoch(self) -> None: ...
 
 
+class BatchListener(Protocol):
+    """The worker (``core/worker/worker.py``), which checks the script and may stop it between two batches."""
+
+    def before_batch(self) -> None: ...
+
+    def after_trained_batch(self) -> None: ...
+
+
 class ScriptLoopTracker:
     """Receives the wrapped loaders' calls in the script's process (``LoaderHooks`` of
     ``core/data/loader_iterator.py``).
 
-    ``dist_optimizers``: the wrapped optimizers. ``batch_claim_source``: claims batches with ``--batches-per-step``,
-    otherwise None. ``before_batch``: called before the script gets a batch.
+    ``step_claims``: claims batches with ``--batches-per-step``, otherwise None.
     """
 
     def __init__(
         self,
-        loop_calls: LoopCalls,
+        runtime: RunConnection,
         loop_state: LoopState,
-        dist_optimizers: Sequence[DistOptimizerBase],
         step_claims: EpochBatchClaims | None,
-        before_batch: Callable[[], None],
+        listener: BatchListener,
         leased_schedules: LeasedSchedules,
         master_weights: MasterWeightCopier,
     ) -> None:
+        self._runtime = runtime
         self._master_weights = master_weights
         self.leased_schedules = leased_schedules
-        self.loop_calls = loop_calls
+        self.loop_calls = runtime.loop_calls
         self._loop_state = loop_state
-        self._dist_optimizers = dist_optimizers
+        self._dist_optimizers = runtime.dist_optimizers
         self._step_claims = step_claims
-        self._before_batch_callback = before_batch
+        self._listener = listener
         self.loaders = ScriptLoaders()
         self.models: list[nn.Module] = []
-        self.script_variables = VariableHooks()  # ``paceline.init`` replaces it if the script's variables are saved
-        self.initial_weights = InitialWeights(dist_optimizers, master_weights)
-        # Called when a restarted script may have caught up.
-        self.after_fast_forward_callback: Callable[[], object] = lambda: None
-        self.before_loop_callback: Callable[[], None] = lambda: None
-        self.after_trained_batch_callback: Callable[[], None] = lambda: None
+        self.script_variables = VariableHooks()  # until ``start_restart_support``
+        self._file_guard: ScriptFileGuard | None = None
+        self.initial_weights = InitialWeights(runtime.dist_optimizers, master_weights)
         self._open_loaders = set[int]()  # an index of the open records, so that a step need not search for them
         self.has_trained = False  # True once the script has stepped, or finished a loop in training mode
         self.prefetch_tracker = PrefetchTracker(
             self._gradient_change_count,
-            loop_calls.report_prefetched_samples,
+            self.loop_calls.report_prefetched_samples,
             is_nested_loop=lambda loader: bool(self._open_loaders - {loader}),
         )
         self.has_iterated_loader = False  # True once the script has iterated over a wrapped loader
@@ -138,6 +142,21 @@ class ScriptLoopTracker:
         self._params_with_zeroed_gradient: list[torch.Tensor] = []
         # (version counter of the gradients, their last fingerprint).
         self._grad_version_cache: tuple[int, object] = (0, None)
+
+    def start_restart_support(self, files: ScriptFileTracker) -> None:
+        """Starts saving the script's variables, and protects the run's files if the script was restarted. Called by
+        ``paceline.init``, in the script's thread."""
+        if self._runtime.job.save_variables:
+            self.script_variables = ScriptVariables(self._runtime, self, files)
+        self._file_guard = ScriptFileGuard(files, self._runtime, self, self.script_variables.restart)
+
+    def flush_logs(self) -> None:
+        if self._file_guard is not None:
+            self._file_guard.files.logs.flush()
+
+    def _unprotect_files_if_caught_up(self) -> None:
+        if self._file_guard is not None:
+            self._file_guard.unprotect_if_caught_up()
 
     @property
     def finished(self) -> bool:
@@ -157,6 +176,18 @@ class ScriptLoopTracker:
     @property
     def _replay_state(self) -> ReplayState:
         return ReplayState.OFF if (restart := self.script_variables.restart) is None else restart.states.replay
+
+    def has_evaluated(self, loader: int) -> bool:
+        return not self.loaders[loader].is_training
+
+    def read_loop_counters(self) -> dict[str, int]:
+        """Returns the loop counters to save in a checkpoint. In asynchronous modes they may be ahead of it, so there
+        are none."""
+        is_saved = self.script_variables.restart is not None and self._runtime.job.pace.is_synchronous
+        return read_loop_counters(self._runtime.step_number) if is_saved and self.has_iterated_loader else {}
+
+    def read_call_site(self) -> int:
+        return 0 if self.script_variables.restart is None else call_stack_checksum()
 
     def current_epoch(self, loader: int) -> int:
         return self.counted_epoch(loader) if (epoch := self.loaders[loader].epoch_override) is None else epoch
@@ -237,7 +268,7 @@ class ScriptLoopTracker:
             return True
         record.epoch_override = None
         self.has_iterated_loader = True
-        self.before_loop_callback()
+        self.flush_logs()
         self._optimizers_on_dummy_batch = set()
         self._discard_zeroed_gradients()
         restart = self.script_variables.restart
@@ -266,7 +297,7 @@ class ScriptLoopTracker:
         self._last_batch_is_real = is_real
         rereads = not (record.is_leased or self._loop_state.may_drop_gradients)
         self.script_variables.begin_loop(loader, is_real=is_real, rereads=rereads)
-        self.after_fast_forward_callback()
+        self._unprotect_files_if_caught_up()
         return is_real
 
     def _allow_overwriting_weights(self) -> ExitStack:
@@ -303,9 +334,9 @@ class ScriptLoopTracker:
             self.loop_calls.on_batch_fetched(loader)
 
     def on_batch_started(self, loader: int, samples: int) -> None:
-        self._before_batch_callback()
+        self._listener.before_batch()
         self.script_variables.record_batch_start(loader)
-        self.after_fast_forward_callback()
+        self._unprotect_files_if_caught_up()
         self._last_loader = self.loaders[loader]
         self._last_batch_is_real = True
         self._has_stepped_on_last_batch = False
@@ -326,7 +357,7 @@ class ScriptLoopTracker:
         # from an earlier batch.
         is_within = self.loaders.is_loop_within_training_batch(loader)
         if self.loaders[loader].was_open_at_last_step and not is_within:
-            self.after_trained_batch_callback()
+            self._listener.after_trained_batch()
         self.loop_calls.on_step_boundary(self._loop_state.is_checkpoint_due and not is_within)
 
     def needs_dummy_batch(self, loader: int) -> bool:
@@ -390,7 +421,7 @@ class ScriptLoopTracker:
             self.loaders.forget_finished_loop(loader)
         if not self._open_loaders:
             self.initial_weights.swap_in()
-        self.after_fast_forward_callback()
+        self._unprotect_files_if_caught_up()
 
     def _has_no_gradient_yet(self, loader: int) -> bool:
         """True if the script is in training mode, but has computed no gradient in its loop over ``loader``."""
@@ -465,7 +496,7 @@ class ScriptLoopTracker:
         self.script_variables.before_step()
         if not self.has_trained:
             self.has_trained = True
-            self.after_fast_forward_callback()
+            self._unprotect_files_if_caught_up()
 
     def before_clipping(self) -> None:
         self.prefetch_tracker.detect_prefetch()

@@ -52,20 +52,20 @@ class WorkerComponents:
             context, self.dist_optimizers, self.progress, self.fast_forward, script_state, self.leases
         )
         self.batch_gradients = BatchGradients(context, self.dist_optimizers) if context.job.batches_per_step else None
+        self.reconciler = DeadWorkerReconciler(context, self.dist_optimizers, self.stores, self.leases)
+        self.stored_variables = VariableSnapshotStore(
+            context, self.fast_forward, self.progress, self.reconciler, self.leases, self.loaders
+        )
         self.checkpointer = WorkerCheckpointer(
             context,
             self.dist_optimizers,
             script_state,
             get_data_position=get_position,
             get_extra_state=get_worker_state,
+            get_variables_file_bytes=self.stored_variables.snapshot_bytes_for_checkpoint,
             before_save=self.progress.send_metrics_before_checkpoint,
         )
         self.termination = TrainingTermination(context, self.dist_optimizers, self.progress, self.checkpointer)
-        self.reconciler = DeadWorkerReconciler(context, self.dist_optimizers, self.stores, self.leases)
-        self.stored_variables = VariableSnapshotStore(
-            context, self.fast_forward, self.progress, self.reconciler, self.leases, self.loaders
-        )
-        self.checkpointer.get_variables_file_bytes = self.stored_variables.snapshot_bytes_for_checkpoint
         self.local_step_flusher = LocalStepFlusher(
             context, self.dist_optimizers, self.progress, self.termination.accepts_local_steps, after_sync
         )

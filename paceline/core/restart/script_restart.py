@@ -33,6 +33,7 @@ from typing import Protocol, TypeVar
 from paceline.config import Job
 from paceline.core.checkpoint.resume_refusal import refuse_or_warn
 from paceline.core.checkpoint.schedulers import can_step_without_metric
+from paceline.core.checkpoint.script_setup import hash_script_and_args
 from paceline.core.checkpoint.script_state import ScriptState
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.interpreter.stack_frames import call_stack_checksum, is_in_next_without_stop_handler
@@ -48,11 +49,11 @@ from paceline.core.restart.restore_report import (
     changed_variable_names,
     format_variable_path,
 )
+from paceline.core.restart.script_files import ScriptFileTracker
 from paceline.core.restart.second_loaders import SecondLoaderLoops, SecondLoaderRestorer
 from paceline.core.restart.stored_variables import ADDED, REPLACED, RESUMED, VariableSnapshotCalls
 from paceline.core.restart.variable_restorer import OTHER_SETUP_REASON, OUTDATED_SNAPSHOT_REASON, VariableRestorer
 from paceline.core.restart.variable_saver import VariableSaver
-from paceline.core.restart.write_protection import WriteProtection
 from paceline.core.variables.saved_variables import SavedVariables
 from paceline.core.variables.variable_changes import DescribedVariables, diff_variables
 from paceline.errors import format_warning
@@ -113,7 +114,6 @@ class ScriptLoops(SecondLoaderLoops, Protocol):
     """The part of ``ScriptLoopTracker`` (``core/epochs/script_loops.py``) that a restart uses."""
 
     has_trained: bool
-    after_fast_forward_callback: Callable[[], object]
 
     @property
     def is_on_dummy_batch(self) -> bool: ...
@@ -128,29 +128,53 @@ class ScriptLoops(SecondLoaderLoops, Protocol):
 # --- stage 1: the top of the script ---
 
 
-def protect_files_until_caught_up(
-    writes: WriteProtection, runtime: RunConnection, loops: ScriptLoops, restart: ScriptRestart | None
-) -> None:
-    def is_replaying() -> bool:
+class ScriptFileGuard:
+    """Protects the run's files until a restarted script has caught up. Implements ``CatchUpProgress``."""
+
+    def __init__(
+        self, files: ScriptFileTracker, runtime: RunConnection, loops: ScriptLoops, restart: ScriptRestart | None
+    ) -> None:
+        self.files = files
+        self._runtime = runtime
+        self._loops = loops
+        self._restart = restart
+        self._must_report_new_files = restart is None  # otherwise they are part of the restart's warning
+        if runtime.variable_calls.restart_reason or files.write_protection is not None:
+            saved = None if restart is None else restart.snapshot_to_restore
+            protection = files.start_write_protection(saved)
+            # If the script is unchanged, also protect the files that it saved between ``run.wrap`` and its loop: after
+            # a restart it would overwrite them with the state of an already trained optimizer.
+            if saved is not None and saved.first_wrap[1] == hash_script_and_args():
+                protection.extend_back_to(saved.first_wrap[0])
+            protection.follow(self)
+
+    @property
+    def is_behind(self) -> bool:
+        restart = self._restart
+        if not self._runtime.variable_calls.restart_reason:
+            return False
         if restart is not None and restart.snapshot_to_restore is not None:
             return True  # the replaced process has already run all the code before the snapshot's loop
         is_restored = restart is not None and restart.is_restored
-        return runtime.is_replaying or not (is_restored or (loops.has_trained and not loops.is_on_dummy_batch))
+        is_training = self._loops.has_trained and not self._loops.is_on_dummy_batch
+        return self._runtime.is_replaying or not (is_restored or is_training)
 
-    def follow_and_warn() -> None:
-        if not writes.update_and_check_active():
-            loops.after_fast_forward_callback = writes.update_and_check_active
+    @property
+    def is_past_setup(self) -> bool:
+        return self._loops.has_trained or self._loops.is_on_dummy_batch
+
+    @property
+    def has_steps_to_replay(self) -> bool:
+        return self._restart is not None and self._restart.has_steps_to_replay
+
+    def unprotect_if_caught_up(self) -> None:
+        protection = self.files.write_protection
+        if protection is not None and not protection.update_and_check_active() and self._must_report_new_files:
+            self._must_report_new_files = False
             report = RestoreReport()
-            writes.report_new_files(report)
-            if text := report.pop_message(f"the script of worker {runtime.rank}"):
-                runtime.show_notice(text)
-
-    writes.is_active = lambda: bool(runtime.variable_calls.restart_reason) and is_replaying()
-    writes.is_replaying = lambda: loops.has_trained or loops.is_on_dummy_batch
-    loops.after_fast_forward_callback = follow_and_warn if restart is None else writes.update_and_check_active
-    if restart is not None:
-        writes.is_replaying_batches = lambda: restart.has_steps_to_replay
-        restart.before_warning_callback = writes.report_new_files
+            protection.report_new_files(report)
+            if text := report.pop_message(f"the script of worker {self._runtime.rank}"):
+                self._runtime.show_notice(text)
 
 
 class ScriptRestart:
@@ -159,7 +183,10 @@ class ScriptRestart:
 
     # --- stage 2: paceline.init ---
 
-    def __init__(self, runtime: RunConnection, loops: ScriptLoops, saver: VariableSaver) -> None:
+    def __init__(
+        self, runtime: RunConnection, loops: ScriptLoops, saver: VariableSaver, files: ScriptFileTracker
+    ) -> None:
+        self._files = files
         self._runtime = runtime
         self._loops = loops
         self._saver = saver
@@ -171,8 +198,7 @@ class ScriptRestart:
         self._snapshot = load_snapshot(self._variable_calls, runtime.rank) if self._reason else None
         self.states = RestartStates(is_restarted=bool(self._reason), has_snapshot=self._snapshot is not None)
         self.restorer: VariableRestorer | None = None  # set while the script is in the snapshot's loop
-        self.before_warning_callback: Callable[[RestoreReport], None] = lambda _: None  # may add entries to the warning
-        self._undo_replay: Callable[[], None] = lambda: None
+        self._undo_replay: Callable[[], None] | None = None
         self._frozen_state = ExitStack()  # closing this stack undoes the replay and unfreezes the schedulers
         self._values_before_first_step: DescribedVariables = {}
         self._was_main_worker = runtime.rank == 0
@@ -325,11 +351,11 @@ class ScriptRestart:
             missed=missed,
             rereads=rereads,
             muted=lambda: self._enter_muted_replay(saved, keeps_random=not rereads),
+            after_restore=self._after_restore,
         )
         self.restorer = restorer
         restorer.has_trained = self._loops.has_trained
         restorer.is_resumed = self._reason == RESUMED
-        restorer.after_restore_callback = self._after_restore
         # With ``--batches-per-step`` or an outdated snapshot, keep the run's RNG states instead.
         if not (self._runtime.job.batches_per_step or self.states.catch_up is CatchUpState.OUTDATED):
             restorer.initial_rng_states = self._saver.initial_rng_states
@@ -390,7 +416,8 @@ class ScriptRestart:
     def _enter_muted_replay(self, saved: SavedVariables, *, keeps_random: bool) -> ExitStack:
         """Makes the script's steps have no effect. Closing the returned stack undoes the script's changes to
         schedulers, buffers and ``run.keep``."""
-        self._loops.after_fast_forward_callback()
+        if self._files.write_protection is not None:
+            self._files.write_protection.update_and_check_active()
         script_state = self._runtime.script_state
         with ExitStack() as stack:
             # With prefetching or without a loader, the replay ends within the first real step, so keep the gradients.
@@ -426,7 +453,8 @@ class ScriptRestart:
             and loop.is_real_training
             and not self._runtime.job.batches_per_step
         ):
-            self._undo_replay()  # undoes the replay's side effects, such as batch norm updates
+            if self._undo_replay is not None:
+                self._undo_replay()  # undoes the replay's side effects, such as batch norm updates
             self.advance_replay(RestartEvent.LAST_STEP_REPLAYED)
             if script_state.is_saved_in_variable_snapshot:
                 schedulers = script_state.find_schedulers(self._runtime.dist_optimizers)
@@ -491,7 +519,8 @@ class ScriptRestart:
             self.flush_warnings()
 
     def flush_warnings(self) -> None:
-        self.before_warning_callback(self._report)
+        if self._files.write_protection is not None:
+            self._files.write_protection.report_new_files(self._report)
         # In a resumed run, leave the rank out of the warning: all workers tend to have the same one.
         is_resumed = self._reason == RESUMED
         subject = "the resumed script" if is_resumed else f"the script of worker {self._runtime.rank}"

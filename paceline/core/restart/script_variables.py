@@ -17,8 +17,8 @@ from paceline.core.interpreter.stack_frames import call_stack_checksum, user_sco
 from paceline.core.restart.epoch_skipping import EpochSkipper
 from paceline.core.restart.loader_roles import LoaderRoles
 from paceline.core.restart.loaderless_loops import LoaderlessLoop
-from paceline.core.restart.log_files import LogFileTracker
 from paceline.core.restart.restart_states import CatchUpState, ReplayState, SnapshotState
+from paceline.core.restart.script_files import ScriptFileTracker
 from paceline.core.restart.script_restart import RunConnection, ScriptLoops, ScriptRestart
 from paceline.core.restart.variable_saver import VariableSaver
 from paceline.core.variables.rng_states import global_rng_states
@@ -78,11 +78,15 @@ class VariableHooks:
     def finish(self) -> None:
         """Called when the script has ended."""
 
+    def snapshot_for_checkpoint(self) -> tuple[int, bytes] | None:
+        """Returns the current loop's loader and a new snapshot; None if the checkpoint must use the last stored
+        snapshot."""
+
 
 class ScriptVariables(VariableHooks):
     """Saves and restores the variables of the script that runs in this thread."""
 
-    def __init__(self, runtime: RunConnection, loops: ScriptLoops, logs: LogFileTracker) -> None:
+    def __init__(self, runtime: RunConnection, loops: ScriptLoops, files: ScriptFileTracker) -> None:
         self._runtime = runtime
         self._loops = loops
         self._loaders = loops.loaders
@@ -90,14 +94,14 @@ class ScriptVariables(VariableHooks):
             runtime.variable_calls,
             runtime.script_state,
             runtime.dist_optimizers,
-            logs,
+            files.logs,
             runtime.job.save_variables << 20,
             runtime.show_notice,
         )
         self.time_budget = self._saver.time_budget
         self._epoch_start_budget = SnapshotTimeBudget()
         self._thread_id = threading.get_ident()
-        self.restart: ScriptRestart = ScriptRestart(runtime, loops, self._saver)
+        self.restart: ScriptRestart = ScriptRestart(runtime, loops, self._saver, files)
         self._roles = LoaderRoles(runtime, self.restart, loops)
         self._saver.add_loaders = self._roles.add_to_snapshot
         self._loaderless_loop = LoaderlessLoop(runtime, self._saver, self.restart)
@@ -111,7 +115,6 @@ class ScriptVariables(VariableHooks):
                 runtime.loop_calls, self._saver.variables, saves_time=runtime.job.engine != "local"
             )
             self._saver.describe_epoch_start = self._epoch_skipper.describe_epoch_start
-        runtime.script_state.take_variable_snapshot = self._snapshot_for_checkpoint
         self._saver.is_only_worker = lambda: runtime.num_workers == 1 and not runtime.job.batches_per_step
 
     def record_first_wrap(self) -> None:
@@ -316,9 +319,7 @@ class ScriptVariables(VariableHooks):
     def _can_save_snapshot(self, loop: OutermostLoaderLoop) -> bool:
         return loop.is_real_training and self.restart.can_save_snapshot
 
-    def _snapshot_for_checkpoint(self) -> tuple[int, bytes] | None:
-        """Returns the current loop's loader and a new snapshot; None if the checkpoint must use the last stored
-        snapshot."""
+    def snapshot_for_checkpoint(self) -> tuple[int, bytes] | None:
         if self._loaderless_loop.is_active:
             return (0, snapshot) if (snapshot := self._loaderless_loop.snapshot_for_checkpoint()) else None
         # If the script left the last epoch with ``break``, a remote worker does not know yet that this epoch is over.

@@ -27,7 +27,7 @@ from paceline.core.restart.script_counters import epochs_finished_at_last_batch
 from paceline.core.steps.worker_progress import WorkerProgress
 from paceline.core.variables import variable_files
 from paceline.core.variables.variable_files import SnapshotHeader
-from paceline.errors import format_warning
+from paceline.errors import HostError, format_warning
 from paceline.protocol import messages
 from paceline.protocol.loader_progress import LoaderTable
 from paceline.protocol.sync_steps import EXITED
@@ -111,6 +111,8 @@ class VariableSnapshotStore:
         self._epoch_of_last_snapshot: int | None = None
         self._can_replay = True
         self._has_warned_of_write_error = False
+        self._history_fd = -1
+        self._history_bytes = 0
 
     @property
     def is_new_worker(self) -> bool:
@@ -168,9 +170,36 @@ class VariableSnapshotStore:
                 )
             self._has_warned_of_write_error = True
 
+    def replace_history(self, data: bytes) -> None:
+        """Stores an unchanged script's history, which takes the place of a snapshot. Raises HostError."""
+        try:
+            header = SnapshotHeader(len(data), self._progress.step_number, 0, 0)
+            variable_files.write_snapshot(self._snapshot_path, header, data)
+            if self._history_fd >= 0:
+                os.close(self._history_fd)
+            self._history_fd = os.open(self._snapshot_path, os.O_WRONLY | os.O_CLOEXEC)
+            self._history_bytes = len(data)
+        except OSError as error:
+            raise self.history_storage_error(error) from None
+
+    def append_history(self, data: bytes) -> None:
+        try:
+            variable_files.append_to_snapshot(self._history_fd, self._history_bytes, data)
+        except OSError as error:
+            raise self.history_storage_error(error) from None
+        self._history_bytes += len(data)
+
+    def history_storage_error(self, error: OSError) -> HostError:
+        return HostError(
+            f"worker {self._rank} cannot store its collectives and steps: {error.strerror}",
+            fix=f"make room in {self._context.directory}",
+        )
+
     def snapshot_bytes_for_checkpoint(self, new_snapshot: tuple[int, memoryview] | None) -> bytes | memoryview:
         """Returns the content of this worker's snapshot file. ``new_snapshot``: (loader, snapshot) to save first."""
-        if new_snapshot is not None:
+        if new_snapshot is not None and self._context.job.is_ddp_script:
+            self.replace_history(bytes(new_snapshot[1]))
+        elif new_snapshot is not None:
             self.save_variables(*new_snapshot)
         return variable_files.map_snapshot_file(self._snapshot_path) if self._context.job.save_variables else b""
 

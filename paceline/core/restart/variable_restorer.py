@@ -74,6 +74,7 @@ class VariableRestorer:
         missed: int,
         rereads: bool,
         muted: Callable[[], ExitStack],
+        after_restore: Callable[[], None],
     ) -> None:
         self._snapshot = saved
         self._loop = loop
@@ -93,7 +94,7 @@ class VariableRestorer:
         self.num_prefetched = 0
         self.has_trained = False  # True if the script has stepped on a dummy batch
         self.is_resumed = False  # True in a resumed run, which has the weights from the moment of the interruption
-        self.after_restore_callback: Callable[[], None] = lambda: None
+        self._after_restore = after_restore
         self._are_values_restored = False
         self.is_restored = False
         self._values_before_loader_read: DescribedVariables | None = None
@@ -203,7 +204,7 @@ class VariableRestorer:
     def restore(self, *, can_read_loops: bool = True) -> None:
         self.restore_variables()
         self.is_restored = True
-        self.after_restore_callback()
+        self._after_restore()
         if self.kept_state is not None:
             lost = self.kept_state.load(
                 self._snapshot.kept_state or {}, with_settings=not self._num_batches_since_snapshot

@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from functools import partial
-from typing import IO, Any
+from typing import IO, Any, Protocol
 
 from paceline.core.patches import patch_list
 from paceline.core.process.user_traceback import is_called_by_script
@@ -30,19 +30,31 @@ _PROTECTED_FILE_TYPES = (stat.S_IFREG, stat.S_IFLNK)
 CLOCK_SLACK_S = 0.02  # file times come from a clock that advances in ticks
 
 
+class CatchUpProgress(Protocol):
+    """Tells how far a restarted script has come."""
+
+    @property
+    def is_behind(self) -> bool:
+        """True until the script reaches the position up to which its logs are complete."""
+
+    @property
+    def is_past_setup(self) -> bool:
+        """True once the script has begun to replay its training."""
+
+    @property
+    def has_steps_to_replay(self) -> bool:
+        """True while the script replays its last batches. Logs may still lack the lines for those batches."""
+
+
 class WriteProtection:
-    """Protects ``logs``, and the files that were written between ``start_s`` and now, while ``is_active()``. Also
-    protects older files while ``is_replaying()``. Call ``update_and_check_active`` whenever the script may have caught
-    up."""
+    """Protects ``logs``, and the files that were written between ``start_s`` and now, while the script is behind. Also
+    protects older files once the script is past its setup. While it replays its last batches, all files but logs stay
+    protected. Call ``update_and_check_active`` whenever the script may have caught up."""
 
     def __init__(
         self, files: LogFileTracker, directories: CreatedDirectories, logs: Collection[str], start_s: float
     ) -> None:
-        self.is_active: Callable[[], bool] = lambda: True
-        self.is_replaying: Callable[[], bool] = lambda: False
-        # While the script replays its last batches, all files but logs stay protected. Logs may still lack the lines
-        # for those batches.
-        self.is_replaying_batches: Callable[[], bool] = lambda: False
+        self._progress: CatchUpProgress | None = None  # None while the script has not reached ``paceline.init``
         self._log_file_tracker = files
         self._created_directories = directories
         self._training_start_s = start_s - CLOCK_SLACK_S
@@ -73,6 +85,14 @@ class WriteProtection:
             for name in names:
                 patch_list.WRITE_PROTECTION.wrap(name, partial(self._guard_if_active, guard))
 
+    def follow(self, progress: CatchUpProgress) -> None:
+        """Ends the protection when ``progress`` shows that the script has caught up."""
+        self._progress = progress
+
+    @property
+    def _is_past_setup(self) -> bool:
+        return self._progress is not None and self._progress.is_past_setup
+
     def extend_back_to(self, start_s: float) -> None:
         self._training_start_s = min(self._training_start_s, start_s - CLOCK_SLACK_S)
 
@@ -80,7 +100,8 @@ class WriteProtection:
         """Returns True while files are protected. When the protection of logs ends, makes the script's open files
         append to the real files again."""
         is_own_process = os.getpid() == self._pid  # a forked child never catches up, so it must not stay protected
-        if self._are_logs_protected and not (self.is_active() and is_own_process):
+        progress = self._progress
+        if self._are_logs_protected and not ((progress is None or progress.is_behind) and is_own_process):
             self._are_logs_protected = False
             for file, path in self._log_file_tracker.open_files():
                 with suppress(OSError, ValueError):
@@ -89,7 +110,7 @@ class WriteProtection:
                         access = os.O_RDWR if file.readable() else os.O_WRONLY
                         _redirect_file(file, os.open(path, access | os.O_APPEND | os.O_CREAT, 0o666))
         if not (self._are_logs_protected or self._has_protection_ended):
-            self._has_protection_ended = not (self.is_replaying_batches() and is_own_process)
+            self._has_protection_ended = not (progress is not None and progress.has_steps_to_replay and is_own_process)
         return not self._has_protection_ended
 
     def report_new_files(self, report: RestoreReport) -> None:
@@ -116,7 +137,7 @@ class WriteProtection:
         status = os.lstat(path)
         if stat.S_ISDIR(status.st_mode):
             return any(self._is_protected_from_removal(os.path.join(path, name)) for name in os.listdir(path))
-        start_s = 0 if self.is_replaying() else self._training_start_s
+        start_s = 0 if self._is_past_setup else self._training_start_s
         if start_s <= status.st_mtime < self._restart_time_s and stat.S_IFMT(status.st_mode) in _PROTECTED_FILE_TYPES:
             self._protected_paths.add(path)
         return path in self._protected_paths
@@ -127,11 +148,11 @@ class WriteProtection:
         if not self._are_logs_protected and (path in self._log_paths or not os.path.lexists(path)):
             return True
         if path in self._is_from_replay_by_new_path or not os.path.lexists(path):
-            self._is_from_replay_by_new_path[path] = self.is_replaying()
+            self._is_from_replay_by_new_path[path] = self._is_past_setup
             return True
         return not (
             self._is_protected_from_removal(path)
-            or (self.is_replaying() and os.path.isfile(path) and os.path.getsize(path))
+            or (self._is_past_setup and os.path.isfile(path) and os.path.getsize(path))
         )
 
     def _may_write(self, file: Any) -> bool:

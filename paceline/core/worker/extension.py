@@ -36,5 +36,8 @@ class Extension(StepHooks):
         """Runs before each epoch or evaluation. If it returns batches, they replace the loader's batches."""
         return None
 
+    def before_real_step(self) -> None:
+        """Runs before each step that is not replayed, before gradients are clipped or any parameter changes."""
+
     def after_applied_step(self, optimizer: optim.Optimizer) -> None:
         """Runs after each step that has used this worker's gradient."""

@@ -17,7 +17,6 @@ from paceline.core.memory.secret_log import SecretLog
 from paceline.core.variables import variable_files
 from paceline.core.worker.chunked_allreduce import ChunkedAllReduce, SharedChunkedAllReduce
 from paceline.core.worker.runtime_steps import RuntimeSteps
-from paceline.errors import HostError
 from paceline.protocol.lockstep import RankGoneError, check_all_arrived
 from paceline.protocol.sync_steps import Waiting
 
@@ -74,10 +73,8 @@ class LockstepRuntime:
         self.allreduce = SharedChunkedAllReduce(
             self._run_state, components.collectives, self._rank, self.stop_without_rank
         )
-        self._history_fd = -1
-        self._history_bytes = 0
-        if components.context.job.is_ddp_script:
-            components.checkpointer.get_variables_file_bytes = self._history_file_for_checkpoint
+        self.replace_history = components.stored_variables.replace_history
+        self.append_history = components.stored_variables.append_history
 
     @cached_property
     def _part_fds(self) -> list[list[int]]:
@@ -102,7 +99,7 @@ class LockstepRuntime:
         except RankGoneError as error:
             self.stop_without_rank(error)
         except OSError as error:
-            raise self._storage_error(error) from None
+            raise self._components.stored_variables.history_storage_error(error) from None
 
     def share_secrets(self, index: int, data: bytes) -> bytes:
         run_state = self._run_state
@@ -126,36 +123,6 @@ class LockstepRuntime:
             self._run_state.wait_until(lambda: self._run_state.is_interrupted or Waiting(self._rank, "a rank is lost"))
             self.stop_without_rank(error)
         raise error
-
-    def replace_history(self, data: bytes) -> None:
-        path = variable_files.snapshot_path(self._components.context.directory, self._rank)
-        try:
-            header = variable_files.SnapshotHeader(len(data), self._components.progress.step_number, 0, 0)
-            variable_files.write_snapshot(path, header, data)
-            if self._history_fd >= 0:
-                os.close(self._history_fd)
-            self._history_fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
-            self._history_bytes = len(data)
-        except OSError as error:
-            raise self._storage_error(error) from None
-
-    def append_history(self, data: bytes) -> None:
-        try:
-            variable_files.append_to_snapshot(self._history_fd, self._history_bytes, data)
-        except OSError as error:
-            raise self._storage_error(error) from None
-        self._history_bytes += len(data)
-
-    def _history_file_for_checkpoint(self, new_history: tuple[int, memoryview] | None) -> bytes | memoryview:
-        if new_history is not None:
-            self.replace_history(bytes(new_history[1]))
-        return self._components.stored_variables.snapshot_bytes_for_checkpoint(None)
-
-    def _storage_error(self, error: OSError) -> HostError:
-        return HostError(
-            f"worker {self._rank} cannot store its collectives and steps: {error.strerror}",
-            fix=f"make room in {self._components.context.directory}",
-        )
 
     def count_pushed_steps(self, index: int) -> int:
         return self._components.dist_optimizers[index].memory.last_pushed_step[self._rank]

@@ -7,7 +7,7 @@ All communication with other workers and the launcher goes through a ``WorkerRun
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import nullcontext
 from functools import partial
 from typing import Any
@@ -34,6 +34,7 @@ from paceline.core.params.optimizers import parameter_set
 from paceline.core.positions.stream_logs import cannot_shard_stream_error
 from paceline.core.process.sandboxed_run import BATCH_FACTOR_ENV_VAR
 from paceline.core.restart.initial_weights import copy_values
+from paceline.core.restart.replay_output import PostTrainingSilencer
 from paceline.core.steps import clipping
 from paceline.core.steps.sample_weights import ZeroGradTracker
 from paceline.core.steps.stop_points import StopPoints
@@ -51,6 +52,8 @@ from paceline.protocol.stream_log import READ_BY_SHARD, READ_BY_UNGROUPED_SHARD
 class Worker:
     """A worker from the first ``run.wrap`` to the end of the script. Not thread-safe."""
 
+    is_restored_by_replay = False
+
     def __init__(self, runtime: WorkerRuntime) -> None:
         self.runtime = runtime
         self.rank = runtime.rank
@@ -65,19 +68,13 @@ class Worker:
             runtime.show_notice,
         )
         self._has_taken_step = False  # replayed steps do not count
-        self.script_loops = ScriptLoopTracker(
-            runtime.loop_calls,
-            runtime.loop_state,
-            self.dist_optimizers,
-            self._step_claims,
-            self._run_checks_before_batch,
-            LeasedSchedules(self.job, runtime.loop_state, is_restarted=bool(runtime.variable_calls.restart_reason)),
-            self.master_weights,
+        self.leased_schedules = LeasedSchedules(
+            self.job, runtime.loop_state, is_restarted=bool(runtime.variable_calls.restart_reason)
         )
-        runtime.script_state.get_leased_schedules = self.script_loops.leased_schedules.state_dict
-        runtime.script_state.load_leased_schedules = self.script_loops.leased_schedules.load_state_dict
+        self.script_loops = ScriptLoopTracker(
+            runtime, runtime.loop_state, self._step_claims, self, self.leased_schedules, self.master_weights
+        )
         self._stop_points = StopPoints(self.job.pace, self.dist_optimizers, runtime.stop_if_requested)
-        self.script_loops.after_trained_batch_callback = self._after_trained_batch
         self._local_weights_check = LocalWeightsCheck(self.job, self.rank, self.dist_optimizers, runtime.show_notice)
         self.zero_grad_tracker = ZeroGradTracker(
             self.dist_optimizers, runtime.on_zero_grad, self._run_checks_before_zero_grad
@@ -90,8 +87,7 @@ class Worker:
         # Skip the shuffle check in a restarted script, whose data order is restored only after its loop has begun.
         is_compared = has_peers and self.job.data == "shared" and not runtime.variable_calls.restart_reason
         self._user_shuffle_check = ManualShuffleCheck(runtime.report_row_order_hashes) if is_compared else None
-        self.before_first_step_callback: Callable[[], None] | None = None  # called once, before any parameter changes
-        self.step_after_end_callback: Callable[[], None] = lambda: None
+        self.post_training_silencer = PostTrainingSilencer(runtime.show_notice if self.rank == 0 else lambda _: None)
         self.resume_setup_checker = ResumeSetupChecker(
             self.job,
             self.rank,
@@ -99,9 +95,13 @@ class Worker:
             run_name=runtime.directory.name,
             notify_user=runtime.show_notice,
             kept_objects=runtime.script_state.kept_objects,
-            has_evaluated=lambda loader: not self.script_loops.loaders[loader].is_training,
+            loops=self.script_loops,
         )
-        runtime.script_state.setup_checker = self.resume_setup_checker
+        runtime.script_state.register_owner(self)
+
+    def snapshot_for_checkpoint(self) -> tuple[int, bytes] | None:
+        self.script_loops.flush_logs()
+        return self.script_loops.script_variables.snapshot_for_checkpoint()
 
     # --- what the script wraps ---
 
@@ -224,12 +224,12 @@ class Worker:
         """True while learning-rate schedulers must not step: training is over, or the step needs more batches."""
         return self.runtime.schedulers_frozen or not self.stepped
 
-    def _run_checks_before_batch(self) -> None:
+    def before_batch(self) -> None:
         self._grad_after_step_check.warn_if_grads_were_read()
         self.zero_grad_tracker.discount_batch_if_zeroed()
         self.runtime.warn_of_unwrapped_objects()
 
-    def _after_trained_batch(self) -> None:
+    def after_trained_batch(self) -> None:
         self._local_weights_check.forget_reads()
         self._stop_points.before_next_batch()
 
@@ -243,7 +243,7 @@ class Worker:
         self.script_loops.before_step()
         if self.runtime.finished and not self.runtime.may_finish_batch(index):
             self.runtime.stop_if_requested()
-            self.step_after_end_callback()
+            self.post_training_silencer.on_step()
         self.zero_grad_tracker.forget_zero_grad(index)
         if (
             self.script_loops.should_skip_step(index, consume=True)
@@ -257,9 +257,8 @@ class Worker:
         # This step trains on a real batch, so forget any dummy batch that another loader has yielded.
         self.script_loops.has_dummy_batch = False
         self.resume_setup_checker.before_real_step()
-        if self.before_first_step_callback is not None:
-            self.before_first_step_callback()
-            self.before_first_step_callback = None
+        for extension in self.extensions:
+            extension.before_real_step()
         if not skip_gradient:
             self._check_and_clip_gradients(index)
         if self._step_claims is not None and not self._step_claims.finish_batch(skip_gradient=skip_gradient):

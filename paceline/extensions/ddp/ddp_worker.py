@@ -56,14 +56,14 @@ WrapOptimizerFn = Callable[[optim.Optimizer, Worker, Sequence[nn.Module]], objec
 
 
 class DdpWorker(Worker):
+    is_restored_by_replay = True
+
     def __init__(self, runtime: WorkerRuntime, files: ScriptFileTracker, wrap_optimizer: WrapOptimizerFn) -> None:
         super().__init__(runtime)
         self._files = files
         self._wrap_optimizer = wrap_optimizer
         self._lockstep = runtime.lockstep_calls
         self._grad_after_step_check = GradAfterStepCheck(runtime.show_notice, enabled=False)  # see gradient_reads.py
-        runtime.script_state.is_restored_by_replay = True
-        runtime.script_state.take_variable_snapshot = self._history_for_checkpoint
         self.log = ReplayLog(runtime)
         self.models = list[nn.Module]()
         self.is_exact = self.job.pace.averages_gradients
@@ -117,10 +117,15 @@ class DdpWorker(Worker):
         self._start_s = time.time()
         self._line_remover: RepeatedLineRemover | None = None
         if self.log.is_replaying:
-            protection = files.start_write_protection(None)
-            protection.is_active = lambda: self.log.has_steps_to_replay
-            protection.is_replaying = protection.is_active
+            files.start_write_protection(None).follow(self)
         self._end_replay_if_complete(has_stepped=False)
+
+    @property
+    def has_steps_to_replay(self) -> bool:
+        return self.log.has_steps_to_replay
+
+    is_behind = has_steps_to_replay  # the rest of ``CatchUpProgress``: a replay of steps has only one stage
+    is_past_setup = has_steps_to_replay
 
     # --- models and optimizers ---
 
@@ -367,7 +372,7 @@ class DdpWorker(Worker):
             self._clean_up_after_restart()
         self.log.flush()
 
-    def _history_for_checkpoint(self) -> tuple[int, bytes] | None:
+    def snapshot_for_checkpoint(self) -> tuple[int, bytes] | None:
         """Called while a checkpoint is saved, which a stop does within its step. Returns a new history unless the
         current step has a snapshot. The caller stores it, since a remote worker cannot call its proxy here."""
         histories = list[bytes]()

@@ -278,13 +278,13 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
         return self._runtime.embedding_calls.set_shared_value_if_absent(name, value)
 
     def register_embedding_optimizer(self, index: int) -> int:
-        self._runtime.script_state.snapshot_embeddings = self._snapshot_embeddings
+        self._runtime.script_state.register_embedding_tables(self)
         return self._runtime.embedding_calls.register_embedding_optimizer(index)
 
     def report_servers(self, payload: bytes) -> None:
         self._runtime.embedding_calls.report_servers_to_launcher(payload)
 
-    def _snapshot_embeddings(self, checkpoint: int, recent: dict[int, RecentSteps]) -> EmbeddingManifest:
+    def take_checkpoint_snapshots(self, checkpoint: int, recent: dict[int, RecentSteps]) -> EmbeddingManifest:
         return EmbeddingManifest.from_documents(
             {
                 EMBEDDING_FILE_PREFIX: self._channel.call_worker(

@@ -108,8 +108,8 @@ class RemoteTrainingState:
                 document = self.script_state.pack_state(self.dist_optimizers, tensors, with_rng=request.include_rng)
                 with self._client.channel.exit_on_disconnect():
                     return send_packed(self._client.channel.link, "kept", document, tensors)
-            case remote_messages.SnapshotEmbeddings() if self.script_state.snapshot_embeddings is not None:
-                return self.script_state.snapshot_embeddings(request.checkpoint, request.recent_steps)
+            case remote_messages.SnapshotEmbeddings() if (tables := self.script_state.embedding_tables) is not None:
+                return tables.take_checkpoint_snapshots(request.checkpoint, request.recent_steps)
             case remote_messages.EndPeriod():
                 return self._get_optimizer(request.dist_optimizer).end_period()
             case remote_messages.GetPeriod():

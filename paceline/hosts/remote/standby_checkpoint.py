@@ -119,7 +119,7 @@ class StandbyCheckpointer:
         """Writes the checkpoint. Raises HostError if this machine lacks some of the last step's state, or if writing
         fails."""
         metadata = self._last_step_metadata
-        if self._script_state.snapshot_embeddings is not None:
+        if self._script_state.embedding_tables is not None:
             raise HostError(_REASON_LOST_EMBEDDINGS)
         if metadata is None or any(dist_optimizer.mirror is None for dist_optimizer in self._dist_optimizers):
             raise HostError(_REASON_NO_MIRROR)

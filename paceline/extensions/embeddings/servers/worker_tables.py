@@ -92,7 +92,7 @@ class WorkerEmbeddingTables(Extension):
         self._num_restarts = 0
         self._row_reader: RemoteRowReader | None = None
         self._shared_rows = dict[int, SharedRows]()  # server's number -> its rows, for the servers on this host
-        worker.runtime.script_state.snapshot_embeddings = self._take_checkpoint_snapshots
+        worker.runtime.script_state.register_embedding_tables(self)
         server_startup.publish_host_id(self._runtime.embedding_calls, worker.rank)
 
     # --- run.wrap ---
@@ -394,7 +394,7 @@ class WorkerEmbeddingTables(Extension):
         if dense is not None:
             dense.fill_(torch.nan)
 
-    def _take_checkpoint_snapshots(self, checkpoint: int, recent: dict[int, RecentSteps]) -> EmbeddingManifest:
+    def take_checkpoint_snapshots(self, checkpoint: int, recent: dict[int, RecentSteps]) -> EmbeddingManifest:
         self._refresh_recent_steps()
         for index in self._tables_by_optimizer.keys() & recent.keys():
             self._add_recent_steps(index, recent[index])

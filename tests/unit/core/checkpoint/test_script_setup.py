@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -35,21 +36,29 @@ def unpatched_plateau(monkeypatch: pytest.MonkeyPatch) -> None:
 class FakeScript:
     """Makes the calls that a worker makes for its script."""
 
+    is_restored_by_replay = False
+    leased_schedules = SimpleNamespace(state_dict=dict, load_state_dict=lambda _: None)
+
+    def snapshot_for_checkpoint(self) -> None:
+        return None
+
     def __init__(self, checkpoint: Checkpoint | None = None, **options: Any) -> None:
         self.job, self.script_state, self.checkpoint = Job("test", **options), ScriptState(), checkpoint
         self.notices: list[str] = []
         self.dist_optimizers: list[DistOptimizerBase] = []
         self.evaluated: set[int] = set()
-        self.setup = self.script_state.setup_checker = ResumeSetupChecker(
+        self.setup = self.resume_setup_checker = ResumeSetupChecker(
             self.job,
             0,
             None if checkpoint is None else checkpoint[0].get("setup"),
             run_name="RUN",
             notify_user=self.notices.append,
             kept_objects=self.script_state.kept_objects,
-            has_evaluated=self.evaluated.__contains__,
+            loops=SimpleNamespace(
+                has_evaluated=self.evaluated.__contains__, read_loop_counters=dict, read_call_site=int
+            ),
         )
-
+        self.script_state.register_owner(self)
         self.setup.add_loader(range(9))
 
     def wrap(self, optimizer: optim.Optimizer) -> optim.Optimizer:

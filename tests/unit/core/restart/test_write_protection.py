@@ -30,6 +30,17 @@ os.symlink("best.pt", "link.pt")
 """
 
 
+class ProgressInVariables:
+    """Lets a script say in its own variables how far it has come."""
+
+    has_steps_to_replay = False
+    is_behind = property(lambda self: self._variables["is_behind"])
+    is_past_setup = property(lambda self: self._variables["repeats"])
+
+    def __init__(self, variables):
+        self._variables = variables
+
+
 @pytest.fixture
 def run_script(tmp_path, monkeypatch):
     """Runs a script in a folder, and returns the names in its warning."""
@@ -51,7 +62,7 @@ def run_script(tmp_path, monkeypatch):
             before_protection()
             if is_restarted:
                 writes = files.start_write_protection(None)
-                writes.is_active, writes.is_replaying = lambda: variables["is_behind"], lambda: variables["repeats"]
+                writes.follow(ProgressInVariables(variables))
             exec(IMPORTS + script, variables)
             if is_restarted:
                 writes.report_new_files(report)
