@@ -1,0 +1,111 @@
+"""Runs a job with its faults, resumes it after each stop, and compares the results with the manual's promises."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import shutil
+import signal
+from collections.abc import Iterator
+from contextlib import closing
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+from safetensors.numpy import load_file
+
+from paceline.core.checkpoint.checkpoint_format import DIRECTORY_PATTERN
+from tests.support.processes.runner import Runner
+from tests.support.two_faults.plans import BATCH_SIZE, EPOCHS, STOPS, JobPlan
+
+_TIMEOUT_S = 20  # for one start of a run
+_EXIT_CODES = {"ctrl_c": 130, "kill_launcher": -signal.SIGKILL}
+
+
+@dataclass(frozen=True)
+class Outcome:
+    results: dict[int, dict[str, Any]]  # by rank
+    checkpoint_hashes: list[tuple[int, str]]  # with their steps
+    warnings: list[str]
+
+
+def run_plan(plan: JobPlan, directory: Path) -> Outcome:
+    """Raises AssertionError if the run fails or hangs, or if a fault has not happened."""
+    directory.mkdir(parents=True, exist_ok=True)
+    for name in ("train.py", "injector.py"):
+        shutil.copy(Path(__file__).with_name(name), directory)
+    job = asdict(plan) | {"samples": plan.samples, "epochs": EPOCHS, "batch_size": BATCH_SIZE}
+    (directory / "job.json").write_text(json.dumps(job, indent=1))
+    with closing(Runner(directory, _TIMEOUT_S)) as runner:
+        ended = runner.run("train.py", *plan.options)
+        for number, fault in enumerate(plan.faults):
+            assert (directory / f"begun-{number}").is_symlink(), f"fault {number} is missing\n{ended.err}"
+            if fault.kind in STOPS:
+                assert ended.code == _EXIT_CODES[fault.kind], f"exit {ended.code} after {fault.kind}\n{ended.err}"
+                (directory / f"done-{number}").symlink_to("resume")
+                for path in directory.glob("result-*.json"):
+                    path.unlink()
+                ended = runner.paceline("resume", "--json", "--workers", str(fault.workers), str(ended.directory))
+    assert ended.code == 0, f"exit {ended.code}\n{ended.err}"
+    return Outcome(
+        {int(path.stem.partition("-")[2]): json.loads(path.read_text()) for path in directory.glob("result-*.json")},
+        [
+            (int(match[1]), _hash_weights(path / "model.safetensors"))
+            for path in sorted(ended.directory.glob("checkpoints/*"))
+            if (match := DIRECTORY_PATTERN.fullmatch(path.name))
+        ],
+        [event["text"] for event in ended.events if event.get("kind") == "warning"],
+    )
+
+
+def _hash_weights(path: Path) -> str:
+    tensors = load_file(path)
+    return hashlib.sha256(b"".join(tensors[name].tobytes() for name in sorted(tensors) if "layers" in name)).hexdigest()
+
+
+def list_problems(plan: JobPlan, outcome: Outcome, undisturbed: Outcome | None) -> list[str]:
+    """Returns a line for each broken promise. It begins with the kind of problem, up to a colon."""
+    results = outcome.results
+    num_workers = plan.faults[-1].workers if plan.faults else plan.workers
+    if not results.keys() >= set(range(num_workers)):
+        return [f"missing workers: only {sorted(results)} of {num_workers} have ended the script"]
+    problems = [*_check_samples(plan, results[0]["counts"]), *_check_schedules(plan, results)]
+    for name in ("weights", "batch_steps", "epoch_steps"):
+        if len(set(values := [results[rank][name] for rank in sorted(results)])) > 1:
+            problems.append(f"workers differ in {name}: {values}")
+    if undisturbed is not None:
+        if results[0]["weights"] != undisturbed.results[0]["weights"]:
+            problems.append("another hash: the weights are not those of the undisturbed run")
+        expected = dict(undisturbed.checkpoint_hashes)
+        steps = [step for step, found in outcome.checkpoint_hashes if found != expected.get(step, found)]
+        if steps and plan.pace == "sync":  # with local steps, the checkpoint of a stop has an early average
+            problems.append(f"another hash in checkpoints: steps {steps}")
+    return problems
+
+
+def _check_samples(plan: JobPlan, counts: list[list[int]]) -> Iterator[str]:
+    """Each sample is trained on once per epoch. At overlap:H, a death may cost H batches (guarantees.md)."""
+    max_missing = 0
+    if plan.pace.startswith("overlap:"):
+        num_deaths = sum({"kill_one": 1, "kill_all": fault.workers}.get(fault.kind, 0) for fault in plan.faults)
+        max_missing = num_deaths * int(plan.pace.split(":")[1]) * BATCH_SIZE
+    if sum(missing := [epoch.count(0) for epoch in counts]) > max_missing:
+        yield f"samples are missing: {missing} by epoch"
+    if any(repeated := [sum(count > 1 for count in epoch) for epoch in counts]):
+        yield f"samples are repeated: {repeated} by epoch"
+
+
+def _check_schedules(plan: JobPlan, results: dict[int, dict[str, Any]]) -> Iterator[str]:
+    """The rate follows from the epoch and the scheduler's count. That count follows from ``len(loader)``, unless the
+    number of steps has changed with the workers."""
+    if any(num_samples := results[0]["at_wrong_rate"]):
+        yield f"trained at a wrong rate: {num_samples} samples by epoch"
+    if wrong := {rank: result["rate"] for rank, result in results.items() if not result["is_rate_right"]}:
+        yield f"wrong last rate: {wrong}"
+    if (found := {result["epoch_steps"] for result in results.values()}) - {None, EPOCHS}:
+        yield f"wrong count of the epoch's scheduler: {found}, not {EPOCHS}"
+    if plan.batches_per_step or not plan.is_scaled:
+        if (found := {result["batch_steps"] for result in results.values()}) - {None, EPOCHS * plan.steps}:
+            yield f"wrong count of the batch's scheduler: {found}, not {EPOCHS * plan.steps}"
+        if any(num_samples := results[0]["at_wrong_count"]):
+            yield f"trained at another epoch's count: {num_samples} samples by epoch"

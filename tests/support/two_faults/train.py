@@ -1,0 +1,115 @@
+"""The script of a job with two faults. It reads ``job.json``, and each worker writes ``result-RANK.json``.
+
+The parameter ``marks`` has some slots for each sample and epoch. A batch's gradient is not zero in one random slot, so
+the slots that have changed count how often a sample was trained on. The gradient also marks one more slot if the
+worker's learning rate is wrong, and another if its scheduler's count belongs to another epoch.
+"""
+
+import hashlib
+import json
+import os
+from pathlib import Path
+
+import injector
+import torch
+from torch import nn
+from torch.optim.lr_scheduler import ExponentialLR, LambdaLR
+from torch.utils.data import DataLoader
+
+import paceline
+
+JOB = json.loads(Path("job.json").read_text())
+SCHEDULE = JOB["schedule"]
+NUM_SLOTS = 30
+WRONG_RATE, WRONG_COUNT = NUM_SLOTS, NUM_SLOTS + 1
+RATE, BATCH_FACTOR, EPOCH_FACTOR = 0.01, 0.97, 0.8
+
+
+class Model(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.layers = nn.Sequential(nn.Linear(8, 16), nn.Tanh(), nn.Dropout(0.2), nn.Linear(16, 8))
+        self.marks = nn.Parameter(torch.zeros(JOB["samples"], JOB["epochs"], NUM_SLOTS + 2))
+
+    def forward(self, batch):
+        return nn.functional.mse_loss(self.layers(INPUTS[batch]), INPUTS[batch])
+
+
+def count_steps(scheduler):
+    return None if scheduler is None else scheduler.last_epoch
+
+
+def is_rate_right(epoch):
+    expected = RATE * BATCH_FACTOR ** (count_steps(batch_scheduler) or 0)
+    expected *= 1 if SCHEDULE == "batch" else EPOCH_FACTOR**epoch
+    return all(abs(group["lr"] / expected - 1) < 1e-9 for group in optimizer.param_groups)
+
+
+def choose_slots(epoch):
+    slots = [int.from_bytes(os.urandom(4)) % NUM_SLOTS] + [WRONG_RATE] * (not is_rate_right(epoch))
+    if batch_scheduler is not None and not epoch * STEPS <= batch_scheduler.last_epoch < (epoch + 1) * STEPS:
+        slots.append(WRONG_COUNT)
+    return slots
+
+
+run = paceline.init()
+torch.manual_seed(0)
+INPUTS = torch.randn(JOB["samples"], 8)
+model = Model()
+# Without momentum, a slot changes only by its own gradient.
+groups = [{"params": model.layers.parameters()}, {"params": [model.marks], "betas": (0.0, 0.999)}]
+optimizer = torch.optim.Adam(groups, lr=RATE)
+loader = DataLoader(range(JOB["samples"]), JOB["batch_size"], shuffle=True, drop_last=JOB["shards"] == "drop_last")
+validation = DataLoader(range(JOB["samples"]), 8)
+model, optimizer, loader, validation = run.wrap(model, optimizer, loader, validation)
+STEPS = len(loader)
+batch_scheduler = epoch_scheduler = None
+if SCHEDULE == "batch":
+    batch_scheduler = LambdaLR(optimizer, lambda step: BATCH_FACTOR**step)
+if SCHEDULE == "both":
+    batch_scheduler = ExponentialLR(optimizer, BATCH_FACTOR)
+if SCHEDULE in ("epoch", "both"):
+    epoch_scheduler = ExponentialLR(optimizer, EPOCH_FACTOR)
+if JOB["is_wrapped"]:
+    run.wrap(*filter(None, (batch_scheduler, epoch_scheduler)))
+
+injector.announce_start(run)
+for epoch in range(JOB["epochs"]):
+    model.train()
+    if SCHEDULE == "set_by_hand":
+        for group in optimizer.param_groups:
+            group["lr"] = RATE * EPOCH_FACTOR**epoch
+    for batch in loader:
+        injector.reach(run, epoch, "before_step")
+        optimizer.zero_grad()
+        marks = (model.marks - model.marks.detach())[batch, epoch][:, choose_slots(epoch)]
+        (model(batch) + marks.mean()).backward()
+        optimizer.step()
+        injector.reach(run, epoch, "after_step")
+        if batch_scheduler is not None:
+            batch_scheduler.step()
+        injector.reach(run, epoch, "after_scheduler")
+    injector.reach(run, epoch, "after_loop")
+    if JOB["evaluates"]:
+        model.eval()
+        with torch.no_grad():
+            run.sum(sum(model(batch).item() for batch in validation))
+    if epoch_scheduler is not None:
+        epoch_scheduler.step()
+    if SCHEDULE == "scaled_by_hand":
+        for group in optimizer.param_groups:
+            group["lr"] *= EPOCH_FACTOR
+    injector.reach(run, epoch, "after_epoch")
+
+weights = b"".join(parameter.detach().numpy().tobytes() for parameter in model.layers.parameters())
+result = {
+    "weights": hashlib.sha256(weights).hexdigest()[:12],
+    "counts": model.marks[..., :NUM_SLOTS].count_nonzero(2).T.tolist(),
+    "at_wrong_rate": model.marks[..., WRONG_RATE].count_nonzero(0).tolist(),
+    "at_wrong_count": model.marks[..., WRONG_COUNT].count_nonzero(0).tolist(),
+    "batch_steps": count_steps(batch_scheduler),
+    "epoch_steps": count_steps(epoch_scheduler),
+    "rate": optimizer.param_groups[0]["lr"],
+    "is_rate_right": is_rate_right(JOB["epochs"] - (SCHEDULE == "set_by_hand")),
+}
+Path(f"result-{run.rank}.json").write_text(json.dumps(result))
