@@ -97,7 +97,8 @@ def test_worker_is_replaced_after_three_nonfinite_gradients(options: str, runner
     (died,) = [event for event in ended.events if event.get("kind") == "died"]
     assert died["text"].startswith("worker 1: the gradient of step ")
     assert died["text"].endswith("the 3rd in a row; another takes its place")
-    assert sum(metric["samples"] for metric in ended.metrics) >= 80 - 4  # what nobody told of a worker that ended
+    # Six gradients of 4 samples were not used, and the worker that ended may not have reported its last good one.
+    assert sum(metric["samples"] for metric in ended.metrics) >= 80 - 6 * 4 - 4
 
 
 @pytest.mark.long

@@ -27,6 +27,8 @@ class StepRecorder(Protocol):
 
     loss_since_last_stop_check: tuple[float, float]
 
+    def queue_step_metrics(self) -> None: ...
+
     def restart_compute_timer(self) -> None: ...
 
     def record_exchange_time(self, step_result: StepResult | None, /) -> None: ...
@@ -107,6 +109,7 @@ class LocalStepFlusher:
         """Averages an optimizer's parameters with other workers, even if this worker has taken no local step."""
         dist_optimizer = self._dist_optimizers[index]
         progress = self._progress
+        progress.queue_step_metrics()  # an average right after another one has a record of its own
         progress.restart_compute_timer()
         step_result = (
             dist_optimizer.flush_local_steps()
