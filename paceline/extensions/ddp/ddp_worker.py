@@ -31,6 +31,7 @@ from paceline.core.worker.runtime import WorkerRuntime
 from paceline.core.worker.worker import Worker
 from paceline.errors import ConfigError, format_warning
 from paceline.events import ON_DEVICE
+from paceline.extensions.ddp.data_parallel import LocalStepBuffers
 from paceline.extensions.ddp.evaluations import EvaluationRecorder
 from paceline.extensions.ddp.gradient_averages import AVERAGE_CALL, GradientAverages
 from paceline.extensions.ddp.gradient_reads import BackwardAverager
@@ -69,6 +70,7 @@ class DdpWorker(Worker):
         self.is_exact = self.job.pace.averages_gradients
         self.has_true_outputs = self.is_exact  # True as long as every model output has been recorded for a replay
         self.shared_param_ids = set[int]()  # IDs of the parameters that DistributedDataParallel would average
+        self.local_buffers = LocalStepBuffers(self.job, self.rank, self.log, self.dist_optimizers)
         self._loaders = LoaderTracker(lambda: self.log.num_steps, self.average_local_steps)
         self._gradient_averager = None
         if self.job.workers > 1 and self.is_exact:
@@ -100,7 +102,8 @@ class DdpWorker(Worker):
         self._last_step_s = time.monotonic()
         self._restored_step = 0
         self._first_step: tuple[int, float] | None = None  # number and time of this process's first step
-        self._samples = 0
+        # The samples of the forward passes with autograd since the last step: [in evaluation mode, in training mode].
+        self._samples_by_mode = [0, 0]
         self._syncs_gradients = True
         self._loss: Tensor | None = None
         self._has_replayed_gradients = False
@@ -231,12 +234,13 @@ class DdpWorker(Worker):
         self.evaluations.pause()
         self._syncs_gradients = syncs_gradients
         with suppress(ConfigError):
-            self._samples += count_samples(inputs)
+            self._samples_by_mode[any(model.training for model in self.models)] += count_samples(inputs)
 
     def _before_plain_forward(self, inputs: Any) -> None:
         if torch.is_grad_enabled():
+            mode = any(model.training for model in self.models)
             with suppress(ConfigError):
-                self._samples = self._samples or count_samples(inputs)
+                self._samples_by_mode[mode] = self._samples_by_mode[mode] or count_samples(inputs)
 
     def remember_outputs(self, outputs: list[Tensor]) -> None:
         max_bytes = MAX_RECORDED_OUTPUT_BYTES if self.is_exact else 16
@@ -308,13 +312,16 @@ class DdpWorker(Worker):
         self.log.remember_tensors(
             [each for each in self._plain_models.buffers() if each.nbytes <= MAX_RECORDED_OUTPUT_BYTES]
         )
-        samples, loss, self._samples, self._loss = self._samples, self._loss, 0, None
+        samples = self._samples_by_mode[True] or self._samples_by_mode[False]  # an evaluation may lack ``no_grad``
+        self._samples_by_mode = [0, 0]
+        loss, self._loss = self._loss, None
         # A replay skips only between steps of the same kind. That keeps it from skipping the registration of a model or
         # an optimizer, and from confusing a normal step with one that a GradScaler dropped after an overflow.
         step_kind = self._num_registrations, index, skip_gradient
         try:
             if self.log.is_replaying:
                 self._replay_step(index, step_kind)
+                self.local_buffers.after_step()
                 return False
             self._record_step(index, step_kind)
             self._lockstep.report_batches(samples, self._loaders.epoch)
@@ -329,6 +336,7 @@ class DdpWorker(Worker):
                 # The device has the only copy of the weights, so a later checkpoint would include their next edits.
                 assert isinstance(self._lockstep, LockstepRuntime)
                 self._lockstep.checkpoint_if_all_stepped()
+            self.local_buffers.after_step()
             return result
         finally:
             self._unsaved_step_kind = None
@@ -416,8 +424,10 @@ class DdpWorker(Worker):
 
     def average_local_steps(self) -> None:
         if any(each.period.has_unsent_changes for each in self.dist_optimizers):
+            self.log.flush()
             with self.master_weights.copy_changes_to_models():
                 self._lockstep.average_local_steps()
+        self.local_buffers.broadcast_if_weights_agree()
         self._lockstep.pull_exact_parameters()
 
     # --- replay ---

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 
 import torch
 from msgspec.structs import replace
@@ -123,6 +123,11 @@ class ReplayLog:
     def next_collective_name(self) -> str:
         """The name of the next recorded collective; "" if the history has none."""
         return getattr(self._recorded_calls.get((True, self._num_calls[True])), "name", "")
+
+    def is_recorded_next(self, names: Container[str]) -> bool:
+        """True if the next recorded collective has one of these names, and came before the next step."""
+        call = self._recorded_calls.get((True, self._num_calls[True]))
+        return call is not None and call.name in names and call.num_steps_before == self.num_steps
 
     def _check_collective_in_step(self, class_name: str) -> None:
         error = collectives_error(class_name)
