@@ -14,6 +14,7 @@ from paceline.cli.planning.auto_config import CachedAutoConfig
 from paceline.core.checkpoint.checkpoint_format import Manifest, ManifestEntry
 from paceline.core.checkpoint.embedding_manifest import EmbeddingManifest
 from paceline.core.checkpoint.hyper_parameters import InitialHyperparameters
+from paceline.core.checkpoint.part_positions import PartPosition
 from paceline.core.checkpoint.safetensors import _HeaderEntry
 from paceline.core.checkpoint.script_setup import SetupRecord
 from paceline.core.data.consumed_batches import TrainedBatches
@@ -40,6 +41,7 @@ KEYS: dict[Any, str] = {
     SavedVariables: "loop batches is_loop_over changes positions generators source kept log_sizes training_began_s "
     "kept_state epoch_start first_epoch initial_checksums second_loaders read_ahead step "
     "stepless_call_sites first_wrap cached_loaders model_devices",
+    PartPosition: "epochs first_step last_step",
     EmbeddingManifest: "tables servers size_bytes files",
     Manifest: "format step time files",
     ManifestEntry: "size_bytes sha256",

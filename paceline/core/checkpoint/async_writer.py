@@ -25,6 +25,7 @@ from paceline.core.checkpoint.missing_workers import (
     find_missing_workers,
     missing_workers_warning,
 )
+from paceline.core.checkpoint.part_positions import drop_parts, find_misplaced_ranks
 from paceline.core.checkpoint.safetensors import DTYPES, RawTensor
 from paceline.errors import PacelineError, format_warning
 from paceline.protocol import messages
@@ -45,7 +46,7 @@ class _PendingCheckpoint:
 
     @property
     def unsaved_ranks(self) -> list[int]:
-        return find_missing_workers(self.json_documents.keys(), self.json_documents)
+        return find_missing_workers(self.json_documents)
 
     @property
     def has_script_state(self) -> bool:
@@ -190,6 +191,8 @@ class AsyncCheckpointWriter:
 
     def _queue_for_writing(self, pending: _PendingCheckpoint) -> None:
         """Replaces older checkpoints that are waiting to be written, but a whole one only by a whole one."""
+        misplaced = find_misplaced_ranks(pending.json_documents)
+        drop_parts(misplaced, pending.json_documents, pending.tensors, pending.unnamed_files)
         if not pending.has_script_state:
             return
         if self._ranks_lost_in_stop:

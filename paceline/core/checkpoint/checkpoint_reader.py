@@ -106,19 +106,17 @@ def embedding_file_hashes(path: Path) -> dict[str, str]:
     return {}
 
 
-def read_documents(path: Path, wanted: Collection[str]) -> tuple[list[str], dict[str, bytes]]:
-    """Returns the names of all documents of a checkpoint, and the JSON of the ``wanted`` ones among them. Reads no
-    tensors. Raises InvalidFileError."""
+def read_documents(path: Path, prefixes: tuple[str, ...]) -> dict[str, bytes]:
+    """Returns the JSON of a checkpoint's documents whose names start with one of ``prefixes``. Reads no tensors. Raises
+    InvalidFileError."""
     documents = {}
     with _open_checkpoint(path) as (directory, manifest):
-        stems = [name.removesuffix(".json") for name in manifest.files if name.endswith(".json")]
-        for stem in {*stems} & {*wanted}:
-            name = f"{stem}.json"
-            file = manifest.files[name]
-            with _open_file(directory, name, file) as descriptor:
-                _verify_file(descriptor, name, file)
-                documents[stem] = os.pread(descriptor, file.size_bytes, 0)
-    return stems, documents
+        for name, file in manifest.files.items():
+            if name.startswith(prefixes) and name.endswith(".json"):
+                with _open_file(directory, name, file) as descriptor:
+                    _verify_file(descriptor, name, file)
+                    documents[name.removesuffix(".json")] = os.pread(descriptor, file.size_bytes, 0)
+    return documents
 
 
 def read_checkpoint(

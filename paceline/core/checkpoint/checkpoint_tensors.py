@@ -23,6 +23,7 @@ from torch import nn, optim
 
 from paceline.config import Job
 from paceline.core.checkpoint.checkpoints import CheckpointStore
+from paceline.core.checkpoint.part_positions import drop_parts, find_misplaced_ranks
 from paceline.core.checkpoint.sync_mode_conversion import convert_step_counts
 from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.core.exchange.periods.open_periods import (
@@ -193,6 +194,7 @@ class ResumeCheckpoint:
         self._saved_pace = parse_pace(self.training_state["pace"])
         self._current_pace = pace
         documents = self._checkpoint.json_documents
+        drop_parts(find_misplaced_ranks(documents), documents)
         stems = (stem for stem in documents if stem.startswith(PERIOD_FILE_PREFIX))
         self._period_ranks = sorted(int(stem.removeprefix(PERIOD_FILE_PREFIX)) for stem in stems)
         # True if each worker gets its unsent change back. Otherwise their average is added to the model.

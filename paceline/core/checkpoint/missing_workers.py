@@ -7,7 +7,7 @@ lost before, so the launcher lists those that were lost as the run stopped in lo
 from __future__ import annotations
 
 import shlex
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
@@ -15,6 +15,7 @@ from typing import Annotated
 import msgspec
 
 from paceline.core.checkpoint.checkpoint_reader import read_documents
+from paceline.core.checkpoint.part_positions import drop_parts, find_misplaced_ranks
 from paceline.core.checkpoint.safetensors import InvalidFileError
 from paceline.errors import format_names, format_warning
 
@@ -30,20 +31,21 @@ class _SavedWorkerCount(msgspec.Struct, frozen=True):
     trained_batches: _SavedPositions = _SavedPositions()
 
 
-def find_missing_workers(names: Collection[str], documents: Mapping[str, bytes]) -> list[int]:
-    """Returns the ranks whose state is missing. ``names``: those of all the checkpoint's documents. ``documents``: the
-    JSON of at least state.json and lost.json, if these exist. Raises msgspec.DecodeError."""
+def find_missing_workers(documents: Mapping[str, bytes]) -> list[int]:
+    """Returns the ranks whose state is missing from a checkpoint's JSON documents. Raises msgspec.DecodeError."""
     state = msgspec.json.decode(documents.get("state", b"{}"), type=_SavedWorkerCount)
     expected = msgspec.json.decode(documents.get(LOST_WORKERS_DOCUMENT, b"[]"), type=set[int])
-    if sum(name.startswith("worker-") for name in names) < state.workers:
+    if sum(name.startswith("worker-") for name in documents) < state.workers:
         expected.update(range(max(state.workers, len(state.trained_batches.places) // 2)))
-    return sorted(rank for rank in expected if f"worker-{rank}" not in names)
+    return sorted(rank for rank in expected if f"worker-{rank}" not in documents)
 
 
 def read_missing_workers(path: Path) -> list[int] | None:
     """Returns the ranks whose state the checkpoint at ``path`` lacks; None if its documents cannot be read."""
     with suppress(InvalidFileError, msgspec.DecodeError):
-        return find_missing_workers(*read_documents(path, ("state", LOST_WORKERS_DOCUMENT)))
+        documents = read_documents(path, ("state", LOST_WORKERS_DOCUMENT, "worker-"))
+        drop_parts(find_misplaced_ranks(documents), documents)
+        return find_missing_workers(documents)
     return None
 
 
@@ -61,7 +63,8 @@ def missing_workers_warning(step: int, ranks: Sequence[int], paths: Sequence[Pat
         fix = f"to continue from the whole checkpoint {whole.name} instead, run this before a resume: {command}"
     return format_warning(
         f"the checkpoint of step {step} lacks the state of {format_names([f'worker {rank}' for rank in ranks])}",
-        why="the weights are complete, but a worker that has ended cannot save its random generators, variables and "
-        "buffers, nor its own optimizer at local:H. So further steps may differ from those of an uninterrupted run",
+        why="the weights are complete, but a worker that has ended or is restarting cannot save its random generators, "
+        "variables and buffers of that step, nor its own optimizer at local:H. So further steps may differ from those "
+        "of an uninterrupted run",
         fix=fix,
     )

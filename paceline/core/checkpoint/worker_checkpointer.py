@@ -10,9 +10,9 @@ is the worker whose gradient made the checkpoint due.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 
@@ -43,22 +43,37 @@ from paceline.protocol.update_log import LogEntry
 _EMBEDDING_SAVE_BYTES_PER_S = 2e9
 
 
+class StepProgress(Protocol):
+    """The part of ``WorkerProgress`` (``core/steps/worker_progress.py``) that checkpoints use."""
+
+    num_finished_epochs: int
+
+    @property
+    def num_global_updates(self) -> int: ...
+
+    def is_within_iteration(self, next_optimizers: Iterable[int]) -> bool: ...
+
+    def record_own_step(self) -> None: ...
+
+    def send_metrics_before_checkpoint(self) -> None: ...
+
+
 class WorkerCheckpointer:
     """Decides when a worker saves its part of a checkpoint. ``get_data_position`` returns all workers' positions in
     their data, and is called under the run's lock. ``get_extra_state`` returns additional state of this worker.
     ``get_variables_file_bytes`` takes a new snapshot of the script's variables or None, and returns the file content of
-    the latest one. ``before_save`` is called before anything is sent to the launcher."""
+    the latest one."""
 
     def __init__(
         self,
         context: ProcessContext,
         dist_optimizers: Sequence[DistOptimizer],
         script_state: ScriptState,
+        progress: StepProgress,
         *,
         get_data_position: Callable[[], dict[str, Any]],
         get_extra_state: Callable[[], dict[str, Any]],
         get_variables_file_bytes: Callable[[tuple[int, memoryview] | None], bytes | memoryview],
-        before_save: Callable[[], None],
     ) -> None:
         self._context = context
         self._run_state = context.run_state
@@ -70,7 +85,6 @@ class WorkerCheckpointer:
         self._due_checkpoint_id = 0
         self._due_checkpoint_step = 0
         self._last_saved_checkpoint_id = 0
-        self._requested_id_at_leave: int | None = None
         self._should_save_shared_state = False
         self._backup_writer: BackupWriter | None = None
         self.has_training_ended = False
@@ -83,7 +97,7 @@ class WorkerCheckpointer:
         self._get_data_position = get_data_position
         self._get_extra_state = get_extra_state
         self._get_variables_file_bytes = get_variables_file_bytes
-        self._before_save = before_save
+        self._progress = progress
 
     @property
     def is_time_based(self) -> bool:
@@ -151,25 +165,30 @@ class WorkerCheckpointer:
     @property
     def is_due(self) -> bool:
         """True if this worker must save its part of a checkpoint before its next step."""
-        return max(self._due_checkpoint_id, self._requested_id) > self._last_saved_checkpoint_id
+        return self._newest_checkpoint_id > self._last_saved_checkpoint_id
 
     @property
-    def _requested_id(self) -> int:
-        at_leave = self._requested_id_at_leave
-        return self._run_state.requested_checkpoint_step if at_leave is None else at_leave
+    def _newest_checkpoint_id(self) -> int:
+        return max(self._due_checkpoint_id, self._run_state.requested_checkpoint_step)
 
     def ignore_later_requests(self) -> None:
-        """Keeps this worker's state out of checkpoints that the others begin while it exits, since that state is from
-        an earlier step. Call it under the run's lock, when the worker leaves the run."""
-        self._requested_id_at_leave = self._run_state.requested_checkpoint_step
+        self._progress.record_own_step()
 
-    def save_if_due(self) -> None:
-        """Saves this worker's part of a checkpoint if one is due. Call it between two steps."""
-        if self.is_due:
+    def save_if_due(self, next_optimizers: Iterable[int] = ()) -> None:
+        """Saves this worker's part of a due checkpoint, but only between two iterations of the script, when all
+        optimizers have stepped. ``next_optimizers``: those that may step next; none if the script is at a loader or at
+        its end, since an optimizer may leave out an iteration."""
+        if self.is_due and not self._progress.is_within_iteration(next_optimizers):
+            self._save()
+
+    def save_before_epoch_ends(self) -> None:
+        """Saves this worker's part of a checkpoint that was requested in the epoch whose barrier it has just passed. A
+        worker that wakes up late sees the end of the barrier before the request."""
+        if self.is_due and self._run_state.requested_checkpoint_epochs[0] == self._progress.num_finished_epochs:
             self._save()
 
     def _save(self) -> None:
-        self._before_save()
+        self._progress.send_metrics_before_checkpoint()
         start_s = time.monotonic()
         backup, self._backup_writer = self._backup_writer, None
         try:
@@ -206,7 +225,7 @@ class WorkerCheckpointer:
             send_shared_state()
 
     def _send_worker_state(self) -> None:
-        self._last_saved_checkpoint_id = max(self._due_checkpoint_id, self._requested_id)
+        self._last_saved_checkpoint_id = self._newest_checkpoint_id
         tensors: TensorsByKey = {}
         name = f"worker-{self._context.rank}"
         worker_state = (
@@ -255,7 +274,7 @@ class WorkerCheckpointer:
             with self._context.lock:
                 if self._due_checkpoint_id > run_state.requested_checkpoint_step:
                     send = self._prepare_shared_state()
-                    run_state.request_checkpoint(self._due_checkpoint_id)
+                    run_state.request_checkpoint(self._due_checkpoint_id, self._progress.num_finished_epochs)
                     return send
         return lambda: None
 
@@ -265,6 +284,7 @@ class WorkerCheckpointer:
         state = self._get_data_position() | {
             "step": self._due_checkpoint_step,
             "exchanges": [dist_optimizer.counters() for dist_optimizer in self._dist_optimizers],
+            "saved_at": (self._progress.num_finished_epochs, self._progress.num_global_updates),
             "pace": str(self._context.job.pace),
         }
         return partial(self._send_model_and_optimizer, self._due_checkpoint_id, state, entries)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from paceline.core.checkpoint.part_positions import PartPosition
 from paceline.core.epochs.batch_sizes import BatchSizeBalancer
 from paceline.core.epochs.epoch_sharding import EpochSharding
 from paceline.core.epochs.membership import Membership
@@ -317,8 +318,8 @@ class BatchTracker:
         return epoch_id, (max(fetched - record.num_prefetched, 0) if leases is None else leases.total_batches_read)
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns this worker's progress for a checkpoint: the losses that the stop rules have not checked yet, and its
-        sample count in each loader's current epoch.
+        """Returns this worker's progress for a checkpoint: the losses that the stop rules have not checked yet, its
+        sample count in each loader's current epoch, and the position of its state.
         """
         epoch_samples = {
             str(loader): self._progress.num_samples - record.samples_at_epoch_start
@@ -326,4 +327,13 @@ class BatchTracker:
             if record.position[0]
         }
         state = {"look": list(self._progress.loss_since_last_stop_check), "pass_samples": epoch_samples}
-        return state | {"is_behind": self._membership.has_stale_script_state}
+        return state | {"is_behind": self._membership.has_stale_script_state, "saved_at": self._part_position()}
+
+    def _part_position(self) -> PartPosition:
+        progress = self._progress
+        if not self._fast_forward.has_joined or self._fast_forward.is_restore_pending:
+            return PartPosition(0, 0, -1)  # a replay has the state of no step
+        last_step = progress.own_step if self._components.termination.has_left_run else None
+        if not progress.is_synchronous:
+            return PartPosition(0, 0, last_step)
+        return PartPosition(progress.num_finished_epochs, progress.own_step, last_step)

@@ -151,6 +151,7 @@ class EpochBarrier:
                     if not progress.is_synchronous:
                         termination.decide_stop_at_epoch_end(loader, epoch)
                     run_state.participant_tracker.leave_barrier(self._rank)
+        self._components.checkpointer.save_before_epoch_ends()
         # Skip workers that have not finished this epoch: their published losses are of an earlier epoch.
         finished_workers = [w for w in range(run_state.rank_limit) if run_state.finished_epochs(loader)[w] >= epoch]
         epoch_stats = [run_state.epoch_loss_sums(loader, epoch, worker) for worker in finished_workers]

@@ -161,7 +161,8 @@ class EpochTracker:
             self._progress.finished_epoch_and_samples = None
         else:
             self._start_shard(loader, length, num_remaining_epochs, should_report=resumes or not joins)
-        if is_training and not is_second:  # save only before a training loop, never between an epoch and its evaluation
+        # Save only before a training loop, never between an epoch and its evaluation.
+        if is_training and not (is_second or self._components.fast_forward.is_restore_pending):
             self._components.checkpointer.save_if_due()
         if record.position[1] == 0:
             # Restore the schedulers now. In a partly finished epoch, the loader restores them later, after it has

@@ -60,10 +60,10 @@ class WorkerComponents:
             context,
             self.dist_optimizers,
             script_state,
+            self.progress,
             get_data_position=get_position,
             get_extra_state=get_worker_state,
             get_variables_file_bytes=self.stored_variables.snapshot_bytes_for_checkpoint,
-            before_save=self.progress.send_metrics_before_checkpoint,
         )
         self.termination = TrainingTermination(context, self.dist_optimizers, self.progress, self.checkpointer)
         self.local_step_flusher = LocalStepFlusher(

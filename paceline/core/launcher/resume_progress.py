@@ -11,6 +11,7 @@ from paceline.core.checkpoint import safetensors
 from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.checkpoint.missing_workers import missing_workers_warning, read_missing_workers
+from paceline.core.checkpoint.part_positions import find_misplaced_ranks
 from paceline.core.memory.run_state import RunState
 from paceline.core.positions.data_position import has_same_sharding, make_epoch_id, saved_batch_counts
 from paceline.core.positions.stream_logs import has_epoch_begun
@@ -87,6 +88,7 @@ def rewind_variable_snapshots(directory: Path, checkpoint: LoadedCheckpoint | No
         int(rank): memoryview(tensor.data)
         for path in checkpoint.path.glob(f"{variable_files.CHECKPOINT_FILE_PREFIX}*.safetensors")
         if (rank := path.stem.removeprefix(variable_files.CHECKPOINT_FILE_PREFIX)).isdecimal()
+        if int(rank) not in find_misplaced_ranks(checkpoint.json_documents)
         for tensor in safetensors.parse_tensors(path.name, memoryview(path.read_bytes())).values()
     }
     variable_files.rewind_snapshots_to_checkpoint(directory, checkpoint.json_documents["state"], saved)

@@ -126,6 +126,7 @@ class TrainingTermination:
         contributors = step_result.contributors
         synchronizer = progress.primary_optimizer.dist_optimizer.step_synchronizer
         global_step = progress.primary_optimizer.to_global_step(step)
+        progress.own_step = global_step
         assert synchronizer is not None
         interval = 1
         step_number = progress.step_number

@@ -59,6 +59,7 @@ class WorkerProgress:
         self.current_batch_size = 1
         self.samples_without_loader = 0  # samples of the next step if the script has no wrapped loader; 0 if unknown
         self.num_worker_steps = 0  # number of steps of all optimizers of this worker
+        self.own_step = 0  # ``num_global_updates`` when this worker last stepped, waited for the others, joined or left
         self.steps_at_last_average = 0  # only with ``--pace local``: number of steps when parameters were last averaged
         self.num_finished_epochs = 0  # number of training epochs that the run has finished
         self.epoch = 0
@@ -100,6 +101,14 @@ class WorkerProgress:
         """Number of synchronous steps, or of asynchronously applied gradients, in the run so far."""
         return self.primary_optimizer.to_global_step(self.primary_optimizer.dist_optimizer.step)
 
+    def record_own_step(self) -> None:
+        """Records that this worker's state belongs to the run's current step."""
+        self.own_step = self.num_global_updates if self._dist_optimizers else 0
+
+    def is_within_iteration(self, next_optimizers: Iterable[int]) -> bool:
+        """True if one of these optimizers has yet to follow the primary optimizer's latest step."""
+        return any(map(self.primary_optimizer.has_yet_to_step_after_primary, next_optimizers))
+
     def add_loader(self, loader: int) -> None:
         self._epochs_at_wrap_by_loader[loader] = self.num_finished_epochs
 
@@ -110,6 +119,7 @@ class WorkerProgress:
     def refresh_step_count(self) -> None:
         """Updates the step count after steps that other workers have taken without this worker."""
         self.primary_optimizer.reload_primary_record()
+        self.record_own_step()
         if self._pace.averages_parameters:
             self.steps_at_last_average = max(
                 (max(dist_optimizer.memory.worker_clocks) for dist_optimizer in self._dist_optimizers), default=0

@@ -140,12 +140,6 @@ class LockstepRuntime:
         self._components.fast_forward.restore_if_pending()
         self._components.fast_forward.clear_restore_callback()
 
-    def checkpoint_if_all_stepped(self) -> None:
-        """Saves a due checkpoint, unless another optimizer has yet to step."""
-        indices = range(len(self._components.dist_optimizers))
-        if not any(map(self._components.progress.primary_optimizer.has_yet_to_step_after_primary, indices)):
-            self._components.checkpointer.save_if_due()
-
     def average_local_steps(self) -> None:
         components = self._components
         is_between_periods = not any(each.period.num_steps for each in components.dist_optimizers)

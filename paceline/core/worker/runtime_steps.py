@@ -140,8 +140,8 @@ class RuntimeSteps:
             return False
         if not self._epoch_tracker.loaders.num_wrapped:
             # Save a due checkpoint and let workers join or leave. With loaders, this runs before each batch instead.
-            is_within_iteration = self._progress.primary_optimizer.has_yet_to_step_after_primary(index)
-            self._epoch_tracker.on_step_boundary(should_save=not is_within_iteration)
+            self._components.checkpointer.save_if_due(next_optimizers=[index])
+            self._epoch_tracker.on_step_boundary(should_save=False)
         if not self._progress.is_synchronous and self._run_state.is_interrupted:
             termination.end_if_peers_ended(is_in_step=True)
         return True

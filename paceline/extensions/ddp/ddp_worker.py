@@ -26,6 +26,7 @@ from paceline.core.restart.epoch_hashes import params_fingerprint
 from paceline.core.restart.restore_report import RestoreReport
 from paceline.core.restart.script_files import ScriptFileTracker
 from paceline.core.variables.saved_variables import SnapshotTimeBudget
+from paceline.core.worker.local_runtime import LocalRuntime
 from paceline.core.worker.lockstep_runtime import LockstepRuntime
 from paceline.core.worker.runtime import WorkerRuntime
 from paceline.core.worker.worker import Worker
@@ -334,8 +335,8 @@ class DdpWorker(Worker):
                 self.runtime.log(float(loss), {})
             if self._is_on_device(index) and not self.runtime.finished:
                 # The device has the only copy of the weights, so a later checkpoint would include their next edits.
-                assert isinstance(self._lockstep, LockstepRuntime)
-                self._lockstep.checkpoint_if_all_stepped()
+                assert isinstance(self.runtime, LocalRuntime)
+                self.runtime.components.checkpointer.save_if_due(next_optimizers=range(len(self.dist_optimizers)))
             self.local_buffers.after_step()
             return result
         finally:

@@ -243,10 +243,7 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
         return self._get_optimizer(dist_optimizer).join_allreduce(placement, same_host_ranks)
 
     def save_before_local_step(self, dist_optimizer: int) -> None:
-        components = self._runtime.components
-        index = self._get_optimizer(dist_optimizer).index
-        if not components.progress.primary_optimizer.has_yet_to_step_after_primary(index):
-            components.checkpointer.save_if_due()
+        self._runtime.components.checkpointer.save_if_due(next_optimizers=[self._get_optimizer(dist_optimizer).index])
 
     def report_missed_average(self, dist_optimizer: int, fragment: int) -> None:
         self._get_optimizer(dist_optimizer).period.first_missed_fragment = fragment

@@ -17,6 +17,7 @@ from paceline.core.checkpoint.async_writer import AsyncCheckpointWriter
 from paceline.core.checkpoint.checkpoint_tensors import send_checkpoint_part
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.checkpoint.missing_workers import read_missing_workers
+from paceline.core.checkpoint.part_positions import PartPosition
 from paceline.core.checkpoint.part_sender import write_tensor_file
 from paceline.core.launcher.resume_progress import missing_state_warning
 from paceline.core.memory.channel import Channel
@@ -284,6 +285,31 @@ def test_lost_worker_is_missing_unless_run_trains_on(is_run_stopping: bool, tmp_
     send_without_worker_1(job, 5, num_counted=1)
     job.saver.close()
     assert read_missing_workers(job.store.load().path) == [1] * is_run_stopping
+
+
+@pytest.mark.parametrize(
+    ("position", "is_kept"),
+    [
+        (PartPosition(1, 5, None), True),
+        (PartPosition(1, 3, None), True),  # waits for the epoch's end
+        (PartPosition(1, 5, 5), True),  # has left after this step
+        (PartPosition(1, 4, 4), False),
+        (PartPosition(1, 6, None), False),
+        (PartPosition(2, 5, None), False),
+    ],
+)
+@pytest.mark.parametrize("num_counted", [1, 2])
+def test_part_of_another_position_is_missing(
+    position: PartPosition, is_kept: bool, num_counted: int, tmp_path: Path
+) -> None:
+    job = WriterHarness(tmp_path)
+    files = {stem: {"a": torch.ones(1)} for stem in ("worker-1", "variables-1", "period-1")}
+    job.send_part(1, 5, files, {"worker-1": {"saved_at": position}, "period-1": []})
+    job.send_part(0, 5, {}, {"state": {"workers": num_counted, "saved_at": (1, 5)}, "worker-0": {}}, 5)
+    job.saver.close()
+    assert len(list(job.store.load().path.glob("*-1.*"))) == (5 if is_kept else 0)
+    has_warned = any("lacks the state of worker 1" in text for _, text in job.notices)
+    assert has_warned == (not is_kept and num_counted == 2)
 
 
 def test_received_checkpoint_without_worker_keeps_whole_one(tmp_path: Path) -> None:
