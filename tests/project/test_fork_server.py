@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.processes import fork_server
+from tests.support.processes.runner import Runner
 
 PROGRAMS = {
     "surroundings": """
@@ -83,3 +84,30 @@ def test_forks_draw_different_random_numbers(tmp_path: Path) -> None:
     program = "import random, numpy, torch; print(random.random(), numpy.random.rand(), torch.rand(4).sum().item())"
     first, second = (outcome(program, tmp_path)[1].split() for _ in range(2))
     assert [a != b for a, b in zip(first, second, strict=True)] == [True] * 3
+
+
+STUCK_SCRIPT = """
+import signal
+import paceline
+
+
+def never_returns():
+    print("is stuck", flush=True)
+    signal.pause()
+    signal.pause()
+
+
+paceline.init()
+never_returns()
+"""
+
+
+@pytest.mark.slow
+def test_hanging_run_fails_with_stacks_of_launcher_and_worker(runner: Runner) -> None:
+    running = runner.start_run(STUCK_SCRIPT, "--workers", "1")
+    running.wait_for_output("is stuck")
+    running._timeout_s = 0
+    with pytest.raises(AssertionError, match="it hangs") as failure:
+        running.end()
+    assert "in never_returns" in str(failure.value)
+    assert "launcher.py" in str(failure.value)

@@ -14,12 +14,14 @@ has changed its resource limits, namespaces or signal dispositions. Tests marked
 from __future__ import annotations
 
 import atexit
+import faulthandler
 import gc
 import importlib
 import inspect
 import json
 import os
 import resource
+import signal
 import socket
 import subprocess
 import sys
@@ -34,6 +36,7 @@ from paceline.system.prctl import die_with_parent
 from paceline.system.system_calls import libc
 from tests.support.processes import forked_program
 
+STACKS_SIGNAL = signal.SIGRTMAX - 1  # makes a fork print the stacks of its threads
 _PRELOADED = (
     "torch._dynamo",  # every optimizer imports it
     "paceline.cli.main",
@@ -204,6 +207,7 @@ def _start_server() -> ForkServer:
 def main(descriptor: int, parent: int) -> NoReturn:
     die_with_parent(parent)
     _preload()
+    faulthandler.register(STACKS_SIGNAL, file=2)  # all forks inherit it, and print to their own stderr
     variables, connection = dict(os.environ), socket.socket(fileno=descriptor)
     while True:
         request, descriptors = _serve(connection)

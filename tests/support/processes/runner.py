@@ -14,17 +14,19 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from io import RawIOBase
 from pathlib import Path
 from typing import Any
 
 from paceline.system.system_calls import pidfd_open, wait_readable
+from tests.support.processes.fork_server import STACKS_SIGNAL
 from tests.support.timeouts import scaled_timeout
 
 TIMEOUT_S = 60.0
 _MARK = "STARTED_BY_A_TEST"
+_DUMP_S = 0.2  # how long a hanging process gets to print its stacks
 _CHUNK = 1 << 16
 
 
@@ -118,8 +120,11 @@ class RunningCommand:
 
     def wait_for_output(self, text: str) -> None:
         """Read until the command has written ``text``."""
-        while text not in self.out + self.err:
-            assert self._read(), f"it ended without {text!r}:\n{self.out}\n{self.err}"
+        try:
+            while text not in self.out + self.err:
+                assert self._read(), f"it ended without {text!r}:\n{self.out}\n{self.err}"
+        except TimeoutError as error:
+            raise self._hang_error(error) from None
 
     def signal(self, number: int) -> None:
         self._process.send_signal(number)
@@ -136,7 +141,7 @@ class RunningCommand:
             code = self._process.wait(self._remaining_s())
             await_death(open_pids(marked_pids(self._mark)), self._remaining_s())
         except (subprocess.TimeoutExpired, TimeoutError) as error:
-            raise AssertionError(f"it hangs: {error}\n{self.out}\n{self.err}") from None
+            raise self._hang_error(error) from None
         finally:
             self.close()
         return CommandResult(code, self.out, self.err, self._directory)
@@ -152,6 +157,25 @@ class RunningCommand:
         self._process.wait()
         for stream in self._texts:
             stream.close()
+
+    def _hang_error(self, error: Exception) -> AssertionError:
+        """Returns an error with the command's output, and the stacks of those of its processes that are forks."""
+        pids = [pid for pid in marked_pids(self._mark) if _catches_signal(pid, STACKS_SIGNAL)]
+        stacks = [f"--- process {pid}: {_command(pid)[:200]}\n{self._dump_stacks(pid)}" for pid in pids]
+        return AssertionError("\n".join([f"it hangs: {error}", self.out, self.err, *stacks]))
+
+    def _dump_stacks(self, pid: int) -> str:
+        """Makes a process print its stacks. Returns them if its stderr is a file, such as a worker's log."""
+        stderr = Path(f"/proc/{pid}/fd/2")
+        with suppress(OSError):
+            start = stderr.stat().st_size
+            os.kill(pid, STACKS_SIGNAL)
+            time.sleep(_DUMP_S)
+            if stderr.is_file():
+                return stderr.read_bytes()[start:].decode(errors="replace")
+            if self._open and wait_readable([stream.fileno() for stream in self._open], 0.0):
+                self._read()
+        return "(see the output above)"
 
     def _read(self) -> bool:
         """Take in what has come; False when both streams are at their end."""
@@ -264,6 +288,13 @@ def await_death(opened: dict[int, int], timeout_s: float = TIMEOUT_S) -> None:
     finally:
         for descriptor in opened.values():
             os.close(descriptor)
+
+
+def _catches_signal(pid: int, number: int) -> bool:
+    with suppress(OSError):
+        caught = Path(f"/proc/{pid}/status").read_text().partition("SigCgt:")[2].split()[0]
+        return bool(int(caught, 16) >> number - 1 & 1)
+    return False
 
 
 def _command(pid: int) -> str:
