@@ -259,7 +259,7 @@ class Coordinator:
         if self._has_failed:
             return []
         self._has_failed = True
-        return [ShowMessage("failed", _format_failure(role, rank, failure), role, rank), AbortRun(role, rank, failure)]
+        return [ShowMessage("failed", failure.what, role, rank), AbortRun(role, rank, failure)]
 
     def _on_worker_failure(self, rank: int, worker: _WorkerStatus, failure: messages.ProcessFailed) -> list[Effect]:
         """Stores the error that a worker reports before its process ends, or fails the run.
@@ -282,7 +282,7 @@ class Coordinator:
                 return self._fail_run("worker", rank, worker.failure or failure)
             self._seen_exception_texts.add(failure.exception)
             worker.failure = failure
-            return [ShowMessage("raised", _format_failure("worker", rank, failure), "worker", rank)]
+            return [ShowMessage("raised", failure.what, "worker", rank)]
         elif failure.error_class == "Poisoned":
             worker.num_nonfinite_restarts += 1
         # WorkersLost: a worker on another host has died, and may be replaced.
@@ -430,11 +430,6 @@ class Coordinator:
             else self._allocate_pending_collectives()
         )
         return [*effects, StopServers()] if self._have_all_workers_exited else effects
-
-
-def _format_failure(role: str, rank: int, failure: messages.ProcessFailed) -> str:
-    is_named = failure.what.startswith((f"{role} {rank} ", "party "))
-    return failure.what if is_named else f"{role} {rank}: {failure.what}"
 
 
 def _collective_kind_failure(

@@ -20,7 +20,11 @@ _NUM_SAMPLED_VALUES = 64
 
 
 class MasterWeightCopier:
-    """Pairs a 16-bit parameter with the master weight that rounds to it. Parameters without a match stay unchanged."""
+    """Copies master weights to the 16-bit model when paceline, rather than the script, has changed them.
+
+    The script does not say which master weight belongs to which parameter. So each parameter is matched with the master
+    weight that equals it after rounding. A parameter without a match is left unchanged.
+    """
 
     def __init__(
         self,
@@ -39,7 +43,8 @@ class MasterWeightCopier:
 
     @contextmanager
     def copy_changes_to_models(self, new_optimizers: Iterable[optim.Optimizer] = ()) -> Iterator[None]:
-        """Copies when the ``with`` block exits. Warns if the block changes a master weight that has no parameter."""
+        """Wraps code that may change master weights, and afterwards copies them to their parameters. Warns if that code
+        changes a master weight that matches no parameter. ``new_optimizers``: those that are not wrapped yet."""
         if self._is_in_block:  # the outer block copies
             yield
             return
