@@ -106,6 +106,7 @@ def test_steps_apply_right_batch_gradients_under_any_schedule(first: int) -> Non
         ("groups", 3822),
         ("groups", 6274),
         ("log", 54233),
+        ("overlap", 1946),
         *(("batches", seed) for seed in (47, 275, 642, 722, 1126, 3736)),
     ],
 )

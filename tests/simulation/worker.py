@@ -11,19 +11,23 @@ import os
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from functools import partial
+from functools import partial, reduce
+from itertools import compress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
 import msgspec
+import numpy as np
 
 from paceline.config import Job
 from paceline.core.checkpoint import checkpoint_schedule, part_sender, worker_checkpointer
 from paceline.core.data import lease_table
 from paceline.core.data.batch_sharder import shard_stream_with_sample_counts
+from paceline.core.data.consumed_batches import TrainedBatches
 from paceline.core.data.data_shard import DataShard
+from paceline.core.data.epoch_plan import EpochOrder
 from paceline.core.data.loader_iterator import LeaseSource, WorkerLoader
 from paceline.core.exchange import dist_optimizer as exchange_module
 from paceline.core.exchange import parameter_server, process_group_optimizer
@@ -347,14 +351,17 @@ class Loader(WorkerLoader):
         owned = dict(
             zip(named, self._plan.reducers[planned] if self._loader_id == TRAIN else range(len(named)), strict=True)
         )
-        before = [
-            trained.batches_per_worker
-            for trained in self._worker.runtime.data_shard.with_assignment(sharding).trained_batch_records(
-                self._loader_id, number
-            )
-        ]
+        shard = self._worker.runtime.data_shard.with_assignment(sharding)
+        records = shard.trained_batch_records(self._loader_id, number)
         # After a join, ``len(loader)`` stays exact only if the remaining batches are assigned round-robin.
-        return number, sharding, _data_shard(owned, sharding, before, reshards_round_robin=self._plan.asks_length)
+        if not (records and self._plan.asks_length):
+            left = reduce(_without_trained_batches, records, owned)
+            return number, sharding, [batch for batch in left if left[batch] % shard.num_workers == shard.rank]
+        order = EpochOrder([*_without_trained_batches(owned, records[0])])
+        for record in records[1:]:
+            order = order.without_trained_samples(record, len(named))
+        is_own = shard.ownership_mask(np.arange(len(order.items)), len(order.items), number, len(records))
+        return number, sharding, [*compress(order.items, is_own)]
 
     def _prefetched(self, named: list[Batch], leases: LeaseSource) -> Iterator[tuple[Batch, int]]:
         drawn: deque[int] = deque()
@@ -373,16 +380,12 @@ class Loader(WorkerLoader):
                 yield named[ordinal], 1
 
 
-def _data_shard(
-    owned: dict[Batch, int], sharding: ShardAssignment, before: Sequence[Sequence[int]], *, reshards_round_robin: bool
-) -> list[Batch]:
-    """As ``core/data/epoch_plan.py``: of what the deals before this one have left. ``owned``: whose batch is which."""
-    for done in before:
-        parts = [[batch for batch in owned if owned[batch] % len(done) == which] for which in range(len(done))]
-        trained = {batch for part, count in zip(parts, done, strict=True) for batch in part[:count]}
-        left = [batch for batch in owned if batch not in trained]
-        owned = {batch: position if reshards_round_robin else owned[batch] for position, batch in enumerate(left)}
-    return [batch for batch in owned if owned[batch] % sharding.num_shards == sharding.shard_index]
+def _without_trained_batches(owned: dict[Batch, int], record: TrainedBatches) -> dict[Batch, int]:
+    """Returns what a sharding has left. ``owned`` gives each batch any owner, so shards may be very uneven."""
+    done = record.batches_per_worker
+    shards = [[batch for batch in owned if owned[batch] % len(done) == index] for index in range(len(done))]
+    trained = {batch for shard, count in zip(shards, done, strict=True) for batch in shard[:count]}
+    return {batch: owner for batch, owner in owned.items() if batch not in trained}
 
 
 class Parameter:
