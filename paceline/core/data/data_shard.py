@@ -49,6 +49,10 @@ class DataShard:
     claims_shards: bool = False  # True if faster workers take more shards of a stream (``--assign lease``)
     # The (loader, epoch) pairs that paceline 0.1.0 began. That version shuffled all loaders with the same seed.
     legacy_shuffle_epochs: frozenset[tuple[int, int]] = frozenset()
+    # With ``--assign lease``: how many of the run's initial workers share an epoch's last samples.
+    num_last_leases: int = 1
+    # (loader, epoch, that number) for the epochs that began before the run was resumed.
+    resumed_last_leases: tuple[tuple[int, int, int], ...] = ()
 
     @staticmethod
     def for_worker(job: Job, rank: int, trained: tuple[tuple[TrainedBatches, ...], ...]) -> DataShard:
@@ -72,6 +76,13 @@ class DataShard:
             averages_all_workers=averages,
             claims_shards=job.assign == "lease",
             legacy_shuffle_epochs=legacy_epochs,
+            num_last_leases=job.workers if averages else 1,
+            resumed_last_leases=tuple(
+                (loader_id, record.epoch, record.num_workers_sharing_last_step)
+                for loader_id, records in enumerate(trained)
+                for record in records
+                if record.assign_mode == "lease" and record.has_same_sharding
+            ),
         )
         return replace(data_shard, batches_per_step=job.batches_per_step or 0)
 
@@ -91,6 +102,12 @@ class DataShard:
     def num_workers_sharing_last_step(self) -> int:
         """The number of workers that share an epoch's last samples, if these are too few for a full step."""
         return self.num_workers if self.averages_all_workers else 1
+
+    def count_last_leases(self, loader_id: int, epoch: int) -> int:
+        """Returns ``num_workers_sharing_last_step`` for an epoch with leases. A lease is only a batch's number, so the
+        batches must stay the same when workers join or leave, and when the run is resumed."""
+        resumed = (count for *key, count in self.resumed_last_leases if key == [loader_id, epoch])
+        return next(resumed, self.num_last_leases)
 
     @property
     def unsharded(self) -> DataShard:

@@ -281,7 +281,7 @@ class ShardedSampler:
                 )
                 batches.num_workers = data_shard.num_workers
             return (batches[batch_index] for batch_index in batch_indices[skip:])
-        all_batches = order.to_batches(data_shard.num_workers_sharing_last_step)
+        all_batches = order.to_batches(data_shard.count_last_leases(self._loader_id, epoch))
         return (all_batches[batch_index] for batch_index in iter(lambda: leases.acquire(len(all_batches)), None))
 
     def _batches_and_owned_positions(

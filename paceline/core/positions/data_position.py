@@ -100,6 +100,8 @@ def data_state_dict(
             "trained": record.is_training,
             "uncut": not data_shard.averages_all_workers,
         }
+        if loader in leases:
+            loader_state["last_leases"] = data_shard.count_last_leases(loader, epoch)
         if stream_log := read_log_text(context.directory, loader, epoch):
             reading = run_state.stream_readings[loader]
             loader_state["stream_log"] = stream_log
@@ -180,6 +182,8 @@ def has_same_sharding(state: Mapping[str, Any], loader_state: Mapping[str, Any],
 
 
 def _has_unsplit_last_batches(loader_state: Mapping[str, Any]) -> bool:
+    if "last_leases" in loader_state:
+        return bool(loader_state["last_leases"] == 1)
     return bool(loader_state.get("uncut", False)) or _is_legacy_checkpoint(loader_state)
 
 
@@ -215,7 +219,7 @@ def load_trained_batches(state: Mapping[str, Any], job: Job) -> tuple[tuple[Trai
     for loader_state in state["loaders"] if job.data != "own" and not job.batches_per_step else ():
         epoch = loader_state["passes"]
         lease_table = loader_state["ledger"]
-        workers = len(loader_state["done"])
+        workers = loader_state.get("last_leases", len(loader_state["done"]))
         trained = msgspec.convert(loader_state.get("before", ()), tuple[TrainedBatches, ...])
         last = TrainedBatches(
             epoch,

@@ -71,6 +71,12 @@ class JobPlan:
         return any(fault.workers != self.workers for fault in self.faults)
 
     @property
+    def has_fixed_length(self) -> bool:
+        """True if ``len(loader)`` for the initial workers stays ``steps``. A resume has initial workers of its own."""
+        stops = [fault for fault in self.faults if fault.kind in STOPS]
+        return bool(self.batches_per_step) or all(fault.workers == self.workers for fault in stops)
+
+    @property
     def undisturbed(self) -> JobPlan | None:
         """The job whose bits this one must have, if the manual promises any (same-result.md, faults.md)."""
         plain = replace(self, faults=(), batch_times_s=(0.0,))

@@ -96,15 +96,14 @@ def _check_samples(plan: JobPlan, counts: list[list[int]]) -> Iterator[str]:
 
 
 def _check_schedules(plan: JobPlan, results: dict[int, dict[str, Any]]) -> Iterator[str]:
-    """The rate follows from the epoch and the scheduler's count. That count follows from ``len(loader)``, unless the
-    number of steps has changed with the workers."""
+    """The rate follows from the epoch and the scheduler's count. That count follows from ``len(loader)``."""
     if any(num_samples := results[0]["at_wrong_rate"]):
         yield f"trained at a wrong rate: {num_samples} samples by epoch"
     if wrong := {rank: result["rate"] for rank, result in results.items() if not result["is_rate_right"]}:
         yield f"wrong last rate: {wrong}"
     if (found := {result["epoch_steps"] for result in results.values()}) - {None, EPOCHS}:
         yield f"wrong count of the epoch's scheduler: {found}, not {EPOCHS}"
-    if plan.batches_per_step or not plan.is_scaled:
+    if plan.has_fixed_length:
         if (found := {result["batch_steps"] for result in results.values()}) - {None, EPOCHS * plan.steps}:
             yield f"wrong count of the batch's scheduler: {found}, not {EPOCHS * plan.steps}"
         if any(num_samples := results[0]["at_wrong_count"]):

@@ -19,7 +19,7 @@ from torch.utils.data import DataLoader
 import paceline
 
 JOB = json.loads(Path("job.json").read_text())
-SCHEDULE = JOB["schedule"]
+SCHEDULE, STEPS = JOB["schedule"], JOB["steps"]
 NUM_SLOTS = 30
 WRONG_RATE, WRONG_COUNT = NUM_SLOTS, NUM_SLOTS + 1
 RATE, BATCH_FACTOR, EPOCH_FACTOR = 0.01, 0.97, 0.8
@@ -62,7 +62,6 @@ optimizer = torch.optim.Adam(groups, lr=RATE)
 loader = DataLoader(range(JOB["samples"]), JOB["batch_size"], shuffle=True, drop_last=JOB["shards"] == "drop_last")
 validation = DataLoader(range(JOB["samples"]), 8)
 model, optimizer, loader, validation = run.wrap(model, optimizer, loader, validation)
-STEPS = len(loader)
 batch_scheduler = epoch_scheduler = None
 if SCHEDULE == "batch":
     batch_scheduler = LambdaLR(optimizer, lambda step: BATCH_FACTOR**step)
