@@ -157,7 +157,8 @@ docs: $(READY) ## make the manual a site with a search: site/
 	@$(BIN)/zensical build --strict
 	@echo "to read it: python3 -m http.server --bind 127.0.0.1 --directory site"
 
-soak: $(READY) ## kill KILLS processes of real jobs at every pace (200), and count every sample
+soak: $(READY) ## run JOBS small jobs with two faults each (200), then kill KILLS processes at every pace (200)
+	@$(BIN)/python -m tests.soak.two_faults $(or $(JOBS),200)
 	@$(BIN)/python -m tests.soak.workers $(or $(KILLS),200) $(ARGS)
 
 machines: $(READY) ## lose and cut off firewalled virtual machines for MINUTES (60), and count every sample (root, sshd, nft)

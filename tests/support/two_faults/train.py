@@ -20,6 +20,7 @@ import paceline
 
 JOB = json.loads(Path("job.json").read_text())
 SCHEDULE, STEPS = JOB["schedule"], JOB["steps"]
+HAS_LOCAL_STEPS = JOB["pace"].startswith(("local", "overlap", "async:"))
 NUM_SLOTS = 30
 WRONG_RATE, WRONG_COUNT = NUM_SLOTS, NUM_SLOTS + 1
 RATE, BATCH_FACTOR, EPOCH_FACTOR = 0.01, 0.97, 0.8
@@ -47,7 +48,8 @@ def is_rate_right(epoch):
 
 def choose_slots(epoch):
     slots = [int.from_bytes(os.urandom(4)) % NUM_SLOTS] + [WRONG_RATE] * (not is_rate_right(epoch))
-    if batch_scheduler is not None and not epoch * STEPS <= batch_scheduler.last_epoch < (epoch + 1) * STEPS:
+    # With local steps, a worker can only estimate the others' progress, and may reach the epoch's last count early.
+    if batch_scheduler is not None and not 0 <= batch_scheduler.last_epoch - epoch * STEPS < STEPS + HAS_LOCAL_STEPS:
         slots.append(WRONG_COUNT)
     return slots
 
