@@ -23,8 +23,8 @@ class PartPosition(msgspec.Struct, frozen=True):
     first_step: int
     last_step: int | None
 
-    def includes(self, epochs: int, step: int) -> bool:
-        return self.epochs <= epochs and self.first_step <= step and (self.last_step is None or step <= self.last_step)
+    def includes(self, step: int) -> bool:
+        return self.first_step <= step and (self.last_step is None or step <= self.last_step)
 
 
 class _WorkerDocument(msgspec.Struct, frozen=True):
@@ -43,7 +43,7 @@ def find_misplaced_ranks(documents: Mapping[str, Any]) -> list[int]:
         int(name.removeprefix("worker-"))
         for name, document in documents.items()
         if position and name.startswith("worker-")
-        if (part := _read_position(document, _WorkerDocument)) and not part.includes(*position)
+        if (part := _read_position(document, _WorkerDocument)) and not part.includes(position[1])
     ]
 
 

@@ -295,7 +295,6 @@ def test_lost_worker_is_missing_unless_run_trains_on(is_run_stopping: bool, tmp_
         (PartPosition(1, 5, 5), True),  # has left after this step
         (PartPosition(1, 4, 4), False),
         (PartPosition(1, 6, None), False),
-        (PartPosition(2, 5, None), False),
     ],
 )
 @pytest.mark.parametrize("num_counted", [1, 2])
