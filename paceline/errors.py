@@ -15,9 +15,11 @@ PacelineError                1   any other error
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+STRICT_ENV_VAR = "_PACELINE_STRICT"
 WARNING_PREFIX = "warning: "  # marks a text as a warning
 
 
@@ -66,6 +68,12 @@ class PacelineError(Exception):
 
 def format_warning(what: str, *, why: str = "", fix: str = "") -> str:
     return _format_message(WARNING_PREFIX + what, why, fix, len(WARNING_PREFIX))
+
+
+def raise_in_tests(text: str) -> None:
+    """Raises AssertionError in paceline's own tests, and in the processes that they start. Does nothing for users."""
+    if os.environ.get(STRICT_ENV_VAR):
+        raise AssertionError(text)
 
 
 def format_names(names: Iterable[str], *, max_names: int = 12) -> str:

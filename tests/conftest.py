@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
+from paceline.errors import STRICT_ENV_VAR
 from tests.support import rotation
 from tests.support.paths import ROOT
 from tests.support.processes import fork_server
@@ -35,6 +36,9 @@ resource.setrlimit(resource.RLIMIT_NOFILE, (_most, _most))
 FOREIGN = ("PACELINE_", "SLURM_", "RANK", "WORLD_SIZE", "LOCAL_", "MASTER_", "RAY_ADDRESS")
 for name in [name for name in os.environ if name.startswith(FOREIGN)]:
     del os.environ[name]
+
+# An event that a table of transitions does not list raises, here and in all processes that inherit the environment.
+os.environ[STRICT_ENV_VAR] = "1"
 
 # Processes that tests start import this checkout, wherever their working directory is.
 os.environ["PYTHONPATH"] = os.pathsep.join(
@@ -85,6 +89,12 @@ def _restore_sigint() -> Iterator[None]:
     handler = signal.getsignal(signal.SIGINT)
     yield
     signal.signal(signal.SIGINT, handler)
+
+
+@pytest.fixture
+def any_event_order(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Ignores events that a table of transitions does not list, as paceline does for users."""
+    monkeypatch.delenv(STRICT_ENV_VAR)
 
 
 @pytest.fixture

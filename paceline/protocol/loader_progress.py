@@ -15,6 +15,7 @@ from enum import Enum, auto
 from typing import Literal
 
 from paceline.protocol.sharding import ShardAssignment
+from paceline.protocol.transitions import next_state, unchanged
 
 _UNSYNCED_EPOCH_BASE = 1 << 31  # first number of unsynced epochs
 
@@ -29,13 +30,26 @@ class LoopPhase(Enum):
 
 LoopEvent = Literal["open", "restore", "close", "defer barrier", "enter barrier"]
 
-# Other events keep the phase. For example, a script with two iterators over one loader closes the loop twice.
-_PHASE_TRANSITIONS: dict[LoopPhase, dict[LoopEvent, LoopPhase]] = {
-    LoopPhase.UNREAD: {"open": LoopPhase.OPEN, "restore": LoopPhase.CLOSED},
-    LoopPhase.OPEN: {"close": LoopPhase.CLOSED, "defer barrier": LoopPhase.REOPENED},
-    LoopPhase.CLOSED: {"open": LoopPhase.OPEN, "defer barrier": LoopPhase.BARRIER_DUE},
-    LoopPhase.BARRIER_DUE: {"open": LoopPhase.REOPENED, "enter barrier": LoopPhase.CLOSED},
-    LoopPhase.REOPENED: {"close": LoopPhase.BARRIER_DUE, "enter barrier": LoopPhase.OPEN},
+# A script with two iterators over one loader opens, closes and leaves its loop twice. A replay closes it unopened.
+_PHASE_TRANSITIONS: dict[LoopEvent, dict[Enum, LoopPhase]] = {
+    "open": {
+        LoopPhase.UNREAD: LoopPhase.OPEN,
+        LoopPhase.CLOSED: LoopPhase.OPEN,
+        LoopPhase.BARRIER_DUE: LoopPhase.REOPENED,
+        **unchanged(LoopPhase.OPEN, LoopPhase.REOPENED),
+    },
+    "restore": {LoopPhase.UNREAD: LoopPhase.CLOSED, **unchanged(LoopPhase.OPEN, LoopPhase.CLOSED)},
+    "close": {
+        LoopPhase.OPEN: LoopPhase.CLOSED,
+        LoopPhase.REOPENED: LoopPhase.BARRIER_DUE,
+        **unchanged(LoopPhase.UNREAD, LoopPhase.CLOSED, LoopPhase.BARRIER_DUE),
+    },
+    "defer barrier": {
+        LoopPhase.OPEN: LoopPhase.REOPENED,
+        LoopPhase.CLOSED: LoopPhase.BARRIER_DUE,
+        **unchanged(LoopPhase.BARRIER_DUE, LoopPhase.REOPENED),
+    },
+    "enter barrier": {LoopPhase.BARRIER_DUE: LoopPhase.CLOSED, LoopPhase.REOPENED: LoopPhase.OPEN},
 }
 
 
@@ -155,7 +169,7 @@ class LoaderTable(defaultdict[int, LoaderProgress]):
 
     def advance(self, loader: int, event: LoopEvent) -> None:
         record = self[loader]
-        record.phase = _PHASE_TRANSITIONS[record.phase].get(event, record.phase)
+        record.phase = next_state(record.phase, event, _PHASE_TRANSITIONS[event])
         # Update in place: the garbage collector may close another loader's loop at any time.
         (self.active.add if record.phase in (LoopPhase.OPEN, LoopPhase.REOPENED) else self.active.discard)(loader)
 

@@ -1,13 +1,16 @@
 """The states of a restarted script, and the events that change them. ``script_restart.py`` reports the events.
 
 There are three independent state machines, since a script may save a snapshot before its first real batch, or step
-before it reaches the loop of its snapshot. An event changes only the states that the table lists for it.
+before it reaches the loop of its snapshot. The table lists the states that allow each event
+(``protocol/transitions.py``).
 """
 
 from __future__ import annotations
 
 from enum import Enum, auto
 from typing import Any
+
+from paceline.protocol.transitions import next_state, unchanged
 
 
 class SnapshotState(Enum):
@@ -48,21 +51,33 @@ class RestartEvent(Enum):
 _TRANSITIONS: dict[RestartEvent, dict[Enum, Any]] = {
     RestartEvent.SNAPSHOT_LOOP_REACHED: {SnapshotState.PENDING: SnapshotState.RESTORED},
     RestartEvent.SNAPSHOT_LOOP_MISSED: {SnapshotState.PENDING: SnapshotState.UNSAVED},
-    RestartEvent.SNAPSHOT_OUTDATED: {CatchUpState.BEHIND: CatchUpState.OUTDATED},
-    RestartEvent.TRAINING_BEGUN_FROM_SCRATCH: {SnapshotState.MISSING: SnapshotState.UNSAVED},
+    RestartEvent.SNAPSHOT_OUTDATED: {
+        CatchUpState.BEHIND: CatchUpState.OUTDATED,
+        # each loop repeats this event until the next snapshot
+        **unchanged(CatchUpState.OUTDATED, CatchUpState.FIRST_STEP, CatchUpState.TRAINING),
+    },
+    RestartEvent.TRAINING_BEGUN_FROM_SCRATCH: {
+        **unchanged(*SnapshotState),  # without a loader, each snapshot reports this event
+        SnapshotState.MISSING: SnapshotState.UNSAVED,
+    },
     RestartEvent.REPLAY_BEGUN: {ReplayState.OFF: ReplayState.MUTED},
     RestartEvent.LAST_STEP_REPLAYED: {ReplayState.MUTED: ReplayState.UNMUTED},
     RestartEvent.REPLAY_ENDED: {ReplayState.MUTED: ReplayState.OFF, ReplayState.UNMUTED: ReplayState.OFF},
     RestartEvent.FIRST_REAL_BATCH_READ: {
         SnapshotState.MISSING: SnapshotState.UNSAVED,
+        **unchanged(SnapshotState.RESTORED, SnapshotState.UNSAVED, SnapshotState.NORMAL),
         CatchUpState.BEHIND: CatchUpState.TRAINING,
         CatchUpState.OUTDATED: CatchUpState.FIRST_STEP,
     },
-    RestartEvent.STEPPED_WITHOUT_LOADER: {CatchUpState.BEHIND: CatchUpState.TRAINING},
+    RestartEvent.STEPPED_WITHOUT_LOADER: {
+        CatchUpState.BEHIND: CatchUpState.TRAINING,
+        **unchanged(CatchUpState.TRAINING),
+    },
     RestartEvent.FIRST_STEP_ENDED: {CatchUpState.FIRST_STEP: CatchUpState.TRAINING},
     RestartEvent.SNAPSHOT_SAVED: {
         SnapshotState.RESTORED: SnapshotState.NORMAL,
         SnapshotState.UNSAVED: SnapshotState.NORMAL,
+        **unchanged(SnapshotState.NORMAL),
     },
 }
 
@@ -76,6 +91,6 @@ class RestartStates:
 
     def advance(self, event: RestartEvent) -> None:
         transitions = _TRANSITIONS[event]
-        self.snapshot = transitions.get(self.snapshot, self.snapshot)
-        self.catch_up = transitions.get(self.catch_up, self.catch_up)
-        self.replay = transitions.get(self.replay, self.replay)
+        self.snapshot = next_state(self.snapshot, event, transitions)
+        self.catch_up = next_state(self.catch_up, event, transitions)
+        self.replay = next_state(self.replay, event, transitions)

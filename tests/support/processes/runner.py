@@ -144,6 +144,7 @@ class RunningCommand:
             raise self._hang_error(error) from None
         finally:
             self.close()
+        assert "unlisted transition" not in self.err, self.err  # a replacement may have hidden the worker's error
         return CommandResult(code, self.out, self.err, self._directory)
 
     def close(self) -> None:

@@ -27,6 +27,7 @@ def open_loops(*lengths: int) -> LoaderTable:
     return loaders
 
 
+@pytest.mark.usefixtures("any_event_order")
 def test_phase_keeps_open_loop_and_due_barrier_in_any_order_of_events() -> None:
     for events in product(get_args(LoopEvent), repeat=4):
         loaders = open_loops(3)
@@ -37,6 +38,11 @@ def test_phase_keeps_open_loop_and_due_barrier_in_any_order_of_events() -> None:
             is_due = {"defer barrier": True, "enter barrier": False}.get(event, is_due)
             assert bool(loaders.active) == is_open, events
             assert bool(loaders.in_phases(LoopPhase.BARRIER_DUE, LoopPhase.REOPENED)) == is_due, events
+
+
+def test_unlisted_event_raises_in_tests() -> None:
+    with pytest.raises(AssertionError, match=r"unlisted transition: enter barrier in LoopPhase\.OPEN"):
+        open_loops(3).advance(0, "enter barrier")
 
 
 def test_replayed_epoch_leaves_loader_unread_and_unwrapped() -> None:
