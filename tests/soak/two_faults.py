@@ -77,7 +77,7 @@ def run_undisturbed(plan: JobPlan) -> Outcome:
 def describe(plan: JobPlan) -> str:
     words = [f"workers={plan.workers}", plan.pace, "batches-per-step" if plan.batches_per_step else plan.assign]
     words += [plan.shards, f"schedule={plan.schedule}", "wrapped" if plan.is_wrapped else "unwrapped"]
-    words += ["evaluates"] * plan.evaluates + ["scaled"] * plan.is_scaled
+    words += ["reads_length"] * plan.reads_length + ["evaluates"] * plan.evaluates + ["scaled"] * plan.is_scaled
     return " ".join([*words, *(f"{fault.kind} @{fault.place}" for fault in plan.faults)])
 
 

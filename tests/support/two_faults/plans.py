@@ -50,6 +50,7 @@ class JobPlan:
     shards: str = "even"
     schedule: str = "batch"
     is_wrapped: bool = True  # the schedulers
+    reads_length: bool = True  # ``len(loader)``, before training
     evaluates: bool = False
     checkpoint_every: int = 5
     batch_times_s: tuple[float, ...] = (0.0,)  # by rank
@@ -72,16 +73,20 @@ class JobPlan:
 
     @property
     def has_fixed_length(self) -> bool:
-        """True if ``len(loader)`` for the initial workers stays ``steps``. A resume has initial workers of its own."""
-        stops = [fault for fault in self.faults if fault.kind in STOPS]
-        return bool(self.batches_per_step) or all(fault.workers == self.workers for fault in stops)
+        """True if each epoch must advance a schedule by ``steps``. If the script has not read ``len(loader)``, the
+        schedule follows the steps of the current workers. A resume has initial workers of its own."""
+        if self.batches_per_step:
+            return True
+        if not self.reads_length:
+            return not self.is_scaled and all(fault.kind in STOPS for fault in self.faults)
+        return all(fault.workers == self.workers for fault in self.faults if fault.kind in STOPS)
 
     @property
     def undisturbed(self) -> JobPlan | None:
         """The job whose bits this one must have, if the manual promises any (same-result.md, faults.md)."""
         plain = replace(self, faults=(), batch_times_s=(0.0,))
         if self.batches_per_step:
-            return replace(plain, workers=1, is_wrapped=False, evaluates=False, checkpoint_every=1)
+            return replace(plain, workers=1, is_wrapped=False, reads_length=True, evaluates=False, checkpoint_every=1)
         is_repeatable = parse_pace(self.pace).is_synchronous and self.assign == "round_robin" and not self.is_scaled
         return plain if is_repeatable and all(fault.kind in STOPS for fault in self.faults) else None
 
@@ -112,6 +117,7 @@ def draw_plan(seed: int) -> JobPlan:
         evaluates=rng.random() < 0.4,
         checkpoint_every=rng.choice((steps, steps, steps, 3)),
         batch_times_s=rng.choice(((0.0,), (0.003,), (0.002, 0.008), (0.008, 0.002))),
+        reads_length=rng.random() < 0.75,
         faults=(first, second),
     )
 

@@ -64,6 +64,8 @@ optimizer = torch.optim.Adam(groups, lr=RATE)
 loader = DataLoader(range(JOB["samples"]), JOB["batch_size"], shuffle=True, drop_last=JOB["shards"] == "drop_last")
 validation = DataLoader(range(JOB["samples"]), 8)
 model, optimizer, loader, validation = run.wrap(model, optimizer, loader, validation)
+if JOB["reads_length"]:  # as a script does that sizes its schedule
+    len(loader)
 batch_scheduler = epoch_scheduler = None
 if SCHEDULE == "batch":
     batch_scheduler = LambdaLR(optimizer, lambda step: BATCH_FACTOR**step)
