@@ -7,7 +7,7 @@ The class itself is patched, since libraries recognize it with ``isinstance``. B
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any, Protocol
 
@@ -16,9 +16,7 @@ import torch
 from torch import Tensor, nn
 from torch.distributed.utils import _to_kwargs
 
-from paceline.config import Job
 from paceline.core.data.sample_count import iter_leaves
-from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.patches import patch_list
 from paceline.core.variables.checksums import sampled_checksum
 from paceline.extensions.ddp.refusals import refuse, refusing_function
@@ -28,8 +26,8 @@ BUFFER_SYNC_ATTRIBUTE = "_buffer_sync_state"
 # Buffers are compared between ranks in the first few forward passes, then once every _COMPARISON_INTERVAL passes.
 _NUM_FIRST_COMPARISONS = 4
 _COMPARISON_INTERVAL = 64
-_BROADCAST_CALL = "the broadcast of DistributedDataParallel's buffers"
-_COMPARISON_CALL = "the comparison of DistributedDataParallel's buffers"
+BROADCAST_CALL = "the broadcast of DistributedDataParallel's buffers"
+COMPARISON_CALL = "the comparison of DistributedDataParallel's buffers"
 _UNSUPPORTED_ARGUMENTS = ("delay_all_reduce_named_params", "mixed_precision", "device_mesh")
 
 
@@ -37,7 +35,7 @@ class ModelTrainer(Protocol):
     rank: int
     log: ReplayLog
     is_exact: bool  # False at ``local:H``, where ranks have their own weights and a replay cannot be exact
-    local_buffers: LocalStepBuffers
+    syncs_buffers_by_model: dict[nn.Module, bool]
 
     def register_model(self, model: nn.Module, *, sync_buffers: bool) -> None: ...
 
@@ -66,7 +64,7 @@ class BufferBroadcaster:
             self._compare_between_ranks(log)
         if buffers := self.differing_buffers():
             data = msgspec.msgpack.encode([tensor_to_bytes(buffer) for buffer in buffers] if rank == 0 else [])
-            result = log.collective(_BROADCAST_CALL, data, lambda parts: parts[0])
+            result = log.collective(BROADCAST_CALL, data, lambda parts: parts[0])
             for buffer, part in zip(buffers, msgspec.msgpack.decode(result, type=list[bytes]), strict=False):
                 if len(part) == buffer.nbytes:  # the sizes may differ if the buffer is a cache that grows on each rank
                     buffer.data.copy_(tensor_from_bytes(part, buffer))
@@ -77,37 +75,8 @@ class BufferBroadcaster:
 
         pairs = list(zip(self._slots, self.state.differs, strict=True))
         checksums = [0 if differs else sampled_checksum(buffers.get(name)) for (buffers, name), differs in pairs]
-        found = log.collective(_COMPARISON_CALL, msgspec.msgpack.encode(checksums), find_differences)
+        found = log.collective(COMPARISON_CALL, msgspec.msgpack.encode(checksums), find_differences)
         self.state.differs = [differs or bool(is_new) for (_, differs), is_new in zip(pairs, found, strict=True)]
-
-
-class LocalStepBuffers:
-    """With local steps, broadcasts rank 0's buffers whenever an average has given all ranks the same weights. A
-    broadcast before each forward pass would make the ranks wait for each other in every step."""
-
-    def __init__(self, job: Job, rank: int, log: ReplayLog, dist_optimizers: Sequence[DistOptimizerBase]) -> None:
-        self._is_enabled = job.workers > 1 and not job.pace.averages_gradients
-        self._rank = rank
-        self._log = log
-        self._dist_optimizers = dist_optimizers
-        self._has_stepped = False  # since the last broadcast
-        self.models = list[nn.Module]()  # those with ``broadcast_buffers``
-
-    def after_step(self) -> None:
-        self._has_stepped = self._is_enabled
-        self.broadcast_if_weights_agree()
-
-    def broadcast_if_weights_agree(self) -> None:
-        """A collective. A replay has no periods, so it broadcasts where the history says."""
-        log = self._log
-        if self._has_stepped and (
-            log.is_recorded_next((_COMPARISON_CALL, _BROADCAST_CALL))
-            if log.has_steps_to_replay or log.has_next_collective
-            else not any(each.period.has_unsent_changes for each in self._dist_optimizers)
-        ):
-            self._has_stepped = False
-            for model in self.models:
-                BufferBroadcaster(model).broadcast(self._rank, log)  # a new one compares all buffers
 
 
 def patch_distributed_data_parallel(trainer: ModelTrainer) -> None:
@@ -137,8 +106,7 @@ def patch_distributed_data_parallel(trainer: ModelTrainer) -> None:
         self.reducer = SimpleNamespace(_rebuild_buckets=_do_nothing, prepare_for_backward=_do_nothing)  # for Lightning
         _add_buffer_broadcaster(self)
         trainer.register_model(module, sync_buffers=sync_buffers)
-        if self.forward_sync_buffers and module not in trainer.local_buffers.models:
-            trainer.local_buffers.models.append(module)
+        trainer.syncs_buffers_by_model[module] = self.forward_sync_buffers
 
     def before_forward(self: Any, inputs: Any) -> None:
         is_training = torch.is_grad_enabled()

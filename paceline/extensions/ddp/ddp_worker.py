@@ -32,7 +32,7 @@ from paceline.core.worker.runtime import WorkerRuntime
 from paceline.core.worker.worker import Worker
 from paceline.errors import ConfigError, format_warning
 from paceline.events import ON_DEVICE
-from paceline.extensions.ddp.data_parallel import LocalStepBuffers
+from paceline.extensions.ddp.data_parallel import BROADCAST_CALL, COMPARISON_CALL, BufferBroadcaster
 from paceline.extensions.ddp.evaluations import EvaluationRecorder
 from paceline.extensions.ddp.gradient_averages import AVERAGE_CALL, GradientAverages
 from paceline.extensions.ddp.gradient_reads import BackwardAverager
@@ -71,7 +71,8 @@ class DdpWorker(Worker):
         self.is_exact = self.job.pace.averages_gradients
         self.has_true_outputs = self.is_exact  # True as long as every model output has been recorded for a replay
         self.shared_param_ids = set[int]()  # IDs of the parameters that DistributedDataParallel would average
-        self.local_buffers = LocalStepBuffers(self.job, self.rank, self.log, self.dist_optimizers)
+        self.syncs_buffers_by_model = dict[nn.Module, bool]()
+        self._last_buffer_broadcast_step = 0  # only with local steps
         self._loaders = LoaderTracker(lambda: self.log.num_steps, self.average_local_steps)
         self._gradient_averager = None
         if self.job.workers > 1 and self.is_exact:
@@ -322,7 +323,7 @@ class DdpWorker(Worker):
         try:
             if self.log.is_replaying:
                 self._replay_step(index, step_kind)
-                self.local_buffers.after_step()
+                self._broadcast_buffers_if_weights_agree()
                 return False
             self._record_step(index, step_kind)
             self._lockstep.report_batches(samples, self._loaders.epoch)
@@ -337,7 +338,7 @@ class DdpWorker(Worker):
                 # The device has the only copy of the weights, so a later checkpoint would include their next edits.
                 assert isinstance(self.runtime, LocalRuntime)
                 self.runtime.components.checkpointer.save_if_due(next_optimizers=range(len(self.dist_optimizers)))
-            self.local_buffers.after_step()
+            self._broadcast_buffers_if_weights_agree()
             return result
         finally:
             self._unsaved_step_kind = None
@@ -428,8 +429,21 @@ class DdpWorker(Worker):
             self.log.flush()
             with self.master_weights.copy_changes_to_models():
                 self._lockstep.average_local_steps()
-        self.local_buffers.broadcast_if_weights_agree()
+        self._broadcast_buffers_if_weights_agree()
         self._lockstep.pull_exact_parameters()
+
+    def _broadcast_buffers_if_weights_agree(self) -> None:
+        """With local steps, replaces the broadcast before each forward pass, which would make the ranks wait in every
+        step. A collective. A replay has no periods, so it broadcasts where the history says."""
+        is_due = self.job.workers > 1 and not self.is_exact and self.log.num_steps > self._last_buffer_broadcast_step
+        if is_due and (
+            self.log.is_recorded_next((COMPARISON_CALL, BROADCAST_CALL))
+            if self.log.has_steps_to_replay or self.log.next_collective_name
+            else not any(each.period.has_unsent_changes for each in self.dist_optimizers)
+        ):
+            self._last_buffer_broadcast_step = self.log.num_steps
+            for model in filter(self.syncs_buffers_by_model.get, self.models):
+                BufferBroadcaster(model).broadcast(self.rank, self.log)  # a new one compares all buffers
 
     # --- replay ---
 

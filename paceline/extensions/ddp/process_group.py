@@ -315,7 +315,7 @@ def install_process_group(make_group: Callable[[], RecordedProcessGroup], log: R
     def broadcast_object_list(object_list: list[Any], src: int | None = None, *args: Any, **kwargs: Any) -> None:
         # In a replay, the sender also gets the recorded objects instead of its new ones, because the other ranks still
         # hold the original values (a directory name, for example).
-        if log.has_next_collective and group.size() > 1:
+        if log.next_collective_name and group.size() > 1:
             src = (group.rank() + 1) % group.size()
             kwargs["group_src"] = None
         original_broadcast(object_list, src, *args, **{key: kwargs[key] for key in kwargs if kwargs[key] is not None})

@@ -115,11 +115,6 @@ class ReplayLog:
     # --- calls ---
 
     @property
-    def has_next_collective(self) -> bool:
-        """True if the script's next collective is in the history: this rank made the call before its restart."""
-        return (True, self._num_calls[True]) in self._recorded_calls
-
-    @property
     def next_collective_name(self) -> str:
         """The name of the next recorded collective; "" if the history has none."""
         return getattr(self._recorded_calls.get((True, self._num_calls[True])), "name", "")
