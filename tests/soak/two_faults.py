@@ -37,35 +37,37 @@ def main() -> int:
     matching = (seed for seed in range(given.first, given.first + 100_000) if _has_words(seed, given.only))
     seeds = given.seeds or list(itertools.islice(matching, given.jobs))
     os.environ.update(OMP_NUM_THREADS="1", PYTHONPATH=str(ROOT))
-    kinds, num_wrong, started_s = Counter[str](), 0, time.monotonic()
+    kinds, num_wrong, num_warned, started_s = Counter[str](), 0, 0, time.monotonic()
     with ProcessPoolExecutor(given.parallel, multiprocessing.get_context("fork"), fork_server.install) as pool:
-        for problems in pool.map(check_job, seeds):
+        for problems, may_differ in pool.map(check_job, seeds):
             kinds.update(problem.partition(":")[0] for problem in problems)
             num_wrong += bool(problems)
+            num_warned += may_differ
     for kind, count in kinds.most_common():
         print(f"{count:5} {kind}")
-    print(f"{len(seeds)} jobs with two faults each, {num_wrong} wrong, {time.monotonic() - started_s:.0f} s")
+    counts = f"{len(seeds)} jobs with two faults each, {num_wrong} wrong, {num_warned} warned that they may be"
+    print(f"{counts}, {time.monotonic() - started_s:.0f} s")
     return 1 if num_wrong else 0
 
 
-def check_job(seed: int) -> list[str]:
-    """Runs one job, and prints and returns its problems."""
+def check_job(seed: int) -> tuple[list[str], bool]:
+    """Runs one job, and prints its problems. Returns them, and whether the run has warned of another result."""
     plan = draw_plan(seed)
     directory = Path(tempfile.mkdtemp(prefix=f"paceline-soak-{seed}-"))
-    warnings = []
+    outcome = Outcome({}, [], [])
     try:
         outcome = run_plan(plan, directory)
-        warnings = outcome.warnings
         problems = list_problems(plan, outcome, plan.undisturbed and run_undisturbed(plan.undisturbed))
     except AssertionError as error:
         (directory / "failure.txt").write_text(str(error))
         problems = [f"failed: {str(error)[:200].splitlines()[0]} (see failure.txt)"]
     if problems:
-        lines = [f"seed {seed}: {describe(plan)}", *problems, *(f"warned: {text[:150]!r}" for text in warnings)]
+        lines = [f"seed {seed}: {describe(plan)}", *problems]
+        lines += [f"warned: {text[:150]!r}" for text in outcome.warnings]
         print("\n    ".join([*lines, f"kept in {directory}"]), flush=True)
     else:
         shutil.rmtree(directory)
-    return problems
+    return problems, outcome.may_differ
 
 
 @functools.cache

@@ -78,7 +78,7 @@ class JobPlan:
         if self.batches_per_step:
             return True
         if not self.reads_length:
-            return not self.is_scaled and all(fault.kind in STOPS for fault in self.faults)
+            return not self.is_scaled
         return all(fault.workers == self.workers for fault in self.faults if fault.kind in STOPS)
 
     @property

@@ -28,6 +28,11 @@ class Outcome:
     checkpoint_hashes: list[tuple[int, str]]  # with their steps
     warnings: list[str]
 
+    @property
+    def may_differ(self) -> bool:
+        """True if the run has warned that all workers were lost before its schedule had shown how it steps."""
+        return any("the result may differ from that of an undisturbed run" in text for text in self.warnings)
+
 
 def run_plan(plan: JobPlan, directory: Path) -> Outcome:
     """Raises AssertionError if the run fails or hangs, or if a fault has not happened."""
@@ -69,10 +74,13 @@ def list_problems(plan: JobPlan, outcome: Outcome, undisturbed: Outcome | None) 
     num_workers = plan.faults[-1].workers if plan.faults else plan.workers
     if not results.keys() >= set(range(num_workers)):
         return [f"missing workers: only {sorted(results)} of {num_workers} have ended the script"]
-    problems = [*_check_samples(plan, results[0]["counts"]), *_check_schedules(plan, results)]
+    problems = list(_check_samples(plan, results[0]["counts"]))
     for name in ("weights", "batch_steps", "epoch_steps"):
         if len(set(values := [results[rank][name] for rank in sorted(results)])) > 1:
             problems.append(f"workers differ in {name}: {values}")
+    if outcome.may_differ:
+        return problems
+    problems += _check_schedules(plan, results)
     if undisturbed is not None:
         if results[0]["weights"] != undisturbed.results[0]["weights"]:
             problems.append("another hash: the weights are not those of the undisturbed run")
