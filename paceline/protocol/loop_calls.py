@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import Protocol
 
 from paceline.protocol.messages import NonNegativeInt
+from paceline.protocol.schedule import ScheduleSize
 from paceline.protocol.sharding import ShardAssignment
 from paceline.protocol.stream_log import ShardClaimed, StreamLogEntry, StreamOpened
 
@@ -60,6 +61,7 @@ class LoopCalls(LoopNotifications, Protocol):
         is_training: bool,
         grad_version: int,
         num_remaining_epochs: NonNegativeInt | None = None,
+        schedule_size: ScheduleSize = ScheduleSize(),  # noqa: B008  immutable
     ) -> tuple[bool, NonNegativeInt, bool]:
         """Begins an epoch or evaluation. Returns (whether the worker must read batches, how many to skip first, whether
         it must reserve each batch before reading it).

@@ -124,6 +124,8 @@ class ScriptLoader:
     # The latest loop. Its values stay until the next loop starts, unless ``end_loop`` clears them.
     is_training: bool = True  # False if the loop began in evaluation mode, or without gradients
     is_leased: bool = False  # True if the worker must reserve each batch before it reads it
+    initial_length: int | None = None  # the loader's length with the run's initial workers, if it has one
+    is_initial_length_read: bool = False  # True if the script has called ``len(loader)`` before training
     num_batches_to_skip: int = 0  # batches that this worker trained on before it was restarted
     grad_version_at_start: int = 0
     has_stepped_in_loop: bool = False

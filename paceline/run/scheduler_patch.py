@@ -1,7 +1,7 @@
 """Makes fixed-length learning rate schedulers keep their last rate after their last step, instead of raising an error.
 
-With ``--assign lease``, a fast worker gets more batches than the script expects. Wrapped schedulers then follow the
-run's progress (``core/epochs/leased_schedules.py``); unwrapped ones are stepped more often than planned.
+Schedulers that step after each batch follow the run (``core/epochs/scheduler_tracker.py``). Others may be stepped more
+often than planned, as by a fast worker with ``--assign lease``.
 """
 
 from __future__ import annotations
@@ -33,19 +33,11 @@ def patch_scheduler_step(scheduler: LRScheduler, worker: Worker) -> None:
     _patched_schedulers.add(scheduler)
     original_step = scheduler.step
 
-    leased_schedules = worker.script_loops.leased_schedules
-
-    def step_unless_ended(*args: Any, **kwargs: Any) -> None:
-        if not worker.schedulers_frozen and not _is_schedule_exhausted(scheduler):
-            original_step(*args, **kwargs)
-
     @wraps(original_step)
     @_disable_dynamo
     def step(*args: Any, **kwargs: Any) -> None:
-        if args or kwargs or not leased_schedules.on_scheduler_step(scheduler):
-            step_unless_ended(*args, **kwargs)
-
-    leased_schedules.add_scheduler(scheduler, step_unless_ended)
+        if not worker.schedulers_frozen and not _is_schedule_exhausted(scheduler):
+            original_step(*args, **kwargs)
 
     def state_dict() -> dict[str, Any]:
         return without_patched_methods(original_state_dict())

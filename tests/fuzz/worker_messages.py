@@ -43,6 +43,7 @@ from paceline.protocol.hosts.rpc_methods import (
     RpcMethods,
     make_rpc_stub,
 )
+from paceline.protocol.schedule import EpochProgress, SchedulerCount, SchedulerProgress, SchedulerSeek
 from paceline.protocol.sharding import ShardAssignment
 from paceline.protocol.stream_log import ReadersStarted, ShardClaimed, ShardEnded, ShardOpened, StreamOpened
 
@@ -132,7 +133,7 @@ def _notifications() -> list[Any]:
     notes.report_gradient_fingerprint(3)
     notes.report_row_order_hashes("dataset.x", 3, 4)
     notes.report_batch_norm()
-    notes.report_scheduler_steps([7, 0])
+    notes.report_scheduler_steps([SchedulerCount(7, SchedulerProgress(7, 2)), SchedulerCount(0, None)])
     notes.set_clip_coef(0.5)
     notes.release_batch_claim()
     notes.append_history(b"\1")
@@ -268,7 +269,10 @@ def _all_messages() -> list[Any]:
         remote_messages.GetPeriod(0),
         remote_messages.ContinuePeriods(_STATE),
         remote_messages.SnapshotSchedulers(),
-        remote_messages.SeekSchedulers([7, 0], False),
+        remote_messages.SeekSchedulers(
+            SchedulerSeek([SchedulerCount(7, SchedulerProgress(7, 2)), SchedulerCount(0, None)])
+        ),
+        remote_messages.GetStatefulClassNames(),
         remote_messages.StopRequested(),
         remote_messages.SigtermReceived(True),
     ]
@@ -291,7 +295,7 @@ def _status() -> remote_messages.RemoteStatus:
         shardings=[None, ShardAssignment(0, 2, ((1, 2),))],
         num_workers=2,
         param_group_scalars=[{"group.d": 0.5}],
-        started_batch_counts={0: (24, 5)},
+        schedule_progress_by_loader={0: EpochProgress(12, 2, 5, None, 12)},
     )
 
 

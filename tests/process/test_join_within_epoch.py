@@ -56,7 +56,7 @@ for epoch in range({EPOCHS}):
     assert is_last
     if "compare" in sys.argv and not epoch:
         assert run.step - iteration in (0, 1), "a worker with a shorter shard misses the last step"
-        assert schedule.last_epoch == iteration
+        assert schedule.last_epoch == run.step
     if "schedule" in sys.argv:
         assert len(set(run.gather([schedule.last_epoch, iteration]))) == 1
 if run.is_main:

@@ -1,6 +1,8 @@
-"""Each batch has the rate that it has in an undisturbed run, also after a kill and after a resume, wrapped or not."""
+"""A schedule follows the run through kills and resumes, wrapped or not."""
 
 from __future__ import annotations
+
+from collections import defaultdict
 
 import pytest
 import torch
@@ -11,7 +13,7 @@ from tests.support.processes.runner import CommandResult, Runner
 
 LENGTH = 41  # steps; one more than a worker takes
 
-# Each worker writes the number of each of its batches and its learning rate.
+# Each worker writes the run's step and its learning rate for each of its batches.
 SCRIPT = """
 import os
 import signal
@@ -32,7 +34,7 @@ if "wrapped" in sys.argv:
 else:
     optimizer, loader = run.wrap(optimizer, loader)
 for epoch in range(4):
-    for place, (x,) in enumerate(loader):
+    for (x,) in loader:
         optimizer.zero_grad()
         (weight * x).mean().backward()
         before, rate = run.step, optimizer.param_groups[0]["lr"]
@@ -40,7 +42,7 @@ for epoch in range(4):
         schedule.step()
         if run.step > before:  # else the script repeats an epoch, or training is over
             with open(f"rates-{run.rank}", "a") as file:
-                print(10 * epoch + 10 - len(loader) + place, rate, file=file)  # len: without batches before a death
+                print(run.step, rate, file=file)
         if "dies" in sys.argv and run.rank == 0 and epoch == 2 and not os.path.exists("died"):
             open("died", "w").close()
             os.kill(os.getpid(), signal.SIGKILL)
@@ -59,12 +61,18 @@ def single_process_rates() -> list[float]:
 
 
 def assert_rates_match(ended: CommandResult) -> None:
+    """All workers of a step have one rate: that of a single process after as many batches, at two for each step."""
     assert ended.code == 0, ended.err + ended.log(0)
     assert "anew" not in ended.err
+    rates_by_step = defaultdict(list)
     for file in ended.cwd.glob("rates-*"):
-        batches, rates = zip(*map(str.split, file.read_text().splitlines()), strict=True)
-        assert [int(batch) for batch in batches] == list(range(LENGTH - 1))
-        assert [float(rate) for rate in rates] == pytest.approx(single_process_rates(), rel=1e-9)
+        for step, rate in map(str.split, file.read_text().splitlines()):
+            rates_by_step[int(step)].append(float(rate))
+    expected, num_batches = single_process_rates(), 0
+    for step, rates in sorted(rates_by_step.items()):
+        assert rates == pytest.approx([expected[num_batches // 2]] * len(rates), rel=1e-9), step
+        num_batches += len(rates)
+    assert num_batches == 2 * (LENGTH - 1)
 
 
 @pytest.mark.slow

@@ -4,12 +4,35 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.support.two_faults.plans import Fault, JobPlan
 from tests.support.two_faults.runs import list_problems, run_plan
 
 
-def test_leased_epoch_keeps_its_batches_when_resumed_with_more_workers(tmp_path: Path) -> None:
+def test_leased_epoch_has_same_batches_after_larger_resume(tmp_path: Path) -> None:
     """The checkpoints are at the ends of epochs, whose last samples are cut into one batch for each worker."""
     faults = Fault("kill_launcher", 3, place="after_epoch", epoch=1), Fault("kill_launcher", 3, place="after_epoch")
     plan = JobPlan(assign="lease", steps=4, shards="short_batch", schedule="epoch", checkpoint_every=4, faults=faults)
+    assert list_problems(plan, run_plan(plan, tmp_path), None) == []
+
+
+STOP_IN_SECOND_EPOCH = Fault("ctrl_c", 2, epoch=1, num_visits_before=1)
+STOP_AT_EPOCH_END = Fault("kill_launcher", 2, place="after_epoch", epoch=1)
+KILL_BETWEEN_EPOCHS = Fault("kill_all", 2, place="after_epoch")
+SCHEDULE_PLANS = {
+    "kill_after_resume": JobPlan(faults=(STOP_IN_SECOND_EPOCH, Fault("kill_all", 2, place="after_step"))),
+    "resume_with_leases": JobPlan(assign="lease", shards="drop_last", faults=(STOP_AT_EPOCH_END, STOP_AT_EPOCH_END)),
+    "two_schedulers": JobPlan(schedule="both", shards="drop_last", faults=(KILL_BETWEEN_EPOCHS, KILL_BETWEEN_EPOCHS)),
+    "two_schedulers_per_step": JobPlan(
+        schedule="both", batches_per_step=4, faults=(STOP_AT_EPOCH_END, KILL_BETWEEN_EPOCHS)
+    ),
+    "join_and_kill": JobPlan(shards="drop_last", faults=(Fault("scale_up", 3, epoch=1), Fault("kill_all", 3, rank=2))),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", SCHEDULE_PLANS)
+def test_schedule_survives_two_faults(name: str, tmp_path: Path) -> None:
+    plan = SCHEDULE_PLANS[name]
     assert list_problems(plan, run_plan(plan, tmp_path), None) == []

@@ -14,6 +14,7 @@ from typing import Any
 from paceline.core.data import lease_table
 from paceline.core.data.lease_table import _EPOCH, _FIRST_UNSTARTED, _RING_END, LeaseTable
 from paceline.core.data.lease_table import words_needed as lease_table_words
+from paceline.core.memory import worker_records
 from paceline.core.memory.atomics import FixedLengthWords
 from paceline.core.memory.journal import UndoJournal
 from paceline.core.memory.optimizer_memory import OptimizerMemory
@@ -166,6 +167,8 @@ class Host:
         self.on_draw: Callable[[int, tuple[int, int]], None] | None = None
         self.groups: dict[str, Any] = {}  # process groups, and what a worker has stored of its parameters
         self.stored_steps: dict[int, Any] = {}
+        # A record counts only once its header is written, so its words take no turns.
+        self.record_words = memoryview(bytearray(8 * worker_records.words_needed(workers))).cast("Q")
         self.ledgers = [Segment(scheduler, {"ledger": lease_table_words(workers)}, alone=True) for _ in range(LOADERS)]
 
     def break_groups(self) -> None:
@@ -184,6 +187,7 @@ class SimulatedRunState(RunState):
         self._journal_words = host.run_state.column("_journal_words").private()  # type: ignore[assignment]
         self._bind_memory(words, host.run_state_floats.words, 0, host.workers, host.servers)  # type: ignore[arg-type]
         self.usable_cores = 0
+        self.worker_records = worker_records.WorkerRecords(self.worker_record_headers, host.record_words)
         start = self.layout["sharding_ids"].start
         self.sharding_ids = self.journal.journaled_view(0, start, start + LOADERS * NUM_STORED_EPOCHS)
         self.sharding_state = ShardingState(
@@ -288,6 +292,10 @@ class SimulatedSlot(WorkerSlot):
         self.gradient: Any = ()
         self.param_copy: Any = {}  # part -> the version that it is of
         self.manual_param_edits = self.epoch_end_param_edits = None  # type: ignore[assignment]
+
+    @property
+    def hyperparameters(self) -> bytes:
+        return b""
 
     @property
     def hyperparameters_version(self) -> int:

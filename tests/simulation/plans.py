@@ -61,6 +61,11 @@ class Plan:
     resume_workers: int  # workers
     grouped: bool = False  # each worker steps its own parameters
     mirrored: tuple[int, ...] = ()  # workers whose hosts step by themselves what all share
+    has_scheduler: bool = False  # the script steps a learning-rate scheduler after each batch
+
+    def count_steps(self, epoch: int) -> int:
+        """Returns ``len(loader)`` for the initial workers, by which a script sizes its schedule."""
+        return -(-self.batches[min(epoch, len(self.batches) - 1)] // self.workers)
 
     def script(self, rank: int) -> Script:
         return self.scripts[rank % len(self.scripts)]
@@ -159,7 +164,25 @@ def draw(random_: random.Random, world: str, more: random.Random, rare: random.R
             plan, grouped=True, pace=Sync(), servers=0, server_places=0, server_scalings=(), mirrored=(), loads=loads
         )
         plan = replace(plan, kills_servers=False, clips=plan.clips or _norms(rare))
-    return _without_known_failures(plan)
+    return _without_known_failures(_with_scheduler(plan, rare))
+
+
+def _with_scheduler(plan: Plan, rare: random.Random) -> Plan:
+    """A quarter of the plans without a resume get a scheduler, and scripts that step after every batch of three
+    epochs. The last step of an epoch usually lacks some workers' batches."""
+    if rare.random() < 0.75 or plan.checkpoint_every is not None:
+        return plan
+    epochs, count = 3, rare.randint(2 * plan.workers, 4 * plan.workers)
+    whole = Script((None,) * epochs, (False,) * epochs, (1,) * epochs, ends_in=None, ahead=0)
+    return replace(
+        plan,
+        has_scheduler=True,
+        batches=(count,) * epochs,
+        reducers=(tuple(ordinal % plan.workers for ordinal in range(count)),) * epochs,
+        scripts=tuple(replace(whole, ahead=script.ahead) for script in plan.scripts),
+        evaluates=(plan.evaluates * epochs)[:epochs],
+        loads=(False,) * epochs,
+    )
 
 
 def _with_rare_script_actions(plan: Plan, rare: random.Random) -> Plan:

@@ -35,6 +35,7 @@ EXPECTED_EVENTS = (
     "resumed",
     "resumed with others",
     "a checkpoint of the script's own",
+    "a scheduler after an epoch",
     "sync",
     "local",
     "quorum",

@@ -8,7 +8,7 @@ their places for as long as a schedule runs.
 from __future__ import annotations
 
 import os
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial, reduce
@@ -17,12 +17,14 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
+from weakref import WeakValueDictionary
 
 import msgspec
 import numpy as np
+from torch.optim.lr_scheduler import LRScheduler
 
 from paceline.config import Job
-from paceline.core.checkpoint import checkpoint_schedule, part_sender, worker_checkpointer
+from paceline.core.checkpoint import checkpoint_schedule, part_sender, schedulers, worker_checkpointer
 from paceline.core.data import lease_table
 from paceline.core.data.batch_sharder import shard_stream_with_sample_counts
 from paceline.core.data.consumed_batches import TrainedBatches
@@ -51,6 +53,7 @@ from paceline.core.worker.worker import Worker
 from paceline.protocol import messages
 from paceline.protocol.sharding import ShardAssignment
 from paceline.protocol.update_log import LogEntry
+from paceline.run.scheduler_patch import patch_scheduler_step
 from tests.simulation.claims import Batch, Invariants
 from tests.simulation.fragments import SimulatedFragmentBuffers, WatchedFragments
 from tests.simulation.groups import SimulatedDevice, SimulatedGroups
@@ -91,10 +94,9 @@ class SimulatedWorkerProcess:
         context = ProcessContext(job, "worker", rank, Path(), channel, run_state, lock, resume, trained)
         runtime = LocalRuntime(context)
         worker = Worker(runtime)
-        # Simulated scripts have no counters to restore after a death.
-        record: Any = runtime.components.script_counters
-        record.write_counter_record = lambda *_: None
-        record.restore = lambda load: load and load()
+        if not plan.has_scheduler:  # then the script has no counters to restore after a death
+            record: Any = runtime.components.script_counters
+            record.write_counter_record = lambda *_: None
         model: Any = SimpleNamespace(parameters=tuple, training=True)
         worker.register_models([model])
         dist_optimizer = (SimulatedGroupExchange if plan.grouped else SimulatedExchange)(context, host)
@@ -207,12 +209,20 @@ class SimulatedScript:
         self._worker, self._dist_optimizer, self._loaders, self._model = worker, dist_optimizer, loaders, model
         self._parameter = dist_optimizer.parameter
         self._steps = 0
+        self._scheduler: CountingScheduler | None = None
+        if plan.has_scheduler:  # as ``len(loader)`` and ``run.wrap``
+            worker.script_loops.loaders[TRAIN].is_initial_length_read = True
+            self._scheduler = CountingScheduler(dist_optimizer.optimizer)
+            worker.runtime.script_state.keep_object(self._scheduler)
+            patch_scheduler_step(self._scheduler, worker)
+        self._num_real_batches = 0
 
     def play(self, script: Script) -> None:
         for number in range(len(self._plan.batches)):
             if self._plan.loads[number]:
                 self._load()
             left = self._train(script, number)
+            self._report_schedule(number)
             if left and script.steps_after_break[number]:
                 self._step()
             if script.ends_in == number:
@@ -237,9 +247,14 @@ class SimulatedScript:
                 ):
                     self._claims.read(self._rank, batch)
                     self._claims.compute(self._rank)
+                    self._num_real_batches += 1
+                    if self._scheduler is not None:
+                        self._claims.trains_at(self._rank, batch, self._scheduler.last_epoch)
                 self._parameter.backward(batch)
                 if seen % script.accumulate[number] == 0:
                     self._step()
+                    if self._scheduler is not None:
+                        self._scheduler.step()
                     every = self._plan.evaluates_every
                     if every and self._steps % every == 0:
                         self._evaluate()
@@ -253,6 +268,14 @@ class SimulatedScript:
             f"worker {self._rank} was told that a batch is not the last of its pass"
         )
         return False
+
+    def _report_schedule(self, epoch: int) -> None:
+        """A scheduler follows the run once the script has stepped it after three batches in a row, at the latest."""
+        runtime = self._worker.runtime
+        if self._scheduler is not None and self._num_real_batches and not runtime.finished:
+            progress = runtime.script_state.scheduler_progress.get(self._scheduler)
+            if self._num_real_batches >= 3 or (progress is not None and progress.is_per_batch):
+                self._claims.ends_epoch_at(self._rank, epoch, self._scheduler.last_epoch)
 
     def _load(self) -> None:
         """A checkpoint of the script's own."""
@@ -289,6 +312,41 @@ class SimulatedScript:
         self._model.training = True
 
 
+class CountingScheduler(LRScheduler):
+    """A scheduler that only counts its steps, since the simulated optimizer has no learning rate."""
+
+    def __init__(self, optimizer: Any) -> None:
+        self.optimizer = optimizer
+        self.last_epoch = 0
+
+    def step(self) -> None:  # type: ignore[override]
+        self.last_epoch += 1
+
+
+class SchedulersByProcess:
+    """Stands for the list of schedulers in ``core/checkpoint/schedulers.py``, of which each process has its own."""
+
+    def __init__(self, host: Host) -> None:
+        self._host = host
+        self._by_task: defaultdict[object, WeakValueDictionary[int, LRScheduler]] = defaultdict(WeakValueDictionary)
+
+    @property
+    def _own(self) -> WeakValueDictionary[int, LRScheduler]:
+        return self._by_task[self._host.scheduler.current]
+
+    def __setitem__(self, number: int, scheduler: LRScheduler) -> None:
+        self._own[number] = scheduler
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(self._own)
+
+    def __len__(self) -> int:
+        return len(self._own)
+
+    def valuerefs(self) -> Any:
+        return self._own.valuerefs()
+
+
 class Loader(WorkerLoader):
     """A wrapped loader, as ``core/data/loader_wrapper.py`` makes one of a DataLoader with processes that draw ahead."""
 
@@ -307,6 +365,9 @@ class Loader(WorkerLoader):
 
     def nominal_num_batches(self) -> int:
         return 0
+
+    def initial_num_batches(self) -> int:
+        return self._plan.count_steps(0) if self._plan.has_scheduler else 0
 
     def exact_num_batches(self) -> int:
         return len(self._assigned_batches()[2])
@@ -755,6 +816,7 @@ def simulated_backend(host: Host, claims: Invariants, ring: int) -> Iterator[Non
         patch.object(run_state_module, "futex", Futexes(host)),
         # A schedule that is paused for a minute would otherwise save an automatic checkpoint.
         patch.object(checkpoint_schedule, "time", SimpleNamespace(monotonic=lambda: 0.0)),
+        patch.object(schedulers, "_live_schedulers", SchedulersByProcess(host)),
         patch.object(state_transfer, "checkpoint_tensors", Snapshots),
         patch.object(part_sender, "checkpoint_tensors", Snapshots),
         patch.object(worker_checkpointer, "checkpoint_tensors", Snapshots),

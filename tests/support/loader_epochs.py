@@ -22,6 +22,7 @@ class EpochRecorder(loader_iterator.LoaderHooks):
     def __init__(self, *, training: bool = True, over_after: int | None = None) -> None:
         self.calls: list[tuple[Any, ...]] = []
         self.loaders = ScriptLoaders()
+        self.num_steps = 1
         self.loop_calls = IgnoredCalls()  # type: ignore[abstract]
         self.prefetch_tracker = PrefetchTracker()
         self._training, self._over_after = training, over_after

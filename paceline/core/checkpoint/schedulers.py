@@ -9,19 +9,21 @@ from __future__ import annotations
 import gc
 import inspect
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
-from functools import wraps
+from contextlib import ExitStack, contextmanager
+from functools import partial, wraps
 from itertools import count
 from typing import Any, Protocol
 from weakref import WeakValueDictionary
 
 from torch import optim
+from torch._compile import _disable_dynamo  # this import does not load torch's compiler
 from torch.optim.lr_scheduler import LRScheduler
 
 from paceline.core.params.optimizers import get_hyperparameters, inner_optimizers, lists_to_tuples, load_hyperparameters
 from paceline.core.params.packing import TensorsByKey, pack, unpack
 from paceline.core.patches import patch_list
 from paceline.errors import ConfigError
+from paceline.protocol.schedule import SchedulerProgress
 
 
 class HasOptimizer(Protocol):
@@ -51,6 +53,11 @@ def register_existing_schedulers() -> None:
     for item in gc.get_objects():
         if issubclass(type(item), LRScheduler) and id(item) not in registered_ids:
             _live_schedulers[next(_creation_counter)] = item
+
+
+def newest_scheduler_id() -> int:
+    """Returns a number that grows when the script creates a scheduler; -1 if it has none."""
+    return max(_live_schedulers, default=-1) if _live_schedulers else -1
 
 
 def find_schedulers(dist_optimizers: Sequence[HasOptimizer], extra: Sequence[Any] = ()) -> list[LRScheduler]:
@@ -100,38 +107,72 @@ def load_scheduler_states(
 
 
 @contextmanager
-def freeze_schedulers(schedulers: Sequence[LRScheduler]) -> Iterator[None]:
-    """Makes ``step()`` of these schedulers do nothing during the block."""
-    original_steps = [vars(scheduler).get("step") for scheduler in schedulers]
-    is_frozen = True
+def intercept_step(scheduler: LRScheduler, should_skip: Callable[[bool], bool]) -> Iterator[None]:
+    """Lets ``should_skip`` decide on each ``scheduler.step()`` during the block. It is told whether the call has
+    arguments. Saved and pickled schedulers have no trace of this."""
+    original_step = scheduler.step
+    is_active = True
 
-    def freeze(step: Callable[..., None]) -> Callable[..., None]:
-        """Wraps ``step`` to do nothing while frozen. Checks at call time: in ``scheduler.step(evaluate())``, the freeze
-        may end between the lookup of ``step`` and the call."""
-        return wraps(step)(lambda *args, **kwargs: None if is_frozen else step(*args, **kwargs))
+    @wraps(original_step)  # keeps the signature, which ``can_step_without_metric`` reads
+    def step(*args: Any, **kwargs: Any) -> None:
+        # In ``scheduler.step(evaluate())``, the block may end between the lookup of ``step`` and the call.
+        if not (is_active and _call_uncompiled(should_skip, bool(args or kwargs))):
+            original_step(*args, **kwargs)
 
-    for scheduler in schedulers:
-        vars(scheduler)["step"] = freeze(scheduler.step)  # keeps the signature, which ``can_step_without_metric`` reads
+    def hide_patches(get_state: Callable[[], Any]) -> Any:
+        state = get_state()
+        return {key: value for key, value in state.items() if key not in patches} if type(state) is dict else state
+
+    patches: dict[str, Any] = {"step": step}
+    patches |= {name: partial(hide_patches, getattr(scheduler, name)) for name in ("state_dict", "__getstate__")}
+    replaced = {name: vars(scheduler)[name] for name in patches if name in vars(scheduler)}
+    vars(scheduler).update(patches)
     try:
         yield
     finally:
-        is_frozen = False
-        for scheduler, step in zip(schedulers, original_steps, strict=True):
-            vars(scheduler).update(step=step) if step is not None else vars(scheduler).pop("step")
+        is_active = False
+        if vars(scheduler).get("step") is step:  # otherwise a later patch calls this one
+            for name in patches:
+                del vars(scheduler)[name]
+            vars(scheduler).update(replaced)
+            patches.clear()  # breaks the reference cycle, so that a dropped scheduler is freed at once
+
+
+@_disable_dynamo  # not on the patch itself, where it would make a reference cycle
+def _call_uncompiled(function: Callable[[bool], bool], argument: bool) -> bool:
+    return function(argument)
+
+
+@contextmanager
+def freeze_schedulers(schedulers: Sequence[LRScheduler]) -> Iterator[None]:
+    """Makes ``step()`` of these schedulers do nothing during the block."""
+    with ExitStack() as stack:
+        for scheduler in schedulers:
+            stack.enter_context(intercept_step(scheduler, lambda _: True))
+        yield
+
+
+def step_scheduler(scheduler: LRScheduler, steps: int) -> None:
+    for _ in range(steps):
+        # Avoids torch's warning that the scheduler steps before the optimizer.
+        scheduler.optimizer._opt_called = True  # type: ignore[attr-defined]
+        scheduler.step()
 
 
 _SCHEDULED_HYPERPARAMETERS = ("lr", "momentum", "betas")  # the settings of an optimizer that torch's schedulers change
 
 
-def replayable_schedulers(schedulers: Sequence[LRScheduler]) -> list[LRScheduler]:
-    """Returns the top-level schedulers whose learning rate depends only on their step count. Leaves out schedulers that
-    are nested in a ``SequentialLR`` or similar.
-    """
+def top_level_schedulers(schedulers: Sequence[LRScheduler]) -> list[LRScheduler]:
+    """Leaves out schedulers that are nested in a ``SequentialLR`` or similar."""
     inner = {id(nested) for scheduler in schedulers for nested in getattr(scheduler, "_schedulers", ())}
-    top_level = [scheduler for scheduler in schedulers if id(scheduler) not in inner]
+    return [scheduler for scheduler in schedulers if id(scheduler) not in inner]
+
+
+def replayable_schedulers(schedulers: Sequence[LRScheduler]) -> list[LRScheduler]:
+    """Returns the top-level schedulers whose learning rate depends only on their step count."""
     return [
         scheduler
-        for scheduler in top_level
+        for scheduler in top_level_schedulers(schedulers)
         if isinstance(getattr(scheduler, "last_epoch", None), int) and can_step_without_metric(scheduler)
     ]
 
@@ -148,10 +189,11 @@ def can_step_without_metric(scheduler: LRScheduler) -> bool:
 class SchedulerReplayer:
     """Sets a scheduler to a given step count: restores a snapshot taken in ``__init__``, then steps it forward."""
 
-    def __init__(self, scheduler: LRScheduler) -> None:
-        self._scheduler = scheduler
+    def __init__(self, scheduler: LRScheduler, progress: SchedulerProgress | None = None) -> None:
+        self.scheduler = scheduler
+        self.initial_progress = progress
         self._initial_state = dict(scheduler.state_dict())
-        self._initial_step = scheduler.last_epoch
+        self.initial_step = scheduler.last_epoch
         groups = get_hyperparameters(scheduler.optimizer)
         self._initial_param_group_values = [
             lists_to_tuples({key: group[key] for key in _SCHEDULED_HYPERPARAMETERS if key in group}) for group in groups
@@ -162,12 +204,9 @@ class SchedulerReplayer:
         ``has_old_rate``: True if the optimizer's rate is outdated; the steps are then replayed even if the scheduler is
         already at ``steps``.
         """
-        steps = max(steps, self._initial_step)
-        if self._scheduler.last_epoch == steps and not has_old_rate:
+        steps = max(steps, self.initial_step)
+        if self.scheduler.last_epoch == steps and not has_old_rate:
             return
-        self._scheduler.load_state_dict(self._initial_state)
-        load_hyperparameters(self._scheduler.optimizer, self._initial_param_group_values)
-        # Avoids torch's warning that the scheduler steps before the optimizer.
-        self._scheduler.optimizer._opt_called = True  # type: ignore[attr-defined]
-        for _ in range(steps - self._initial_step):
-            self._scheduler.step()
+        self.scheduler.load_state_dict(self._initial_state)
+        load_hyperparameters(self.scheduler.optimizer, self._initial_param_group_values)
+        step_scheduler(self.scheduler, steps - self.initial_step)

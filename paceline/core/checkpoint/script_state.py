@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any, Protocol
+from weakref import WeakKeyDictionary
 
 import numpy as np
 import torch
@@ -33,10 +34,15 @@ from paceline.core.variables.moved_devices import (
 )
 from paceline.errors import ConfigError
 from paceline.protocol.applied_steps import RecentSteps
+from paceline.protocol.schedule import UNKNOWN_PROGRESS, SchedulerCount, SchedulerProgress, SchedulerSeek
 
 # Key under which a worker's saved state stores the snapshot of the script's variables. The same key marks the loader
 # that the script was iterating over at the snapshot.
 VARIABLES_KEY = "variables"
+# Each of these overrides parts of a worker's saved state, so that ``load_state`` leaves them alone.
+WITHOUT_SCHEDULE: dict[str, Any] = {"schedulers": [], "scheduler_progress": [], "settings": [], "setup": None}
+WITHOUT_KEPT_OBJECTS: dict[str, Any] = {"objects": [], "values": {}}
+WITHOUT_LOCAL_STATE: dict[str, Any] = {"own": [], "buffers": []}
 
 
 class LocalOptimizerState(schedulers.HasOptimizer, Protocol):
@@ -53,21 +59,12 @@ class LocalOptimizerState(schedulers.HasOptimizer, Protocol):
         """Copies ``state``, whose tensors may be read-only."""
 
 
-class Stateful(Protocol):
-    def state_dict(self) -> dict[str, Any]: ...
-
-    def load_state_dict(self, state: dict[str, Any], /) -> None: ...
-
-
 class StateOwner(Protocol):
     """The worker whose state is saved (``core/worker/worker.py``). It holds the parts that need the script's loops."""
 
     resume_setup_checker: ResumeSetupChecker  # applies edited hyper-parameters
     # True if replaying the script restores everything except each worker's optimizer state (``extensions/ddp/``).
     is_restored_by_replay: bool
-
-    @property
-    def leased_schedules(self) -> Stateful: ...
 
     def snapshot_for_checkpoint(self) -> tuple[int, bytes] | None:
         """Returns the current loop's loader and a new snapshot of the script's variables; None if the checkpoint must
@@ -90,6 +87,7 @@ class ScriptState:
     def __init__(self) -> None:
         self._kept_objects: list[Any] = []
         self._scheduler_replayers: list[schedulers.SchedulerReplayer] | None = None
+        self.scheduler_progress = WeakKeyDictionary[LRScheduler, SchedulerProgress]()
         self.kept_values = KeptValues()
         self.model_buffers: list[ModelBuffers] = []
         self.models: list[nn.Module] = []  # the wrapped models
@@ -155,12 +153,13 @@ class ScriptState:
             tensors[VARIABLES_KEY] = spill_files.read_only_tensor(variables[1], torch.uint8)
         buffers = [buffer for model in self.model_buffers for _, buffer in model]
         objects = self._non_scheduler_objects()
+        found = self.find_schedulers(dist_optimizers)
         return states | {
             "objects": [pack(o.state_dict(), tensors, f"kept.{i}") for i, o in enumerate(objects)],
             "kinds": [type(item).__qualname__ for item in objects],
             "values": pack(self.kept_values.state_dict(), tensors, "values"),
-            "schedulers": schedulers.pack_scheduler_states(self.find_schedulers(dist_optimizers), tensors),
-            "leased_schedules": {} if self._owner is None else self._owner.leased_schedules.state_dict(),
+            "schedulers": schedulers.pack_scheduler_states(found, tensors),
+            "scheduler_progress": [list(self.scheduler_progress.get(scheduler, ())) for scheduler in found],
             "settings": [
                 pack(dist_optimizer.hyperparameters, tensors, f"settings.{i}")
                 for i, dist_optimizer in enumerate(dist_optimizers)
@@ -203,12 +202,10 @@ class ScriptState:
             )
         if self.setup_checker is not None:
             self.setup_checker.record_state_before_restore()
-        for item, state in zip(objects, document["objects"], strict=True):
+        for item, state in zip(objects, document["objects"], strict=False):
             item.load_state_dict(unpack(state, tensors))
         self.kept_values.load_state_dict(unpack(document.get("values", {}), tensors))
-        if self._owner is not None:
-            self._owner.leased_schedules.load_state_dict(document.get("leased_schedules", {}))
-        if document["settings"] and not dist_optimizers:
+        if document["own"] and not dist_optimizers:
             self.deferred_load_callback = partial(self._load_optimizers_and_buffers, document, tensors, dist_optimizers)
         else:
             self._load_optimizers_and_buffers(document, tensors, dist_optimizers)
@@ -245,17 +242,23 @@ class ScriptState:
         if self.setup_checker is not None:
             # Record the state before the restore again, to cover optimizers that were wrapped after ``load_state``.
             self.setup_checker.record_state_before_restore()
-        schedulers.load_scheduler_states(self.find_schedulers(dist_optimizers), document.get("schedulers", ()), tensors)
-        for dist_optimizer, settings, local_state in zip(
-            dist_optimizers, document["settings"], document["own"], strict=True
-        ):
+        self._load_schedulers(document, tensors, self.find_schedulers(dist_optimizers))
+        for dist_optimizer, settings in zip(dist_optimizers, document["settings"], strict=bool(document["settings"])):
             dist_optimizer.load_hyperparameters(unpack(settings, tensors))
-            dist_optimizer.load_local_state(unpack(local_state, tensors, copy=False))
+        self.load_local_states(document, tensors, dist_optimizers)
         if self.setup_checker is not None:
             self.setup_checker.apply_edits_after_restore(document.get("setup"), is_checkpoint="random" in document)
         positions = [(model, index) for model in self.model_buffers for index in range(len(model))]
-        for (model, index), value in zip(positions, document["buffers"], strict=True):
+        for (model, index), value in zip(positions, document["buffers"], strict=bool(document["buffers"])):
             model.assign(index, unpack(value, tensors))
+
+    def _load_schedulers(self, document: dict[str, Any], tensors: TensorsByKey, found: Sequence[LRScheduler]) -> None:
+        schedulers.load_scheduler_states(found, document.get("schedulers", ()), tensors)
+        saved = document.get("scheduler_progress", [UNKNOWN_PROGRESS] * len(found))
+        for scheduler, progress in zip(reversed(found), reversed(saved), strict=False):
+            self.scheduler_progress.pop(scheduler, None)
+            if progress:
+                self.scheduler_progress[scheduler] = SchedulerProgress(*progress)
 
     @contextmanager
     def restore_state_on_exit(
@@ -284,13 +287,26 @@ class ScriptState:
         """Saves the states from which ``seek_schedulers`` steps forward. Does so only on the first call: by the next
         call, a dummy batch will have changed the schedulers."""
         if self._scheduler_replayers is None:
-            replayable = schedulers.replayable_schedulers(self.find_schedulers(dist_optimizers))
-            self._scheduler_replayers = [schedulers.SchedulerReplayer(scheduler) for scheduler in replayable]
+            self._scheduler_replayers = self._make_replayers(dist_optimizers)
 
-    def seek_schedulers(self, counts: list[int], *, has_old_rate: bool) -> None:
-        """Sets the schedulers of ``snapshot_schedulers`` to these step counts, matched from the latest backwards."""
-        for replayer, steps in zip(reversed(self._scheduler_replayers or []), reversed(counts), strict=False):
-            replayer.seek_to_step(steps, has_old_rate=has_old_rate)
+    def count_scheduler_steps(self, replayable: Sequence[LRScheduler]) -> list[SchedulerCount]:
+        return [SchedulerCount(each.last_epoch, self.scheduler_progress.get(each)) for each in replayable]
+
+    def seek_schedulers(self, dist_optimizers: Sequence[schedulers.HasOptimizer], seek: SchedulerSeek) -> None:
+        """Sets the schedulers to the step counts of ``seek``, matched from the latest backwards."""
+        replayers = self._scheduler_replayers if seek.is_from_snapshot else self._make_replayers(dist_optimizers)
+        pairs = [*zip(reversed(replayers or []), reversed(seek.counts), strict=False)][::-1]
+        # A replayer resets the optimizer's rate, so those with steps to take come last.
+        for replayer, count in sorted(pairs, key=lambda pair: pair[1].steps > pair[0].initial_step):
+            replayer.seek_to_step(count.steps, has_old_rate=seek.has_old_rate)
+            own = replayer.initial_progress if count.steps <= replayer.initial_step else None
+            peer = self.scheduler_progress.pop(replayer.scheduler, None)
+            if progress := own or count.progress:
+                self.scheduler_progress[replayer.scheduler] = progress.with_streak_of_peer(peer or progress)
+
+    def _make_replayers(self, dist_optimizers: Sequence[schedulers.HasOptimizer]) -> list[schedulers.SchedulerReplayer]:
+        replayable = schedulers.replayable_schedulers(self.find_schedulers(dist_optimizers))
+        return [schedulers.SchedulerReplayer(each, self.scheduler_progress.get(each)) for each in replayable]
 
     def stateful_class_names(self, dist_optimizers: Sequence[schedulers.HasOptimizer]) -> list[str]:
         """Returns the class names of the kept objects and schedulers whose state cannot be recomputed from a step

@@ -13,7 +13,6 @@ from functools import partial
 from typing import Any
 
 import torch
-from torch.optim.lr_scheduler import LRScheduler
 
 from paceline.config import MAX_VARIABLES_MB
 from paceline.core.checkpoint import schedulers
@@ -96,8 +95,7 @@ class SingleWorkerState:
         if self.has_all_schedulers:
             with_history += [each for each in all_schedulers if not any(each is other for other in with_history)]
         components += [
-            (f"the {type(owner).__name__}", _state_dict_without_step_patch(owner), owner.load_state_dict)
-            for owner in with_history
+            (f"the {type(owner).__name__}", owner.state_dict(), owner.load_state_dict) for owner in with_history
         ]
         if self.has_all_schedulers or (all_schedulers and not schedulers.replayable_schedulers(all_schedulers)):
             components += [
@@ -108,13 +106,6 @@ class SingleWorkerState:
             f"{component[0]} {names[index:].count(component[0])}": component
             for index, component in enumerate(components)
         }
-
-
-def _state_dict_without_step_patch(item: Any) -> Any:
-    state = item.state_dict()
-    if isinstance(item, LRScheduler):  # leave out the ``step`` attribute that ``schedulers.freeze_schedulers`` adds
-        return {name: value for name, value in state.items() if name != "step"}
-    return state
 
 
 def _load_buffers(model: ModelBuffers, values: Sequence[torch.Tensor]) -> None:

@@ -53,8 +53,6 @@ class StepProgress(Protocol):
 
     def is_within_iteration(self, next_optimizers: Iterable[int]) -> bool: ...
 
-    def record_own_step(self) -> None: ...
-
     def send_metrics_before_checkpoint(self) -> None: ...
 
 
@@ -170,9 +168,6 @@ class WorkerCheckpointer:
     @property
     def _newest_checkpoint_id(self) -> int:
         return max(self._due_checkpoint_id, self._run_state.requested_checkpoint_step)
-
-    def ignore_later_requests(self) -> None:
-        self._progress.record_own_step()
 
     def save_if_due(self, next_optimizers: Iterable[int] = ()) -> None:
         """Saves this worker's part of a due checkpoint, but only between two iterations of the script, when all

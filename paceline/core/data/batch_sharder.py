@@ -69,6 +69,11 @@ class BatchSharder(WorkerLoader):
             self._data_shard.batches_per_step_shard if is_stepwise else self._current_epoch_and_shard()[1]
         )
 
+    def initial_num_batches(self) -> int:
+        if self._data_shard.batches_per_step:
+            return self.nominal_num_batches()
+        return self.num_batches_in_shard(replace(self._data_shard, assign_mode="round_robin"))
+
     def __len__(self) -> int:
         """Returns the number of batches. With ``--batches-per-step``, the result depends on when it is called. Before
         and during an epoch, it is the number of steps, as LR schedules need. After the epoch, it is the number of
@@ -84,7 +89,11 @@ class BatchSharder(WorkerLoader):
 
     def length_for_script(self) -> int:
         """Returns ``len(self)``. From an evaluation until the next step, includes the batches that this worker has read
-        for others, as ``total / len(loader)`` needs."""
+        for others, as ``total / len(loader)`` needs. Before training it is the same in all workers, also in those that
+        start after others were added or lost."""
+        if not (self._epoch_tracker.num_steps or self._is_iterating or self._num_yielded > 1):
+            self._record.is_initial_length_read |= self.was_len_called
+            return self.initial_num_batches()
         length = len(self)
         last = self._last_evaluation
         if last is None or last.num_steps != self._epoch_tracker.num_steps:

@@ -22,7 +22,6 @@ _NUM_COMMITTED = 2
 _NUM_RELEASED = 3
 # Batches started by all workers, not counting batches that were released again.
 _NUM_STARTED = 4
-_NUM_STARTED_IN_PREVIOUS_EPOCH = 5
 # Offsets in a worker's record in shared memory. The first three fields are positions in its ring buffer of reserved
 # batches: the oldest batch not yet trained on, the oldest unread batch, and the buffer's end. _GUARANTEED_BATCH holds 1
 # + the index of a batch set aside for this worker, or 0. The ring buffer follows.
@@ -50,9 +49,12 @@ class LeaseTable:
         self._max_workers = max_workers
 
     @property
-    def started_batch_counts(self) -> tuple[int, int]:
-        """How many batches all workers have started: in the previous epoch, and in the current one. Needs no lock."""
-        return self._words[_NUM_STARTED_IN_PREVIOUS_EPOCH], self._words[_NUM_STARTED]
+    def num_started_in_epoch(self) -> int:
+        """How many batches all workers have started. Needs no lock."""
+        return self._words[_NUM_STARTED]
+
+    def num_trained_in_epoch(self, epoch: int) -> int:
+        return self._words[_NUM_COMMITTED] if self._words[_EPOCH] == epoch + 1 else 0
 
     @property
     def num_released_batches(self) -> int:
@@ -101,7 +103,7 @@ class LeaseTable:
         start = self._worker_offset(worker)
         if words[_EPOCH] != epoch + 1:
             words[_EPOCH] = epoch + 1
-            words[_NUM_STARTED_IN_PREVIOUS_EPOCH], words[_NUM_STARTED] = words[_NUM_STARTED], 0
+            words[_NUM_STARTED] = 0
             words[_NEXT_BATCH] = len(active_workers)
             words[_NUM_COMMITTED] = 0
             words[_NUM_RELEASED] = 0

@@ -233,6 +233,10 @@ class WorkerLoader(ABC):
         """Returns this worker's number of batches in an epoch. With ``round_robin``, returns the largest number that
         any worker has."""
 
+    def initial_num_batches(self) -> int:
+        """Returns the steps of an epoch with the run's initial workers, by which a script sizes its schedule."""
+        return self.nominal_num_batches()
+
     @abstractmethod
     def exact_num_batches(self) -> int:
         """Returns how many batches this worker's current shard of the epoch has."""
@@ -307,7 +311,9 @@ class WorkerLoader(ABC):
         loop_id = self._num_loops_started + 1
         self._num_loops_started = loop_id
         prefetch_tracker.end_deferred_epochs()
-        training = epoch_tracker.start_loop(loader_id, length_or_none(self))
+        length = length_or_none(self)
+        self._record.initial_length = None if length is None else self.initial_num_batches()
+        training = epoch_tracker.start_loop(loader_id, length)
         if self.before_epoch is not None and training and torch.is_grad_enabled():
             self.before_epoch()
         # If training has ended, this loop is an evaluation or gets one dummy batch.

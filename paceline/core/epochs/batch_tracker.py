@@ -17,6 +17,8 @@ from paceline.errors import ConfigError
 from paceline.protocol import messages
 from paceline.protocol.batch_claims import BatchClaim
 from paceline.protocol.loader_progress import LoopPhase
+from paceline.protocol.position import POSITION_KEY
+from paceline.protocol.schedule import EpochProgress
 from paceline.protocol.sharding import PendingJoin
 from paceline.protocol.sync_steps import UNSYNCED
 
@@ -77,6 +79,13 @@ class BatchTracker:
             else unsynced_epoch
         )
 
+    @property
+    def schedule_start(self) -> int:
+        return self._components.schedule.epoch_start
+
+    def schedule_progress(self, loader: int) -> EpochProgress | None:
+        return self._components.schedule.progress(loader)
+
     def num_synced_epochs(self, loader: int) -> int:
         """Returns how many epochs of this loader the worker has finished. Counts only epochs that end in a barrier."""
         return self._context.run_state.finished_epochs(loader)[self._context.rank]
@@ -121,10 +130,6 @@ class BatchTracker:
             if loader in self._components.leases and self._loaders[loader].shard.is_leased
             else None
         )
-
-    def started_batch_counts(self, loader: int) -> tuple[int, int]:
-        leases = self._components.leases.get(loader)
-        return (0, 0) if leases is None else leases.lease_table.started_batch_counts
 
     def start_leased_epoch(self, loader: int) -> bool:
         if (
@@ -234,6 +239,7 @@ class BatchTracker:
 
     def on_batch(self, loader: int, samples: int) -> None:
         record = self._loaders[loader]
+        self._components.schedule.on_batch(loader)
         if not record.is_second:
             if record.loop.in_training_mode:
                 self._evaluations.forget_loops()
@@ -327,6 +333,7 @@ class BatchTracker:
             if record.position[0]
         }
         state = {"look": list(self._progress.loss_since_last_stop_check), "pass_samples": epoch_samples}
+        state |= {POSITION_KEY: list(self._progress.script_position)}
         return state | {"is_behind": self._membership.has_stale_script_state, "saved_at": self._part_position()}
 
     def _part_position(self) -> PartPosition:

@@ -168,6 +168,7 @@ class EpochBarrier:
         if trained:  # a training epoch counts, even if training has ended in the middle of it
             self._loaders[loader].record_outcome(LoopOutcome.TRAINED)
             progress.num_finished_epochs += 1
+            self._components.schedule.after_epoch(loader, epoch - 1)
             progress.primary_optimizer.let_next_step_choose_primary()
             self._ranks_finishing_last_epoch = finished_workers
         # Also average once training has finished, since forward passes still change the buffers.

@@ -51,12 +51,15 @@ class EpochReplay:
             self._membership.join()  # join now; this worker gets no batch and waits at the epoch's end
         return False
 
-    def end_replayed_epoch(self, loader: int) -> bool:
+    def end_replayed_epoch(self, loader: int, *, is_skipped: bool = False) -> bool:
         """Records the end of an epoch over a loader. Returns True if the script has only replayed a finished epoch."""
         was_replay, trained = self._fast_forward.end_replay(loader)
         if trained:
-            self._components.script_counters.save_hyperparams_after_replay()
             self._components.progress.num_finished_epochs += 1
+            self._components.schedule.after_epoch(loader, self._fast_forward.num_replayed_epochs(loader) - 1)
+            if not (is_skipped or self._fast_forward.has_epochs_to_replay or self._fast_forward.is_added_worker):
+                self._membership.restore_state_after_last_replayed_epoch()
+            self._components.script_counters.save_hyperparams_after_replay()
             self._components.loaders.reset_counts(self._components.progress.num_finished_epochs)
             if self._fast_forward.has_latest_parameters and not self._fast_forward.has_epochs_to_replay:
                 self._fast_forward.discard_script_param_changes()
@@ -108,7 +111,7 @@ class EpochReplay:
             if not self._fast_forward.has_epochs_to_replay:
                 return False
             self._fast_forward.start_replay(loader, is_training=True)
-            self.end_replayed_epoch(loader)
+            self.end_replayed_epoch(loader, is_skipped=True)
         return True
 
     def warn_of_unused_checkpoint(self) -> None:

@@ -26,6 +26,8 @@ from paceline.errors import ConfigError
 from paceline.protocol import messages
 from paceline.protocol.loader_progress import EpochShard, LoaderLoop, LoopOutcome, LoopPhase
 from paceline.protocol.loop_calls import LoopCalls
+from paceline.protocol.position import TRAINING_LOOP, TrainingPosition
+from paceline.protocol.schedule import ScheduleSize
 from paceline.protocol.sharding import ShardAssignment
 from paceline.protocol.sync_steps import UNSYNCED
 
@@ -106,11 +108,15 @@ class EpochTracker:
         is_training: bool,
         grad_version: int,
         num_remaining_epochs: int | None = None,
+        schedule_size: ScheduleSize = ScheduleSize(),  # noqa: B008  immutable
     ) -> tuple[bool, int, bool]:
         self._components.stored_variables.is_loop_starting = True
         self._grad_version = grad_version
         try:
-            return self._begin_loop(loader, length, is_training, num_remaining_epochs)
+            result = self._begin_loop(loader, length, is_training, num_remaining_epochs)
+            if result[0] and self._is_training_epoch(loader, is_training=is_training):
+                self._components.schedule.begin_loop(loader, schedule_size)
+            return result
         finally:
             self._components.stored_variables.is_loop_starting = False
 
@@ -125,6 +131,7 @@ class EpochTracker:
         self.reader_thread_id = threading.get_ident()
         self.finish_loops_left_by_break()
         self.count_trained_peeks_as_epochs(loader)
+        self._move_script_into_loop(loader, is_training=is_training)
         # Checkpoints and Ctrl-C are handled only in the main loader's loop, where the script's variables are saved.
         is_second = is_training and record.is_second
         if not is_second:
@@ -137,6 +144,8 @@ class EpochTracker:
             return False, 0, False
         self._return_untrained_leases(loader)
         self.wait_at_pending_barriers()
+        if is_training and not joins:
+            self._membership.copy_state_again_if_provisional()
         if is_training:
             for dist_optimizer in self._components.dist_optimizers:
                 dist_optimizer.load_broadcaster.broadcast_pending_load()
@@ -175,6 +184,27 @@ class EpochTracker:
             self.batches.num_batches_to_skip(loader),
             self.batches.batches_per_step_loader == loader or (is_training and self.batches.start_leased_epoch(loader)),
         )
+
+    def _is_training_epoch(self, loader: int, *, is_training: bool) -> bool:
+        """False for loops that are known not to end in a barrier. ``is_training``: the models are in training mode."""
+        run_state = self._context.run_state
+        is_evaluated = run_state.loader_evaluated[loader] and not run_state.loader_trained[loader]
+        return is_training and not is_evaluated and self.loaders[loader].num_unsynced_epochs is None
+
+    def _move_script_into_loop(self, loader: int, *, is_training: bool) -> None:
+        if not (self._is_in_training_loop or self._context.run_state.loader_evaluated[loader] == UNSYNCED):
+            num_left_by_break = len(self.loaders.in_phases(LoopPhase.BARRIER_DUE, LoopPhase.REOPENED))
+            loop = TRAINING_LOOP if self._is_training_epoch(loader, is_training=is_training) else loader
+            self._membership.enter_loop(TrainingPosition(self._progress.num_finished_epochs + num_left_by_break, loop))
+
+    def _move_script_out_of_loop(self) -> None:
+        if not self._is_in_training_loop:
+            self._progress.script_position = TrainingPosition(self._progress.num_finished_epochs)
+
+    @property
+    def _is_in_training_loop(self) -> bool:
+        records = [self.loaders[loader] for loader in tuple(self.loaders.active)]
+        return any(record.loop.in_training_mode and not record.is_second for record in records)
 
     def continue_second_loader(self, loader: int, counted_epoch: int, is_open: bool) -> None:
         self.finish_loops_left_by_break()
@@ -295,6 +325,10 @@ class EpochTracker:
         return self._progress.finished_epoch_and_samples is not None and not self.loaders.active
 
     def end_loop(self, loader: int, grad_version: int) -> None:
+        self._end_loop(loader, grad_version)
+        self._move_script_out_of_loop()
+
+    def _end_loop(self, loader: int, grad_version: int) -> None:
         record = self.loaders[loader]
         self._grad_version = grad_version
         self.barrier.has_waited_for_peers = False
@@ -342,6 +376,7 @@ class EpochTracker:
         self._grad_version = grad_version
         self.loaders.advance(loader, "close")
         self.batches.end_last_batch(loader)
+        self._move_script_out_of_loop()
         if record.grad_version_at_replay_start == grad_version:
             self._components.fast_forward.record_peek(loader)
         # If a loop ends after Ctrl-C but before KeyboardInterrupt is raised, treat it as a normal ``break``.
@@ -415,6 +450,7 @@ class EpochTracker:
         record.shard = EpochShard()
         self._progress.sample_counter.end_epoch(loader)
         if self.batches.is_second_loader(loader):
+            self._components.schedule.discard_loop(loader)
             record.count_unsynced_epoch()
             if is_leased:
                 self._components.leases[loader].release_leases(trained=True)
@@ -434,6 +470,7 @@ class EpochTracker:
                 trained=trained and had_real_batch, is_finished=self._termination.finished
             )
         if outcome is LoopOutcome.EVALUATED:
+            self._components.schedule.discard_loop(loader)
             self.loaders.training_loader = record.loop.previous_training_loader
             if record.loop.start_grad_version == grad_version and record.samples_before_peek is None:
                 # Remove this loop's samples from the count, since no gradient was computed from them.
@@ -454,5 +491,7 @@ class EpochTracker:
         samples = self._progress.num_samples - record.samples_at_epoch_start if trained else 0
         if trained:
             self._progress.finished_epoch_and_samples = (self._progress.epoch, samples)
+        # After a restart, the epoch counts even if no batch of it was left.
+        trained |= self._components.schedule.publish_epoch_end(loader)
         self.barrier.publish_epoch_end(loader, max(steps, int(trained)), samples)
         return True

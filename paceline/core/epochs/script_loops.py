@@ -19,7 +19,7 @@ from torch import nn
 from paceline.core.data.indexed_batches import BatchClaimSource
 from paceline.core.data.loader_iterator import LeaseSource
 from paceline.core.data.prefetch_tracker import PrefetchTracker
-from paceline.core.epochs.leased_schedules import LeasedSchedules, LeaseProgress
+from paceline.core.epochs.scheduler_tracker import SchedulerTracker, ScheduleState
 from paceline.core.interpreter.epoch_loop import count_remaining_epochs
 from paceline.core.interpreter.loop_counters import divides_by_loop_index, read_loop_counters
 from paceline.core.interpreter.stack_frames import call_stack_checksum, is_in_next_without_stop_handler
@@ -46,7 +46,7 @@ from paceline.protocol.script_loaders import (
 from paceline.protocol.sharding import PendingJoin, ShardAssignment
 
 
-class LoopState(LeaseProgress, Protocol):
+class LoopState(ScheduleState, Protocol):
     """The run's state that controls a worker's loops. A remote worker sees the values in the latest reply that it has
     received."""
 
@@ -67,6 +67,10 @@ class LoopState(LeaseProgress, Protocol):
 
     @property
     def pending_join(self) -> PendingJoin | None: ...
+
+    def epoch(self, loader: int) -> int: ...
+
+    def shard_assignment(self, loader: int) -> ShardAssignment | None: ...
 
     def was_gradient_applied(self, loader: int) -> bool | None: ...
 
@@ -106,12 +110,11 @@ class ScriptLoopTracker:
         loop_state: LoopState,
         step_claims: EpochBatchClaims | None,
         listener: BatchListener,
-        leased_schedules: LeasedSchedules,
         master_weights: MasterWeightCopier,
     ) -> None:
         self._runtime = runtime
         self._master_weights = master_weights
-        self.leased_schedules = leased_schedules
+        self._schedulers = SchedulerTracker(runtime, loop_state)
         self.loop_calls = runtime.loop_calls
         self._loop_state = loop_state
         self._dist_optimizers = runtime.dist_optimizers
@@ -279,14 +282,18 @@ class ScriptLoopTracker:
         record.grad_version_at_start = self._gradient_change_count()
         self.script_variables.before_loop(loader)
         is_peek = restart and restart.is_peek_in_first_epoch(loader)
-        if is_training:
-            self.leased_schedules.before_loop(loader, length)
+        self._schedulers.confirm_break()
         num_remaining_epochs = count_remaining_epochs() if is_training else None
         with self._allow_overwriting_weights():
             is_real, record.num_batches_to_skip, record.is_leased = self.loop_calls.begin_loop(
-                loader, length, is_training and not is_peek, record.grad_version_at_start, num_remaining_epochs
+                loader,
+                length,
+                is_training and not is_peek,
+                record.grad_version_at_start,
+                num_remaining_epochs,
+                self._schedulers.describe_size(record, has_stepped=self.num_steps > 0),
             )
-        self.leased_schedules.after_loop_start(loader, is_leased=record.is_leased)
+        self._follow_schedule_to_epoch_start()
         # Joining the run clears a dummy batch's gradients. Do not count that as a gradient change by the script.
         self._ignore_gradient_change()
         record.start_loop(is_training=is_training)
@@ -341,10 +348,7 @@ class ScriptLoopTracker:
         self._last_batch_is_real = True
         self._has_stepped_on_last_batch = False
         self.num_batches_yielded += 1
-        if self.loaders[loader].is_leased and not self.prefetch_tracker.num_prefetched(loader):
-            self.leased_schedules.start_batch(loader)
-        else:  # a script that prefetches steps its scheduler for an earlier batch than this one
-            self.leased_schedules.end_loop(loader)
+        self._schedulers.start_batch(loader, is_prefetched=bool(self.prefetch_tracker.num_prefetched(loader)))
         self.loop_calls.on_batch(loader, samples)
 
     def on_step_boundary(self, loader: int) -> None:
@@ -388,18 +392,19 @@ class ScriptLoopTracker:
     def wait_for_more_batches(self, loader: int, *, can_end_early: bool = False, is_early: bool = False) -> bool:
         if self._loop_state.pending_join is not None:
             self.script_variables.save_snapshot_for_joining_worker(loader)
-        self.leased_schedules.on_batches_exhausted(loader, is_epoch_over=False)
         with self._allow_overwriting_weights():
             has_more = self.loop_calls.wait_for_more_batches(loader, can_end_early, is_early)
-        self.leased_schedules.on_batches_exhausted(loader, is_epoch_over=not has_more)
         self.loaders[loader].num_batches_to_skip = 0  # batches taken over from other workers are never skipped
         return has_more
 
     def end_loop(self, loader: int) -> None:
         self.has_trained |= self.loaders[loader].is_training
         self._report_loop_end(loader, self.loop_calls.end_loop, exited_early=False)
-        if self.loaders[loader].is_leased and not self.finished:
-            self.leased_schedules.after_epoch(loader)
+        self._follow_schedule_to_epoch_start()
+
+    def _follow_schedule_to_epoch_start(self) -> None:
+        if not self.finished and self._replay_state is ReplayState.OFF:
+            self._schedulers.follow_to_epoch_start()
 
     def on_loop_break(self, loader: int) -> None:
         self._report_loop_end(loader, self.loop_calls.on_loop_break, exited_early=True)
@@ -441,7 +446,7 @@ class ScriptLoopTracker:
         record = self.loaders[loader]
         record.end_loop()
         self._open_loaders.discard(loader)
-        self.leased_schedules.end_loop(loader)
+        self._schedulers.end_loop(loader, exited_early=exited_early)
         had_dummy = self.has_dummy_batch or (not self._last_batch_is_real and self._last_loader is record)
         # If this loop was an evaluation inside a real training batch, keep the gradients and the next step: they belong
         # to that batch.
@@ -505,6 +510,7 @@ class ScriptLoopTracker:
     def before_real_step(self) -> None:
         for loader in tuple(self._open_loaders):  # another thread may begin a loop
             self.loaders[loader].was_open_at_last_step = True
+        self._schedulers.before_real_step()
         self.script_variables.before_real_step()
 
     def after_step(self) -> None:
@@ -522,6 +528,7 @@ class ScriptLoopTracker:
         """Ends the loops that are still open. Called when the script has ended."""
         self.initial_weights.discard()
         self.prefetch_tracker.end_deferred_epochs()
+        self._schedulers.confirm_break()
         self.script_variables.finish()
         self.loop_calls.on_script_end(self._gradient_change_count())
 

@@ -12,6 +12,7 @@ from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.core.exchange.periods.period_flush import LocalStepFlusher
 from paceline.core.exchange.synchronizer import StepResult
 from paceline.core.positions.leases import WorkerLeases
+from paceline.core.positions.schedule_position import RunSchedule
 from paceline.core.process.process_context import ProcessContext
 from paceline.core.restart.fast_forward import FastForward
 from paceline.core.restart.reconciler import DeadWorkerReconciler
@@ -53,6 +54,7 @@ class WorkerComponents:
         )
         self.batch_gradients = BatchGradients(context, self.dist_optimizers) if context.job.batches_per_step else None
         self.reconciler = DeadWorkerReconciler(context, self.dist_optimizers, self.stores, self.leases)
+        self.schedule = RunSchedule(context, self.loaders, self.leases, self.reconciler.commit_all_data_positions)
         self.stored_variables = VariableSnapshotStore(
             context, self.fast_forward, self.progress, self.reconciler, self.leases, self.loaders
         )

@@ -14,6 +14,7 @@ from paceline.core.checkpoint.missing_workers import missing_workers_warning, re
 from paceline.core.checkpoint.part_positions import find_misplaced_ranks
 from paceline.core.memory.run_state import RunState
 from paceline.core.positions.data_position import has_same_sharding, make_epoch_id, saved_batch_counts
+from paceline.core.positions.schedule_position import restore_schedule
 from paceline.core.positions.stream_logs import has_epoch_begun
 from paceline.core.variables import variable_files
 from paceline.errors import format_warning
@@ -62,6 +63,8 @@ def restore_run_state(state: dict[str, Any], run_state: RunState, job: Job) -> N
             run_state.data_positions[1] = max(loader_state["done"])
         for worker in range(job.workers):
             run_state.finished_epochs(loader_id)[worker] = epoch
+            # Tells a replacement that the finished epochs had steps.
+            run_state.epoch_loss_sums(loader_id, epoch, worker)[2] = bool(epoch and loader_state["trained"])
             if is_same_sharding and loader_state["done"][worker]:
                 run_state.data_positions[2 * worker] = make_epoch_id(loader_id, epoch)
                 run_state.data_positions[2 * worker + 1] = saved_batch_counts(loader_state)[worker]
@@ -74,6 +77,7 @@ def restore_run_state(state: dict[str, Any], run_state: RunState, job: Job) -> N
         if has_epoch_begun(loader_state):
             by_shard = READ_BY_SHARD if loader_state.get("grouped") else READ_BY_UNGROUPED_SHARD
             run_state.stream_readings[loader_id] = by_shard if loader_state.get("by_shard") else READ_WHOLE
+    restore_schedule(state, run_state, job)
     run_state.early_stopping_stats.restore(state["accounts"])
     run_state.early_stopping_stats.total_steps = float(state["step"] * job.workers)
     run_state.journal.commit()

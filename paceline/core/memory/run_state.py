@@ -149,6 +149,7 @@ class RunState(TrackedRunState):
     end_status = _shared_array_field()
     state_requests = _shared_array_field()
     state_responses = _journaled_array_field()
+    requested_state_epochs = _shared_array_field()  # how many training loops the answering script should have begun
     # A bit for each of the worker's last gradients: 1 if NaN or infinite (protocol/nonfinite_policy.py).
     nonfinite_history = _shared_array_field()
     # Number of the worker's current batch; 0 if it has no batch, or has not finished a step in this process yet.
@@ -179,6 +180,7 @@ class RunState(TrackedRunState):
     num_undone_averages = _shared_array_field(1)
     requested_checkpoint_epochs = _shared_array_field(1)  # finished epochs at the last checkpoint
     num_exclusions = _shared_array_field(1)
+    schedule_bounds = _journaled_array_field(3)  # see ``core/positions/schedule_position.py``
     # 1 if ``excluded``, the set of workers that steps do not wait for, must be recomputed when the lock is released.
     # Stays 1 while any worker waits at the end of an epoch.
     exclusions_outdated = _shared_array_field(1)
@@ -191,6 +193,10 @@ class RunState(TrackedRunState):
     last_stop_check_epoch_by_loader = _journaled_array_field(MAX_LOADERS)
     returned_batches = _journaled_array_field(MAX_LOADERS)
     drained_epochs = _journaled_array_field(MAX_LOADERS)
+    # The latest sharding of an epoch in which schedulers follow all workers' batches, and the batches before it.
+    recount_epoch_ids = _journaled_array_field(MAX_LOADERS)
+    earlier_batches = _journaled_array_field(MAX_LOADERS)
+    recount_workers = _journaled_array_field(MAX_LOADERS)  # how many of these batches make a step of the schedule
     sharding_ids = _journaled_array_field(MAX_LOADERS * NUM_STORED_EPOCHS)
     needs_reshard = _journaled_array_field(MAX_LOADERS * NUM_STORED_EPOCHS)
     # each worker's batch size, as adjusted to its speed by ``--balance``
@@ -313,6 +319,10 @@ class RunState(TrackedRunState):
         """Makes all workers, including sleeping ones, reread the run state. Call this method under the run's lock."""
         self.num_wakeups_by_workers += 1
         self.wake_all_futex_waiters()
+
+    def repeat_wakeup(self) -> None:
+        """Makes this process call ``on_wakeup`` again when it next waits."""
+        self._num_handled_wakeups = -1
 
     @property
     def num_wakeups(self) -> int:

@@ -308,9 +308,10 @@ class FastForward:
 
     # --- the script's own state ---
 
-    def defer_script_state_restore(self, restore: Callable[[], None]) -> None:
-        """Calls ``restore`` before the script's next real batch. ``restore`` loads schedulers and hyper-parameters."""
+    def defer_script_state_restore(self, restore: Callable[[], None], state: SavedWorkerState | None) -> None:
+        """Calls ``restore`` before the script's next real batch. ``restore`` loads ``state``, if there is one."""
         self._restore_callback = restore
+        self.pending_script_state = state
         self._is_script_state_restored = False
 
     @property

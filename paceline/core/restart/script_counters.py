@@ -14,18 +14,18 @@ from weakref import ref
 import msgspec
 from torch.optim.lr_scheduler import LRScheduler
 
-from paceline.core.checkpoint.schedulers import load_scheduler_states, pack_scheduler_states, replayable_schedulers
+from paceline.core.checkpoint.schedulers import replayable_schedulers
 from paceline.core.checkpoint.script_state import ScriptState
 from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.core.memory.run_state import RunState
 from paceline.core.memory.worker_records import MAX_RECORD_BYTES
 from paceline.core.params import optimizers
-from paceline.core.params.packing import TensorsByKey
-from paceline.core.positions.data_position import loader_from_epoch_id, num_trained_batches
+from paceline.core.positions.data_position import loader_from_epoch_id, num_steps_in_epoch, num_trained_batches
 from paceline.core.positions.leases import WorkerLeases
 from paceline.core.process.process_context import ProcessContext
 from paceline.core.restart.fast_forward import FastForward
 from paceline.core.steps.worker_progress import WorkerProgress
+from paceline.protocol.schedule import SchedulerCount, SchedulerProgress, SchedulerSeek
 
 CounterValue = bool | int | float | None  # None: the script has not computed the value yet, such as its best loss
 
@@ -41,6 +41,7 @@ class CounterRecord(msgspec.Struct, array_like=True):
     period_start: CounterRecord | None = None  # the record from before the local steps that are not sent yet
     # With leases: the batches that the worker has read in all epochs, including the upcoming one. Otherwise 0.
     num_leased_batches: int = 0
+    scheduler_progress: list[SchedulerProgress | None] = []
 
 
 def epochs_finished_at_last_batch(run_state: RunState, worker: int) -> int:
@@ -76,7 +77,9 @@ class ScriptCounters:
         self._period_start: CounterRecord | None = None  # the last record that was written without unsent local steps
         self._num_steps_at_record: int | None = None  # this process's steps when it wrote its last record
         self._hyperparams_after_replay: object = None  # the hyper-parameters at the end of the last replayed epoch
-        self.remote_scheduler_steps: list[int] = []  # in a proxy: the step counts that its worker has reported last
+        self.remote_scheduler_steps: list[
+            SchedulerCount
+        ] = []  # in a proxy: the step counts that its worker has reported last
         self._scheduler_refs: list[ref[LRScheduler]] = []
         # (finished epochs, number of optimizers) at the last search for the script's schedulers
         self._scheduler_cache_key: tuple[int, int] | None = None
@@ -102,12 +105,16 @@ class ScriptCounters:
         user_values = {
             name: value for name, value in self._script_state.kept_values.state_dict().items() if _is_recordable(value)
         }
+        counts = self.remote_scheduler_steps or self._script_state.count_scheduler_steps(self._top_level_schedulers())
+        steps = [count.steps for count in counts]
+        self._measure_scheduler_rates(steps)
         record = CounterRecord(
             self._progress.num_finished_epochs,
             position,
-            self._count_scheduler_steps(),
+            steps,
             self._scheduler_steps_per_step,
             user_values,
+            scheduler_progress=[count.progress for count in counts],
         )
         if (leases := self._leases_by_loader.get(loader_from_epoch_id(position[0]))) is not None:
             record.num_leased_batches = leases.total_batches_read
@@ -115,7 +122,8 @@ class ScriptCounters:
             self._period_start = record if position[0] else None
         elif self._context.job.assign != "lease":  # with leases, a replacement does not get the same batches again
             record.period_start = self._period_start
-        self._replaced_process_record = None
+        if position[0]:  # otherwise a dummy batch may follow, after which the record is restored again
+            self._replaced_process_record = None
         self._num_steps_at_record = self._progress.num_worker_steps
         encoded = msgspec.msgpack.encode(record)
         if len(encoded) > MAX_RECORD_BYTES:  # only if the script has hundreds of variables or schedulers
@@ -139,8 +147,7 @@ class ScriptCounters:
                 record.num_leased_batches = 0
                 records.write(self._context.rank, msgspec.msgpack.encode(record))
 
-    def _count_scheduler_steps(self) -> list[int]:
-        counts = self.remote_scheduler_steps or [scheduler.last_epoch for scheduler in self._top_level_schedulers()]
+    def _measure_scheduler_rates(self, counts: list[int]) -> None:
         steps, epochs, previous_counts = self._counts_at_last_step
         if len(self._scheduler_steps_per_step) != len(counts):  # the script has created or dropped a scheduler
             self._scheduler_steps_per_step = []
@@ -151,7 +158,6 @@ class ScriptCounters:
             self._counts_at_last_step = self._progress.num_worker_steps, self._progress.num_finished_epochs, counts
         elif epochs != self._progress.num_finished_epochs:
             self._counts_at_last_step = steps, self._progress.num_finished_epochs, counts
-        return counts
 
     def _top_level_schedulers(self) -> list[LRScheduler]:
         cache_key = self._progress.num_finished_epochs, len(self._dist_optimizers)
@@ -171,27 +177,34 @@ class ScriptCounters:
     def _current_hyperparameters(self) -> list[Any]:
         return [dist_optimizer.hyperparameters for dist_optimizer in self._dist_optimizers]
 
-    def restore(self, load: Callable[[], None] | None) -> None:
+    @property
+    def can_restore_schedule(self) -> bool:
+        """True if the workers' records and the replay give the schedulers and hyper-parameters, without a peer."""
+        return bool(self._find_usable_records())
+
+    def restore_schedulers_after_epoch(self) -> None:
+        """Restores the schedulers at the end of a replayed epoch, if the records are from it. The script itself then
+        repeats what it does between the epochs."""
+        epoch = self._progress.num_finished_epochs - 1
+        self._seek_schedulers([record for record in self._find_usable_records() if record.num_finished_epochs == epoch])
+
+    def restore(self, load: Callable[[], None] | None, *, loads_schedule: bool) -> None:
         """Restores the script's state after a restart.
 
         Calls ``load``, which copies another worker's state. Then resets the per-batch counters to the values of the
         replaced process, because the other worker has trained on more batches since. ``load`` is None if all workers
-        died at once.
+        died at once. ``loads_schedule``: True if it includes the schedulers and hyper-parameters.
         """
-        record = self._replaced_process_record
-        if record is None:
-            (load or self._load_last_hyperparameters)()
-            return
-        if record.period_start is not None and not self._is_batch_trained(record.period_start):
-            record = record.period_start  # the local steps since then are lost, and this worker takes them again
-        # With ``--batches-per-step``, schedulers follow the run's step count instead; ``advance_to_run_step`` sets
-        # them.
-        counts = [] if self._context.job.batches_per_step else self._target_scheduler_steps(record)
-        if counts:
+        records = [] if loads_schedule and self._own_record is None else self._find_usable_records()
+        if any(record.scheduler_steps for record in records):
             self._script_state.snapshot_schedulers(self._dist_optimizers)
-        (load or self._load_last_hyperparameters)()
-        if counts:
-            self._script_state.seek_schedulers(counts, has_old_rate=load is None and any(record.scheduler_step_rates))
+        if load is not None:
+            load()
+        if not loads_schedule:
+            self._load_last_hyperparameters()
+        self._seek_schedulers(records, is_from_snapshot=True, has_old_rate=not loads_schedule)
+        if (record := self._own_record) is None:
+            return
         # If the replaced process had finished its epoch, the ``run.keep`` values copied from another worker are newer
         # than its own. In that case, restore only the values that still equal their initial value.
         is_latest = load is None or record.num_finished_epochs == self._progress.num_finished_epochs
@@ -206,10 +219,8 @@ class ScriptCounters:
         ``load`` copies the state from another worker. If ``load`` is None, advances the schedulers to the step counts
         that the workers have recorded. Returns False if these records are not enough to restore the schedulers.
         """
-        run_state = self._context.run_state
-        schedulers = self._top_level_schedulers()
         values = self._script_state.kept_values
-        records = self._read_all_records(len(schedulers))
+        records = self._find_usable_records()
         self._scheduler_steps_per_step = _first_known_rates(records)
         if load is not None:
             local_values = values.state_dict()
@@ -218,78 +229,70 @@ class ScriptCounters:
                 {name: value for name, value in local_values.items() if values.has_initial_value(name)}
             )
             return True
-        if not self._progress.step_number:
-            return True
+        has_schedulers = any(record.scheduler_steps for record in records)
         # Skip this at an epoch's start, where the script may have set newer values.
-        if not schedulers and position[1] > 1:
+        if not has_schedulers and position[1] > 1:
+            pushed_steps = self._dist_optimizers[0].memory.last_pushed_step
             self._load_worker_hyperparameters(
-                max(range(run_state.rank_limit), key=self._dist_optimizers[0].memory.last_pushed_step.__getitem__)
+                max(range(self._context.run_state.rank_limit), key=pushed_steps.__getitem__)
             )
-        for index, scheduler in enumerate(schedulers):
-            rate = self._scheduler_steps_per_step[index] if self._scheduler_steps_per_step else 0
-            counts = [
-                record.scheduler_steps[index] + rate * (record.data_position not in (position, (0, 0)))
-                for record in records
-            ]
-            _step_scheduler_to(scheduler, max(counts, default=0))
-        is_known = bool(self._scheduler_steps_per_step) or any(record.data_position == position for record in records)
-        return self._script_state.is_script_on_this_host and (is_known or not schedulers)
+        self._seek_schedulers(records)
+        is_exact = any(record.data_position in (position, (0, 0)) for record in records)
+        return is_exact or bool(self._scheduler_steps_per_step) or not (has_schedulers and self._progress.step_number)
 
-    def keep_changes_between_epochs(self, load: Callable[[], None]) -> Callable[[], None]:
-        """Wraps ``load``, whose state may be from the last epoch's end, so that it does not undo what this script has
-        done since: a scheduler's step, or without schedulers a new learning rate."""
-        counts = [(scheduler, scheduler.last_epoch) for scheduler in self._top_level_schedulers()]
-        hyperparameters = self._current_hyperparameters()
-        has_scheduler = bool(self._script_state.find_schedulers(self._dist_optimizers))
-        is_set_by_script = not has_scheduler and hyperparameters != self._hyperparams_after_replay
+    @property
+    def _own_record(self) -> CounterRecord | None:
+        record = self._replaced_process_record
+        if record is not None and record.period_start is not None and not self._is_batch_trained(record.period_start):
+            return record.period_start  # the local steps since then are lost, and this worker takes them again
+        return record
 
-        def load_and_redo_changes() -> None:
-            load()
-            for scheduler, count in counts:
-                _step_scheduler_to(scheduler, count)
-            if is_set_by_script:
-                self._load_hyperparameters(hyperparameters)
+    def _find_usable_records(self) -> list[CounterRecord]:
+        """Returns the replaced process's record. Without one, or with ``--batches-per-step``, where all workers step
+        alike, returns all records of the latest epoch that this script has begun."""
+        if (record := self._own_record) is not None and not self._context.job.batches_per_step:
+            return [record]
+        position = self._progress.script_position
+        max_epoch = position.num_epochs if position.is_training else self._progress.num_finished_epochs - 1
+        records = [record for record in self._read_all_records() if record.num_finished_epochs <= max_epoch]
+        latest = max((record.num_finished_epochs for record in records), default=0)
+        return [record for record in records if record.num_finished_epochs == latest]
 
-        return load_and_redo_changes if self._script_state.is_script_on_this_host else load
-
-    def keep_own_schedulers(self, load: Callable[[], None]) -> Callable[[], None]:
-        """Wraps ``load``, so that it leaves the schedulers and hyper-parameters as they are now."""
-        schedulers = self._script_state.find_schedulers(self._dist_optimizers)
-        tensors: TensorsByKey = {}
-        states = pack_scheduler_states(schedulers, tensors)
-        hyperparameters = self._current_hyperparameters()
-
-        def load_and_reset_schedulers() -> None:
-            load()
-            load_scheduler_states(schedulers, states, tensors)
-            self._load_hyperparameters(hyperparameters)
-
-        return load_and_reset_schedulers if self._script_state.is_script_on_this_host else load
-
-    def _load_hyperparameters(self, hyperparameters: list[Any]) -> None:
-        for dist_optimizer, groups in zip(self._dist_optimizers, hyperparameters, strict=True):
-            dist_optimizer.load_hyperparameters(groups)
-
-    def _read_all_records(self, num_schedulers: int) -> list[CounterRecord]:
-        """Returns the records of all workers that have this many schedulers."""
+    def _read_all_records(self) -> list[CounterRecord]:
         run_state = self._context.run_state
         encoded = filter(None, map(run_state.worker_records.read, range(run_state.rank_limit)))
-        records = [msgspec.msgpack.decode(record, type=CounterRecord) for record in encoded]
-        return [record for record in records if len(record.scheduler_steps) == num_schedulers]
+        return [msgspec.msgpack.decode(record, type=CounterRecord) for record in encoded]
 
-    def _target_scheduler_steps(self, record: CounterRecord) -> list[int]:
+    def _seek_schedulers(
+        self, records: Sequence[CounterRecord], *, is_from_snapshot: bool = False, has_old_rate: bool = False
+    ) -> None:
+        """Sets the schedulers to the furthest of these records. ``has_old_rate``: the rate may be a step old."""
+        targets = [self._count_steps_after_batch(record) for record in records]
+        if counts := max(targets, key=lambda counts: [count.steps for count in counts], default=None):
+            has_old_rate &= any(any(record.scheduler_step_rates) for record in records) or any(
+                count.progress and count.progress.streak for count in counts
+            )
+            seek = SchedulerSeek(counts, is_from_snapshot, has_old_rate)
+            self._script_state.seek_schedulers(self._dist_optimizers, seek)
+
+    def _count_steps_after_batch(self, record: CounterRecord) -> list[SchedulerCount]:
         """Returns how many steps each scheduler should have taken. Adds the steps for the last batch if that batch
         counts as trained on, because the record was written before the batch.
         """
         is_trained = self._is_batch_trained(record)
-        # With leases, the number of steps between two batches varies; ``leased_schedules.py`` adds the missing steps.
-        is_leased = self._context.job.assign == "lease" and not self._context.job.pace.averages_gradients
+        was_left_by_break = bool(record.data_position[0]) and (
+            record.num_finished_epochs < self._progress.num_finished_epochs
+        )
         num_schedulers = len(record.scheduler_steps)
         # A record from before the process's first step has no rates yet.
-        rates = record.scheduler_step_rates or _first_known_rates(self._read_all_records(num_schedulers))
+        rates = record.scheduler_step_rates or _first_known_rates(
+            [other for other in self._read_all_records() if len(other.scheduler_steps) == num_schedulers]
+        )
         return [
-            steps + (min(rate, 1) if is_leased else rate) * is_trained
-            for steps, rate in zip(record.scheduler_steps, rates or [0] * num_schedulers, strict=True)
+            SchedulerCount(steps, progress).after_batch(rate, is_trained=is_trained, is_last=was_left_by_break)
+            for steps, progress, rate in zip(
+                record.scheduler_steps, record.scheduler_progress, rates or [0] * num_schedulers, strict=True
+            )
         ]
 
     def _is_batch_trained(self, record: CounterRecord) -> bool:
@@ -298,6 +301,8 @@ class ScriptCounters:
         if (leases := self._leases_by_loader.get(loader_from_epoch_id(epoch))) is not None:
             return 0 < record.num_leased_batches <= leases.lease_table.num_batches_trained(self._context.rank)
         positions = self._context.run_state.data_positions
+        if self._context.job.batches_per_step:
+            return epoch != 0 and num_steps_in_epoch(positions, epoch) >= batches
         return epoch != 0 and num_trained_batches(positions, self._context.rank, epoch) >= batches
 
     def _load_last_hyperparameters(self) -> None:
@@ -323,13 +328,6 @@ class ScriptCounters:
             groups = optimizers.decode_hyperparameters(data) if data else []
             if len(groups) == len(dist_optimizer.optimizer.param_groups):
                 dist_optimizer.load_hyperparameters(groups)
-
-
-def _step_scheduler_to(scheduler: LRScheduler, count: int) -> None:
-    # Suppresses torch's warning that ``scheduler.step()`` was called before ``optimizer.step()``.
-    scheduler.optimizer._opt_called = True  # type: ignore[attr-defined]
-    for _ in range(count - scheduler.last_epoch):
-        scheduler.step()
 
 
 def _first_known_rates(records: Sequence[CounterRecord]) -> list[int]:

@@ -3,13 +3,14 @@
 A joining worker has replayed each finished epoch with one dummy batch. Schedulers that step once an epoch are then up
 to date, but schedulers that step with every batch are not. So the new worker asks for the state when it has joined. The
 first running worker that is waiting or between two steps answers through the launcher. No worker finishes the current
-step before that, so the state belongs to this step.
+step before that, so the state belongs to this step. It names its script's position (``protocol/position.py``).
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 from paceline.core.checkpoint import checkpoint_tensors
 from paceline.core.checkpoint.script_state import ScriptState
@@ -18,9 +19,11 @@ from paceline.core.memory.channel import ChannelClosedError
 from paceline.core.memory.run_state import COLLECTIVES_LOADER_ID, RunAbortedError
 from paceline.core.params.packing import TensorsByKey
 from paceline.core.process.process_context import ProcessContext
+from paceline.core.steps.worker_progress import WorkerProgress
 from paceline.errors import ConfigError, PacelineError, format_warning
 from paceline.protocol import messages
 from paceline.protocol.join_rules import check_state_request_answered, workers_awaiting_script_state
+from paceline.protocol.position import NO_POSITION, POSITION_KEY
 
 
 class ScriptStateTransfer:
@@ -28,13 +31,19 @@ class ScriptStateTransfer:
     ``load_state``; the others call ``serve_requests``."""
 
     def __init__(
-        self, context: ProcessContext, dist_optimizers: Sequence[DistOptimizer], script_state: ScriptState
+        self,
+        context: ProcessContext,
+        dist_optimizers: Sequence[DistOptimizer],
+        script_state: ScriptState,
+        progress: WorkerProgress,
     ) -> None:
         self._context = context
         self._run_state = context.run_state
         self._rank = context.rank
         self._dist_optimizers = dist_optimizers
         self._script_state = script_state
+        self._progress = progress
+        self.has_provisional_state = False  # True if this worker has loaded a state from another position
 
     def announce_state_request(self) -> None:
         """Announces that this joining worker needs a peer's script state, and so cannot provide its own to others."""
@@ -49,6 +58,8 @@ class ScriptStateTransfer:
         worker is left."""
         run_state = self._run_state
         rank = self._rank
+        position = self._progress.script_position
+        run_state.requested_state_epochs[rank] = position.num_begun_epochs if position.is_training else 0
         run_state.state_requests[rank] = run_state.state_responses[rank] + 2
         self._wake_all_workers()
         answered = run_state.wait_until(lambda: check_state_request_answered(rank, run_state, COLLECTIVES_LOADER_ID))
@@ -80,14 +91,22 @@ class ScriptStateTransfer:
         os.close(descriptors[0])
         return documents["kept"], groups["kept"], False
 
-    def load_state(self, peer_state: checkpoint_tensors.SavedWorkerState) -> None:
-        """Loads the schedulers and hyper-parameters of another worker's script into this worker's script."""
+    def load_state(self, peer_state: checkpoint_tensors.SavedWorkerState, omitted: Mapping[str, Any] = {}) -> None:
+        """Loads the schedulers and hyper-parameters of another worker's script into this worker's script. ``omitted``:
+        the ``WITHOUT_`` constants of ``script_state.py``."""
         document, tensors, _ = peer_state
         try:
-            self._script_state.load_state(document, tensors, self._dist_optimizers)
+            self._script_state.load_state({**document, **omitted}, tensors, self._dist_optimizers)
         except ConfigError as error:
             what = f"worker {self._rank} could not take over the schedulers and settings of the other workers"
             self._warn(what, error)
+
+    @property
+    def is_before_requested_epoch(self) -> bool:
+        """True if a joining worker needs the state of a training loop that this script has yet to begin."""
+        requested = self._run_state.requested_state_epochs
+        num_begun = self._progress.script_position.num_begun_epochs
+        return any(requested[worker] > num_begun for worker in workers_awaiting_script_state(self._run_state))
 
     def serve_requests(
         self, pending_state: checkpoint_tensors.SavedWorkerState | None = None, *, is_stale: bool = False
@@ -128,7 +147,9 @@ class ScriptStateTransfer:
 
     def _capture_state(self) -> checkpoint_tensors.SavedWorkerState:
         tensors: TensorsByKey = {}
-        return self._script_state.pack_state(self._dist_optimizers, tensors), tensors, True
+        document = self._script_state.pack_state(self._dist_optimizers, tensors)
+        position = NO_POSITION if self.has_provisional_state else self._progress.script_position
+        return document | {POSITION_KEY: list(position)}, tensors, True
 
     def _wake_all_workers(self) -> None:
         with self._context.lock:

@@ -15,6 +15,7 @@ from paceline.core.steps.metric_rows import StepMetricsRow
 from paceline.core.steps.primary_optimizer import PrimaryOptimizerTracker
 from paceline.core.steps.sample_weights import GradientSampleCounter
 from paceline.protocol import messages
+from paceline.protocol.position import TrainingPosition
 
 _METRICS_FLUSH_INTERVAL_S = 0.2
 
@@ -63,6 +64,7 @@ class WorkerProgress:
         self.steps_at_last_average = 0  # only with ``--pace local``: number of steps when parameters were last averaged
         self.num_finished_epochs = 0  # number of training epochs that the run has finished
         self.epoch = 0
+        self.script_position = TrainingPosition()
         # Between two epochs: (number of the finished epoch, this worker's samples in it). None during an epoch. With
         # ``--steps 0`` it is never None, as no epoch begins.
         self.finished_epoch_and_samples: tuple[int, int] | None = (0, 0) if context.job.steps == 0 else None

@@ -24,7 +24,6 @@ from paceline.core.data.loader_wrapper import CountSamplesFn, enlarge_batches, w
 from paceline.core.data.repeatable_streams import make_streams_repeatable
 from paceline.core.data.shard_sources import ShardSource
 from paceline.core.epochs.batch_sizes import have_batch_norm
-from paceline.core.epochs.leased_schedules import LeasedSchedules
 from paceline.core.epochs.script_loops import ScriptLoopTracker
 from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
@@ -68,12 +67,7 @@ class Worker:
             runtime.show_notice,
         )
         self._has_taken_step = False  # replayed steps do not count
-        self.leased_schedules = LeasedSchedules(
-            self.job, runtime.loop_state, is_restarted=bool(runtime.variable_calls.restart_reason)
-        )
-        self.script_loops = ScriptLoopTracker(
-            runtime, runtime.loop_state, self._step_claims, self, self.leased_schedules, self.master_weights
-        )
+        self.script_loops = ScriptLoopTracker(runtime, runtime.loop_state, self._step_claims, self, self.master_weights)
         self._stop_points = StopPoints(self.job.pace, self.dist_optimizers, runtime.stop_if_requested)
         self._local_weights_check = LocalWeightsCheck(self.job, self.rank, self.dist_optimizers, runtime.show_notice)
         self.zero_grad_tracker = ZeroGradTracker(

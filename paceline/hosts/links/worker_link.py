@@ -24,6 +24,7 @@ ProxyRequest: TypeAlias = (
     | remote_messages.SetScriptState
     | remote_messages.SnapshotSchedulers
     | remote_messages.SeekSchedulers
+    | remote_messages.GetStatefulClassNames
     | remote_messages.EndPeriod
     | remote_messages.GetPeriod
     | remote_messages.ContinuePeriods

@@ -52,6 +52,7 @@ from paceline.network.tensor_inbox import TensorInbox, send_packed
 from paceline.protocol import messages
 from paceline.protocol.hosts import remote_messages
 from paceline.protocol.hosts.rpc_methods import RemoteProcessInfo, RpcMethods
+from paceline.protocol.schedule import SchedulerSeek
 from paceline.system.prctl import set_process_name
 
 _LOST_NOTICE_DELAY_S = 3.0  # the user is told of a lost worker only if it has not reconnected within this time
@@ -224,8 +225,11 @@ class _RemoteScriptState(ScriptState):
     def snapshot_schedulers(self, dist_optimizers: Sequence[HasOptimizer]) -> None:
         self._channel.call_worker(remote_messages.SnapshotSchedulers())
 
-    def seek_schedulers(self, counts: list[int], *, has_old_rate: bool) -> None:
-        self._channel.call_worker(remote_messages.SeekSchedulers(counts, has_old_rate))
+    def seek_schedulers(self, dist_optimizers: Sequence[HasOptimizer], seek: SchedulerSeek) -> None:
+        self._channel.call_worker(remote_messages.SeekSchedulers(seek))
+
+    def stateful_class_names(self, dist_optimizers: Sequence[HasOptimizer]) -> list[str]:
+        return msgspec.convert(self._channel.call_worker(remote_messages.GetStatefulClassNames()).value, list[str])
 
     def load_state(
         self,

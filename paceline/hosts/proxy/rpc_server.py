@@ -55,6 +55,7 @@ from paceline.protocol.hosts.rpc_methods import (
     RuntimeCalls,
 )
 from paceline.protocol.loop_calls import LoopCalls
+from paceline.protocol.schedule import SchedulerCount
 from paceline.system.map_via_proc import host_id
 from paceline.system.process_memory import return_freed_memory_to_os
 from paceline.system.system_calls import memfd_create
@@ -152,7 +153,7 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
     def on_zero_grad(self, index: int, current_batch: bool) -> None:
         self._runtime.on_zero_grad(self._get_optimizer(index).index, current_batch)
 
-    def report_scheduler_steps(self, counts: list[int]) -> None:
+    def report_scheduler_steps(self, counts: list[SchedulerCount]) -> None:
         self._runtime.components.script_counters.remote_scheduler_steps = counts
 
     def report_sent_bytes(self, dist_optimizer: int, size_bytes: int) -> None:
@@ -540,8 +541,9 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
             needs_script_state_restore=runtime.components.fast_forward.is_restore_pending,
             num_param_edit_discards=runtime.components.fast_forward.num_param_change_discards,
             is_checkpoint_due=runtime.components.checkpointer.is_due,
-            started_batch_counts={
-                loader: leases.lease_table.started_batch_counts for loader, leases in runtime.components.leases.items()
+            schedule_start=runtime.components.schedule.epoch_start,
+            schedule_progress_by_loader={
+                loader: runtime.components.schedule.progress(loader) for loader in epoch_tracker.loaders.active
             },
             server_wait_by_optimizer=server_waits,
             optimizers_sent_compressed=[

@@ -11,6 +11,7 @@ from paceline.core.data.load_balancing import BatchSizeChanges, BatchSizesFn, ca
 from paceline.hosts.remote.rpc_client import RpcClient
 from paceline.protocol.hosts import remote_messages
 from paceline.protocol.hosts.rpc_methods import RpcMethods
+from paceline.protocol.schedule import EpochProgress
 from paceline.protocol.sharding import PendingJoin, ShardAssignment
 
 
@@ -67,8 +68,12 @@ class RemoteLoopState:
     def was_gradient_applied(self, loader: int) -> bool | None:
         return self._was_batch_applied_by_loader.pop(loader, None)
 
-    def started_batch_counts(self, loader: int) -> tuple[int, int]:
-        return self._client.status.started_batch_counts.get(loader, (0, 0))
+    @property
+    def schedule_start(self) -> int:
+        return self._client.status.schedule_start
+
+    def schedule_progress(self, loader: int) -> EpochProgress | None:
+        return self._client.status.schedule_progress_by_loader.get(loader)
 
     def leases(self, loader: int) -> _RemoteLeases:
         return _RemoteLeases(self._client.proxy, loader, prefetches=loader in self._prefetching_loaders)

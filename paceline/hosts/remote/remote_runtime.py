@@ -55,6 +55,7 @@ from paceline.protocol.batch_claims import BatchClaim
 from paceline.protocol.hosts import mirror_messages
 from paceline.protocol.hosts.regrouping_rules import COORDINATOR_HOST_KEY
 from paceline.protocol.hosts.rpc_methods import PushedGradientsInfo, RpcMethods, make_rpc_stub
+from paceline.protocol.schedule import SchedulerCount
 
 _NO_OVERLAP_WARNING = format_warning(
     "--pace overlap has no all-reduce in this run, so the workers wait for the network at each average",
@@ -82,7 +83,7 @@ class RemoteRuntime:
         self._training_loader_indices: set[int] = set()
         self._compute_time_s = 0.0  # how long the script has computed before the current step
         self._has_left_loop = False  # True from a ``break`` until the next step
-        self._reported_scheduler_steps: list[int] = []
+        self._reported_scheduler_steps: list[SchedulerCount] = []
         notifications = self.client.notification_stub
         self.show_notice = notifications.show_notice
         self.on_zero_grad = notifications.on_zero_grad
@@ -348,8 +349,10 @@ class RemoteRuntime:
         is_due = call.is_call_to(RpcMethods.on_step_boundary) and (
             self.client.status.is_checkpoint_due or self.client.is_notification_queue_full
         )
-        if call.is_call_to(RpcMethods.on_batch, RpcMethods.wait_for_more_batches) and not self.job.batches_per_step:
+        if call.is_call_to(RpcMethods.on_batch, RpcMethods.wait_for_more_batches):
             is_due = self._report_scheduler_steps()
+        # The proxy restores schedulers at the end of a replayed loop, before the script goes on.
+        is_due |= call.is_call_to(RpcMethods.on_loop_break) and not self.client.status.has_joined
         self._has_left_loop |= call.is_call_to(RpcMethods.on_loop_break)
         if call.is_notification and not is_due:
             return self.client.queued_notifications.append(call)
@@ -370,11 +373,13 @@ class RemoteRuntime:
         """Queues the schedulers' step counts, if they have changed. Returns True if they must be sent now: the script
         has a new scheduler, whose count a replacement could not derive from the last report."""
         schedulers = replayable_schedulers(self.script_state.find_schedulers(self.dist_optimizers))
-        counts = [scheduler.last_epoch for scheduler in schedulers]
+        counts = self.script_state.count_scheduler_steps(schedulers)
         reported, self._reported_scheduler_steps = self._reported_scheduler_steps, counts
         if counts != reported:
             self.client.notification_stub.report_scheduler_steps(counts)
-        return len(counts) != len(reported) or any(now < then for now, then in zip(counts, reported, strict=True))
+        return len(counts) != len(reported) or any(
+            now.steps < then.steps for now, then in zip(counts, reported, strict=True)
+        )
 
     def _send_param_edits_at_epoch_end(self) -> None:
         """Sends the parameters that the script itself has changed since the last step. Called at an epoch's end."""

@@ -121,7 +121,9 @@ class RemoteTrainingState:
             case remote_messages.SnapshotSchedulers():
                 self.script_state.snapshot_schedulers(self.dist_optimizers)
             case remote_messages.SeekSchedulers():
-                self.script_state.seek_schedulers(request.counts, has_old_rate=request.has_old_rate)
+                self.script_state.seek_schedulers(self.dist_optimizers, request.seek)
+            case remote_messages.GetStatefulClassNames():
+                return self.script_state.stateful_class_names(self.dist_optimizers)
             case remote_messages.SetScriptState():
                 self.script_state.load_state(
                     *self._client.channel.inbox.take_packed("keep", request.state),

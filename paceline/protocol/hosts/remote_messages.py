@@ -26,6 +26,7 @@ from paceline.protocol.hosts.mirror_messages import (
 )
 from paceline.protocol.hosts.rpc_methods import CALL_TYPES, NOTIFICATION_TYPES, RpcCall
 from paceline.protocol.messages import NonNegativeInt, ProcessFailed
+from paceline.protocol.schedule import EpochProgress, SchedulerSeek
 from paceline.protocol.sharding import PendingJoin, ShardAssignment
 
 if TYPE_CHECKING:
@@ -108,8 +109,11 @@ class SnapshotSchedulers(RemoteMessage, frozen=True, tag=77):
 class SeekSchedulers(RemoteMessage, frozen=True, tag=78):
     """Sets a replacement's schedulers to the step counts of the process that it replaces. Answer: WorkerResponse."""
 
-    counts: list[int]
-    has_old_rate: bool
+    seek: SchedulerSeek
+
+
+class GetStatefulClassNames(RemoteMessage, frozen=True, tag=102):
+    """Asks which of a script's objects only a copied state can restore. Answer: WorkerResponse."""
 
 
 class GetInitialParameters(RemoteMessage, frozen=True, tag=69):
@@ -227,8 +231,8 @@ class RemoteStatus(msgspec.Struct, frozen=True, array_like=True):
     recent_steps: dict[int, RecentSteps] = {}  # optimizer with embeddings -> its steps since the last answer
     # incremented whenever a restarted script's changes to its parameters must be discarded
     num_param_edit_discards: int = 0
-    # Loader with leases -> how many batches all workers have started: in the previous epoch, and in the current one.
-    started_batch_counts: dict[int, tuple[NonNegativeInt, NonNegativeInt]] = {}
+    schedule_start: int = 0
+    schedule_progress_by_loader: dict[int, EpochProgress | None] = {}
     # Optimizer -> the members of a new all-reduce, which the worker must join or leave before its next step.
     new_group_by_optimizer: dict[int, list[NonNegativeInt]] = {}
     optimizers_with_ended_period: list[int] = []  # those whose local steps were sent during this call
@@ -282,6 +286,7 @@ ProxyToWorker: TypeAlias = (
     | SetScriptState
     | SnapshotSchedulers
     | SeekSchedulers
+    | GetStatefulClassNames
     | EndPeriod
     | GetPeriod
     | ContinuePeriods

@@ -21,6 +21,7 @@ from paceline.protocol.gradient_chunks import GradientRange
 from paceline.protocol.hosts.mirror_messages import PRIVATE_COPY
 from paceline.protocol.loop_calls import LoopCalls, LoopNotifications
 from paceline.protocol.messages import NonNegativeInt, ProcessFailed
+from paceline.protocol.schedule import SchedulerCount
 
 # --- arguments ---
 
@@ -138,7 +139,7 @@ class ProxyNotifications(Protocol):
         """Reports that the script has zeroed the gradients of optimizer ``index`` without a step. ``current_batch``:
         True if that included the current batch's gradient."""
 
-    def report_scheduler_steps(self, counts: list[int]) -> None:
+    def report_scheduler_steps(self, counts: list[SchedulerCount]) -> None:
         """Reports how many steps each learning-rate scheduler has taken, for a replacement of this worker."""
 
     def report_sent_bytes(self, dist_optimizer: NonNegativeInt, size_bytes: NonNegativeInt) -> None:

@@ -37,7 +37,6 @@ class FakeScript:
     """Makes the calls that a worker makes for its script."""
 
     is_restored_by_replay = False
-    leased_schedules = SimpleNamespace(state_dict=dict, load_state_dict=lambda _: None)
 
     def snapshot_for_checkpoint(self) -> None:
         return None

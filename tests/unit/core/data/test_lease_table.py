@@ -99,16 +99,16 @@ def test_started_batches_are_counted_once_per_epoch() -> None:
         lease_table.acquire(rank, 10)
         lease_table.start_lease(rank)
     lease_table.acquire(0, 10)
-    assert lease_table.started_batch_counts == (0, 3)
+    assert lease_table.num_started_in_epoch == 3
     lease_table.commit(0, 1)
     lease_table.release(0, include_started=True)
-    assert lease_table.started_batch_counts == (0, 2)
+    assert lease_table.num_started_in_epoch == 2
     resumed = make_lease_table(2)
     resumed.restore_progress(*lease_table.epoch_progress())
-    assert resumed.started_batch_counts == (0, 1)
+    assert resumed.num_started_in_epoch == 1
     lease_table.start_epoch(1, 0, [0])
     lease_table.release(1, include_started=True)
-    assert lease_table.started_batch_counts == (2, 0)
+    assert lease_table.num_started_in_epoch == 0
 
 
 def test_released_batches_are_reacquired_in_order() -> None:

@@ -186,6 +186,15 @@ def test_len_is_exact_when_samples_have_owners(
             assert len(loader) == len(read_epoch(loader))
 
 
+@given(st.sampled_from(ASSIGN_MODES), SIZES, BATCH, WORKERS)
+def test_len_before_training_is_equal_on_all_workers(assign: str, size: int, batch: int, workers: int) -> None:
+    source = DataLoader(range(size), batch_size=batch)
+    for rank in range(workers):
+        loader = wrap(source, rank, workers, assign=assign)
+        loader._paceline._epoch_tracker.num_steps = 0
+        assert len(loader) == -(-len(source) // workers)
+
+
 @settings(max_examples=50)
 @given(st.sampled_from(ASSIGN_MODES), SIZES, BATCH, WORKERS, st.booleans())
 def test_len_during_epoch_equals_batches_yielded(

@@ -11,6 +11,7 @@ from paceline.hosts.links.worker_link import ProxyChannel, ProxyRequest
 from paceline.network.link import PeerMessage
 from paceline.protocol.hosts import mirror_messages, remote_messages
 from paceline.protocol.hosts.mirror_messages import ApplyStep
+from paceline.protocol.schedule import SchedulerCount, SchedulerProgress, SchedulerSeek
 
 PROXY_REQUESTS: list[ProxyRequest] = [
     remote_messages.GetScriptState(),
@@ -24,7 +25,10 @@ PROXY_REQUESTS: list[ProxyRequest] = [
     remote_messages.GetPeriod(0),
     remote_messages.ContinuePeriods(None),
     remote_messages.SnapshotSchedulers(),
-    remote_messages.SeekSchedulers([7, 0], False),
+    remote_messages.SeekSchedulers(
+        SchedulerSeek([SchedulerCount(7, SchedulerProgress(7, 2)), SchedulerCount(0, None)])
+    ),
+    remote_messages.GetStatefulClassNames(),
     remote_messages.SnapshotEmbeddings(1, {}),
     mirror_messages.SendAverage(0, 1, [1.0]),
     mirror_messages.SendLocalGradient(0),
