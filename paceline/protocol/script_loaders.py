@@ -1,8 +1,8 @@
 """What the script's process knows about each wrapped loader: one record, with three independent state machines.
 
-An event changes only the states that the table lists for it. ``ScriptLoopTracker`` (``core/epochs/script_loops.py``)
-reports the events of loops, and ``core/restart/`` all others. If the script's variables are not saved, no loader gets a
-role, and there is no outer loop.
+The table lists the states that allow each event (``transitions.py``). ``ScriptLoopTracker``
+(``core/epochs/script_loops.py``) reports the events of loops, and ``core/restart/`` all others. If the script's
+variables are not saved, no loader gets a role, and there is no outer loop.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from enum import Enum, auto
 from typing import Any
 
 from paceline.protocol.reading_patterns import FirstEpoch, ReadAhead, ReadAheadDetector, SecondLoaderPosition
+from paceline.protocol.transitions import next_state, unchanged
 
 
 class ReadState(Enum):
@@ -48,9 +49,17 @@ class LoaderEvent(Enum):
 
 _TRANSITIONS: dict[LoaderEvent, dict[Enum, Any]] = {
     LoaderEvent.LOOP_STARTED: dict.fromkeys(ReadState, ReadState.STARTED),
-    # An older iterator may still fetch batches after a newer loop over the same loader has ended.
-    LoaderEvent.BATCH_FETCHED: {ReadState.STARTED: ReadState.READING, ReadState.IDLE: ReadState.ENDED},
-    LoaderEvent.LOOP_ENDED: {ReadState.STARTED: ReadState.IDLE, ReadState.READING: ReadState.ENDED},
+    # An older iterator may still fetch batches, and end, after a newer loop over the same loader has ended.
+    LoaderEvent.BATCH_FETCHED: {
+        ReadState.STARTED: ReadState.READING,
+        ReadState.IDLE: ReadState.ENDED,
+        **unchanged(ReadState.ENDED),
+    },
+    LoaderEvent.LOOP_ENDED: {
+        ReadState.STARTED: ReadState.IDLE,
+        ReadState.READING: ReadState.ENDED,
+        **unchanged(ReadState.IDLE, ReadState.ENDED),
+    },
     LoaderEvent.STEPPED_AS_MAIN: {LoaderRole.UNKNOWN: LoaderRole.MAIN},
     LoaderEvent.STEPPED_AS_SECOND: {LoaderRole.UNKNOWN: LoaderRole.SECOND},
     LoaderEvent.STEPPED_WITHOUT_MAIN: {LoaderRole.SECOND: LoaderRole.UNKNOWN},
@@ -159,9 +168,9 @@ class ScriptLoader:
 
     def advance(self, event: LoaderEvent) -> None:
         transitions = _TRANSITIONS[event]
-        self.state = transitions.get(self.state, self.state)
-        self.role = transitions.get(self.role, self.role)
-        self.restore = transitions.get(self.restore, self.restore)
+        self.state = next_state(self.state, event, transitions)
+        self.role = next_state(self.role, event, transitions)
+        self.restore = next_state(self.restore, event, transitions)
 
     def start_loop(self, *, is_training: bool) -> None:
         self.advance(LoaderEvent.LOOP_STARTED)

@@ -26,6 +26,7 @@ def begin_epoch(*, is_for_loop: bool = True) -> tuple[ScriptLoaders, OutermostLo
     return loaders, loop
 
 
+@pytest.mark.usefixtures("any_event_order")
 def test_read_state_matches_history_of_any_four_events() -> None:
     opening = {LoaderEvent.LOOP_STARTED: True, LoaderEvent.LOOP_CONTINUED: True, LoaderEvent.LOOP_ENDED: False}
     reading = {LoaderEvent.LOOP_STARTED: False, LoaderEvent.LOOP_CONTINUED: True, LoaderEvent.BATCH_FETCHED: True}
@@ -37,11 +38,19 @@ def test_read_state_matches_history_of_any_four_events() -> None:
         assert (record.is_open, record.state in (ReadState.READING, ReadState.ENDED)) == (is_open, has_batch), events
 
 
+@pytest.mark.usefixtures("any_event_order")
 def test_main_loader_keeps_role() -> None:
     record = ScriptLoader()
     for event in (LoaderEvent.STEPPED_AS_MAIN, *LoaderEvent):
         record.advance(event)
         assert record.role is LoaderRole.MAIN
+
+
+def test_unlisted_event_raises_only_for_state_machines_of_its_row() -> None:
+    record = ScriptLoader(ReadState.READING)
+    record.advance(LoaderEvent.STEPPED_AS_MAIN)
+    with pytest.raises(AssertionError, match=r"STEPPED_AS_SECOND in LoaderRole\.MAIN"):
+        record.advance(LoaderEvent.STEPPED_AS_SECOND)
 
 
 def test_step_is_remembered_until_next_loop_starts() -> None:
