@@ -109,7 +109,7 @@ def test_resume_ignores_part_of_another_step_and_warns(runner: Runner) -> None:
     assert ended.code == 0, ended.err
     store = CheckpointStore(ended.directory, keep=1000)
     last = store.load()
-    stale = {"saved_at": {"epochs": 0, "first_step": 1, "last_step": 1}, "values": {"steps": 100}}
+    stale = {"saved_at": {"first_step": 1, "last_step": 1}, "values": {"steps": 100}}
     documents = last.json_documents | {"worker-1": last.json_documents["worker-1"] | stale}
     store.write(last.step, last.tensors, documents)
     resumed = runner.paceline("resume", "--json", "--steps", "4")

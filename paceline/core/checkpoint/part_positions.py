@@ -16,10 +16,9 @@ class PartPosition(msgspec.Struct, frozen=True):
     """The range of the run's steps after which a worker has the state that it saves.
 
     A worker without a batch keeps its state while the others step, so ``last_step`` is None while it is in the run.
-    ``epochs``: how many it has finished. Asynchronous workers share no position, so their ranges begin at 0.
+    Asynchronous workers share no step, so their ranges begin at 0.
     """
 
-    epochs: int
     first_step: int
     last_step: int | None
 
@@ -32,18 +31,18 @@ class _WorkerDocument(msgspec.Struct, frozen=True):
 
 
 class _StateDocument(msgspec.Struct, frozen=True):
-    saved_at: tuple[int, int] | None = None  # finished epochs, and steps
+    saved_at: int | None = None  # ``WorkerProgress.num_global_updates``
 
 
 def find_misplaced_ranks(documents: Mapping[str, Any]) -> list[int]:
     """Returns the ranks whose part is from another position. ``documents``: a checkpoint's, as JSON or decoded. Raises
     msgspec.DecodeError."""
-    position = _read_position(documents.get("state", {}), _StateDocument)
+    step = _read_position(documents.get("state", {}), _StateDocument)
     return [
         int(name.removeprefix("worker-"))
         for name, document in documents.items()
-        if position and name.startswith("worker-")
-        if (part := _read_position(document, _WorkerDocument)) and not part.includes(position[1])
+        if step is not None and name.startswith("worker-")
+        if (part := _read_position(document, _WorkerDocument)) and not part.includes(step)
     ]
 
 

@@ -46,8 +46,6 @@ _EMBEDDING_SAVE_BYTES_PER_S = 2e9
 class StepProgress(Protocol):
     """The part of ``WorkerProgress`` (``core/steps/worker_progress.py``) that checkpoints use."""
 
-    num_finished_epochs: int
-
     @property
     def num_global_updates(self) -> int: ...
 
@@ -176,12 +174,6 @@ class WorkerCheckpointer:
         if self.is_due and not self._progress.is_within_iteration(next_optimizers):
             self._save()
 
-    def save_before_epoch_ends(self) -> None:
-        """Saves this worker's part of a checkpoint that was requested in the epoch whose barrier it has just passed. A
-        worker that wakes up late sees the end of the barrier before the request."""
-        if self.is_due and self._run_state.requested_checkpoint_epochs[0] == self._progress.num_finished_epochs:
-            self._save()
-
     def _save(self) -> None:
         self._progress.send_metrics_before_checkpoint()
         start_s = time.monotonic()
@@ -269,7 +261,7 @@ class WorkerCheckpointer:
             with self._context.lock:
                 if self._due_checkpoint_id > run_state.requested_checkpoint_step:
                     send = self._prepare_shared_state()
-                    run_state.request_checkpoint(self._due_checkpoint_id, self._progress.num_finished_epochs)
+                    run_state.request_checkpoint(self._due_checkpoint_id)
                     return send
         return lambda: None
 
@@ -279,7 +271,7 @@ class WorkerCheckpointer:
         state = self._get_data_position() | {
             "step": self._due_checkpoint_step,
             "exchanges": [dist_optimizer.counters() for dist_optimizer in self._dist_optimizers],
-            "saved_at": (self._progress.num_finished_epochs, self._progress.num_global_updates),
+            "saved_at": self._progress.num_global_updates,
             "pace": str(self._context.job.pace),
         }
         return partial(self._send_model_and_optimizer, self._due_checkpoint_id, state, entries)

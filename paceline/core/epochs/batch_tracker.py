@@ -337,10 +337,9 @@ class BatchTracker:
         return state | {"is_behind": self._membership.has_stale_script_state, "saved_at": self._part_position()}
 
     def _part_position(self) -> PartPosition:
-        progress = self._progress
-        if not self._fast_forward.has_joined or self._fast_forward.is_restore_pending:
-            return PartPosition(0, 0, -1)  # a replay has the state of no step
-        last_step = progress.own_step if self._components.termination.has_left_run else None
-        if not progress.is_synchronous:
-            return PartPosition(0, 0, last_step)
-        return PartPosition(progress.num_finished_epochs, progress.own_step, last_step)
+        fast_forward = self._fast_forward
+        if not fast_forward.has_joined or fast_forward.is_restore_pending or fast_forward.needs_peer_script_state:
+            return PartPosition(0, -1)  # a replay has the state of no step
+        step = self._progress.own_step
+        last_step = step if self._components.termination.has_left_run else None
+        return PartPosition(step if self._progress.is_synchronous else 0, last_step)

@@ -104,6 +104,7 @@ class EpochBarrier:
         if not progress.is_synchronous:
             progress.loss_since_last_stop_check = (0.0, 0.0)
         with self._context.lock:
+            run_state.checkpoint_step_at_epoch_end[0] = run_state.requested_checkpoint_step
             finished_epochs[self._rank] += 1
             if loader in self._components.leases:
                 self._reconciler.mark_exhausted_epochs(loader)
@@ -151,7 +152,9 @@ class EpochBarrier:
                     if not progress.is_synchronous:
                         termination.decide_stop_at_epoch_end(loader, epoch)
                     run_state.participant_tracker.leave_barrier(self._rank)
-        self._components.checkpointer.save_before_epoch_ends()
+        # A worker that wakes up late has missed a request from within the epoch. Its part must not be from after it.
+        if run_state.checkpoint_step_at_epoch_end[0] == run_state.requested_checkpoint_step:
+            self._components.checkpointer.save_if_due()
         # Skip workers that have not finished this epoch: their published losses are of an earlier epoch.
         finished_workers = [w for w in range(run_state.rank_limit) if run_state.finished_epochs(loader)[w] >= epoch]
         epoch_stats = [run_state.epoch_loss_sums(loader, epoch, worker) for worker in finished_workers]

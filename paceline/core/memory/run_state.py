@@ -178,7 +178,8 @@ class RunState(TrackedRunState):
     is_stop_saved = _shared_array_field(1)  # 1 once a stopping worker has saved the model (``backup_writer.py``)
     # Number of early averages at ``local:H`` that a resume has undone (``open_periods.py``). They keep their numbers.
     num_undone_averages = _shared_array_field(1)
-    requested_checkpoint_epochs = _shared_array_field(1)  # finished epochs at the last checkpoint
+    # ``requested_checkpoint_step`` when a worker last finished an epoch.
+    checkpoint_step_at_epoch_end = _shared_array_field(1)
     num_exclusions = _shared_array_field(1)
     schedule_bounds = _journaled_array_field(3)  # see ``core/positions/schedule_position.py``
     # 1 if ``excluded``, the set of workers that steps do not wait for, must be recomputed when the lock is released.
@@ -308,10 +309,8 @@ class RunState(TrackedRunState):
         """True after Ctrl-C or SIGTERM. All workers then stop after the same step."""
         return self.interrupt_signal != 0
 
-    def request_checkpoint(self, step: int, epochs: int) -> None:
-        """Asks all workers for a checkpoint at step ``step``, after ``epochs`` finished epochs. Call this method under
-        the run's lock."""
-        self.requested_checkpoint_epochs[0] = epochs
+    def request_checkpoint(self, step: int) -> None:
+        """Asks all workers for a checkpoint at step ``step``. Call this method under the run's lock."""
         self.requested_checkpoint_step = step
         self.request_state_recheck()
 

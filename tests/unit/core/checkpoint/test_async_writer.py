@@ -290,11 +290,11 @@ def test_lost_worker_is_missing_unless_run_trains_on(is_run_stopping: bool, tmp_
 @pytest.mark.parametrize(
     ("position", "is_kept"),
     [
-        (PartPosition(1, 5, None), True),
-        (PartPosition(1, 3, None), True),  # waits for the epoch's end
-        (PartPosition(1, 5, 5), True),  # has left after this step
-        (PartPosition(1, 4, 4), False),
-        (PartPosition(1, 6, None), False),
+        (PartPosition(5, None), True),
+        (PartPosition(3, None), True),  # waits for the epoch's end
+        (PartPosition(5, 5), True),  # has left after this step
+        (PartPosition(4, 4), False),
+        (PartPosition(6, None), False),
     ],
 )
 @pytest.mark.parametrize("num_counted", [1, 2])
@@ -304,7 +304,7 @@ def test_part_of_another_position_is_missing(
     job = WriterHarness(tmp_path)
     files = {stem: {"a": torch.ones(1)} for stem in ("worker-1", "variables-1", "period-1")}
     job.send_part(1, 5, files, {"worker-1": {"saved_at": position}, "period-1": []})
-    job.send_part(0, 5, {}, {"state": {"workers": num_counted, "saved_at": (1, 5)}, "worker-0": {}}, 5)
+    job.send_part(0, 5, {}, {"state": {"workers": num_counted, "saved_at": 5}, "worker-0": {}}, 5)
     job.saver.close()
     assert len(list(job.store.load().path.glob("*-1.*"))) == (5 if is_kept else 0)
     has_warned = any("lacks the state of worker 1" in text for _, text in job.notices)
