@@ -227,6 +227,7 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True, tag="summary"):
     energy_from: str = ""  # source of the energy reading, such as "2 processors", or why the energy is unknown
     slow_worker: str = ""
     network: float = 0.0  # the fraction of the workers' time in which they waited for the network; not in ``waiting``
+    replica_differences: dict[str, str] = {}  # kind, such as "weights" -> the first difference since the last start
 
 
 LoggedEvent = Wrapped | Epoch | AutomaticCheckpoint | Notice  # the lines of events.jsonl

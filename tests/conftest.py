@@ -13,7 +13,7 @@ import pytest
 from hypothesis import settings
 
 from paceline.errors import STRICT_ENV_VAR
-from tests.support import rotation
+from tests.support import replica_warnings, rotation
 from tests.support.paths import ROOT
 from tests.support.processes import fork_server
 from tests.support.processes.runner import Runner
@@ -78,8 +78,13 @@ def pytest_collection() -> Iterator[None]:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call(item: pytest.Item) -> Iterator[None]:
-    with fork_server.bypassed() if item.get_closest_marker("no_fork_server") else nullcontext():
-        return (yield)
+    with (
+        fork_server.bypassed() if item.get_closest_marker("no_fork_server") else nullcontext(),
+        replica_warnings.expected() if item.get_closest_marker("replicas_may_differ") else nullcontext(),
+    ):
+        yield
+        if (directory := getattr(item, "funcargs", {}).get("tmp_path")) is not None:
+            replica_warnings.check_run_directories(directory)
 
 
 @pytest.fixture(autouse=True)

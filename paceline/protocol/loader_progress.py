@@ -17,7 +17,7 @@ from typing import Literal
 from paceline.protocol.sharding import ShardAssignment
 from paceline.protocol.transitions import next_state, unchanged
 
-_UNSYNCED_EPOCH_BASE = 1 << 31  # first number of unsynced epochs
+UNSYNCED_EPOCH_BASE = 1 << 31  # first number of unsynced epochs
 
 
 class LoopPhase(Enum):
@@ -189,8 +189,8 @@ class LoaderTable(defaultdict[int, LoaderProgress]):
         record = self[loader]
         record.loop = loop
         record.is_second = True
-        if epoch >= _UNSYNCED_EPOCH_BASE:
-            record.num_unsynced_epochs = epoch - _UNSYNCED_EPOCH_BASE - (self._epochs_at_last_barrier << 12)
+        if epoch >= UNSYNCED_EPOCH_BASE:
+            record.num_unsynced_epochs = epoch - UNSYNCED_EPOCH_BASE - (self._epochs_at_last_barrier << 12)
         self.advance(loader, "restore")
 
     def detect_second_loader(self, loader: int) -> int | None:
@@ -211,7 +211,7 @@ class LoaderTable(defaultdict[int, LoaderProgress]):
         """Returns the number of the next epoch over the loader if each worker counts its own epochs, otherwise None."""
         if (count := self[loader].num_unsynced_epochs) is None:
             return None
-        return _UNSYNCED_EPOCH_BASE | (self._epochs_at_last_barrier << 12) + count & _UNSYNCED_EPOCH_BASE - 1
+        return UNSYNCED_EPOCH_BASE | (self._epochs_at_last_barrier << 12) + count & UNSYNCED_EPOCH_BASE - 1
 
     def reset_counts(self, num_finished_epochs: int) -> None:
         """Restarts this worker's own epoch counts after a barrier. ``num_finished_epochs``: those of the run."""

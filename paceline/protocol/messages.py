@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from functools import reduce
 from operator import or_
-from typing import TYPE_CHECKING, Annotated, TypeAlias
+from typing import TYPE_CHECKING, Annotated, Literal, TypeAlias
 
 import msgspec
 
@@ -336,6 +336,27 @@ class PlateauLearningRateSet(Message, frozen=True, tag=50):
     num_scheduler_steps: int
     learning_rate: float
     call_site: str
+
+
+MAX_REPLICA_TEXT = 160  # characters
+MAX_REPLICA_VALUES = 128  # of one kind
+ReplicaKind = Literal["weights", "frozen weights", "settings", "schedulers", "step counts"]
+_ReplicaText = Annotated[str, msgspec.Meta(max_length=MAX_REPLICA_TEXT)]
+
+
+class ReplicaState(Message, frozen=True, tag=64):
+    """Reports values, by name, that must be equal on all workers at ``position``, such as "after epoch 3"."""
+
+    position: _ReplicaText
+    values_by_kind: dict[
+        ReplicaKind, Annotated[dict[_ReplicaText, _ReplicaText], msgspec.Meta(max_length=MAX_REPLICA_VALUES)]
+    ]
+    loader: NonNegativeInt | None = None  # set after an epoch over a wrapped loader
+    num_planned_samples: NonNegativeInt | None = None  # of all workers in that epoch; None if they are not compared
+    # The worker's runtime adds these.
+    weights_version: _ReplicaText = ""  # weights are compared only if this is equal
+    num_samples: int = 0  # of this worker in the epoch
+    num_workers: int = 0  # how many workers may have trained in the epoch
 
 
 class WorkerBlocked(Message, frozen=True, tag=46):

@@ -149,6 +149,7 @@ def test_epochs_cut_by_break_count_only_their_batches() -> None:
     ],
     ids=["never", "once an epoch", "accumulation"],
 )
+@pytest.mark.replicas_may_differ
 def test_scheduler_that_skips_batches_steps_when_script_says(should_step: Callable[[int, Any], bool]) -> None:
     for history in train(Async(), should_step=should_step):
         assert history.steps_after_epochs[-1] == history.num_calls

@@ -16,7 +16,8 @@ from torch.utils.data import DataLoader
 from tests.support.jobs.driver import run_job
 from tests.support.jobs.step_scripts import capture_notices
 
-pytestmark = pytest.mark.shared_memory
+# One worker has a batch less in each epoch, so rates that follow the script's own count differ.
+pytestmark = [pytest.mark.shared_memory, pytest.mark.replicas_may_differ]
 SAMPLES, BATCH, EPOCHS = 66, 4, 3
 STEPS = EPOCHS * math.ceil(SAMPLES / BATCH)  # of one process
 

@@ -69,6 +69,7 @@ def test_master_weights_reach_model_after_local_steps(has_loader: bool) -> None:
     assert all(values == masters for values, masters in first)
 
 
+@pytest.mark.replicas_may_differ
 def test_master_weights_in_one_flat_tensor_cause_warning() -> None:
     with capture_notices() as notices:
         run_job(lambda run: train(run, is_flat=True))

@@ -216,6 +216,7 @@ def test_every_push_is_applied_once_per_row(pace: str, servers: int) -> None:
 
 
 @pytest.mark.local_workers  # only they share the memory of a table
+@pytest.mark.replicas_may_differ
 def test_async_workers_share_table_and_copy_dense_parameters() -> None:
     def body(run: Any) -> tuple[Any, ...]:
         model = copy.deepcopy(MODEL)

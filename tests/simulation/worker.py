@@ -48,6 +48,7 @@ from paceline.core.process.process_context import ProcessContext
 from paceline.core.restart import fast_forward, state_transfer
 from paceline.core.steps.termination import WorkerExit
 from paceline.core.worker import local_runtime
+from paceline.core.worker import worker as worker_module
 from paceline.core.worker.local_runtime import LocalRuntime
 from paceline.core.worker.worker import Worker
 from paceline.protocol import messages
@@ -310,6 +311,13 @@ class SimulatedScript:
         for _ in batches:
             continue
         self._model.training = True
+
+
+class NoReplicaCheck:
+    """There are no tensors to hash. The claims compare the parameters' versions instead."""
+
+    def __getattr__(self, name: str) -> Callable[..., None]:
+        return lambda *_, **__: None
 
 
 class CountingScheduler(LRScheduler):
@@ -813,6 +821,7 @@ def serve(host: Host, claims: Invariants, rank: int, channel: int) -> None:
 def simulated_backend(host: Host, claims: Invariants, ring: int) -> Iterator[None]:
     """The kernel and the tensors are the simulation's, until the block is left; rings of leases are so long."""
     with (
+        patch.object(worker_module, "ReplicaCheck", lambda _: NoReplicaCheck()),
         patch.object(run_state_module, "futex", Futexes(host)),
         # A schedule that is paused for a minute would otherwise save an automatic checkpoint.
         patch.object(checkpoint_schedule, "time", SimpleNamespace(monotonic=lambda: 0.0)),

@@ -28,6 +28,7 @@ WIRE: list[tuple[Any, list[Any]]] = [
     (messages.EmbeddingServersStarted(b"x"), [61, b"x"]),
     (messages.ScaleRequest(4, 2, "h"), [41, 4, 2, "h"]),
     (messages.StopForRestart(), [62]),
+    (messages.ReplicaState("p", {"weights": {"w": "1"}}), [64, "p", {"weights": {"w": "1"}}, None, None, "", 0, 0]),
     (messages.ScaleResponse(("t",), "K", "w", "y", "f"), [42, ["t"], "K", "w", "y", "f", {}, False]),
     (messages.AdoptWorker(b"s"), [44, b"s"]),
 ]

@@ -190,6 +190,16 @@ class EpochBarrier:
             )
         termination.end_if_ended_during_barrier(end_status)
 
+    def count_workers_of_last_epoch(self, loader: int) -> int:
+        """Returns how many workers may have had batches in the epoch that has just ended, also dead ones."""
+        run_state = self._run_state
+        epochs = run_state.finished_epochs(loader)
+        absences = (run_state.leaving, run_state.joining, run_state.permanently_lost)
+        return sum(
+            epochs[worker] >= epochs[self._rank] - 1 or not any(absence[worker] for absence in absences)
+            for worker in range(run_state.rank_limit)
+        )
+
     def average_buffers(self, workers: Sequence[int]) -> None:
         """Sets this worker's buffers, such as batch norm's statistics, to their mean over ``workers``."""
         for buffers in self.buffer_averagers:

@@ -34,6 +34,7 @@ from paceline.core.restart.second_loaders import ReadBatchesFn
 from paceline.core.restart.variable_restorer import VariableRestorer
 from paceline.core.steps.call_site import script_call_site
 from paceline.core.steps.sample_weights import gradient_versions
+from paceline.protocol.loader_progress import UNSYNCED_EPOCH_BASE
 from paceline.protocol.reading_patterns import SecondLoaderPosition
 from paceline.protocol.script_loaders import (
     BatchRetryBuffer,
@@ -95,6 +96,11 @@ class BatchListener(Protocol):
     def before_batch(self) -> None: ...
 
     def after_trained_batch(self) -> None: ...
+
+    def before_loop(self, loader: int, *, is_nested: bool) -> None: ...
+
+    def after_epoch(self, loader: int, epoch: int) -> None:
+        """Called when the loop has run to its end, and counts as epoch ``epoch``, from 1, on all workers."""
 
 
 class ScriptLoopTracker:
@@ -272,6 +278,7 @@ class ScriptLoopTracker:
         record.epoch_override = None
         self.has_iterated_loader = True
         self.flush_logs()
+        self._listener.before_loop(loader, is_nested=bool(self._open_loaders))
         self._optimizers_on_dummy_batch = set()
         self._discard_zeroed_gradients()
         restart = self.script_variables.restart
@@ -399,8 +406,12 @@ class ScriptLoopTracker:
 
     def end_loop(self, loader: int) -> None:
         self.has_trained |= self.loaders[loader].is_training
+        epoch = self.counted_epoch(loader) + 1
+        is_whole = not self.finished
         self._report_loop_end(loader, self.loop_calls.end_loop, exited_early=False)
         self._follow_schedule_to_epoch_start()
+        if is_whole and self.counted_epoch(loader) == epoch < UNSYNCED_EPOCH_BASE:
+            self._listener.after_epoch(loader, epoch)
 
     def _follow_schedule_to_epoch_start(self) -> None:
         if not self.finished and self._replay_state is ReplayState.OFF:

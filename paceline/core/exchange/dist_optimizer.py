@@ -408,6 +408,14 @@ class DistOptimizer(DistOptimizerBase):
             0 if self.load_broadcaster.sends_params_with_gradient else self.memory.num_checkpoint_loads[0],
         )
 
+    @property
+    def exact_version(self) -> tuple[int, int] | None:
+        """The version of the script's parameters. None if they may have local steps, or a part of another worker's
+        load. Read it under the run's lock."""
+        has_seen_loads = self.memory.num_checkpoint_loads[0] <= self.load_broadcaster.num_checkpoints_loaded
+        is_exact = self._pulled_version == self._latest_version and (self._pace.is_synchronous or has_seen_loads)
+        return self._pulled_version if is_exact and not self.period.has_unsent_changes else None
+
     def _pull_if_outdated(self, *, has_stepped: bool = False) -> None:
         """Copies the latest parameters to the script's model. Does nothing if this version was already copied, so that
         the script's later changes are kept."""

@@ -25,6 +25,7 @@ class DistOptimizerBase:
     """
 
     replica: ParameterReplica
+    has_lossy_parameters = False  # True if the last parameters from the coordinator were compressed
 
     def __init__(
         self,

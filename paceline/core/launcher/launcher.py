@@ -246,6 +246,9 @@ class Launcher:
                 | messages.PlateauLearningRateSet()
             ):
                 pass
+            case messages.ReplicaState():
+                for text in self._reporter.replica_comparison.add_report(rank, message):
+                    self._reporter.warn(text)
             case messages.CheckpointPart():
                 self._checkpoint_writer.add_worker_part(rank, message, *descriptors)
             case messages.EmbeddingServersStarted(encoded_tables=payload):

@@ -28,6 +28,7 @@ from paceline.core.launcher.run_files import (
     truncate_partial_line,
 )
 from paceline.errors import HostError
+from paceline.protocol.replica_comparison import ReplicaComparison
 from paceline.system.host_limits import usable_cores
 
 _MAX_BUFFERED_METRICS = 256
@@ -60,6 +61,7 @@ class RunRecorder:
         events_path = self.directory / "events.jsonl"
         self._buffered_metrics: list[tuple[bytes, events.Metric]] = []
         self.straggler_advice = ""
+        self.replica_comparison = ReplicaComparison()
         self.summary: events.Summary | None = None  # set by ``close``
         if resume_step is None:
             replace_file_atomically(metrics_path, ())
@@ -166,6 +168,7 @@ class RunRecorder:
             values=totals.latest_values,
             **(self._usage_meter.summary_fields(self._totals.num_samples) if self._usage_meter is not None else {}),
             slow_worker=self.straggler_advice,
+            replica_differences=self.replica_comparison.difference_by_kind,
         )
         self.flush()
         self._metrics_writer.close()

@@ -180,6 +180,7 @@ class RunState(TrackedRunState):
     num_undone_averages = _shared_array_field(1)
     # ``requested_checkpoint_step`` when a worker last finished an epoch.
     checkpoint_step_at_epoch_end = _shared_array_field(1)
+    step_after_join = _shared_array_field(1)  # the second step of the worker that has started last
     num_exclusions = _shared_array_field(1)
     schedule_bounds = _journaled_array_field(3)  # see ``core/positions/schedule_position.py``
     # 1 if ``excluded``, the set of workers that steps do not wait for, must be recomputed when the lock is released.

@@ -11,8 +11,10 @@ from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from typing import Any
+from zlib import crc32
 
 import torch
+from msgspec import structs
 from torch import optim
 
 from paceline.core.advice.nonfinite_loss_check import NonfiniteLossCheck
@@ -133,6 +135,10 @@ class LocalRuntime:
     @property
     def step_number(self) -> int:
         return self.components.progress.step_number
+
+    @property
+    def step_after_join(self) -> int:
+        return self._run_state.step_after_join[0]
 
     @property
     def num_workers(self) -> int:
@@ -387,9 +393,12 @@ class LocalRuntime:
 
     def step_optimizer(self, index: int, *, skip_gradient: bool) -> bool:
         try:
-            return self.steps.step_optimizer(index, skip_gradient=skip_gradient)
+            is_applied = self.steps.step_optimizer(index, skip_gradient=skip_gradient)
         except RankGoneError as error:
             self.lockstep_calls.stop_without_rank(error)
+        if self.components.progress.num_worker_steps == 1:
+            self._run_state.step_after_join[0] = self.step_number + 1
+        return is_applied
 
     def averaged_gradient_norm(self, index: int, param_mask: bytes, norm_type: float) -> float:
         try:
@@ -477,6 +486,25 @@ class LocalRuntime:
 
     def report_row_order_hashes(self, column: str, row_set_hash: int, order_hash: int) -> None:
         self.context.channel.send(messages.DataFingerprint(0, order_hash, column=column, row_set_hash=row_set_hash))
+
+    def report_replica_state(self, state: messages.ReplicaState) -> None:
+        with self.context.lock:  # waits for a load that another worker is writing
+            versions = [each.exact_version for each in self.dist_optimizers]
+        values = {kind: each for kind, each in state.values_by_kind.items() if all(versions) or "weights" not in kind}
+        if state.loader is not None and state.loader < self.epoch_tracker.loaders.num_wrapped:
+            record = self.epoch_tracker.loaders[state.loader]
+            state = structs.replace(
+                state,
+                num_samples=self.components.progress.num_samples - record.samples_at_epoch_start,
+                num_workers=self._epoch_barrier.count_workers_of_last_epoch(state.loader),
+            )
+            if self.job.pace.is_synchronous:
+                values["step counts"] = {"run.step": str(self.step_number)} | {
+                    f"the count of optimizer {index}": str(each.step)
+                    for index, each in enumerate(self.dist_optimizers[: messages.MAX_REPLICA_VALUES - 1])
+                }
+        version = str(crc32(repr(versions).encode()))
+        self.context.channel.send(structs.replace(state, values_by_kind=values, weights_version=version))
 
     def report_batch_norm(self) -> None:
         if self.epoch_tracker.batches.batch_balancer is not None:

@@ -25,6 +25,7 @@ from paceline.core.worker.embedding_runtime import EmbeddingCalls
 from paceline.core.worker.lockstep_runtime import LockstepCalls
 from paceline.core.worker.scalar_allreduce import ReduceRequest
 from paceline.protocol.batch_claims import BatchClaim
+from paceline.protocol.messages import ReplicaState
 
 
 class SharedTensors(Protocol):
@@ -180,6 +181,14 @@ class WorkerRuntime(RunConnection, Protocol):
     def report_row_order_hashes(self, column: str, row_set_hash: int, order_hash: int) -> None:
         """Reports hashes of a column of the data. The launcher warns if two workers differ only in the
         ``order_hash``."""
+
+    def report_replica_state(self, state: ReplicaState) -> None:
+        """Adds the run's counts to ``state``, and sends it to the launcher, which compares the workers' reports. Does
+        not wait for other workers."""
+
+    @property
+    def step_after_join(self) -> int:
+        """At ``sync``, the second step of the worker that has started last. All workers know it when that step ends."""
 
     def report_batch_norm(self) -> None:
         """Reports that the model uses batch norm, so that the user can be warned. Called only with ``--balance``."""

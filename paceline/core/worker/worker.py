@@ -40,6 +40,7 @@ from paceline.core.steps.stop_points import StopPoints
 from paceline.core.variables.checksums import is_plain_dense
 from paceline.core.worker.extension import Extension
 from paceline.core.worker.frozen_parameters import FrozenParameters
+from paceline.core.worker.replica_check import ReplicaCheck
 from paceline.core.worker.restart_probe import probes_of_paceline_check
 from paceline.core.worker.runtime import WorkerRuntime
 from paceline.core.worker.scalar_allreduce import ReduceRequest
@@ -70,6 +71,7 @@ class Worker:
         self.script_loops = ScriptLoopTracker(runtime, runtime.loop_state, self._step_claims, self, self.master_weights)
         self._stop_points = StopPoints(self.job.pace, self.dist_optimizers, runtime.stop_if_requested)
         self._local_weights_check = LocalWeightsCheck(self.job, self.rank, self.dist_optimizers, runtime.show_notice)
+        self._replica_check = ReplicaCheck(runtime)
         self.zero_grad_tracker = ZeroGradTracker(
             self.dist_optimizers, runtime.on_zero_grad, self._run_checks_before_zero_grad
         )
@@ -160,6 +162,7 @@ class Worker:
             from paceline.core.worker.dispatched_loaders import wrap_dispatched_loader
 
             return wrap_dispatched_loader(self.runtime, loader, index, self.script_loops, count)
+        self._replica_check.add_loader(index, loader, is_counted_by_script=count is not None)
         wrapped = wrap_loader(loader, index, self.runtime.data_shard, self.script_loops, count, shards=shards)
         if self.runtime.unwrapped_check is not None:
             self.runtime.unwrapped_check.lr_schedule_check.add_loader(loader, wrapped._paceline)
@@ -227,6 +230,13 @@ class Worker:
         self._local_weights_check.forget_reads()
         self._stop_points.before_next_batch()
 
+    def before_loop(self, loader: int, *, is_nested: bool) -> None:
+        self._replica_check.before_loop(loader, is_nested=is_nested)
+
+    def after_epoch(self, loader: int, epoch: int) -> None:
+        position = f"after epoch {epoch}" + f" of loader {loader}" * (loader > 0)
+        self._replica_check.after_epoch(position, epoch + loader, loader)
+
     def _run_checks_before_zero_grad(self) -> None:
         self._grad_after_step_check.warn_if_grads_were_read()
         self.script_loops.prefetch_tracker.detect_prefetch()
@@ -261,7 +271,9 @@ class Worker:
             extension.send_gradients(index, skip_gradient=skip_gradient)
         self.script_loops.before_real_step()
         self._has_taken_step = True
+        self._replica_check.before_step(index)
         is_applied = self.runtime.step_optimizer(index, skip_gradient=skip_gradient)
+        self._replica_check.after_step(index)
         if self.runtime.finished and self.dist_optimizers[index].period.has_only_earlier_changes:
             self.runtime.average_last_changes()
         if self._step_claims is not None:
@@ -352,6 +364,7 @@ class Worker:
             self._grad_after_step_check.warn_if_grads_were_read()
             self._local_weights_check.warn_if_result_is_unaveraged()
             self.script_loops.end_open_loops()
+            self._replica_check.after_script()
             if self._step_claims is not None and not self.runtime.finished:
                 self._step_claims.warn_if_exited_mid_step()
         self.runtime.finish()

@@ -73,7 +73,7 @@ class DdpWorker(Worker):
         self.shared_param_ids = set[int]()  # IDs of the parameters that DistributedDataParallel would average
         self.syncs_buffers_by_model = dict[nn.Module, bool]()
         self._last_buffer_broadcast_step = 0  # only with local steps
-        self._loaders = LoaderTracker(lambda: self.log.num_steps, self.average_local_steps)
+        self._loaders = LoaderTracker(lambda: self.log.num_steps, self._after_training_epoch)
         self._gradient_averager = None
         if self.job.workers > 1 and self.is_exact:
             averages = GradientAverages(
@@ -423,6 +423,12 @@ class DdpWorker(Worker):
             or (self.evaluations.has_evaluated and self._snapshotter.has_unsaved_model_copy())
             or (self._budget.may_be_due and self._budget.is_due(number))
         )
+
+    def _after_training_epoch(self) -> None:
+        self.average_local_steps()
+        if not self._loaders.is_read_by_thread:  # else the script may be within a step
+            epoch = self._loaders.epoch
+            self._replica_check.after_epoch(f"after epoch {epoch} (step {self.log.num_steps})", epoch)
 
     def average_local_steps(self) -> None:
         if any(each.period.has_unsent_changes for each in self.dist_optimizers):

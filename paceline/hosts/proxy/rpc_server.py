@@ -518,6 +518,7 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
         return remote_messages.RemoteStatus(
             finished=runtime.finished,
             schedulers_frozen=runtime.schedulers_frozen,
+            step_after_join=runtime.step_after_join,
             step=runtime.step_number,
             loader_epochs=[epoch_tracker.batches.epoch(loader) for loader in range(epoch_tracker.loaders.num_wrapped)],
             was_batch_applied_by_loader={

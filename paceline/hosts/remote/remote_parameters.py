@@ -63,7 +63,6 @@ class RemoteOptimizer(DistOptimizerBase):
         self.num_loads_since_broadcast = 0
         # Checksums of the parameters from before the script loaded new ones. None if no load is waiting to be shared.
         self._checksums_before_load: list[int] | None = None
-        self.has_lossy_parameters = False  # True if the last parameters from the coordinator were compressed
         # True once the script's parameters have the values that all workers share.
         self.has_pulled_initial_params = False
         self._hyperparameter_watcher = optimizers.HyperparameterWatcher(optimizer)

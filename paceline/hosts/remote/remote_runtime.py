@@ -90,6 +90,7 @@ class RemoteRuntime:
         self.report_gradient_fingerprint = notifications.report_gradient_fingerprint
         self.report_row_order_hashes = notifications.report_row_order_hashes
         self.report_batch_norm = notifications.report_batch_norm
+        self.report_replica_state = notifications.report_replica_state
         self.average_last_changes = self.proxy.average_last_changes
         self.barrier = self.proxy.barrier
         self.set_clip_coef = notifications.set_clip_coef
@@ -123,6 +124,10 @@ class RemoteRuntime:
     @property
     def num_workers(self) -> int:
         return self.client.status.num_workers
+
+    @property
+    def step_after_join(self) -> int:
+        return self.client.status.step_after_join
 
     @property
     def is_main(self) -> bool:

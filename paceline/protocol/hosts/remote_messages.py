@@ -239,6 +239,7 @@ class RemoteStatus(msgspec.Struct, frozen=True, array_like=True):
     pending_join: PendingJoin | None = None
     optimizers_finishing_batch: list[int] = []  # optimizers that may step once more, although training has ended
     are_steps_ignored: bool = False  # True while the script has a dummy batch, or replays batches
+    step_after_join: int = 0
 
 
 class RpcResponse(RemoteMessage, frozen=True, tag=3):

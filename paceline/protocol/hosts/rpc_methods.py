@@ -20,7 +20,7 @@ from paceline.protocol.batch_claims import BatchClaim
 from paceline.protocol.gradient_chunks import GradientRange
 from paceline.protocol.hosts.mirror_messages import PRIVATE_COPY
 from paceline.protocol.loop_calls import LoopCalls, LoopNotifications
-from paceline.protocol.messages import NonNegativeInt, ProcessFailed
+from paceline.protocol.messages import NonNegativeInt, ProcessFailed, ReplicaState
 from paceline.protocol.schedule import SchedulerCount
 
 # --- arguments ---
@@ -97,6 +97,8 @@ class RuntimeNotifications(Protocol):
     ) -> None: ...
 
     def report_batch_norm(self) -> None: ...
+
+    def report_replica_state(self, state: ReplicaState) -> None: ...
 
     def set_clip_coef(self, clip_coef: float) -> None: ...
 

@@ -52,11 +52,13 @@ from paceline.protocol import messages
 from paceline.protocol.coordinator import Coordinator
 from paceline.protocol.effects import AbortRun, AllocateSharedMemory, MessageReceived, StopServers
 from paceline.protocol.hosts.server_protocol import is_remote_server
+from paceline.protocol.replica_comparison import ReplicaComparison
 from paceline.run.session import Run
 from paceline.starters.remote_process import connect_worker_to_proxy
 from paceline.system import segment
 from paceline.system.map_via_proc import host_id
 from paceline.system.system_calls import libc
+from tests.support import replica_warnings
 from tests.support.jobs import torch_defaults
 from tests.support.jobs.random_numbers import serialize_rng_access
 from tests.support.timeouts import scaled_timeout
@@ -216,6 +218,8 @@ def run_job(
         thread.start()
 
     coordinator = Coordinator(workers, servers)
+    comparison = ReplicaComparison()
+    warnings = list[str]()
     failure: messages.ProcessFailed | None = None
     alive = workers + servers
     while alive:
@@ -228,6 +232,9 @@ def run_job(
         if message is None:
             alive -= 1
             effects = coordinator.handle(messages.ProcessExited(role, rank, 0, 0)) if not errors else []
+        elif isinstance(message, messages.ReplicaState):
+            warnings += comparison.add_report(rank, message)
+            continue
         else:
             effects = coordinator.handle(MessageReceived(role, rank, message))
         for effect in effects:
@@ -257,6 +264,7 @@ def run_job(
         raise errors[0]
     if failure is not None:
         raise JobFailedError(failure)
+    replica_warnings.fail_if_unexpected("\n".join(warnings))
     return [results[rank] for rank in range(workers)]
 
 

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from paceline.system.system_calls import pidfd_open, wait_readable
+from tests.support import replica_warnings
 from tests.support.processes.fork_server import STACKS_SIGNAL
 from tests.support.timeouts import scaled_timeout
 
@@ -145,6 +146,7 @@ class RunningCommand:
         finally:
             self.close()
         assert "unlisted transition" not in self.err, self.err  # a replacement may have hidden the worker's error
+        replica_warnings.fail_if_unexpected(self.out + self.err)
         return CommandResult(code, self.out, self.err, self._directory)
 
     def close(self) -> None:

@@ -1,0 +1,233 @@
+"""Reports this worker's copy of the training state wherever it must equal the other workers' copies.
+
+The launcher compares the reports (``protocol/replica_comparison.py``), so no worker waits. A report has only what is
+known to agree in a right run; docs/guarantees.md lists these cases.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable
+from ctypes import string_at
+from functools import lru_cache
+from itertools import islice
+from numbers import Real
+from typing import Any
+from weakref import WeakValueDictionary
+from zlib import crc32
+
+import torch
+from torch import Tensor
+from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SequentialSampler, default_collate
+
+from paceline.core.checkpoint.schedulers import find_schedulers
+from paceline.core.params.optimizers import needs_unsharded_step
+from paceline.core.variables.checksums import is_plain_dense
+from paceline.core.worker.runtime import WorkerRuntime
+from paceline.protocol.messages import MAX_REPLICA_TEXT, MAX_REPLICA_VALUES, ReplicaKind, ReplicaState
+
+STEP_INTERVAL = 256  # at ``sync``, steps between two reports
+NUM_EARLY_REPORTS = 32  # for these, an epoch counts as at least a second long
+_MAX_TIME_SHARE = 0.006  # of the epochs' time; the work of the steps and of the launcher comes on top
+_NUM_SAMPLED_VALUES = 32  # of each tensor
+_INTEGER_BY_SIZE = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}  # ``take`` lacks some dtypes
+
+_Values = dict[str, str]
+
+
+class ReplicaCheck:
+    """Runs in the script's process, since a remote worker's proxy does not have the script's objects."""
+
+    def __init__(self, runtime: WorkerRuntime) -> None:
+        self._runtime = runtime
+        self._job = runtime.job
+        self._optimizers = runtime.dist_optimizers
+        # With ``--data own``, a worker's epoch has its own number of steps, and so its own schedule.
+        self._has_same_epochs = self._job.data != "own" or self._job.is_ddp_script
+        self._has_same_steps = self._has_same_epochs and self._job.pace.averages_gradients
+        self._sampler_by_loader = WeakValueDictionary[int, Any]()
+        self._planned_samples_by_loader: dict[int | None, int] = {}
+        self._first_frozen_hashes: _Values | None = None
+        # Optimizer -> (the run's step count, the settings) before each of its first two steps since the last epoch.
+        self._first_steps_by_index: dict[int, list[tuple[int, _Values]]] = {}
+        self._step_before = 0
+        self._num_reports = 0  # of epochs
+        self._is_epoch_skipped = False
+        self._last_epoch_end_s = 0.0
+        self._cost_s = 0.0  # of the last epoch's report
+
+    def add_loader(self, index: int, loader: Any, *, is_counted_by_script: bool) -> None:
+        """Remembers the loader if its epochs have a known number of samples. ``quorum`` and ``--audit`` repeat some."""
+        if (
+            type(loader) is DataLoader
+            and type(sampler := loader.batch_sampler) is BatchSampler
+            and type(sampler.sampler) in (RandomSampler, SequentialSampler)
+            and loader.collate_fn is default_collate
+            and (not sampler.drop_last or self._job.assign in ("round_robin", "lease"))
+            and self._job.data == "shared"
+            and not (is_counted_by_script or self._job.pace.quorum or self._job.audit)
+        ):
+            self._sampler_by_loader[index] = sampler
+
+    def before_loop(self, loader: int, *, is_nested: bool) -> None:
+        """Notes the epoch's size now, since the data set may grow. A worker's count includes nested loops' samples."""
+        self._planned_samples_by_loader = {}
+        if (batches := self._sampler_by_loader.get(loader)) is not None and not is_nested:
+            size = len(batches) * batches.batch_size if batches.drop_last else len(batches.sampler)
+            self._planned_samples_by_loader[loader] = size
+
+    def before_step(self, index: int) -> None:
+        self._step_before = self._runtime.step_number
+        if not self._is_epoch_skipped and len(first_steps := self._first_steps_by_index.setdefault(index, [])) < 2:
+            first_steps.append((self._step_before, self._settings(index)))
+        if self._first_frozen_hashes is None:
+            self._first_frozen_hashes = self._hash_tensors(self._frozen_parameters())
+
+    def after_step(self, index: int) -> None:
+        """At ``sync``, reports now and then, and right after a worker has started, joined or resumed."""
+        step = self._runtime.step_number
+        is_due = step % STEP_INTERVAL == 0 or step == self._runtime.step_after_join
+        if is_due and self._job.pace.averages_gradients and step != self._step_before:
+            weights = self._weights([index]) if self._job.codec == "none" else {}
+            self._report(
+                f"after step {step}", weights | {"settings": self._settings(index) if self._has_same_steps else {}}
+            )
+
+    def after_epoch(self, position: str, epoch: int, loader: int | None = None) -> None:
+        """Call it when all workers have finished the epoch. ``loader``: None in a script that divides its own data.
+
+        Skips epochs if reports would take too long. Each worker then picks the multiples of a power of two, so that
+        workers with different clocks still have epochs in common.
+        """
+        if self._first_steps_by_index:  # else the epoch is skipped, or the script may only have replayed it
+            self._report_epoch(position, loader)
+        last_end_s, self._last_epoch_end_s = self._last_epoch_end_s, time.monotonic()
+        epoch_s = max(self._last_epoch_end_s - last_end_s, 1.0 if self._num_reports < NUM_EARLY_REPORTS else 0.0)
+        self._is_epoch_skipped = self._cost_s > (epoch + 1 & ~epoch) * epoch_s * _MAX_TIME_SHARE
+
+    def _report_epoch(self, position: str, loader: int | None) -> None:
+        first_steps, self._first_steps_by_index = self._first_steps_by_index, {}
+        self._num_reports += 1
+        start_s = time.thread_time()
+        values = self._weights(sorted(first_steps)) | {"settings": {}, "schedulers": {}}
+        for index, ((step, settings), *second_step) in first_steps.items():
+            # Not simply today's settings: a script may set them before each step, and a worker may lack the last one.
+            if self._has_same_steps:
+                values["settings"] |= {f"{name} in step {step + 1}": value for name, value in settings.items()}
+            elif second_step:
+                values["settings"] |= settings.items() & second_step[0][1].items() & self._settings(index).items()
+            # A scheduler follows the run only after two batches in a row, and until training has ended.
+            values["schedulers"] |= {
+                f"the count of the {type(each).__name__} of optimizer {index}": _describe(
+                    [getattr(each, "last_epoch", 0)]
+                )
+                for each in find_schedulers([self._optimizers[index]])[-1:]  # the script may have discarded the others
+                if second_step and self._has_same_epochs and not self._runtime.finished
+            }
+        # A restarted script does not know how many samples its predecessor had in this epoch.
+        is_partial = self._num_reports == 1 and self._runtime.variable_calls.restart_reason
+        self._report(position, values, loader, None if is_partial else self._planned_samples_by_loader.get(loader))
+        self._cost_s = time.thread_time() - start_s
+
+    def after_script(self) -> None:
+        """Leaves out weights that the script has changed since its last step: worker 0 alone may load the best ones, or
+        merge an adapter. If the run has no step, reports them anyway: the script may have stepped unnoticed."""
+        has_no_step = not (self._runtime.step_number or self._runtime.finished)
+        if has_no_step or (self._job.pace.is_synchronous and self._step_before and self._job.codec == "none"):
+            hashes: _Values = {}
+            for index, each in enumerate(self._optimizers):
+                own = self._hash_trained(index, each.parameters)
+                hashes |= own if has_no_step or own == self._hash_trained(index, each.replica.shared_parameters) else {}
+            self._report("at the script's end", {"weights": _group_hashes(hashes)})
+
+    def _report(
+        self, position: str, values: dict[ReplicaKind, _Values], loader: int | None = None, planned: int | None = None
+    ) -> None:
+        limited = {
+            kind: {name[-MAX_REPLICA_TEXT:]: text for name, text in islice(items.items(), MAX_REPLICA_VALUES)}
+            for kind, items in values.items()
+        }
+        self._runtime.report_replica_state(ReplicaState(position, limited, loader, planned))
+
+    # --- the values ---
+
+    def _weights(self, indices: Iterable[int]) -> dict[ReplicaKind, _Values]:
+        trained = [self._hash_trained(index, self._optimizers[index].parameters) for index in indices]
+        parameters = self._frozen_parameters()
+        # Within an epoch, workers have the same weights only at ``sync``. At other paces, what the script derives from
+        # them, such as a moving average, differs. A 16-bit copy of master weights does not.
+        frozen = {
+            name: value
+            for name, value in self._hash_tensors(parameters).items()
+            if self._has_same_steps
+            or value == (self._first_frozen_hashes or {}).get(name)
+            or (parameters[name].requires_grad and parameters[name].itemsize == 2)
+        }
+        return {
+            "weights": _group_hashes({name: value for each in trained for name, value in each.items()}),
+            "frozen weights": _group_hashes(frozen),
+        }
+
+    def _hash_trained(self, index: int, tensors: Iterable[Tensor]) -> _Values:
+        """Leaves out parameters with sparse gradients, whose memory another worker may be writing."""
+        pairs = zip(self._optimizers[index].spec.param_layout.entries, tensors, strict=True)
+        return self._hash_tensors(
+            {e.name + f" of optimizer {index}" * (index > 0): each for e, each in pairs if not e.sparse_row_length}
+        )
+
+    def _frozen_parameters(self) -> dict[str, Tensor]:
+        """Returns the wrapped models' parameters that no wrapped optimizer trains."""
+        trained = {id(parameter) for each in self._optimizers for parameter in each.parameters}
+        return {
+            f"{name} of model {index}" if index else name: parameter
+            for index, model in enumerate(self._runtime.script_state.models)
+            for name, parameter in model.named_parameters()
+            if id(parameter) not in trained
+        }
+
+    def _hash_tensors(self, tensors: dict[str, Tensor]) -> _Values:
+        """Returns nothing for a pipeline, whose weights are in the processes of its stages."""
+        is_exact = not (self._job.keeps_own_weights or any(each.has_lossy_parameters for each in self._optimizers))
+        is_compared = is_exact and self._job.stages == 1 and self._runtime.num_workers > 1
+        return {name: _hash_sample(each) for name, each in tensors.items() if is_compared and is_plain_dense(each)}
+
+    def _settings(self, index: int) -> _Values:
+        """Returns only the learning rate of an optimizer that is not torch's, whose groups may hold its state."""
+        optimizer = self._optimizers[index].optimizer
+        return {
+            f"{key} of optimizer {index}": _describe([group.get(key) for group in optimizer.param_groups])
+            for key in (["lr"] if needs_unsharded_step(type(optimizer)) else optimizer.defaults)
+        }
+
+
+def _describe(values: Iterable[Any]) -> str:
+    """Returns a short text of the numbers in ``values``, which does not depend on their type, device or last bits."""
+    text = "/".join(
+        f"({_describe(value)})" if isinstance(value, tuple | list) else f"{float(value):.6g}"
+        for value in values
+        if isinstance(value, tuple | list | Real) or (isinstance(value, Tensor) and value.numel() == 1)
+    )
+    return text if len(text) <= MAX_REPLICA_TEXT else f"{text[:40]}... (hash {crc32(text.encode()):08x})"
+
+
+def _group_hashes(hashes: _Values) -> _Values:
+    """Joins the hashes of neighbouring tensors if a report has no room for all."""
+    items = list(hashes.items())
+    size = len(items) // MAX_REPLICA_VALUES + 1
+    return {
+        group[0][0] + f" or one of the next {len(group) - 1}" * (len(group) > 1): f"{crc32(repr(group).encode()):08x}"
+        for group in (items[start : start + size] for start in range(0, len(items), size))
+    }
+
+
+def _hash_sample(tensor: Tensor) -> str:
+    values = tensor.detach() if tensor.is_complex() else tensor.view(_INTEGER_BY_SIZE[tensor.itemsize])
+    sample = values.take(_sample_indices(values.numel(), values.device)).cpu()
+    return str(crc32(string_at(sample.data_ptr(), sample.nbytes)))
+
+
+@lru_cache(maxsize=1024)
+def _sample_indices(numel: int, device: torch.device) -> Tensor:
+    """Returns all indices of a small tensor, else some that are spaced by the golden ratio, to hit many columns."""
+    spaced = [int(index * 0.6180339887498949 % 1 * numel) for index in range(_NUM_SAMPLED_VALUES)]
+    return torch.tensor(spaced if numel > len(spaced) else range(numel), dtype=torch.int64, device=device)
