@@ -46,7 +46,7 @@ def test_main_loader_keeps_role() -> None:
         assert record.role is LoaderRole.MAIN
 
 
-def test_unlisted_event_raises_only_for_state_machines_of_its_row() -> None:
+def test_unlisted_event_raises_only_for_listed_state_machines() -> None:
     record = ScriptLoader(ReadState.READING)
     record.advance(LoaderEvent.STEPPED_AS_MAIN)
     with pytest.raises(AssertionError, match=r"STEPPED_AS_SECOND in LoaderRole\.MAIN"):
