@@ -99,8 +99,9 @@ class SchedulerTracker:
         progress = progress.after_call(is_first_in_batch=not has_arguments and scheduler not in self._called_in_batch)
         self._called_in_batch.add(scheduler)
         self._has_trained_in_loop = True
-        self._progress[scheduler] = progress.advance(not progress.is_per_batch)
-        if progress.is_per_batch:
+        is_frozen = self._runtime.schedulers_frozen  # a resumed run will train on this batch
+        self._progress[scheduler] = progress.advance(not (progress.is_per_batch or is_frozen))
+        if progress.is_per_batch and not is_frozen:
             self._follow(scheduler, run.position(self._num_batches[loader], is_batch_done=True))
         return progress.is_per_batch
 

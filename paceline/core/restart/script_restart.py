@@ -97,6 +97,10 @@ class RunConnection(Protocol):
         """True once training is over."""
 
     @property
+    def schedulers_frozen(self) -> bool:
+        """True after the end of training, when schedulers must not step any more."""
+
+    @property
     def step_number(self) -> int: ...
 
     @property

@@ -69,10 +69,6 @@ class WorkerRuntime(RunConnection, Protocol):
     # --- state of the run ---
 
     @property
-    def schedulers_frozen(self) -> bool:
-        """True after the end of training, when schedulers must not step any more."""
-
-    @property
     def gradient_weight_by_rank(self) -> dict[int, float]:
         """Rank -> how much that worker's gradient counted in the last average."""
 
