@@ -121,3 +121,104 @@ def test_replacement_does_not_push_dead_workers_gradient(runner: Runner) -> None
     ended = runner.run(IN_TURN, "--workers", "2", "--save-variables", "0")  # no step is replayed
     assert ended.code == 0, ended.err + ended.log(1)
     assert (ended.cwd / "died").exists()
+
+
+# The rate is halved between the epochs, by a scheduler and by a kept object that no replay can restore. Worker 0 dies
+# after that, and worker 1 comes to it only when the replacement has asked for its state.
+BETWEEN_EPOCHS = """
+import os
+import signal
+import sys
+
+import torch
+from torch.utils.data import DataLoader
+
+import paceline
+from paceline.protocol.join_rules import workers_awaiting_script_state
+
+
+class Halving:
+    def __init__(self):
+        self.factor = 1.0
+
+    def state_dict(self):
+        return {"factor": self.factor}
+
+    def load_state_dict(self, state):
+        self.factor = state["factor"]
+
+
+run = paceline.init()
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+loader, tests = DataLoader(torch.rand(8, 1)), DataLoader(torch.rand(4, 1))
+model, optimizer, loader, tests = run.wrap(model, optimizer, loader, tests)
+halving = Halving()
+run.keep(halving)
+for epoch in range(3):
+    for x in loader:
+        assert optimizer.param_groups[0]["lr"] == halving.factor == 0.5**epoch
+        model(x).mean().backward()
+        optimizer.step()
+    if (epoch, run.rank) == (0, 1):
+        while not workers_awaiting_script_state(run.worker.runtime.context.run_state):
+            os.sched_yield()
+        with torch.no_grad():
+            for index, _ in enumerate(tests):  # between these batches, it could answer
+                if index:
+                    break
+    halving.factor /= 2
+    optimizer.param_groups[0]["lr"] /= 2
+    if (epoch, run.rank) == (0, 0) and not os.path.exists("died"):
+        open("died", "w").close()
+        os.kill(os.getpid(), signal.SIGKILL)
+print("factor", halving.factor, "rate", optimizer.param_groups[0]["lr"])
+"""
+
+
+@pytest.mark.slow
+def test_replacement_gets_state_from_after_code_between_epochs(runner: Runner) -> None:
+    ended = runner.run(BETWEEN_EPOCHS, "--check-first-step", "off")
+    assert ended.code == 0, ended.err + ended.log(0)
+    assert [ended.log(rank).splitlines()[-1] for rank in (0, 1)] == ["factor 0.125 rate 0.125"] * 2
+    assert "warning" not in ended.err
+
+
+# Worker 1 leaves each epoch by ``break``. The replacement of worker 0 starts only when it has done so.
+PEER_HAS_LEFT = """
+import os
+import signal
+
+import torch
+from torch.utils.data import DataLoader
+
+import paceline
+
+while os.path.exists("died") and not os.path.exists("left"):
+    os.sched_yield()
+run = paceline.init()
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+model, optimizer, loader = run.wrap(model, optimizer, DataLoader(torch.rand(20, 1)))
+run.keep(torch.nn.BatchNorm1d(1))
+for epoch in range(3):
+    optimizer.param_groups[0]["lr"] = 0.5**epoch
+    for index, x in enumerate(loader):
+        if (epoch, index, run.rank) == (1, 1, 0) and not os.path.exists("died"):
+            open("died", "w").close()
+            os.kill(os.getpid(), signal.SIGKILL)
+        assert optimizer.param_groups[0]["lr"] == 0.5**epoch
+        model(x).mean().backward()
+        optimizer.step()
+        if index == 3:
+            break
+    if (epoch, run.rank) == (1, 1):
+        open("left", "w").close()
+"""
+
+
+@pytest.mark.slow
+def test_replacement_keeps_its_rate_and_warns_if_peer_has_left_epoch(runner: Runner) -> None:
+    ended = runner.run(PEER_HAS_LEFT, "--check-first-step", "off")
+    assert ended.code == 0, ended.err + ended.log(0)
+    assert ended.err.count("a restarted worker lacks this epoch's state of the BatchNorm1d") == 1

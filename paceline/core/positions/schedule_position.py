@@ -95,7 +95,7 @@ class RunSchedule:
 
     def after_sync(self, contributors: Sequence[int]) -> None:
         """Called when this worker has sent its gradient, or the result of its local steps."""
-        for loader, loop in self._loops.items():
+        for loader, loop in tuple(self._loops.items()):  # another thread may begin a loop
             if not self._counts_own_batches(loader):
                 self._request_recount(loader, loop, is_batch_done=False)
             elif self._has_other_workers(contributors):
@@ -129,12 +129,10 @@ class RunSchedule:
                 num_batches = num_batches if workers == old_workers else -(-num_batches // old_workers) * workers
                 _share_count(run_state, loader, epoch_id, num_batches - self._count_leases(loader, epoch_id), workers)
         # Each worker may get a part of the last batch. More batches show that the loader's length is wrong.
-        length = loop.size.initial_length or 0
-        is_known = workers == self._job.workers and num_batches <= length * workers + run_state.rank_limit
+        max_batches = (loop.size.initial_length or 0) * workers + run_state.rank_limit
+        length = loop.size.initial_length if workers == self._job.workers and num_batches <= max_batches else None
         own = loop.num_batches if num_own_batches is None else num_own_batches
-        loop.progress = EpochProgress(
-            loop.progress.start, workers, num_batches, own, length if length and is_known else None
-        )
+        loop.progress = EpochProgress(loop.progress.start, workers, num_batches, own, length or None)
         loop.recount_at = None
 
     def _count_batches(self, loader: int, epoch_id: int, default_workers: int) -> tuple[int, int]:
@@ -142,11 +140,9 @@ class RunSchedule:
         run_state = self._run_state
         is_shared = _is_same_epoch(run_state.recount_epoch_ids[loader], epoch_id)
         earlier = int(run_state.earlier_batches.get_float(loader)) if is_shared else 0
-        in_shards = _count_in_shards(
-            run_state, run_state.recount_epoch_ids[loader] if is_shared else epoch_id & ~_SHARDING_BITS
-        )
+        first_id = run_state.recount_epoch_ids[loader] if is_shared else epoch_id & ~_SHARDING_BITS
         workers = run_state.recount_workers[loader] if is_shared else default_workers
-        return earlier + in_shards + self._count_leases(loader, epoch_id), workers
+        return earlier + _count_in_shards(run_state, first_id) + self._count_leases(loader, epoch_id), workers
 
     def _count_leases(self, loader: int, epoch_id: int) -> int:
         leases = self._leases.get(loader)
@@ -161,13 +157,10 @@ class RunSchedule:
             self.recount(loader, loop.recount_at)
         pace = self._job.pace
         run = loop.progress
-        is_whole = pace.averages_parameters and run.num_batches // run.num_workers + pace.local_steps <= (
-            run.length or 0
-        )
+        num_steps_left = (run.length or 0) - run.num_batches // run.num_workers
         # With leases, a faster worker takes more local steps than the others, except in a whole period.
-        return (
-            run if loader not in self._leases or pace.sends_gradients or is_whole else self._count_started(loader, run)
-        )
+        is_even = pace.sends_gradients or (pace.averages_parameters and pace.local_steps <= num_steps_left)
+        return run if is_even or loader not in self._leases else self._count_started(loader, run)
 
     def _count_started(self, loader: int, run: EpochProgress) -> EpochProgress:
         earlier = int(self._run_state.earlier_batches.get_float(loader))
@@ -217,10 +210,8 @@ def restore_schedule(state: Mapping[str, Any], run_state: RunState, job: Job) ->
         run_state.schedule_bounds[index] = value
     for loader, loader_state in enumerate(state["loaders"]):
         num_batches, workers = saved["batches"][loader] if saved else (0, job.workers)
-        is_same = (
-            has_same_sharding(state, loader_state, job) and max(loader_state["done"], default=0) < ALL_BATCHES >> 1
-        )
-        if not is_same or (saved and saved["shared"][loader]):
+        is_known = max(loader_state["done"], default=0) < ALL_BATCHES >> 1  # else a count only means "all batches"
+        if not (is_known and has_same_sharding(state, loader_state, job)) or (saved and saved["shared"][loader]):
             epoch, *_, num_leased = loader_state["ledger"] or (None, 0)
             is_leased = job.assign == "lease" and epoch == loader_state["passes"] and bool(saved)
             epoch_id = make_epoch_id(loader, loader_state["passes"])
