@@ -359,8 +359,7 @@ class Run:
 
     def _wrap_model(self, model: nn.Module) -> None:
         """Broadcasts worker 0's frozen parameters and buffers to all workers, and sets up buffer averaging, checks and
-        pipelining for ``model``. Later in-place changes to frozen parameters affect only the worker that makes them,
-        but values that the script loads into the model are sent to all workers."""
+        pipelining for ``model``. Later changes to frozen parameters are part of each worker's own state."""
         assert self.worker is not None
         tensors = [pair for pair in (*model.named_parameters(), *model.named_buffers()) if not is_remote(pair[1])]
         tensors = [pair for pair in tensors if not is_active_rows_weight(pair[1])]
@@ -372,6 +371,7 @@ class Run:
             with self.worker.frozen_parameters.share_after_broadcast(model):
                 self.worker.runtime_for_collective.broadcast(list(unsent.values()), num_buffers=len(new_buffers))
             self._already_broadcast_tensors |= {key: tensor for key, (_, tensor) in unsent.items()}
+        self.worker.changed_parameters.add_model(model)
         self.worker.runtime.script_state.register_model_buffers(ModelBuffers(model, new_buffers))
         if new_buffers and (self.worker.job.worker_limit > 1 or self.worker.job.batches_per_step):
             buffers = BuffersWithCopyMask(model, new_buffers)

@@ -498,6 +498,7 @@ class Parameter:
 class SimulatedExchange(DistOptimizer):
     def __init__(self, context: ProcessContext, host: Host) -> None:
         self.parameter = Parameter()
+        self._index = 0
         self.parameters: Any = [self.parameter]
         self.params_and_embedding_rows = self.parameters
         self.optimizer: Any = SimpleNamespace(
@@ -552,6 +553,7 @@ class SimulatedReplica:
     """A worker's end of the exchange, as core/exchange/replica.py: what it brings is batches."""
 
     has_shared_views = True
+    parameter_names = ()
     mapped_parameters = None
     mapped_gradients = None
 
@@ -838,7 +840,12 @@ def simulated_backend(host: Host, claims: Invariants, ring: int) -> Iterator[Non
         patch.object(process_group_optimizer, "ProcessGroups", partial(SimulatedGroups, host)),
         patch.object(overlap, "FragmentBuffers", partial(SimulatedFragmentBuffers, claims)),
         patch.object(exchange_module, "ParameterReplica", partial(SimulatedReplica, claims)),
-        patch.object(exchange_module, "ShardCache", partial(SimulatedShards, claims)),
+        patch.multiple(
+            exchange_module,
+            ShardCache=partial(SimulatedShards, claims),
+            save_local_state=lambda *_: None,
+            read_local_state=lambda *_: {},
+        ),
         patch.object(exchange_module, "LogApplier", partial(RecordingApplier, claims)),
         patch.object(exchange_module, "ShardUpdater", partial(RecordingStepper, claims)),
     ):

@@ -1,7 +1,7 @@
 """Collects and restores a worker's own state, for checkpoints and replacements of workers (core/params/packing.py).
 
-This state covers random generators, schedulers, objects in ``run.keep``, hyper-parameters and buffers. With
-``--pace local``, it also covers the worker's optimizer state.
+This state covers random generators, schedulers, objects in ``run.keep``, hyper-parameters, buffers, and frozen
+parameters that the script has changed. With ``--pace local``, it also covers the worker's optimizer state.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from torch import nn
 from torch.optim.lr_scheduler import LRScheduler
 
 from paceline.core.checkpoint import schedulers
+from paceline.core.checkpoint.changed_parameters import ChangedParameters
 from paceline.core.checkpoint.embedding_manifest import EmbeddingManifest
 from paceline.core.checkpoint.kept_values import KeptValues, Values
 from paceline.core.checkpoint.script_setup import ResumeSetupChecker
@@ -41,7 +42,7 @@ from paceline.protocol.schedule import UNKNOWN_PROGRESS, SchedulerCount, Schedul
 VARIABLES_KEY = "variables"
 # Each of these overrides parts of a worker's saved state, so that ``load_state`` leaves them alone.
 WITHOUT_SCHEDULE: dict[str, Any] = {"schedulers": [], "scheduler_progress": [], "settings": [], "setup": None}
-WITHOUT_KEPT_OBJECTS: dict[str, Any] = {"objects": [], "values": {}}
+WITHOUT_KEPT_OBJECTS: dict[str, Any] = {"objects": [], "values": {}, "frozen": None}
 WITHOUT_LOCAL_STATE: dict[str, Any] = {"own": [], "buffers": []}
 
 
@@ -63,6 +64,7 @@ class StateOwner(Protocol):
     """The worker whose state is saved (``core/worker/worker.py``). It holds the parts that need the script's loops."""
 
     resume_setup_checker: ResumeSetupChecker  # applies edited hyper-parameters
+    changed_parameters: ChangedParameters
     # True if replaying the script restores everything except each worker's optimizer state (``extensions/ddp/``).
     is_restored_by_replay: bool
 
@@ -102,6 +104,7 @@ class ScriptState:
 
     def register_owner(self, owner: StateOwner) -> None:
         self._owner = owner
+        self.changed_parameters = owner.changed_parameters
 
     def register_embedding_tables(self, tables: EmbeddingTables) -> None:
         self.embedding_tables = tables
@@ -171,6 +174,7 @@ class ScriptState:
             "setup": None if self.setup_checker is None else self.setup_checker.state_dict(is_checkpoint=with_rng),
             "scalings": table_scalings.fitted_scalings,
             "buffers": [pack(buffer, tensors, f"buffers.{i}") for i, buffer in enumerate(buffers)],
+            "frozen": None if self._owner is None else self.changed_parameters.pack(tensors),
         }
 
     def load_state(
@@ -251,6 +255,8 @@ class ScriptState:
         positions = [(model, index) for model in self.model_buffers for index in range(len(model))]
         for (model, index), value in zip(positions, document["buffers"], strict=bool(document["buffers"])):
             model.assign(index, unpack(value, tensors))
+        if self._owner is not None:
+            self.changed_parameters.load(document.get("frozen"), tensors)
 
     def _load_schedulers(self, document: dict[str, Any], tensors: TensorsByKey, found: Sequence[LRScheduler]) -> None:
         schedulers.load_scheduler_states(found, document.get("schedulers", ()), tensors)

@@ -15,6 +15,7 @@ from paceline.core.patches import patch_list
 
 _original_data_property: Any = torch.Tensor.data
 _num_accesses = 0
+was_data_accessed: dict[int, bool] = {}  # by a parameter's ``id``; its reader removes the entry
 # Name of a flag on a gradient tensor: True once its ``.data`` was accessed.
 _DATA_ACCESSED_ATTRIBUTE = "_paceline_data_is_used"
 
@@ -67,9 +68,16 @@ def set_data_untracked(parameter: nn.Parameter, values: torch.Tensor) -> None:
     _original_data_property.__set__(parameter, values)
 
 
+def overwrite_untracked(parameter: nn.Parameter, values: torch.Tensor) -> None:
+    """Copies ``values`` into a parameter, in place if the shapes are equal. A pending backward pass still works."""
+    data = _original_data_property.__get__(parameter)
+    set_data_untracked(parameter, data.copy_(values) if data.shape == values.shape else values.to(data, copy=True))
+
+
 def _get_parameter_data(parameter: nn.Parameter) -> torch.Tensor:
     global _num_accesses
     _num_accesses += 1
+    was_data_accessed[id(parameter)] = True
     values: torch.Tensor = _original_data_property.__get__(parameter)
     return values
 
@@ -77,6 +85,7 @@ def _get_parameter_data(parameter: nn.Parameter) -> torch.Tensor:
 def _set_parameter_data(parameter: nn.Parameter, values: torch.Tensor) -> None:
     global _num_accesses
     _num_accesses += 1
+    was_data_accessed[id(parameter)] = True
     _original_data_property.__set__(parameter, values)
 
 

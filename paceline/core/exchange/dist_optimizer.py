@@ -20,6 +20,7 @@ from paceline.core.exchange.async_synchronizer import AsyncSynchronizer, LogEntr
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.exchange.gradient_push import GradientPusher
 from paceline.core.exchange.load_broadcast import LoadedStateBroadcaster
+from paceline.core.exchange.local_state_file import read_local_state, save_local_state
 from paceline.core.exchange.lockstep_synchronizer import LockstepSynchronizer
 from paceline.core.exchange.mapped_gradients import MappedGradients
 from paceline.core.exchange.mapped_parameters import can_map_parameters, would_mapping_free
@@ -59,11 +60,13 @@ class DistOptimizer(DistOptimizerBase):
         use_shared_views: bool,
         pace: Pace,
         reduce_backend: ReduceBackend = ReduceBackend(),  # noqa: B008  a constant
+        index: int = 0,
     ) -> None:
         optimizers.check_optimizer_supported(optimizer, servers=context.job.servers)
         super().__init__(optimizer, names, sparse_param_ids, context.job, pace, backend=reduce_backend.group_backend)
         self._context = context
         self._pace = pace
+        self._index = index  # among the wrapped optimizers
         self.after_first_step = ExitStack()
         self._should_use_shared_views = use_shared_views
         self.lock = context.lock
@@ -217,6 +220,10 @@ class DistOptimizer(DistOptimizerBase):
                 parameter.copy_(value)
                 if state:
                     self.global_optimizer.state[parameter] = dict(state)
+
+    def load_local_state(self, state: dict[int, dict[str, Any]]) -> None:
+        super().load_local_state(state)
+        save_local_state(self._context, self, self._index, self.step)  # this worker may die before its first exchange
 
     def counters(self) -> dict[str, int]:
         """Returns the counts of steps and of checkpoint loads, normalized so that the run can resume with any number of
@@ -394,6 +401,7 @@ class DistOptimizer(DistOptimizerBase):
 
     def _sync_and_pull(self, push: PushMetadata) -> StepResult:
         self.replica.write_hyperparameters(self.global_optimizer)
+        save_local_state(self._context, self, self._index, self.step + 1)
         result = self.synchronizer.push_and_wait(push)
         if self.period.takes_local_steps and self.step_synchronizer is not None:
             self.period.num_doublings = self.step_synchronizer.num_sync_period_doublings(result)
@@ -480,6 +488,10 @@ class DistOptimizer(DistOptimizerBase):
             self._pulled_version = None
         self.replica.wait_for_device()
         self.synchronizer.join()
+        if self.period.takes_local_steps:  # a peer's state, if there is one, replaces this one
+            super().load_local_state(
+                read_local_state(self._context, self.replica.parameter_names, self._index, self.step)
+            )
         if self.replica.mapped_gradients is not None:
             # Other workers may still read the slot for a norm that this worker's dead predecessor has requested.
             norm_step = self.memory.last_norm_request[self._context.rank] // NORM_IDS_PER_STEP

@@ -64,7 +64,7 @@ class MasterWeightCopier:
         unpaired = set(masters).difference(pairs.values())
         num_unpaired_values = sum(parameter.numel() for parameter in parameters if parameter not in pairs)
         may_have_unpaired_masters = 0 < num_unpaired_values <= sum(master.numel() for master in unpaired)
-        samples = {master: _sample(master).clone() for master in unpaired if may_have_unpaired_masters}
+        samples = {master: sample_values(master).clone() for master in unpaired if may_have_unpaired_masters}
         self._is_in_block = True
         try:
             yield
@@ -72,7 +72,7 @@ class MasterWeightCopier:
             self._is_in_block = False
             for parameter, master in pairs.items():
                 self._copy_if_changed(master, parameter)
-        if not all(torch.equal(_sample(master), values) for master, values in samples.items()):
+        if not all(torch.equal(sample_values(master), values) for master, values in samples.items()):
             self._warn()
 
     def _copy_if_changed(self, master: Tensor, parameter: Tensor) -> None:
@@ -102,17 +102,17 @@ def pair_with_masters(parameters: Sequence[Tensor], masters: Sequence[Tensor]) -
     masters_by_key = defaultdict[object, list[Tensor]](list)
     for dtype in {parameter.dtype for parameter in parameters}:
         for master in masters:
-            masters_by_key[(master.shape, dtype, *_sample(master).to(dtype).tolist())].append(master)
+            masters_by_key[(master.shape, dtype, *sample_values(master).to(dtype).tolist())].append(master)
     pairs: dict[Tensor, Tensor] = {}
     for parameter in parameters:
-        candidates = masters_by_key[(parameter.shape, parameter.dtype, *_sample(parameter).tolist())]
+        candidates = masters_by_key[(parameter.shape, parameter.dtype, *sample_values(parameter).tolist())]
         index = next((index for index, master in enumerate(candidates) if _rounds_to(master, parameter)), None)
         if index is not None:
             pairs[parameter] = candidates.pop(index)
     return pairs
 
 
-def _sample(tensor: Tensor) -> Tensor:
+def sample_values(tensor: Tensor) -> Tensor:
     return tensor.detach().flatten()[:: tensor.numel() // _NUM_SAMPLED_VALUES + 1]
 
 

@@ -205,6 +205,7 @@ class VariableRestorer:
         self.restore_variables()
         self.is_restored = True
         self._after_restore()
+        self._script_state.changed_parameters.load_snapshot(self._snapshot.changed_parameters)
         if self.kept_state is not None:
             lost = self.kept_state.load(
                 self._snapshot.kept_state or {}, with_settings=not self._num_batches_since_snapshot
@@ -268,6 +269,7 @@ class VariableRestorer:
             self.restore(can_read_loops=not exited_early)
         self._unmute_and_report_changes()
         if self._values_before_dummy_batch is not None:
+            self._script_state.changed_parameters.load_snapshot(self._snapshot.changed_parameters)
             changed = diff_variables(
                 self._values_before_dummy_batch,
                 self._variable_tracker.current_view().describe_live_variables(in_body=True),

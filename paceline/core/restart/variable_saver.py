@@ -144,6 +144,7 @@ class VariableSaver:
                 step=self.step,
                 model_devices=accelerator_names(captured.value_capture.model_tensors),
                 first_wrap=self.first_wrap,
+                changed_parameters=self._script_state.changed_parameters.take_snapshot(),
                 stepless_call_sites=sorted(self.stepless_call_sites),
             )
             snapshot = msgspec.msgpack.encode(self.add_loaders(saved, captured))

@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from paceline.core.memory.spill_files import iter_tensor_bytes
 from paceline.core.params.flat_layout import is_active_rows_weight, is_remote
 
 SCALAR_TYPES = frozenset((type(None), bool, int, float, str))
@@ -69,6 +70,11 @@ def _tensor_checksum(tensor: torch.Tensor) -> int:
     if tensor.nbytes <= _MAX_FULL_CHECKSUM_BYTES:
         return _full_checksum(as_byte_array(tensor))
     return zlib.crc32(as_byte_array(sample_elements(tensor)).data)
+
+
+def full_checksum(tensor: torch.Tensor) -> int:
+    """Reads all values of a plain dense tensor, and leaves its storage resizable."""
+    return hash(tuple(_full_checksum(np.frombuffer(chunk, np.uint8)) for chunk in iter_tensor_bytes(tensor)))
 
 
 def sample_elements(tensor: torch.Tensor) -> torch.Tensor:

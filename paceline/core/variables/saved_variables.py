@@ -66,6 +66,8 @@ class SavedVariables(msgspec.Struct, frozen=True):
     first_wrap: tuple[float, int] = (0.0, 0)  # the time of the first ``run.wrap``, and ``hash_script_and_args()``
     cached_loaders: list[int] = []  # loaders that the script reads through ``itertools.cycle``
     model_devices: tuple[str, ...] = ()  # the model's accelerators
+    # See ``checkpoint/changed_parameters.py``; None in snapshots of earlier versions.
+    changed_parameters: tuple[int, dict[str, bytes]] | None = None
 
 
 class SnapshotTimeBudget:

@@ -204,6 +204,7 @@ class LocalRuntime:
         optimizer_class = ProcessGroupOptimizer if backend.group_backend else DistOptimizer
         if backend.group_backend == ON_DEVICE:
             optimizer_class = SingleWorkerOptimizer
+        index = len(self.dist_optimizers) if replaces is None else replaces
         dist_optimizer = optimizer_class(
             optimizer,
             names,
@@ -212,8 +213,8 @@ class LocalRuntime:
             use_shared_views=use_shared_memory,
             pace=self.job.pace,
             reduce_backend=backend,
+            index=index,
         )
-        index = len(self.dist_optimizers) if replaces is None else replaces
         replaced = None if replaces is None else self.dist_optimizers[replaces]
         if replaced is not None:
             # Share pending local steps first, or they would be lost when the old shared memory is dropped.

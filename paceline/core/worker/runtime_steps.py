@@ -91,7 +91,9 @@ class RuntimeSteps:
             has_gradient = not skip_gradient and dist_optimizer.was_gradient_finite
             self.gradient_weight_by_rank = {self._rank: 1.0} if has_gradient else {}
         if gradients is None and (skip_gradient or not dist_optimizer.was_gradient_finite):
-            self._uncount_samples(samples, step_result)
+            self._progress.step_metrics.samples -= samples  # their gradient was not used
+            if step_result is not None and step_result.is_applied and not self._progress.is_synchronous:
+                self._run_state.trained_samples[self._rank] -= samples
         self._run_checks_after_step(index, step_result, push, is_primary=is_primary, skip_gradient=skip_gradient)
         if is_primary and self.profiler is not None:
             self.profiler.profile_step(is_last=self._components.termination.finished)
@@ -148,32 +150,22 @@ class RuntimeSteps:
 
     def _count_trained_samples(self, index: int) -> int:
         """Adds a step and its samples to the metrics, and returns the number of these samples."""
-        progress = self._progress
-        samples = progress.num_samples - self._samples_at_last_step
-        in_gradient = progress.sample_counter.samples_in_gradient(index)
+        samples = self._progress.num_samples - self._samples_at_last_step
         if not self._epoch_tracker.loaders.num_wrapped:
-            samples = progress.samples_without_loader
-        elif in_gradient < samples and self._trains_on_batches_in_turn:
-            samples = in_gradient  # the script has skipped a batch, or cleared the gradients of an evaluation
-        self._samples_at_last_step = progress.num_samples
-        progress.step_metrics.samples += samples
-        progress.step_metrics.steps += 1
-        self._run_state.last_gradient_samples[self._rank] = int(progress.step_metrics.samples)
+            samples = self._progress.samples_without_loader
+        # Leave out batches whose gradients were cleared, unless they can be trained on in another way: by another
+        # optimizer, from a stored gradient, or later by a script that reads ahead.
+        elif (in_gradient := self._progress.sample_counter.samples_in_gradient(index)) < samples and not (
+            len(self._components.dist_optimizers) > 1
+            or self._components.batch_gradients is not None
+            or any(self._run_state.loader_keeps_shards)
+        ):
+            samples = in_gradient
+        self._samples_at_last_step = self._progress.num_samples
+        self._progress.step_metrics.samples += samples
+        self._progress.step_metrics.steps += 1
+        self._run_state.last_gradient_samples[self._rank] = int(self._progress.step_metrics.samples)
         return samples
-
-    @property
-    def _trains_on_batches_in_turn(self) -> bool:
-        """True if a batch whose gradient ``zero_grad`` has cleared cannot be trained on in another way: by another
-        optimizer, from a stored gradient, or later by a script that reads ahead."""
-        return len(self._components.dist_optimizers) == 1 and not (
-            self._components.batch_gradients is not None or any(self._run_state.loader_keeps_shards)
-        )
-
-    def _uncount_samples(self, samples: int, step_result: StepResult | None) -> None:
-        """Takes the samples of a gradient that was not used out of the metrics."""
-        self._progress.step_metrics.samples -= samples
-        if step_result is not None and step_result.is_applied and not self._progress.is_synchronous:
-            self._run_state.trained_samples[self._rank] -= samples
 
     def _make_push_metadata(self, index: int, *, is_primary: bool, skip_gradient: bool) -> PushMetadata:
         """Returns what this worker sends with its gradient, such as its number of samples and its loss."""

@@ -17,7 +17,9 @@ from torch import Tensor, nn, optim
 from paceline.core.advice.duplicate_gradient_check import DuplicateGradientCheck
 from paceline.core.advice.grad_after_step_check import GradAfterStepCheck
 from paceline.core.advice.local_weights_check import LocalWeightsCheck
+from paceline.core.advice.lost_optimizer_check import find_emptied_optimizers, warn_of_lost_state
 from paceline.core.advice.shuffle_check import ManualShuffleCheck
+from paceline.core.checkpoint.changed_parameters import ChangedParameters
 from paceline.core.checkpoint.script_setup import ResumeSetupChecker
 from paceline.core.data import sharded_stream
 from paceline.core.data.loader_wrapper import CountSamplesFn, enlarge_batches, wrap_loader
@@ -60,6 +62,13 @@ class Worker:
         self.job = runtime.job
         self.dist_optimizers = runtime.dist_optimizers
         self.frozen_parameters = FrozenParameters(runtime)
+        self.changed_parameters = ChangedParameters(
+            self.dist_optimizers,
+            lambda: runtime.step_number,
+            runtime.show_notice,
+            is_restarted=bool(runtime.variable_calls.restart_reason),
+        )
+        self._emptied_optimizers = list[optim.Optimizer]()
         self._step_claims = StepBatchClaims(runtime) if self.job.batches_per_step else None
         self.master_weights = MasterWeightCopier(
             self.rank,
@@ -67,7 +76,7 @@ class Worker:
             lambda: (dist_optimizer.optimizer for dist_optimizer in self.dist_optimizers),
             runtime.show_notice,
         )
-        self._has_taken_step = False  # replayed steps do not count
+        self._num_real_steps = 0  # replayed steps do not count
         self.script_loops = ScriptLoopTracker(runtime, runtime.loop_state, self._step_claims, self, self.master_weights)
         self._stop_points = StopPoints(self.job.pace, self.dist_optimizers, runtime.stop_if_requested)
         self._local_weights_check = LocalWeightsCheck(self.job, self.rank, self.dist_optimizers, runtime.show_notice)
@@ -261,6 +270,10 @@ class Worker:
         # This step trains on a real batch, so forget any dummy batch that another loader has yielded.
         self.script_loops.has_dummy_batch = False
         self.resume_setup_checker.before_real_step()
+        if self._num_real_steps.bit_count() <= 1:  # before steps 0, 1, 2, 4, 8, ...
+            self.changed_parameters.warn_if_inexact()
+        if not self._num_real_steps and self.runtime.variable_calls.restart_reason and self.runtime.step_number:
+            self._emptied_optimizers = find_emptied_optimizers(self.dist_optimizers)
         for extension in self.extensions:
             extension.before_real_step()
         if not skip_gradient:
@@ -270,10 +283,11 @@ class Worker:
         for extension in self.extensions:
             extension.send_gradients(index, skip_gradient=skip_gradient)
         self.script_loops.before_real_step()
-        self._has_taken_step = True
+        self._num_real_steps += 1
         self._replica_check.before_step(index)
         is_applied = self.runtime.step_optimizer(index, skip_gradient=skip_gradient)
         self._replica_check.after_step(index)
+        warn_of_lost_state(self._emptied_optimizers, self.runtime.show_notice)
         if self.runtime.finished and self.dist_optimizers[index].period.has_only_earlier_changes:
             self.runtime.average_last_changes()
         if self._step_claims is not None:
@@ -329,7 +343,7 @@ class Worker:
         ):
             return reduce_request.local_values
         # The worker may join the run here, which loads the run's parameters.
-        copy_masters = nullcontext() if self._has_taken_step else self.master_weights.copy_changes_to_models()
+        copy_masters = nullcontext() if self._num_real_steps else self.master_weights.copy_changes_to_models()
         with self.script_loops.initial_weights.swapped_out(), copy_masters:
             return self.runtime.all_reduce_sum(reduce_request)
 
@@ -364,6 +378,7 @@ class Worker:
             self._grad_after_step_check.warn_if_grads_were_read()
             self._local_weights_check.warn_if_result_is_unaveraged()
             self.script_loops.end_open_loops()
+            self.changed_parameters.warn_if_inexact()
             self._replica_check.after_script()
             if self._step_claims is not None and not self.runtime.finished:
                 self._step_claims.warn_if_exited_mid_step()

@@ -441,11 +441,15 @@ class DdpWorker(Worker):
     def _broadcast_buffers_if_weights_agree(self) -> None:
         """With local steps, replaces the broadcast before each forward pass, which would make the ranks wait in every
         step. A collective. A replay has no periods, so it broadcasts where the history says."""
-        is_due = self.job.workers > 1 and not self.is_exact and self.log.num_steps > self._last_buffer_broadcast_step
-        if is_due and (
-            self.log.is_recorded_next((COMPARISON_CALL, BROADCAST_CALL))
-            if self.log.has_steps_to_replay or self.log.next_collective_name
-            else not any(each.period.has_unsent_changes for each in self.dist_optimizers)
+        if (
+            self.job.workers > 1
+            and not self.is_exact
+            and self.log.num_steps > self._last_buffer_broadcast_step
+            and (
+                self.log.is_recorded_next((COMPARISON_CALL, BROADCAST_CALL))
+                if self.log.has_steps_to_replay or self.log.next_collective_name
+                else not any(each.period.has_unsent_changes for each in self.dist_optimizers)
+            )
         ):
             self._last_buffer_broadcast_step = self.log.num_steps
             for model in filter(self.syncs_buffers_by_model.get, self.models):

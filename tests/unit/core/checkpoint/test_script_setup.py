@@ -15,6 +15,7 @@ from torch.utils.data import DataLoader, Subset, TensorDataset
 
 from paceline.config import Job
 from paceline.core.advice import plateau_scheduler_check
+from paceline.core.checkpoint.changed_parameters import ChangedParameters
 from paceline.core.checkpoint.script_setup import ResumeSetupChecker
 from paceline.core.checkpoint.script_state import ScriptState
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
@@ -57,6 +58,7 @@ class FakeScript:
                 has_evaluated=self.evaluated.__contains__, read_loop_counters=dict, read_call_site=int
             ),
         )
+        self.changed_parameters = ChangedParameters([], int, print, is_restarted=False)
         self.script_state.register_owner(self)
         self.setup.add_loader(range(9))
 
