@@ -191,15 +191,14 @@ class DistOptimizer(DistOptimizerBase):
     # --- checkpoints ---
 
     def named_parameter_values(self) -> Iterator[tuple[str, torch.Tensor]]:
-        """Yields each parameter's name and latest values (not a copy), including the edits of ``saved_edits_mask``."""
+        """Yields each parameter's name and latest values (not a copy), with the edits that a checkpoint saves."""
         is_local_current = (
             self.step_synchronizer is not None
             and not self.period.takes_local_steps
             and self._pulled_version == self._latest_version
         )
-        mask = self.saved_edits_mask
         for index, entry in enumerate(self.spec.param_layout.entries):
-            has_edits = is_local_current and (mask is None or (bool(mask) and mask[index]))
+            has_edits = is_local_current and index in self.indices_with_saved_edits
             yield entry.name, self.parameters[index].detach() if has_edits else self.replica.shared_parameters[index]
 
     def named_optimizer_states(self) -> Iterator[tuple[str, dict[str, Any]]]:

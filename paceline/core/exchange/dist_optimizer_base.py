@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 from torch import nn, optim
@@ -51,8 +51,8 @@ class DistOptimizerBase:
             optimizer, names, sparse_param_ids, job, pace, backend=backend
         )
         self.period = make_period(self, pace, is_balanced=job.balance)
-        # A byte for each parameter: 1 if a checkpoint includes the script's edits of it. b"" is none, and None is all.
-        self.saved_edits_mask: bytes | None = None
+        # The parameters that a checkpoint saves with the script's own edits since the last step.
+        self.indices_with_saved_edits: Collection[int] = range(len(self.parameters))
         self._state_dict_hook_handle: RemovableHandle | None = None
         # Called with the ``id`` of each tensor in a gradient norm. May replace this object by one with more parameters.
         self.before_grad_norm_callback: Callable[[set[int]], None] = lambda _: None

@@ -6,7 +6,7 @@ A restarted script continues after its last step. So it repeats the edits that f
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from itertools import compress
+from itertools import compress, count
 
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.worker.extension import Extension
@@ -30,7 +30,8 @@ class WeightEditTracker(Extension):
     def after_step(self, index: int, gradient_weights: dict[int, float]) -> None:
         for other, each in enumerate(self._dist_optimizers):
             may_have_edits = other != index and self._has_shared_weights(each)
-            each.saved_edits_mask = each.replica.find_edited_params_mask() if may_have_edits else b""
+            mask = each.replica.find_edited_params_mask() if may_have_edits else b""
+            each.indices_with_saved_edits = set(compress(count(), mask))
         self._recently_stepped = [index, *(other for other in self._recently_stepped if other != index)]
         if index == self._last_replayed_index and self._has_script_edits():
             self._last_replayed_index = None
@@ -42,7 +43,7 @@ class WeightEditTracker(Extension):
         idle = [index for index in reversed(range(len(self._dist_optimizers))) if index not in self._recently_stepped]
         seen_ids = set[int]()
         for each in (self._dist_optimizers[index] for index in self._recently_stepped + idle):
-            if not seen_ids.issuperset(map(id, compress(each.parameters, each.saved_edits_mask or b""))):
+            if not seen_ids.issuperset(id(each.parameters[index]) for index in each.indices_with_saved_edits):
                 return True
             seen_ids.update(map(id, each.parameters))
         return False
@@ -56,8 +57,8 @@ class WeightEditTracker(Extension):
         """``index``: the optimizer of the last replayed step."""
         self._last_replayed_index = None if has_earlier_edits else index
         for each in self._dist_optimizers:
-            each.saved_edits_mask = b""
+            each.indices_with_saved_edits = ()
 
     def save_all_edits(self) -> None:
         for each in self._dist_optimizers:
-            each.saved_edits_mask = None
+            each.indices_with_saved_edits = range(len(each.parameters))
