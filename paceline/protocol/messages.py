@@ -327,17 +327,6 @@ class SharedSampleGradient(Message, frozen=True, tag=49):
     gradient_noise: float = 0.0
 
 
-class PlateauLearningRateSet(Message, frozen=True, tag=50):
-    """``ReduceLROnPlateau`` has set the rate to ``learning_rate``, at line ``call_site`` of the script.
-    ``call_site_id``: a hash of the line and the scheduler, the same on all workers. ``num_scheduler_steps``: how many
-    times the scheduler has been stepped."""
-
-    call_site_id: int
-    num_scheduler_steps: int
-    learning_rate: float
-    call_site: str
-
-
 MAX_REPLICA_TEXT = 160  # characters
 MAX_REPLICA_VALUES = 128  # of one kind
 ReplicaKind = Literal["weights", "frozen weights", "settings", "schedulers", "step counts"]

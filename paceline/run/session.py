@@ -21,7 +21,6 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from paceline.core.advice.deterministic_patches import patch_pruning_and_update_bn
 from paceline.core.advice.order_and_rnn_checks import RngUseBeforeLoopCheck, warn_on_carried_rnn_state
 from paceline.core.advice.partial_sum_check import PartialSumCheck
-from paceline.core.advice.plateau_scheduler_check import patch_plateau_to_report_lrs
 from paceline.core.advice.unwrapped_check import UnwrappedCheck
 from paceline.core.checkpoint.kept_values import Values
 from paceline.core.data.batch_sharder import BatchSharder
@@ -185,8 +184,6 @@ class Run:
             self._has_called_wrap = True
             patch_pruning_and_update_bn(self.worker.job.seed)
             seed_webdataset_files(self.worker.job)
-            if self._context is not None:
-                patch_plateau_to_report_lrs(self._context, self.worker.runtime)
             self._random_order_check = RngUseBeforeLoopCheck(self._notify_user)
         for item in objects:
             if isinstance(item, LRScheduler):

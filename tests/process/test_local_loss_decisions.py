@@ -58,7 +58,7 @@ for epoch in range(3):
         ("extra pass", "compute different gradients from the same samples"),
         ("mean", None),
         pytest.param("random", None, marks=pytest.mark.long),
-        ("plateau", "get different learning rates from ReduceLROnPlateau"),
+        pytest.param("plateau", "different settings after epoch 3: lr", marks=pytest.mark.replicas_may_differ),
         pytest.param("plateau of mean", None, marks=pytest.mark.long),
         pytest.param("two schedulers", None, marks=pytest.mark.long),
     ],

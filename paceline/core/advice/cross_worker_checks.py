@@ -30,8 +30,6 @@ class CrossWorkerChecks:
         self._rank_by_gradient_hash: dict[int, int] = {}  # hash of gradients -> the first worker that computed them
         # (epoch count, hash of the samples) -> rank -> its report of the gradient computed from these samples.
         self._same_sample_gradient_reports: dict[tuple[int, int], dict[int, messages.SharedSampleGradient]] = {}
-        # (hash of the script's line, scheduler step) -> rank -> learning rate set by ReduceLROnPlateau.
-        self._plateau_lrs_by_step_and_rank: dict[tuple[int, int], dict[int, float]] = {}
         self._first_writer_by_path: dict[str, int] = {}  # path -> the first worker that wrote this file
         self._creator_by_path: dict[str, int] = {}  # path -> the worker that created this file or directory
         # Rank -> path -> checksum of the last ``torch.save`` to this path.
@@ -53,8 +51,6 @@ class CrossWorkerChecks:
                 text = self._duplicate_gradient_warning(rank, message)
             case messages.SharedSampleGradient():
                 text = self._same_sample_gradient_warning(rank, message)
-            case messages.PlateauLearningRateSet():
-                text = self._lr_mismatch_warning(rank, message)
             case messages.StepMetrics() if self._compares_epochs:
                 text = self._epoch_mismatch_warning(rank, message)
             case messages.ScriptFinished():
@@ -157,19 +153,6 @@ class CrossWorkerChecks:
             f"{_format_rank_pair(0, other_rank)} compute different gradients from the same samples",
             why="each script has set something by its own losses, by its own part of the data, or at random",
             fix="loss = run.mean(loss) before the script decides by it; random choices may differ",
-        )
-
-    def _lr_mismatch_warning(self, rank: int, plateau: messages.PlateauLearningRateSet) -> str:
-        by_rank = self._plateau_lrs_by_step_and_rank.setdefault((plateau.call_site_id, plateau.num_scheduler_steps), {})
-        by_rank[rank] = plateau.learning_rate
-        other_rank = next((other_rank for other_rank, rate in by_rank.items() if rate != plateau.learning_rate), None)
-        if other_rank is None:
-            return ""
-        return format_warning(
-            f"{_format_rank_pair(rank, other_rank)} get different learning rates from ReduceLROnPlateau at "
-            f"{plateau.call_site}",
-            why="each decides by the loss of its own part of the data",
-            fix="scheduler.step(run.mean(loss))",
         )
 
     def _epoch_mismatch_warning(self, rank: int, steps: messages.StepMetrics) -> str:

@@ -243,7 +243,6 @@ class Launcher:
                 | messages.WeightsLoaded()
                 | messages.GradientFingerprint()
                 | messages.SharedSampleGradient()
-                | messages.PlateauLearningRateSet()
             ):
                 pass
             case messages.ReplicaState():

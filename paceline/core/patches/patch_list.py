@@ -241,11 +241,6 @@ GRADIENT_READS_AFTER_STEP = Patch(
     when="in worker 0 of several, from its first step until the warning; never in an unchanged script",
     why="a warning if the script reads p.grad after a step, where it is not the average",
 )
-PLATEAU_RATES = Patch(
-    "torch.optim.lr_scheduler:ReduceLROnPlateau.step",
-    when=f"{_IN_LOCAL_WORKERS}, at the first run.wrap",
-    why="a warning if the workers arrive at different learning rates",
-)
 UNWRAPPED_OPTIMIZERS = Patch(
     _STEP_POST_HOOK,
     when="in each process that loads paceline's worker, as paceline.init() does",

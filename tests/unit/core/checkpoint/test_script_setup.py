@@ -14,7 +14,6 @@ from torch.optim import lr_scheduler as lrs
 from torch.utils.data import DataLoader, Subset, TensorDataset
 
 from paceline.config import Job
-from paceline.core.advice import plateau_scheduler_check
 from paceline.core.checkpoint.changed_parameters import ChangedParameters
 from paceline.core.checkpoint.script_setup import ResumeSetupChecker
 from paceline.core.checkpoint.script_state import ScriptState
@@ -26,12 +25,6 @@ from paceline.errors import ConfigError
 Checkpoint = tuple[dict[str, Any], TensorsByKey]
 Schedule = Callable[[optim.Optimizer, float, int], Any]  # arguments: the optimizer, a rate and a length
 STEPS = 13
-
-
-@pytest.fixture(autouse=True)
-def unpatched_plateau(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A job that ran in this process before has left a patch that reports to its launcher."""
-    monkeypatch.setattr(torch.optim.lr_scheduler.ReduceLROnPlateau, "step", plateau_scheduler_check._original_step)
 
 
 class FakeScript:
