@@ -218,7 +218,7 @@ for epoch in range(3):
 
 
 @pytest.mark.slow
-def test_replacement_keeps_its_rate_and_warns_if_peer_has_left_epoch(runner: Runner) -> None:
+def test_replacement_warns_if_peer_has_left_epoch(runner: Runner) -> None:
     ended = runner.run(PEER_HAS_LEFT, "--check-first-step", "off")
     assert ended.code == 0, ended.err + ended.log(0)
     assert ended.err.count("a restarted worker lacks this epoch's state of the BatchNorm1d") == 1
