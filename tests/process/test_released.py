@@ -15,6 +15,7 @@ from torch import nn
 
 import paceline
 from tests.support.paths import ROOT
+from tests.support.processes.leased_schedule import LEASED_SCHEDULE_SCRIPT, assert_leased_schedule_ends_with_run
 from tests.support.processes.resumes import resume_run
 from tests.support.processes.runner import Runner
 from tests.support.released_version import COMMITS, Release
@@ -24,7 +25,7 @@ RELEASED = Path(__file__).with_name("released")
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize(("version", "pace"), [("0.3.0", "sync"), ("0.4.0", "local:3:nesterov")])
+@pytest.mark.parametrize(("version", "pace"), [("0.3.0", "sync"), ("0.4.0", "local:3:nesterov"), ("0.5.0", "sync")])
 def test_resumed_run_of_release_matches_undisturbed_run(
     version: str, pace: str, release: Release, runner: Runner
 ) -> None:
@@ -35,11 +36,20 @@ def test_resumed_run_of_release_matches_undisturbed_run(
     assert undisturbed.code == 0, undisturbed.err
     stopped = runner.start_run(script, *options, *stop, PYTHONPATH=str(release(version))).end()
     assert (stopped.code, stopped.summary["steps"]) == (0, 30), stopped.err
-    assert stopped.info["versions"]["paceline"] == "0.3.0"  # 0.4.0 calls itself so too
+    assert stopped.info["versions"]["paceline"] == version.replace("0.4.0", "0.3.0")  # as 0.4.0 calls itself
     resumed = resume_run(runner, stopped, "--steps", "999")
     assert resumed.code == 0, resumed.err
     actual, expected = ([float(line) for line in run.log(0).splitlines()[-4:]] for run in (resumed, undisturbed))
     assert actual == pytest.approx(expected, rel=1e-12)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_leased_schedule_of_release_ends_with_run(release: Release, runner: Runner) -> None:
+    options = ("--pace", "async", "--steps", "50", "--checkpoint-every", "50")
+    stopped = runner.start_run(LEASED_SCHEDULE_SCRIPT, *options, PYTHONPATH=str(release("0.5.0"))).end()
+    assert stopped.code == 0, stopped.err
+    assert_leased_schedule_ends_with_run(resume_run(runner, stopped, "--steps", "999"))
 
 
 @pytest.mark.slow

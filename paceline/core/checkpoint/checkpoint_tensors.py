@@ -24,6 +24,7 @@ from torch import nn, optim
 from paceline.config import Job
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.checkpoint.part_positions import drop_parts, find_misplaced_ranks
+from paceline.core.checkpoint.schedulers import migrate_leased_schedules
 from paceline.core.checkpoint.sync_mode_conversion import convert_step_counts
 from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.core.exchange.periods.open_periods import (
@@ -249,6 +250,7 @@ class ResumeCheckpoint:
         ] or saved_ranks
         source_rank = rank if rank in saved_ranks else saved_ranks[rank % len(saved_ranks)]
         document = self._checkpoint.json_documents[f"worker-{source_rank}"]
+        document = migrate_leased_schedules(document, self.training_state["loaders"])
         tensors = dict(self._iter_file_tensors(f"worker-{source_rank}"))
         if self._saved_pace.sends_gradients and not self._current_pace.sends_gradients:
             # The run resumes with local SGD: each worker's own optimizer starts from the saved shared optimizer state.

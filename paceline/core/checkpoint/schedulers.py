@@ -23,7 +23,7 @@ from paceline.core.params.optimizers import get_hyperparameters, inner_optimizer
 from paceline.core.params.packing import TensorsByKey, pack, unpack
 from paceline.core.patches import patch_list
 from paceline.errors import ConfigError
-from paceline.protocol.schedule import SchedulerProgress
+from paceline.protocol.schedule import UNKNOWN_PROGRESS, SchedulerProgress
 
 
 class HasOptimizer(Protocol):
@@ -104,6 +104,18 @@ def load_scheduler_states(
     for scheduler, (name, packed_state) in zip(reversed(schedulers), reversed(saved), strict=False):
         if packed_state is not None and name == type(scheduler).__qualname__:
             scheduler.load_state_dict(unpack(packed_state, tensors))
+
+
+def migrate_leased_schedules(document: dict[str, Any], loader_states: Sequence[dict[str, Any]]) -> dict[str, Any]:
+    """Gives a worker's schedulers their positions, if version 0.5.0 or earlier saved them with leases. The workers'
+    counts differ within an epoch, but each epoch had advanced them by its length."""
+    for loader, saved in document.get("leased_schedules", {}).items():
+        length = saved["length"] or 0
+        start = loader_states[int(loader)]["passes"] * length - saved["num_left_out"]
+        positions = [(state or {}).get("last_epoch", -3) - start for _, state in document["schedulers"]]
+        progress = [SchedulerProgress(each) if -2 <= each <= length else UNKNOWN_PROGRESS for each in positions]
+        document = document | {"scheduler_progress": progress}
+    return document
 
 
 @contextmanager
