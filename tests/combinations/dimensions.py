@@ -20,6 +20,8 @@ _DDP = {
     "get_exact_weights": "dist.barrier()",  # with a codec; run.wrap does that at the end of each epoch
     "after_training": "dist.barrier()",
 }
+_SCHEDULERS = {"schedulers": "LambdaLR(optimizer, lambda step: 0.98**step) for optimizer in optimizers"}
+_STEP_SCHEDULERS = "for scheduler in schedulers:\n    scheduler.step()"
 _COUNTED_LOOP = """
     epoch, batches = -1, iter(())
     for iteration in range(EPOCHS * STEPS * ACCUMULATION):
@@ -33,6 +35,7 @@ _COUNTED_LOOP = """
         position = divmod(iteration // ACCUMULATION, STEPS)
         $train_on_batch
         if (iteration + 1) % (STEPS * ACCUMULATION) == 0:
+            $before_evaluation
             evaluations.append(evaluate(model, validation, rank, fold, position[0]))"""
 
 DIMENSIONS: dict[str, dict[str, dict[str, str]]] = {
@@ -54,6 +57,7 @@ DIMENSIONS: dict[str, dict[str, dict[str, str]]] = {
     },
     "pace": {
         "sync": {"PACE": "sync"},
+        "per_step": {"PACE": "sync", "BATCHES_PER_STEP": "{workers}"},
         "quorum": {"PACE": "quorum:{quorum}"},
         "bounded": {"PACE": "bounded:2"},
         "async": {"PACE": "async"},
@@ -99,7 +103,13 @@ DIMENSIONS: dict[str, dict[str, dict[str, str]]] = {
     },
     "scheduler": {
         "no_scheduler": {},
-        "scheduler": {"schedulers": "LambdaLR(optimizer, lambda step: 0.98**step) for optimizer in optimizers"},
+        "scheduler": _SCHEDULERS | {"after_optimizers": _STEP_SCHEDULERS},
+        "epoch_scheduler": _SCHEDULERS | {"before_evaluation": _STEP_SCHEDULERS},
+    },
+    "shards": {
+        "no_uneven_shards": {},
+        # The last worker lacks a batch in each epoch's last step.
+        "uneven": {"settings": "MISSING_BATCHES = 1", "loader_options": "drop_last=True,"},
     },
     "moving average": {
         "no_average": {},
@@ -148,6 +158,20 @@ DIMENSIONS: dict[str, dict[str, dict[str, str]]] = {
         "sigterm": {"fault": "faults.terminate_all"},
         "kill_first": {"fault": "faults.kill_worker", "settings": "FAULTY_RANK = 0"},
         "kill_last": {"fault": "faults.kill_worker"},
+        "kill_all": {"fault": "faults.kill_all_workers"},
+        "scale_up": {
+            "fault": "faults.add_worker",
+            "settings": "FAULTY_RANK = 0",
+            "in_main": "if rank == WORKERS:\n    faults.announce_added_worker()",
+        },
+        "scale_down": {"fault": "faults.remove_worker", "settings": "FAULTY_RANK = 0"},
+    },
+    # The same rank causes it in its next step, which is the first of a new process unless the run was scaled.
+    "second fault": {
+        "no_second_fault": {},
+        "then_kill": {"second_fault": "faults.kill_worker"},
+        "then_kill_all": {"second_fault": "faults.kill_all_workers"},
+        "then_ctrl_c": {"second_fault": "faults.press_ctrl_c"},
     },
     # The epoch of the last fold, and the step in it. At a pace without periods, steps 4 and 5 are like any other.
     # At overlap, step 4 ends a period and step 5 begins one.
@@ -156,15 +180,18 @@ DIMENSIONS: dict[str, dict[str, dict[str, str]]] = {
         "in_period": {"moment": "2, 4"},
         "period_end": {"moment": "2, 5"},
         "in_eval": {"moment": "2, 'evaluation'"},
-        "last_step": {"moment": "EPOCHS - 1, STEPS - 1"},
+        "last_step": {"moment": "EPOCHS - 1, STEPS - 1 - MISSING_BATCHES"},
     },
 }
 VALUES = {name: value for values in DIMENSIONS.values() for name, value in values.items()}
 
 _PACES = set(DIMENSIONS["pace"])
 UNWRAPPED = {"plain", "ddp", "spawn"}
-SYNCHRONOUS = {"sync", "local", "diloco", "overlap"}
-KILLS = {"kill_first", "kill_last"}
+SYNCHRONOUS = {"sync", "per_step", "local", "diloco", "overlap"}
+KILLS = {"kill_first", "kill_last", "kill_all", "then_kill", "then_kill_all"}
+STOPS = {"ctrl_c", "sigterm", "then_ctrl_c"}
+SCALINGS = {"scale_up", "scale_down"}
+SECOND_FAULTS = {"then_kill", "then_kill_all", "then_ctrl_c"}
 
 # Pair -> what paceline's error says
 REFUSED = {
@@ -172,11 +199,27 @@ REFUSED = {
     **dict.fromkeys(product(UNWRAPPED, ["servers"]), "--servers 2 does not work with this .*script"),
     **dict.fromkeys(product(UNWRAPPED, ["balance"]), "--balance does not work with this .*script"),
     **dict.fromkeys(product(_PACES - SYNCHRONOUS, ["balance"]), "balance does not work with pace"),
+    **dict.fromkeys(product(UNWRAPPED, ["per_step"]), r"--batches-per-step \d does not work with this .*script"),
+    **dict.fromkeys(product(["per_step"], ["balance", "codec"]), "batches-per-step does not work with"),
 }
 # Pair -> why it has no meaning
 MEANINGLESS = {
     **dict.fromkeys(product(["plain"], ["2_hosts", "5_hosts", "codec", "kill_last"]), "a plain script is one process"),
     ("1_host", "codec"): "a codec compresses only between hosts",
+    **dict.fromkeys(product(["plain"], ["kill_all", "then_kill_all"]), "a plain script is one process"),
+    **dict.fromkeys(
+        product(["2_hosts", "5_hosts", "codec"], ["kill_all", "then_kill_all"]), "one host's run lists them"
+    ),
+    **dict.fromkeys(product(SCALINGS, [*UNWRAPPED, "2_hosts", "5_hosts", "codec"]), "scale refuses such a run"),
+    **dict.fromkeys(product(["last_step"], SCALINGS | SECOND_FAULTS), "no step follows"),
+    **dict.fromkeys(product(UNWRAPPED, ["uneven"]), "these scripts divide their own data"),
+    **dict.fromkeys(product(["2_optimizers"], ["kill_all", "then_kill_all"]), "a death between two steps loses one"),
+    ("accumulation", "uneven"): "one worker would step alone after its loop, while the others wait in run.sum",
+    **dict.fromkeys(product(["per_step"], ["2_optimizers", "accumulation", "folds"]), "refused during the run"),
+    **dict.fromkeys(
+        [*product(["per_step", *SCALINGS], ["counted", "break", "inner_eval"]), ("counted", "uneven")],
+        "the script counts on a fixed number of batches for each worker",
+    ),
 }
 
 
@@ -193,12 +236,20 @@ def count_workers(row: Row) -> int:
     return 1 if "plain" in row else 3 if "1_host" in row else count_hosts(row)
 
 
+def count_last_workers(row: Row) -> int:
+    return count_workers(row) + ("scale_up" in row) - ("scale_down" in row)
+
+
+def list_faults(row: Row) -> list[str]:
+    return [name for name in (*DIMENSIONS["fault"], *SECOND_FAULTS) if name in row]
+
+
 def collect_options(row: Row) -> dict[str, str]:
     """Returns the row's options as environment variables."""
     options = {key: text for name in row for key, text in VALUES[name].items() if key.isupper()}
     # Dropped batches come again, so workers that count their own steps would end in different epochs.
     quorum = count_workers(row) if "counted" in row else max(count_workers(row) - 1, 1)
-    return {f"PACELINE_{key}": text.format(quorum=quorum) for key, text in options.items()}
+    return {f"PACELINE_{key}": text.format(quorum=quorum, workers=count_workers(row)) for key, text in options.items()}
 
 
 def format_id(row: Row) -> str:

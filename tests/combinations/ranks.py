@@ -18,8 +18,10 @@ def run_rank(rank: int, namespace: str) -> int:
     module = [] if sys.argv[1] == "wrap" else ["-m", "paceline.cli.torchrun_rank"]
     command = ["ip", "netns", "exec", namespace, sys.executable, *module, "train.py"]
     variables = os.environ | {"RANK": str(rank), "GROUP_RANK": str(rank)}
-    code = subprocess.call(command, env=variables)
-    return subprocess.call(command, env=variables) if code == -signal.SIGKILL else code
+    for _ in range(3):  # a row has up to two kills
+        if (code := subprocess.call(command, env=variables)) != -signal.SIGKILL:
+            break
+    return code
 
 
 if __name__ == "__main__":

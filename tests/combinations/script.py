@@ -8,7 +8,7 @@ They are float64, which no codec rounds. A row is a sample, so that at overlap i
 import re
 from textwrap import dedent
 
-from tests.combinations.dimensions import VALUES, count_workers, has_leases
+from tests.combinations.dimensions import VALUES, count_workers, has_leases, list_faults
 from tests.combinations.pairwise import Row
 
 EPOCHS = 4
@@ -27,10 +27,10 @@ $first_imports
 $imports
 
 $constants
-FOLDS, ACCUMULATION, UNUSED_STEPS, FAULTY_RANK = 1, 1, 0, WORKERS - 1
+FOLDS, ACCUMULATION, UNUSED_STEPS, MISSING_BATCHES, FAULTY_RANK = 1, 1, 0, 0, WORKERS - 1
 $settings
 MAX_EPOCHS = EPOCHS + 2
-SAMPLES = (STEPS + UNUSED_STEPS) * ACCUMULATION * BATCH_SIZE * WORKERS
+SAMPLES = ((STEPS + UNUSED_STEPS) * ACCUMULATION * WORKERS - MISSING_BATCHES) * BATCH_SIZE
 WIDTH = 128  # a codec leaves smaller models alone
 INPUTS = torch.randn(SAMPLES, WIDTH, generator=torch.Generator().manual_seed(0))
 
@@ -38,7 +38,7 @@ class Half(nn.Module):
     def __init__(self):
         super().__init__()
         self.layer = nn.Linear(WIDTH, WIDTH)
-        self.marks = nn.Parameter(torch.zeros(SAMPLES, MAX_EPOCHS, 2 * WORKERS, dtype=torch.float64))
+        self.marks = nn.Parameter(torch.zeros(SAMPLES, MAX_EPOCHS, LIVES * RANKS, dtype=torch.float64))
 
 class Model(nn.ModuleList):
     def forward(self, batch, process=0, epoch=0):
@@ -52,9 +52,19 @@ def digest(*tensors):
 def reach(rank, *moment):
     if moment == (FOLDS - 1, $moment):
         if rank == FAULTY_RANK:
-            faults.inject_once($fault)
+            faults.inject_once(0, $fault)
         elif HAS_LEASES:
-            faults.wait_until_injected()
+            faults.wait_until_injected(0)
+    elif LIVES > 2 and faults.is_over(0) and is_after_first_fault(*moment):
+        if rank == FAULTY_RANK:
+            faults.inject_once(1, $second_fault)
+        elif HAS_LEASES and moment[1] == EPOCHS - 1:
+            faults.wait_until_injected(1)
+
+def is_after_first_fault(fold, epoch, step):
+    first_epoch, first_step = $moment
+    first = FOLDS - 1, first_epoch, SAMPLES if first_step == "evaluation" else first_step
+    return step != "evaluation" and (fold, epoch, step) > first
 
 def evaluate(model, validation, rank, fold, epoch):
     model.eval()
@@ -77,7 +87,7 @@ def train(rank, fold):
     optimizers = [$optimizers]
     schedulers = [$schedulers]
     samples = range(SAMPLES)
-    loader = DataLoader(samples, BATCH_SIZE, $sampler)
+    loader = DataLoader(samples, BATCH_SIZE, $loader_options $sampler)
     validation = DataLoader(samples, 16)
     $wrap
     evaluations, num_steps, num_pending = [], 0, 0
@@ -90,6 +100,7 @@ def train(rank, fold):
         counts=[["".join(map(str, row)) for row in half.marks.count_nonzero(2).T.tolist()] for half in model],
         num_steps=num_steps,
         schedulers=[scheduler.last_epoch for scheduler in schedulers],
+        rates=[optimizer.param_groups[0]["lr"] / optimizer.defaults["lr"] for optimizer in optimizers],
         evaluations=evaluations,
         $result
     )
@@ -112,6 +123,7 @@ _DEFAULTS = {
     "inputs": "INPUTS[batch]",
     "sampler": "shuffle=True",
     "epochs": "EPOCHS",
+    "second_fault": "None",
     "loop": """
         for epoch in range($epochs):
             $before_epoch
@@ -119,11 +131,12 @@ _DEFAULTS = {
                 position = epoch, index // ACCUMULATION
                 $train_on_batch
             $after_batches
+            $before_evaluation
             evaluations.append(evaluate(model, validation, rank, fold, epoch))
             $after_epoch""",
     "train_on_batch": """
         $before_batch
-        forward(batch, 2 * rank + faults.IS_RESTARTED, epoch).backward()
+        forward(batch, LIVES * rank + faults.NUM_EARLIER, epoch).backward()
         num_pending += 1
         if num_pending == ACCUMULATION:
             reach(rank, fold, *position)
@@ -134,8 +147,7 @@ _DEFAULTS = {
         for optimizer in optimizers:
             optimizer.step()
             optimizer.zero_grad()
-        for scheduler in schedulers:
-            scheduler.step()
+        $after_optimizers
         num_steps += 1
         num_pending = 0
         $after_step""",
@@ -145,6 +157,8 @@ _DEFAULTS = {
 def generate_script(row: Row) -> str:
     constants = {"EPOCHS": EPOCHS, "STEPS": STEPS, "BATCH_SIZE": BATCH_SIZE, "WORKERS": count_workers(row)}
     constants["HAS_LEASES"] = has_leases(row)
+    constants["RANKS"] = count_workers(row) + ("scale_up" in row)
+    constants["LIVES"] = len(list_faults(row)) + 1  # the most processes that a rank has
     defaults = _DEFAULTS | {"constants": "\n".join(f"{name} = {value}" for name, value in constants.items())}
 
     def fill(match: re.Match[str]) -> str:

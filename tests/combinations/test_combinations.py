@@ -1,4 +1,4 @@
-"""Every pair of a script's habits, a run's options and a fault keeps the manual's promises, or is refused by name.
+"""Every pair of a script's habits, a run's options and its faults keeps the manual's promises, or is refused by name.
 
 COMBINATIONS=7 chooses other rows that cover the same pairs. COMBINATIONS=ID,ID runs any rows, such as a failed one
 with fewer values.
@@ -23,11 +23,14 @@ from tests.combinations.dimensions import (
     KILLS,
     MEANINGLESS,
     REFUSED,
+    STOPS,
     VALUES,
     collect_options,
     count_hosts,
+    count_last_workers,
     count_workers,
     format_id,
+    list_faults,
 )
 from tests.combinations.pairwise import Row, cover_pairs
 from tests.combinations.script import generate_script
@@ -35,7 +38,7 @@ from tests.support.hosts.namespaces import Host, some_hosts, unavailable_reason
 from tests.support.processes.generated_scripts import names_in_warnings
 from tests.support.processes.runner import CommandResult, Runner
 
-SEED = 15  # chosen for few rows
+SEED = 18  # chosen for few rows, of which the first are cheap
 NUM_ROWS_IN_CI = 12  # the first rows have the most pairs
 TIMEOUT_S = 25  # for one start of a run
 # Cases that need more than a pair of values, so another choice of rows may lack them.
@@ -62,6 +65,7 @@ ROWS = choose_rows(os.environ.get("COMBINATIONS", str(SEED)))
 def make_cases() -> Iterator[Any]:
     for index, row in enumerate(ROWS):
         marks = [pytest.mark.slow if index < NUM_ROWS_IN_CI else pytest.mark.long]
+        marks += [pytest.mark.replicas_may_differ] * oracles.may_schedules_differ(row)
         yield pytest.param(row, id=format_id(row), marks=marks)
     for row in () if "COMBINATIONS" in os.environ else choose_rows(",".join(FIXED_ROWS)):
         yield pytest.param(row, id=format_id(row), marks=pytest.mark.slow)
@@ -71,8 +75,8 @@ def test_every_pair_occurs_or_is_refused_or_meaningless() -> None:
     assert len(VALUES) == sum(map(len, DIMENSIONS.values())), "two dimensions have a value of the same name"
     rows = choose_rows(str(SEED))
     assert all(len(row.intersection(values)) == 1 for row in rows for values in DIMENSIONS.values())
-    pairs = [pair for first, second in combinations(DIMENSIONS.values(), 2) for pair in product(first, second)]
-    assert {pair for pair in pairs if not any(row.issuperset(pair) for row in rows)} == {*REFUSED, *MEANINGLESS}
+    pairs = [Row(pair) for first, second in combinations(DIMENSIONS.values(), 2) for pair in product(first, second)]
+    assert {pair for pair in pairs if not any(pair <= row for row in rows)} == set(map(Row, REFUSED | MEANINGLESS))
 
 
 @pytest.mark.parametrize("pair", sorted(REFUSED), ids="-".join)
@@ -104,34 +108,42 @@ def hosts(row: Row) -> Iterator[tuple[Host, ...]]:
 @pytest.mark.parametrize("row", list(make_cases()))
 def test_row_keeps_promises_after_fault(row: Row, hosts: tuple[Host, ...], tmp_path: Path) -> None:
     ended = train(row, hosts, tmp_path)
-    assert (tmp_path / "injected").is_symlink(), ended.out + ended.err
-    if row & KILLS:
-        results = read_results(row, ended)
-        restarted = [event["rank"] for event in ended.events if event.get("kind") == "died"]
-        assert restarted == [0 if "kill_first" in row else count_workers(row) - 1]
-        if "overlap" in row:
-            oracles.allow_unsent_changes(row, results, json.loads(os.readlink(tmp_path / "last_batches")))
-    else:
-        assert ended.info["status"] == "interrupted", ended.out + ended.err
-        assert list(ended.directory.glob("checkpoints/step-*")), ended.out + ended.err
-        first_results = load_results(tmp_path)
-        for path in tmp_path.glob("result-*.json"):
-            path.unlink()
-        results = read_results(row, train(row, hosts, tmp_path, resume=ended.directory.name))
-        may_run_to_end = row & {"local", "diloco", "overlap"} or ("counted" in row and "sync" not in row)
-        if "last_step" in row and may_run_to_end and first_results.keys() == results.keys():
-            # The stop came too late to end the script, so its resume promises only the weights (guarantees.md).
-            assert all(first_results[key]["weights"] == results[key]["weights"] for key in results)
-            results = first_results
-        restarted = list(range(count_workers(row)))
+    first_results = {}
+    for number, fault in enumerate(list_faults(row)):
+        assert (tmp_path / f"injected-{number}").is_symlink(), ended.out + ended.err
+        if fault in STOPS:
+            assert ended.info["status"] == "interrupted", ended.out + ended.err
+            assert list(ended.directory.glob("checkpoints/step-*")), ended.out + ended.err
+            first_results = load_results(tmp_path)
+            for path in tmp_path.glob("result-*.json"):
+                path.unlink()
+            (tmp_path / f"over-{number}").symlink_to("resume")
+            ended = train(row, hosts, tmp_path, resume=ended.directory.name)
+    results = read_results(row, ended, count_last_workers(row))
+    may_run_to_end = row & {"local", "diloco", "overlap"} or ("counted" in row and "sync" not in row)
+    if "last_step" in row and may_run_to_end and first_results.keys() == results.keys():
+        # The stop came too late to end the script, so its resume promises only the weights (guarantees.md).
+        assert all(first_results[key]["weights"] == results[key]["weights"] for key in results)
+        results = first_results
+    dead = [event["rank"] for event in ended.events if event.get("kind") == "died"]
+    restarted = range(count_last_workers(row))
+    if set(list_faults(row)) <= {"kill_first", "kill_last", "then_kill"}:
+        restarted = [0 if "kill_first" in row else count_workers(row) - 1]
+        assert dead == restarted * len(list_faults(row))
+    assert bool(dead) == bool(row & KILLS)
+    if "overlap" in row and len(dead) == len(list_faults(row)) == 1:
+        oracles.allow_unsent_changes(row, results, json.loads(os.readlink(tmp_path / "last_batches")))
+    elif "overlap" in row:
+        oracles.allow_lost_periods(row, results, len(dead))
     named = names_in_warnings("\n".join(event.get("text", "") for event in ended.events))
     for rank, name in product(restarted, named & oracles.list_inexact_variables(row)):
         del results[max(key for key in results if key[0] == rank)][name]  # in the last fold
     problems = list(oracles.check_counts(row, results))
     if oracles.is_repeatable(row):
         (directory := tmp_path / "undisturbed").mkdir()
-        (directory / "injected").symlink_to("nothing")
-        problems += oracles.compare_with_undisturbed(row, results, read_results(row, train(row, hosts, directory)))
+        (directory / "injected-0").symlink_to("nothing")
+        undisturbed = read_results(row, train(row, hosts, directory), count_workers(row))
+        problems += oracles.compare_with_undisturbed(row, results, undisturbed)
     if problems:
         pytest.fail("\n".join([*problems, f"script and output: {tmp_path}"]), pytrace=False)
 
@@ -148,7 +160,7 @@ def train(row: Row, hosts: tuple[Host, ...], directory: Path, *, resume: str = "
         variables |= {"MASTER_ADDR": hosts[0].address, "PACELINE_JOB_KEY": "0123456789abcdef" * 4}
         variables |= {"PACELINE_RESUME": resume} if resume else {}
         # With restarts, ranks wait some seconds longer before they report a SIGTERM.
-        variables |= {"TORCHELASTIC_MAX_RESTARTS": "1" if row & KILLS else "0", "TORCHELASTIC_RESTART_COUNT": "0"}
+        variables |= {"TORCHELASTIC_MAX_RESTARTS": "2" if row & KILLS else "0", "TORCHELASTIC_RESTART_COUNT": "0"}
         kind = "wrap" if "wrap" in row else "unwrapped"
         command = ["tests.combinations.ranks", kind, *(host.namespace for host in hosts)]
     elif resume:
@@ -161,10 +173,10 @@ def train(row: Row, hosts: tuple[Host, ...], directory: Path, *, resume: str = "
     return ended
 
 
-def read_results(row: Row, ended: CommandResult) -> oracles.Results:
+def read_results(row: Row, ended: CommandResult, num_workers: int) -> oracles.Results:
     assert (ended.code, ended.info["status"]) == (0, "done"), ended.out + ended.err
     results = load_results(ended.cwd)
-    assert results.keys() == {*product(range(count_workers(row)), range(2 if "folds" in row else 1))}
+    assert results.keys() == {*product(range(num_workers), range(2 if "folds" in row else 1))}
     return results
 
 
