@@ -231,3 +231,37 @@ def test_leased_schedule_ends_with_run_after_resume(runner: Runner, pace: str, s
     )
     assert first.code == 0, first.err
     assert_leased_schedule_ends_with_run(runner.paceline("resume", "--json", "--steps", "999", str(first.directory)))
+
+
+STEP_IN_LAST_BATCH = """
+import os, signal
+
+import torch
+
+import paceline
+
+weight = torch.nn.Parameter(torch.zeros(()))
+optimizer = torch.optim.SGD([weight], lr=1.0)
+scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
+run = paceline.init()
+optimizer, loader = run.wrap(optimizer, torch.utils.data.DataLoader(torch.ones(8)))
+for epoch in range(3):
+    for index, x in enumerate(loader):
+        optimizer.zero_grad()
+        (weight * x).mean().backward()
+        optimizer.step()
+        if index == 3:
+            scheduler.step()
+        if (run.rank, epoch, index) == (1, 1, 0) and not os.path.islink("killed"):
+            os.symlink("worker 1", "killed")
+            os.kill(os.getpid(), signal.SIGKILL)
+print("rate", optimizer.param_groups[0]["lr"])
+"""
+
+
+@pytest.mark.slow
+def test_scheduler_of_last_batch_gains_no_step_from_kill_in_first_batch(runner: Runner) -> None:
+    ended = runner.run(STEP_IN_LAST_BATCH, "--workers", "2", "--check-first-step", "off")
+    assert ended.code == 0, ended.err
+    assert (runner.cwd / "killed").is_symlink()
+    assert [ended.log(rank).split()[-1] for rank in range(2)] == ["0.125"] * 2

@@ -107,7 +107,7 @@ class ScriptCounters:
         }
         counts = self.remote_scheduler_steps or self._script_state.count_scheduler_steps(self._top_level_schedulers())
         steps = [count.steps for count in counts]
-        self._measure_scheduler_rates(steps)
+        self._measure_scheduler_rates(steps, is_loop_over=not position[0])
         record = CounterRecord(
             self._progress.num_finished_epochs,
             position,
@@ -147,13 +147,14 @@ class ScriptCounters:
                 record.num_leased_batches = 0
                 records.write(self._context.rank, msgspec.msgpack.encode(record))
 
-    def _measure_scheduler_rates(self, counts: list[int]) -> None:
+    def _measure_scheduler_rates(self, counts: list[int], *, is_loop_over: bool) -> None:
         steps, epochs, previous_counts = self._counts_at_last_step
         if len(self._scheduler_steps_per_step) != len(counts):  # the script has created or dropped a scheduler
             self._scheduler_steps_per_step = []
         if self._progress.num_worker_steps > steps:
-            # Measure only within one epoch, since some schedulers also step at the end of each epoch.
-            if epochs == self._progress.num_finished_epochs and len(previous_counts) == len(counts):
+            # Some schedulers step between epochs, or in an epoch's last batch, so prefer the earlier batches.
+            is_typical = epochs == self._progress.num_finished_epochs and len(previous_counts) == len(counts)
+            if is_typical and not (is_loop_over and self._scheduler_steps_per_step):
                 self._scheduler_steps_per_step = [now - then for now, then in zip(counts, previous_counts, strict=True)]
             self._counts_at_last_step = self._progress.num_worker_steps, self._progress.num_finished_epochs, counts
         elif epochs != self._progress.num_finished_epochs:

@@ -114,5 +114,6 @@ def _check_schedules(plan: JobPlan, results: dict[int, dict[str, Any]]) -> Itera
     if plan.has_fixed_length:
         if (found := {result["batch_steps"] for result in results.values()}) - {None, EPOCHS * plan.steps}:
             yield f"wrong count of the batch's scheduler: {found}, not {EPOCHS * plan.steps}"
-        if any(num_samples := results[0]["at_wrong_count"]):
+        # A scheduler follows the run after three batches, and a slow worker with leases may get one in each epoch.
+        if any((num_samples := results[0]["at_wrong_count"])[3 if plan.assign == "lease" else 0 :]):
             yield f"trained at another epoch's count: {num_samples} samples by epoch"
