@@ -109,12 +109,15 @@ class ReplicaCheck:
         first_steps, self._first_steps_by_index = self._first_steps_by_index, {}
         self._num_reports += 1
         start_s = time.thread_time()
+        # A restarted script does not know its predecessor's samples in this epoch. And the others may have stepped
+        # while it computed its first batch, so its settings are compared from its second step on.
+        is_partial = self._num_reports == 1 and self._runtime.variable_calls.restart_reason
         values = self._weights(sorted(first_steps)) | {"settings": {}, "schedulers": {}}
         for index, ((step, settings), *second_step) in first_steps.items():
             # Not simply today's settings: a script may set them before each step, and a worker may lack the last one.
-            if self._has_same_steps:
+            if self._has_same_steps and not is_partial:
                 values["settings"] |= {f"{name} in step {step + 1}": value for name, value in settings.items()}
-            elif second_step:
+            elif second_step and not self._has_same_steps:
                 values["settings"] |= settings.items() & second_step[0][1].items() & self._settings(index).items()
             # A scheduler follows the run only after two batches in a row, and until training has ended.
             values["schedulers"] |= {
@@ -124,8 +127,6 @@ class ReplicaCheck:
                 for each in find_schedulers([self._optimizers[index]])[-1:]  # the script may have discarded the others
                 if second_step and self._has_same_epochs and not self._runtime.finished
             }
-        # A restarted script does not know how many samples its predecessor had in this epoch.
-        is_partial = self._num_reports == 1 and self._runtime.variable_calls.restart_reason
         self._report(position, values, loader, None if is_partial else self._planned_samples_by_loader.get(loader))
         self._cost_s = time.thread_time() - start_s
 
