@@ -31,7 +31,7 @@ from paceline.core.data.consumed_batches import TrainedBatches
 from paceline.core.data.data_shard import DataShard
 from paceline.core.data.epoch_plan import EpochOrder
 from paceline.core.data.loader_iterator import LeaseSource, WorkerLoader
-from paceline.core.epochs import membership
+from paceline.core.epochs import membership, state_restorer
 from paceline.core.exchange import dist_optimizer as exchange_module
 from paceline.core.exchange import parameter_server, process_group_optimizer
 from paceline.core.exchange.dist_optimizer import DistOptimizer
@@ -833,6 +833,7 @@ def simulated_backend(host: Host, claims: Invariants, ring: int) -> Iterator[Non
         patch.object(worker_checkpointer, "checkpoint_tensors", Snapshots),
         patch.object(fast_forward, "ResumeCheckpoint", lambda *_: Resumed(host.resumed)),
         patch.object(membership, "ResumeCheckpoint", lambda *_: Resumed(host.resumed)),
+        patch.object(state_restorer, "ResumeCheckpoint", lambda *_: Resumed(host.resumed)),
         patch.object(local_runtime, "ResumeCheckpoint", lambda *_: Resumed(host.resumed)),
         patch.object(lease_table, "RING_SIZE", ring),
         patch.object(lease_table, "_WORDS_PER_WORKER", lease_table._WORDS_PER_WORKER - lease_table.RING_SIZE + ring),

@@ -7,8 +7,8 @@ from typing import Any
 from paceline.core.checkpoint.part_positions import PartPosition
 from paceline.core.epochs.batch_sizes import BatchSizeBalancer
 from paceline.core.epochs.epoch_sharding import EpochSharding
-from paceline.core.epochs.membership import Membership
 from paceline.core.epochs.shared_evaluations import SharedEvaluations
+from paceline.core.epochs.state_restorer import ScriptStateRestorer
 from paceline.core.epochs.worker_components import WorkerComponents
 from paceline.core.memory.run_state import COLLECTIVES_LOADER_ID
 from paceline.core.positions.data_position import make_epoch_id, num_steps_in_epoch
@@ -26,14 +26,16 @@ from paceline.protocol.sync_steps import UNSYNCED
 class BatchTracker:
     """Follows a worker's position in the wrapped loaders. Implements ``LoopState`` (``script_loops.py``)."""
 
-    def __init__(self, components: WorkerComponents, membership: Membership, evaluations: SharedEvaluations) -> None:
+    def __init__(
+        self, components: WorkerComponents, state_restorer: ScriptStateRestorer, evaluations: SharedEvaluations
+    ) -> None:
         self._components = components
         self._context = components.context
         self._loaders = components.loaders
         self._progress = components.progress
         self._batch_gradients = components.batch_gradients
         self._fast_forward = components.fast_forward
-        self._membership = membership
+        self._state_restorer = state_restorer
         self._evaluations = evaluations
         self.sharding = EpochSharding(self._context, components.loaders, components.leases)
         self.shard_assignment = self.sharding.current_assignment
@@ -189,7 +191,7 @@ class BatchTracker:
             raise ConfigError(f"worker {self._context.rank} asked for one of {count} batches, which no step has now")
         position = self._loaders[self.batches_per_step_loader].position
         self._batch_gradients.start_step(position[0], count, prefetches=prefetches)
-        self._membership.sync_state_before_step(self._batch_gradients, position)
+        self._state_restorer.sync_state_before_step(self._batch_gradients, position)
         return self._batch_gradients.claim_first_batch()
 
     # --- batches that the script reads ---
@@ -204,7 +206,7 @@ class BatchTracker:
 
     def before_first_fetch(self) -> None:
         self._fast_forward.restore_if_pending()
-        self._membership.serve_state_requests()
+        self._state_restorer.serve_state_requests()
 
     def report_data_fingerprint(self, loader: int, fingerprint: int) -> None:
         if fingerprint and (epoch := self.shared_epoch(loader)) is not None:
@@ -334,7 +336,7 @@ class BatchTracker:
         }
         state = {"look": list(self._progress.loss_since_last_stop_check), "pass_samples": epoch_samples}
         state |= {POSITION_KEY: list(self._progress.script_position)}
-        return state | {"is_behind": self._membership.has_stale_script_state, "saved_at": self._part_position()}
+        return state | {"is_behind": self._state_restorer.has_stale_script_state, "saved_at": self._part_position()}
 
     def _part_position(self) -> PartPosition:
         fast_forward = self._fast_forward

@@ -46,11 +46,12 @@ class EpochTracker:
         self._termination = components.termination
         self.barrier = epoch_barrier
         self._membership = membership
+        self._state_restorer = membership.state_restorer
         self.evaluations = SharedEvaluations(self._context, self._progress)
-        self.batches = BatchTracker(components, membership, self.evaluations)
+        self.batches = BatchTracker(components, self._state_restorer, self.evaluations)
         self.replay = EpochReplay(components, membership)
         self.streams = StreamLogs(self._context, self.batches.shared_epoch)
-        shard_end = ShardEndWaiter(components, self.batches, epoch_barrier, membership)
+        shard_end = ShardEndWaiter(components, self.batches, epoch_barrier, self._state_restorer)
         self._grad_version = 0  # version counter of the gradients, as last reported; each backward pass changes it
         # Queue of the loops that the script has just left with ``break``: (loader, version counter of the gradients).
         self._loops_left_by_break: list[tuple[int, int]] = []
@@ -87,7 +88,7 @@ class EpochTracker:
         self.finish_loops_left_by_break()
         if should_save:
             self._components.checkpointer.save_if_due()
-        self._membership.serve_new_state_requests()
+        self._state_restorer.serve_new_state_requests()
         # A worker may leave within an epoch only if it has no fixed shard, so that other workers can take its batches.
         may_leave = (
             self._components.leases or not self.loaders.num_wrapped or self.batches.batches_per_step_loader is not None
@@ -145,7 +146,7 @@ class EpochTracker:
         self._return_untrained_leases(loader)
         self.wait_at_pending_barriers()
         if is_training and not joins:
-            self._membership.copy_state_again_if_provisional()
+            self._state_restorer.copy_state_again_if_provisional()
         if is_training:
             for dist_optimizer in self._components.dist_optimizers:
                 dist_optimizer.load_broadcaster.broadcast_pending_load()
@@ -195,7 +196,9 @@ class EpochTracker:
         if not (self._is_in_training_loop or self._context.run_state.loader_evaluated[loader] == UNSYNCED):
             num_left_by_break = len(self.loaders.in_phases(LoopPhase.BARRIER_DUE, LoopPhase.REOPENED))
             loop = TRAINING_LOOP if self._is_training_epoch(loader, is_training=is_training) else loader
-            self._membership.enter_loop(TrainingPosition(self._progress.num_finished_epochs + num_left_by_break, loop))
+            self._state_restorer.enter_loop(
+                TrainingPosition(self._progress.num_finished_epochs + num_left_by_break, loop)
+            )
 
     def _move_script_out_of_loop(self) -> None:
         if not self._is_in_training_loop:
@@ -359,7 +362,7 @@ class EpochTracker:
         self._components.fast_forward.undo_dummy_batch()
         if self._components.batch_gradients is not None and had_dummy_batch:
             self._components.batch_gradients.load_latest_buffers()
-        self._membership.serve_state_requests()
+        self._state_restorer.serve_state_requests()
 
     def _wait_at_barrier(self, loader: int) -> None:
         before = self._progress.num_finished_epochs

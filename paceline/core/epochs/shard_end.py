@@ -6,7 +6,7 @@ import time
 
 from paceline.core.epochs.batch_tracker import BatchTracker
 from paceline.core.epochs.epoch_barrier import EpochBarrier
-from paceline.core.epochs.membership import Membership
+from paceline.core.epochs.state_restorer import ScriptStateRestorer
 from paceline.core.epochs.worker_components import WorkerComponents
 from paceline.core.positions.data_position import make_epoch_id
 from paceline.protocol import messages
@@ -15,13 +15,17 @@ from paceline.protocol.sharding import ALL_BATCHES, WORKER_JOINED
 
 class ShardEndWaiter:
     def __init__(
-        self, components: WorkerComponents, batches: BatchTracker, epoch_barrier: EpochBarrier, membership: Membership
+        self,
+        components: WorkerComponents,
+        batches: BatchTracker,
+        epoch_barrier: EpochBarrier,
+        state_restorer: ScriptStateRestorer,
     ) -> None:
         self._components = components
         self._context = components.context
         self._batches = batches
         self._epoch_barrier = epoch_barrier
-        self._membership = membership
+        self._state_restorer = state_restorer
         self._has_asked_for_shard = False  # True once this worker has joined mid-epoch and asked for a shard
 
     def wait_for_more_batches(self, loader: int, can_end_early: bool = False, is_early: bool = False) -> bool:
@@ -58,7 +62,7 @@ class ShardEndWaiter:
             if is_new and not (
                 has_more or record.loop.has_yielded_batch or self._components.termination.global_end_status
             ):
-                self._membership.refresh_script_state()  # the epoch has ended without a shard for this worker
+                self._state_restorer.refresh_script_state()  # the epoch has ended without a shard for this worker
         if has_more:
             self._components.schedule.recount(loader)
         self._components.progress.record_wait_time(start_s)
@@ -111,5 +115,5 @@ class ShardEndWaiter:
             is_first_shard = self._has_asked_for_shard and not record.shard.is_unfinished
             record.shard.is_unfinished = True
             if is_first_shard and not record.loop.has_yielded_batch:
-                self._membership.refresh_script_state()
+                self._state_restorer.refresh_script_state()
         return True

@@ -10,7 +10,7 @@ to a running job (ADDED), or in all workers after ``paceline resume`` or a failo
    (``reduce_history.py``) and without output (``replay_output.py``). It may skip some epochs (``epoch_skipping.py``,
    ``own_checkpoints.py``).
 4. In the first unfinished epoch the worker joins the others (``epochs/membership.py``). Schedulers and ``run.keep``
-   come from the checkpoint, or from its own record and another worker (``script_counters.py``, ``state_transfer.py``).
+   come from the checkpoint, or from its own record and another worker (``epochs/state_restorer.py``).
 5. The variables are restored in the loop in which the snapshot was taken (``variable_restorer.py``). This happens
    before stage 4 if the snapshot is from a finished epoch.
 6. The script replays the batches that it had trained on after the snapshot, with steps that have no effect.
