@@ -54,6 +54,12 @@ class StepProgress(Protocol):
     def send_metrics_before_checkpoint(self) -> None: ...
 
 
+class RestartProgress(Protocol):
+    @property
+    def has_script_state(self) -> bool:
+        """False until a restarted script has joined the run, and has loaded its state."""
+
+
 class WorkerCheckpointer:
     """Decides when a worker saves its part of a checkpoint. ``get_data_position`` returns all workers' positions in
     their data, and is called under the run's lock. ``get_extra_state`` returns additional state of this worker.
@@ -66,6 +72,7 @@ class WorkerCheckpointer:
         dist_optimizers: Sequence[DistOptimizer],
         script_state: ScriptState,
         progress: StepProgress,
+        restart: RestartProgress,
         *,
         get_data_position: Callable[[], dict[str, Any]],
         get_extra_state: Callable[[], dict[str, Any]],
@@ -94,6 +101,7 @@ class WorkerCheckpointer:
         self._get_extra_state = get_extra_state
         self._get_variables_file_bytes = get_variables_file_bytes
         self._progress = progress
+        self._restart = restart
 
     @property
     def is_time_based(self) -> bool:
@@ -170,8 +178,9 @@ class WorkerCheckpointer:
     def save_if_due(self, next_optimizers: Iterable[int] = ()) -> None:
         """Saves this worker's part of a due checkpoint, but only between two iterations of the script, when all
         optimizers have stepped. ``next_optimizers``: those that may step next; none if the script is at a loader or at
-        its end, since an optimizer may leave out an iteration."""
-        if self.is_due and not self._progress.is_within_iteration(next_optimizers):
+        its end, since an optimizer may leave out an iteration. A restarted script saves once it has a state."""
+        is_ready = self.is_due and (self._restart.has_script_state or self._should_save_shared_state)
+        if is_ready and not self._progress.is_within_iteration(next_optimizers):
             self._save()
 
     def _save(self) -> None:

@@ -339,8 +339,7 @@ class BatchTracker:
         return state | {"is_behind": self._state_restorer.has_stale_script_state, "saved_at": self._part_position()}
 
     def _part_position(self) -> PartPosition:
-        fast_forward = self._fast_forward
-        if not fast_forward.has_joined or fast_forward.is_restore_pending or fast_forward.needs_peer_script_state:
+        if not self._fast_forward.has_script_state:
             return PartPosition(0, -1)  # a replay has the state of no step
         step = self._progress.own_step
         last_step = step if self._components.termination.has_left_run else None

@@ -172,7 +172,7 @@ class EpochTracker:
         else:
             self._start_shard(loader, length, num_remaining_epochs, should_report=resumes or not joins)
         # Save only before a training loop, never between an epoch and its evaluation.
-        if is_training and not (is_second or self._components.fast_forward.is_restore_pending):
+        if is_training and not is_second:
             self._components.checkpointer.save_if_due()
         if record.position[1] == 0:
             # Restore the schedulers now. In a partly finished epoch, the loader restores them later, after it has

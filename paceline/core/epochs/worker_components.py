@@ -63,6 +63,7 @@ class WorkerComponents:
             self.dist_optimizers,
             script_state,
             self.progress,
+            self.fast_forward,
             get_data_position=get_position,
             get_extra_state=get_worker_state,
             get_variables_file_bytes=self.stored_variables.snapshot_bytes_for_checkpoint,

@@ -213,6 +213,10 @@ class FastForward:
         return self.has_dummy_batch or self.is_replaying_batches or bool(self._replay_kind_by_loader)
 
     @property
+    def has_script_state(self) -> bool:
+        return self.has_joined and not (self.is_restore_pending or self.needs_peer_script_state)
+
+    @property
     def is_script_state_current(self) -> bool:
         """True once this worker's schedulers and hyper-parameters are up to date, so that others may copy them."""
         return self._is_script_state_restored and not (
