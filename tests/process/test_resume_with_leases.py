@@ -84,6 +84,7 @@ def test_run_resumes_after_only_one_worker_has_left_the_epoch_by_break(
     assert results == [{"steps": 32, "counts": [6] * 4}] * 2
 
 
+@pytest.mark.replicas_may_differ  # a scheduler that skips batches keeps its worker's own count
 def test_scheduler_of_fast_worker_that_accumulates_gradients_gains_no_steps(tmp_path: Path) -> None:
     results = stop_and_resume(tmp_path, accumulation=2, length=16, fast=26, limit=26)
     assert [result["scheduler"] for result in results] == [result["steps"] for result in results]

@@ -59,7 +59,9 @@ def test_edited_lr_applies_to_every_resumed_step(options: str, killed: str, runn
     again = resume(runner, EDITED="1")
     assert again.code == 0, again.err
     edited_rates.assert_only_new_rates_were_used(again.directory, checkpoint)
-    assert [text.partition(";")[0] for text in checkpoint_warnings(again)] == [edited_rates.NOTE]
+    # A checkpoint may fall due while the killed worker is being replaced.
+    warnings = [text for text in checkpoint_warnings(again) if "lacks the state of worker" not in text]
+    assert [text.partition(";")[0] for text in warnings] == [edited_rates.NOTE]
 
 
 # The oracle for an edit: the script that sets the new values itself, before step SWITCH.

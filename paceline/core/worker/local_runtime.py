@@ -497,6 +497,8 @@ class LocalRuntime:
             state = structs.replace(
                 state,
                 num_samples=self.components.progress.num_samples - record.samples_at_epoch_start,
+                # A script that reads ahead has not yet counted all samples of the epoch.
+                num_planned_samples=None if any(self._run_state.loader_keeps_shards) else state.num_planned_samples,
                 num_workers=self._epoch_barrier.count_workers_of_last_epoch(state.loader),
             )
             if self.job.pace.is_synchronous:

@@ -12,6 +12,7 @@ from ctypes import string_at
 from functools import lru_cache
 from itertools import islice
 from numbers import Real
+from threading import get_ident
 from typing import Any
 from weakref import WeakValueDictionary
 from zlib import crc32
@@ -51,13 +52,15 @@ class ReplicaCheck:
         # Optimizer -> (the run's step count, the settings) before each of its first two steps since the last epoch.
         self._first_steps_by_index: dict[int, list[tuple[int, _Values]]] = {}
         self._step_before = 0
+        self._stepping_thread_id = 0  # another thread that reads the loader ends the epoch before its last steps
         self._num_reports = 0  # of epochs
         self._is_epoch_skipped = False
         self._last_epoch_end_s = 0.0
         self._cost_s = 0.0  # of the last epoch's report
 
     def add_loader(self, index: int, loader: Any, *, is_counted_by_script: bool) -> None:
-        """Remembers the loader if its epochs have a known number of samples. ``quorum`` and ``--audit`` repeat some."""
+        """Remembers the loader if its epochs have a known number of samples. ``quorum`` repeats some, and
+        ``--batches-per-step`` has spare batches."""
         if (
             type(loader) is DataLoader
             and type(sampler := loader.batch_sampler) is BatchSampler
@@ -65,7 +68,7 @@ class ReplicaCheck:
             and loader.collate_fn is default_collate
             and (not sampler.drop_last or self._job.assign in ("round_robin", "lease"))
             and self._job.data == "shared"
-            and not (is_counted_by_script or self._job.pace.quorum or self._job.audit)
+            and not (is_counted_by_script or self._job.pace.quorum or self._job.batches_per_step)
         ):
             self._sampler_by_loader[index] = sampler
 
@@ -78,6 +81,7 @@ class ReplicaCheck:
 
     def before_step(self, index: int) -> None:
         self._step_before = self._runtime.step_number
+        self._stepping_thread_id = get_ident()
         if not self._is_epoch_skipped and len(first_steps := self._first_steps_by_index.setdefault(index, [])) < 2:
             first_steps.append((self._step_before, self._settings(index)))
         if self._first_frozen_hashes is None:
@@ -99,7 +103,8 @@ class ReplicaCheck:
         Skips epochs if reports would take too long. Each worker then picks the multiples of a power of two, so that
         workers with different clocks still have epochs in common.
         """
-        if self._first_steps_by_index:  # else the epoch is skipped, or the script may only have replayed it
+        # Without steps, the epoch is skipped, or the script may only have replayed it.
+        if self._first_steps_by_index and self._stepping_thread_id == get_ident():
             self._report_epoch(position, loader)
         last_end_s, self._last_epoch_end_s = self._last_epoch_end_s, time.monotonic()
         epoch_s = max(self._last_epoch_end_s - last_end_s, 1.0 if self._num_reports < NUM_EARLY_REPORTS else 0.0)

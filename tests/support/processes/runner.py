@@ -173,7 +173,7 @@ class RunningCommand:
         with suppress(OSError):
             start = stderr.stat().st_size
             os.kill(pid, STACKS_SIGNAL)
-            time.sleep(_DUMP_S)
+            time.sleep(scaled_timeout(_DUMP_S))
             if stderr.is_file():
                 return stderr.read_bytes()[start:].decode(errors="replace")
             if self._open and wait_readable([stream.fileno() for stream in self._open], 0.0):
