@@ -108,6 +108,11 @@ def test_steps_apply_right_batch_gradients_under_any_schedule(first: int) -> Non
         ("groups", 6274),
         ("log", 54233),
         ("overlap", 1946),
+        ("groups", 3347),
+        ("groups", 4597),
+        ("overlap", 3063),
+        ("log", 2336),
+        ("rounds", 8390),
         *(("batches", seed) for seed in (47, 275, 642, 722, 1126, 3736)),
     ],
 )

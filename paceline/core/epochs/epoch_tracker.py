@@ -494,7 +494,9 @@ class EpochTracker:
         samples = self._progress.num_samples - record.samples_at_epoch_start if trained else 0
         if trained:
             self._progress.finished_epoch_and_samples = (self._progress.epoch, samples)
-        # After a restart, the epoch counts even if no batch of it was left.
-        trained |= self._components.schedule.publish_epoch_end(loader)
+        if self.barrier.is_training_loader(loader):
+            # After a restart, the epoch counts even if no batch of it was left.
+            trained |= self._components.schedule.publish_epoch_end(loader)
+        self._components.schedule.discard_loop(loader)
         self.barrier.publish_epoch_end(loader, max(steps, int(trained)), samples)
         return True

@@ -38,8 +38,9 @@ class SchedulerTracker:
         self._progress = runtime.script_state.scheduler_progress
         self._num_batches = Counter[int]()  # in the open loop over each loader
         self._loader: int | None = None
-        self._progress_before_loop: dict[LRScheduler, SchedulerProgress] = {}
+        # False until the script steps in the loop, which may also be a peek or an evaluation in training mode.
         self._has_trained_in_loop = False
+        self._first_batch = 0  # of the loop, that this tracker has followed
         self._has_followed_loop = False
         self._schedulers: list[LRScheduler] = []
         self._newest_scheduler_id = -1
@@ -66,13 +67,15 @@ class SchedulerTracker:
             return
         position = run.position(self._num_batches[loader], is_batch_done=False)
         if self._loader is None:
-            self._progress_before_loop = dict(self._progress)
             self._has_trained_in_loop = False
+            self._first_batch = self._num_batches[loader]
             # The script may switch to another scheduler in this epoch, so wait for its call. A restarted script cannot
             # wait, since the others may be far ahead.
             position = run.start if self._has_followed_loop and self._num_batches[loader] == 1 else position
-        else:
+        elif self._has_trained_in_loop:
             self._end_batch()
+        elif newest_id == self._newest_scheduler_id:
+            return
         if newest_id != self._newest_scheduler_id:
             self._patch_schedulers(run.start if self._num_batches[loader] == 1 else position)
         self._loader = loader
@@ -94,16 +97,26 @@ class SchedulerTracker:
         """Returns True if the script's call must have no further effect."""
         loader = self._loader
         run = None if loader is None or self._is_stepping else self._run.schedule_progress(loader)
-        if loader is None or run is None or (progress := self._progress.get(scheduler)) is None:
+        if loader is None or run is None or scheduler not in self._progress:
             return False
-        progress = progress.after_call(is_first_in_batch=not has_arguments and scheduler not in self._called_in_batch)
+        self._begin_training(loader, run)
+        progress = self._progress[scheduler].after_call(
+            is_first_in_batch=not has_arguments and scheduler not in self._called_in_batch
+        )
         self._called_in_batch.add(scheduler)
-        self._has_trained_in_loop = True
         is_frozen = self._runtime.schedulers_frozen  # a resumed run will train on this batch
         self._progress[scheduler] = progress.advance(not (progress.is_per_batch or is_frozen))
         if progress.is_per_batch and not is_frozen:
             self._follow(scheduler, run.position(self._num_batches[loader], is_batch_done=True))
         return progress.is_per_batch
+
+    def _begin_training(self, loader: int, run: EpochProgress) -> None:
+        """Counts the loop's batches so far as skipped by all schedulers."""
+        if not self._has_trained_in_loop and (batch := self._num_batches[loader]) > self._first_batch:
+            self._end_batch()
+            for scheduler in self._schedulers:
+                self._follow(scheduler, run.position(batch, is_batch_done=False))
+        self._has_trained_in_loop = True
 
     def _follow(self, scheduler: LRScheduler, position: int) -> None:
         self._progress[scheduler], steps = self._progress.get(scheduler, UNKNOWN_PROGRESS).follow(position)
@@ -122,25 +135,26 @@ class SchedulerTracker:
         return [each for each in self._progress if each not in self._called_in_batch]
 
     def before_real_step(self) -> None:
-        self._has_trained_in_loop = True
-        if self._loader is None and self._progress:  # the run's position advances unseen
-            self._progress.clear()
+        if self._loader is None:
+            self._progress.clear()  # the run's position advances unseen
+        elif not self._has_trained_in_loop and (run := self._run.schedule_progress(self._loader)) is not None:
+            self._begin_training(self._loader, run)
+
+    def start_dummy_batch(self) -> None:
+        """A worker without a batch will follow the run at the epoch's end."""
+        following = [scheduler for scheduler, progress in self._progress.items() if progress.is_per_batch]
+        self._patches.enter_context(schedulers.freeze_schedulers(following))
 
     def end_loop(self, loader: int, *, exited_early: bool) -> None:
         self._num_batches.pop(loader, None)
-        if loader != self._loader:
-            return
-        if not self._has_trained_in_loop:  # an evaluation in training mode, or a peek
-            self._progress.clear()
-            self._progress.update(self._progress_before_loop)
-        else:
+        if loader == self._loader and self._has_trained_in_loop:
             if exited_early:
                 self._uncalled_at_break.update(self._uncalled_schedulers())
             else:
                 self._end_batch()
             self._progress.update({each: progress.after_loop() for each, progress in self._progress.items()})
-        self._progress_before_loop = {}
-        self._stop_following()
+        if self._loader in (None, loader):
+            self._stop_following()
 
     def confirm_break(self) -> None:
         """Called when the script continues after a loop, which therefore did not end by an exception. The run counts

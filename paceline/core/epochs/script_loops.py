@@ -374,6 +374,8 @@ class ScriptLoopTracker:
     def needs_dummy_batch(self, loader: int) -> bool:
         has_batch = self.loaders[loader].state in (ReadState.READING, ReadState.ENDED)
         self.has_dummy_batch = not has_batch and self.loop_calls.needs_dummy_batch(loader)
+        if self.has_dummy_batch and self._open_loaders == {loader}:
+            self._schedulers.start_dummy_batch()
         return self.has_dummy_batch
 
     def needs_full_dummy_epoch(self, loader: int, num_yielded: int) -> bool:

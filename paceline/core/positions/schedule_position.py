@@ -66,7 +66,11 @@ class RunSchedule:
         # Other assignments may give a worker more than its share of batches.
         length = size.initial_length if size.is_by_length and self._job.assign not in ("round_robin", "lease") else None
         progress = EpochProgress(self.epoch_start, workers, workers * num_done, 0, length)
-        self._loops[loader] = _Loop(size, progress, recount_at=None if self._counts_own_batches(loader) else 0)
+        assignment = self._loaders[loader].shard.assignment
+        is_own_count = self._counts_own_batches(loader) and (
+            not assignment or assignment.num_shards == self._job.workers
+        )
+        self._loops[loader] = _Loop(size, progress, recount_at=None if is_own_count else 0)
 
     def _read_epoch_start(self, epoch_id: int, *, if_latest: int, otherwise: int) -> None:
         bounds = self._run_state.schedule_bounds
@@ -179,14 +183,13 @@ class RunSchedule:
             self._request_recount(loader, loop, is_batch_done=True)
             self.recount(loader)
         run = self._count_started(loader, loop.progress) if loader in self._leases else loop.progress
-        del self._loops[loader]
         bounds = self._run_state.schedule_bounds
         with self._lock:
             if not _is_same_epoch(bounds[_EPOCH_ID], epoch_id := self._loaders[loader].position[0]):
                 bounds[_EPOCH_ID] = epoch_id
                 bounds[_START] = bounds[_END]
             bounds[_END] = max(bounds[_END], loop.furthest, run.end_position(loop.num_batches))
-        return run.num_batches > 0
+        return loop.progress.num_batches > 0
 
     def after_epoch(self, loader: int, epoch: int) -> None:
         self._read_epoch_start(make_epoch_id(loader, epoch), if_latest=_END, otherwise=_START)
