@@ -103,6 +103,10 @@ class WorkerProgress:
         """Number of synchronous steps, or of asynchronously applied gradients, in the run so far."""
         return self.primary_optimizer.to_global_step(self.primary_optimizer.dist_optimizer.step)
 
+    @property
+    def has_missed_steps(self) -> bool:
+        return bool(self._dist_optimizers) and self.num_global_updates > self.own_step
+
     def record_own_step(self) -> None:
         """Records that this worker's state belongs to the run's current step."""
         self.own_step = self.num_global_updates if self._dist_optimizers else 0

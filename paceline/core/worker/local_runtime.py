@@ -310,7 +310,8 @@ class LocalRuntime:
         is_training = self.has_joined and not self._fast_forward.are_steps_ignored
         if self.job.pace.sends_gradients or not is_training:
             self.components.collectives.barrier()
-            if is_training and not self.components.progress.is_synchronous:
+            progress = self.components.progress
+            if is_training and (not progress.is_synchronous or progress.has_missed_steps):
                 for dist_optimizer in self.dist_optimizers:
                     dist_optimizer.refresh_parameters()  # copies the steps that other workers took after this one
             return

@@ -377,6 +377,21 @@ def test_loaded_model_state_reaches_all(hosts: tuple[str, ...]) -> None:
     assert run_job(body, elsewhere=True, hosts=hosts) == [4.0] * 2
 
 
+@pytest.mark.parametrize("hosts", PLACES.values(), ids=PLACES)
+@pytest.mark.parametrize("last", [0, 1])
+def test_barrier_gives_steps_that_a_worker_missed(last: int, hosts: tuple[str, ...]) -> None:
+    def body(run: Any) -> float:
+        weight = nn.Parameter(torch.zeros(1))
+        optimizer = run.wrap(optim.SGD([weight], lr=1.0))
+        for _ in range(3 if run.rank == last else 1):
+            weight.grad = -torch.ones_like(weight)
+            optimizer.step()
+        run.barrier()
+        return float(weight.detach())
+
+    assert run_job(body, elsewhere=True, hosts=hosts) == [3.0] * 2
+
+
 def test_next_worker_becomes_main_if_worker_0_is_lost() -> None:
     """Else no worker would save the model."""
 
