@@ -60,7 +60,7 @@ def single_process_rates() -> list[float]:
     return rates
 
 
-def assert_rates_match(ended: CommandResult) -> None:
+def assert_rates_match(ended: CommandResult, expected: list[float] | None = None) -> None:
     """All workers of a step have one rate: that of a single process after as many batches, at two for each step."""
     assert ended.code == 0, ended.err + ended.log(0)
     assert "anew" not in ended.err
@@ -68,7 +68,7 @@ def assert_rates_match(ended: CommandResult) -> None:
     for file in ended.cwd.glob("rates-*"):
         for step, rate in map(str.split, file.read_text().splitlines()):
             rates_by_step[int(step)].append(float(rate))
-    expected, num_batches = single_process_rates(), 0
+    expected, num_batches = expected or single_process_rates(), 0
     for step, rates in sorted(rates_by_step.items()):
         assert rates == pytest.approx([expected[num_batches // 2]] * len(rates), rel=1e-9), step
         num_batches += len(rates)
@@ -81,6 +81,28 @@ def test_lr_matches_single_process_after_worker_0_is_killed(wrapped: str, runner
     ended = runner.run(SCRIPT, args=["dies", wrapped])
     assert_rates_match(ended)
     assert (ended.cwd / "died").exists()
+
+
+CUSTOM_OPTIMIZER = """
+class Descent(torch.optim.Optimizer):
+    def step(self, closure=None):
+        for group in self.param_groups:
+            for parameter in group["params"]:
+                parameter.data.sub_(parameter.grad, alpha=group["lr"])
+
+optimizer = Descent([weight], {"lr": 0.1})
+schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
+loader = """
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ranks", [(0,), pytest.param((0, 1), marks=pytest.mark.long)], ids=str)
+def test_multiplied_lr_of_custom_optimizer_survives_kill(ranks: tuple[int, ...], runner: Runner) -> None:
+    """This scheduler multiplies the optimizer's last rate, so a wrong rate stays wrong."""
+    script = SCRIPT.replace("\nloader = ", CUSTOM_OPTIMIZER).replace("run.rank == 0", f"run.rank in {ranks}")
+    ended = runner.run(script.replace('"died"', 'f"died-{run.rank}"'), args=["dies"])
+    assert_rates_match(ended, [0.1 * 0.9**step for step in range(LENGTH)])
+    assert len(list(ended.cwd.glob("died-*"))) == len(ranks)
 
 
 @pytest.mark.long
