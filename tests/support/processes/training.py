@@ -68,7 +68,7 @@ for epoch in range(epochs):
     model.eval()
     with torch.no_grad():
         total = sum(nn.functional.cross_entropy(model(x), y).item() for x, y in test)
-    plateau.step(total)
+    plateau.step(run.mean(total))
 if run.is_main:
     numbers = {name: values.double().sum().item() for name, values in model.state_dict().items()}
     numbers |= {"average": average.value.item(), "seen": average.seen[1][1], "rate": optimizer.param_groups[0]["lr"]}
