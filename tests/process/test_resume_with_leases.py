@@ -29,7 +29,7 @@ loaders = DataLoader(torch.ones(2 * LENGTH, 1)), DataLoader(torch.ones(6, 1))
 _, loader, validation, *_ = run.wrap(model, *loaders, optimizer, scheduler)
 
 def meet(name):
-    if not faults.IS_RESTARTED:
+    if not faults.NUM_EARLIER:
         os.symlink("nothing", f"{name}-{run.rank}")
         while not os.path.islink(f"{name}-{1 - run.rank}"):
             time.sleep(0.01)
