@@ -42,7 +42,7 @@ for epoch in range(4):
             if run.rank == 1:
                 meet(f"ahead-{epoch}")
                 if epoch == 2:
-                    faults.inject_once(faults.press_ctrl_c)
+                    faults.inject_once(0, faults.press_ctrl_c)
         model(batch).sum().backward()
         if (index + 1) % ACCUMULATION == 0:
             optimizer.step()

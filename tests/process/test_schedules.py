@@ -113,6 +113,13 @@ def test_lr_matches_single_process_after_all_workers_are_killed(runner: Runner) 
     assert len(list(ended.cwd.glob("died-*"))) == 2
 
 
+@pytest.mark.slow
+def test_leased_schedule_continues_from_last_step_of_first_epoch(runner: Runner) -> None:
+    first = runner.run(SCRIPT, "--assign", "lease", "--checkpoint-every", "10", "--steps", "10")
+    assert first.code == 0, first.err
+    assert_rates_match(runner.paceline("resume", "--json", "--steps", "40", str(first.directory)))
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("wrapped", ["", "wrapped"])
 def test_lr_matches_single_process_after_resume(wrapped: str, runner: Runner) -> None:

@@ -16,6 +16,7 @@ from paceline.core.memory.run_state import RunState
 from paceline.core.positions.data_position import has_same_sharding, make_epoch_id, saved_batch_counts
 from paceline.core.positions.schedule_position import restore_schedule
 from paceline.core.positions.stream_logs import has_epoch_begun
+from paceline.core.restart.fast_forward import is_saved_mid_epoch
 from paceline.core.variables import variable_files
 from paceline.errors import format_warning
 from paceline.protocol.stream_log import READ_BY_SHARD, READ_BY_UNGROUPED_SHARD, READ_WHOLE
@@ -72,7 +73,9 @@ def restore_run_state(state: dict[str, Any], run_state: RunState, job: Job) -> N
             run_state.sharding_state.assign_epoch_to_workers(loader_id, epoch, range(job.workers))
         run_state.last_stop_check_epoch_by_loader[loader_id] = min(loader_state["decided"], epoch)
         run_state.loader_evaluated[loader_id] = loader_state["evaluated"]
-        run_state.loader_trained[loader_id] = loader_state["trained"]
+        # "trained" is false during the first epoch. If no lease of that epoch is left, no step would correct it.
+        has_trained_leases = loader_state["ledger"] is not None and is_saved_mid_epoch(loader_state)
+        run_state.loader_trained[loader_id] = loader_state["trained"] or has_trained_leases
         run_state.drained_epochs[loader_id] = epoch
         if has_epoch_begun(loader_state):
             by_shard = READ_BY_SHARD if loader_state.get("grouped") else READ_BY_UNGROUPED_SHARD

@@ -124,7 +124,7 @@ class FastForward:
 
     def _is_resumed_mid_epoch(self) -> bool:
         return self.resume_checkpoint is not None and any(
-            map(_is_saved_mid_epoch, self.resume_checkpoint.training_state["loaders"])
+            map(is_saved_mid_epoch, self.resume_checkpoint.training_state["loaders"])
         )
 
     def had_started_next_epoch(self) -> bool:
@@ -333,7 +333,7 @@ class FastForward:
         self.pending_script_state = None
 
 
-def _is_saved_mid_epoch(loader_state: Mapping[str, Any]) -> bool:
+def is_saved_mid_epoch(loader_state: Mapping[str, Any]) -> bool:
     """True if the checkpoint was made within an epoch over this loader, after some batches had been trained on."""
     if loader_state["ledger"] is None:
         return any(loader_state["done"])
