@@ -100,7 +100,7 @@ class ScriptStateRestorer:
         ``defer``."""
         counters = self._components.script_counters
         is_restored = self._script_state.is_saved_in_variable_snapshot or self._context.job.is_ddp_script
-        state = self.transfer.request_and_await_state() or (None if is_restored else self._read_checkpoint())
+        state = self.transfer.request_and_await_state() if is_restored else self._request_or_read_state()
         is_misplaced = state is not None and not self._is_at_position_of(state)
         self.transfer.has_provisional_state = is_misplaced
         # Before any worker has a record, the schedule of another position is better than that of the replay.
@@ -127,7 +127,7 @@ class ScriptStateRestorer:
             return
         with self._context.lock:
             transfer.announce_state_request()
-        state = transfer.request_and_await_state() or self._read_checkpoint()
+        state = self._request_or_read_state()
         self._may_have_state_requests = True
         # Ask again in the next epoch only if a peer is known to have the state by then.
         position = None if state is None else read_position(state[0])
@@ -136,6 +136,14 @@ class ScriptStateRestorer:
             self._warn_of_objects(_other_position_warning)
         else:  # the numbers in ``run.keep`` are the worker's own
             self._fast_forward.defer_script_state_restore(partial(transfer.load_state, state, {"values": {}}), state)
+
+    def _request_or_read_state(self) -> SavedWorkerState | None:
+        """Returns a peer's state. Takes the checkpoint's if there is none, or if only that is from this position."""
+        state = self.transfer.request_and_await_state()
+        if state is not None and self._is_at_position_of(state):
+            return state
+        saved = self._read_checkpoint()
+        return saved if saved is not None and (state is None or self._is_at_position_of(saved)) else state
 
     def _is_at_position_of(self, state: SavedWorkerState) -> bool:
         return read_position(state[0]) in (None, self._progress.script_position)
