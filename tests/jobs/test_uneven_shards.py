@@ -46,6 +46,7 @@ def rates_after_epochs(pace, *, schedule=linear_decay, is_wrapped=True, num_batc
         scheduler = schedule(optimizer, EPOCHS * len(loader))
         if is_wrapped:
             run.wrap(scheduler)
+        run.barrier()  # workers are threads here, so a slow one's scheduler would count as created during training
         rates = []
         for _ in range(EPOCHS):
             for x in loader:
