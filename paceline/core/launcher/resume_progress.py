@@ -13,10 +13,14 @@ from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.checkpoint.missing_workers import missing_workers_warning, read_missing_workers
 from paceline.core.checkpoint.part_positions import find_misplaced_ranks
 from paceline.core.memory.run_state import RunState
-from paceline.core.positions.data_position import has_same_sharding, make_epoch_id, saved_batch_counts
+from paceline.core.positions.data_position import (
+    has_same_sharding,
+    is_saved_mid_epoch,
+    make_epoch_id,
+    saved_batch_counts,
+)
 from paceline.core.positions.schedule_position import restore_schedule
 from paceline.core.positions.stream_logs import has_epoch_begun
-from paceline.core.restart.fast_forward import is_saved_mid_epoch
 from paceline.core.variables import variable_files
 from paceline.errors import format_warning
 from paceline.protocol.stream_log import READ_BY_SHARD, READ_BY_UNGROUPED_SHARD, READ_WHOLE

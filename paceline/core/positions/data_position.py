@@ -256,3 +256,11 @@ def load_trained_batches(state: Mapping[str, Any], job: Job) -> tuple[tuple[Trai
             )
         per_loader.append(trained)
     return tuple(per_loader)
+
+
+def is_saved_mid_epoch(loader_state: Mapping[str, Any]) -> bool:
+    """True if the checkpoint was made within an epoch over this loader, after some batches had been trained on."""
+    if loader_state["ledger"] is None:
+        return any(loader_state["done"])
+    epoch, _, _, committed = loader_state["ledger"]
+    return bool(epoch == loader_state["passes"] and committed)

@@ -8,13 +8,12 @@ the checkpoint.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Sequence
 
 from paceline.core.checkpoint.checkpoint_tensors import ResumeCheckpoint, SavedWorkerState
 from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.core.memory.run_state import COLLECTIVES_LOADER_ID
-from paceline.core.positions.data_position import epoch_from_epoch_id, loader_from_epoch_id
+from paceline.core.positions.data_position import epoch_from_epoch_id, is_saved_mid_epoch, loader_from_epoch_id
 from paceline.core.process.process_context import ProcessContext
 from paceline.protocol.sync_steps import EXITED
 
@@ -331,11 +330,3 @@ class FastForward:
         """Forgets the callback that restores schedulers after a dummy batch: the script now gets a real batch."""
         self._restore_callback = None
         self.pending_script_state = None
-
-
-def is_saved_mid_epoch(loader_state: Mapping[str, Any]) -> bool:
-    """True if the checkpoint was made within an epoch over this loader, after some batches had been trained on."""
-    if loader_state["ledger"] is None:
-        return any(loader_state["done"])
-    epoch, _, _, committed = loader_state["ledger"]
-    return bool(epoch == loader_state["passes"] and committed)
