@@ -130,5 +130,5 @@ def test_lr_follows_batches_of_run_after_remote_worker_is_killed(
     steps, rates = zip(*sorted((int(step), float(rate)) for step, rate in lines), strict=True)
     assert len(steps) == 48
     counts = [steps.index(step) // 2 % (8 * epochs_per_scheduler) for step in steps]
-    # A new scheduler takes its first step before it is known to step after each batch.
+    # A scheduler follows the run only from its second call, so counts 0 and 1 are not told apart.
     assert [min(rate, 0.5) for rate in rates] == [0.5 ** max(count, 1) for count in counts]

@@ -61,7 +61,7 @@ def single_process_rates() -> list[float]:
 
 
 def assert_rates_match(ended: CommandResult, expected: list[float] | None = None) -> None:
-    """All workers of a step have one rate: that of a single process after as many batches, at two for each step."""
+    """In each step, all workers use the rate of a single process that steps its scheduler every two batches."""
     assert ended.code == 0, ended.err + ended.log(0)
     assert "anew" not in ended.err
     rates_by_step = defaultdict(list)

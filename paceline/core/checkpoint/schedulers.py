@@ -107,8 +107,8 @@ def load_scheduler_states(
 
 
 def migrate_leased_schedules(document: dict[str, Any], loader_states: Sequence[dict[str, Any]]) -> dict[str, Any]:
-    """Gives a worker's schedulers their positions, if version 0.5.0 or earlier saved them with leases. The workers'
-    counts differ within an epoch, but each epoch had advanced them by its length."""
+    """Infers the schedule positions that a checkpoint of 0.5.0 or earlier with ``--assign lease`` lacks. Its workers'
+    step counts differ within an epoch, but each finished epoch has added its length to them."""
     for loader, saved in document.get("leased_schedules", {}).items():
         length = saved["length"] or 0
         start = loader_states[int(loader)]["passes"] * length - saved["num_left_out"]

@@ -336,9 +336,12 @@ class BatchTracker:
         }
         state = {"look": list(self._progress.loss_since_last_stop_check), "pass_samples": epoch_samples}
         state |= {POSITION_KEY: list(self._progress.script_position)}
-        return state | {"is_behind": self._state_restorer.has_stale_script_state, "saved_at": self._part_position()}
+        return state | {
+            "is_behind": self._state_restorer.has_stale_script_state,
+            "saved_at": self._checkpoint_part_position(),
+        }
 
-    def _part_position(self) -> PartPosition:
+    def _checkpoint_part_position(self) -> PartPosition:
         if not self._fast_forward.has_script_state:
             return PartPosition(0, -1)  # a replay has the state of no step
         step = self._progress.own_step

@@ -191,7 +191,7 @@ class EpochBarrier:
         termination.end_if_ended_during_barrier(end_status)
 
     def count_workers_of_last_epoch(self, loader: int) -> int:
-        """Returns how many workers may have had batches in the epoch that has just ended, also dead ones."""
+        """Includes dead workers, since they may have trained on batches of that epoch."""
         run_state = self._run_state
         epochs = run_state.finished_epochs(loader)
         absences = (run_state.leaving, run_state.joining, run_state.permanently_lost)

@@ -62,7 +62,7 @@ class RunSchedule:
         epoch_id, num_done = self._loaders[loader].position
         if not self._loops.keys() - {loader}:
             self._read_epoch_start(epoch_id, if_latest=_START, otherwise=_END)
-        workers = self._count_workers(loader, size)
+        workers = self._batches_per_scheduler_step(loader, size)
         # Other assignments may give a worker more than its share of batches.
         length = size.initial_length if size.is_by_length and self._job.assign not in ("round_robin", "lease") else None
         progress = EpochProgress(self.epoch_start, workers, workers * num_done, 0, length)
@@ -78,8 +78,7 @@ class RunSchedule:
             is_latest = _is_same_epoch(bounds[_EPOCH_ID], epoch_id)
             self.epoch_start = max(self.epoch_start, bounds[if_latest if is_latest else otherwise])
 
-    def _count_workers(self, loader: int, size: ScheduleSize) -> int:
-        """Returns how many batches make a step of the schedule."""
+    def _batches_per_scheduler_step(self, loader: int, size: ScheduleSize) -> int:
         assignment = self._loaders[loader].shard.assignment
         if size.is_by_length or not self._job.pace.is_synchronous or assignment is None:
             return self._job.workers
@@ -129,7 +128,7 @@ class RunSchedule:
             num_batches, workers = self._count_batches(loader, epoch_id, loop.progress.num_workers)
             latest_id = run_state.recount_epoch_ids[loader]
             if epoch_id >= latest_id or not _is_same_epoch(epoch_id, latest_id):  # a replacement may be in an old shard
-                old_workers, workers = workers, self._count_workers(loader, loop.size)
+                old_workers, workers = workers, self._batches_per_scheduler_step(loader, loop.size)
                 num_batches = num_batches if workers == old_workers else -(-num_batches // old_workers) * workers
                 _share_count(run_state, loader, epoch_id, num_batches - self._count_leases(loader, epoch_id), workers)
         # Each worker may get a part of the last batch. More batches show that the loader's length is wrong.

@@ -83,7 +83,7 @@ class ReplicaCheck:
         self._step_before = self._runtime.step_number
         self._stepping_thread_id = get_ident()
         if not self._is_epoch_skipped and len(first_steps := self._first_steps_by_index.setdefault(index, [])) < 2:
-            first_steps.append((self._step_before, self._settings(index)))
+            first_steps.append((self._step_before, self._format_hyperparameters(index)))
         if self._first_frozen_hashes is None:
             self._first_frozen_hashes = self._hash_tensors(self._frozen_parameters())
 
@@ -94,7 +94,8 @@ class ReplicaCheck:
         if is_due and self._job.pace.averages_gradients and step != self._step_before:
             weights = self._weights([index]) if self._job.codec == "none" else {}
             self._report(
-                f"after step {step}", weights | {"settings": self._settings(index) if self._has_same_steps else {}}
+                f"after step {step}",
+                weights | {"settings": self._format_hyperparameters(index) if self._has_same_steps else {}},
             )
 
     def after_epoch(self, position: str, epoch: int, loader: int | None = None) -> None:
@@ -123,7 +124,9 @@ class ReplicaCheck:
             if self._has_same_steps and not is_partial:
                 values["settings"] |= {f"{name} in step {step + 1}": value for name, value in settings.items()}
             elif second_step and not self._has_same_steps:
-                values["settings"] |= settings.items() & second_step[0][1].items() & self._settings(index).items()
+                values["settings"] |= (
+                    settings.items() & second_step[0][1].items() & self._format_hyperparameters(index).items()
+                )
             # A scheduler follows the run only after two batches in a row, and until training has ended.
             values["schedulers"] |= {
                 f"the count of the {type(each).__name__} of optimizer {index}": _describe(
@@ -197,7 +200,7 @@ class ReplicaCheck:
         is_compared = is_exact and self._job.stages == 1 and self._runtime.num_workers > 1
         return {name: _hash_sample(each) for name, each in tensors.items() if is_compared and is_plain_dense(each)}
 
-    def _settings(self, index: int) -> _Values:
+    def _format_hyperparameters(self, index: int) -> _Values:
         """Returns only the learning rate of an optimizer that is not torch's, whose groups may hold its state."""
         optimizer = self._optimizers[index].optimizer
         return {
@@ -207,7 +210,7 @@ class ReplicaCheck:
 
 
 def _describe(values: Iterable[Any]) -> str:
-    """Returns a short text of the numbers in ``values``, which does not depend on their type, device or last bits."""
+    """Formats the numbers in ``values`` with six digits, so that dtype, device and rounding do not matter."""
     text = "/".join(
         f"({_describe(value)})" if isinstance(value, tuple | list) else f"{float(value):.6g}"
         for value in values

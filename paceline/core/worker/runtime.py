@@ -184,7 +184,7 @@ class WorkerRuntime(RunConnection, Protocol):
 
     @property
     def step_after_join(self) -> int:
-        """At ``sync``, the second step of the worker that has started last. All workers know it when that step ends."""
+        """At ``sync``, the step after which all workers compare their replicas: the newest worker's second step."""
 
     def report_batch_norm(self) -> None:
         """Reports that the model uses batch norm, so that the user can be warned. Called only with ``--balance``."""
