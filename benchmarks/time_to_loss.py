@@ -1,11 +1,11 @@
 """How much sooner do several machines on a slow network reach a loss than the fastest of them alone?
 
-    python -m benchmarks.time_to_loss
-    python -m benchmarks.time_to_loss --models transformer --settings equal --picture loss.png
-    python -m benchmarks.time_to_loss --speeds 3,1,1 --rates 20mbit --modes async --seeds 3
+    python -m benchmarks.time_to_loss --models minilm --seeds 1 --picture loss.png
+    python -m benchmarks.time_to_loss --models transformer,cnn --settings equal
+    python -m benchmarks.time_to_loss --models cnn --speeds 3,1,1 --rates 20mbit --modes async --seeds 3
 
-Hosts are network namespaces (root, ``ip``, ``tc``). Results accumulate in a file, and a run that is in it is not
-repeated. ``README.md`` has the method.
+Hosts are network namespaces (root, ``ip``, ``tc``, ``sshd``). Results accumulate in a file, and a run that is in it is
+not repeated. ``README.md`` has the method.
 """
 
 from __future__ import annotations
@@ -24,29 +24,37 @@ from benchmarks.harness.loss_comparison import ROWS, LossComparison, Row, model_
 from benchmarks.harness.loss_report import draw_losses, format_table, group_scores
 from benchmarks.harness.option_types import names, positive
 from benchmarks.harness.teams import ROOT
-from benchmarks.harness.trial_runner import TrialError, install_fork_server, run_trial
+from benchmarks.harness.trial_runner import TrialError, prepare_environment, run_trial
 from benchmarks.harness.trials import Cluster, Outcome, ResultFile, Trial
-from benchmarks.workloads.byte_models import RECIPES
+from benchmarks.workloads.recipes import RECIPES
 from tests.support.hosts.namespaces import unavailable_reason
+from tests.support.hosts.ssh_server import SERVER
 
 
 class Setting(NamedTuple):
     speeds: tuple[float, ...]
     batch_ms: float = 100  # long enough for all hosts to share two cores
+    num_steps: int = 400
+    bits_per_s: float = 0  # if 0, ``all_reduce_batches`` sets it
     all_reduce_batches: float = 2  # with int4
-    round_trip_batches: float = 0
+    round_trip_ms: float = 0
 
 
-SETTINGS = {
+SMALL_MODEL_SETTINGS = {
     "equal": Setting((1, 1, 1, 1)),
     "slow": Setting((1, 1, 1, 1), all_reduce_batches=8),
-    "latency": Setting((1, 1, 1, 1), round_trip_batches=1),
+    "latency": Setting((1, 1, 1, 1), round_trip_ms=100),
     "2211": Setting((2, 2, 1, 1), batch_ms=80),
     "311": Setting((3, 1, 1), batch_ms=60),
-    "eight": Setting(speeds=(1,) * 8, batch_ms=200),
+    "eight": Setting(speeds=(1,) * 8, batch_ms=200, num_steps=800),
 }
+SETTINGS = SMALL_MODEL_SETTINGS | {
+    "100mbit": Setting((1, 1, 1, 1), batch_ms=3000, num_steps=200, bits_per_s=100e6),
+    "100mbit-50ms": Setting((1, 1, 1, 1), batch_ms=3000, num_steps=200, bits_per_s=100e6, round_trip_ms=50),
+}
+PRETRAINED_MODEL_SETTINGS = {"minilm": ["100mbit"], "lora": ["100mbit-50ms"]}
 MODES = {"sync": "sync", "local": "local:64", "async": "async"}
-_MIN_STEPS = 8  # the machine alone also trains for an eighth of the steps
+_MIN_STEPS = 8  # two before each evaluation
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -82,20 +90,19 @@ def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     add = parser.add_argument
     add("--models", type=names(RECIPES), default=list(RECIPES), help=f"of {','.join(RECIPES)}")
-    add("--settings", type=names(SETTINGS), default=list(SETTINGS), help=f"of {','.join(SETTINGS)}")
+    add("--settings", type=names(SETTINGS), help=f"of {','.join(SETTINGS)} (default: those that suit the model)")
     add("--rows", type=names(ROWS), help=f"of {','.join(ROWS)}")
     add("--seeds", type=positive(int), default=3, help="runs of each row (default 3)")
-    add("--paceline", type=assignments, default="pace=auto,codec=auto", help="its options (default %(default)s)")
+    add("--paceline", type=assignments, default="auto=1", help="its options, such as pace=overlap:4,codec=int4")
     add("--powersgd", type=assignments, default={}, help="such as rank=4")
     add("--diloco", type=assignments, default={}, help="values for period, fragments, delay, alpha, outer_lr, momentum")
     add("--modes", type=names(MODES), default=[], help=f"rows of paceline with int4, of {','.join(MODES)}")
     add("--speeds", type=speeds, nargs="+", help="of each machine, such as 3,1,1; replaces --settings")
     add("--rates", type=rates, default=[None], help="of the links, such as 100mbit,20mbit")
     add("--batch-ms", type=positive(float), help="of the fastest machine")
-    add("--steps", type=positive(int), default=400, help="of each run (default 400)")
+    add("--steps", type=positive(int), help="of each run on several machines")
     add("--seconds", type=positive(float), help="as many steps as the fastest machine has batches in this time")
-    add("--lr", type=positive(float), help="replaces the search, except for the machine alone")
-    add("--alone-batch", choices=("global", "worker"), default="global", help="the batch of the machine alone")
+    add("--lr", type=positive(float), help="the learning rate of all rows but the machine alone")
     add("--results", type=Path, default=Path(ROOT, ".cache/time_to_loss.jsonl"), help="default %(default)s")
     add("--prepare", action="store_true", help="only the runs that are not timed; the machine may be busy")
     add("--again", action="store_true", help="repeat the timed runs")
@@ -137,29 +144,30 @@ def select_rows(options: argparse.Namespace) -> list[Row]:
 
 
 def select_comparisons(options: argparse.Namespace, run: Callable[[Trial], Outcome]) -> Iterator[LossComparison]:
-    settings = [*map(Setting, options.speeds)] if options.speeds else [SETTINGS[name] for name in options.settings]
-    for model, setting, rate in product(options.models, settings, options.rates):
-        batch_s = (options.batch_ms or setting.batch_ms) / 1000
-        bits = model_all_reduce_bits(model, "int4", len(setting.speeds))
-        bits_per_s = rate or round(bits / (setting.all_reduce_batches * batch_s))
-        cluster = Cluster(setting.speeds, batch_s, bits_per_s, setting.round_trip_batches * batch_s)
-        num_steps = max(_MIN_STEPS, round(options.seconds / batch_s) if options.seconds else options.steps)
-        use_worker_batch = options.alone_batch == "worker"
-        title = f"{model} · machines of speeds {', '.join(f'{speed:g}' for speed in setting.speeds)}"
-        title += f" · {bits_per_s / 1e6:.3g} Mbit/s · {1000 * batch_s:g} ms a batch · {num_steps} steps"
-        title += f" · round trip of {1000 * cluster.round_trip_s:g} ms" if cluster.round_trip_s else ""
-        title += " · alone with one worker's batch" if use_worker_batch else ""
-        yield LossComparison(title, model, cluster, num_steps, run, options.lr, use_worker_batch)
+    for model in options.models:
+        setting_names = options.settings or PRETRAINED_MODEL_SETTINGS.get(model, SMALL_MODEL_SETTINGS)
+        settings = [*map(Setting, options.speeds)] if options.speeds else [SETTINGS[name] for name in setting_names]
+        for setting, rate in product(settings, options.rates):
+            batch_s = (options.batch_ms or setting.batch_ms) / 1000
+            bits = model_all_reduce_bits(model, "int4", len(setting.speeds))
+            bits_per_s = rate or setting.bits_per_s or round(bits / (setting.all_reduce_batches * batch_s))
+            cluster = Cluster(setting.speeds, batch_s, bits_per_s, setting.round_trip_ms / 1000)
+            num_steps = round(options.seconds / batch_s) if options.seconds else options.steps or setting.num_steps
+            num_steps = max(_MIN_STEPS, num_steps)
+            title = f"{model} · machines of speeds {', '.join(f'{speed:g}' for speed in setting.speeds)}"
+            title += f" · {bits_per_s / 1e6:.3g} Mbit/s · {1000 * batch_s:g} ms a batch · {num_steps} steps"
+            title += f" · round trip of {setting.round_trip_ms:g} ms" if setting.round_trip_ms else ""
+            yield LossComparison(title, model, cluster, num_steps, run, options.lr)
 
 
 def measure(
     comparisons: Sequence[LossComparison], rows: Sequence[Row], results: ResultFile, options: argparse.Namespace
 ) -> int:
     """Returns the exit code. A row that fails does not stop the others."""
-    if why := unavailable_reason():
+    if why := unavailable_reason() or ("" if SERVER else "sshd is not installed (openssh-server)"):
         print(f"error: {why}", file=sys.stderr)
         return 2
-    install_fork_server()
+    prepare_environment()
     signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))  # so that the hosts are removed
     exit_code = 0
     for seed, comparison, row in product(range(options.seeds), comparisons, rows):

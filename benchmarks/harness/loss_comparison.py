@@ -9,13 +9,12 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from benchmarks.harness.speedup_arithmetic import all_reduce_bits, search_lr, steps_to_reach
-from benchmarks.harness.trials import Cluster, Method, Outcome, Score, Trial
-from benchmarks.workloads.byte_models import RECIPES, count_parameters
+from benchmarks.harness.trials import Cluster, Method, Outcome, Phases, Score, Trial
+from benchmarks.workloads.recipes import RECIPES, count_parameters
 from paceline.hosts.codecs.codec_registry import make_codec
 
 ROWS = ("alone", "paceline", "defaults", "ddp", "powersgd", "diloco", "limit")
-_GLOBAL_BATCH = 24
-_NUM_EVALUATIONS = 5
+_NUM_EVALUATIONS = 4
 _DILOCO_FRAGMENTS = 4
 
 
@@ -42,64 +41,139 @@ class LossComparison:
     cluster: Cluster
     num_steps: int
     run: Callable[[Trial], Outcome]
-    fixed_lr: float | None = None  # replaces the search, except for the machine alone
-    use_worker_batch_alone: bool = False
+    fixed_lr: float | None = None  # replaces the rate of every row but the machine alone
 
     def prepare(self, row: Row, seed: int) -> None:
         """Runs those trials of ``score`` whose time does not count."""
-        if row.kind == "alone":
-            self.score(row, seed)
-        elif row.kind == "paceline":
-            self._lr(row)
+        if row.kind in ("alone", "paceline"):
+            self._alone_losses(seed)
         else:
-            self._alone_s(self.run(replace(self._loss_trial(row), lr=self._lr(row), seed=seed)).loss, seed)
+            self._steps_alone(self._run_untimed(row, seed).loss, seed)
 
     def score(self, row: Row, seed: int) -> Score:
         if row.kind == "alone":
-            outcomes = {self.num_steps // n: self._run_alone(self.num_steps // n, seed) for n in (8, 4, 2, 1)}
-            curve = [(n * self._alone_step_s, outcome.loss) for n, outcome in outcomes.items() if outcome.losses]
-            return Score(self.title, str(row), seed, outcomes[self.num_steps].trial.lr, curve, 1.0)
-        lr = self._lr(row)
+            timed = self._time_few_steps(row)
+            curve = [(self._alone_phases(steps).total_s, loss) for steps, loss in self._alone_losses(seed)]
+            phases = self._alone_phases(self._num_steps_alone)
+            return Score(self.title, str(row), seed, self._script_lr, curve, 1, 1, phases, timed.step_cpu_s, timed.load)
         if row.kind == "paceline":
-            outcome = self.run(replace(self._trial(self._method(row), self.cluster), lr=lr, seed=seed))
-            curve = [(outcome.times_s[step], loss) for step, loss in outcome.losses]
-            load, startup_s = outcome.load, outcome.startup_s
+            trial = self._trial(self._method(row), self.cluster)
+            timed = outcome = self.run(replace(trial, lr=self.fixed_lr or self._script_lr, seed=seed))
+            phases = self._measured_phases(outcome)
+            curve = [(outcome.times_s[step], loss) for step, loss in outcome.losses[:-1]]
         else:
-            outcome = self.run(replace(self._loss_trial(row), lr=lr, seed=seed))
-            step_s, load, startup_s = self._time_steps(row)
-            curve = [(step * step_s, loss) for step, loss in outcome.losses]
-        speedup = self._alone_s(outcome.loss, seed) / curve[-1][0] if curve else 0.0
-        return Score(self.title, str(row), seed, lr, curve, speedup, load, startup_s)
+            outcome = self._run_untimed(row, seed)
+            timed = self._time_few_steps(row)
+            phases = self._extrapolated_phases(row, self.num_steps)
+            training_s = phases.steps_s + phases.evaluations_s
+            curve = [(phases.start_s + training_s * step / self.num_steps, loss) for step, loss in outcome.losses[:-1]]
+        if not outcome.losses:
+            return Score(self.title, str(row), seed, outcome.trial.lr, [], 0, 0, phases)
+        curve.append((phases.total_s, outcome.loss))
+        alone = self._alone_phases(self._steps_alone(outcome.loss, seed))
+        speedups = alone.total_s / phases.total_s, alone.steps_s / phases.steps_s
+        return Score(
+            self.title, str(row), seed, outcome.trial.lr, curve, *speedups, phases, timed.step_cpu_s, timed.load
+        )
 
     @property
     def _num_hosts(self) -> int:
         return len(self.cluster.speeds)
 
-    @property
-    def _alone_step_s(self) -> float:
-        return self._num_hosts * self.cluster.batch_s
-
     def _trial(self, method: Method, cluster: Cluster) -> Trial:
-        global_batch = math.ceil(_GLOBAL_BATCH / self._num_hosts) * self._num_hosts
-        batch_size, lr = global_batch // len(cluster.speeds), RECIPES[self.model].first_lr
-        return Trial(self.model, method, cluster, self.num_steps, batch_size, lr, 0, _NUM_EVALUATIONS)
+        recipe = RECIPES[self.model]
+        return Trial(
+            self.model, method, cluster, self.num_steps, recipe.batch_size, recipe.first_lr, 0, _NUM_EVALUATIONS
+        )
+
+    # --- losses ---
+
+    @property
+    def _num_steps_alone(self) -> int:
+        """The steps in which one machine trains on the samples of all."""
+        return self.num_steps * self._num_hosts
+
+    def _alone_trial(self, num_steps: int) -> Trial:
+        return replace(self._trial(Method("alone"), Cluster((1,))), num_steps=num_steps, num_evaluations=1)
+
+    @property
+    def _script_lr(self) -> float:
+        """The best learning rate of one machine for the whole job."""
+        return self._search(self._alone_trial(self._num_steps_alone))
 
     def _search(self, trial: Trial) -> float:
         return search_lr(lambda lr: self.run(replace(trial, lr=lr)).loss, trial.lr)
 
-    def _lr(self, row: Row) -> float:
-        return self.fixed_lr or self._search(self._loss_trial(row))
+    def _loss_alone(self, num_steps: int, seed: int) -> float:
+        """Trains with a whole schedule of this length, and with the best learning rate for it."""
+        trial = replace(self._alone_trial(num_steps), lr=self._script_lr)
+        return self.run(replace(trial, lr=self._search(trial), seed=seed)).loss
 
-    def _run_alone(self, num_steps: int, seed: int) -> Outcome:
-        """Trains on the samples of ``num_steps`` global batches, at the best learning rate for that length."""
-        trial = self._trial(Method("alone"), Cluster((1,)))
-        parts = self._num_hosts if self.use_worker_batch_alone else 1
-        if (num_steps, parts) != (self.num_steps, 1):
-            trial = replace(trial, num_steps=num_steps * parts, batch_size=trial.batch_size // parts, num_evaluations=1)
-        return self.run(replace(trial, lr=self._search(trial), seed=seed))
+    def _alone_losses(self, seed: int) -> list[tuple[int, float]]:
+        return [(steps, self._loss_alone(steps, seed)) for steps in (self._num_steps_alone // 2, self._num_steps_alone)]
 
-    def _alone_s(self, loss: float, seed: int) -> float:
-        return self._alone_step_s * steps_to_reach(loss, lambda n: self._run_alone(n, seed).loss, self.num_steps)
+    def _steps_alone(self, loss: float, seed: int) -> float:
+        return steps_to_reach(loss, lambda steps: self._loss_alone(steps, seed), self._num_steps_alone)
+
+    def _run_untimed(self, row: Row, seed: int) -> Outcome:
+        """Runs the cheapest trial that has a rival's losses, at its best learning rate."""
+        if row.kind == "diloco":
+            trial = self._trial(self._method(row), Cluster((1,) * self._num_hosts))
+        else:  # PowerSGD's result depends only on the mean of the gradients, so one worker stands for all
+            trial = self._trial(self._method(row) if row.kind == "powersgd" else Method("alone"), Cluster((1,)))
+            trial = replace(trial, batch_size=trial.batch_size * self._num_hosts)
+        trial = replace(trial, lr=2 * self._script_lr)
+        return self.run(replace(trial, lr=self.fixed_lr or self._search(trial), seed=seed))
+
+    # --- times ---
+
+    def _alone_phases(self, num_steps: float) -> Phases:
+        return self._extrapolated_phases(Row("alone", {}), num_steps)
+
+    @property
+    def _balanced_batch_s(self) -> float:
+        """The time for a batch of each machine, if the machines divide these samples by their speeds."""
+        return self._num_hosts * self.cluster.batch_s * max(self.cluster.speeds) / sum(self.cluster.speeds)
+
+    def _measured_phases(self, outcome: Outcome) -> Phases:
+        if not outcome.losses:
+            return Phases(0, 0, 0, 0, 0)
+        first_s, *_, last_s = outcome.times_s
+        *between_steps_s, after_steps_s = outcome.evaluations_s
+        batches_s = self.num_steps * self._balanced_batch_s
+        overhead_s = last_s - first_s - sum(between_steps_s) - batches_s
+        end_s = outcome.total_s - last_s - after_steps_s
+        return Phases(first_s, batches_s, overhead_s, sum(outcome.evaluations_s), end_s)
+
+    def _extrapolated_phases(self, row: Row, num_steps: float) -> Phases:
+        outcome = self._time_few_steps(row)
+        times_s = outcome.times_s[self._count_timed_steps(row)[0] : -1]
+        step_s = (times_s[-1] - times_s[0]) / (len(times_s) - 1)
+        (evaluation_s,) = outcome.evaluations_s
+        end_s = outcome.total_s - outcome.times_s[-1] - evaluation_s
+        batch_s = self.cluster.batch_s if row.kind == "alone" else self._balanced_batch_s
+        if row.kind == "limit":
+            step_s += batch_s - self.cluster.batch_s
+            evaluation_s *= batch_s / self.cluster.batch_s / self._num_hosts
+        overhead_s = num_steps * (step_s - batch_s)
+        return Phases(outcome.times_s[0], num_steps * batch_s, overhead_s, _NUM_EVALUATIONS * evaluation_s, end_s)
+
+    def _time_few_steps(self, row: Row) -> Outcome:
+        if row.kind in ("alone", "limit"):
+            trial = self._trial(Method("alone"), Cluster((1,), self.cluster.batch_s))
+        else:
+            trial = self._trial(self._method(row), self.cluster)
+        # The last step is not timed, since it includes the end of the epoch.
+        return self.run(replace(trial, num_steps=sum(self._count_timed_steps(row)) + 1, num_evaluations=1))
+
+    def _count_timed_steps(self, row: Row) -> tuple[int, int]:
+        """Returns how many steps warm up, and how many are timed after them."""
+        if row.kind == "diloco":
+            options = dict(self._method(row).options)
+            return int(options["period"]) // int(options["fragments"]), int(options["period"])
+        return {"powersgd": (4, 8), "ddp": (1, 2), "defaults": (1, 2)}.get(row.kind, (2, 8))
+
+    # --- options ---
 
     def _all_reduce_batches(self, codec: str) -> int:
         bits = model_all_reduce_bits(self.model, codec, self._num_hosts)
@@ -115,33 +189,6 @@ class LossComparison:
             options = {"fragments": _DILOCO_FRAGMENTS, "delay": delay, "period": _DILOCO_FRAGMENTS * (delay + 1)}
             options |= {"alpha": 0.5, "outer_lr": 1, "momentum": 0.5}
         elif row.kind == "paceline" and len(set(self.cluster.speeds)) > 1:
-            is_asynchronous = row.options.get("pace", "").startswith(("async", "bounded"))
-            options = {} if is_asynchronous else {"balance": 1}
+            options = {"balance": 1} if row.options.get("pace", "").startswith(("sync", "local", "overlap")) else {}
         library = {"defaults": "paceline", "powersgd": "ddp"}.get(row.kind, row.kind)
         return Method(library, tuple(sorted((name, str(value)) for name, value in {**options, **row.options}.items())))
-
-    def _loss_trial(self, row: Row) -> Trial:
-        """Returns the cheapest trial with the row's losses. For paceline it is only similar, and serves the search."""
-        unshaped = Cluster((1,) * self._num_hosts)
-        if row.kind == "paceline":
-            like_auto = {"pace": f"overlap:{self._all_reduce_batches('int4') + 2}", "codec": "int4"}
-            options = {**row.options, **{key: like_auto[key] for key in like_auto if row.options.get(key) == "auto"}}
-            return self._trial(Method("paceline", tuple(sorted(options.items()))), unshaped)
-        if row.kind == "diloco":
-            return self._trial(self._method(row), unshaped)
-        # PowerSGD's result depends only on the mean of the gradients, so one worker stands for all.
-        return self._trial(self._method(row) if row.kind == "powersgd" else Method("alone"), Cluster((1,)))
-
-    def _time_steps(self, row: Row) -> tuple[float, float, float]:
-        """Returns the seconds of a step after the first few, with that trial's load and seconds of start-up."""
-        if row.kind == "limit":
-            return self._alone_step_s * max(self.cluster.speeds) / sum(self.cluster.speeds), 0.0, 0.0
-        method = self._method(row)
-        skipped, timed = (4, 16) if row.kind == "powersgd" else (2, 3)
-        if row.kind == "diloco":
-            options = dict(method.options)
-            timed = int(options["period"])
-            skipped = timed // int(options["fragments"])
-        # The last step is not timed, since it includes the end of the epoch.
-        outcome = self.run(replace(self._trial(method, self.cluster), num_steps=skipped + timed + 1, num_evaluations=1))
-        return (outcome.times_s[-2] - outcome.times_s[skipped]) / timed, outcome.load, outcome.startup_s

@@ -6,6 +6,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from statistics import median
 
+from msgspec.structs import astuple
+
 from benchmarks.harness.trials import Score
 
 _STYLES = {  # label, colour, line
@@ -28,17 +30,22 @@ def group_scores(scores: Iterable[Score]) -> dict[str, dict[str, list[Score]]]:
 
 
 def format_table(rows: Mapping[str, Sequence[Score]]) -> str:
-    lines = ["| | times as soon | seeds | learning rate | loss | seconds | start-up, s | load |", "|---" * 8 + "|"]
+    titles = ["", "times as soon", "its steps alone", "seeds", "learning rate", "loss", "seconds"]
+    titles += ["start", "batches", "rest of the steps", "evaluations", "end", "CPU seconds a step", "load"]
+    lines = [titles, ["---"] * len(titles)]
     for row, scores in _fastest_first(rows):
-        speedups = [score.speedup for score in scores]
-        cells = [row, f"{median(speedups):.2f} ({min(speedups):.2f} to {max(speedups):.2f})", str(len(scores))]
-        cells.append(", ".join(sorted({f"{score.lr:g}" for score in scores})))
+        cells = [row, _format_range([s.speedup for s in scores]), _format_range([s.steps_speedup for s in scores])]
+        cells += [str(len(scores)), ", ".join(sorted({f"{score.lr:g}" for score in scores}))]
         curve = _median_curve(scores)
-        cells += [f"{curve[-1][1]:.3f}", f"{curve[-1][0]:.1f}"] if curve else ["diverged", ""]
-        startup_s = median(score.startup_s for score in scores)
-        cells += [f"{startup_s:.1f}", f"{max(score.load for score in scores):.0%}"] if startup_s else ["", ""]
-        lines.append(f"| {' | '.join(cells)} |")
-    return "\n".join(lines)
+        cells += [f"{curve[-1][1]:.3f}", f"{curve[-1][0]:.0f}"] if curve else ["diverged", ""]
+        cells += [f"{median(seconds):.0f}" for seconds in zip(*(astuple(s.phases) for s in scores), strict=True)]
+        cells += [f"{median(score.step_cpu_s for score in scores):.3f}", f"{max(score.load for score in scores):.0%}"]
+        lines.append(cells)
+    return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
+
+
+def _format_range(values: Sequence[float]) -> str:
+    return f"{median(values):.2f}" + (f" ({min(values):.2f} to {max(values):.2f})" if len(values) > 1 else "")
 
 
 def draw_losses(title: str, rows: Mapping[str, Sequence[Score]], path: Path) -> None:
@@ -55,7 +62,7 @@ def draw_losses(title: str, rows: Mapping[str, Sequence[Score]], path: Path) -> 
             width = 3 if kind == "paceline" else 1.5
             axes.plot(*zip(*curve, strict=True), line, color=colour, linewidth=width, label=label)
             axes.plot(*curve[-1], "o", color=colour)
-    axes.set(xscale="log", xlabel="seconds since the first step (a dot ends a whole run)", ylabel="held-out loss")
+    axes.set(xscale="log", xlabel="seconds since the command (a dot ends a whole run)", ylabel="held-out loss")
     axes.xaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
     axes.xaxis.set_major_formatter("{x:g}")
     axes.minorticks_off()

@@ -1,4 +1,4 @@
-"""Virtual hosts whose links have a rate, also for small messages, and a latency."""
+"""Gives the links of virtual hosts a rate, also for small messages, and a latency."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 
-from tests.support.hosts.namespaces import Host, some_hosts
+from tests.support.hosts.namespaces import Host
 
 _TUNSETIFF, _IFF_TAP, _IFF_NO_PI = 0x400454CA, 0x0002, 0x1000  # linux/if_tun.h
 # A burst passes without delay, so it is little more than a frame, or what the timer's lateness needs.
@@ -22,9 +22,9 @@ _QUEUE_BYTES = 1_500_000  # Linux's usual 1,000 frames
 
 
 @contextmanager
-def shaped_hosts(count: int, bits_per_s: float, round_trip_s: float) -> Iterator[Sequence[Host]]:
+def shaped_links(hosts: Sequence[Host], bits_per_s: float, round_trip_s: float) -> Iterator[None]:
     """Each host sends and receives at most ``bits_per_s``; 0 means no limit."""
-    with some_hosts(count) as hosts, ExitStack() as stack:
+    with ExitStack() as stack:
         if round_trip_s:
             stack.enter_context(_delayed(hosts, round_trip_s))
         burst_bytes = max(_MIN_BURST_BYTES, round(bits_per_s / 8 * _BURST_S))
@@ -32,7 +32,7 @@ def shaped_hosts(count: int, bits_per_s: float, round_trip_s: float) -> Iterator
         for host in hosts if bits_per_s else ():
             _run(f"tc -n {host.namespace} qdisc replace dev {host.interface} {shape}")
             _run(f"tc qdisc replace dev {host.bridge_interface} {shape}")
-        yield hosts
+        yield
 
 
 @contextmanager

@@ -25,7 +25,7 @@ def steps_to_reach(loss: float, loss_after: Callable[[int], float], num_steps: i
     Returns 0 for a loss that is worse than that of one step."""
     shorter = longer = num_steps
     while loss_after(longer) > loss:
-        if longer >= 8 * num_steps:
+        if longer >= 4 * num_steps:
             raise ArithmeticError(f"one machine does not reach a loss of {loss:.3f} in {longer} steps")
         shorter, longer = longer, 2 * longer
     while loss_after(shorter) < loss:

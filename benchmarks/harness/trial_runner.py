@@ -1,4 +1,4 @@
-"""Runs a trial with one worker on each virtual host, started as torchrun starts them."""
+"""Runs a trial with one worker on each virtual host: paceline over SSH, and the others as torchrun starts them."""
 
 from __future__ import annotations
 
@@ -8,60 +8,118 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import msgspec
+import torch
+from torch.nn.utils import vector_to_parameters
 
-from benchmarks.harness.shaped_links import shaped_hosts
+from benchmarks.harness.shaped_links import shaped_links
 from benchmarks.harness.teams import ROOT
-from benchmarks.harness.trials import Outcome, Trial
-from paceline.network.job_key import KEY_FILE_ENV_VAR, create_job_key_file
-from tests.support.hosts.namespaces import Host
+from benchmarks.harness.trials import DIVERGED_LOSS, Outcome, Trial
+from benchmarks.workloads.recipes import RECIPES, trained_parameters
+from tests.support.hosts.machines import start_machines
+from tests.support.hosts.namespaces import Host, some_hosts
 from tests.support.processes import fork_server
+
+_SCRIPT = "benchmarks.workloads.timed_training"
+_SCORED_BATCH_SIZE = 64
 
 
 class TrialError(Exception):
     """A worker failed, or the trial took too long."""
 
 
-def install_fork_server() -> None:
-    """Makes workers and coordinators forks of one process, so that they do not import torch again."""
-    os.environ.update(OMP_NUM_THREADS="1", PYTHONPATH=ROOT)
+def prepare_environment() -> None:
+    """Sets what all workers inherit. Those of a trial that is not timed become forks of one process, so that they do
+    not import torch again. Call it after the models are downloaded."""
+    default_cache = Path(os.environ.get("XDG_CACHE_HOME", Path.home() / ".cache"), "huggingface")
+    os.environ.setdefault("HF_HOME", str(default_cache))
+    os.environ.update(OMP_NUM_THREADS="1", PYTHONPATH=ROOT, HF_HUB_OFFLINE="1", TOKENIZERS_PARALLELISM="false")
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # else every start would compile the libraries
+    torch.set_num_threads(1)
     fork_server.install()
 
 
 def run_trial(trial: Trial, timeout_s: float) -> Outcome:
-    """The outcome's times count from the first step of the earliest worker, and end with the latest worker."""
+    """The outcome's steps begin with those of the earliest worker, and end with those of the latest."""
     cluster = trial.cluster
-    with (
-        tempfile.TemporaryDirectory(prefix="time-to-loss-", ignore_cleanup_errors=True) as name,
-        shaped_hosts(len(cluster.speeds), cluster.bits_per_s, cluster.round_trip_s) as hosts,
-    ):
+    with tempfile.TemporaryDirectory(prefix="time-to-loss-", ignore_cleanup_errors=True) as name, ExitStack() as stack:
         directory = Path(name)
         (directory / "trial.json").write_bytes(msgspec.json.encode(trial))
-        create_job_key_file(directory / "job.key")
+        if cluster.batch_s:
+            stack.enter_context(fork_server.bypassed())
+        with (_run_paceline if trial.method.library == "paceline" else _run_ranks)(trial, directory) as processes:
+            launch_s = time.monotonic()
+            _wait(processes, directory, timeout_s)
+            total_s = time.monotonic() - launch_s
+        losses = [] if (directory / "diverged").exists() else _score_weights(trial, directory)
+        if not losses or not all(loss < DIVERGED_LOSS for _, loss in losses):
+            return Outcome(trial, [], [], [], total_s)
+        paths = [directory / f"{rank}.json" for rank in range(len(cluster.speeds))]
+        outcomes = [msgspec.json.decode(path.read_bytes(), type=Outcome) for path in paths]
+        output = (directory / "0.log").read_text() if trial.method.library == "paceline" else ""
+    first_s = min(outcome.times_s[0] for outcome in outcomes)
+    last_s = max(outcome.times_s[-1] for outcome in outcomes)
+    times_s = [round(time_s - launch_s, 4) for time_s in (first_s, *outcomes[0].times_s[1:-1], last_s)]
+    step_cpu_s = max(outcome.step_cpu_s for outcome in outcomes)
+    return Outcome(trial, losses, times_s, outcomes[0].evaluations_s, total_s, step_cpu_s, outcomes[0].load, output)
+
+
+def _score_weights(trial: Trial, directory: Path) -> list[tuple[int, float]]:
+    """Returns the loss on all held-out samples for each file of weights, by step."""
+    recipe = RECIPES[trial.model]
+    model = recipe.model().eval()
+    _, held_out = recipe.draw_samples(1)
+    parameters = trained_parameters(model)
+    losses = []
+    for path in directory.glob("*.weights"):
+        vector_to_parameters(torch.frombuffer(bytearray(path.read_bytes()), dtype=torch.float32), parameters)
+        with torch.no_grad():
+            loss = torch.stack([model(batch) for batch in held_out.split(_SCORED_BATCH_SIZE)]).mean()
+        losses.append((int(path.stem), loss.item()))
+    return sorted(losses)
+
+
+@contextmanager
+def _run_paceline(trial: Trial, directory: Path) -> Iterator[list[subprocess.Popen[bytes]]]:
+    """Each host has its own disk and SSH server."""
+    cluster = trial.cluster
+    variables = "OMP_NUM_THREADS PYTHONPATH HF_HOME HF_HUB_OFFLINE TOKENIZERS_PARALLELISM"
+    with (
+        start_machines(len(cluster.speeds), directory, variables=variables) as machines,
+        shaped_links(machines.hosts, cluster.bits_per_s, cluster.round_trip_s),
+        (directory / "0.log").open("wb") as log,
+    ):
+        hosts = ",".join(["localhost", *(host.address for host in machines.hosts[1:])])
+        script = Path(ROOT, *_SCRIPT.split(".")).with_suffix(".py")
+        arguments = ("run", "--hosts", hosts, "--script-kind", "wrap", str(script), str(directory))
+        options = {f"PACELINE_{name.upper()}": value for name, value in trial.method.options}
+        command = [*machines.command_prefix(0), sys.executable, "-m", "paceline", *arguments]
+        environment = os.environ | options | {"PATH": machines.path_with_keys}
+        with subprocess.Popen(command, env=environment, stdout=log, stderr=log) as process:
+            try:
+                yield [process]
+            finally:
+                machines.kill(0)
+
+
+@contextmanager
+def _run_ranks(trial: Trial, directory: Path) -> Iterator[list[subprocess.Popen[bytes]]]:
+    cluster = trial.cluster
+    with some_hosts(len(cluster.speeds)) as hosts, shaped_links(hosts, cluster.bits_per_s, cluster.round_trip_s):
         workers = []
         try:
             for rank in range(len(hosts)):
-                workers.append(_start_worker(trial, hosts, rank, directory))
-            launch_s = time.monotonic()
-            _wait(workers, directory, timeout_s)
+                workers.append(_start_worker(hosts, rank, directory))
+            yield workers
         finally:
             _kill_processes(workers, hosts)
-        if (directory / "diverged").exists():
-            return Outcome(trial, [], [])
-        paths = [directory / f"{rank}.json" for rank in range(len(hosts))]
-        outcomes = [msgspec.json.decode(path.read_bytes(), type=Outcome) for path in paths]
-        output = (directory / "0.log").read_text() if trial.method.library == "paceline" else ""
-    start_s = min(outcome.times_s[0] for outcome in outcomes)
-    times_s = [*outcomes[0].times_s[:-1], max(outcome.times_s[-1] for outcome in outcomes)]
-    times_s = [round(time_s - start_s, 4) for time_s in times_s]
-    return msgspec.structs.replace(outcomes[0], times_s=times_s, startup_s=start_s - launch_s, output=output)
 
 
-def _start_worker(trial: Trial, hosts: Sequence[Host], rank: int, directory: Path) -> subprocess.Popen[bytes]:
+def _start_worker(hosts: Sequence[Host], rank: int, directory: Path) -> subprocess.Popen[bytes]:
     variables = {
         "RANK": rank,
         "WORLD_SIZE": len(hosts),
@@ -70,13 +128,9 @@ def _start_worker(trial: Trial, hosts: Sequence[Host], rank: int, directory: Pat
         "MASTER_PORT": 29500,
         "HOST_ADDRESS": hosts[rank].address,
         "GLOO_SOCKET_IFNAME": hosts[rank].interface,
-        KEY_FILE_ENV_VAR: directory / "job.key",
     }
-    if trial.method.library == "paceline":
-        options = {"run_dir": directory / "runs", "check_first_step": "off", **dict(trial.method.options)}
-        variables |= {f"PACELINE_{name.upper()}": value for name, value in options.items()}
     environment = os.environ | {name: str(value) for name, value in variables.items()}
-    command = [*hosts[rank].exec_prefix, sys.executable, "-m", "benchmarks.workloads.timed_training", str(directory)]
+    command = [*hosts[rank].exec_prefix, sys.executable, "-m", _SCRIPT, str(directory)]
     with (directory / f"{rank}.log").open("wb") as log:
         return subprocess.Popen(command, cwd=directory, env=environment, stdout=log, stderr=log)
 
@@ -89,7 +143,7 @@ def _wait(workers: Sequence[subprocess.Popen[bytes]], directory: Path, timeout_s
             return
         if any(exit_codes) or time.monotonic() > deadline_s:
             rank = next((rank for rank, code in enumerate(exit_codes) if code), 0)
-            reason = f"worker {rank} failed" if any(exit_codes) else f"a run took over {timeout_s:g} s (--timeout)"
+            reason = f"process {rank} failed" if any(exit_codes) else f"a run took over {timeout_s:g} s (--timeout)"
             raise TrialError(f"{reason}:\n{(directory / f'{rank}.log').read_text()[-3000:]}")
         time.sleep(0.05)
 

@@ -7,12 +7,14 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
+DIVERGED_LOSS = 100.0  # an untrained model has at most 5
+
 
 class Cluster(Struct, frozen=True):
     """Machines and their links. By default, batches are not stretched and links are not shaped."""
 
     speeds: tuple[float, ...]
-    batch_s: float = 0.0  # of the fastest machine, for an equal share of the global batch
+    batch_s: float = 0.0  # of the fastest machine, for a batch of the script
     bits_per_s: float = 0.0
     round_trip_s: float = 0.0
 
@@ -36,16 +38,38 @@ class Trial(Struct, frozen=True):
 
 
 class Outcome(Struct, frozen=True, tag=True):
+    """Times count from the command."""
+
     trial: Trial
     losses: list[tuple[int, float]]  # (step, held-out loss); empty if the training diverged
     times_s: list[float]  # when the first step began, and when each step ended
+    evaluations_s: list[float]  # how long each evaluation took. The last one follows the last step
+    total_s: float
+    step_cpu_s: float = 0.0  # of all threads of the busiest worker
     load: float = 0.0  # the share of the cores that all programs used during the steps
-    startup_s: float = 0.0
     output: str = ""  # of the first host
 
     @property
     def loss(self) -> float:
         return self.losses[-1][1] if self.losses else float("inf")
+
+
+class Phases(Struct, frozen=True):
+    """Where the seconds of a command went."""
+
+    start_s: float
+    batches_s: float  # the forward and backward passes, if all machines had equal shares of the time
+    overhead_s: float  # the rest of the steps: the optimizer, the exchange, waits and checkpoints
+    evaluations_s: float
+    end_s: float
+
+    @property
+    def steps_s(self) -> float:
+        return self.batches_s + self.overhead_s
+
+    @property
+    def total_s(self) -> float:
+        return self.start_s + self.steps_s + self.evaluations_s + self.end_s
 
 
 class Score(Struct, frozen=True, tag=True):
@@ -56,9 +80,11 @@ class Score(Struct, frozen=True, tag=True):
     seed: int
     lr: float
     curve: list[tuple[float, float]]  # (seconds, held-out loss); empty if the training diverged
-    speedup: float
-    load: float = 0.0  # the share of the cores that all programs used during the steps
-    startup_s: float = 0.0
+    speedup: float  # of the whole command
+    steps_speedup: float
+    phases: Phases
+    step_cpu_s: float = 0.0
+    load: float = 0.0
 
 
 class ResultFile:
@@ -71,12 +97,17 @@ class ResultFile:
         self.reload()
 
     def reload(self) -> None:
-        if self._path.exists():
-            for result in msgspec.json.Decoder(Outcome | Score).decode_lines(self._path.read_bytes()):
-                if isinstance(result, Outcome):
-                    self.outcomes[result.trial] = result
-                else:
-                    self.scores[result.table, result.row, result.seed] = result
+        if not self._path.exists():
+            return
+        try:
+            results = msgspec.json.Decoder(Outcome | Score).decode_lines(self._path.read_bytes())
+        except msgspec.DecodeError as error:
+            raise SystemExit(f"error: {self._path} is damaged or of another version ({error}); delete it") from None
+        for result in results:
+            if isinstance(result, Outcome):
+                self.outcomes[result.trial] = result
+            else:
+                self.scores[result.table, result.row, result.seed] = result
 
     def append(self, result: Outcome | Score) -> None:
         self._path.parent.mkdir(parents=True, exist_ok=True)

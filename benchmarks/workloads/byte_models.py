@@ -1,4 +1,4 @@
-"""Two small models that predict the next byte of the standard library's source, with their data and optimizers."""
+"""Two small models that predict the next byte of the standard library's source, with their data."""
 
 from __future__ import annotations
 
@@ -6,11 +6,10 @@ import sysconfig
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
 
 import torch
 import torch.nn.functional as F
-from torch import Tensor, nn, optim
+from torch import Tensor, nn
 
 _CONTEXT = 16
 _VOCABULARY = 128
@@ -59,24 +58,6 @@ class ConvolutionBlock(nn.Module):
 
 def _normalize(hidden: Tensor) -> Tensor:
     return F.layer_norm(hidden, hidden.shape[-1:])
-
-
-class Recipe(NamedTuple):
-    model: Callable[[], nn.Module]
-    optimizer: Callable[..., optim.Optimizer]
-    first_lr: float  # where every search starts
-
-
-RECIPES = {
-    "transformer": Recipe(
-        partial(ByteModel, AttentionBlock, 64, 2), partial(optim.AdamW, betas=(0.9, 0.95), fused=True), 0.004
-    ),
-    "cnn": Recipe(partial(ByteModel, ConvolutionBlock, 96, 3), partial(optim.SGD, momentum=0.9), 0.2),
-}
-
-
-def count_parameters(model: str) -> int:
-    return sum(parameter.numel() for parameter in RECIPES[model].model().parameters())
 
 
 def draw_windows(num_samples: int) -> tuple[Tensor, Tensor]:

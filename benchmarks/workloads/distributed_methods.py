@@ -1,13 +1,13 @@
-"""The lines that each library adds to a training script. Each context yields the model to call and the worker's loader,
-once all workers are ready."""
+"""The lines that each library adds to a training script."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple, TypeAlias
 
+import torch
 import torch.distributed as dist
 from torch import Tensor, nn, optim
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
@@ -15,8 +15,8 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import paceline
 from benchmarks.harness.trials import Trial
+from benchmarks.workloads.recipes import trained_parameters
 
-_Prepared: TypeAlias = Iterator[tuple[nn.Module, Iterable[Any]]]
 _LIGHTHOUSE_PORT = 29510
 
 
@@ -25,20 +25,33 @@ class Parts(NamedTuple):
     optimizer: optim.Optimizer
     scheduler: optim.lr_scheduler.LRScheduler
     samples: Tensor  # of all workers, in random order
+    validation_samples: Tensor
+
+
+class Replica(NamedTuple):
+    """What one worker trains and evaluates with."""
+
+    rank: int
+    model: nn.Module
+    loader: Iterable[Any]
+    validation_loader: Iterable[Any]
+    mean_over_workers: Callable[[float], float]
+
+
+_Prepared: TypeAlias = Iterator[Replica]
 
 
 @contextmanager
 def _alone(trial: Trial, parts: Parts) -> _Prepared:
-    yield parts.model, DataLoader(TensorDataset(parts.samples), trial.batch_size)
+    yield Replica(0, parts.model, *_make_loaders(trial, parts, slice(None)), float)
 
 
 @contextmanager
 def _paceline(trial: Trial, parts: Parts) -> _Prepared:
     run = paceline.init()
-    loader = DataLoader(TensorDataset(parts.samples), trial.batch_size)
-    model, _, _, loader = run.wrap(parts.model, parts.optimizer, parts.scheduler, loader)
-    run.barrier()
-    yield model, loader
+    loaders = _make_loaders(trial, parts, slice(None))
+    model, _, _, loader, validation_loader = run.wrap(parts.model, parts.optimizer, parts.scheduler, *loaders)
+    yield Replica(run.rank, model, loader, validation_loader, run.mean)
 
 
 @contextmanager
@@ -49,7 +62,7 @@ def _ddp(trial: Trial, parts: Parts) -> _Prepared:
         state = PowerSGDState(None, matrix_approximation_rank=int(rank), start_powerSGD_iter=2)
         replica.register_comm_hook(state, powerSGD_hook)
     dist.barrier()
-    yield replica, _shard(trial, parts)
+    yield _make_replica(replica, trial, parts)
     dist.barrier()
 
 
@@ -85,7 +98,7 @@ def _diloco(trial: Trial, parts: Parts) -> _Prepared:
         max_retries=0,  # a failed exchange ends the run
     )
     fragments = [nn.ParameterList() for _ in range(int(options["fragments"]))]
-    for parameter in sorted(parts.model.parameters(), key=Tensor.numel, reverse=True):
+    for parameter in sorted(trained_parameters(parts.model), key=Tensor.numel, reverse=True):
         min(fragments, key=lambda fragment: sum(map(Tensor.numel, fragment))).append(parameter)
     momentum = options["momentum"]
     with DiLoCo(
@@ -99,16 +112,26 @@ def _diloco(trial: Trial, parts: Parts) -> _Prepared:
         fragment_update_alpha=options["alpha"],
     ):
         dist.barrier()
-        yield parts.model, _shard(trial, parts)
+        yield _make_replica(parts.model, trial, parts)
     if not trial.cluster.bits_per_s:  # this run gives the loss. The replicas differ, and their average is better
-        for parameter in parts.model.parameters():
+        for parameter in trained_parameters(parts.model):
             dist.all_reduce(parameter.data.div_(num_hosts))
     dist.barrier()
     manager.shutdown(wait=False)
 
 
-def _shard(trial: Trial, parts: Parts) -> Iterable[Any]:
-    return DataLoader(TensorDataset(parts.samples[dist.get_rank() :: dist.get_world_size()]), trial.batch_size)
+def _make_replica(model: nn.Module, trial: Trial, parts: Parts) -> Replica:
+    def mean_over_workers(value: float) -> float:
+        dist.all_reduce(total := torch.tensor(value))
+        return total.item() / dist.get_world_size()
+
+    shard = slice(dist.get_rank(), None, dist.get_world_size())
+    return Replica(dist.get_rank(), model, *_make_loaders(trial, parts, shard), mean_over_workers)
+
+
+def _make_loaders(trial: Trial, parts: Parts, shard: slice) -> tuple[DataLoader[Any], DataLoader[Any]]:
+    training = DataLoader(TensorDataset(parts.samples[shard]), trial.batch_size)
+    return training, DataLoader(TensorDataset(parts.validation_samples[shard]), trial.batch_size)
 
 
 LIBRARIES = {"alone": _alone, "paceline": _paceline, "ddp": _ddp, "diloco": _diloco}

@@ -1,94 +1,130 @@
-"""One worker of a trial of ``benchmarks.time_to_loss``: ``python -m benchmarks.workloads.timed_training DIRECTORY``.
+"""The script of a trial of ``benchmarks.time_to_loss``: ``python -m benchmarks.workloads.timed_training DIRECTORY``.
 
-Reads ``trial.json``, trains for one epoch with a scheduler, and writes its ``Outcome`` to ``RANK.json``. A pause
-stretches each batch, so that several virtual hosts of different speeds fit on two cores.
+Reads ``trial.json``, and trains for one epoch with a scheduler. At even intervals it evaluates, and worker 0 saves its
+weights to ``STEP.weights``. Each worker writes its times to ``RANK.json``. A pause stretches each batch, so that
+several virtual hosts of different speeds fit on two cores.
 """
 
 from __future__ import annotations
 
-import copy
 import os
 import sys
 import time
+from contextlib import suppress
 from pathlib import Path
-from statistics import median
 
 import msgspec
 import torch
-from torch import Tensor, nn
-from torch.nn.utils import parameters_to_vector, vector_to_parameters
+from torch import nn
+from torch.nn.utils import parameters_to_vector
 from torch.optim.lr_scheduler import LambdaLR
 
 from benchmarks.harness.cores import worked_s
-from benchmarks.harness.trials import Outcome, Trial
-from benchmarks.workloads.byte_models import RECIPES, draw_windows
-from benchmarks.workloads.distributed_methods import LIBRARIES, Parts
+from benchmarks.harness.trials import DIVERGED_LOSS, Outcome, Trial
+from benchmarks.workloads.distributed_methods import LIBRARIES, Parts, Replica
+from benchmarks.workloads.recipes import RECIPES, trained_parameters
 
 _WARMUP = 0.05
-_DIVERGED_LOSS = 100.0  # an untrained model has 5
+_NUM_VALIDATION_BATCHES = 16
+_FORWARD_FRACTION = 1 / 3  # of a batch's time
 
 
-def main(directory: Path, rank: int) -> None:
+def main(directory: Path) -> None:
     trial = msgspec.json.decode((directory / "trial.json").read_bytes(), type=Trial)
     recipe, speeds = RECIPES[trial.model], trial.cluster.speeds
+    is_timed = trial.cluster.batch_s > 0
     torch.manual_seed(trial.seed)
     model = recipe.model()
-    spare_model = copy.deepcopy(model)
-    windows, held_out = draw_windows(trial.num_steps * trial.batch_size * len(speeds))
-    sample_s = trial.cluster.batch_s / trial.batch_size * max(speeds) / speeds[rank]
-    backward_s = _measure_backward_s(spare_model, windows[: trial.batch_size]) if sample_s else 0.0
-    optimizer = recipe.optimizer(model.parameters(), lr=trial.lr)
+    samples, held_out = recipe.draw_samples(trial.num_steps * trial.batch_size * len(speeds))
+    faster_kernel = {} if is_timed else {"fused": True}
+    optimizer = recipe.optimizer(trained_parameters(model), lr=trial.lr, **faster_kernel)
     scheduler = LambdaLR(optimizer, lambda step: _lr_factor((step + 0.5) / trial.num_steps))
     evaluated_steps = {trial.num_steps * n // trial.num_evaluations for n in range(1, trial.num_evaluations)}
-    weights_by_step = {}
     cores = list(os.sched_getaffinity(0))
 
-    parts = Parts(model, optimizer, scheduler, windows)
-    with LIBRARIES[trial.method.library](trial, parts) as (replica, loader):
+    parts = Parts(
+        model, optimizer, scheduler, samples, held_out[: is_timed * _NUM_VALIDATION_BATCHES * trial.batch_size]
+    )
+    with LIBRARIES[trial.method.library](trial, parts) as replica:
+        sample_s = trial.cluster.batch_s / trial.batch_size * max(speeds) / speeds[replica.rank]
         worked_before_s = worked_s(cores)
-        times_s = [time.monotonic()]  # virtual hosts share a clock
-        for step, (batch,) in enumerate(loader, 1):
-            done_s = time.monotonic() + sample_s * len(batch)
+        times_s = []  # virtual hosts share a clock
+        evaluations_s = []
+        backward_s = 0.0
+        delay_s = 0.0
+        cpu_s = 0.0
+        for step, (batch,) in enumerate(replica.loader, 1):
+            start_s = time.monotonic()
+            if step == 1:
+                times_s.append(start_s)
+                cpu_s -= time.process_time()
             optimizer.zero_grad()
-            loss = replica(batch)
-            if not loss.item() < _DIVERGED_LOSS:
+            loss = replica.model(batch)
+            if not loss.item() < DIVERGED_LOSS:
                 (directory / "diverged").touch()  # the benchmark ends all workers
-            time.sleep(max(done_s - backward_s - time.monotonic(), 0.0))
-            loss.backward()
+            done_s = start_s + sample_s * len(batch) - delay_s
+            if trial.method.library == "ddp":  # its backward pass includes the exchange, which the pause must not hide
+                _sleep_until(done_s - backward_s)
+                queued_s = _queued_s()
+                thread_s = time.thread_time()
+                loss.backward()
+                backward_s = time.thread_time() - thread_s
+            else:
+                loss.backward()
+                _sleep_until(done_s)
+                queued_s = _queued_s()
             optimizer.step()
+            delay_s = _queued_s() - queued_s  # a host with a core of its own would not have lost this time
             scheduler.step()
-            if rank == 0 and step in evaluated_steps:  # paceline would send the copies of others to the first host
-                weights_by_step[step] = parameters_to_vector(p.detach() for p in model.parameters())
             times_s.append(time.monotonic())
+            if step in evaluated_steps:
+                cpu_s += time.process_time()
+                evaluations_s.append(_evaluate(model, replica, sample_s))
+                _save_weights(model, replica.rank, directory / f"{step}.weights")
+                cpu_s -= time.process_time()
         times_s[-1] = time.monotonic()  # with the exchange that ends the epoch
+        step_cpu_s = (cpu_s + time.process_time()) / (len(times_s) - 1)
         load = (worked_s(cores) - worked_before_s) / len(cores) / (times_s[-1] - times_s[0])
-    weights_by_step[len(times_s) - 1] = parameters_to_vector(p.detach() for p in model.parameters())
-
-    losses = []
-    if rank == 0:
-        for step, weights in weights_by_step.items():
-            vector_to_parameters(weights, spare_model.parameters())
-            with torch.no_grad():
-                losses.append((step, torch.stack([spare_model(part) for part in held_out.chunk(16)]).mean().item()))
-    if not all(value < _DIVERGED_LOSS for _, value in losses):
-        (directory / "diverged").touch()
-    (directory / f"{rank}.json").write_bytes(msgspec.json.encode(Outcome(trial, losses, times_s, load)))
+        evaluations_s.append(_evaluate(model, replica, sample_s))
+    _save_weights(model, replica.rank, directory / f"{len(times_s) - 1}.weights")
+    outcome = Outcome(trial, [], times_s, evaluations_s, 0.0, step_cpu_s, load)
+    (directory / f"{replica.rank}.json").write_bytes(msgspec.json.encode(outcome))
 
 
 def _lr_factor(progress: float) -> float:
     return max(0.0, min(progress / _WARMUP, (1 - progress) / (1 - _WARMUP)))
 
 
-def _measure_backward_s(model: nn.Module, batch: Tensor) -> float:
-    """Returns the CPU time of a plain backward pass. One of the training would include DDP's exchange."""
-    durations_s = []
-    for _ in range(7):
-        loss = model(batch)
-        start_s = time.thread_time()
-        loss.backward()
-        durations_s.append(time.thread_time() - start_s)
-    return median(durations_s)
+def _evaluate(model: nn.Module, replica: Replica, sample_s: float) -> float:
+    """Returns the seconds that the evaluation took."""
+    start_s = time.monotonic()
+    model.eval()
+    total = 0.0
+    with torch.no_grad():
+        for (batch,) in replica.validation_loader:
+            done_s = time.monotonic() + _FORWARD_FRACTION * sample_s * len(batch)
+            total += model(batch).item()
+            _sleep_until(done_s)
+    replica.mean_over_workers(total)
+    model.train()
+    return time.monotonic() - start_s
+
+
+def _save_weights(model: nn.Module, rank: int, path: Path) -> None:
+    if rank == 0:
+        parameters_to_vector(parameter.detach() for parameter in trained_parameters(model)).numpy().tofile(path)
+
+
+def _queued_s() -> float:
+    """Returns how long this thread has waited for a core (Documentation/scheduler/sched-stats.rst of Linux 6.1)."""
+    with suppress(OSError):
+        return int(Path("/proc/thread-self/schedstat").read_bytes().split()[1]) / 1e9
+    return 0.0
+
+
+def _sleep_until(time_s: float) -> None:
+    time.sleep(max(time_s - time.monotonic(), 0.0))
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]), int(os.environ["RANK"]))
+    main(Path(sys.argv[1]))

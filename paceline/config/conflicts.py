@@ -155,6 +155,8 @@ def _check_parties(job: JobView) -> None:
 def _check_speed_options(job: JobView) -> None:
     if job.balance and (conflict := balance_conflict(job)) is not None:
         raise conflict
+    if job.scales_lr and (conflict := scale_lr_conflict(job)) is not None:
+        raise conflict
     for name, is_set, action in (
         ("slow", job.slowed, "held back"),
         ("profile", job.profile, "profiled"),
@@ -225,4 +227,19 @@ def balance_conflict(job: JobView) -> UsageError | None:
         if is_set:
             what = f"balance does not work with {option} {getattr(job, option)}"
             return UsageError(what, why=why, options={option: suggestion})
+    return None
+
+
+def scale_lr_conflict(job: JobView) -> UsageError | None:
+    """Returns an error if ``--scale-lr`` conflicts with another option, else None."""
+    same_result = "the result must not depend on the number of workers"
+    for flag, is_set, why in (
+        (f"pace {job.pace}", not job.pace.is_synchronous, "it is made for an average of all workers"),
+        ("split-batches", job.split_batches, same_result),
+        ("audit" if job.audit else "batches-per-step", job.batches_per_step, same_result),
+        (f"layout {job.layout}", job.stages > 1, "pipeline stages step their own optimizers"),
+        ("parties", job.parties, "parties step their own optimizers"),
+    ):
+        if is_set:
+            return UsageError(f"scale-lr does not work with {flag}", why=why, options={"scale_lr": 1})
     return None

@@ -35,6 +35,7 @@ from paceline.config.value_types import (
     FILE,
     FRACTION,
     LOSS,
+    LR_SCALE,
     NEVER,
     SERVER_HOSTS,
     SERVER_LIMIT,
@@ -60,6 +61,7 @@ from paceline.config.values import (
     parse_server_hosts,
     parse_size_bytes,
     parse_slowdowns,
+    parse_step_times,
 )
 from paceline.errors import UsageError
 from paceline.paces import MAX_INT_OPTION, MAX_WORKERS, Pace, Sync, parse_pace
@@ -509,6 +511,18 @@ class Job:
         default_help="half of the free memory",
         identifies_job=False,
     ).with_default(None)
+    scale_lr: str | float | None = Option(
+        "--scale-lr HOW", LR_SCALE, HelpGroup.TUNING, position=0,
+        help="multiply the learning rates, if they are made for one worker: auto (by 1 to the number of workers, "
+        "measured), sqrt or linear (of that number), or a number (sync, local, overlap)",
+        default_help="off",
+        plan_baseline=None,
+    ).with_default(None)
+    step_times: str | None = Option(
+        "--step-times LIST", parsed_by(parse_step_times), HelpGroup.HIDDEN,
+        help="each worker's seconds for a step in the trial run of --pace auto, with which --balance begins",
+        identifies_job=False, plan_baseline=None,
+    ).with_default(None)
     # Add a new option here, at the end: programs may pass the others by position.
     # fmt: on
 
@@ -561,6 +575,10 @@ class Job:
     def keeps_own_weights(self) -> bool:
         """True in a trial run with local steps, which does not wait for worker 0's weights to cross the network."""
         return self.is_trial and self.pace.averages_parameters
+
+    @property
+    def scales_lr(self) -> bool:
+        return self.scale_lr not in (None, 1)
 
     @property
     def script_environment(self) -> dict[str, str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import difflib
+import math
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -14,6 +15,7 @@ from paceline.paces import MAX_INT_OPTION, is_number, require_int_in_range, requ
 from paceline.store_address import check_local_path, check_store_address, parse_run_dir
 
 ENGINES = ("local", "ray", "ssh", "torchrun")
+LR_SCALING_RULES = ("auto", "sqrt", "linear")
 NEVER = "never"  # value of ``checkpoint_every`` that turns off automatic checkpoints
 
 JobView: TypeAlias = Any  # a ``Job``, in the modules that job.py imports and that so cannot import it
@@ -132,6 +134,16 @@ _FLOAT = ValueType(float, "a number", 0.1, (float, "a number", "0.5"))
 LOSS = replace(_FLOAT, check=_requirement("a number", lambda loss: loss == loss, 0.1))  # all but NaN
 FRACTION = replace(
     number("a fraction from 0 to 1", lambda share: 0 <= share <= 1, 0.01), expected="a fraction from 0 to 1"
+)
+_LR_SCALES = f"{', '.join(LR_SCALING_RULES)} or a number above 0"
+LR_SCALE = ValueType(
+    parse=lambda text: text.lower() if text.lower() in LR_SCALING_RULES else float(text),
+    expected=_LR_SCALES,
+    example="auto",
+    toml=(float | str, _LR_SCALES, '"auto"'),
+    check=_requirement(
+        _LR_SCALES, lambda value: value in LR_SCALING_RULES or (is_number(value) and 0 < value < math.inf), "auto"
+    ),
 )
 
 TEXT = ValueType()

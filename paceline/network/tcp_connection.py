@@ -24,7 +24,7 @@ MAX_DIRECT_WRITE_BYTES = 160 * 1024
 _INLINE_PAYLOAD_BYTES = 15 * 1024
 _MAX_WRITE_BYTES = 256 * 1024  # the most payload bytes written per socket call, since the timeout applies to each call
 _TLS_RECORD_BYTES = 16 * 1024  # the largest TLS record
-_LOW_WATERMARK_BYTES = 128 * 1024
+_MAX_LOW_WATERMARK_BYTES = 128 * 1024
 # The most TLS records that a connection sends under one key. RFC 8446 (5.5) allows 2^24.5 with AES-GCM. OpenSSL does
 # not count the records, and ``ssl`` cannot request a new key.
 MAX_TLS_RECORDS = 2**24
@@ -116,10 +116,10 @@ class ReceiveSocket:
         self.stream = BufferedStream(self._receive_into)
 
     def _receive_into(self, view: memoryview) -> int:
-        """Receives at least one byte. During a large payload, sleeps until ``_LOW_WATERMARK_BYTES`` have arrived:
+        """Receives at least one byte. During a large payload, sleeps until most of the rest has arrived:
         waking for every packet of a slow network takes more processor time than all other work of a link."""
         # Leave a margin of one TLS record: OpenSSL may already have read that much of the payload from the socket.
-        self._set_low_watermark(_LOW_WATERMARK_BYTES if len(view) >= _LOW_WATERMARK_BYTES + _TLS_RECORD_BYTES else 1)
+        self._set_low_watermark(max(1, min(len(view) - _TLS_RECORD_BYTES, _MAX_LOW_WATERMARK_BYTES)))
         while True:
             try:
                 count = self.sock.recv_into(view)

@@ -17,13 +17,20 @@ from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.params import unsharded_step
 from paceline.core.params.flat_layout import is_excluded_from_layout, unique_parameter_names
-from paceline.core.params.optimizers import inner_optimizers, parameter_set
+from paceline.core.params.optimizers import has_lr, inner_optimizers, lr_scaled, parameter_set
 from paceline.core.params.sparse_gradients import sparse_parameter_ids
 from paceline.core.steps import grad_scaler
 from paceline.core.worker.worker import Worker
+from paceline.errors import format_warning
+from paceline.protocol.messages import SHOW_ONCE
 from paceline.run import scheduler_patch
 from paceline.run.pickling import hide_patches_from_pickle, patch_optimizer_getstate
 from paceline.run.step_references import make_direct_step, redirect_references
+
+_NO_LR_WARNING = format_warning(
+    "--scale-lr has no effect on a parameter group without a learning rate",
+    fix="give the optimizer a value for lr, or use --scale-lr 1",
+)
 
 
 class _State(defaultdict[Any, Any]):
@@ -100,12 +107,18 @@ class WrappedOptimizer:
         self._registered_param_ids = [id(parameter) for parameter in all_parameters]
         dist_optimizer.before_grad_norm_callback = self._reregister_for_grad_norm
         if dist_optimizer.original_step_caller is not None:
-            dist_optimizer.original_step_caller.original_step = self._original_step
+            dist_optimizer.original_step_caller.original_step = self._step_with_scaled_lr
+        if worker.job.scales_lr and not all(map(has_lr, optimizer.param_groups)):
+            worker.runtime.show_notice(_NO_LR_WARNING, SHOW_ONCE)
         self._should_detect_state_clear = (
             dist_optimizer.original_step_caller is None and not dist_optimizer.spec.needs_unsharded_step
         )
         self._install_clear_detecting_state()
         return dist_optimizer
+
+    def _step_with_scaled_lr(self) -> Any:
+        with lr_scaled(self._optimizer.param_groups, self.dist_optimizer.lr_scale):
+            return self._original_step()
 
     def _install_clear_detecting_state(self) -> None:
         if self._should_detect_state_clear:

@@ -74,6 +74,7 @@ DIMENSIONS: dict[str, dict[str, dict[str, str]]] = {
         # Batch sizes change only if a worker has been slower for ten steps and a second.
         "balance": {"BALANCE": "1", "before_batch": "time.sleep(0.03 / ACCUMULATION * len(batch) * (rank == 0))"},
     },
+    "learning rate": {"no_scale_lr": {}, "scale_lr": {"SCALE_LR": "auto"}},
     "loop": {
         "epochs": {},
         # A worker that counts its own steps needs a fixed share of the batches.
@@ -201,6 +202,7 @@ REFUSED = {
     **dict.fromkeys(product(_PACES - SYNCHRONOUS, ["balance"]), "balance does not work with pace"),
     **dict.fromkeys(product(UNWRAPPED, ["per_step"]), r"--batches-per-step \d does not work with this .*script"),
     **dict.fromkeys(product(["per_step"], ["balance", "codec"]), "batches-per-step does not work with"),
+    **dict.fromkeys(product({*_PACES - SYNCHRONOUS, "per_step"}, ["scale_lr"]), "scale-lr does not work with"),
 }
 # Pair -> why it has no meaning
 MEANINGLESS = {

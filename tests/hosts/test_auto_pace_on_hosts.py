@@ -89,7 +89,26 @@ def test_ssh_run_overlaps(
     command = ("-m", "paceline", "run", "--hosts", f"localhost,{hosts[1].address}", "--port", "29500", *AUTO_FLAGS)
     with ssh_server(hosts[1], keys, private_directory=tmp_path_factory.mktemp("unused")) as path:
         trust(hosts[1], keys)
-        assert_trained_with_choice(runner.start_in(hosts[0].exec_prefix, *command, "train.py", PATH=path).end())
+        ended = runner.start_in(hosts[0].exec_prefix, *command, "train.py", PATH=path).end()
+    assert_trained_with_choice(ended)
+    assert (ended.out + ended.err).count("--scale-lr auto should") == 1
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(SERVER is None, reason="sshd is not installed (openssh-server)")
+def test_short_flag_scales_lr_and_trial_leaves_nothing_to_warn_of(
+    runner: Runner, hosts: tuple[Host, Host], tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    creates_output = "run.rank or os.makedirs('out', exist_ok=True)\nmodel = "
+    runner.write("train.py", WRAP_SCRIPT.replace("model = ", creates_output, 1))
+    keys = tmp_path_factory.mktemp("keys")
+    command = ("-m", "paceline", "run", "--hosts", f"localhost,{hosts[1].address}", "--auto", "train.py")
+    with ssh_server(hosts[1], keys, private_directory=runner.cwd) as path:
+        trust(hosts[1], keys)
+        ended = runner.start_in(hosts[0].exec_prefix, *command, PATH=path).end()
+    assert_trained_with_choice(ended)
+    assert "warning" not in ended.out + ended.err
+    assert "lr_scale 1" in ended.out  # all samples are the same, so the workers' changes agree
 
 
 @pytest.mark.long

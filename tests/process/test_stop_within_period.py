@@ -30,6 +30,9 @@ long = partial(pytest.param, marks=pytest.mark.long)
         long("ddp", "overlap:5", (4, 10, 20, 21)),
         long("wrap", "overlap:5 --servers 1", (9, 15)),
         long("ddp", "sync", (11,)),
+        slow("wrap", "overlap:5:1 --scale-lr auto", (12, 20)),
+        long("ddp", "local:8 --scale-lr auto", (11, 16)),
+        long("wrap", "sync --scale-lr auto", (11,)),
     ],
     ids=str,
 )

@@ -31,24 +31,45 @@ def test_searches_end_without_solution() -> None:
 
 
 def outcome_by_formula(trial: Trial) -> Outcome:
-    """A step takes 2 s, and the first 100 s more. paceline gets half as much from a sample."""
+    """The start takes 100 s, a step 2 s, an evaluation 5 s and the end 10 s. paceline gets half as much from a sample.
+    The best rate is 0.8 for the script's batch, and grows with the batch of one process."""
     samples = trial.num_steps * trial.batch_size * len(trial.cluster.speeds)
-    loss = abs(math.log(trial.lr / 0.8)) - math.log(samples / 2 if trial.method.library == "paceline" else samples)
-    return Outcome(trial, [(trial.num_steps, loss)], [0, *range(102, 102 + 2 * trial.num_steps, 2)])
+    loss = abs(math.log(trial.lr / (0.8 * trial.batch_size / 6)))
+    loss -= math.log(samples / 2 if trial.method.library == "paceline" else samples)
+    times_s = [100 + 2 * step for step in range(trial.num_steps + 1)]
+    times_s[-1] += 5 * (trial.num_evaluations - 1)
+    return Outcome(trial, [(trial.num_steps, loss)], times_s, [5] * trial.num_evaluations, times_s[-1] + 15)
 
 
-@pytest.mark.parametrize("use_worker_batch", [False, True])
-@pytest.mark.parametrize(("kind", "speedup"), [("alone", 1), ("limit", 5 / 3), ("ddp", 3 / 2), ("paceline", 600 / 900)])
-def test_speedup_is_time_alone_over_time_of_row(kind: str, speedup: float, use_worker_batch: bool) -> None:
-    comparison = LossComparison(
-        "", "cnn", Cluster((3, 1, 1), 1.0, 1e6), 400, outcome_by_formula, None, use_worker_batch
-    )
+@pytest.mark.parametrize(
+    ("kind", "lr", "speedup", "steps_speedup"),
+    [
+        ("alone", 0.8, 1, 1),
+        ("limit", 3.2, (130 + 3200) / (115 + 800), 4),
+        ("ddp", 3.2, (130 + 3200) / (130 + 800), 4),
+        ("paceline", 0.8, (130 + 1600) / (130 + 800), 2),
+    ],
+)
+def test_speedup_is_whole_time_alone_over_whole_time_of_row(
+    kind: str, lr: float, speedup: float, steps_speedup: float
+) -> None:
+    comparison = LossComparison("", "cnn", Cluster((1, 1, 1, 1), 1.0, 1e6), 400, outcome_by_formula)
     score = comparison.score(Row(kind, {}), seed=1)
-    assert (score.lr, score.speedup) == pytest.approx((0.8, speedup))
+    assert (score.lr, score.speedup, score.steps_speedup) == pytest.approx((lr, speedup, steps_speedup))
+
+
+def test_paceline_gets_rate_of_machine_alone_without_search() -> None:
+    trials = []
+    cluster = Cluster((1, 1), 1.0, 1e6)
+    comparison = LossComparison(
+        "", "cnn", cluster, 400, lambda trial: outcome_by_formula(trials.append(trial) or trial)
+    )
+    comparison.score(Row("paceline", {}), seed=0)
+    assert [trial.lr for trial in trials if trial.method.library == "paceline"] == [0.8]
 
 
 def test_result_file_keeps_latest_outcome_of_trial(tmp_path: Path) -> None:
     trial, path = Trial("cnn", Method("ddp", (("rank", "2"),)), Cluster((1, 1)), 8, 12, 0.1, 0), tmp_path / "results"
     for losses in ([(8, 2.0)], []):
-        ResultFile(path).append(Outcome(trial, losses, []))
+        ResultFile(path).append(Outcome(trial, losses, [], [], 0))
     assert ResultFile(path).outcomes[trial].loss == math.inf

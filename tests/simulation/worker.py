@@ -612,7 +612,7 @@ class SimulatedReplica:
     def publish_optimizer_state(self, optimizer: Any) -> None:
         self._claims.puts(self._rank)
 
-    def write_hyperparameters(self, optimizer: Any) -> None:
+    def write_hyperparameters(self, optimizer: Any, lr_scale: float = 1.0) -> None:
         self._claims.may_push(self._rank)
 
     def bind_to_shared_parameters(self, pages: None = None) -> None:
@@ -796,6 +796,7 @@ def spec_of(host: Host) -> Any:
         staleness_damping=False,
         delay_compensation=0,
         num_server_hosts=1,
+        scales_lr=False,
     )
 
 

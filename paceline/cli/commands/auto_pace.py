@@ -27,6 +27,7 @@ from paceline.protocol.hosts.pace_choice import MIN_IMBALANCE, MIN_PERIOD, Clust
 from paceline.protocol.hosts.trial_reports import (
     TRIAL_NOTICE_KIND,
     WorkerTrialReport,
+    has_slower_worker,
     is_trial_over,
     merge_trial_reports,
 )
@@ -46,6 +47,7 @@ _TRIAL_OPTIONS: dict[str, Any] = {
     "standby": "none",
     "restarts": 0,
     "balance": False,
+    "scale_lr": None,
 }
 
 
@@ -83,12 +85,16 @@ def _choose_job(job: Job, auto: Collection[str], run_trial: TrialRunner, log: Ca
     pace = job.pace if "pace" not in auto else Sync() if refusal else None
     may_balance = (
         "balance" in auto
+        and has_slower_worker(reports)
         and all(report.can_balance for report in reports)
         and not _find_conflict(job, pace=pace or Overlap(MIN_PERIOD), balance=True)
     )
     codec = None if "codec" in auto else job.codec
     choice = choose_pace(cluster, pace=pace, codec=codec, may_balance=may_balance or job.balance)
     chosen = replace(job, pace=choice.pace, codec=choice.codec, balance=choice.balance or job.balance)
+    if chosen.balance and has_slower_worker(reports):
+        step_times = (f"{report.step_s:.3g}" for _, report in sorted(trial.report_by_rank.items()))
+        chosen = replace(chosen, step_times=",".join(step_times))
     return chosen, _explain_choice(choice, cluster, refusal if "pace" in auto else "")
 
 

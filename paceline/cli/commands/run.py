@@ -131,9 +131,11 @@ def run_script(arguments: Sequence[str], flags: Flags, engine: TrainingEngine = 
     require_store_driver(job.copy_to)
     correctable = find_correctable_options(job, settings)
     if job.engine != "local":
+        data_paths = None
         if settings.auto:
+            data_paths = find_data_paths(program)  # what the script creates in the trial run is not its data
             job = _resolve_auto_via_ray_or_ssh(job, program, show, settings.auto, correctable)
-        return train_via_ray_or_ssh(job, program, show, correctable=correctable)
+        return train_via_ray_or_ssh(job, program, show, correctable=correctable, data_paths=data_paths)
     return train_and_report(job, program, show, with_restart_request(with_store_copy(engine), correctable))
 
 
@@ -183,13 +185,16 @@ def train_via_ray_or_ssh(
     *,
     before_training: Callable[[Console], None] = lambda console: None,
     correctable: Collection[str] = (),
+    data_paths: list[str] | None = None,
 ) -> int:
     """Trains with workers that Ray or SSH starts, and returns the exit code. ``resume``: the checkpoint to continue
     from. ``correctable``: as in ``with_restart_request``."""
     from paceline.starters.ray.ray import RayClusterRunner
     from paceline.starters.ssh.ssh_coordinator import CoordinatorSteppedDownError
 
-    cluster = create_ssh_runner(job, program, resume) if job.engine == "ssh" else RayClusterRunner(job, resume)
+    cluster = (
+        create_ssh_runner(job, program, resume, data_paths) if job.engine == "ssh" else RayClusterRunner(job, resume)
+    )
 
     def open_cluster(console: Console) -> None:
         before_training(console)
@@ -225,14 +230,20 @@ def _resolve_auto_via_ray_or_ssh(
     return resolve_auto_pace(job, auto, run_trial, log)
 
 
-def create_ssh_runner(job: Job, program: Script, resume: LoadedCheckpoint | None = None) -> SshClusterRunner:
+def create_ssh_runner(
+    job: Job, program: Script, resume: LoadedCheckpoint | None = None, data_paths: list[str] | None = None
+) -> SshClusterRunner:
     from paceline.starters.ssh.ssh import SshClusterRunner
 
-    words = literals_and_names_by_file(program)
-    named_paths = {word.rpartition("=")[2] for word in program.args if os.path.exists(word.rpartition("=")[2])}
-    named_paths |= {word for word in set().union(*words.values()) if os.path.exists(word)}
-    data = [*map(os.path.abspath, sorted(named_paths))]
-    return SshClusterRunner(job, resume, take_file_snapshot(program), files=[*map(str, words)], data=data)
+    files = [*map(str, literals_and_names_by_file(program))]
+    data = find_data_paths(program) if data_paths is None else data_paths
+    return SshClusterRunner(job, resume, take_file_snapshot(program), files=files, data=data)
+
+
+def find_data_paths(program: Script) -> list[str]:
+    """Returns the existing files and directories that the script's arguments or source name."""
+    words = {word.rpartition("=")[2] for word in program.args}.union(*literals_and_names_by_file(program).values())
+    return [os.path.abspath(word) for word in sorted(words) if os.path.exists(word)]
 
 
 def _reject_flags_unused_by_engine(job: Job, program: Script, settings: RunOptions) -> None:

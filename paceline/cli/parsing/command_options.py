@@ -13,6 +13,7 @@ def merge_option_tables(*tables: OptionTable) -> OptionTable:
 
 
 CONFIG_OPTION = {"--config FILE": "read options from this TOML file"}
+AUTO_OPTION = {"--auto": "measure and choose: --pace auto --codec auto --scale-lr auto"}
 OUTPUT_OPTIONS = {
     "Common": {"--dry-run": "show the settings without training; with --layout, also estimate the memory"},
     "Output": {

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from paceline.cli.parsing.command_options import (
+    AUTO_OPTION,
     CLEAN_OPTIONS,
     COMPARE_SHARED_OPTIONS,
     COMPARE_SWEEP_OPTIONS,
@@ -63,7 +64,7 @@ class Command:
 # Short descriptions of one line each, so that ``paceline run --help`` fits an 80x24 terminal.
 _SHORT_RUN_DESCRIPTIONS = {
     "--workers": "number of data-parallel workers [default: 2]",
-    "--hosts": "machines to use over SSH: localhost,10.0.0.7",
+    "--hosts": "machines over SSH: localhost,10.0.0.7; try --auto",
     "--pace": "sync (default), async, local:H, overlap:H, auto, ...",
     "--servers": "number of parameter servers [default: 0]",
     "--layout": "pipeline:S splits the model's layers over S processes",
@@ -92,7 +93,7 @@ The options of a command: paceline run --help""",
         "Train a script with several worker processes.",
         "[OPTIONS] SCRIPT [ARGS]\n[OPTIONS] -m MODULE [ARGS]",
         SCRIPT_ARGUMENTS,
-        merge_option_tables(TRAINING_OPTIONS, {"Common": CONFIG_OPTION}),
+        merge_option_tables(TRAINING_OPTIONS, {"Common": AUTO_OPTION | CONFIG_OPTION}),
         """\
 Examples:
   paceline run --workers 4 train.py --lr 0.05
@@ -373,7 +374,7 @@ Examples:
         "Write a batch script for sbatch.",
         "[OPTIONS] SCRIPT [ARGS]",
         SCRIPT_ARGUMENTS,
-        {"Options": SLURM_OPTIONS, **JOB_OPTIONS},
+        {"Options": SLURM_OPTIONS | AUTO_OPTION, **JOB_OPTIONS},
         """\
 The batch script starts torchrun on every node. Submit the batch script from a
 directory that has SCRIPT on every node; the nodes need not share it. Before
@@ -390,7 +391,7 @@ Examples:
         "Write a manifest for kubectl apply.",
         "--image IMAGE [OPTIONS] SCRIPT [ARGS]",
         {"SCRIPT": "path of the script in the image", **EXTRA_ARGUMENTS},
-        {"Options": K8S_OPTIONS | SLURM_OPTIONS, **JOB_OPTIONS},
+        {"Options": K8S_OPTIONS | SLURM_OPTIONS | AUTO_OPTION, **JOB_OPTIONS},
         """\
 Writes a TrainJob for Kubeflow's Trainer, a Job that needs no operator, or a
 RayJob for KubeRay. The image must contain paceline, the script and its data.

@@ -97,10 +97,20 @@ OUTPUT_SWITCHES = ("dry_run", "quiet", "json")
 # The types of a run's options, and of the flags of single commands. All other flags take an integer.
 _VALUE_TYPES = {
     **{field: option.value_type for field, option in OPTIONS.items()},
-    **dict.fromkeys(OUTPUT_SWITCHES, SWITCH),
+    **dict.fromkeys(("auto", *OUTPUT_SWITCHES), SWITCH),
     **dict.fromkeys(("config", "image", "key", "kind", "output", "peer", "rate"), TEXT),
 }
-_NON_OPTION_ENV_VARS = ("config", "resume", "job_key", "job_key_file", "groups", "devices", "slurm_progress_file")
+_OPTIONS_OF_AUTO = ("pace", "codec", "scale_lr")  # ``--auto`` sets them to auto
+_NON_OPTION_ENV_VARS = (
+    "auto",
+    "config",
+    "resume",
+    "job_key",
+    "job_key_file",
+    "groups",
+    "devices",
+    "slurm_progress_file",
+)
 
 
 @dataclass(frozen=True)
@@ -161,7 +171,10 @@ def resolve_options(
     for option in OPTION_FIELDS:
         if option in auto:
             values |= {option: file[option]} if option in file else {}
-            sources[option] = option_to_flag(option) if option in flags else env_var_name(option)
+            sources[option] = _source_of_auto(option, flags, environment)
+        elif accepts_auto and option == "scale_lr" and (source := _source_of_auto(option, flags, environment)):
+            values[option] = "auto"
+            sources[option] = source
         elif option in flags:
             values[option] = parse_option_value(option, flags[option], option_to_flag(option))
             sources[option] = option_to_flag(option)
@@ -212,7 +225,21 @@ def options_set_to_auto(
     flags: Flags, environment: Mapping[str, str], names: Sequence[str] = ("workers", "pace")
 ) -> list[str]:
     """Returns which of these options are set to ``auto``, and so must be chosen by a benchmark."""
-    return [name for name in names if flags.get(name, environment.get(env_var_name(name))) == "auto"]
+    return [name for name in names if _source_of_auto(name, flags, environment)]
+
+
+def _source_of_auto(option: str, flags: Flags, environment: Mapping[str, str]) -> str:
+    """Returns the flag or variable that sets the option to ``auto``, or "". An option's own flag wins over ``--auto``,
+    and its own variable over PACELINE_AUTO."""
+    if option in flags:
+        return option_to_flag(option) if flags[option] == "auto" else ""
+    if option in _OPTIONS_OF_AUTO and flags.get("auto"):
+        return option_to_flag("auto")
+    if text := environment.get(variable := env_var_name(option)):
+        return variable if text == "auto" else ""
+    variable = env_var_name("auto")
+    is_set = option in _OPTIONS_OF_AUTO and parse_option_value("auto", environment.get(variable, ""), variable)
+    return variable if is_set else ""
 
 
 def runs_root_directory(flags: Flags) -> Path:

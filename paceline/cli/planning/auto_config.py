@@ -73,7 +73,9 @@ def resolve_auto_options(arguments: Sequence[str], flags: Flags, engine: Trainin
         "workers" in auto_options and settings.sources["adapt"] == "default" and job.worker_limit > job.workers
     )
     should_adapt = should_adapt and not count_gpus()
-    if auto_options == ["pace"] and (job.workers == 1 or job.batches_per_step):  # sync is the only choice
+    if auto_options == ["pace"] and (
+        job.workers == 1 or job.batches_per_step or job.scales_lr
+    ):  # sync is the only choice
         return flags
     key_options = [f"{name} {'auto' if name in auto_options else getattr(job, name)}" for name in defaults]
     if job.batches_per_step:  # this option belongs in the cache key: it limits what the benchmark may choose
@@ -89,7 +91,8 @@ def resolve_auto_options(arguments: Sequence[str], flags: Flags, engine: Trainin
     choice = _read_cached_choice(path, cache_key)
     if choice is None and not show.dry_run:
         try:
-            _, best, why = find_best_config(job, program, engine, log, auto_options)
+            tunable = [name for name in auto_options if name != "pace" or not job.scales_lr]
+            _, best, why = find_best_config(job, program, engine, log, tunable)
         # Only the benchmark failed; training with the defaults may still work
         except (ConfigError, HostError) as error:
             best = None

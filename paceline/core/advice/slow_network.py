@@ -1,8 +1,9 @@
-"""Notices that the network takes most of a run's time, and suggests options that send less."""
+"""Notices that the network takes most of a run's time, and suggests options for a slow network."""
 
 from __future__ import annotations
 
 from paceline.config import Job
+from paceline.config.conflicts import scale_lr_conflict
 from paceline.events import Metric, is_after_epoch
 
 WINDOW_S = 20.0  # the steps of at least this many seconds are judged together
@@ -39,11 +40,24 @@ class SlowNetworkCheck:
 
 def slow_network_advice(job: Job, network_fraction: float) -> str:
     """Returns ``the network takes 94 % of the time: use --pace auto --codec auto``."""
-    options = " ".join(
-        f"PACELINE_{name.upper()}={value}" if job.engine == "torchrun" else f"--{name} {value}"
-        for name, value in _options_that_send_less(job).items()
-    )
+    options = _format_options(job, _options_that_send_less(job))
     return f"the network takes {100 * network_fraction:.0f} % of the time: use {options or 'a larger batch_size'}"
+
+
+def scale_lr_note(job: Job) -> str:
+    """Returns the suggestion for a run on several machines, or "". DiLoCo's outer momentum already lengthens steps."""
+    takes_plain_averages = job.pace.averages_parameters and not job.pace.has_outer_step
+    if not takes_plain_averages or job.scale_lr is not None or job.is_trial or scale_lr_conflict(job):
+        return ""
+    option = _format_options(job, {"scale_lr": "auto"})
+    return f"note: if the script's learning rate is made for one worker, {option} should reach a loss sooner"
+
+
+def _format_options(job: Job, options: dict[str, str]) -> str:
+    return " ".join(
+        f"PACELINE_{name.upper()}={value}" if job.engine == "torchrun" else f"--{name.replace('_', '-')} {value}"
+        for name, value in options.items()
+    )
 
 
 def _options_that_send_less(job: Job) -> dict[str, str]:

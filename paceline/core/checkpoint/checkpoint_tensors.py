@@ -208,7 +208,7 @@ class ResumeCheckpoint:
         self._period_rank_by_optimizer = {} if job is None else find_periods_to_continue(documents, job)
         for index, rank in self._period_rank_by_optimizer.items():
             shared = documents[f"{PERIOD_FILE_PREFIX}{rank}"][index]["shared"]
-            self.training_state["exchanges"][index]["steps"] = shared["steps"]
+            self.training_state["exchanges"][index] |= {"steps": shared["steps"], "gain": shared.get("gain", [])}
 
     @property
     def num_undone_averages(self) -> int:

@@ -209,6 +209,12 @@ class BatchSizeTable:
         self._words[start + _NUM_MEASUREMENTS] += 1
         self._words[start + _BATCHES_PER_STEP] = batches
 
+    def assume_step_times(self, step_times_s: Sequence[float], size: int) -> None:
+        """Gives each worker that is not measured yet this time for a batch of ``size`` samples."""
+        for worker, step_s in enumerate(step_times_s):
+            if self.worker_cost_models([worker]) is None:
+                self.record_cost_model(worker, BatchCostModel(0.0, step_s / size), 1)
+
     def mark_variable_batches_per_step(self, worker: int) -> None:
         """Records that the worker's number of batches per step varies, which stops the rebalancing of batch sizes."""
         self._words[_HEADER_WORDS + worker * _WORDS_PER_WORKER + _BATCHES_PER_STEP] = 0
@@ -258,11 +264,13 @@ class BatchSizeTable:
                     return better
         return sizes
 
-    def hold_batch_sizes(self, epoch_id: int, global_batch: int, workers: Sequence[int]) -> int:
-        """Keeps the sizes just chosen for ``global_batch`` until the end of its interval. Returns the first global
-        batch that may have other sizes."""
+    def hold_batch_sizes(
+        self, epoch_id: int, global_batch: int, workers: Sequence[int], *, is_tentative: bool = False
+    ) -> int:
+        """Keeps the sizes just chosen for ``global_batch`` until the end of its interval, or of its period if they are
+        tentative. Returns the first global batch that may have other sizes."""
         period = self._batches_per_period(workers) or self._period_steps
-        interval = -(-REBALANCE_INTERVAL // period) * period
+        interval = period if is_tentative else -(-REBALANCE_INTERVAL // period) * period
         stop = (global_batch // interval + 1) * interval
         if epoch_id == self._words[_EPOCH_ID]:
             self._words[_GLOBAL_BATCH] = max(self._words[_GLOBAL_BATCH], stop - 1)

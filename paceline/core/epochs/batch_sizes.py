@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 
 from torch import nn
 
+from paceline.config.values import parse_step_times
 from paceline.core.data.load_balancing import (
     BatchCostEstimator,
     BatchSizeChanges,
@@ -47,6 +48,8 @@ class BatchSizeBalancer:
             context.run_state.batch_size_table, context.run_state.max_workers, context.job.pace.local_steps
         )
         self._batch_cost_estimator = BatchCostEstimator()
+        step_times_s = parse_step_times(context.job.step_times)
+        self._trial_step_times_s = step_times_s if len(step_times_s) == context.job.workers else []
         self._loaders = loaders
         self._allows_unequal_sizes = allows_unequal
         # Loaders that were already checked: either their batch sizes are balanced, or the user was warned that this is
@@ -75,11 +78,14 @@ class BatchSizeBalancer:
             global_batches = self._batch_size_table
             allows_unequal = self._allows_unequal_sizes(loader_id)
             with self._lock:
+                if allows_unequal:
+                    global_batches.assume_step_times(self._trial_step_times_s, size)
                 before = global_batches.num_size_changes
                 sizes = global_batches.choose_batch_sizes(
                     epoch_id, global_batch, workers, size, may_differ=allows_unequal
                 )
-                stop = global_batches.hold_batch_sizes(epoch_id, global_batch, workers)
+                is_tentative = bool(self._trial_step_times_s) and not (allows_unequal or global_batch)
+                stop = global_batches.hold_batch_sizes(epoch_id, global_batch, workers, is_tentative=is_tentative)
                 after = global_batches.num_size_changes
             if after > before and not allows_unequal:
                 self._channel.send(messages.UserNotice(_TWO_LOADERS_NOTICE))

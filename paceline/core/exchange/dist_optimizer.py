@@ -22,6 +22,7 @@ from paceline.core.exchange.gradient_push import GradientPusher
 from paceline.core.exchange.load_broadcast import LoadedStateBroadcaster
 from paceline.core.exchange.local_state_file import read_local_state, save_local_state
 from paceline.core.exchange.lockstep_synchronizer import LockstepSynchronizer
+from paceline.core.exchange.lr_scaler import LrScaler
 from paceline.core.exchange.mapped_gradients import MappedGradients
 from paceline.core.exchange.mapped_parameters import can_map_parameters, would_mapping_free
 from paceline.core.exchange.process_group_synchronizer import ProcessGroupSynchronizer
@@ -37,6 +38,7 @@ from paceline.core.process.process_context import ProcessContext
 from paceline.errors import format_warning
 from paceline.paces import Pace
 from paceline.protocol import messages
+from paceline.protocol.lr_scaling import GainEstimate
 from paceline.protocol.sync_steps import NORM_IDS_PER_STEP, is_excluded
 from paceline.protocol.update_log import LogEntry
 from paceline.system.copy_on_write import CopyOnWriteMapping
@@ -49,6 +51,8 @@ LARGE_MODEL_BYTES = 64 << 20
 class DistOptimizer(DistOptimizerBase):
     """A wrapped optimizer, and the memory in which workers share its parameters. ``attach_shared_memory`` sets that
     memory before the first step."""
+
+    _lr_scaler: LrScaler | None = None
 
     def __init__(
         self,
@@ -149,6 +153,8 @@ class DistOptimizer(DistOptimizerBase):
             self.synchronizer = synchronizer_class(
                 spec, memory, self._shard_updater, self.pusher, context.run_state, context.lock, context.rank
             )
+        if spec.scales_lr:
+            self._lr_scaler = LrScaler(context, memory, self.optimizer)
         deaths = context.run_state.num_deaths
         if any(deaths):
             with context.lock:
@@ -224,7 +230,7 @@ class DistOptimizer(DistOptimizerBase):
         super().load_local_state(state)
         save_local_state(self._context, self, self._index, self.step)  # this worker may die before its first exchange
 
-    def counters(self) -> dict[str, int]:
+    def counters(self) -> dict[str, Any]:
         """Returns the counts of steps and of checkpoint loads, normalized so that the run can resume with any number of
         workers."""
         return {
@@ -232,7 +238,12 @@ class DistOptimizer(DistOptimizerBase):
             "loads": self.memory.num_checkpoint_loads[0],
             "steps": max(self.memory.worker_clocks, default=0),
             "whole": self.step_synchronizer is None or self.step_synchronizer.last_step_had_all_workers,
+            **self.gain_state(self.step),
         }
+
+    def gain_state(self, step: int) -> dict[str, GainEstimate]:
+        """Returns what a resume after this step needs for ``--scale-lr``."""
+        return {} if self._lr_scaler is None else {"gain": self._lr_scaler.estimate_after(step)}
 
     @property
     def _updates_per_global_step(self) -> int:
@@ -240,7 +251,7 @@ class DistOptimizer(DistOptimizerBase):
         of workers."""
         return self._context.job.workers if self._pace.applies_on_arrival else 1
 
-    def load_checkpoint_counters(self, counters: dict[str, int]) -> None:
+    def load_checkpoint_counters(self, counters: dict[str, Any]) -> None:
         """Restores the counts of steps and of checkpoint loads on resume. Worker 0 calls it before the first step."""
         with self._context.lock:
             self.memory.num_checkpoint_loads[0] = counters["loads"]
@@ -249,6 +260,8 @@ class DistOptimizer(DistOptimizerBase):
             self.synchronizer.resume_at_step(counters["number"] * self._updates_per_global_step)
             if self.step_synchronizer is not None and counters.get("whole", True):
                 self.step_synchronizer.mark_all_contributed()
+            if self._lr_scaler is not None:
+                self._lr_scaler.restore_estimate(GainEstimate(*counters.get("gain", ())))
 
     def copy_while_updates_paused(self, entry: LogEntry | None, copy: Callable[[], None]) -> None:
         """Calls ``copy``, which copies the parameters for a checkpoint, while no process updates them.
@@ -399,13 +412,27 @@ class DistOptimizer(DistOptimizerBase):
             self.refresh_parameters()
 
     def _sync_and_pull(self, push: PushMetadata) -> StepResult:
-        self.replica.write_hyperparameters(self.global_optimizer)
+        self.replica.write_hyperparameters(
+            self.global_optimizer, 1.0 if self.period.takes_local_steps else self.lr_scale
+        )
         save_local_state(self._context, self, self._index, self.step + 1)
-        result = self.synchronizer.push_and_wait(push)
+        result = self._push_and_wait(push)
         if self.period.takes_local_steps and self.step_synchronizer is not None:
             self.period.num_doublings = self.step_synchronizer.num_sync_period_doublings(result)
         self._pull_if_outdated(has_stepped=True)
         return result
+
+    def _push_and_wait(self, push: PushMetadata) -> StepResult:
+        if self._lr_scaler is not None and push.weight > 0:
+            self._lr_scaler.publish_sketch(self.step + 1, self.take_sketch())
+        result = self.synchronizer.push_and_wait(push)
+        self.refresh_lr_scale()
+        return result
+
+    def refresh_lr_scale(self) -> float:
+        if self._lr_scaler is not None:
+            self.lr_scale = self._lr_scaler.scale_after(self.step)
+        return self.lr_scale
 
     @property
     def _latest_version(self) -> tuple[int, int]:

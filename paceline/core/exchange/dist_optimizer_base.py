@@ -13,6 +13,7 @@ from paceline.core.exchange.optimizer_spec import build_optimizer_spec
 from paceline.core.exchange.periods.period_factory import make_period
 from paceline.core.exchange.replica import ParameterReplica
 from paceline.core.params import optimizers
+from paceline.core.params.count_sketch import count_sketch
 from paceline.core.params.flat_layout import is_active_rows_weight, trainable_parameters
 from paceline.paces import Pace
 
@@ -26,6 +27,9 @@ class DistOptimizerBase:
 
     replica: ParameterReplica
     has_lossy_parameters = False  # True if the last parameters from the coordinator were compressed
+    lr_scale = 1.0  # the factor of ``--scale-lr`` for the next step
+    # A sketch of the next update that was made in advance, or on another host; None: ``take_sketch`` makes it.
+    pending_sketch: bytes | None = None
 
     def __init__(
         self,
@@ -50,6 +54,7 @@ class DistOptimizerBase:
         self.spec, self.global_optimizer = build_optimizer_spec(
             optimizer, names, sparse_param_ids, job, pace, backend=backend
         )
+        self._measures_gain = self.spec.scales_lr and job.scale_lr == "auto"
         self.period = make_period(self, pace, is_balanced=job.balance)
         # The parameters that a checkpoint saves with the script's own edits since the last step.
         self.indices_with_saved_edits: Collection[int] = range(len(self.parameters))
@@ -94,6 +99,20 @@ class DistOptimizerBase:
 
     def after_initial_weights(self) -> None:
         """Called when a restarted script has the run's weights for good (``initial_weights.py``)."""
+
+    def take_sketch(self) -> bytes:
+        """Returns the sketch of the gradient, or of the ended period's update. Empty without ``--scale-lr auto``."""
+        sketch, self.pending_sketch = self.pending_sketch, None
+        if sketch is not None or not self._measures_gain:
+            return sketch or b""
+        if self.period.takes_local_steps:
+            return count_sketch((len(vector), vector) for vector in self.replica.flat_gradients.values())
+        return count_sketch((parameter.numel(), parameter.grad) for parameter in self.parameters)
+
+    def sketch_gradient_early(self) -> None:
+        """Call it before the workers' average replaces this worker's own gradient."""
+        self.pending_sketch = None
+        self.pending_sketch = self.take_sketch()
 
     def clear_gradients(self) -> None:
         for parameter in self.params_and_embedding_rows:

@@ -120,7 +120,7 @@ class ProcessGroupOptimizer(DistOptimizer):
         self.was_gradient_finite = push.weight < 0 or self._are_gradients_finite
         if not self.was_gradient_finite:
             push = replace(push, weight=SKIP_GRADIENT_WEIGHT)
-        return self.group_synchronizer.push_and_wait(replace(push, clip_coef=clip_coef))
+        return self._push_and_wait(replace(push, clip_coef=clip_coef))
 
     def averaged_gradient_norm(self, norm_mask: bytes, norm_type: float, weight: float) -> float:
         self._are_gradients_finite = self.device_gradients.is_finite()

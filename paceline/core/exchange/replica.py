@@ -35,6 +35,7 @@ from paceline.system.copy_on_write import CopyOnWriteMapping
 
 # Number of values to compare at a time. It is small enough for torch to reuse the memory of the temporary result.
 _COMPARE_CHUNK_NUMEL = 2**19
+_FIRST_CHUNK_NUMEL = 2**10
 
 
 @dataclass
@@ -500,11 +501,11 @@ class ParameterReplica:
         """An unchanged parameter, such as a frozen one, gets no outer gradient, so that momentum does not move it."""
         self.write_has_grad_mask(bytes(map(_has_nonzero, self._dense_grad_views.values())))
 
-    def write_hyperparameters(self, optimizer: optim.Optimizer) -> None:
+    def write_hyperparameters(self, optimizer: optim.Optimizer, lr_scale: float = 1.0) -> None:
         """Writes the optimizer's hyper-parameters to shared memory if a scheduler or the script has changed them."""
         if self._hyperparameter_tracker is None or self._hyperparameter_tracker.optimizer is not optimizer:
             self._hyperparameter_tracker = optimizers.HyperparameterWatcher(optimizer)
-        settings = self._hyperparameter_tracker.poll_changes()
+        settings = self._hyperparameter_tracker.poll_changes(lr_scale)
         if settings is None:
             return
         # Drop the options ``fused`` and ``foreach``: the choice of kernels cannot change during training.
@@ -539,8 +540,9 @@ def _detach_from_shared_memory(value: object, shared: SharedOptimizerState) -> o
 
 
 def _has_nonzero(values: torch.Tensor) -> bool:
-    """Reads only up to the first chunk with a nonzero value."""
-    return any(chunk.any() for chunk in values.reshape(-1).split(_COMPARE_CHUNK_NUMEL))
+    """Reads only up to the first chunk with a nonzero value. That is nearly always the first, so it is short."""
+    flat = values.reshape(-1)
+    return bool(flat[:_FIRST_CHUNK_NUMEL].any()) or any(chunk.any() for chunk in flat.split(_COMPARE_CHUNK_NUMEL))
 
 
 def _equals_scaled(gradient: torch.Tensor, values: torch.Tensor, clip_coef: torch.Tensor) -> bool:

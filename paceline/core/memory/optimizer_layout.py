@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import msgspec
+import numpy as np
 
 from paceline.core.params import gradient_writer
+from paceline.core.params.count_sketch import SKETCH_SIZE
 from paceline.core.params.flat_layout import FlatLayout, vector_offsets_bytes
 from paceline.core.params.optimizer_state import OptimizerStateLayout
 from paceline.core.params.optimizers import OptimizerStateItem
@@ -43,6 +45,7 @@ class OptimizerSpec(msgspec.Struct, frozen=True):
     # Backend of the process groups that average gradients; "": shared memory averages them.
     process_group_backend: str = ""
     batches_per_step: int = 0  # ``--batches-per-step``; 0 without it
+    scales_lr: bool = False
 
     @property
     def num_updating_processes(self) -> int:
@@ -89,9 +92,11 @@ class OptimizerMemoryLayout:
         )
         self.update_log_offset = round_up_to_page((self.batch_claims_word_offset + claims) * _WORD)
         self.num_update_log_words = update_log.update_log_num_words(spec.max_workers) if spec.num_async_shards else 0
-        self.optimizer_state_offset = round_up_to_page(
+        self.lr_scaling_offset = (
             self.update_log_offset + (self.num_update_log_words + spec.num_async_shards + spec.max_workers) * _WORD
         )
+        self.lr_scaling_dtype = _lr_scaling_dtype(spec.max_workers if spec.scales_lr else 0)
+        self.optimizer_state_offset = round_up_to_page(self.lr_scaling_offset + self.lr_scaling_dtype.itemsize)
         self.undo_offset = round_up_to_page(self.optimizer_state_offset + self.state_layout.size_bytes)
         unsharded_bytes = (
             sum(map(self.state_layout.block_backup_bytes, self.state_layout.blocks)) if spec.needs_unsharded_step else 0
@@ -129,3 +134,16 @@ class OptimizerMemoryLayout:
         self.edit_values_offset = -(-num_params // 64) * 64
         self.bytes_per_param_edits_area = round_up_to_page(self.edit_values_offset + dense_bytes)
         self.total_bytes = self.param_edits_offset + 2 * spec.max_workers * self.bytes_per_param_edits_area
+
+
+def _lr_scaling_dtype(num_workers: int) -> np.dtype[np.void]:
+    """Returns the record of ``lr_scaler.py``."""
+    return np.dtype(
+        [
+            ("sums", np.float64, 2),
+            ("num_workers", np.int64),
+            ("next_step", np.int64),  # the first step whose sketches are not in the sums
+            ("sketch_steps", np.int64, (num_workers,)),
+            ("sketches", np.float32, (num_workers, SKETCH_SIZE)),
+        ]
+    )

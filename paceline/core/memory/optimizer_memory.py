@@ -7,6 +7,7 @@ order.
     words   the progress of each worker and server
     undo    the old values while a step changes parameters, to undo the step if the process dies (undo_buffer.py)
     log     the log of asynchronous steps (protocol/update_log.py)
+    gain    with ``--scale-lr``: the sketches of the workers' last updates, and their moving sums (lr_scaler.py)
     state   the optimizer's state (core/params/optimizer_state.py)
     params  all parameters, as flat vectors
     stamps  for embedding tables with sparse gradients: the last step that changed each row
@@ -27,7 +28,9 @@ import time
 import weakref
 from collections.abc import Sequence
 from contextlib import suppress
+from typing import Any
 
+import numpy as np
 import torch
 
 from paceline.core.memory.atomics import atomic_view
@@ -208,6 +211,11 @@ class OptimizerMemory:
     def create_private(spec: OptimizerSpec) -> OptimizerMemory:
         """Returns an optimizer's memory with the usual layout, but not shared with any process. Raises OSError."""
         return OptimizerMemory(segment.allocate_private(size_bytes(spec)), spec)
+
+    @property
+    def lr_scaling(self) -> Any:
+        """A NumPy record that is a view of this memory."""
+        return np.ndarray((), self._layout.lr_scaling_dtype, self._memory, self._layout.lr_scaling_offset)
 
     def parameter_bytes(self) -> memoryview[int]:
         return memoryview(self._memory)[self._layout.params_offset :]

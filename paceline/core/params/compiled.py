@@ -44,6 +44,8 @@ def _load_library() -> ctypes.CDLL | None:
         library.paceline_write_gradients.argtypes = [pointer, pointer, int64]
         library.paceline_copy_non_temporal.argtypes = [pointer, pointer, int64]
         library.paceline_merge_free_blocks.argtypes = []
+        library.paceline_write_fragment.argtypes = [int64, *[pointer] * 4]
+        library.paceline_apply_fragment.argtypes = [int64, *[pointer] * 4]
     except (OSError, AttributeError):  # not compiled, or compiled from older sources
         return None
     library.paceline_save.argtypes = [pointer, int64, pointer, int64, int64, int64, pointer, pointer]
@@ -82,6 +84,17 @@ def copy_non_temporal(target: torch.Tensor, source: torch.Tensor) -> None:
         c_library.paceline_copy_non_temporal(*addresses, target.nbytes)
     else:
         target.copy_(source)
+
+
+def try_fragment_kernel(name: str, tensors: Sequence[torch.Tensor]) -> bool:
+    """Calls a function of fragments.c. Returns False unless all tensors are float32 on the CPU, and laid out as the
+    last one, which must have no gaps. They must not overlap."""
+    numel = tensors[-1].numel()
+    addresses = [strided_address_of(tensor, torch.float32, tensors[-1].stride(), numel) for tensor in tensors]
+    if c_library is None or not all(addresses):
+        return False
+    getattr(c_library, f"paceline_{name}_fragment")(numel, *addresses)
+    return True
 
 
 def sparse_optimizer_step(

@@ -10,7 +10,8 @@ import importlib
 import inspect
 import math
 from collections import OrderedDict, defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import msgspec
@@ -40,6 +41,8 @@ _PER_PARAMETER_OPTIMIZERS = tuple(getattr(optim, name) for name in ("Adafactor",
 _FUSED_ON_CPU = (optim.SGD, optim.Adam, optim.AdamW, optim.Adagrad)
 # torch 2.13's fused SGD on the CPU does not update bfloat16 and float16 parameters.
 _FUSED_DTYPES = (torch.float32, torch.float64)
+# In the hyper-parameters that a worker sends for a step: the factor of ``--scale-lr``, unless it is 1.
+LR_SCALE_KEY = "paceline.lr_scale"
 ParamGroup = dict[str, Any]
 OptimizerFromGroups = Callable[[list[ParamGroup]], optim.Optimizer]
 
@@ -197,14 +200,37 @@ def load_optimizer_state(optimizer: optim.Optimizer, states: Iterable[tuple[torc
         }
 
 
+def has_lr(group: ParamGroup) -> bool:
+    return group.get("lr") is not None
+
+
+def with_scaled_lr(groups: Sequence[ParamGroup], scale: float) -> list[ParamGroup]:
+    return [group | {"lr": group["lr"] * scale} if scale != 1.0 and has_lr(group) else group for group in groups]
+
+
+@contextmanager
+def lr_scaled(groups: Sequence[ParamGroup], scale: float) -> Iterator[None]:
+    """Multiplies the learning rates in place, for a step. If the step changes a rate, it keeps that change."""
+    rates = [(group, group["lr"], group["lr"] * scale) for group in groups if scale != 1.0 and has_lr(group)]
+    for group, _, scaled in rates:
+        group["lr"] = scaled
+    try:
+        yield
+    finally:
+        for group, own, scaled in rates:
+            group["lr"] = own if group["lr"] is scaled else group["lr"] / scale
+
+
 class HyperparameterWatcher:
     def __init__(self, optimizer: optim.Optimizer) -> None:
         self.optimizer = optimizer
         self._last_hyperparameters: list[ParamGroup] = []
 
-    def poll_changes(self) -> list[ParamGroup] | None:
+    def poll_changes(self, lr_scale: float = 1.0) -> list[ParamGroup] | None:
         """Returns the hyper-parameters if they have changed since the last call, else None."""
         hyperparameters = get_hyperparameters(self.optimizer)
+        if lr_scale != 1.0:
+            hyperparameters[0][LR_SCALE_KEY] = lr_scale
         if hyperparameters == self._last_hyperparameters:
             return None
         self._last_hyperparameters = hyperparameters

@@ -240,11 +240,13 @@ def _run_trial_steps(
 
 @cache
 def _subclass_storing_hyperparams(optimizer_class: type) -> type:
-    return type(optimizer_class.__name__, (_HyperparamsInStateMixin, optimizer_class), {})
+    return type(optimizer_class.__name__, (HyperparamsInStateMixin, optimizer_class), {})
 
 
-class _HyperparamsInStateMixin(optim.Optimizer):
+class HyperparamsInStateMixin(optim.Optimizer):
     """Keeps numbers that a step changes in ``param_groups`` as part of the optimizer's state."""
+
+    paceline_lr_scale = 1.0
 
     def step(self, closure: Any = None) -> None:  # type: ignore[override]
         groups = [group for group in self.param_groups if group["params"]]
@@ -255,7 +257,7 @@ class _HyperparamsInStateMixin(optim.Optimizer):
         stored_groups = [_pop_stored_hyperparams(self.state, group["params"][0]) for group in groups]
         for group, stored in zip(groups, stored_groups, strict=True):
             _restore_group_hyperparams(group, stored)
-        with step_collectives.mark_step(type(self).__name__):
+        with step_collectives.mark_step(type(self).__name__), optimizers.lr_scaled(groups, self.paceline_lr_scale):
             super().step()
         changed = [name for name, value in vars(self).items() if attributes.get(name) is not value]
         changed += [key for state, key in none_items if state.get(key) is not None]

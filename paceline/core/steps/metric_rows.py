@@ -1,6 +1,6 @@
 """Defines the metrics that a worker sends to the launcher, and their totals.
 
-For each step, each worker sends 18 float64 values: the fields of ``StepMetricsRow``, without ``stepped``.
+For each step, each worker sends 19 float64 values: the fields of ``StepMetricsRow``, without ``stepped``.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from dataclasses import astuple, dataclass, fields
 from operator import attrgetter
 
-ROW_STRUCT = struct.Struct("=18d")
+ROW_STRUCT = struct.Struct("=19d")
 
 
 @dataclass(slots=True)
@@ -36,6 +36,7 @@ class StepMetricsRow:
     updating_s: float = 0.0  # see ``StepResult``
     uncounted_wait_s: float = 0.0  # a wait for workers that may still be starting; not in ``waiting_s``
     network_s: float = 0.0  # the part of ``exchanging_s`` that is due to the network; the launcher sets it
+    lr_scale: float = 0.0  # the factor of ``--scale-lr``; 0 without that option
 
     def pack(self) -> bytes:
         return ROW_STRUCT.pack(*_packed_fields(self))
@@ -46,6 +47,7 @@ class StepMetricsRow:
         self.time_s = max(self.time_s, other.time_s)
         self.steps = max(self.steps, other.steps)
         self.global_samples = max(self.global_samples, other.global_samples)
+        self.lr_scale = max(self.lr_scale, other.lr_scale)
         self.loss_sum += other.loss_sum
         self.loss_samples += other.loss_samples
         self.samples += other.samples

@@ -13,6 +13,7 @@ from paceline.core.steps.network_time import split_asynchronous_step, split_sync
 from paceline.events import Metric
 
 GRAD_NORM_METRIC_PREFIX = "gradient/"  # prefix of the metric names under which workers log each layer's gradient norm
+LR_SCALE_METRIC = "lr_scale"
 
 
 @dataclass
@@ -226,6 +227,9 @@ class MetricsMerger:
         time_s = round(total.time_s - self._run_start_time_s, 6)
         self._elapsed_s = max(self._elapsed_s, time_s)
         self._latest_epoch = max(self._latest_epoch, int(total.epoch))
+        values = self._pop_logged_values(step) if self._logged_values_by_step else {}
+        if total.lr_scale:
+            values.setdefault(LR_SCALE_METRIC, round(total.lr_scale, 3))
         return Metric(
             step=self._num_steps,
             epoch=int(total.epoch),
@@ -238,7 +242,7 @@ class MetricsMerger:
             bytes_sent=round(total.bytes_sent),
             staleness=round(total.staleness / len(merged.rows), 3),
             dropped=round(total.dropped),
-            values=self._pop_logged_values(step) if self._logged_values_by_step else {},
+            values=values,
             gradients=self._pop_grad_norms(step) if self._layer_grad_norms_by_step else {},
             contributors=merged.num_contributors,
             network_s=round(total.network_s / len(merged.rows), 6),

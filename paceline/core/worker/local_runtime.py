@@ -565,7 +565,7 @@ class LocalRuntime:
             self.components.reconciler.commit_data_position(worker, memory.data_position(worker, step))
         state = self._data_position_state_dict()
         counts = [dist_optimizer.counters() for dist_optimizer in self.dist_optimizers]
-        counts[index]["number"] = step
+        counts[index] |= {"number": step, **self.dist_optimizers[index].gain_state(step)}
         if primary.is_primary(index):
             state["leading"] = index, primary.to_global_step(step), step
         return state | {"step": state["leading"][1], "exchanges": counts, "pace": str(self.job.pace)}

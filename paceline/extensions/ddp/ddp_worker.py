@@ -82,6 +82,7 @@ class DdpWorker(Worker):
             self._gradient_averager = BackwardAverager(
                 self.log, self.job.workers, averages, self._notify_of_gradient_reads
             )
+            self._gradient_averager.before_average = self._sketch_own_gradients
         self.evaluations = EvaluationRecorder(self.models, self.log)
         self._plain_models = PlainModels(self._before_plain_forward, self.remember_outputs, self.evaluations)
         self._snapshotter = ScriptSnapshotter(
@@ -251,6 +252,10 @@ class DdpWorker(Worker):
         self.log.remember_tensors(small)
         if (averager := self._gradient_averager) is not None and self._syncs_gradients:
             averager.after_forward(outputs)
+
+    def _sketch_own_gradients(self) -> None:
+        for dist_optimizer in self.dist_optimizers:
+            dist_optimizer.sketch_gradient_early()
 
     def _notify_of_gradient_reads(self, text: str, kind: str) -> None:
         if self.rank == 0 and not self.log.has_steps_to_replay:

@@ -51,6 +51,7 @@ class BackwardAverager:
         self.averages = averages
         self._notify_user = notify_user
         self.is_averaging = False
+        self.before_average: Callable[[], None] = lambda: None
         self._has_begun = False
         self._is_trial = False  # True while the first step averages in backward only as a precaution
         self._is_queued = False
@@ -106,6 +107,7 @@ class BackwardAverager:
 
     def _average(self) -> None:
         self._is_queued = False
+        self.before_average()
         self.averages.average(is_trial=self._is_trial)
 
     def _get_grad(self, parameter: nn.Parameter) -> Tensor | None:

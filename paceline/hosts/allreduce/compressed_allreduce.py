@@ -35,6 +35,7 @@ class CompressedReduceBuffers(DenseReduceBuffers):
         super().__init__(rank, reducer_ranks, buckets, averages, use_all_gather=False)
         self._codec = codec
         self._wait_until_delivered = flush
+        self._undelivered_step_by_shard: dict[tuple[int, int], int] = {}  # the gradients sent since the last flush
         self._compressed_sub_buckets = {
             sub_bucket
             for sub_bucket in range(len(self.sub_buckets))
@@ -68,8 +69,10 @@ class CompressedReduceBuffers(DenseReduceBuffers):
         feedback = self._error_feedback_by_shard.get((sub_bucket, reducer))
         if feedback is None:
             return super().gradient_payload(sub_bucket, reducer, step)
-        if feedback.encoded_step == step:
+        if self._undelivered_step_by_shard.get((sub_bucket, reducer)) == step:
             self._wait_until_delivered()  # wait for the earlier gradient to arrive before overwriting its buffer
+            self._undelivered_step_by_shard.clear()
+        self._undelivered_step_by_shard[sub_bucket, reducer] = step
         gradient = self.shard_view(self._local_gradients, sub_bucket, reducer)
         feedback.encode(gradient, step, self._scratch[: len(gradient)])
         return as_bytes(feedback.encoded_gradient)

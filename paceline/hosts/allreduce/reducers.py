@@ -100,7 +100,7 @@ class InterHostAllReduce:
         self.has_ended = False
         self.is_enabled = False
         self._residual_scale = 1.0
-        # Gradient chunk -> the last step whose average was sent.
+        # Gradient chunk -> the last step whose average was sent since the links were flushed.
         self._last_sent_step_by_sub_bucket: dict[int, int] = {}
         self._last_sparse_sent_step = 0  # the last step whose sparse rows were sent
         # sends averages to the other hosts; used only by the averaging thread
@@ -404,6 +404,7 @@ class InterHostAllReduce:
             return
         if self._last_sent_step_by_sub_bucket.get(sub_bucket) == step:
             self._peer_links.flush()  # wait for the earlier average to arrive before overwriting its memory
+            self._last_sent_step_by_sub_bucket.clear()
         write_weighted_sum(
             self._dense_buffers.owned_average_shard(sub_bucket),
             self._dense_buffers.gradients_to_average(sub_bucket, step),

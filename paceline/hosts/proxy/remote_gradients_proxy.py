@@ -36,6 +36,7 @@ class ProxyGradientReceiver:
 
         Pass ``is_compressed=False`` if the worker has sent them uncompressed although the run has a codec."""
         self._route.pusher.received_clip_coef = pushed.clip_coef
+        self._route.dist_optimizer.pending_sketch = pushed.sketch
         if pushed.is_sent_on_request:
             self._use_deferred_gradients(pushed.has_grad_mask, pushed.sparse_row_counts)
             if self._route.compressor is not None and is_compressed:

@@ -527,6 +527,7 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
             period_by_optimizer=[
                 (each.period.num_steps, each.period.num_doublings) for each in runtime.dist_optimizers
             ],
+            lr_scales=[each.refresh_lr_scale() for each in runtime.dist_optimizers],
             changed_tables_by_optimizer=updated,
             has_averaged_buffers=buffers,
             mirror_step_by_optimizer=mirror_steps,

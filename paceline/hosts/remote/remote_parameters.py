@@ -90,7 +90,8 @@ class RemoteOptimizer(DistOptimizerBase):
     def end_period(self) -> PushedGradientsInfo:
         """Sends the update of the local steps, unless none had a usable gradient."""
         if self.period.end().weight >= 0:
-            return self.sender.push_update()
+            sketch = self.take_sketch()
+            return msgspec.structs.replace(self.sender.push_update(), sketch=sketch)
         self.sender.forget_reduced_buckets()
         return PushedGradientsInfo()
 

@@ -18,6 +18,7 @@ import msgspec
 import torch
 from torch import optim
 
+from paceline.core.advice.slow_network import scale_lr_note
 from paceline.core.advice.unwrapped_check import UnwrappedCheck
 from paceline.core.checkpoint.schedulers import replayable_schedulers
 from paceline.core.data.batch_sharder import loader_batch_size
@@ -192,6 +193,9 @@ class RemoteRuntime:
         is_first_start = self.client.status.has_joined and replaces is None and self.client.is_multi_host
         if self.job.pace.num_fragments and is_first_start and not dist_optimizer.sender.is_in_allreduce:
             self.show_notice(_NO_OVERLAP_WARNING, messages.SHOW_ONCE)
+        is_new_run = is_first_start and not self.client.run_config["resumes"]
+        if is_new_run and not (self.rank or index) and (note := scale_lr_note(self.job)):
+            self.show_notice(note, "note")
         host_ranks, allreduce_ranks = self.state.groups.first.host_and_allreduce_ranks(dist_optimizer, placement)
         description = describe_optimizer(optimizer, dist_optimizer.spec, sparse_param_ids)
         fingerprint = 0 if self.client.status.has_joined else params_fingerprint(dist_optimizer.parameters)
@@ -307,11 +311,14 @@ class RemoteRuntime:
             self._local_step(dist_optimizer, skip_gradient=skip_gradient)
             return not skip_gradient
         settings = dist_optimizer.take_changed_hyperparameters()
+        sketch = dist_optimizer.take_sketch()
         # With ``--batches-per-step``, no gradient is sent here: it was sent after each batch.
         pushed = dist_optimizer.sender.push(skip_gradient=skip_gradient or dist_optimizer.spec.batches_per_step > 0)
         edits = self._send_parameter_edits(dist_optimizer)
         host_key = self.state.groups.host_key_if_able_to_join(dist_optimizer)
-        pushed = msgspec.structs.replace(pushed, compute_time_s=self._compute_time_s, group_host_key=host_key)
+        pushed = msgspec.structs.replace(
+            pushed, compute_time_s=self._compute_time_s, group_host_key=host_key, sketch=sketch
+        )
         is_applied = self.proxy.step_optimizer(index, skip_gradient, pushed, settings, edits)
         self.state.groups[index].leave_allreduce_if_failed(dist_optimizer, finished=self.finished)
         if group_scalars := self.client.status.param_group_scalars:

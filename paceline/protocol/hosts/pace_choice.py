@@ -24,7 +24,6 @@ TRANSFER_MARGIN = 1.25  # an overlapped transfer gets this multiple of its predi
 MIN_PERIOD = 4
 SMALL_PERIOD = 4  # a stronger codec is chosen only to shorten a longer period
 MAX_PERIOD = 500
-MIN_DELAY = 2
 MIN_IMBALANCE = 1.3  # ratio of the slowest to the fastest worker's step from which ``--balance`` pays
 # Progress per sample, relative to one machine, in small models. With local steps, it falls as the period grows.
 SYNC_EFFICIENCY = 0.9
@@ -95,6 +94,8 @@ def _choose_pace_and_codec(transfers: dict[str, float], round_trip: float) -> tu
             return Sync(), codec
     # A period that is long for its round trips gets no milder codec: a full link would make them longer still.
     periods = {codec: _shortest_period(transfer, 0.0) for codec, transfer in transfers.items()}
+    if len(periods) > 1:  # int8 takes less CPU time than bf16, and halves the wait at an epoch's end
+        del periods["bf16"]
     codec = next(codec for codec, period in periods.items() if period <= max(SMALL_PERIOD, min(periods.values())))
     period = min(_shortest_period(transfers[codec], round_trip), MAX_PERIOD)
     return Overlap(period, _shortest_delay(period, transfers[codec], round_trip)), codec
@@ -106,8 +107,8 @@ def _shortest_period(transfer: float, round_trip: float) -> int:
 
 
 def _shortest_delay(period: int, transfer: float, round_trip: float) -> int:
-    """Returns a delay that covers a round trip and one of the ``period - delay`` fragments."""
-    delays = range(MIN_DELAY, period)
+    """Returns the shortest delay that covers a round trip and one of the ``period - delay`` fragments."""
+    delays = range(1, period)
     return next((delay for delay in delays if transfer / (period - delay) + round_trip <= delay), period // 2)
 
 

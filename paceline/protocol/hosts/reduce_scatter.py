@@ -147,12 +147,15 @@ class ReduceScatterTracker:
         self._sub_bucket_versions = dict.fromkeys(sub_buckets, 0)
         self._ready_sub_buckets: deque[int] = deque()  # blocks of gradients that all hosts have sent, to be averaged
         self._averaged_sub_buckets: set[int] = set()  # blocks of gradients whose average is up to date
+        # Block of gradients -> the hosts that have sent it again since all had sent it.
+        self._resenders_by_sub_bucket: dict[int, set[int]] = {}
 
     def start_step(self, step: int) -> None:
         self.step = step
         self._cancelled_steps = {cancelled_step for cancelled_step in self._cancelled_steps if cancelled_step >= step}
         self._ready_sub_buckets.clear()
         self._averaged_sub_buckets.clear()
+        self._resenders_by_sub_bucket.clear()
         for sub_bucket in self._sub_buckets:
             self._num_arrivals_by_sub_bucket[sub_bucket] = sum(
                 arrival_steps[sub_bucket] == step for arrival_steps in self._arrival_steps_by_sender.values()
@@ -169,11 +172,19 @@ class ReduceScatterTracker:
         if step != self.step:
             return
         self._sub_bucket_versions[sub_bucket] += 1
+        if self._num_arrivals_by_sub_bucket[sub_bucket] == len(self._reducer_ranks):
+            self._resenders_by_sub_bucket.setdefault(sub_bucket, set()).add(sender)
         self._num_arrivals_by_sub_bucket[sub_bucket] += previous_step != step
         self._averaged_sub_buckets.discard(sub_bucket)
         self._enqueue_if_ready(sub_bucket)
 
     def _enqueue_if_ready(self, sub_bucket: int) -> None:
+        """If one host sends a block again, the others usually do too. So its new average waits for them."""
+        if resenders := self._resenders_by_sub_bucket.get(sub_bucket):
+            sent_steps = self._gradients_sent_step_by_host
+            if any(sent_steps[host] < self.step for host in self._reducer_ranks if host not in resenders):
+                return
+            del self._resenders_by_sub_bucket[sub_bucket]
         if (
             self._num_arrivals_by_sub_bucket[sub_bucket] == len(self._reducer_ranks)
             and sub_bucket not in self._ready_sub_buckets
@@ -189,6 +200,8 @@ class ReduceScatterTracker:
     def on_gradients_sent(self, sender: int, step: int) -> None:
         self._check_step_lag(sender, step)
         self._gradients_sent_step_by_host[sender] = max(self._gradients_sent_step_by_host[sender], step)
+        for sub_bucket in [*self._resenders_by_sub_bucket]:
+            self._enqueue_if_ready(sub_bucket)
 
     def on_averages_sent(self, sender: int, step: int) -> None:
         self._check_step_lag(sender, step)

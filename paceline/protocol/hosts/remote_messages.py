@@ -240,6 +240,7 @@ class RemoteStatus(msgspec.Struct, frozen=True, array_like=True):
     optimizers_finishing_batch: list[int] = []  # optimizers that may step once more, although training has ended
     are_steps_ignored: bool = False  # True while the script has a dummy batch, or replays batches
     step_after_join: int = 0
+    lr_scales: list[Annotated[float, msgspec.Meta(gt=0)]] = []  # each optimizer's factor of ``--scale-lr``
 
 
 class RpcResponse(RemoteMessage, frozen=True, tag=3):

@@ -9,11 +9,12 @@ from typing import Annotated
 
 import msgspec
 
-from paceline.protocol.hosts.pace_choice import ClusterMeasurement
+from paceline.protocol.hosts.pace_choice import MIN_IMBALANCE, ClusterMeasurement
 from paceline.protocol.messages import NonNegativeInt
 
 TRIAL_NOTICE_KIND = "trial"  # the text of such a notice is a ``WorkerTrialReport`` as JSON
 MAX_TIMED_STEPS = 12
+_MIN_STEPS_TO_COMPARE = 3  # a worker that seems slower must confirm that
 _ENOUGH_TIMED_S = 3.0  # fewer steps suffice if they take this long
 _FIRST_REPORT_TIMEOUT_S = 120.0
 _PositiveFloat = Annotated[float, msgspec.Meta(gt=0)]
@@ -43,6 +44,10 @@ class WorkerTrialReport(msgspec.Struct):
         # Leaves out the longest step, which may include a compilation or an evaluation.
         return self.has_stopped or sum(sorted(self.step_times_s)[:-1]) >= _ENOUGH_TIMED_S
 
+    @property
+    def step_s(self) -> float:
+        return median_low(self.step_times_s)
+
 
 def is_trial_over(reports: Collection[WorkerTrialReport], idle_s: float) -> bool:
     """``reports``: the latest of each worker that has sent one. ``idle_s``: the time since any of them has changed.
@@ -53,14 +58,23 @@ def is_trial_over(reports: Collection[WorkerTrialReport], idle_s: float) -> bool
         return True
     if any(len(reports) < report.num_workers for report in reports):
         return idle_s > _FIRST_REPORT_TIMEOUT_S
-    return all(report.is_complete for report in reports) or idle_s > _ENOUGH_TIMED_S
+    is_doubtful = has_slower_worker(reports) and any(
+        len(report.step_times_s) < _MIN_STEPS_TO_COMPARE and not report.has_stopped for report in reports
+    )
+    return (all(report.is_complete for report in reports) and not is_doubtful) or idle_s > _ENOUGH_TIMED_S
+
+
+def has_slower_worker(reports: Collection[WorkerTrialReport]) -> bool:
+    """True if even a worker's fastest step is much longer than another's usual one. Noise only lengthens steps."""
+    fastest_s = min(report.step_s for report in reports)
+    return any(min(report.step_times_s) >= MIN_IMBALANCE * fastest_s for report in reports)
 
 
 def merge_trial_reports(reports: Collection[WorkerTrialReport], num_server_hosts: int) -> ClusterMeasurement:
     """Each report must have a timed step."""
     step_s_by_host: dict[str, list[float]] = {}
     for report in reports:
-        step_s_by_host.setdefault(report.host_id, []).append(median_low(report.step_times_s))
+        step_s_by_host.setdefault(report.host_id, []).append(report.step_s)
     links = [report.link for report in reports if report.link is not None]
     return ClusterMeasurement(
         step_s_by_host=list(step_s_by_host.values()),

@@ -27,6 +27,7 @@ import msgspec
 
 from paceline.core.launcher.forkserver import open_child_exit_pipe, preload_modules
 from paceline.starters.entry_points import ENTRY_POINTS
+from paceline.system import allocator
 from paceline.system.prctl import die_with_parent, set_process_name
 from paceline.system.spawn import python_call_command
 from paceline.system.system_calls import wait_readable
@@ -56,12 +57,13 @@ class AgentForkserver:
             self._process_and_socket[1].close()
         requests, server_socket = socket.socketpair(type=socket.SOCK_SEQPACKET)
         requests.send(" ".join(self._modules).encode() + b"\n")
+        # Turn OMP_PROC_BIND off, or libgomp may pin the forkserver, and thus all workers, to one core.
+        variables = {"PYTHONHASHSEED": self._hash_seed, "OMP_PROC_BIND": "false"}
         with server_socket:
             process = subprocess.Popen(
                 python_call_command(__name__, "main", os.getpid(), server_socket.fileno()),
                 pass_fds=(server_socket.fileno(),),
-                # Turn OMP_PROC_BIND off, or libgomp may pin the forkserver, and thus all workers, to one core.
-                env=os.environ | {"PYTHONHASHSEED": self._hash_seed, "OMP_PROC_BIND": "false"},
+                env=os.environ | variables | allocator.malloc_environment(os.environ),
                 # Use pipes: forked processes have pipes as their streams, and inherit the forkserver's stream objects.
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
@@ -129,6 +131,7 @@ def main(parent_pid: int, requests_fd: int) -> None:
     """Runs the forkserver. Returns only in a forked process, which then exits normally."""
     die_with_parent(parent_pid)
     set_process_name("paceline:zygote")
+    allocator.remove_malloc_tunables(os.environ)
     # Ignore these signals, since the workers must still save a checkpoint when the machine shuts down.
     for signum in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(signum, signal.SIG_IGN)

@@ -109,7 +109,7 @@ def probe_and_sync_hosts(
                 hosts_to_sync[False].append(host)
             else:
                 setups[host] = HostPythonAndPaths(report)
-                if absent := [path for path in report.missing_paths if path != directory]:
+                if absent := [path for path in report.missing_paths if path != directory and _has_files(path)]:
                     log(_missing_data_warning(host, absent))
         for without_packages, host_group in hosts_to_sync.items():
             if not host_group:
@@ -139,13 +139,17 @@ def probe_and_sync_hosts(
                 is_same = without_packages and ssh_hosts.has_same_script(local_report, report, directory)
                 python = syncer.remote_python_command(sync_report) if without_packages else [sys.executable]
                 setups[host] = HostPythonAndPaths(report, python, None if is_same else sync_report)
-                if sync_report.absent and not is_same:
-                    warnings.append(
-                        _missing_data_warning(host, ["/" + path for path in sync_report.absent], sync_report.root)
-                    )
+                absent = ["/" + path for path in sync_report.absent if _has_files("/" + path)]
+                if absent and not is_same:
+                    warnings.append(_missing_data_warning(host, absent, sync_report.root))
     for line in warnings:
         log(line)
     return setups
+
+
+def _has_files(path: str) -> bool:
+    """False for an empty directory, such as one for the script's output."""
+    return not os.path.isdir(path) or any(each.is_symlink() or not each.is_dir() for each in Path(path).rglob("*"))
 
 
 def _check_imports_on_host(host: str, python: Sequence[str], files: Sequence[str]) -> None:

@@ -73,14 +73,15 @@ class Machines:
 
     def __init__(self, hosts: Sequence[Host], directory: Path, runner: Runner, disks: Sequence[Path]) -> None:
         self.hosts, self.disks, self.shared_directory, self._runner = hosts, disks, directory / "board", runner
-        self._path = f"{directory / 'bin'}:{os.environ['PATH']}"
+        self.path_with_keys = f"{directory / 'bin'}:{os.environ['PATH']}"
         self.port_options: tuple[str, ...] = ()  # what a run needs to pass the machines' firewalls
         self.wait_timeout_s = WAIT_S
         self.homes: list[Path] = []  # of the user who runs all commands on each machine; none for root
         self.reads_output = True  # False: the output of commands is dropped, so that it fills no pipe
 
-    def paceline(self, machine: int, *arguments: str) -> RunningCommand:
-        prefix = (
+    def command_prefix(self, machine: int) -> tuple[str, ...]:
+        """Before a command, to have it run on this machine and its disk."""
+        return (
             *self.hosts[machine].exec_prefix,
             "sh",
             "-c",
@@ -89,9 +90,11 @@ class Machines:
             str(self._runner.cwd),
             *(("sh", "-c", _WITH_USERS, str(self.homes[machine]), *AS_REMOTE_USER) if self.homes else ()),
         )
-        keys = {"PATH": self._path} if machine == 0 else {}
+
+    def paceline(self, machine: int, *arguments: str) -> RunningCommand:
+        keys = {"PATH": self.path_with_keys} if machine == 0 else {}
         keys["UNREAD"] = "" if self.reads_output else "1"
-        return self._runner.start_in(prefix, "-m", "paceline", *arguments, **keys)
+        return self._runner.start_in(self.command_prefix(machine), "-m", "paceline", *arguments, **keys)
 
     def run(self, *options: str, every: str = "3s", each: int = 1) -> RunningCommand:
         """Starts the run on the first machine, with ``each`` workers on every other. Returns when all train, and the

@@ -12,6 +12,7 @@ import torch
 from paceline.core.exchange.periods.period import ReplicaOwner
 from paceline.core.memory.spill_files import read_only_copies
 from paceline.core.params.average import FlatVectors
+from paceline.core.params.compiled import try_fragment_kernel
 from paceline.core.params.flat_layout import FlatLayout, vector_dtype
 
 
@@ -51,6 +52,10 @@ class _Rows(NamedTuple):
     base: torch.Tensor
     is_frozen: bool
 
+    @property
+    def tensors(self) -> tuple[torch.Tensor, ...]:
+        return self.own, self.shared, self.gradient, self.base
+
 
 class FragmentBuffers:
     """Keeps one more copy of the parameters, on the CPU.
@@ -87,7 +92,8 @@ class FragmentBuffers:
 
     def write_gradient(self, fragment: int) -> None:
         for rows in self._iter_rows(fragment):
-            torch.sub(rows.shared, rows.base.copy_(rows.own), out=rows.gradient)
+            if not try_fragment_kernel("write", rows.tensors):
+                torch.sub(rows.shared, rows.base.copy_(rows.own), out=rows.gradient)
 
     def add_later_steps_to_gradient(self, fragment: int) -> None:
         for rows in self._iter_rows(fragment):
@@ -96,7 +102,11 @@ class FragmentBuffers:
     def apply_average(self, fragment: int, averages: FlatVectors) -> None:
         """Replaces the fragment's base with the workers' average. The steps since it was sent are kept."""
         for rows in self._iter_rows(fragment, averages):
-            if not rows.is_frozen:  # a codec's rounding would move it
+            if rows.is_frozen:  # a codec's rounding would move it
+                continue
+            if try_fragment_kernel("apply", rows.tensors):
+                torch.autograd.graph.increment_version(rows.own)
+            else:
                 new_base = rows.shared - rows.gradient
                 rows.own.sub_(rows.base.to(rows.own.device)).add_(new_base.to(rows.own.device))
                 rows.base.copy_(new_base)

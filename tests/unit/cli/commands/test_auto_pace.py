@@ -52,9 +52,9 @@ def test_line_gives_choice_and_reason() -> None:
 @pytest.mark.parametrize(
     ("arguments", "choice", "reason"),
     [
-        ({"auto": "pace"}, "overlap:12 --codec none", "660 ms"),
-        ({"script": {"can_balance": False}}, "overlap:4 --codec int8", "with int8"),
-        ({"script_kind": "ddp"}, "overlap:4 --codec int8", "with int8"),
+        ({"auto": "pace"}, "overlap:12:1 --codec none", "660 ms"),
+        ({"script": {"can_balance": False}}, "overlap:4:1 --codec int8", "with int8"),
+        ({"script_kind": "ddp"}, "overlap:4:1 --codec int8", "with int8"),
         ({"split_batches": True}, "sync --codec int4", "no local steps: split-batches"),
         ({"error": ConfigError("needs gradients")}, "sync --codec int4 --balance", "no local steps: needs gradients"),
         ({"script": {"has_sparse_gradients": True}}, "sync --codec int4 --balance", "sparse"),
@@ -82,6 +82,42 @@ def test_trial_ends_if_worker_waits_for_stopped_one() -> None:
         assert is_trial_over(reports, idle_s=1000)
 
 
+@pytest.mark.parametrize(
+    ("slow_steps_s", "is_over"), [([3.1, 3.2], True), ([4.2, 4.5], False), ([4.2, 4.5, 4.1], True)]
+)
+def test_worker_that_seems_slower_is_timed_once_more(slow_steps_s: list[float], is_over: bool) -> None:
+    reports = [
+        WorkerTrialReport(0, 2, "a", step_times_s=[3.0, 3.1, 3.0]),
+        WorkerTrialReport(1, 2, "b", step_times_s=slow_steps_s),
+    ]
+    assert is_trial_over(reports, idle_s=0) == is_over
+
+
+@pytest.mark.parametrize(("slow_steps_s", "step_times"), [([4.2, 4.5, 3.1], None), ([4.2, 4.5, 4.1], "3,4.2")])
+def test_balance_needs_three_slow_steps_and_begins_with_their_time(slow_steps_s: list[float], step_times: str) -> None:
+    def run_trial(job: Job, watch: Callable[[Record], None]) -> None:
+        for rank, steps_s in ((1, slow_steps_s), (0, [3.0] * 3)):
+            report = WorkerTrialReport(rank, 2, f"host {rank}", LinkSpeed(5e6, 1e-3), steps_s, 10**8, can_balance=True)
+            watch(Notice(0.0, TRIAL_NOTICE_KIND, msgspec.json.encode(report).decode()))
+
+    job = resolve_auto_pace(Job("train", engine="ray"), ["pace", "codec", "balance"], run_trial, lambda _: None)
+    assert (job.balance, job.step_times) == (bool(step_times), step_times)
+
+
+@pytest.mark.parametrize(
+    ("flags", "variables", "measured", "scale_lr"),
+    [
+        ({"auto": True}, {"PACELINE_PACE": "async", "PACELINE_SCALE_LR": "2"}, ("pace", "codec", "balance"), "auto"),
+        ({"auto": True, "pace": "local:8", "scale_lr": "SQRT"}, {}, ("codec",), "sqrt"),
+        ({}, {"PACELINE_AUTO": "1", "PACELINE_CODEC": "int8"}, ("pace", "balance"), "auto"),
+        ({"scale_lr": "2"}, {"PACELINE_AUTO": "0"}, (), 2.0),
+    ],
+)
+def test_short_flag_yields_to_own_flags(flags: dict, variables: dict, measured: tuple, scale_lr: object) -> None:
+    settings = resolve_options(flags, variables, accepts_auto=True)
+    assert (settings.auto, settings.to_job("train").scale_lr) == (measured, scale_lr)
+
+
 def test_resumed_run_keeps_choice_despite_variables() -> None:
     Path("config.toml").write_text('pace = "overlap:7"\ncodec = "int8"\n')
     variables = {"PACELINE_PACE": "auto", "PACELINE_CODEC": "auto"}
@@ -100,3 +136,10 @@ def test_exported_job_keeps_auto(target: str, expected: str, capsys: pytest.Capt
     Path("train.py").write_text("import paceline")
     assert run_command_line(f"export {target} --pace auto --codec auto train.py".split()) == 0
     assert expected in capsys.readouterr().out
+
+
+def test_exported_job_spells_out_short_flag(capsys: pytest.CaptureFixture[str]) -> None:
+    Path("train.py").write_text("import paceline")
+    assert run_command_line(["export", "slurm", "--auto", "train.py"]) == 0
+    lines = capsys.readouterr().out.splitlines()
+    assert {f"export PACELINE_{name}=auto" for name in ("PACE", "CODEC", "SCALE_LR")} <= {*lines}

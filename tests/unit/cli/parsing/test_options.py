@@ -75,6 +75,8 @@ def test_every_option_has_environment_variable() -> None:
         "epochs": "4",
         "until_loss": "0.5",
         "patience": "6",
+        "scale_lr": "1",
+        "step_times": "0.1,0.2",
         "run_dir": "elsewhere",
         "engine": "ray",
         "hosts": "localhost,10.0.0.7",  # without effect here

@@ -27,12 +27,12 @@ def measured(mbit_s: float, round_trip_s: float = 1e-4, speeds: Sequence[float] 
     [
         (measured(10_000), "sync none"),
         (measured(1000), "sync int8"),
-        (measured(150), "overlap:4 bf16"),
-        (measured(40), "overlap:4 int4"),
-        (measured(10), "overlap:11 int4"),
+        (measured(150), "overlap:4:1 int8"),
+        (measured(40), "overlap:4:1 int4"),
+        (measured(10), "overlap:11:1 int4"),
         (measured(40, round_trip_s=0.05), "overlap:11 int4"),
         (measured(10_000, round_trip_s=0.125), "overlap:26:3 none"),
-        (replace(measured(40), compressible_bytes=0, other_bytes=2_200_000), "overlap:18 none"),
+        (replace(measured(40), compressible_bytes=0, other_bytes=2_200_000), "overlap:18:1 none"),
     ],
 )
 def test_choice_follows_link(cluster: ClusterMeasurement, expected: str) -> None:
@@ -60,14 +60,14 @@ def test_given_pace_gets_mildest_sufficient_codec(pace: str, codec: str) -> None
     assert (str(choice.pace), choice.codec) == (pace, codec)
 
 
-@pytest.mark.parametrize(("codec", "pace"), [("none", "overlap:18"), ("int2", "overlap:4")])
+@pytest.mark.parametrize(("codec", "pace"), [("none", "overlap:18:1"), ("int2", "overlap:4:1")])
 def test_given_codec_decides_period(codec: str, pace: str) -> None:
     choice = choose_pace(measured(40), codec=codec)
     assert (str(choice.pace), choice.codec) == (pace, codec)
 
 
 def test_servers_lengthen_period() -> None:
-    assert choose_pace(replace(measured(40), num_server_hosts=1)).pace == Overlap(14)
+    assert choose_pace(replace(measured(40), num_server_hosts=1)).pace == Overlap(14, 1)
 
 
 def test_balance_needs_unequal_machines_and_permission() -> None:

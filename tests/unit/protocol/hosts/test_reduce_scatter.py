@@ -199,3 +199,17 @@ def test_host_may_leave_after_sending_everything(is_for_all: bool) -> None:
     assert gathering.missing_ranks(1) == [1]
     tell(1, 1)
     assert gathering.missing_ranks(1) == []
+
+
+def test_block_that_hosts_send_again_is_averaged_once_more_not_once_for_each() -> None:
+    world = World(1)
+    world.gathering.start_step(1)
+    for member in range(3):
+        world.send(member, 0)
+    world.average_all()
+    for member in (0, 1):
+        world.send(member, 0)
+        assert not world.gathering.has_ready_sub_bucket
+    world.gathering.on_gradients_sent(2, 1)  # without a second version
+    world.average_all()
+    assert world.averaged[0] == world.now(0)

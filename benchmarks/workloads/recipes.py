@@ -1,0 +1,47 @@
+"""The jobs of ``benchmarks.time_to_loss``: a model that maps a batch to its loss, an optimizer, and data."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import cache, partial
+from typing import NamedTuple
+
+import torch
+from torch import Tensor, nn, optim
+
+from benchmarks.workloads.byte_models import AttentionBlock, ByteModel, ConvolutionBlock, draw_windows
+from benchmarks.workloads.pretrained_models import DISTILGPT2, MINILM, draw_lines, make_lora, make_minilm
+
+
+class Recipe(NamedTuple):
+    model: Callable[[], nn.Module]
+    optimizer: Callable[..., optim.Optimizer]
+    draw_samples: Callable[[int], tuple[Tensor, Tensor]]  # so many to train on, and the held-out ones
+    batch_size: int
+    first_lr: float  # where the search of the machine alone starts
+
+
+RECIPES = {
+    "minilm": Recipe(make_minilm, optim.AdamW, partial(draw_lines, MINILM), 8, 2e-4),
+    "lora": Recipe(make_lora, optim.AdamW, partial(draw_lines, DISTILGPT2), 8, 4e-3),
+    "transformer": Recipe(
+        partial(ByteModel, AttentionBlock, 64, 2),
+        partial(optim.AdamW, betas=(0.9, 0.95), fused=True),
+        draw_windows,
+        6,
+        0.004,
+    ),
+    "cnn": Recipe(partial(ByteModel, ConvolutionBlock, 96, 3), partial(optim.SGD, momentum=0.9), draw_windows, 6, 0.1),
+}
+
+
+def trained_parameters(model: nn.Module) -> list[nn.Parameter]:
+    return [parameter for parameter in model.parameters() if parameter.requires_grad]
+
+
+@cache
+def count_parameters(model: str) -> int:
+    """Also downloads a pretrained model and its tokenizer, so that no timed run has to."""
+    with torch.random.fork_rng():
+        RECIPES[model].draw_samples(1)
+        return sum(map(Tensor.numel, trained_parameters(RECIPES[model].model())))

@@ -1,0 +1,198 @@
+"""Claims about ``--scale-lr``. The oracle is one process that computes the formula from whole updates; the model is
+small enough for a sketch to keep them whole."""
+
+from __future__ import annotations
+
+import math
+from copy import deepcopy
+
+import pytest
+import torch
+from torch import nn, optim
+from torch.nn.utils import parameters_to_vector, vector_to_parameters
+from torch.optim.lr_scheduler import ExponentialLR
+
+from paceline.core.exchange.periods.fragments import make_fragments
+from paceline.core.params.flat_layout import build_layout
+from paceline.paces import parse_pace
+from tests.support.jobs.driver import run_job
+
+PLACEMENTS = {"one-host": ("", "", ""), "3": ("", "b", "c"), "2+1": ("", "b", "b"), "2": ("", "b")}
+STEPS = 14
+
+
+class DecayingSGD(optim.SGD):
+    """A class of the user's, whose step changes its own rate."""
+
+    def step(self, closure=None):
+        super().step()
+        self.param_groups[0]["lr"] *= 0.9
+
+
+OPTIMIZERS = {
+    "adam": lambda parameters: optim.Adam(parameters, lr=0.02),
+    "sgd": lambda parameters: optim.SGD(parameters, lr=0.05, momentum=0.5),
+    "custom": lambda parameters: DecayingSGD(parameters, lr=0.05),
+}
+
+
+def make_parts(optimizer_name):
+    model = nn.Sequential(nn.Linear(6, 16), nn.Tanh(), nn.Linear(16, 3)).double()
+    generator = torch.Generator().manual_seed(0)
+    for parameter in model.parameters():
+        nn.init.normal_(parameter, std=0.3, generator=generator)
+    optimizer = OPTIMIZERS[optimizer_name](model.parameters())
+    return model, optimizer, ExponentialLR(optimizer, 0.95)  # it would compound a factor that is left in the rate
+
+
+def backward(model, rank, step):
+    inputs = torch.randn(4, 6, generator=torch.Generator().manual_seed(1000 * rank + step)).to(model[0].weight.dtype)
+    model.zero_grad()
+    (model(inputs) - inputs[:, :3] * inputs[:, 3:]).square().mean().backward()
+
+
+def flat(model):
+    return parameters_to_vector(model.parameters()).detach()
+
+
+class Gain:
+    def __init__(self):
+        self.sums = torch.zeros(2, dtype=torch.float64)
+        self.value = 1.0
+
+    def add(self, updates, steps):
+        measured = torch.stack([updates.square().sum(1).mean(), updates.mean(0).square().sum()])
+        self.sums = 0.9**steps * self.sums + measured
+        self.value = min((self.sums[0] / self.sums[1]).item(), len(updates))
+
+
+def step_with_factor(optimizer, scheduler, factor):
+    optimizer.param_groups[0]["lr"] *= factor
+    optimizer.step()
+    optimizer.param_groups[0]["lr"] /= factor
+    scheduler.step()
+
+
+def sync_formula(optimizer_name, num_workers, choose_factor):
+    model, optimizer, scheduler = make_parts(optimizer_name)
+    gain = Gain()
+    for step in range(STEPS):
+        gradients = []
+        for rank in range(num_workers):
+            backward(model, rank, step)
+            gradients.append(parameters_to_vector(parameter.grad for parameter in model.parameters()))
+        vector_to_parameters(torch.stack(gradients).mean(0), [parameter.grad for parameter in model.parameters()])
+        step_with_factor(optimizer, scheduler, choose_factor(gain.value))
+        gain.add(torch.stack(gradients), 1)
+    return flat(model), optimizer.param_groups[0]["lr"]
+
+
+def local_formula(optimizer_name, num_workers, choose_factor, pace):
+    workers = [make_parts(optimizer_name) for _ in range(num_workers)]
+    labels = deepcopy(workers[0][0]).requires_grad_(False)  # the step of the period after which each value is sent
+    vector_to_parameters(torch.full_like(flat(labels), pace.every - 1), labels.parameters())
+    layout = build_layout((name, 0, each) for name, each in labels.named_parameters())
+    for index, fragment in enumerate(make_fragments(layout, pace.num_fragments) if pace.num_fragments else ()):
+        for param, rows in fragment.rows_by_param.items():
+            [*labels.parameters()][param][rows] = index
+    shared = flat(workers[0][0])
+    sent = torch.zeros(num_workers, len(shared), dtype=torch.float64)
+    gain = Gain()
+    corrections = {}
+    for step in range(STEPS):
+        for rank, (model, optimizer, scheduler) in enumerate(workers):
+            backward(model, rank, step)
+            step_with_factor(optimizer, scheduler, choose_factor(gain.value))
+        weights = torch.stack([flat(model) for model, *_ in workers])
+        is_sent = flat(labels) == step % pace.every
+        sent[:, is_sent] = weights[:, is_sent]
+        corrections[step + getattr(pace, "delay", 0)] = (weights.mean(0) - weights) * is_sent
+        weights += corrections.pop(step, 0.0)
+        for (model, *_), own in zip(workers, weights, strict=True):
+            vector_to_parameters(own.clone(), model.parameters())
+        if (step + 1) % pace.every == 0:
+            gain.add(sent - shared, pace.every)
+            shared = sent.mean(0)
+    return weights.mean(0), optimizer.param_groups[0]["lr"]
+
+
+def train(places, optimizer_name, *, dtype=torch.float64, **options):
+    """Returns each worker's weights, the rate that its script reads, and the factors of its steps."""
+
+    def body(run):
+        model, optimizer, scheduler = make_parts(optimizer_name)
+        model, optimizer, scheduler = run.wrap(model.to(dtype), optimizer, scheduler)
+        factors = []
+        for step in range(STEPS):
+            backward(model, run.rank, step)
+            optimizer.step()
+            scheduler.step()
+            factors.append(run.worker.dist_optimizers[0].lr_scale)
+        run.barrier()
+        return flat(model), optimizer.param_groups[0]["lr"], factors
+
+    hosts = {"elsewhere": True, "hosts": places} if any(places) else {"elsewhere": False}
+    return run_job(body, workers=len(places), **hosts, **options)
+
+
+def assert_follows_formula(places, optimizer_name, choose_factor, pace, **options):
+    if pace == "sync":
+        weights, lr = sync_formula(optimizer_name, len(places), choose_factor)
+    else:
+        weights, lr = local_formula(optimizer_name, len(places), choose_factor, parse_pace(pace))
+    results = train(places, optimizer_name, pace=pace, **options)
+    for actual_weights, actual_lr, factors in results:
+        torch.testing.assert_close(actual_weights, weights, rtol=0, atol=1e-6)  # sketches are float32
+        assert actual_lr == pytest.approx(lr, rel=1e-12)
+        assert factors == results[0][2]
+    assert max(factors) > 1.2
+
+
+@pytest.mark.parametrize("places", PLACEMENTS.values(), ids=PLACEMENTS)
+@pytest.mark.parametrize("pace", ["sync", "local:3", "overlap:4:1"])
+def test_auto_follows_formula(pace, places):
+    assert_follows_formula(places, "adam", math.sqrt if pace == "sync" else float, pace, scale_lr="auto")
+
+
+@pytest.mark.parametrize("places", [PLACEMENTS["one-host"], PLACEMENTS["3"]])
+@pytest.mark.parametrize(
+    ("optimizer_name", "pace", "servers"),
+    [("sgd", "sync", 0), ("sgd", "sync", 2), ("custom", "sync", 0), ("custom", "overlap:5", 0)],
+)
+def test_sgd_gets_whole_gain_and_may_change_own_rate(optimizer_name, pace, servers, places):
+    assert_follows_formula(places, optimizer_name, float, pace, scale_lr="auto", servers=servers)
+
+
+@pytest.mark.parametrize("pace", ["sync", "overlap:4"])
+@pytest.mark.parametrize(("setting", "factor"), [("sqrt", math.sqrt(3)), ("linear", 3), (1.5, 1.5)])
+def test_fixed_factor_applies_from_first_step(setting, factor, pace):
+    assert_follows_formula(PLACEMENTS["3"], "adam", lambda _: factor, pace, scale_lr=setting)
+
+
+def test_process_groups_apply_factor(monkeypatch):
+    monkeypatch.setenv("PACELINE_GROUPS", "gloo")
+    assert_follows_formula(PLACEMENTS["one-host"], "sgd", float, "sync", scale_lr="auto")
+
+
+def test_run_with_codec_is_repeatable_and_has_nearly_same_factors():
+    options = {"dtype": torch.float32, "pace": "overlap:4:1", "scale_lr": "auto"}
+    first, *others = (each for _ in range(2) for each in train(PLACEMENTS["3"], "adam", codec="int4", **options))
+    assert all(torch.equal(other[0], first[0]) and other[2] == first[2] for other in others)
+    assert first[2] == pytest.approx(train(PLACEMENTS["3"], "adam", **options)[0][2], rel=0.05)
+
+
+@pytest.mark.parametrize("setting", ["auto", "linear"])
+def test_factor_falls_when_workers_leave(setting):
+    def body(run):
+        weights = nn.Parameter(torch.zeros(3))
+        optimizer = run.wrap(optim.SGD([weights], lr=1.0))
+        changes = []
+        for _ in range(4 * (run.rank + 1)):
+            before = weights.sum().item()
+            weights.grad = -torch.eye(3)[run.rank]  # no two gradients agree
+            optimizer.step()
+            changes.append(weights.sum().item() - before)
+        return changes
+
+    changes = run_job(body, workers=3, scale_lr=setting)[-1]
+    assert changes[3::4] == pytest.approx([3, 2, 1])
