@@ -13,21 +13,24 @@ from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 
+from benchmarks.harness.trials import Cluster
 from tests.support.hosts.namespaces import Host
 
 _TUNSETIFF, _IFF_TAP, _IFF_NO_PI = 0x400454CA, 0x0002, 0x1000  # linux/if_tun.h
-# A burst passes without delay, so it is little more than a frame, or what the timer's lateness needs.
-_MIN_BURST_BYTES, _BURST_S = 2000, 0.0005
+# A burst passes without delay, so it is a tiny part of a batch's time: at least a frame, and what the timer's lateness
+# needs. A small burst costs CPU time, since the shaper must cut what TCP hands over, as a network card would for free.
+_MIN_BURST_BYTES, _MIN_BURST_S, _BURST_BATCHES = 2000, 0.0005, 0.002
 _QUEUE_BYTES = 1_500_000  # Linux's usual 1,000 frames
 
 
 @contextmanager
-def shaped_links(hosts: Sequence[Host], bits_per_s: float, round_trip_s: float) -> Iterator[None]:
-    """Each host sends and receives at most ``bits_per_s``; 0 means no limit."""
+def shaped_links(hosts: Sequence[Host], cluster: Cluster) -> Iterator[None]:
+    bits_per_s = cluster.bits_per_s
     with ExitStack() as stack:
-        if round_trip_s:
-            stack.enter_context(_delayed(hosts, round_trip_s))
-        burst_bytes = max(_MIN_BURST_BYTES, round(bits_per_s / 8 * _BURST_S))
+        if cluster.round_trip_s:
+            stack.enter_context(_delayed(hosts, cluster.round_trip_s))
+        burst_s = max(_MIN_BURST_S, _BURST_BATCHES * cluster.batch_s)
+        burst_bytes = max(_MIN_BURST_BYTES, round(bits_per_s / 8 * burst_s))
         shape = f"root tbf rate {bits_per_s:.0f}bit burst {burst_bytes} limit {_QUEUE_BYTES}"
         for host in hosts if bits_per_s else ():
             _run(f"tc -n {host.namespace} qdisc replace dev {host.interface} {shape}")

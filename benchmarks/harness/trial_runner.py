@@ -90,7 +90,7 @@ def _run_paceline(trial: Trial, directory: Path) -> Iterator[list[subprocess.Pop
     variables = "OMP_NUM_THREADS PYTHONPATH HF_HOME HF_HUB_OFFLINE TOKENIZERS_PARALLELISM"
     with (
         start_machines(len(cluster.speeds), directory, variables=variables) as machines,
-        shaped_links(machines.hosts, cluster.bits_per_s, cluster.round_trip_s),
+        shaped_links(machines.hosts, cluster),
         (directory / "0.log").open("wb") as log,
     ):
         hosts = ",".join(["localhost", *(host.address for host in machines.hosts[1:])])
@@ -109,7 +109,7 @@ def _run_paceline(trial: Trial, directory: Path) -> Iterator[list[subprocess.Pop
 @contextmanager
 def _run_ranks(trial: Trial, directory: Path) -> Iterator[list[subprocess.Popen[bytes]]]:
     cluster = trial.cluster
-    with some_hosts(len(cluster.speeds)) as hosts, shaped_links(hosts, cluster.bits_per_s, cluster.round_trip_s):
+    with some_hosts(len(cluster.speeds)) as hosts, shaped_links(hosts, cluster):
         workers = []
         try:
             for rank in range(len(hosts)):

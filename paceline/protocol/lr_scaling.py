@@ -2,7 +2,7 @@
 
 The average of n workers' noisy updates is shorter than one update. ``auto`` makes up for that with the *gain* of
 AdaScale (Johnson et al. 2020): the mean squared norm of the updates, divided by the squared norm of their average. It
-is 1 if all updates agree, and n if they are only noise. docs/design/learning-rate-scaling.md has the reasons.
+is 1 if all updates agree, and n if they are only noise. docs/design/gradient-exchange.md has the reasons.
 """
 
 from __future__ import annotations
