@@ -74,7 +74,11 @@ DIMENSIONS: dict[str, dict[str, dict[str, str]]] = {
         # Batch sizes change only if a worker has been slower for ten steps and a second.
         "balance": {"BALANCE": "1", "before_batch": "time.sleep(0.03 / ACCUMULATION * len(batch) * (rank == 0))"},
     },
-    "learning rate": {"no_scale_lr": {}, "scale_lr": {"SCALE_LR": "auto"}},
+    "learning rate": {
+        "no_scale_lr": {},
+        # A restarted process marks other elements, which must be too small to change a sketch.
+        "scale_lr": {"SCALE_LR": "auto", "settings": "MARK_WEIGHT = 1e-30"},
+    },
     "loop": {
         "epochs": {},
         # A worker that counts its own steps needs a fixed share of the batches.

@@ -28,6 +28,7 @@ $imports
 
 $constants
 FOLDS, ACCUMULATION, UNUSED_STEPS, MISSING_BATCHES, FAULTY_RANK = 1, 1, 0, 0, WORKERS - 1
+MARK_WEIGHT = 1
 $settings
 MAX_EPOCHS = EPOCHS + 2
 SAMPLES = ((STEPS + UNUSED_STEPS) * ACCUMULATION * WORKERS - MISSING_BATCHES) * BATCH_SIZE
@@ -44,7 +45,8 @@ class Model(nn.ModuleList):
     def forward(self, batch, process=0, epoch=0):
         hidden = nn.functional.dropout(self[0].layer($inputs).tanh(), 0.1, self.training)
         loss = nn.functional.mse_loss(self[1].layer(hidden), INPUTS[batch])
-        return loss + sum((half.marks - half.marks.detach())[batch, epoch, process].mean() for half in self)
+        marks = sum((half.marks - half.marks.detach())[batch, epoch, process].mean() for half in self)
+        return loss + MARK_WEIGHT * marks
 
 def digest(*tensors):
     return hashlib.sha256(b"".join(tensor.detach().numpy().tobytes() for tensor in tensors)).hexdigest()[:12]

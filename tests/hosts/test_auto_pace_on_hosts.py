@@ -100,7 +100,7 @@ def test_short_flag_scales_lr_and_trial_leaves_nothing_to_warn_of(
     runner: Runner, hosts: tuple[Host, Host], tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     creates_output = "run.rank or os.makedirs('out', exist_ok=True)\nmodel = "
-    runner.write("train.py", WRAP_SCRIPT.replace("model = ", creates_output, 1))
+    runner.write("train.py", WRAP_SCRIPT.replace("model = ", creates_output, 1).replace("ones", "randn"))
     keys = tmp_path_factory.mktemp("keys")
     command = ("-m", "paceline", "run", "--hosts", f"localhost,{hosts[1].address}", "--auto", "train.py")
     with ssh_server(hosts[1], keys, private_directory=runner.cwd) as path:
@@ -108,7 +108,7 @@ def test_short_flag_scales_lr_and_trial_leaves_nothing_to_warn_of(
         ended = runner.start_in(hosts[0].exec_prefix, *command, PATH=path).end()
     assert_trained_with_choice(ended)
     assert "warning" not in ended.out + ended.err
-    assert "lr_scale 1" in ended.out  # all samples are the same, so the workers' changes agree
+    assert 1 < float(re.findall(r"lr_scale ([\d.]+)", ended.out)[-1]) <= 2
 
 
 @pytest.mark.long

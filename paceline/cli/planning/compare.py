@@ -42,7 +42,7 @@ from paceline.system.host_load import CpuUsage, cores_used_by_other_programs
 from paceline.system.signals import handle_signals
 
 DEFAULT_PACES = "sync,async,local:16"
-DDP_SCRIPT_PACES = "sync,local:16"  # the default for scripts that are written for torchrun
+DDP_SCRIPT_PACES = "sync,local:16"  # the default for scripts that are written for torchrun, and with --scale-lr
 MAX_SEEDS = 100
 
 
@@ -144,7 +144,8 @@ def build_comparison_jobs(arguments: Sequence[str], flags: Flags) -> tuple[list[
     """
     settings, program = resolve_new_run(arguments, _common_flags(flags))
     is_sync = bool(settings.values.get("batches_per_step") or settings.values.get("audit"))
-    default_paces = DDP_SCRIPT_PACES if settings.values.get("script_kind") in DDP_SCRIPT_LABELS else DEFAULT_PACES
+    needs_averages = settings.values.get("script_kind") in DDP_SCRIPT_LABELS or "scale_lr" in settings.values
+    default_paces = DDP_SCRIPT_PACES if needs_averages else DEFAULT_PACES
     paces = parse_option_list("pace", flags.get("pace", "sync" if is_sync else default_paces))
     worker_counts = (
         parse_option_list("workers", flags["workers"]) if "workers" in flags else [settings.values.get("workers", 2)]

@@ -347,6 +347,7 @@ class DdpWorker(Worker):
             return result
         finally:
             self._unsaved_step_kind = None
+            self.dist_optimizers[index].pending_sketch = None  # a replayed or skipped step has not taken it
             self.evaluations.after_step()
             if averager is not None:
                 averager.after_step()
