@@ -20,6 +20,7 @@ from torch.utils.data import IterableDataset
 from paceline.core.data.batch_sharder import BatchSharder, loader_batch_size
 from paceline.core.epochs.batch_sizes import have_batch_norm
 from paceline.core.memory.reduce_buffer import ReduceValues
+from paceline.core.params.average import ACCUMULATION_DTYPES
 from paceline.core.patches import patch_list
 from paceline.core.process.sandboxed_run import disable_trackers
 from paceline.core.process.user_traceback import is_called_by_script
@@ -46,7 +47,7 @@ class TrialMeter(Extension):
         self._report = WorkerTrialReport(worker.rank, worker.runtime.num_workers, host_id())
         self._has_resizable_batches = False
         self._timed_optimizer: int | None = None  # the index of the first optimizer that has taken a step
-        self._sizes_by_optimizer: dict[int, tuple[int, int]] = {}  # compressible bytes, other bytes
+        self._sizes_by_optimizer: dict[int, tuple[int, int, int]] = {}  # bytes of float32, of 16 bits, and others
         self._compute_s = 0.0
         self._timer_start_s = time.perf_counter()
         disable_trackers()
@@ -82,6 +83,7 @@ class TrialMeter(Extension):
     def send_gradients(self, index: int, *, skip_gradient: bool) -> None:
         self._add_elapsed_time()
         compressible_bytes = 0
+        half_precision_bytes = 0
         other_bytes = 0
         for parameter in self._worker.dist_optimizers[index].parameters:
             if (gradient := parameter.grad) is not None and gradient.is_sparse:
@@ -89,9 +91,11 @@ class TrialMeter(Extension):
                 other_bytes += min(gradient._values().nbytes, parameter.nbytes)
             elif parameter.dtype == torch.float32:
                 compressible_bytes += parameter.nbytes
+            elif parameter.dtype in ACCUMULATION_DTYPES:
+                half_precision_bytes += parameter.nbytes
             else:
                 other_bytes += parameter.nbytes
-        self._sizes_by_optimizer[index] = compressible_bytes, other_bytes
+        self._sizes_by_optimizer[index] = compressible_bytes, half_precision_bytes, other_bytes
 
     def after_step(self, index: int, gradient_weights: dict[int, float]) -> None:
         if not self._worker.job.pace.sends_gradients:  # a local step is all computing
@@ -113,7 +117,8 @@ class TrialMeter(Extension):
     def _report_step(self) -> None:
         report = self._report
         report.step_times_s.append(self._compute_s)
-        report.compressible_bytes, report.other_bytes = map(sum, zip(*self._sizes_by_optimizer.values(), strict=True))
+        sizes = map(sum, zip(*self._sizes_by_optimizer.values(), strict=True))
+        report.compressible_bytes, report.half_precision_bytes, report.other_bytes = sizes
         report.can_balance = self._has_resizable_batches and not have_batch_norm(self._worker.script_loops.models)
         if len(report.step_times_s) >= MAX_TIMED_STEPS:
             self._stop_script()

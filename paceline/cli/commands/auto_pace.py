@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from types import FrameType
 from typing import Any, TypeAlias
 
@@ -124,9 +125,10 @@ def _explain_choice(choice: PaceChoice, cluster: ClusterMeasurement, refusal: st
     step = _format_time(max(cluster.step_times_s))
     if cluster.imbalance >= MIN_IMBALANCE:
         step = f"{_format_time(min(cluster.step_times_s))} to {step}"
-    text = f"a step computes for {step}, and its exchange takes {_format_time(cluster.transfer_s('none'))}"
+    transfer_s = partial(cluster.transfer_s, averages_parameters=choice.pace.averages_parameters)
+    text = f"a step computes for {step}, and its exchange takes {_format_time(transfer_s('none'))}"
     if choice.codec != "none":
-        text += f", or {_format_time(cluster.transfer_s(choice.codec))} with {choice.codec}"
+        text += f", or {_format_time(transfer_s(choice.codec))} with {choice.codec}"
     text += f" ({8e-6 * cluster.link_bytes_per_s:,.1f} Mbit/s, round trip {_format_time(cluster.round_trip_s)})"
     if refusal:
         text += f"; no local steps: {refusal}"

@@ -136,7 +136,7 @@ class DistOptimizer(DistOptimizerBase):
             self.replica.enable_zero_block_skipping(self._worker_slot)
         self.pusher: GradientPusher = pusher_class(self.replica, memory, spec, context.run_state, context.rank)
         shards = ShardCache(spec, memory, type(self.global_optimizer), vars(self.global_optimizer))
-        self._shard_updater = ShardUpdater(shards, memory, sources=pusher_class.select_gradients_to_average)
+        self._shard_updater = ShardUpdater(shards, memory, sources=self.pusher.select_gradients_to_average)
         if spec.num_async_shards:
             self._async_synchronizer = AsyncSynchronizer(
                 spec, memory, pace, context.run_state, context.lock, context.rank, on_step_entry

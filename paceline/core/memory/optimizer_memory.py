@@ -142,6 +142,8 @@ class OptimizerMemory:
         # its period early; and how many buckets of the next step this host has averaged with the other hosts.
         self._period_step_counts = next_array()
         self.flushing_step = next_array()
+        # The last step whose average may go to the worker's host compressed. All then apply it as it is decoded there.
+        self.compressed_steps = next_array()
         self._early_average_count = next_array(1)
         self._rendezvous_words = raw[offset : offset + spec.max_workers * RENDEZVOUS_WORDS]
         entries = atomic_view(memoryview(memory)[layout.update_log_offset : layout.optimizer_state_offset].cast("Q"))

@@ -14,6 +14,7 @@ from collections.abc import Callable, Sequence
 import torch
 
 from paceline.core.params.average import FlatVectors
+from paceline.hosts.allreduce.compressed_updates import can_compress
 from paceline.hosts.allreduce.dense_buffers import DenseReduceBuffers
 from paceline.hosts.allreduce.gradient_buckets import Bucket
 from paceline.hosts.codecs.codec import Codec, ErrorFeedback
@@ -21,7 +22,7 @@ from paceline.network.tensor_bytes import as_bytes
 
 
 class CompressedReduceBuffers(DenseReduceBuffers):
-    """Compresses float32 gradients and averages before sending. ``flush()`` waits until all sent data has arrived."""
+    """Compresses gradients and averages before sending. ``flush()`` waits until all sent data has arrived."""
 
     def __init__(
         self,
@@ -39,7 +40,7 @@ class CompressedReduceBuffers(DenseReduceBuffers):
         self._compressed_sub_buckets = {
             sub_bucket
             for sub_bucket in range(len(self.sub_buckets))
-            if self.owned_average_shard(sub_bucket).dtype == torch.float32
+            if can_compress(self.owned_average_shard(sub_bucket).dtype)
         }
         sizes = {
             (sub_bucket, member): len(self.shard_view(averages, sub_bucket, member))
@@ -74,7 +75,7 @@ class CompressedReduceBuffers(DenseReduceBuffers):
             self._undelivered_step_by_shard.clear()
         self._undelivered_step_by_shard[sub_bucket, reducer] = step
         gradient = self.shard_view(self._local_gradients, sub_bucket, reducer)
-        feedback.encode(gradient, step, self._scratch[: len(gradient)])
+        feedback.encode(gradient.float(), step, self._scratch[: len(gradient)])
         return as_bytes(feedback.encoded_gradient)
 
     def average_payload(self, sub_bucket: int, step: int) -> memoryview:
@@ -82,12 +83,15 @@ class CompressedReduceBuffers(DenseReduceBuffers):
         if feedback is None:
             return super().average_payload(sub_bucket, step)
         average = self.owned_average_shard(sub_bucket)
-        feedback.encode(average, step, average)
+        decoded = average.float()
+        feedback.encode(decoded, step, decoded)
+        if decoded is not average:
+            average.copy_(decoded)
         return as_bytes(feedback.encoded_gradient)
 
     def decode_received_average(self, sender: int, sub_bucket: int) -> None:
         if sub_bucket in self._compressed_sub_buckets:
-            self._codec.decode(
+            self._codec.decode_as(
                 self._received_averages[sender, sub_bucket], self.shard_view(self.averages, sub_bucket, sender)
             )
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 import torch
 
-from paceline.core.params.average import FlatVectors
+from paceline.core.params.average import ACCUMULATION_DTYPES, FlatVectors, write_weighted_sum
 from paceline.core.params.flat_layout import vector_dtype
 from paceline.hosts.allreduce.gradient_buckets import Bucket
 from paceline.network.tensor_bytes import as_bytes
@@ -119,6 +119,17 @@ class DenseReduceBuffers:
             local_gradients if member == self._rank else self._received_gradients[member, sub_bucket, parity]
             for member in self._reducer_ranks
         ]
+
+    def compute_average(self, sub_bucket: int, step: int, coefs: Sequence[float]) -> None:
+        """Averages this worker's shard. Sums 16-bit values in 32 bits."""
+        average = self.owned_average_shard(sub_bucket)
+        gradients = self.gradients_to_average(sub_bucket, step)
+        if average.dtype in ACCUMULATION_DTYPES:
+            total = torch.empty_like(average, dtype=ACCUMULATION_DTYPES[average.dtype])
+            write_weighted_sum(total, [gradient.to(total.dtype) for gradient in gradients], coefs)
+            average.copy_(total)
+        else:
+            write_weighted_sum(average, gradients, coefs)
 
     def commit_error_feedback(self, step: int, scale: float) -> None:
         """Called after optimizer step ``step``, which has used the averages. Only codecs need this."""

@@ -50,8 +50,10 @@ def has_sparse_params(spec: OptimizerSpec) -> bool:
     return any(entry.sparse_row_length for entry in spec.param_layout.entries)
 
 
-def _is_half_precision(spec: OptimizerSpec) -> bool:
-    return any(vector_dtype(vector) in ACCUMULATION_DTYPES for vector in spec.param_layout.vector_sizes)
+def _must_round_once(job: Job, spec: OptimizerSpec) -> bool:
+    """True for 16-bit gradients at ``sync``. An all-reduce would also round each host's average."""
+    dtypes = map(vector_dtype, spec.param_layout.vector_sizes)
+    return job.pace.averages_gradients and any(dtype in ACCUMULATION_DTYPES for dtype in dtypes)
 
 
 @dataclass(frozen=True)
@@ -89,15 +91,15 @@ class ParameterPlacementPolicy:
         )
 
     def should_allreduce(self, spec: OptimizerSpec) -> bool:
-        """True if the hosts average this optimizer's gradients among themselves. Always False for 16-bit gradients."""
+        """True if the hosts average this optimizer's gradients among themselves."""
         is_useful = self.uses_reduce_scatter or has_sparse_params(spec)
-        return self.can_join_allreduce and is_useful and not _is_half_precision(spec)
+        return self.can_join_allreduce and is_useful and not _must_round_once(self.job, spec)
 
     def may_join_new_group(self, spec: OptimizerSpec) -> bool:
         """True if this worker can join an all-reduce that is formed during the run."""
         has_same_bits = self.can_map_shared_memory or self.has_same_cpu_and_torch
         is_possible = _job_allows_mirrors(self.job) and self.topology.is_multi_host
-        return is_possible and has_same_bits and not _is_half_precision(spec)
+        return is_possible and has_same_bits and not _must_round_once(self.job, spec)
 
     def choose_placement(self, spec: OptimizerSpec | None = None, *, uses_allreduce: bool) -> str:
         """Returns where this worker's parameters are stored: a constant of ``protocol/hosts/mirror_messages.py``."""

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import product
 from typing import Any
 
-from paceline.core.params.average import FlatVectors, SlotGradient, write_weighted_sum
+from paceline.core.params.average import FlatVectors, SlotGradient
 from paceline.core.params.flat_layout import FlatLayout, vector_dtype
 from paceline.core.params.sparse_gradients import EncodedSparseGradient
 from paceline.hosts.allreduce.compressed_allreduce import CompressedReduceBuffers
@@ -405,11 +405,7 @@ class InterHostAllReduce:
         if self._last_sent_step_by_sub_bucket.get(sub_bucket) == step:
             self._peer_links.flush()  # wait for the earlier average to arrive before overwriting its memory
             self._last_sent_step_by_sub_bucket.clear()
-        write_weighted_sum(
-            self._dense_buffers.owned_average_shard(sub_bucket),
-            self._dense_buffers.gradients_to_average(sub_bucket, step),
-            coefs,
-        )
+        self._dense_buffers.compute_average(sub_bucket, step, coefs)
         if self._use_all_gather:
             return
         self._last_sent_step_by_sub_bucket[sub_bucket] = step

@@ -6,8 +6,9 @@ step. Nothing relies on the result: the proxy compares checksums before the para
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
+import torch
 from torch import optim
 
 from paceline.config import Job
@@ -15,16 +16,18 @@ from paceline.core.exchange.replica import PrivateGradientBuffer
 from paceline.core.exchange.shards import ShardCache, effective_averaging_weights
 from paceline.core.memory.optimizer_layout import OptimizerMemoryLayout, OptimizerSpec
 from paceline.core.memory.optimizer_memory import OptimizerMemory
-from paceline.core.params.average import LazyAverage, average_flat_range, normalize_weights
-from paceline.core.params.flat_layout import vector_dtype
+from paceline.core.params.average import FlatVectors, LazyAverage, average_flat_range, normalize_weights
+from paceline.core.params.flat_layout import FlatLayout, vector_dtype
 from paceline.core.params.optimizers import decode_hyperparameters
 from paceline.errors import HostError
+from paceline.hosts.allreduce.compressed_updates import compute_average, receive_update, send_update
 from paceline.hosts.allreduce.multi_host_push import group_sources_by_host
 from paceline.hosts.allreduce.placement import has_sparse_params
+from paceline.hosts.codecs.codec import Codec
 from paceline.network import block_checksums
 from paceline.network.link import Link
 from paceline.network.tensor_bytes import as_bytes
-from paceline.network.tensor_inbox import FRAGMENT_BYTES, TensorInbox
+from paceline.network.tensor_inbox import FRAGMENT_BYTES, TensorInbox, send_tensor
 from paceline.protocol.hosts.mirror_messages import ApplyAverage
 from paceline.protocol.hosts.remote_messages import TensorFragment
 
@@ -42,7 +45,13 @@ def should_relay_averages(job: Job, spec: OptimizerSpec) -> bool:
 
 
 def send_average(
-    link: Link, optimizer_index: int, memory: OptimizerMemory, step: int, contributors: Sequence[int]
+    link: Link,
+    optimizer_index: int,
+    memory: OptimizerMemory,
+    step: int,
+    contributors: Sequence[int],
+    codec: Codec | None,
+    count_bytes: Callable[[int], None],
 ) -> ApplyAverage | None:
     """Sends the averaged gradient of the step in progress, and returns the request to apply it. Returns None if the
     step has no usable gradient, or includes a script's own changes to parameters. Raises LinkEndedError."""
@@ -56,15 +65,37 @@ def send_average(
     )
     coefs, scale = normalize_weights(source_weights, clip_coefs)
     average = LazyAverage(sources, coefs, scale=scale)
-    for vector, values in memory.params.items():
+    name = f"average/{optimizer_index}"
+    if codec is None:
+        _send_exact_average(link, name, average, memory.params)
+        count_bytes(sum(vector.nbytes for vector in memory.params.values()))
+    else:
+        update = compute_average(average, memory.params)
+        send_update(codec, update, name, lambda chunk_name, data: count_bytes(send_tensor(link, chunk_name, data)))
+    mask = bytes(map(max, zip(*(slot.gradient_mask for slot in used), strict=True)))
+    return ApplyAverage(optimizer_index, step, mask, slots[0].hyperparameters)
+
+
+def _send_exact_average(link: Link, name: str, average: LazyAverage, parameters: FlatVectors) -> None:
+    for vector, values in parameters.items():
         fragment_numel = FRAGMENT_BYTES // values.itemsize
         for count, start in enumerate(range(0, len(values), fragment_numel), 1):
-            fragment = TensorFragment(f"average/{optimizer_index}/{vector}", start * values.itemsize, values.nbytes)
+            fragment = TensorFragment(f"{name}/{vector}", start * values.itemsize, values.nbytes)
             link.send(fragment, as_bytes(average_flat_range(average, vector, start, start + fragment_numel)))
             if count % _MAX_UNACKNOWLEDGED_FRAGMENTS == 0:
                 link.flush()
-    mask = bytes(map(max, zip(*(slot.gradient_mask for slot in used), strict=True)))
-    return ApplyAverage(optimizer_index, step, mask, slots[0].hyperparameters)
+
+
+def subtract_compressed_average(
+    request: ApplyAverage, inbox: TensorInbox, layout: FlatLayout, parameters: FlatVectors, codec: Codec
+) -> None:
+    """Repeats a plain average of local steps (``compressed_updates.py``). Raises ConfigError."""
+    update = {vector: torch.empty_like(values) for vector, values in parameters.items()}
+    receive_update(codec, update, f"average/{request.dist_optimizer}", inbox)
+    for entry, has_gradient in zip(layout.entries, request.has_grad_mask, strict=False):
+        if has_gradient:
+            vector = entry.vector_name
+            layout.param_view(entry, parameters[vector]).sub_(layout.param_view(entry, update[vector]))
 
 
 def apply_average(

@@ -28,6 +28,13 @@ class Codec(ABC):
     def decode(self, data: torch.Tensor, values: torch.Tensor) -> None:
         """Decodes ``data`` to ``values``. The result is bitwise equal on all hosts. Damaged data causes no error."""
 
+    def decode_as(self, data: torch.Tensor, values: torch.Tensor) -> None:
+        """Like ``decode``, but ``values`` may have 16 bits."""
+        decoded = values if values.dtype == torch.float32 else torch.empty_like(values, dtype=torch.float32)
+        self.decode(data, decoded)
+        if decoded is not values:
+            values.copy_(decoded)
+
     def encode_with_residual(
         self,
         values: torch.Tensor,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import torch
 
+from paceline.core.params.average import ACCUMULATION_DTYPES
 from paceline.core.params.flat_layout import FlatLayout, vector_dtype
 from paceline.errors import format_names, format_warning
 from paceline.hosts.codecs.codec import Bf16Codec, Codec
@@ -16,14 +17,15 @@ def make_codec(name: str) -> Codec | None:
     return codec_types[name]() if name in codec_types else None
 
 
-def uncompressed_dtypes_warning(name: str, layout: FlatLayout) -> str:
+def uncompressed_dtypes_warning(name: str, layout: FlatLayout, *, compresses_16_bits: bool) -> str:
     """Returns a warning if codec ``name`` leaves dense gradients as they are because of their dtype; else ""."""
     dtypes = {vector_dtype(vector) for vector, size in layout.dense_vector_sizes.items() if size} - {torch.float32}
+    dtypes -= {*ACCUMULATION_DTYPES} if compresses_16_bits else set()
     if name == "none" or not dtypes:
         return ""
     dtype_names = format_names(sorted(str(dtype).removeprefix("torch.") for dtype in dtypes))
     return format_warning(
         f"--codec {name} does not compress the gradients of {dtype_names} parameters",
-        why="a codec compresses only float32",
+        why="a codec compresses only float32, and 16-bit parameters at local:H and overlap:H without servers",
         fix="keep the trained parameters in float32; torch.autocast still computes in bfloat16",
     )

@@ -9,6 +9,7 @@ from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.core.process.process_context import ProcessContext
 from paceline.errors import ConfigError
 from paceline.hosts.allreduce.compressed_push_pull import CoordinatorCompressor
+from paceline.hosts.allreduce.compressed_updates import make_update_codec, receive_update
 from paceline.hosts.allreduce.gradient_buckets import make_buckets
 from paceline.hosts.allreduce.mirror_proxy import MirrorForwarder
 from paceline.hosts.allreduce.placement import has_equal_weights
@@ -52,6 +53,8 @@ class GradientRoute:
             else None
         )
         self.compressor = self._make_compressor()
+        self.update_codec = make_update_codec(context.job)
+        self.pusher.update_codec = self.update_codec
         self._sent_bytes = 0
         self.membership = GroupMembership(dist_optimizer.memory, context)
         self._slot_releaser = SlotReleaser(dist_optimizer.memory.worker_slots[context.rank], context.rank)
@@ -128,7 +131,11 @@ class GradientRoute:
         return sent_bytes is not None
 
     def _fetch_local_gradient(self) -> None:
-        self._channel.call_worker(mirror_messages.SendLocalGradient(self.index))
+        codec = None if self.param_placement == mirror_messages.COORDINATOR_MEMORY else self.update_codec
+        self._channel.call_worker(mirror_messages.SendLocalGradient(self.index, is_compressed=codec is not None))
+        if codec is not None:
+            slot = self.dist_optimizer.memory.worker_slots[self._context.rank]
+            receive_update(codec, slot.gradient, f"update/{self.index}", self._channel.inbox)
 
     @property
     def is_local_root(self) -> bool:

@@ -8,11 +8,17 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from paceline.core.exchange.gradient_push import GradientsToAverage
+from paceline.core.exchange.replica import PrivateGradientBuffer
 from paceline.core.exchange.step_synchronizer import StepSynchronizer, missing_clip_call_error
 from paceline.core.memory.optimizer_memory import OptimizerMemory
 from paceline.core.memory.run_state import RunAbortedError
+from paceline.core.memory.worker_slot import WorkerSlot
+from paceline.core.params.average import LazyAverage, normalize_weights
 from paceline.core.process.process_context import ProcessContext
+from paceline.hosts.allreduce.compressed_updates import compute_average, round_update
 from paceline.hosts.allreduce.multi_host_push import MultiHostPusher
+from paceline.hosts.codecs.codec import Codec
 from paceline.protocol.hosts import host_aggregation_rules
 from paceline.protocol.hosts.server_protocol import is_remote_server, next_fetch_id
 from paceline.protocol.sync_steps import Waiting
@@ -233,6 +239,27 @@ class ProxyGradientPusher(MultiHostPusher):
     received_clip_coef: float | None = None  # the factor by which the script has clipped the gradient after it was sent
     # Lets a host's workers send only their average; None if each worker sends its own gradient.
     aggregating_pusher: AggregatingPusher | None = None
+    update_codec: Codec | None = None
+    # The steps whose average the worker can get compressed (``allreduce/compressed_updates.py``).
+    relayed_steps = range(0)
+
+    def select_gradients_to_average(
+        self,
+        valid_slots: Sequence[WorkerSlot],
+        weights: Sequence[float],
+        clip_coefs: Sequence[float],
+        slots: Sequence[WorkerSlot],
+        step: int,
+    ) -> GradientsToAverage:
+        selected = super().select_gradients_to_average(valid_slots, weights, clip_coefs, slots, step)
+        is_all_reduced = len(selected[0]) == 1 and valid_slots[0].aggregator_rank(step) is not None
+        if self.update_codec is None or is_all_reduced or step not in self._memory.compressed_steps:
+            return selected
+        sources, source_weights, source_clip_coefs = selected
+        coefs, scale = normalize_weights(source_weights, source_clip_coefs)
+        average = compute_average(LazyAverage(sources, coefs, scale=scale), self._memory.params)
+        round_update(self.update_codec, average)
+        return [PrivateGradientBuffer(average, {})], [1.0], [1.0]
 
     def write_gradient(self, *, skip_gradient: bool, is_local_step: bool) -> tuple[bool, float | None]:
         if self.has_grad_mask is not None:
@@ -265,6 +292,8 @@ class ProxyGradientPusher(MultiHostPusher):
         return self.received_clip_coef
 
     def announce_gradient(self, step: int, weight: float) -> None:
+        if self.update_codec is not None and step in self.relayed_steps[:1]:
+            self._memory.compressed_steps[self._rank] = step
         (super().announce_gradient if self.aggregating_pusher is None else self.aggregating_pusher.push)(step, weight)
 
     def request_norm(self, step: int, weight: float, request_seq: int) -> None:

@@ -33,7 +33,7 @@ class GroupMembership:
         self._deaths_at_start = [0] * len(memory.first_step)
         self._contributors: list[int] = []
         self._num_stable_steps = 0
-        self._steps_per_round = context.job.pace.local_steps
+        self._has_periods = context.job.pace.averages_parameters
 
     def __getitem__(self, worker: int) -> int:
         """Returns nonzero if the worker has died since the group was formed, or is in a later group."""
@@ -46,7 +46,7 @@ class GroupMembership:
 
     def offer_to_join(self, step: int, host_key: int) -> None:
         """Publishes whether this worker can join a new all-reduce group. Call this before each step."""
-        is_stable = self._num_stable_steps * self._steps_per_round >= regrouping_rules.MIN_STABLE_STEPS
+        is_stable = self._has_periods or self._num_stable_steps >= regrouping_rules.MIN_STABLE_STEPS
         key = host_key if is_stable else regrouping_rules.CANNOT_JOIN
         self._memory.group_offers[self._rank] = regrouping_rules.encode_offer(step, key)
 

@@ -6,6 +6,7 @@ from contextlib import suppress
 
 from paceline.core.memory.run_state import AWAITS_SERVED_WORKER
 from paceline.core.process.process_context import ProcessContext
+from paceline.hosts.allreduce import compressed_updates
 from paceline.hosts.allreduce.relayed_average import send_average, should_relay_averages
 from paceline.hosts.links.worker_link_proxy import WorkerConnection
 from paceline.hosts.proxy.gradient_route_proxy import GradientRoute
@@ -21,15 +22,20 @@ class AverageRelay:
         self._run_state = context.run_state
         self._channel = channel
         self._is_enabled = should_relay_averages(context.job, route.dist_optimizer.spec)
-        self._steps_to_relay = range(0)  # begins after the last step that the worker's optimizer state includes
+        self._pusher = route.pusher  # its ``relayed_steps`` follow the last step that the worker has applied
         self._pending_request: mirror_messages.ApplyAverage | None = None
 
     def on_mirror_current(self, step: int) -> None:
         if self._is_enabled and self._route.is_local_root:
-            self._steps_to_relay = range(step + 1, step + 1 + regrouping_rules.MAX_RELAYED_STEPS)
+            self._pusher.relayed_steps = range(step + 1, step + 1 + regrouping_rules.MAX_RELAYED_STEPS)
+        self.on_parameters_current(step)
+
+    def on_parameters_current(self, step: int) -> None:
+        if self._route.update_codec is not None and self._route.param_placement != mirror_messages.COORDINATOR_MEMORY:
+            self._pusher.relayed_steps = range(step + 1, step + 1 + compressed_updates.MAX_PERIODS)
 
     def on_state_lost(self) -> None:
-        self._steps_to_relay = range(0)
+        self._pusher.relayed_steps = range(0)
         self._pending_request = None
 
     def forward_step(self, step: int, contributors: tuple[int, ...]) -> None:
@@ -42,19 +48,19 @@ class AverageRelay:
                 return
         # A mirror that several workers go on sharing is refreshed by whichever of their proxies comes first.
         is_shared = route.param_placement == mirror_messages.HOST_MIRROR and not route.will_group_end(contributors)
-        if is_shared or step not in self._steps_to_relay[:1]:
+        if is_shared or step not in self._pusher.relayed_steps[:1]:
             return
         memory = route.dist_optimizer.memory
         # If the link has ended, sending the next answer raises the same error.
         with suppress(LinkEndedError), self._run_state.report_waiting(AWAITS_SERVED_WORKER):
-            self._pending_request = send_average(self._channel.link, route.index, memory, step, contributors)
-        if self._pending_request is not None:
-            route.add_sent_bytes(sum(vector.nbytes for vector in memory.params.values()))
+            self._pending_request = send_average(
+                self._channel.link, route.index, memory, step, contributors, route.update_codec, route.add_sent_bytes
+            )
 
     def apply_on_worker(self) -> bool:
         """Makes the worker apply the average that it was sent. Returns False if there is none."""
         request, self._pending_request = self._pending_request, None
         if request is not None:
             self._channel.call_worker(request)
-            self._steps_to_relay = self._steps_to_relay[1:]
+            self._pusher.relayed_steps = self._pusher.relayed_steps[1:]
         return request is not None

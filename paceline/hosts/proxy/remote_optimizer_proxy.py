@@ -101,7 +101,12 @@ class ProxyOptimizer:
         self.dist_optimizer = dist_optimizer
         self.index = index
         self._inbox = channel.inbox
-        if warning := codec_registry.uncompressed_dtypes_warning(context.job.codec, dist_optimizer.spec.param_layout):
+        job = context.job
+        if warning := codec_registry.uncompressed_dtypes_warning(
+            job.codec,
+            dist_optimizer.spec.param_layout,
+            compresses_16_bits=job.pace.averages_parameters and not job.servers,
+        ):
             context.channel.send(messages.UserNotice(warning, messages.SHOW_ONCE))
         self.route = GradientRoute(
             dist_optimizer, index, description, context, channel, lambda command: self.sender.send_step(command)

@@ -229,7 +229,7 @@ class ProxyParameterSender:
             self._route.mirror_forwarder.allow_sending_next_step(self._dist_optimizer.step)
             return []
         compressor = self._route.compressor
-        self.has_lossy_parameters = self._route.compressor is not None and has_parameters and is_step
+        self.has_lossy_parameters = compressor is not None and is_step and not should_compare
         sent_vectors: Collection[str] = ()
         if compressor is not None and self.has_lossy_parameters:
             sent_vectors = compressor.compressed_vector_names

@@ -11,7 +11,9 @@ from paceline.core.memory.worker_slot import WorkerSlot
 from paceline.core.params.flat_layout import FlatLayout
 from paceline.core.params.sparse_gradients import count_value_rows
 from paceline.hosts.allreduce.compressed_push_pull import WorkerCompressor
+from paceline.hosts.allreduce.compressed_updates import send_update
 from paceline.hosts.allreduce.gradient_buckets import Bucket
+from paceline.hosts.codecs.codec import Codec
 from paceline.hosts.links.worker_link import ProxyChannel
 from paceline.hosts.servers.server_links import ShardedPushPull
 from paceline.network.tensor_inbox import send_range
@@ -33,6 +35,9 @@ class GradientUploader:
     def send_buckets(self, buckets: Sequence[Bucket]) -> None:
         with self._channel.exit_on_disconnect():
             self.send_ranges(self.iter_ranges(buckets))
+
+    def send_compressed_update(self, codec: Codec) -> None:
+        send_update(codec, self.slot.gradient, f"update/{self._index}", self._channel.send_tensor)
 
     def send_ranges(self, ranges: Iterable[OutgoingRange]) -> None:
         """Raises LinkEndedError."""

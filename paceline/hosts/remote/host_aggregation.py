@@ -437,7 +437,7 @@ class HostAggregator:
         Returns the number of bytes sent to other hosts, or None if there is no average.
         """
         if isinstance(request, mirror_messages.SendLocalGradient):
-            dist_optimizer.sender.send_local_gradient()
+            dist_optimizer.sender.send_local_gradient(self._codec if request.is_compressed else None)
             return None
         workers = () if dist_optimizer.sender.allreduce is None else dist_optimizer.sender.allreduce.workers
         weights = request.weights

@@ -19,6 +19,7 @@ from paceline.hosts.allreduce.gradient_buckets import Bucket, BucketHooks, make_
 from paceline.hosts.allreduce.placement import has_sparse_params
 from paceline.hosts.allreduce.send_buffer import PublishOnlyAllReduce
 from paceline.hosts.allreduce.sparse_allgather import view_encoded_sparse_gradient, write_sparse_gradient
+from paceline.hosts.codecs.codec import Codec
 from paceline.hosts.remote.gradient_upload import GradientUploader
 from paceline.hosts.remote.rpc_client import RpcClient
 from paceline.network.link import LinkEndedError
@@ -196,11 +197,13 @@ class RemoteGradientSender:
     def _can_aggregate(self) -> bool:
         return self.placement == mirror_messages.HOST_MIRROR or self.is_allreduce_enabled
 
-    def send_local_gradient(self) -> None:
+    def send_local_gradient(self, codec: Codec | None = None) -> None:
         """Sends this worker's own gradient to the coordinator, and skips the all-reduce in this step."""
         if self.allreduce is not None:
             self.allreduce.cancel_step()
-        if not self.uses_coordinator_memory:
+        if codec is not None:
+            self._uploader.send_compressed_update(codec)
+        elif not self.uses_coordinator_memory:
             self._uploader.send_buckets(self.full_vector_buckets)
         # Overwrites the averages in shared memory with this worker's own gradient.
         elif isinstance(private := self._replica.gradient_buffer, PrivateGradientBuffer):

@@ -21,9 +21,10 @@ from paceline.core.params.flat_layout import checksum
 from paceline.core.params.sparse_gradients import check_row_indices
 from paceline.errors import ConfigError, HostError
 from paceline.hosts.allreduce.compressed_push_pull import WorkerCompressor
+from paceline.hosts.allreduce.compressed_updates import make_update_codec
 from paceline.hosts.allreduce.gradient_buckets import Bucket, make_buckets
 from paceline.hosts.allreduce.mirror import AVERAGE_SLOT, HostMirror, Mirror
-from paceline.hosts.allreduce.relayed_average import apply_average, should_relay_averages
+from paceline.hosts.allreduce.relayed_average import apply_average, should_relay_averages, subtract_compressed_average
 from paceline.hosts.codecs import codec_registry
 from paceline.hosts.links.describe_optimizer import check_rebuildable
 from paceline.hosts.remote.gradient_upload import GradientUploader
@@ -194,11 +195,13 @@ class RemoteOptimizer(DistOptimizerBase):
 
     def apply_average(self, request: mirror_messages.ApplyAverage) -> None:
         """Repeats the coordinator's step in ``memory``, but not yet in the script's model. Raises HostError."""
-        if not self._has_optimizer_state:
-            return  # the checksums will differ, so the proxy sends the parameters
+        inbox = self._client.channel.inbox
         if self.mirror is not None:
             self.mirror.mark_inconsistent()
-        apply_average(request, self._client.channel.inbox, self.spec, self.memory, self.global_optimizer)
+        if (codec := make_update_codec(self._client.job)) is not None:
+            subtract_compressed_average(request, inbox, self.spec.param_layout, self.memory.params, codec)
+        elif self._has_optimizer_state:  # otherwise the checksums will differ, so the proxy sends the parameters
+            apply_average(request, inbox, self.spec, self.memory, self.global_optimizer)
 
     def pull_initial_parameters(self, fetch_state: Callable[[], None]) -> None:
         """Copies the shared parameters into the script's model. ``fetch_state`` is called before the script reads

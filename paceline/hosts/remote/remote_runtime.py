@@ -60,7 +60,7 @@ from paceline.protocol.schedule import SchedulerCount
 
 _NO_OVERLAP_WARNING = format_warning(
     "--pace overlap has no all-reduce in this run, so the workers wait for the network at each average",
-    why="the all-reduce needs worker 0 on the coordinator's machine, open ports, no servers and no 16-bit parameters",
+    why="the all-reduce needs worker 0 on the coordinator's machine, open ports and no servers",
     fix="change one of these, or average less often: --pace local:64",
 )
 

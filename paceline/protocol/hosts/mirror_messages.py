@@ -47,6 +47,8 @@ class SendAverage(OptimizerMessage, frozen=True, tag=65):
 class SendLocalGradient(OptimizerMessage, frozen=True, tag=66):
     """Requests the worker's own gradient, not its host's average. Answer: WorkerResponse."""
 
+    is_compressed: bool = False  # see ``hosts/allreduce/compressed_updates.py``
+
 
 class ApplyStep(msgspec.Struct, frozen=True, array_like=True):
     """Makes a remote process apply step ``step`` to its copy of the parameters. The gradients precede this

@@ -39,6 +39,7 @@ class ClusterMeasurement:
     compressible_bytes: int  # the dense float32 gradients of a step
     other_bytes: int = 0
     num_server_hosts: int = 0  # 0 if the hosts all-reduce
+    half_precision_bytes: int = 0  # only local steps compress and all-reduce these
 
     @property
     def step_times_s(self) -> list[float]:
@@ -48,13 +49,17 @@ class ClusterMeasurement:
     def imbalance(self) -> float:
         return max(self.step_times_s) / min(self.step_times_s)
 
-    def transfer_s(self, codec: str) -> float:
+    def transfer_s(self, codec: str, *, averages_parameters: bool = False) -> float:
         """Predicts the time to exchange the whole model once, without round trips."""
         num_hosts = len(self.step_s_by_host)
         num_copies = 2 * (num_hosts - 1) / num_hosts
         if self.num_server_hosts:  # the servers receive from all workers, then send to all
             num_copies = 2 * max(1, len(self.step_times_s) / self.num_server_hosts)
-        size_bytes = self.compressible_bytes * SIZE_RATIO_BY_CODEC[codec] + self.other_bytes
+        elif self.half_precision_bytes and not averages_parameters and (num_hosts > 2 or codec != "none"):
+            num_copies = 2 * (num_hosts - 1)  # through the coordinator
+        ratio = SIZE_RATIO_BY_CODEC[codec]
+        half_ratio = min(1.0, 2 * ratio) if averages_parameters and not self.num_server_hosts else 1.0
+        size_bytes = self.compressible_bytes * ratio + self.half_precision_bytes * half_ratio + self.other_bytes
         coding_s = 0.0 if codec == "none" else self.compressible_bytes / CODEC_BYTES_PER_S
         return num_copies * size_bytes / self.link_bytes_per_s + coding_s
 
@@ -77,21 +82,28 @@ def choose_pace(
     waits_for_slowest = not balance and (pace is None or pace.is_synchronous)
     step_s = max(cluster.step_times_s) if waits_for_slowest else harmonic_mean(cluster.step_times_s)
     # From here on, all times are in steps.
-    transfers = {name: cluster.transfer_s(name) / step_s for name in ([codec] if codec else AUTO_CODECS)}
+    names = [codec] if codec else AUTO_CODECS
+    gradients = {name: cluster.transfer_s(name) / step_s for name in names}
+    averages = {name: cluster.transfer_s(name, averages_parameters=True) / step_s for name in names}
     round_trip = cluster.round_trip_s / step_s
     if pace is None:
-        pace, codec = _choose_pace_and_codec(transfers, round_trip)
+        pace, codec = _choose_sync(gradients, round_trip) or _choose_overlap(averages, round_trip)
     else:
-        codec = _choose_codec(pace, transfers)
-    batches_per_s = len(cluster.step_times_s) / step_s / (1 + _wait_per_step(pace, transfers[codec], round_trip))
+        codec = _choose_codec(pace, averages if pace.averages_parameters else gradients)
+    transfer = (averages if pace.averages_parameters else gradients)[codec]
+    batches_per_s = len(cluster.step_times_s) / step_s / (1 + _wait_per_step(pace, transfer, round_trip))
     alone_batches_per_s = max(len(host) / max(host) for host in cluster.step_s_by_host)
     return PaceChoice(pace, codec, balance, _efficiency(pace) * batches_per_s / alone_batches_per_s)
 
 
-def _choose_pace_and_codec(transfers: dict[str, float], round_trip: float) -> tuple[Pace, str]:
+def _choose_sync(transfers: dict[str, float], round_trip: float) -> tuple[Pace, str] | None:
     for codec, transfer in transfers.items():
         if _wait_per_step(Sync(), transfer, round_trip) <= CHEAP_FRACTION:
             return Sync(), codec
+    return None
+
+
+def _choose_overlap(transfers: dict[str, float], round_trip: float) -> tuple[Pace, str]:
     # A period that is long for its round trips gets no milder codec: a full link would make them longer still.
     periods = {codec: _shortest_period(transfer, 0.0) for codec, transfer in transfers.items()}
     if len(periods) > 1:  # int8 takes less CPU time than bf16, and halves the wait at an epoch's end

@@ -34,6 +34,7 @@ class WorkerTrialReport(msgspec.Struct):
     link: LinkSpeed | None = None
     step_times_s: list[_PositiveFloat] = []  # without the first step, which warms up
     compressible_bytes: NonNegativeInt = 0
+    half_precision_bytes: NonNegativeInt = 0
     other_bytes: NonNegativeInt = 0
     has_sparse_gradients: bool = False
     can_balance: bool = False
@@ -83,4 +84,5 @@ def merge_trial_reports(reports: Collection[WorkerTrialReport], num_server_hosts
         compressible_bytes=max(report.compressible_bytes for report in reports),
         other_bytes=max(report.other_bytes for report in reports),
         num_server_hosts=num_server_hosts,
+        half_precision_bytes=max(report.half_precision_bytes for report in reports),
     )

@@ -224,6 +224,31 @@ def test_run_with_codec_is_repeatable_and_close_to_formula(places):
     assert 1e-4 < (first - expected).norm() / (flat(make_model()) - expected).norm() < 0.1
 
 
+@pytest.mark.parametrize("codec", ["none", "int8"])
+@pytest.mark.parametrize("dtypes", [(torch.float32, torch.bfloat16), (torch.bfloat16,), (torch.float16,)], ids=str)
+@pytest.mark.parametrize(("pace", "places"), [("overlap:4", PLACEMENTS["2+2+1"]), ("local:4", PLACEMENTS["5"])])
+def test_16_bit_parameters_go_by_allreduce_and_are_compressed(pace, places, dtypes, codec, seen):
+    directions = torch.randint(-2, 3, (30000,), generator=torch.Generator().manual_seed(0))
+
+    def body(run):
+        weights = [nn.Parameter(torch.zeros(30000, dtype=dtype)) for dtype in dtypes]
+        optimizer = run.wrap(optim.SGD(weights, lr=1.0))
+        for _ in range(8):
+            for each in weights:
+                each.grad = -run.rank * directions.to(each.dtype)
+            optimizer.step()
+        sent_bytes = run.worker.runtime.state.groups[0]._peer_links.sent_bytes if run.rank == 1 else 0
+        run.barrier()
+        return torch.stack([each.detach().float() for each in weights]), sent_bytes
+
+    results, sent_bytes = zip(*run_on(places, body, pace=pace, codec=codec), strict=True)
+    assert all(torch.equal(result, results[0]) for result in results)
+    assert (results[0] - 16.0 * directions).abs().max() <= 0.3 * (codec != "none")
+    assert (seen.alone, seen.left) == (0, 0)
+    if codec == "int8":
+        assert sent_bytes[1] < 2 * 2 * 1.1 * results[0].numel()  # two averages, each of at most two copies
+
+
 @pytest.mark.parametrize("places", [PLACEMENTS[name] for name in ("3", "2", "2+2+1", "5")])
 @pytest.mark.parametrize("pace", ["local:3:nesterov", "local:3", "overlap:3"])
 def test_epochs_of_local_steps_go_by_allreduce_and_match_single_host(pace, places, seen):

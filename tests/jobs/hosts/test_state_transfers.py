@@ -118,6 +118,32 @@ def train_with_regrouping(hosts: tuple[str, ...], pace: str = "sync") -> bytes:
     return bytes(result)
 
 
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
+@pytest.mark.parametrize(("hosts", "pace"), [(HOSTS[:3], "overlap:4:1"), (("", "b", "b", "c"), "local:4")], ids=str)
+def test_regrouping_with_codec_sends_no_whole_model(
+    hosts: tuple[str, ...], pace: str, dtype: torch.dtype, sent: dict[str, float]
+) -> None:
+    def body(run: Any) -> torch.Tensor:
+        weights = nn.Parameter(torch.zeros_like(initial_values(), dtype=dtype))
+        optimizer = run.wrap(optim.SGD([weights], lr=1.0))
+        for step in range(16):
+            weights.grad = -run.rank * initial_values().to(dtype)
+            optimizer.step()
+            if (run.rank, step) == (0, 3):
+                state = run.worker.runtime.state
+                state.groups[0].leave_allreduce(state.dist_optimizers[0])
+        assert run.worker.runtime.dist_optimizers[0].sender.is_in_allreduce
+        run.barrier()
+        return weights.detach().float()
+
+    first, *others = run_job(body, workers=len(hosts), elsewhere=True, hosts=hosts, pace=pace, codec="int8")
+    assert all(torch.equal(first, other) for other in others)
+    expected = 16 * (len(hosts) - 1) / 2 * initial_values()
+    assert (first - expected).norm() < 0.02 * expected.norm()
+    assert sent["parameters"] == 0, sent
+    assert 0 < sent["average"] < 2 * 0.27 * (len(hosts) - 1), sent
+
+
 @pytest.fixture(autouse=True)
 def regroup_soon(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(regrouping_rules, "MIN_STABLE_STEPS", 3)
