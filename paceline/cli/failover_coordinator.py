@@ -72,7 +72,7 @@ def main(parent_pid: int, agent_fd: int, worker_fd: int) -> NoReturn:
         )
         notice = f"{lost_host} is lost; {local_host.display_name} continues {resume_text} with {workers}"
         return coordination.run(
-            resume, watch, f"{notice}: {why}" if why and job.pace.averages_gradients else notice, "takeover"
+            resume, watch, f"{notice}: {why}" if why and job.pace.is_synchronous else notice, "takeover"
         )
 
     # Use no experiment tracker, since this machine may not be logged in to the tracking service.

@@ -18,6 +18,8 @@ from paceline.events import Wrapped
 MAX_WIRE_INT = 2**62
 # Integer field of a message between hosts, 0 to 2^62; the decoder rejects other values.
 NonNegativeInt = Annotated[int, msgspec.Meta(ge=0, lt=MAX_WIRE_INT)]
+# The file with a worker's state on its own host (``core/checkpoint/host_parts.py``).
+PartName = Annotated[str, msgspec.Meta(pattern=r"\A(part|last)-[0-9a-f-]{1,64}\.safetensors\Z")]
 
 
 class Message(msgspec.Struct, frozen=True, tag_field="t", array_like=True):

@@ -46,10 +46,16 @@ _FINAL_FLUSH_TIMEOUT_S = 2.0  # time limit for sending the last output
 _LOCAL_DATA_REASON = "with --data own, each machine reads its own files, except for modules"
 
 
-def main(parent_pid: int, agent_fd: int = -1, is_host_shutting_down: Callable[[], bool] | None = None) -> NoReturn:
+def main(
+    parent_pid: int,
+    agent_fd: int = -1,
+    is_host_shutting_down: Callable[[], bool] | None = None,
+    before_failover: list[Callable[[], None]] | None = None,
+) -> NoReturn:
     """Runs the worker, pipeline stage or server described on standard input. Exits when ``parent_pid`` does.
 
     ``agent_fd``: file descriptor of the socket on which this machine's agent may request a last checkpoint, or -1.
+    ``before_failover``: gets the functions to call before the agent ends this worker because its coordinator is lost.
     """
     die_with_parent(parent_pid)
     set_up_started_process(is_host_shutting_down)
@@ -83,6 +89,8 @@ def main(parent_pid: int, agent_fd: int = -1, is_host_shutting_down: Callable[[]
         sys.exit(error.exit_code)
     if agent_fd >= 0 and isinstance(worker, RemoteWorker):
         worker.enable_standby_checkpoint(socket.socket(fileno=agent_fd), task.file_snapshot)
+    if before_failover is not None and isinstance(worker, RemoteWorker) and worker.job.pace.averages_parameters:
+        before_failover.append(worker.enable_parts(Path(task.run_directory)).store_last_state)
     exit_handler = WorkerExitHandler(worker, None)
     try:
         stages = None if stage_config is None else MultiHostPipeline(stage_config)

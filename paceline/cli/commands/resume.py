@@ -45,6 +45,7 @@ from paceline.starters.copies.job_identity import JobIdentity, identify_job, ide
 from paceline.starters.copies.object_store import require_store_driver
 from paceline.starters.copies.saved_runs import latest_saved_run, run_matches_script
 from paceline.starters.copies.store_download import fetch_run
+from paceline.starters.ssh.part_fetching import fetch_parts_for_resume
 from paceline.store_address import check_store_address, is_address
 
 RESUME_ENV_VAR = "PACELINE_RESUME"
@@ -113,6 +114,9 @@ def train_from_checkpoint(
 ) -> int:
     """Continues a run, and returns the exit code. ``is_done``: the run had already finished."""
     require_store_driver(job.copy_to)
+    with suppress(UsageError):
+        if isinstance(hosts := read_run_directory(checkpoint.path.parent.parent).read_setting("hosts"), str):
+            fetch_parts_for_resume(checkpoint, job, hosts, print_to_stderr)
     before_training = partial(announce_resume, checkpoint, take_file_snapshot(program), done=job if is_done else None)
     if job.engine != "local":
         return train_via_ray_or_ssh(job, program, show, checkpoint, before_training=before_training)

@@ -38,6 +38,7 @@ from paceline.config import OPTIONS, Job
 from paceline.core.checkpoint.checkpoint_format import parse_step_and_attempt
 from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
 from paceline.core.checkpoint.checkpoints import CheckpointStore
+from paceline.core.checkpoint.host_parts import absent_parts
 from paceline.core.launcher.merge_traces import TRACE_FILE_NAME
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.file_snapshot import take_file_snapshot
@@ -374,6 +375,9 @@ def _interrupted_error_with_resume(failure: Interrupted, console: Console, job: 
         last_checkpoint = CheckpointStore(Path(console.run_directory)).list_checkpoint_paths()[-1]
         step, _ = parse_step_and_attempt(last_checkpoint)
         saved = f" The last checkpoint is of step {step}: {failure.why}." if failure.why else ""
+        if hosts := sorted({parts.host for parts in absent_parts(last_checkpoint).values()}):
+            fetch = f"paceline runs fetch {run_name_for_command_line(Path(console.run_directory))}"
+            saved += f" The workers' own state stays on {', '.join(hosts)} (to copy it here: {fetch})."
         return Interrupted(f"Stopped{cause}.{saved} Continue with: {command}")
     has_trained = console.summary is not None and console.summary.steps > 0
     why = failure.why

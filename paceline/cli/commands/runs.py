@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -14,12 +15,14 @@ from paceline.cli.commands.remote_runs import KnownRunState, fetch_results, prin
 from paceline.cli.parsing.options import Flags, runs_root_directory
 from paceline.cli.terminal import formatting
 from paceline.cli.terminal.console import format_batches_per_step_and_audit, format_energy_and_cpu_line
-from paceline.cli.terminal.output import create_screen, print_json, print_table
+from paceline.cli.terminal.output import create_screen, print_error, print_json, print_table
 from paceline.config import Job
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.errors import UsageError
 from paceline.events import Notice, read_records
 from paceline.report.run_directories import RunDirectoryContents, find_run, list_runs, read_last_notices
+from paceline.starters.ssh.part_fetching import fetch_parts
+from paceline.starters.ssh.ssh_hosts import parse_worker_hosts
 
 STATUS_STYLES = {"done": "green", "failed": "red", "interrupted": "yellow", "lost": "red", "unreadable": "red"}
 _EARLY_END_PHRASES = {"failed": "has failed", "interrupted": "was interrupted", "lost": "was lost"}
@@ -87,6 +90,22 @@ def show_run(arguments: Sequence[str], flags: Flags) -> int:
     screen.print(run.name, style="bold", soft_wrap=True)
     print_table(screen, (), [(Text(name, "dim"), value) for name, value in _run_detail_rows(state)])
     return 0
+
+
+def fetch_run_parts(arguments: Sequence[str], flags: Flags) -> int:
+    state = fetch_results(find_run(runs_root_directory(flags), next(iter(arguments), None)))
+    if state.error is not None:
+        print_to_stderr(state.format_warning())
+    run = state.run
+    if not (checkpoints := CheckpointStore(run.directory).list_checkpoint_paths()):
+        raise UsageError(f"run {run.name!r} has no checkpoint", fix="paceline runs list")
+    hosts = run.read_setting("hosts")
+    errors = fetch_parts(checkpoints[-1], parse_worker_hosts(hosts) if isinstance(hosts, str) else (), print)
+    for error in errors:
+        print_error(error, sys.stderr)
+    if not errors:
+        print(f"this machine has all of {formatting.format_path_relative_to_cwd(checkpoints[-1])}")
+    return errors[0].exit_code if errors else 0
 
 
 def run_name_for_command_line(directory: Path) -> str:

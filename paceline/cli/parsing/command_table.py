@@ -147,6 +147,17 @@ Examples:
   paceline runs show text                show the run with "text" in its name
   paceline runs show runs/20260131-0900-train-sync --json""",
     ),
+    "runs fetch": Command(
+        "paceline.cli.commands.runs:fetch_run_parts",
+        "Copy the state that a run's newest checkpoint has on other machines to this one.",
+        "[OPTIONS] [RUN]",
+        RUN_ARGUMENT,
+        {"Options": RUN_DIR_OPTION},
+        """\
+Examples:
+  paceline runs fetch                    before the other machines of the newest run go away
+  paceline runs fetch runs/20260131-0900-train-overlap41""",
+    ),
     "runs compare": Command(
         "paceline.cli.planning.compare:compare_runs",
         "Compare the speed, loss and waiting of several runs.",

@@ -118,7 +118,8 @@ class RunProgress:
             return
         if not self._num_step_records:
             self._first_step_end_time_s = metric.time_s
-            self._step = max(metric.step - self._steps_per_record, 0)  # above 0 if the run continues from a checkpoint
+            # Above 0 if the run continues from a checkpoint, which may be within a period.
+            self._step = max(metric.step - self._steps_per_record, self._step if self._step < metric.step else 0)
         if metric.step != self._step:  # if the step is unchanged, the record only adds a dead worker's samples
             self._count_epoch_steps(metric)
         # Restart the speed window: including the slow warm-up steps would make the first ETAs far too long.

@@ -13,7 +13,7 @@ from __future__ import annotations
 import hashlib
 import os
 import re
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -22,9 +22,11 @@ import msgspec
 from paceline.core.checkpoint.safetensors import InvalidFileError, decode_json
 
 EMBEDDING_FILE_PREFIX = "rows"  # prefix of the checkpoint files that hold embedding rows (embedding_manifest.py)
-# Only checkpoints with embedding rows use format 2, so that older versions of paceline can read all other checkpoints.
+PARTS_DOCUMENT_PREFIX = "parts-"  # prefix of the files that name a worker's state on another host (host_parts.py)
+# Only a checkpoint with embedding rows or parts has a later format, so that older versions can read all others.
 FORMAT_VERSION = 1
 FORMAT_VERSION_WITH_ROWS = 2
+FORMAT_VERSION_WITH_PARTS = 3
 MANIFEST_FILE = "manifest.json"
 DIRECTORY_PATTERN = re.compile(r"step-([0-9]{8,})(?:-([0-9]+))?")
 _FILE_NAME_PATTERN = re.compile(r"[A-Za-z0-9._-]+\.(?:safetensors|json)")
@@ -64,15 +66,21 @@ def has_embedding_rows(name: str) -> bool:
     return name.startswith(f"{EMBEDDING_FILE_PREFIX}-")
 
 
+def choose_format_version(names: Collection[str]) -> int:
+    if any(name.startswith(PARTS_DOCUMENT_PREFIX) for name in names):
+        return FORMAT_VERSION_WITH_PARTS
+    return FORMAT_VERSION_WITH_ROWS if any(map(has_embedding_rows, names)) else FORMAT_VERSION
+
+
 def decode_manifest(text: bytes) -> Manifest:
     body, _, _ = text.rpartition(b",")
     if text != body + _encode_checksum_field(body):
         raise InvalidFileError(f"{MANIFEST_FILE} is damaged or was changed")
     version = decode_json(MANIFEST_FILE, msgspec.json.Decoder(dict[str, Any]), text).get("format")
-    if version not in (FORMAT_VERSION, FORMAT_VERSION_WITH_ROWS):
+    if version not in (FORMAT_VERSION, FORMAT_VERSION_WITH_ROWS, FORMAT_VERSION_WITH_PARTS):
         raise InvalidFileError(
             f"{MANIFEST_FILE} has format {version}; this version of paceline reads formats up to "
-            f"{FORMAT_VERSION_WITH_ROWS}"
+            f"{FORMAT_VERSION_WITH_PARTS}"
         )
     manifest: Manifest = decode_json(MANIFEST_FILE, msgspec.json.Decoder(Manifest), text)
     return manifest

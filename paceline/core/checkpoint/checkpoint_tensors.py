@@ -22,7 +22,9 @@ import torch
 from torch import nn, optim
 
 from paceline.config import Job
+from paceline.core.checkpoint import host_parts
 from paceline.core.checkpoint.checkpoints import CheckpointStore
+from paceline.core.checkpoint.part_files import OWN_PARTS_KEY, PERIOD_PART_KEY, is_own_key, read_part
 from paceline.core.checkpoint.part_positions import drop_parts, find_misplaced_ranks
 from paceline.core.checkpoint.schedulers import migrate_leased_schedules
 from paceline.core.checkpoint.sync_mode_conversion import convert_step_counts
@@ -196,6 +198,9 @@ class ResumeCheckpoint:
         self._current_pace = pace
         documents = self._checkpoint.json_documents
         drop_parts(find_misplaced_ranks(documents), documents)
+        self._parts_by_rank = host_parts.read_host_parts(path)
+        self._part_names = {name for parts in self._parts_by_rank.values() for name in parts.names}
+        self._part_by_name: dict[str | None, tuple[Any, TensorsByKey] | None] = {}
         stems = (stem for stem in documents if stem.startswith(PERIOD_FILE_PREFIX))
         self._period_ranks = sorted(int(stem.removeprefix(PERIOD_FILE_PREFIX)) for stem in stems)
         # True if each worker gets its unsent change back. Otherwise their average is added to the model.
@@ -230,7 +235,22 @@ class ResumeCheckpoint:
         stem = f"{PERIOD_FILE_PREFIX}{rank}"
         periods = self._checkpoint.json_documents.get(stem)
         tensors = dict(self._iter_file_tensors(stem))
-        return periods and periods[index] and unpack_state(periods[index][key], tensors, copy=False)
+        state = periods and periods[index] and unpack_state(periods[index][key], tensors, copy=False)
+        if state and (part := self._read_part(state.get(PERIOD_PART_KEY))):
+            return unpack_state(*part, copy=False) | state
+        return state
+
+    def _read_part(self, name: str | None) -> tuple[Any, TensorsByKey] | None:
+        """Returns None unless this machine has the part intact."""
+        if name not in self._part_by_name:
+            path = host_parts.find_part(self._checkpoint.path, name) if name in self._part_names else None
+            self._part_by_name[name] = read_part(path) if path and host_parts.is_intact(path) else None
+        return self._part_by_name[name]
+
+    def absent_parts(self, rank: int) -> list[str]:
+        """Returns the worker's parts that only its own host may have."""
+        parts = self._parts_by_rank.get(rank)
+        return [name for name in parts.names if self._read_part(name) is None] if parts else []
 
     def has_worker_state(self, rank: int) -> bool:
         return f"worker-{rank}" in self._checkpoint.json_documents
@@ -252,6 +272,8 @@ class ResumeCheckpoint:
         document = self._checkpoint.json_documents[f"worker-{source_rank}"]
         document = migrate_leased_schedules(document, self.training_state["loaders"])
         tensors = dict(self._iter_file_tensors(f"worker-{source_rank}"))
+        if document.get(OWN_PARTS_KEY):
+            document = document | self._find_local_states(rank, source_rank, saved_ranks, tensors)
         if self._saved_pace.sends_gradients and not self._current_pace.sends_gradients:
             # The run resumes with local SGD: each worker's own optimizer starts from the saved shared optimizer state.
             local_states = [
@@ -261,6 +283,25 @@ class ResumeCheckpoint:
             packed = [pack_state(states, tensors, f"own.{index}") for index, states in enumerate(local_states)]
             document = document | {"own": packed + document["own"][len(packed) :]}
         return document, tensors, source_rank == rank
+
+    def _find_local_states(
+        self, rank: int, source_rank: int, saved_ranks: Sequence[int], tensors: TensorsByKey
+    ) -> dict[str, Any]:
+        """Returns the best state of a worker's own optimizers that this machine has, and the parts that are as good
+        or better, if the worker's host has one. Adds the state's tensors to ``tensors``."""
+        documents = {each: self._checkpoint.json_documents[f"worker-{each}"] for each in saved_ranks}
+        names = documents[source_rank][OWN_PARTS_KEY]
+        if source_rank not in self._parts_by_rank:  # written at a failover, with the states that the hosts have kept
+            return {OWN_PARTS_KEY: names[rank:] + names[:rank]}
+        if part := self._read_part(names[0]):
+            tensors |= part[1]
+            return {"own": part[0]}
+        names = [*names, *(name for document in documents.values() for name in document.get(OWN_PARTS_KEY, ()))]
+        for other, document in documents.items():
+            if not document.get(OWN_PARTS_KEY):
+                tensors |= {key: each for key, each in self._iter_file_tensors(f"worker-{other}") if is_own_key(key)}
+                return {OWN_PARTS_KEY: names, "own": document["own"]}
+        return {OWN_PARTS_KEY: names}
 
     def _optimizer_states_by_name(self) -> dict[str, TensorsByKey]:
         """Returns the saved state of the optimizers that update the shared parameters, by the parameters' names."""

@@ -23,16 +23,15 @@ from typing import Any
 
 import msgspec
 
+from paceline.core.checkpoint import host_parts
 from paceline.core.checkpoint.checkpoint_format import (
     CHUNK_BYTES,
     DIRECTORY_PATTERN,
-    FORMAT_VERSION,
-    FORMAT_VERSION_WITH_ROWS,
     MANIFEST_FILE,
     Manifest,
     ManifestEntry,
+    choose_format_version,
     encode_manifest,
-    has_embedding_rows,
     is_valid_file_name,
     new_directory_name,
     parse_step_and_attempt,
@@ -86,7 +85,8 @@ FileContent = StreamedFileContent | UnnamedFile
 
 class CheckpointStore:
     """The checkpoints in ``run_directory``. Only the ``keep`` latest stay, and the newest whole one
-    (``missing_workers.py``). Only one process at a time may write."""
+    (``missing_workers.py``), and those that gathering needs (``host_parts.py``). Only one process at a time may
+    write."""
 
     def __init__(self, run_directory: Path, keep: int = 2) -> None:
         assert keep >= 1
@@ -126,7 +126,7 @@ class CheckpointStore:
         except OSError as error:
             raise self._make_write_error(step, _total_size_bytes(files), error, is_optional=is_optional) from None
         try:
-            self._delete_superseded(new, self._max_checkpoints)
+            self._delete_superseded(new, self._max_checkpoints, is_gathering=True)
         except OSError as error:
             raise CheckpointCleanupError(
                 f"the checkpoint {new} was saved, but older ones could not be deleted: {_error_text(error)}",
@@ -163,7 +163,8 @@ class CheckpointStore:
             self.clear()
 
     def clear(self) -> None:
-        """Deletes all checkpoints. Ignores errors."""
+        """Deletes all checkpoints, and their parts on this machine. Ignores errors."""
+        shutil.rmtree(self.directory.parent / host_parts.PARTS_DIRECTORY, ignore_errors=True)
         with contextlib.suppress(OSError, HostError):
             self._delete(self.list_checkpoint_paths())
             self.directory.rmdir()
@@ -255,7 +256,7 @@ class CheckpointStore:
             written = {name: self._reuse_file(temporary / name) for name in reused}
             written |= {name: _link_or_write_file(temporary / name, file) for name, file in files.items()}
             modified_ns = {name: (temporary / name).stat().st_mtime_ns for name in written}
-            version = FORMAT_VERSION_WITH_ROWS if any(map(has_embedding_rows, written)) else FORMAT_VERSION
+            version = choose_format_version(written)
             time = datetime.now().astimezone().isoformat(timespec="seconds")
             _write_file(temporary / MANIFEST_FILE, [encode_manifest(Manifest(version, step, time, written))])
             fsync_path(temporary)
@@ -272,14 +273,25 @@ class CheckpointStore:
         link_or_copy(self._last_written_path / target.name, target)
         return self._last_written_files[target.name][0]
 
-    def _delete_superseded(self, new: Path, keep: int) -> None:
+    def _delete_superseded(self, new: Path, keep: int, *, is_gathering: bool = False) -> None:
         """Deletes old checkpoints, and those that ``new`` replaces because the run was resumed. Raises OSError."""
         existing = self.list_checkpoint_paths()
         earlier = [path for path in existing if parse_step_and_attempt(path)[0] < parse_step_and_attempt(new)[0]]
         retained = {new, *earlier[max(len(earlier) - (keep - 1), 0) :]}
         if read_missing_workers(new) and (whole := newest_whole_checkpoint(existing[: existing.index(new)])):
             retained.add(whole)
-        self._delete([path for path in existing if path not in retained])
+        if new == self._last_written_path:  # not in another host's copy, whose parts stay where they are
+            current = [*earlier, new]
+            needed = (
+                host_parts.newest_gathered_checkpoint(current),
+                is_gathering and host_parts.checkpoint_to_gather(current),
+            )
+            retained.update(path for path in current if path in needed)
+        doomed = [path for path in existing if path not in retained]
+        unused = host_parts.part_names(doomed) - host_parts.parts_in_use([*retained])
+        self._delete(doomed)
+        if new == self._last_written_path:
+            host_parts.delete_parts(host_parts.parts_directory(new), unused)
 
     def _delete(self, paths: Iterable[Path]) -> None:
         """Deletes these checkpoints. If one cannot be deleted, deletes the others, and raises OSError."""

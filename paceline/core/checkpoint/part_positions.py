@@ -48,7 +48,7 @@ def find_misplaced_ranks(documents: Mapping[str, Any]) -> list[int]:
 
 def drop_parts(ranks: list[int], *files: dict[str, Any]) -> None:
     """Removes these workers' entries, such as ``worker-1`` and ``variables-1.safetensors``, from each of ``files``."""
-    stems = {f"{kind}-{rank}" for kind in ("worker", "variables", "period") for rank in ranks}
+    stems = {f"{kind}-{rank}" for kind in ("worker", "variables", "period", "parts") for rank in ranks}
     for entries in files:
         for name in [name for name in entries if name.partition(".")[0] in stems]:
             del entries[name]

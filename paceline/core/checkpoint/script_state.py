@@ -21,7 +21,9 @@ from torch.optim.lr_scheduler import LRScheduler
 from paceline.core.checkpoint import schedulers
 from paceline.core.checkpoint.changed_parameters import ChangedParameters
 from paceline.core.checkpoint.embedding_manifest import EmbeddingManifest
+from paceline.core.checkpoint.host_parts import HostParts
 from paceline.core.checkpoint.kept_values import KeptValues, Values
+from paceline.core.checkpoint.part_files import OWN_PARTS_KEY
 from paceline.core.checkpoint.script_setup import ResumeSetupChecker
 from paceline.core.exchange.average_buffers import ModelBuffers
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
@@ -43,7 +45,7 @@ VARIABLES_KEY = "variables"
 # Each of these overrides parts of a worker's saved state, so that ``load_state`` leaves them alone.
 WITHOUT_SCHEDULE: dict[str, Any] = {"schedulers": [], "scheduler_progress": [], "settings": [], "setup": None}
 WITHOUT_KEPT_OBJECTS: dict[str, Any] = {"objects": [], "values": {}, "frozen": None}
-WITHOUT_LOCAL_STATE: dict[str, Any] = {"own": [], "buffers": []}
+WITHOUT_LOCAL_STATE: dict[str, Any] = {"own": [], OWN_PARTS_KEY: [], "buffers": []}
 
 
 class LocalOptimizerState(schedulers.HasOptimizer, Protocol):
@@ -230,6 +232,14 @@ class ScriptState:
         """Restores only the state of the optimizers that take local steps."""
         for dist_optimizer, local_state in zip(dist_optimizers, document["own"], strict=False):
             dist_optimizer.load_local_state(unpack(local_state, tensors, copy=False))
+
+    def describe_parts(self, names: Sequence[str], *, is_last: bool) -> HostParts:
+        """Tells where a remote worker has written these parts. ``is_last``: the run stops or ends."""
+        raise AssertionError("only a remote worker writes parts")
+
+    def has_part(self, name: str) -> bool:
+        """True if the worker is remote, and its host has this part of a checkpoint."""
+        return False
 
     def continue_periods(
         self, periods: dict[int, dict[str, Any]], dist_optimizers: Sequence[DistOptimizerBase]

@@ -18,8 +18,9 @@ import torch
 
 from paceline.core.checkpoint import checkpoint_tensors, part_sender
 from paceline.core.checkpoint.backup_writer import BackupWriter
-from paceline.core.checkpoint.checkpoint_format import EMBEDDING_FILE_PREFIX
+from paceline.core.checkpoint.checkpoint_format import EMBEDDING_FILE_PREFIX, PARTS_DOCUMENT_PREFIX
 from paceline.core.checkpoint.checkpoint_schedule import CheckpointTimer
+from paceline.core.checkpoint.part_files import OWN_PARTS_KEY, PERIOD_PART_KEY
 from paceline.core.checkpoint.script_state import VARIABLES_KEY, ScriptState
 from paceline.core.exchange.dist_optimizer import DistOptimizer
 from paceline.core.exchange.periods.open_periods import (
@@ -228,13 +229,18 @@ class WorkerCheckpointer:
             self.script_state.pack_state(self._dist_optimizers, tensors, with_rng=True) | self._get_extra_state()
         )
         groups = {name: tensors} | self._extract_variables_file(worker_state, tensors)
-        documents = {name: worker_state}
+        documents: dict[str, Any] = {name: worker_state}
         periods = add_unsent_changes(self.open_periods, self._dist_optimizers)
         self.open_periods = []
         if any(periods):
             stem = f"{PERIOD_FILE_PREFIX}{self._context.rank}"
             groups[stem] = {}
             documents[stem] = pack_open_periods(periods, self._dist_optimizers, groups[stem])
+        period_parts = (period["own"].get(PERIOD_PART_KEY) for period in periods if period)
+        if parts := [*worker_state.get(OWN_PARTS_KEY, ()), *filter(None, period_parts)]:
+            is_last = self.has_training_ended or self._run_state.is_interrupted
+            described = self.script_state.describe_parts(parts, is_last=is_last)
+            documents[f"{PARTS_DOCUMENT_PREFIX}{self._context.rank}"] = described
         self._send_part(self._last_saved_checkpoint_id, 0, groups, documents)
 
     def _send_part(

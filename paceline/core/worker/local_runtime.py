@@ -568,7 +568,15 @@ class LocalRuntime:
         counts[index] |= {"number": step, **self.dist_optimizers[index].gain_state(step)}
         if primary.is_primary(index):
             state["leading"] = index, primary.to_global_step(step), step
-        return state | {"step": state["leading"][1], "exchanges": counts, "pace": str(self.job.pace)}
+        run_step = state["leading"][1]
+        if self.job.pace.averages_parameters:
+            run_step = self.components.progress.steps_at_last_average
+            if primary.is_primary(index):
+                run_step += max(
+                    slot.num_local_steps(step) for slot in memory.worker_slots if slot.has_pushed_gradient(step)
+                )
+                counts[index]["steps"] = run_step
+        return state | {"step": run_step, "exchanges": counts, "pace": str(self.job.pace)}
 
     # --- the end ---
 

@@ -37,6 +37,8 @@ ProxyRequest: TypeAlias = (
     | mirror_messages.ApplyMirrorStep
     | mirror_messages.ApplyAverage
     | remote_messages.GetChecksums
+    | remote_messages.FindPart
+    | remote_messages.UploadParts
 )
 _KILL_GRACE_S = 2.0  # how long the script may continue after the run has ended, before its process is killed
 

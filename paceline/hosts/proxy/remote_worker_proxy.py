@@ -22,6 +22,8 @@ from typing import Any, TypeAlias
 
 import msgspec
 
+from paceline.core.checkpoint.host_parts import HostParts
+from paceline.core.checkpoint.part_files import OWN_PARTS_KEY, PERIOD_PART_KEY, is_own_key
 from paceline.core.checkpoint.schedulers import HasOptimizer
 from paceline.core.checkpoint.script_state import LocalOptimizerState, ScriptState
 from paceline.core.data.seeds import seed_all
@@ -44,6 +46,7 @@ from paceline.hosts.links.worker_link_proxy import (
 )
 from paceline.hosts.proxy.host_aggregation_proxy import ProxyGradientPusher
 from paceline.hosts.proxy.remote_epochs_proxy import ProxyModelBuffers
+from paceline.hosts.proxy.remote_parts_proxy import ProxyParts
 from paceline.hosts.proxy.rpc_server import WorkerProxy
 from paceline.hosts.remote.adopted_worker import can_adopt_worker, send_run_descriptors, wait_for_adopted_worker_exit
 from paceline.network.job_key import JobKey, job_key_from_env
@@ -114,7 +117,8 @@ def serve_remote_worker(
         channel = WorkerConnection(context, link, inbox, endpoints.worker_display_name(rank))
         with send_run_end_on_error(context, link):
             if not _try_adopt_worker(context, channel, send_descriptors):
-                _serve_calls(context, channel, on_runtime_created)
+                parts = ProxyParts(context, channel, "".join(endpoints.worker_host_names[rank : rank + 1]))
+                _serve_calls(context, channel, parts, on_runtime_created)
 
 
 def _try_adopt_worker(context: ProcessContext, channel: WorkerConnection, send_descriptors: SendDescriptors) -> bool:
@@ -141,18 +145,23 @@ def _try_adopt_worker(context: ProcessContext, channel: WorkerConnection, send_d
 
 
 def _serve_calls(
-    context: ProcessContext, channel: WorkerConnection, on_runtime_created: Callable[[LocalRuntime], None]
+    context: ProcessContext,
+    channel: WorkerConnection,
+    parts: ProxyParts,
+    on_runtime_created: Callable[[LocalRuntime], None],
 ) -> None:
     def get_call_site() -> str:
         return str(channel.call_worker(remote_messages.GetCallSite()).value)
 
     buffers = ProxyModelBuffers(channel)
     runtime = LocalRuntime(
-        replace(context, gradient_pusher_class=ProxyGradientPusher), _RemoteScriptState(channel, buffers), get_call_site
+        replace(context, gradient_pusher_class=ProxyGradientPusher),
+        _RemoteScriptState(channel, buffers, parts),
+        get_call_site,
     )
     on_runtime_created(runtime)
     report_call_site_on_wakeup(context, get_call_site)
-    WorkerProxy(context, runtime, channel, buffers).serve()
+    WorkerProxy(context, runtime, channel, buffers, parts).serve()
 
 
 def _wait_for_worker(context: ProcessContext, inbox: TensorInbox, endpoints: ProxyEndpoints) -> Link:
@@ -201,23 +210,37 @@ class _RemoteScriptState(ScriptState):
 
     is_script_on_this_host = False
 
-    def __init__(self, channel: WorkerConnection, buffers: ProxyModelBuffers) -> None:
+    def __init__(self, channel: WorkerConnection, buffers: ProxyModelBuffers, parts: ProxyParts) -> None:
         super().__init__()
+        self._parts = parts
         self._channel = channel
         self._model_buffers = buffers
 
     def pack_state(
         self, dist_optimizers: Sequence[LocalOptimizerState], tensors: TensorsByKey, *, with_rng: bool = False
     ) -> dict[str, Any]:
-        response = self._channel.call_worker(remote_messages.GetScriptState(with_rng))
+        request = remote_messages.GetScriptState(with_rng, self._parts.names_in_use() if with_rng else [])
+        response = self._channel.call_worker(request)
         document, received_tensors = self._channel.inbox.take_packed("kept", response.value)
         tensors.update(received_tensors)
         return dict(document)
+
+    def describe_parts(self, names: Sequence[str], *, is_last: bool) -> HostParts:
+        return self._parts.describe(names, is_last=is_last)
+
+    def has_part(self, name: str) -> bool:
+        return bool(self._parts.find_on_host([name]))
+
+    def _omit_what_host_has(self, period: dict[str, Any]) -> dict[str, Any]:
+        if (name := period.get(PERIOD_PART_KEY)) and self.has_part(name):
+            return {key: value for key, value in period.items() if not isinstance(value, dict)}
+        return period | {PERIOD_PART_KEY: None}
 
     def continue_periods(
         self, periods: dict[int, dict[str, Any]], dist_optimizers: Sequence[DistOptimizerBase]
     ) -> None:
         super().continue_periods(periods, dist_optimizers)
+        periods = {index: self._omit_what_host_has(period) for index, period in periods.items()}
         tensors: TensorsByKey = {}
         state = send_packed(self._channel.link, "periods", pack(periods, tensors, "periods"), tensors)
         self._channel.call_worker(remote_messages.ContinuePeriods(state))
@@ -239,6 +262,9 @@ class _RemoteScriptState(ScriptState):
         *,
         with_rng: bool = False,
     ) -> None:
+        if name := self._parts.find_on_host(document.get(OWN_PARTS_KEY, ())):
+            tensors = {key: tensor for key, tensor in tensors.items() if not is_own_key(key)}
+        document = document | {OWN_PARTS_KEY: [name] if name else []}
         self._channel.call_worker(
             remote_messages.SetScriptState(send_packed(self._channel.link, "keep", document, tensors), with_rng)
         )

@@ -35,6 +35,7 @@ from paceline.hosts.links.worker_link_proxy import WorkerConnection
 from paceline.hosts.proxy.remote_epochs_proxy import ProxyEpochHandler, ProxyModelBuffers
 from paceline.hosts.proxy.remote_final_weights_proxy import write_final_weights
 from paceline.hosts.proxy.remote_optimizer_proxy import ProxyOptimizer, wrap_remote_optimizer
+from paceline.hosts.proxy.remote_parts_proxy import ProxyParts
 from paceline.hosts.proxy.remote_store_proxy import ProxyStore
 from paceline.hosts.remote.link_probe import PROBE_TENSOR_NAME, make_probe_tensor
 from paceline.hosts.servers.remote_server_proxy import read_server_addresses
@@ -65,9 +66,15 @@ _POLL_INTERVAL_S = 0.02
 
 class WorkerProxy(ProxyEpochHandler, ProxyCalls):
     def __init__(
-        self, context: ProcessContext, runtime: LocalRuntime, channel: WorkerConnection, buffers: ProxyModelBuffers
+        self,
+        context: ProcessContext,
+        runtime: LocalRuntime,
+        channel: WorkerConnection,
+        buffers: ProxyModelBuffers,
+        parts: ProxyParts,
     ) -> None:
         super().__init__(runtime, buffers)
+        self._parts = parts
         self._context = context
         self._channel = channel
         self._proxy_optimizer_by_index: dict[int, ProxyOptimizer] = {}
@@ -530,6 +537,7 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
                 (each.period.num_steps, each.period.num_doublings) for each in runtime.dist_optimizers
             ],
             lr_scales=[each.refresh_lr_scale() for each in runtime.dist_optimizers],
+            part_to_upload=self._parts.choose_upload() or None,
             changed_tables_by_optimizer=updated,
             has_averaged_buffers=buffers,
             mirror_step_by_optimizer=mirror_steps,

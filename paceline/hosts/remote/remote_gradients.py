@@ -57,6 +57,7 @@ class RemoteGradientSender:
     def attach(self, replica: ParameterReplica, memory: OptimizerMemory, rank: int) -> None:
         """From now on, sends the gradients that ``replica`` writes to the buffer of ``rank`` in ``memory``."""
         self._replica = replica
+        self._memory = memory
         self._uploader.slot = replica.worker_slot
         self.ready_bucket_publisher = ReadyBucketPublisher(memory, rank, len(self.overlap_buckets))
         self.clipping = ClipCoefTracker(replica.matches_written_gradients)
@@ -223,6 +224,11 @@ class RemoteGradientSender:
         if self.is_allreduce_enabled and self.allreduce is not None and count > self._num_reduced_buckets:
             self.allreduce.reduce_buckets(range(self._num_reduced_buckets, count))
             self._num_reduced_buckets = count
+
+    @property
+    def awaits_early_average(self) -> bool:
+        count = self._num_reduced_buckets
+        return count > 0 and not self._memory.wait_for_early_averages(self.step, count, 0.0)
 
     def forget_reduced_buckets(self) -> None:
         if self._num_reduced_buckets and self.allreduce is not None:

@@ -206,7 +206,7 @@ class RemoteRuntime:
             allreduce_ranks=allreduce_ranks,
             replaced_optimizer_index=replaces,
             fingerprint=fingerprint,
-            is_on_standby_host=self.state.standby_checkpointer is not None and self.job.pace.averages_gradients,
+            is_on_standby_host=self.state.standby_checkpointer is not None and self.job.pace.is_synchronous,
             may_map_memory=dist_optimizer.may_join_group and self.state.groups.first.host_key == COORDINATOR_HOST_KEY,
         )
         self.dist_optimizers[index : index + 1] = [dist_optimizer]

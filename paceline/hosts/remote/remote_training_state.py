@@ -20,6 +20,7 @@ from paceline.hosts.remote.remote_embedding_calls import RemoteEmbeddingCalls
 from paceline.hosts.remote.remote_epochs import RemoteLoopState
 from paceline.hosts.remote.remote_final_weights import send_final_weights
 from paceline.hosts.remote.remote_parameters import RemoteOptimizer
+from paceline.hosts.remote.remote_parts import WorkerParts
 from paceline.hosts.remote.rpc_client import RpcClient
 from paceline.hosts.remote.standby_checkpoint import StandbyCheckpointer
 from paceline.network.block_checksums import block_checksums
@@ -54,6 +55,7 @@ class RemoteTrainingState:
         self.script_state = ScriptState()
         # saves the last step if the coordinator is lost; None except on the backup machine
         self.standby_checkpointer: StandbyCheckpointer | None = None
+        self.parts: WorkerParts | None = None  # None unless the run has a directory on this host
         client.before_send = self._send_tensors_for_call
         client.on_request = self._execute_proxy_request
         client.on_status = self._apply_status
@@ -106,6 +108,8 @@ class RemoteTrainingState:
             case remote_messages.GetScriptState():
                 tensors: TensorsByKey = {}
                 document = self.script_state.pack_state(self.dist_optimizers, tensors, with_rng=request.include_rng)
+                if request.include_rng and self.parts is not None:
+                    self.parts.store_local_states(document, tensors, request.parts_in_use)
                 with self._client.channel.exit_on_disconnect():
                     return send_packed(self._client.channel.link, "kept", document, tensors)
             case remote_messages.SnapshotEmbeddings() if (tables := self.script_state.embedding_tables) is not None:
@@ -114,9 +118,18 @@ class RemoteTrainingState:
                 return self._get_optimizer(request.dist_optimizer).end_period()
             case remote_messages.GetPeriod():
                 state = self._get_optimizer(request.dist_optimizer).period.state_dict()
-                return self._client.channel.send_nested_dict("period", state)
+                return self._client.channel.send_nested_dict(
+                    "period", self.parts.store_period(state) if self.parts else state
+                )
+            case remote_messages.FindPart() if self.parts is not None:
+                return self.parts.find(request.names)
+            case remote_messages.UploadParts() if self.parts is not None:
+                self.parts.upload_now(request.names, request.timeout_s)
+                return str(self.parts.directory)
             case remote_messages.ContinuePeriods():
                 periods = unpack(*self._client.channel.inbox.take_packed("periods", request.state))
+                if self.parts is not None:
+                    periods = {index: self.parts.load_period(period) for index, period in periods.items()}
                 self.script_state.continue_periods(periods, self.dist_optimizers)
             case remote_messages.SnapshotSchedulers():
                 self.script_state.snapshot_schedulers(self.dist_optimizers)
@@ -125,11 +138,10 @@ class RemoteTrainingState:
             case remote_messages.GetStatefulClassNames():
                 return self.script_state.stateful_class_names(self.dist_optimizers)
             case remote_messages.SetScriptState():
-                self.script_state.load_state(
-                    *self._client.channel.inbox.take_packed("keep", request.state),
-                    self.dist_optimizers,
-                    with_rng=request.include_rng,
-                )
+                document, tensors = self._client.channel.inbox.take_packed("keep", request.state)
+                if self.parts is not None:
+                    self.parts.load_local_states(document, tensors)
+                self.script_state.load_state(document, tensors, self.dist_optimizers, with_rng=request.include_rng)
                 # The restored checkpoint may have changed buffers, such as those of BatchNorm.
                 self.send_model_buffers()
         return None
@@ -146,6 +158,8 @@ class RemoteTrainingState:
         must_discard = status.num_param_edit_discards != previous.num_param_edit_discards
         self._new_group_by_optimizer |= status.new_group_by_optimizer
         self.loop_state.update_from_status(status)
+        if self.parts is not None:
+            self.parts.upload_in_background(status.part_to_upload or "")
         self.embedding_calls.merge_recent_steps(status.recent_steps)
         for dist_optimizer, (steps, doublings) in zip(self.dist_optimizers, status.period_by_optimizer, strict=False):
             dist_optimizer.period.num_doublings = doublings

@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import socket
 from contextlib import suppress
+from pathlib import Path
 
 from paceline.core.process.file_snapshot import FileSnapshot
 from paceline.core.worker.worker import Worker
+from paceline.hosts.remote.remote_parts import WorkerParts
 from paceline.hosts.remote.remote_runtime import RemoteRuntime
 from paceline.hosts.remote.standby_checkpoint import StandbyCheckpointer
 from paceline.network.link import LinkEndedError
@@ -44,6 +46,11 @@ class RemoteWorker:
         self._runtime.state.standby_checkpointer = StandbyCheckpointer(
             self._runtime.client, self._runtime.script_state, self._runtime.dist_optimizers, agent, files
         )
+
+    def enable_parts(self, run_directory: Path) -> WorkerParts:
+        """Makes this worker keep its large state in the run's directory on its own host."""
+        self._runtime.state.parts = WorkerParts(self._runtime.client, self._runtime.dist_optimizers, run_directory)
+        return self._runtime.state.parts
 
     def log_output(self, data: bytes) -> None:
         """Sends the script's output to the worker's log on the coordinator's host. Any thread may call this."""

@@ -53,7 +53,8 @@ class RpcClient:
         self.before_send: Callable[[RpcCall, list[RpcCall]], None] = lambda *_: None
         self.on_request: Callable[[ProxyRequest], Any] = lambda _: None
         self.on_status: Callable[[remote_messages.RemoteStatus, remote_messages.RemoteStatus], None] = lambda *_: None
-        self.run_config = self.proxy.get_run_config(topology.host_name(rank), os.getpid())
+        self.host_name = topology.host_name(rank)
+        self.run_config = self.proxy.get_run_config(self.host_name, os.getpid())
         channel.is_accepted = True
         self.job = decode_job(self.run_config["job"])
         self.is_multi_host = topology.is_multi_host or self.job.servers_apart  # True if gradients go between hosts
@@ -69,7 +70,9 @@ class RpcClient:
         with self.channel.track_blocking_call():
             self._send_request(call)
             after_send()
-            self._is_awaiting_step_response = call.is_call_to(RpcMethods.step_optimizer)
+            self._is_awaiting_step_response = call.is_call_to(RpcMethods.step_optimizer) or (
+                call.is_call_to(RpcMethods.flush) and self.job.pace.averages_parameters
+            )
             response = self.channel.wait_for_response(self._answer_proxy_request)
             self._is_awaiting_step_response = False
             while self._deferred_mirror_steps:

@@ -1,6 +1,6 @@
 """Saves a checkpoint of the last step on the standby (backup) machine, after the coordinator's machine is lost.
 
-With ``--pace sync``, the standby's first worker has a copy of the parameters and the optimizer's state
+At the synchronous paces, the standby's first worker has a copy of the shared parameters and optimizer state
 (``allreduce/mirror.py``). With each step, its proxy sends the position in the data (``standby_checkpoint_proxy.py``),
 and the worker records its script's state. The worker writes all this as a checkpoint only if its machine's agent
 process (``ssh/agent.py``) requests it.
@@ -22,6 +22,8 @@ import torch
 
 from paceline.core.checkpoint import checkpoint_tensors
 from paceline.core.checkpoint.checkpoints import CheckpointStore
+from paceline.core.checkpoint.host_parts import last_state_name
+from paceline.core.checkpoint.part_files import OWN_PARTS_KEY
 from paceline.core.checkpoint.safetensors import RawTensor
 from paceline.core.checkpoint.script_state import ScriptState, get_random_states
 from paceline.core.params.flat_layout import dtype_name
@@ -37,7 +39,7 @@ from paceline.protocol.hosts import mirror_messages
 
 _STEP_BOUNDARY_TIMEOUT_S = 5.0  # how long to wait for the script to get from ``optimizer.step()`` to the next batch
 _POLL_INTERVAL_S = 0.02
-_REASON_NO_MIRROR = "gradients went through the coordinator, so only that machine had the optimizer's state"
+_REASON_NO_MIRROR = "gradients went through the coordinator, so only that machine had the run's latest state"
 _REASON_LOST_EMBEDDINGS = "a part of the embeddings' rows was on the lost machine"
 _REASON_STALE_MIRROR = "this machine's copy of the parameters was not at the last step"
 
@@ -135,6 +137,12 @@ class StandbyCheckpointer:
         groups = checkpoint_tensors.model_and_optimizer_tensors(self._dist_optimizers, self._script_state.models)
         worker_state, tensors = self._wait_for_script_state(state["step"])
         worker_state |= {"random": pack(get_random_states(), tensors, "random"), "look": [0.0, 0.0], "pass_samples": {}}
+        if self._client.job.pace.averages_parameters:
+            # The standby's workers get the first ranks, and the others follow in their order.
+            ranks = [*range(self._client.rank, self._client.job.worker_limit), *range(self._client.rank)]
+            worker_state[OWN_PARTS_KEY] = [
+                last_state_name(self._client.channel.link.settings.job_name, r) for r in ranks
+            ]
         files = {stem: _to_safetensors_entries(group) for stem, group in (groups | {"worker-0": tensors}).items()}
         CheckpointStore(directory).write(
             state["step"], files, {"state": state, "worker-0": worker_state, SNAPSHOT_DOCUMENT: self._file_snapshot}

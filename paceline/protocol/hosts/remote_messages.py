@@ -25,7 +25,7 @@ from paceline.protocol.hosts.mirror_messages import (
     StepApplied,
 )
 from paceline.protocol.hosts.rpc_methods import CALL_TYPES, NOTIFICATION_TYPES, RpcCall
-from paceline.protocol.messages import NonNegativeInt, ProcessFailed
+from paceline.protocol.messages import NonNegativeInt, PartName, ProcessFailed
 from paceline.protocol.schedule import EpochProgress, SchedulerSeek
 from paceline.protocol.sharding import PendingJoin, ShardAssignment
 
@@ -70,6 +70,30 @@ class GetScriptState(RemoteMessage, frozen=True, tag=60):
     WorkerResponse."""
 
     include_rng: bool = False
+    parts_in_use: Sequence[str] = ()  # for a checkpoint: the parts that the worker's host must keep
+
+
+class FindPart(RemoteMessage, frozen=True, tag=103):
+    """Asks for the first of these parts of a checkpoint that the worker's host has. Answer: WorkerResponse."""
+
+    names: list[PartName]
+
+
+class UploadParts(RemoteMessage, frozen=True, tag=104):
+    """Requests these parts, unless one takes longer than ``timeout_s``. Answer: WorkerResponse, with the directory in
+    which the host keeps its parts."""
+
+    names: list[PartName]
+    timeout_s: float
+
+
+class PartChunk(RemoteMessage, frozen=True, tag=105):
+    """A piece of a part, which has ``size_bytes``; 0 if the worker's host lacks it."""
+
+    name: PartName
+    offset: NonNegativeInt
+    size_bytes: NonNegativeInt
+    data: bytes
 
 
 class EndPeriod(RemoteMessage, frozen=True, tag=70):
@@ -241,6 +265,7 @@ class RemoteStatus(msgspec.Struct, frozen=True, array_like=True):
     are_steps_ignored: bool = False  # True while the script has a dummy batch, or replays batches
     step_after_join: int = 0
     lr_scales: list[Annotated[float, msgspec.Meta(gt=0)]] = []  # each optimizer's factor of ``--scale-lr``
+    part_to_upload: PartName | None = None
 
 
 class RpcResponse(RemoteMessage, frozen=True, tag=3):
@@ -279,7 +304,7 @@ class SigtermReceived(RemoteMessage, frozen=True, tag=68):
 
 
 WorkerToProxy: TypeAlias = (
-    RpcRequest | StepApplied | WorkerResponse | ScriptOutput | IdleReport | ActivityReport | SigtermReceived
+    RpcRequest | StepApplied | WorkerResponse | ScriptOutput | IdleReport | ActivityReport | SigtermReceived | PartChunk
 )
 ProxyToWorker: TypeAlias = (
     RpcResponse
@@ -302,5 +327,7 @@ ProxyToWorker: TypeAlias = (
     | ApplyMirrorStep
     | ApplyAverage
     | GetChecksums
+    | FindPart
+    | UploadParts
 )
 AnyRemoteMessage: TypeAlias = TensorFragment | CoalescedTensors | WorkerToProxy | ProxyToWorker

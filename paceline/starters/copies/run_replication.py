@@ -23,6 +23,7 @@ from typing import Annotated, BinaryIO
 
 import msgspec
 
+from paceline.core.checkpoint import host_parts
 from paceline.core.checkpoint.checkpoint_format import step_from_checkpoint_path
 from paceline.core.checkpoint.checkpoint_reader import embedding_file_hashes
 from paceline.core.checkpoint.checkpoints import CheckpointStore, fsync_path, link_or_copy
@@ -176,15 +177,19 @@ class RunFileSender:
             has_sent = True
         return has_sent
 
-    def send_checkpoint_files(self, checkpoint: Path, stored: Mapping[str, str] | None = None) -> None:
+    def send_checkpoint_files(
+        self, checkpoint: Path, stored: Mapping[str, str] | None = None, *, with_parts: bool = True
+    ) -> None:
         """Sends a checkpoint, and the other files that a resume needs. The receiver uses them once the caller has sent
         ``CheckpointCopyFinished``. ``stored``: the SHA-256 of each embedding row file that the receiver already has.
-        Raises OSError."""
+        ``with_parts``: also sends the other hosts' parts that this machine has. Raises OSError."""
         reused = dict(embedding_file_hashes(checkpoint).items() & stored.items()) if stored else {}
         with ExitStack() as exit_stack:  # open files stay readable if the checkpoint is deleted
             sidecars = [path for name in _RESUME_SIDECAR_FILES if (path := self._directory / name).exists()]
             paths = [path for path in checkpoint.iterdir() if _CHECKPOINT_FILE_PATTERN.fullmatch(path.name)]
-            paths = [path for path in paths if path.name not in reused]
+            parts = host_parts.part_names([checkpoint])
+            paths = [path for path in paths if path.name not in reused and path.name not in parts]
+            paths += filter(None, (host_parts.find_part(checkpoint, name) for name in parts if with_parts))
             files = {path.name: exit_stack.enter_context(path.open("rb")) for path in (*sidecars, *paths)}
             sizes = {name: os.fstat(file.fileno()).st_size for name, file in files.items()}
             stored_chunks = ModelChunksListed()
@@ -259,6 +264,7 @@ class ReplicaSender(threading.Thread):
         self.chunk_listings = SimpleQueue[ModelChunksListed]()  # the peer's answers to ``ListModelChunks``
         # Name of the checkpoint that was sent last; "" if the run had none.
         self._last_sent_checkpoint_name: str | None = None
+        self._standby_parts = set[str]()  # those of that checkpoint; they stay on their hosts
         self._checkpoint_throttle = TransferThrottle(_CHECKPOINT_TIME_FRACTION)
         self._variables_throttle = TransferThrottle(_VARIABLES_TIME_FRACTION)
         self._finish_event = threading.Event()
@@ -309,7 +315,9 @@ class ReplicaSender(threading.Thread):
             self.link.send(CheckpointCopyFinished(None, self._get_samples_for_step(step)))
         else:
             start_s = time.monotonic()
-            self._file_sender.send_checkpoint_files(latest, self.stored_row_files)
+            previous, self._standby_parts = self._standby_parts, host_parts.part_names([latest])
+            host_parts.record_standby_parts(host_parts.parts_directory(latest), previous | self._standby_parts)
+            self._file_sender.send_checkpoint_files(latest, self.stored_row_files, with_parts=False)
             self.link.send(CheckpointCopyFinished(step, self._get_samples_for_step(step)))
             self.link.flush()
             self._checkpoint_throttle.record_transfer(start_s, time.monotonic())

@@ -17,6 +17,7 @@ import msgspec
 
 from paceline.config import Job
 from paceline.core.checkpoint.checkpoints import CheckpointStore
+from paceline.core.checkpoint.host_parts import absent_parts
 from paceline.core.process.entrypoint import Script
 from paceline.errors import PacelineError, format_warning
 from paceline.events import Notice, Record, Started, Summary
@@ -157,7 +158,8 @@ class StoreUploader:
 
     def _checkpoint_names(self) -> list[str]:
         with suppress(PacelineError):  # the launcher reports this error when it saves a checkpoint
-            return [path.name for path in CheckpointStore(self._directory).list_checkpoint_paths()]
+            paths = CheckpointStore(self._directory).list_checkpoint_paths()
+            return [path.name for path in paths if not absent_parts(path)]
         return []
 
     def _warn_once(self, why: str, fix: str = "") -> None:

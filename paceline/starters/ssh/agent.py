@@ -214,6 +214,7 @@ class Agent:
             self._step_down_as_coordinator(self._coordinator_channel)
         if self._current_coordinator_id != election.term.coordinator_id:
             self._current_coordinator_id = election.term.coordinator_id
+            self._save_local_optimizers()
             self._worker_processes.kill()
             self._write_coordinator_host_file()
         self._is_coordinator_alive = election.has_leader
@@ -239,6 +240,12 @@ class Agent:
         self._replica_senders.set_failing_over(view.planned_handover_host is not None)
         if self._training_progress is not None:
             self._replica_senders.start()
+
+    def _save_local_optimizers(self) -> None:
+        """Lets the workers that follow a failover continue with this machine's optimizers."""
+        job = decode_job(self._agent_config.encoded_job)
+        if job.pace.averages_parameters and not job.is_ddp_script:  # such a script returns to a checkpoint
+            self._worker_starter.let_workers_save_last_state()
 
     def _end_links_to_lost_hosts(self) -> None:
         """Ends this agent's links to lost machines. Also tells its workers to end their links to machines that this
@@ -462,6 +469,7 @@ class Agent:
 
     def _start_failover_coordinator(self, lost_host: int) -> None:
         record_takeover(self._agent_directory)
+        self._save_local_optimizers()
         worker_socket = self._standby_worker.request_checkpoint_and_exit(self._worker_processes)
         self._worker_processes.kill()
         if self._replication_link is not None:

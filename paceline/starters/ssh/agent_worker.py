@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 import threading
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import NoReturn
 
@@ -11,7 +12,7 @@ import msgspec
 
 from paceline.hosts.links.lost_hosts import report_lost_host
 from paceline.starters import remote_entrypoint
-from paceline.starters.ssh.worker_notices import HostLost, ShutdownStarted, WorkerNotice
+from paceline.starters.ssh.worker_notices import CoordinatorLost, HostLost, ShutdownStarted, WorkerNotice
 from paceline.system.socket_frames import receive_frame
 
 
@@ -21,13 +22,17 @@ def main(parent_pid: int, notices_fd: int, standby_fd: int = -1) -> NoReturn:
     notices = socket.socket(fileno=notices_fd)
     shutdown_event = threading.Event()
     notices.set_inheritable(False)
-    threading.Thread(target=_read_notices, args=(notices, shutdown_event), name="paceline-agent", daemon=True).start()
+    before_failover = list[Callable[[], None]]()
+    arguments = notices, shutdown_event, before_failover
+    threading.Thread(target=_read_notices, args=arguments, name="paceline-agent", daemon=True).start()
     # When the machine shuts down, ignore SIGTERM and finish the step. Otherwise the other workers would wait until this
     # worker's death is noticed.
-    remote_entrypoint.main(parent_pid, standby_fd, shutdown_event.is_set)
+    remote_entrypoint.main(parent_pid, standby_fd, shutdown_event.is_set, before_failover)
 
 
-def _read_notices(notices: socket.socket, shutdown_event: threading.Event) -> None:
+def _read_notices(
+    notices: socket.socket, shutdown_event: threading.Event, before_failover: Sequence[Callable[[], None]]
+) -> None:
     decoder = msgspec.json.Decoder(WorkerNotice)
     with suppress(OSError):
         while True:
@@ -36,3 +41,7 @@ def _read_notices(notices: socket.socket, shutdown_event: threading.Event) -> No
                     shutdown_event.set()
                 case HostLost(host_id=host_id):
                     report_lost_host(host_id)
+                case CoordinatorLost():
+                    for call in before_failover:
+                        call()
+                    notices.shutdown(socket.SHUT_RDWR)

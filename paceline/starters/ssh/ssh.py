@@ -42,6 +42,7 @@ from paceline.starters.coordinator_address import (
 from paceline.starters.run_supervisor import describe_restart, latest_checkpoint_or_reset
 from paceline.starters.ssh import agent, host_report, ssh_hosts
 from paceline.starters.ssh.agent_messages import AgentConfig, AgentCoordinatorChannel, RunHostDescription
+from paceline.starters.ssh.part_fetching import fetch_parts_for_resume
 from paceline.starters.ssh.port_check import require_open_ports
 from paceline.starters.ssh.remote_hosts import RemoteHost, RunHosts
 from paceline.starters.ssh.ssh_coordinator import (
@@ -175,6 +176,8 @@ class SshClusterRunner:
                 warning = format_warning(error.what, why=error.why, fix=error.fix) + "\n"
                 self._job = previous_job
                 self.open(self._log)
+            if self._resume_checkpoint is not None:
+                fetch_parts_for_resume(self._resume_checkpoint, self._job, previous_job.hosts or "", self._log)
         except KeyboardInterrupt:
             raise Interrupted.during("moving to other machines") from None
         return f"{warning}{describe_restart(self._resume_checkpoint, self._job.workers)} on {self._job.hosts}"

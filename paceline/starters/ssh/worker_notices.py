@@ -15,4 +15,8 @@ class HostLost(msgspec.Struct, frozen=True, tag=2):
     host_id: str
 
 
-WorkerNotice = ShutdownStarted | HostLost
+class CoordinatorLost(msgspec.Struct, frozen=True, tag=3):
+    """The agent is about to end the worker. The worker saves its optimizers' state, and then closes the socket."""
+
+
+WorkerNotice = ShutdownStarted | HostLost | CoordinatorLost

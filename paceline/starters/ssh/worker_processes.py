@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import socket
 import threading
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from typing import IO, Protocol
@@ -14,10 +15,12 @@ import msgspec
 from paceline.starters.actor_task import RemoteProcessTask
 from paceline.starters.ssh.agent_forkserver import AgentForkserver, ForkedProcess
 from paceline.starters.ssh.agent_messages import WorkerExited
-from paceline.starters.ssh.worker_notices import WorkerNotice
+from paceline.starters.ssh.worker_notices import CoordinatorLost, WorkerNotice
 from paceline.system.socket_frames import send_frame
+from paceline.system.system_calls import wait_readable
 
 WORKER_MODULE = "paceline.starters.ssh.agent_worker"
+_LAST_STATE_TIMEOUT_S = 10.0  # the agent sends no heartbeat meanwhile, and counts as lost after 20 s
 _OUTPUT_TAIL_BYTES = 2000  # how many characters of a process's last output an error message shows
 
 
@@ -91,6 +94,13 @@ class WorkerStarter:
         for notices in self._notice_sockets:
             with suppress(OSError):  # the worker has ended
                 send_frame(notices, msgspec.json.encode(notice))
+
+    def let_workers_save_last_state(self) -> None:
+        """Blocks until the workers of a lost coordinator have saved their optimizers' state, or until a timeout."""
+        self.notify_all(CoordinatorLost())
+        deadline_s = time.monotonic() + _LAST_STATE_TIMEOUT_S
+        for notices in self._notice_sockets:
+            wait_readable([notices.fileno()], max(deadline_s - time.monotonic(), 0.0))
 
     def _close_sockets_of_ended_workers(self) -> None:
         for notices in list(self._notice_sockets):

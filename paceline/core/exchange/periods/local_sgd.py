@@ -29,4 +29,4 @@ class LocalSGDPeriod(Period):
         super().load_state_dict(state)
         with torch.no_grad():
             for name, parameter in self._parameters_by_name.items():
-                parameter.copy_(state["weights"].get(name, parameter))
+                parameter.copy_(state.get("weights", {}).get(name, parameter))

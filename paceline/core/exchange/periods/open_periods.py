@@ -105,7 +105,7 @@ def average_unsent_changes(periods: Iterable[dict[str, Any]]) -> TensorsByKey:
     for period in periods:
         if not period["steps"] and period["samples"]:
             total += period["samples"]
-            for name, change in period["base"].items():
+            for name, change in period.get("base", {}).items():
                 sums[name] = change * period["samples"] + sums.get(name, 0.0)
     return {name: values.div_(total) for name, values in sums.items()}
 

@@ -75,7 +75,7 @@ class OverlapPeriod(LocalSGDPeriod):
         if state["steps"]:
             super().load_state_dict(state)
             self._num_stale_fragments = state["stale"] if has_same_fragments else self.num_steps
-            self._has_missed_average = state["missed"]
+            self._has_missed_average = state.get("missed", False)
         else:
             Period.load_state_dict(self, state)
             self._owner.replica.pull_parameters()

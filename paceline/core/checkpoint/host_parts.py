@@ -1,0 +1,139 @@
+"""Finds the *parts* of a checkpoint: files with a remote worker's large state, which that worker's host has written.
+
+    RUN/checkpoints/step-00000812/parts-1.json   names worker 1's host and files
+    RUN/parts/part-SHA256.safetensors            on that host; on the coordinator's host too, once it is *gathered*
+
+A copy of a checkpoint on another machine or in a store has its parts in its own directory. Needs no torch.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from paceline.core.checkpoint.checkpoint_format import PARTS_DOCUMENT_PREFIX
+from paceline.core.checkpoint.checkpoint_reader import read_documents
+from paceline.core.checkpoint.safetensors import InvalidFileError
+from paceline.protocol.messages import PartName
+
+PARTS_DIRECTORY = "parts"
+_HASHED_NAME_PATTERN = re.compile(r"part-([0-9a-f]{64})\.safetensors")
+_LOST_SUFFIX = ".lost"
+_STANDBY_FILE = "standby"
+
+
+class HostParts(msgspec.Struct, frozen=True):
+    """The parts of one worker. ``host``: its name in ``--hosts``. ``directory``: an absolute path there."""
+
+    host: str
+    directory: str
+    names: tuple[PartName, ...]
+
+
+def hashed_part_name(sha256: str) -> str:
+    return f"part-{sha256}.safetensors"
+
+
+def last_state_name(coordinator_id: str, rank: int) -> str:
+    """Returns the name of the part that a worker writes when it loses its coordinator."""
+    return f"last-{hashlib.sha256(coordinator_id.encode()).hexdigest()[:16]}-{rank}.safetensors"
+
+
+def is_intact(path: Path, name: str = "") -> bool:
+    """True if the file exists, and has the hash that ``name``, by default its own, states."""
+    with suppress(OSError), path.open("rb") as file:
+        match = _HASHED_NAME_PATTERN.fullmatch(name or path.name)
+        return match is None or hashlib.file_digest(file, "sha256").hexdigest() == match[1]
+    return False
+
+
+def read_host_parts(checkpoint: Path) -> dict[int, HostParts]:
+    """Returns each worker's parts, by rank; none if the checkpoint cannot be read."""
+    with suppress(InvalidFileError, ValueError):
+        return {
+            int(stem.removeprefix(PARTS_DOCUMENT_PREFIX)): msgspec.json.decode(text, type=HostParts)
+            for stem, text in read_documents(checkpoint, (PARTS_DOCUMENT_PREFIX,)).items()
+        }
+    return {}
+
+
+def part_names(checkpoints: Iterable[Path]) -> set[str]:
+    return {name for path in checkpoints for parts in read_host_parts(path).values() for name in parts.names}
+
+
+def parts_directory(checkpoint: Path) -> Path:
+    return checkpoint.parent.parent / PARTS_DIRECTORY
+
+
+def find_part(checkpoint: Path, name: str) -> Path | None:
+    return next(filter(os.path.isfile, (checkpoint / name, parts_directory(checkpoint) / name)), None)
+
+
+def absent_parts(checkpoint: Path) -> dict[int, HostParts]:
+    """Returns the parts that this machine lacks, by rank."""
+    return {
+        rank: msgspec.structs.replace(parts, names=names)
+        for rank, parts in read_host_parts(checkpoint).items()
+        if (names := tuple(name for name in parts.names if find_part(checkpoint, name) is None))
+    }
+
+
+def newest_gathered_checkpoint(paths: Sequence[Path]) -> Path | None:
+    """``paths``: checkpoints, oldest first."""
+    return next((path for path in reversed(paths) if not absent_parts(path)), None)
+
+
+def checkpoint_to_gather(paths: Sequence[Path]) -> Path | None:
+    """Returns the oldest checkpoint after the newest gathered one whose parts can all still come.
+
+    Since the run keeps this checkpoint, all workers finish it, however many later ones are saved meanwhile.
+    """
+    gathered = newest_gathered_checkpoint(paths)
+    candidates = paths if gathered is None else paths[paths.index(gathered) + 1 :]
+    current = _host_by_rank(read_host_parts(candidates[-1])) if candidates else {}
+    for path in candidates:
+        absent = absent_parts(path)
+        markers = (parts_directory(path) / (name + _LOST_SUFFIX) for parts in absent.values() for name in parts.names)
+        if _host_by_rank(absent).items() <= current.items() and not any(map(os.path.exists, markers)):
+            return path
+    return None
+
+
+def _host_by_rank(parts_by_rank: Mapping[int, HostParts]) -> dict[int, str]:
+    return {rank: parts.host for rank, parts in parts_by_rank.items()}
+
+
+def mark_lost(directory: Path, name: str) -> None:
+    """Records that a part cannot be gathered. Ignores errors."""
+    with suppress(OSError):
+        directory.mkdir(exist_ok=True)
+        (directory / (name + _LOST_SUFFIX)).touch()
+
+
+def delete_parts(directory: Path, names: Iterable[str]) -> None:
+    """Deletes these parts, with their markers and unfinished copies. Ignores errors."""
+    for path in [path for name in names for path in directory.glob(f"{name}*")]:
+        with suppress(OSError):
+            path.unlink()
+
+
+def record_standby_parts(directory: Path, names: Collection[str]) -> None:
+    """Records the parts that the standby's copy of a checkpoint needs, so that hosts keep them. Ignores errors."""
+    if names:
+        with suppress(OSError):
+            directory.mkdir(exist_ok=True)
+            (directory / _STANDBY_FILE).write_text("\n".join(names))
+
+
+def parts_in_use(checkpoints: Sequence[Path]) -> set[str]:
+    """Returns the parts that a run's checkpoints and the standby's copies of them need."""
+    names = part_names(checkpoints)
+    with suppress(OSError, IndexError, ValueError):
+        names |= {*(parts_directory(checkpoints[0]) / _STANDBY_FILE).read_text().split()}
+    return names

@@ -1,0 +1,151 @@
+"""Keeps a remote worker's large state on its host's disk, and uploads it when the link is free
+(``core/checkpoint/host_parts.py``). ``proxy/remote_parts_proxy.py`` is the other side."""
+
+from __future__ import annotations
+
+import math
+import os
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, BinaryIO
+
+from paceline.core.checkpoint.host_parts import PARTS_DIRECTORY, is_intact, last_state_name
+from paceline.core.checkpoint.part_files import OWN_PARTS_KEY, PERIOD_PART_KEY, is_own_key, read_part, write_part
+from paceline.core.memory.spill_files import total_bytes
+from paceline.core.params.packing import TensorsByKey, pack, unpack
+from paceline.errors import ConfigError
+from paceline.hosts.remote.remote_parameters import RemoteOptimizer
+from paceline.hosts.remote.rpc_client import RpcClient
+from paceline.network.link import LinkEndedError
+from paceline.protocol.hosts.remote_messages import PartChunk
+
+MIN_PART_BYTES = 1 << 20  # a smaller state travels with the checkpoint
+_MIN_CHUNK_BYTES = 1 << 15
+_MAX_CHUNK_BYTES = 1 << 22
+_CHUNK_S = 0.1  # an average that begins waits this long for the link, or two round trips
+_POLL_INTERVAL_S = 0.05
+_MIN_MEASURED_S = 0.5
+
+
+class WorkerParts:
+    def __init__(self, client: RpcClient, dist_optimizers: Sequence[RemoteOptimizer], run_directory: Path) -> None:
+        self.directory = run_directory.absolute() / PARTS_DIRECTORY
+        self._channel = client.channel
+        self._rank = client.rank
+        self._dist_optimizers = dist_optimizers
+        self._is_on_coordinator_host = client.run_config["host"] == client.host_name
+        # The launcher may not have written the last two checkpoints yet, so their parts stay.
+        self._save_times_s = deque([time.time()], maxlen=2)
+        self._wanted_name = ""
+        self._upload_lock = threading.Lock()
+        self._uploader: threading.Thread | None = None
+
+    def store_local_states(self, document: dict[str, Any], tensors: TensorsByKey, kept: Collection[str]) -> None:
+        """Moves the optimizers' state from the result of ``pack_state`` to a part. Deletes old parts but ``kept``."""
+        with suppress(OSError):
+            for path in self.directory.glob("last-*" if self._is_on_coordinator_host else "*.safetensors"):
+                if path.name not in kept and path.stat().st_mtime < self._save_times_s[0]:
+                    path.unlink()
+        self._save_times_s.append(time.time())
+        own = {key: tensor for key, tensor in tensors.items() if is_own_key(key)}
+        if name := self._write_if_large(document["own"], own):
+            document |= {"own": [{} for _ in document["own"]], OWN_PARTS_KEY: [name]}
+            for key in own:
+                del tensors[key]
+
+    def store_period(self, state: dict[str, Any]) -> dict[str, Any]:
+        """Returns what the checkpoint itself must have of a period's ``state``."""
+        tensors: TensorsByKey = {}
+        name = self._write_if_large(pack(state, tensors, "period"), tensors)
+        return {PERIOD_PART_KEY: name} if name else state
+
+    def _write_if_large(self, document: Any, tensors: TensorsByKey) -> str:
+        """Returns "" if the state is small or crosses no network, or if this host's disk is full."""
+        if total_bytes(tensors.values()) >= MIN_PART_BYTES and not self._is_on_coordinator_host:
+            with suppress(OSError):
+                return write_part(self.directory, document, tensors)
+        return ""
+
+    def store_last_state(self) -> None:
+        """Keeps the optimizers' state for the worker that follows this one after a failover. Ignores errors."""
+        tensors: TensorsByKey = {}
+        name = last_state_name(self._channel.link.settings.job_name, self._rank)
+        with suppress(ConfigError, OSError, RuntimeError):  # RuntimeError: the script changes the state meanwhile
+            states = [each.local_state() for each in self._dist_optimizers]
+            write_part(self.directory, pack(states, tensors, "own"), tensors, name)
+
+    def find(self, names: Sequence[str]) -> str:
+        """Returns the first of these parts that this host has intact; else ""."""
+        return next((name for name in names if is_intact(self.directory / name)), "")
+
+    def load_local_states(self, document: dict[str, Any], tensors: TensorsByKey) -> None:
+        """Undoes ``store_local_states``."""
+        for name in document.pop(OWN_PARTS_KEY, ()):
+            document["own"], own = read_part(self.directory / name)
+            tensors |= own
+
+    def load_period(self, state: dict[str, Any]) -> dict[str, Any]:
+        name = state.get(PERIOD_PART_KEY)
+        return unpack(*read_part(self.directory / name), copy=False) | state if name else state
+
+    # --- uploads ---
+
+    def upload_in_background(self, name: str) -> None:
+        """Begins to upload a part, unless an upload is under way. Ends the upload of any other part."""
+        self._wanted_name = name
+        if name and (self._uploader is None or not self._uploader.is_alive()):
+            upload = partial(self._upload, name, partial(self._wait_for_free_link, name))
+            self._uploader = threading.Thread(target=upload, name="paceline-parts", daemon=True)
+            self._uploader.start()
+
+    def upload_now(self, names: Sequence[str], timeout_s: float) -> None:
+        """Gives up as soon as it is clear that a part would take longer than ``timeout_s``."""
+        for name in names:
+            self._wanted_name = ""
+            if not self._upload(name, lambda: True, timeout_s):
+                return
+
+    def _upload(self, name: str, may_send: Callable[[], bool], timeout_s: float = math.inf) -> bool:
+        with self._upload_lock, suppress(LinkEndedError):
+            try:
+                with (self.directory / name).open("rb") as file:
+                    return self._send_file(name, file, may_send, timeout_s)
+            except OSError:
+                self._channel.link.send(PartChunk(name, 0, 0, b""))
+        return False
+
+    def _send_file(self, name: str, file: BinaryIO, may_send: Callable[[], bool], timeout_s: float) -> bool:
+        """Sends one chunk at a time, so that no queue builds up before other messages."""
+        size_bytes = os.fstat(file.fileno()).st_size
+        chunk_bytes = _MIN_CHUNK_BYTES
+        round_trip_s = math.inf
+        start_s = time.monotonic()
+        while (offset := file.tell()) < size_bytes:
+            elapsed_s = time.monotonic() - start_s
+            is_too_slow = elapsed_s > _MIN_MEASURED_S and offset and elapsed_s * size_bytes / offset > timeout_s
+            if is_too_slow or not may_send():
+                return False
+            sent_s = time.monotonic()
+            self._channel.link.send(PartChunk(name, offset, size_bytes, file.read(chunk_bytes)))
+            self._channel.link.flush()
+            round_trip_s = min(round_trip_s, chunk_s := time.monotonic() - sent_s)
+            is_quick = chunk_s < max(_CHUNK_S, 2 * round_trip_s)
+            chunk_bytes = (
+                min(2 * chunk_bytes, _MAX_CHUNK_BYTES) if is_quick else max(chunk_bytes // 2, _MIN_CHUNK_BYTES)
+            )
+        return True
+
+    def _wait_for_free_link(self, name: str) -> bool:
+        """Returns False if the part is no longer wanted."""
+        while self._wanted_name == name and self._channel.link.end_reason is None:
+            if not (
+                self._channel.is_in_call or any(each.sender.awaits_early_average for each in self._dist_optimizers)
+            ):
+                return True
+            time.sleep(_POLL_INTERVAL_S)
+        return False

@@ -1,0 +1,183 @@
+"""With local steps on a slow link, each host keeps its own state, and a fault or a stop sends none of it."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import signal
+
+import pytest
+
+from paceline.core.checkpoint.checkpoints import CheckpointStore
+from paceline.core.checkpoint.host_parts import absent_parts, read_host_parts
+from tests.support.hosts.machines import start_machines
+from tests.support.hosts.namespaces import unavailable_reason
+from tests.support.hosts.ssh_server import SERVER
+
+pytestmark = [
+    pytest.mark.timeout(600),
+    pytest.mark.long,
+    pytest.mark.skipif(SERVER is None or not shutil.which("ssh"), reason="sshd is not installed (openssh-server)"),
+]
+
+MODEL_BYTES = 1_200_000
+# Each optimizer remembers the machine of its first step. The file ``hold`` has the step after which all workers wait.
+SCRIPT = f"""
+import hashlib, json, os, sys, time
+import torch, paceline
+
+board, num_steps, machine = sys.argv[1].removeprefix("at:"), int(sys.argv[2]), int(open("machine").read())
+run = paceline.init()
+model = torch.nn.ParameterDict({{"weights": torch.zeros({MODEL_BYTES // 4})}})
+optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
+loader = torch.utils.data.DataLoader(torch.arange(3 * num_steps))
+model, optimizer, loader = run.wrap(model, optimizer, loader)
+log = open(f"{{board}}/steps-{{machine}}", "a", buffering=1)
+for number in loader:
+    time.sleep(0.05)  # stands for the computing of a larger model
+    optimizer.zero_grad()
+    (model["weights"] - torch.arange({MODEL_BYTES // 4}).mul(number).sin()).square().sum().backward()
+    optimizer.step()
+    state = optimizer.state[model["weights"]]
+    if state.setdefault("machine", torch.tensor(machine)) != machine:
+        open(f"{{board}}/foreign-state-{{machine}}", "w").close()
+    log.write(f"{{int(state['step'])}} {{run.step}}\\n")
+    while os.path.exists(f"{{board}}/hold-{{run.step}}"):
+        time.sleep(0.05)
+if run.is_main:
+    open(f"{{board}}/result", "w").write(hashlib.sha256(model["weights"].detach().numpy()).hexdigest())
+"""
+
+
+@pytest.fixture
+def machines(tmp_path):
+    if why := unavailable_reason():
+        pytest.skip(why)
+    with start_machines(3, tmp_path) as started:
+        for disk in started.disks:
+            (disk / "train.py").write_text(SCRIPT)
+        yield started
+
+
+def names(machines, *order):
+    return ",".join(["localhost", *(machines.hosts[index].address for index in order)])
+
+
+def start(machines, num_steps, *options):
+    script = "train.py", f"at:{machines.shared_directory}", str(num_steps)
+    return machines.paceline(0, "run", "--hosts", names(machines, 1, 2), *options, *script)
+
+
+def output_of(ended):
+    return re.sub("warning: worker . reads machine,", "", ended.out + ended.err)
+
+
+def take_result(machines, command):
+    ended = command.end()
+    assert ended.code == 0, ended.out + ended.err
+    machines.await_all_exited()
+    result = (machines.shared_directory / "result").read_text()
+    (machines.shared_directory / "result").unlink()
+    return result, output_of(ended)
+
+
+def checkpoints(machines):
+    return CheckpointStore(max(machines.disks[0].glob("runs/*"))).list_checkpoint_paths()
+
+
+def stop_on_slow_link(machines, pace, step):
+    """Returns the last line, and the bytes that the third host has moved for the stop."""
+    hold = machines.shared_directory / f"hold-{step}"
+    hold.touch()
+    running = start(machines, 16, "--pace", pace)
+    machines.wait(lambda: all(machines.steps(each)[-1:] == [(step, step)] for each in range(3)), f"step {step}")
+    for host in machines.hosts[1:]:
+        host.slow("6mbit")
+    before = machines.hosts[2].count_bytes()
+    running.signal(signal.SIGINT)
+    running.wait_for_output("stopping")
+    hold.unlink()
+    ended = running.end()
+    machines.await_all_exited()
+    for host in machines.hosts[1:]:
+        host.slow("1gbit")
+    return ended.err.splitlines()[-1], machines.hosts[2].count_bytes() - before
+
+
+@pytest.mark.parametrize(("pace", "step"), [pytest.param("overlap:4:1", 6, marks=pytest.mark.slow), ("local:4", 6)])
+def test_stop_leaves_state_on_hosts_and_resume_is_bit_exact(machines, pace, step):
+    expected, _ = take_result(machines, start(machines, 16, "--pace", pace))
+    shutil.rmtree(machines.disks[0] / "runs")
+    last_line, stop_bytes = stop_on_slow_link(machines, pace, step)
+    assert f"stays on {machines.hosts[1].address}, {machines.hosts[2].address} (to copy it here" in last_line
+    assert stop_bytes < 5.5 * MODEL_BYTES  # an average each way, its fragments in flight, and the attempt to upload
+    assert json.loads((checkpoints(machines)[-1] / "manifest.json").read_text())["format"] == 3
+    assert [*absent_parts(checkpoints(machines)[-1])] == [1, 2]
+    result, output = take_result(machines, machines.paceline(0, "resume"))
+    assert (result, "warning" in output, "fetching" in output) == (expected, False, False), output
+    assert not [path for disk in machines.disks for path in disk.glob("runs/*/parts")]
+
+
+def test_resume_on_other_hosts_fetches_state_and_warns_of_lost_one(machines):
+    expected, _ = take_result(machines, start(machines, 16, "--pace", "overlap:4:1"))
+    shutil.rmtree(machines.disks[0] / "runs")
+    stop_on_slow_link(machines, "overlap:4:1", 6)
+    for disk in machines.disks:
+        shutil.copytree(disk / "runs", disk / "stopped")
+
+    def restore():
+        for disk in machines.disks:
+            shutil.copytree(disk / "stopped", disk / "runs", dirs_exist_ok=True)
+
+    result, output = take_result(machines, machines.paceline(0, "resume", "--hosts", names(machines, 2, 1)))
+    assert (result, "warning" in output) == (expected, False), output
+
+    restore()
+    assert machines.paceline(0, "runs", "fetch").end().code == 0
+    assert take_result(machines, machines.paceline(0, "resume", "--engine", "local", "--workers", "3"))[0]
+
+    restore()
+    for part in machines.disks[2].glob("runs/*/parts/part-*"):
+        part.write_bytes(b"damaged")
+    _, output = take_result(machines, machines.paceline(0, "resume"))
+    assert "lacks the state of worker 2" in output
+
+
+def test_parts_are_gathered_in_background_and_rotated(machines):
+    running = start(machines, 10**4, "--pace", "overlap:4", "--codec", "int4", "--checkpoint-every", "8")
+    machines.wait(lambda: len(machines.steps(2)) > 80, "ten checkpoints")
+
+    def has_gathered_late_checkpoint():
+        return any(
+            read_host_parts(path) and not absent_parts(path)
+            for path in checkpoints(machines)
+            if path.name > "step-00000080"
+        )
+
+    machines.wait(has_gathered_late_checkpoint, "a gathered checkpoint")
+    running.signal(signal.SIGINT)
+    ended = running.end()
+    assert "stays on" not in ended.err
+    assert "warning" not in output_of(ended)
+    assert len(checkpoints(machines)) == 1
+    assert len([*machines.disks[2].glob("runs/*/parts/*")]) <= 2 * 8
+
+
+@pytest.mark.parametrize("pace", ["overlap:4:1", "local:4"])
+def test_failover_continues_from_last_average_with_each_hosts_optimizer(machines, pace):
+    hold = machines.shared_directory / "hold-22"
+    hold.touch()
+    start(machines, 30, "--pace", pace, "--codec", "int8")
+    machines.wait(lambda: all(machines.steps(each)[-1:] == [(22, 22)] for each in range(3)), "step 22")
+    machines.wait(lambda: "metrics.jsonl" in str([*machines.disks[1].glob("runs/*/*")]), "the copy of the run")
+    machines.lose(0)
+    machines.wait(lambda: len(machines.steps(2)) > 22, "the failover")
+    hold.unlink()
+    machines.await_all_exited()
+    assert "continues after step 20 with 2 workers" in machines.events(1)
+    for machine in (1, 2):
+        # 30 samples are left. The optimizers have also taken steps 21 and 22.
+        later = [(own, step) for own, step in machines.steps(machine)[22:] if step > 20]
+        assert later == [(step + 2, step) for step in range(21, 36)]
+    assert not [*machines.shared_directory.glob("foreign-state-*")]

@@ -1,0 +1,74 @@
+"""Which checkpoints a run keeps and gathers while their parts are on other hosts."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+
+from paceline.core.checkpoint import host_parts
+from paceline.core.checkpoint.checkpoint_format import step_from_checkpoint_path
+from paceline.core.checkpoint.checkpoints import CheckpointStore
+from paceline.core.checkpoint.part_files import read_part, write_part
+from paceline.core.params.packing import pack, unpack
+
+
+def name(step, rank):
+    return host_parts.hashed_part_name(f"{step:032x}{rank:032x}")
+
+
+def save(store, step, hosts="bc"):
+    parts = {f"parts-{r}": host_parts.HostParts(host, "/run", (name(step, r),)) for r, host in enumerate(hosts, 1)}
+    store.write(step, {}, {"state": {}, **parts})
+
+
+def gather(store, step, rank):
+    (store.directory.parent / "parts").mkdir(exist_ok=True)
+    (store.directory.parent / "parts" / name(step, rank)).touch()
+
+
+def kept_and_wanted(store):
+    paths = store.list_checkpoint_paths()
+    wanted = host_parts.checkpoint_to_gather(paths)
+    return [*map(step_from_checkpoint_path, paths)], wanted and step_from_checkpoint_path(wanted)
+
+
+def test_slow_gathering_finishes_one_checkpoint_and_keeps_it_until_the_next(tmp_path):
+    store = CheckpointStore(tmp_path, keep=1)
+    for step in (1, 2, 3):
+        save(store, step)
+        gather(store, 1, 1)
+    assert kept_and_wanted(store) == ([1, 3], 1)
+    gather(store, 1, 2)
+    save(store, 4)
+    assert kept_and_wanted(store) == ([1, 3, 4], 3)
+    gather(store, 3, 1)
+    gather(store, 3, 2)
+    save(store, 5)
+    assert kept_and_wanted(store) == ([3, 4, 5], 4)
+    assert {path.name for path in (tmp_path / "parts").iterdir()} == {name(3, 1), name(3, 2)}
+
+
+@pytest.mark.parametrize("lost", ["host", "file"])
+def test_gathering_skips_checkpoint_whose_part_is_lost(tmp_path, lost):
+    store = CheckpointStore(tmp_path)
+    save(store, 1)
+    if lost == "file":
+        host_parts.mark_lost(tmp_path / "parts", name(1, 2))
+    save(store, 2, hosts="b" if lost == "host" else "bc")
+    assert kept_and_wanted(store) == ([1, 2], 2)
+
+
+def test_part_reads_back_and_shows_damage(tmp_path):
+    state = [{0: {"step": torch.tensor(3.0), "exp_avg": torch.randn(5, 3).t().bfloat16(), "count": 2}}]
+    tensors = {}
+    path = tmp_path / write_part(tmp_path, pack(state, tensors, "own"), tensors)
+    torch.testing.assert_close(unpack(*read_part(path)), state, rtol=0, atol=0)
+    assert host_parts.is_intact(path)
+    path.write_bytes(path.read_bytes()[:-1])
+    assert not host_parts.is_intact(path)
+
+
+def test_part_outside_the_directory_is_ignored(tmp_path):
+    store = CheckpointStore(tmp_path)
+    path = store.write(1, {}, {"parts-1": {"host": "b", "directory": "/", "names": ["../config.toml"]}})
+    assert host_parts.part_names([path]) == set()
