@@ -47,6 +47,6 @@ def test_embedding_rows_train_as_with_higher_rate(runner: Runner) -> None:
 
 
 @pytest.mark.parametrize("read", ["pass", "print(model.module.weight.grad.norm())"])
-def test_unchanged_script_is_measured_before_its_gradients_are_averaged(read: str, runner: Runner) -> None:
+def test_unchanged_script_is_measured_before_gradients_are_averaged(read: str, runner: Runner) -> None:
     ended = runner.run(DDP_SCRIPT.replace("READ", read), "--scale-lr", "auto")
     assert [metric["values"]["lr_scale"] for metric in ended.metrics if "values" in metric] == [1, 2, 2]

@@ -720,6 +720,9 @@ class Resumed:
     def has_worker_state(self, rank: int) -> bool:
         return False
 
+    def absent_parts(self, rank: int) -> list[str]:
+        return []
+
     def open_periods(self, *_: object) -> dict[int, object]:
         return {}
 

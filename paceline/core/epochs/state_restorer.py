@@ -196,7 +196,7 @@ class ScriptStateRestorer:
         """Restores the parameters from a checkpoint now, and the script's state with the next batch."""
         saved_state = resumed.worker_state(self._rank, self._dist_optimizers)
         progress = self._progress
-        if not all(map(self._script_state.has_part, resumed.absent_parts(self._rank))):
+        if not all(self._script_state.has_part(name) for name in resumed.absent_parts(self._rank)):
             warning = missing_workers_warning(resumed.training_state["step"], [self._rank], ())
             self._context.channel.send(messages.UserNotice(warning))
         if saved_state is not None:

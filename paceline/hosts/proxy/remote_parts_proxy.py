@@ -41,8 +41,8 @@ class ProxyParts:
             return self._store.list_checkpoint_paths()
         return []
 
-    def names_in_use(self) -> list[str]:
-        return sorted(host_parts.parts_in_use(self._list_checkpoints()))
+    def names_in_use(self) -> tuple[str, ...]:
+        return tuple(host_parts.parts_in_use(self._list_checkpoints()))
 
     def find_on_host(self, names: Sequence[str]) -> str:
         """Returns the first of these parts that the worker's host has; else ""."""

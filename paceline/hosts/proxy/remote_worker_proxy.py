@@ -219,7 +219,7 @@ class _RemoteScriptState(ScriptState):
     def pack_state(
         self, dist_optimizers: Sequence[LocalOptimizerState], tensors: TensorsByKey, *, with_rng: bool = False
     ) -> dict[str, Any]:
-        request = remote_messages.GetScriptState(with_rng, self._parts.names_in_use() if with_rng else [])
+        request = remote_messages.GetScriptState(with_rng, self._parts.names_in_use() if with_rng else ())
         response = self._channel.call_worker(request)
         document, received_tensors = self._channel.inbox.take_packed("kept", response.value)
         tensors.update(received_tensors)

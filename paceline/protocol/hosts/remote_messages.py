@@ -70,7 +70,7 @@ class GetScriptState(RemoteMessage, frozen=True, tag=60):
     WorkerResponse."""
 
     include_rng: bool = False
-    parts_in_use: Sequence[str] = ()  # for a checkpoint: the parts that the worker's host must keep
+    parts_in_use: tuple[str, ...] = ()  # for a checkpoint: the parts that the worker's host must keep
 
 
 class FindPart(RemoteMessage, frozen=True, tag=103):

@@ -123,6 +123,8 @@ def test_every_option_has_environment_variable() -> None:
         check_first_step="off",
         slow=",",
         compensate=0.5,
+        scale_lr=1.0,
+        step_times="0.1,0.2",
         clip=0.5,
         restarts=5,
         min_workers=2,

@@ -199,7 +199,7 @@ def test_resumed_run_shows_step_of_checkpoint_until_it_trains() -> None:
     assert shown(progress).startswith("epoch 2 51 % ")
 
 
-def test_resume_within_period_counts_only_its_remaining_steps() -> None:
+def test_resume_within_period_counts_only_remaining_steps() -> None:
     progress = RunProgress(Job("train", pace="overlap:4"), resume_step=7)
     progress.reset_epoch_progress(Epoch(0.0, 1, 16, samples_done=7 * 32))
     feed_steps(progress, 8, 8)

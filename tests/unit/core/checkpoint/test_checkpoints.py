@@ -339,12 +339,12 @@ def test_newer_format_is_skipped(store_with_two_steps: CheckpointStore) -> None:
     reseal_manifest(
         store_with_two_steps.list_checkpoint_paths()[-1],
         ["model.safetensors", "state.json"],
-        format=3,
+        format=4,
         shards=[1, 2],
         step="2",
     )
     assert assert_skipped(store_with_two_steps, "manifest.json").endswith(
-        "has format 3; this version of paceline reads formats up to 2"
+        "has format 4; this version of paceline reads formats up to 3"
     )
 
 

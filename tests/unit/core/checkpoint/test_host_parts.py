@@ -32,7 +32,7 @@ def kept_and_wanted(store):
     return [*map(step_from_checkpoint_path, paths)], wanted and step_from_checkpoint_path(wanted)
 
 
-def test_slow_gathering_finishes_one_checkpoint_and_keeps_it_until_the_next(tmp_path):
+def test_slow_gathering_finishes_one_checkpoint_at_a_time(tmp_path):
     store = CheckpointStore(tmp_path, keep=1)
     for step in (1, 2, 3):
         save(store, step)
@@ -49,7 +49,7 @@ def test_slow_gathering_finishes_one_checkpoint_and_keeps_it_until_the_next(tmp_
 
 
 @pytest.mark.parametrize("lost", ["host", "file"])
-def test_gathering_skips_checkpoint_whose_part_is_lost(tmp_path, lost):
+def test_gathering_skips_checkpoint_with_lost_part(tmp_path, lost):
     store = CheckpointStore(tmp_path)
     save(store, 1)
     if lost == "file":

@@ -20,6 +20,8 @@ PROXY_REQUESTS: list[ProxyRequest] = [
     remote_messages.GetFinalWeights(),
     remote_messages.GetCallSite(),
     remote_messages.GetChecksums("state/0", 0, 64),
+    remote_messages.FindPart(["part-0a.safetensors"]),
+    remote_messages.UploadParts(["part-0a.safetensors"], 2.0),
     mirror_messages.ApplyAverage(0, 1, b"", b""),
     remote_messages.EndPeriod(0),
     remote_messages.GetPeriod(0),
