@@ -24,11 +24,13 @@ from paceline.hosts.remote.rpc_client import RpcClient
 from paceline.network.link import LinkEndedError
 from paceline.protocol.hosts.remote_messages import PartChunk
 
-MIN_PART_BYTES = 1 << 20  # a smaller state travels with the checkpoint
-_MIN_CHUNK_BYTES = 1 << 15
+MIN_PART_BYTES = 1 << 16  # a smaller state travels with the checkpoint
+_MIN_CHUNK_BYTES = 1 << 12
 _MAX_CHUNK_BYTES = 1 << 22
-_CHUNK_S = 0.1  # an average that begins waits this long for the link, or two round trips
+_CHUNK_S = 0.02  # an average that begins waits this long for the link, or two round trips
+_LINK_SHARE = 0.4  # of the coordinator's free link, which the background uploads of all workers take
 _POLL_INTERVAL_S = 0.05
+_MAX_PAUSE_S = 1.0
 _MIN_MEASURED_S = 0.5
 
 
@@ -37,6 +39,7 @@ class WorkerParts:
         self.directory = run_directory.absolute() / PARTS_DIRECTORY
         self._channel = client.channel
         self._rank = client.rank
+        self._num_workers = client.job.workers
         self._dist_optimizers = dist_optimizers
         self._is_on_coordinator_host = client.run_config["host"] == client.host_name
         # The launcher may not have written the last two checkpoints yet, so their parts stay.
@@ -99,7 +102,7 @@ class WorkerParts:
         """Begins to upload a part, unless an upload is under way. Ends the upload of any other part."""
         self._wanted_name = name
         if name and (self._uploader is None or not self._uploader.is_alive()):
-            upload = partial(self._upload, name, partial(self._wait_for_free_link, name))
+            upload = partial(self._upload, name, partial(self._wait_for_turn, name))
             self._uploader = threading.Thread(target=upload, name="paceline-parts", daemon=True)
             self._uploader.start()
 
@@ -107,10 +110,10 @@ class WorkerParts:
         """Gives up as soon as it is clear that a part would take longer than ``timeout_s``."""
         for name in names:
             self._wanted_name = ""
-            if not self._upload(name, lambda: True, timeout_s):
+            if not self._upload(name, lambda _: True, timeout_s):
                 return
 
-    def _upload(self, name: str, may_send: Callable[[], bool], timeout_s: float = math.inf) -> bool:
+    def _upload(self, name: str, may_send: Callable[[float], bool], timeout_s: float = math.inf) -> bool:
         with self._upload_lock, suppress(LinkEndedError):
             try:
                 with (self.directory / name).open("rb") as file:
@@ -119,16 +122,17 @@ class WorkerParts:
                 self._channel.link.send(PartChunk(name, 0, 0, b""))
         return False
 
-    def _send_file(self, name: str, file: BinaryIO, may_send: Callable[[], bool], timeout_s: float) -> bool:
+    def _send_file(self, name: str, file: BinaryIO, may_send: Callable[[float], bool], timeout_s: float) -> bool:
         """Sends one chunk at a time, so that no queue builds up before other messages."""
         size_bytes = os.fstat(file.fileno()).st_size
         chunk_bytes = _MIN_CHUNK_BYTES
+        chunk_s = 0.0
         round_trip_s = math.inf
         start_s = time.monotonic()
         while (offset := file.tell()) < size_bytes:
             elapsed_s = time.monotonic() - start_s
             is_too_slow = elapsed_s > _MIN_MEASURED_S and offset and elapsed_s * size_bytes / offset > timeout_s
-            if is_too_slow or not may_send():
+            if is_too_slow or not may_send(chunk_s):
                 return False
             sent_s = time.monotonic()
             self._channel.link.send(PartChunk(name, offset, size_bytes, file.read(chunk_bytes)))
@@ -140,8 +144,9 @@ class WorkerParts:
             )
         return True
 
-    def _wait_for_free_link(self, name: str) -> bool:
-        """Returns False if the part is no longer wanted."""
+    def _wait_for_turn(self, name: str, last_chunk_s: float) -> bool:
+        """Waits until no average is on its way. Returns False if the part is no longer wanted."""
+        time.sleep(min(last_chunk_s * (max(self._num_workers - 1, 1) / _LINK_SHARE - 1), _MAX_PAUSE_S))
         while self._wanted_name == name and self._channel.link.end_reason is None:
             if not (
                 self._channel.is_in_call or any(each.sender.awaits_early_average for each in self._dist_optimizers)
