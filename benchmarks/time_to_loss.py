@@ -20,6 +20,9 @@ from itertools import product
 from pathlib import Path
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
+from benchmarks.harness import fault_costs
 from benchmarks.harness.loss_comparison import ROWS, LossComparison, Row, model_all_reduce_bits
 from benchmarks.harness.loss_report import draw_losses, format_table, group_scores
 from benchmarks.harness.option_types import names, positive
@@ -74,6 +77,8 @@ def main(argv: Sequence[str] | None = None) -> int:
 
     comparisons = list(select_comparisons(options, run))
     exit_code = 0 if options.report else measure(comparisons, rows, results, options)
+    if options.faults:
+        return exit_code
     tables = group_scores(results.scores.values())
     titles = [comparison.title for comparison in comparisons if comparison.title in tables]
     for title in titles:
@@ -104,6 +109,7 @@ def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
     add("--seconds", type=positive(float), help="as many steps as the fastest machine has batches in this time")
     add("--lr", type=positive(float), help="the learning rate of all rows but the machine alone")
     add("--results", type=Path, default=Path(ROOT, ".cache/time_to_loss.jsonl"), help="default %(default)s")
+    add("--faults", action="store_true", help="only paceline, with lost machines and a resume; shows what each costs")
     add("--prepare", action="store_true", help="only the runs that are not timed; the machine may be busy")
     add("--again", action="store_true", help="repeat the timed runs")
     add("--report", action="store_true", help="run nothing, and show the stored results")
@@ -134,6 +140,8 @@ def rates(text: str) -> list[float]:
 
 
 def select_rows(options: argparse.Namespace) -> list[Row]:
+    if options.faults:
+        return [Row("paceline", options.paceline)]
     kinds = options.rows or (["alone"] if options.modes else list(ROWS))
     if "diloco" in kinds and not options.report and not find_spec("torchft"):
         print("note: the row diloco is left out, since it needs torchft; see benchmarks/README.md", file=sys.stderr)
@@ -175,6 +183,8 @@ def measure(
         try:
             if options.prepare:
                 comparison.prepare(row, seed)
+            elif options.faults:
+                measure_faults(comparison, row, seed, options)
             else:
                 results.append(score := comparison.score(row, seed))
                 print(f"  {score.speedup:.2f} times as soon", flush=True)
@@ -182,6 +192,18 @@ def measure(
             print(f"error: {error}", file=sys.stderr)
             exit_code = 1
     return exit_code
+
+
+def measure_faults(comparison: LossComparison, row: Row, seed: int, options: argparse.Namespace) -> None:
+    if len(comparison.cluster.speeds) < 3 or comparison.num_steps < fault_costs.MIN_STEPS:
+        raise TrialError(f"--faults needs three machines or more, and {fault_costs.MIN_STEPS} steps")
+    # The workers would not meet in an evaluation, since each counts its own steps.
+    trial = replace(comparison.paceline_trial(row, seed), num_evaluations=1)
+    outcome = fault_costs.run_with_faults(trial, options.timeout)
+    print(f"{outcome.output if options.verbose else ''}\n{fault_costs.format_costs(outcome.costs)}\n", flush=True)
+    print(f"  loss {outcome.loss:.3f} after {outcome.total_s:.0f} s", flush=True)
+    speedup = comparison.seconds_alone(outcome.loss, seed) / outcome.total_s
+    print(f"  {speedup:.2f} times as soon as one undisturbed machine")
 
 
 if __name__ == "__main__":

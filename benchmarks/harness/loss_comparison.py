@@ -57,8 +57,7 @@ class LossComparison:
             phases = self._alone_phases(self._num_steps_alone)
             return Score(self.title, str(row), seed, self._script_lr, curve, 1, 1, phases, timed.step_cpu_s, timed.load)
         if row.kind == "paceline":
-            trial = self._trial(self._method(row), self.cluster)
-            timed = outcome = self.run(replace(trial, lr=self.fixed_lr or self._script_lr, seed=seed))
+            timed = outcome = self.run(self.paceline_trial(row, seed))
             phases = self._measured_phases(outcome)
             curve = [(outcome.times_s[step], loss) for step, loss in outcome.losses[:-1]]
         else:
@@ -75,6 +74,12 @@ class LossComparison:
         return Score(
             self.title, str(row), seed, outcome.trial.lr, curve, *speedups, phases, timed.step_cpu_s, timed.load
         )
+
+    def paceline_trial(self, row: Row, seed: int) -> Trial:
+        return replace(self._trial(self._method(row), self.cluster), lr=self.fixed_lr or self._script_lr, seed=seed)
+
+    def seconds_alone(self, loss: float, seed: int) -> float:
+        return self._alone_phases(self._steps_alone(loss, seed)).total_s
 
     @property
     def _num_hosts(self) -> int:

@@ -58,7 +58,8 @@ def draw_losses(title: str, rows: Mapping[str, Sequence[Score]], path: Path) -> 
         if curve := _median_curve(scores):
             kind, *options = row.split()
             name, colour, line = _STYLES[kind]
-            label = "\n".join([f"{median(score.speedup for score in scores):.2f}×  {name}", " ".join(options)]).strip()
+            flags = [f"--{option.replace('_', '-').replace('=', ' ')}".replace("auto 1", "auto") for option in options]
+            label = f"{median(score.speedup for score in scores):.2f}×  {' '.join([name, *flags])}"
             width = 3 if kind == "paceline" else 1.5
             axes.plot(*zip(*curve, strict=True), line, color=colour, linewidth=width, label=label)
             axes.plot(*curve[-1], "o", color=colour)

@@ -10,6 +10,7 @@ import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
 from pathlib import Path
 
 import msgspec
@@ -20,7 +21,7 @@ from benchmarks.harness.shaped_links import shaped_links
 from benchmarks.harness.teams import ROOT
 from benchmarks.harness.trials import DIVERGED_LOSS, Outcome, Trial
 from benchmarks.workloads.recipes import RECIPES, trained_parameters
-from tests.support.hosts.machines import start_machines
+from tests.support.hosts.machines import Machines, start_machines
 from tests.support.hosts.namespaces import Host, some_hosts
 from tests.support.processes import fork_server
 
@@ -46,16 +47,12 @@ def prepare_environment() -> None:
 def run_trial(trial: Trial, timeout_s: float) -> Outcome:
     """The outcome's steps begin with those of the earliest worker, and end with those of the latest."""
     cluster = trial.cluster
-    with tempfile.TemporaryDirectory(prefix="time-to-loss-", ignore_cleanup_errors=True) as name, ExitStack() as stack:
-        directory = Path(name)
-        (directory / "trial.json").write_bytes(msgspec.json.encode(trial))
-        if cluster.batch_s:
-            stack.enter_context(fork_server.bypassed())
+    with trial_directory(trial) as directory:
         with (_run_paceline if trial.method.library == "paceline" else _run_ranks)(trial, directory) as processes:
             launch_s = time.monotonic()
             _wait(processes, directory, timeout_s)
             total_s = time.monotonic() - launch_s
-        losses = [] if (directory / "diverged").exists() else _score_weights(trial, directory)
+        losses = [] if (directory / "diverged").exists() else score_weights(trial, directory)
         if not losses or not all(loss < DIVERGED_LOSS for _, loss in losses):
             return Outcome(trial, [], [], [], total_s)
         paths = [directory / f"{rank}.json" for rank in range(len(cluster.speeds))]
@@ -68,7 +65,16 @@ def run_trial(trial: Trial, timeout_s: float) -> Outcome:
     return Outcome(trial, losses, times_s, outcomes[0].evaluations_s, total_s, step_cpu_s, outcomes[0].load, output)
 
 
-def _score_weights(trial: Trial, directory: Path) -> list[tuple[int, float]]:
+@contextmanager
+def trial_directory(trial: Trial) -> Iterator[Path]:
+    with tempfile.TemporaryDirectory(prefix="time-to-loss-", ignore_cleanup_errors=True) as name, ExitStack() as stack:
+        Path(name, "trial.json").write_bytes(msgspec.json.encode(trial))
+        if trial.cluster.batch_s:
+            stack.enter_context(fork_server.bypassed())
+        yield Path(name)
+
+
+def score_weights(trial: Trial, directory: Path) -> list[tuple[int, float]]:
     """Returns the loss on all held-out samples for each file of weights, by step."""
     recipe = RECIPES[trial.model]
     model = recipe.model().eval()
@@ -83,27 +89,45 @@ def _score_weights(trial: Trial, directory: Path) -> list[tuple[int, float]]:
     return sorted(losses)
 
 
+@dataclass(frozen=True)
+class PacelineHosts:
+    """Starts paceline's commands on the first of the machines, each of which has its own disk and SSH server."""
+
+    machines: Machines
+    trial: Trial
+    directory: Path
+    exit_stack: ExitStack
+
+    def start_run(self) -> subprocess.Popen[bytes]:
+        hosts = ",".join(["localhost", *(host.address for host in self.machines.hosts[1:])])
+        script = Path(ROOT, *_SCRIPT.split(".")).with_suffix(".py")
+        options = {f"PACELINE_{name.upper()}": value for name, value in self.trial.method.options}
+        return self.start("run", "--hosts", hosts, "--script-kind", "wrap", str(script), str(self.directory), **options)
+
+    def start(self, *arguments: str, **variables: str) -> subprocess.Popen[bytes]:
+        command = [*self.machines.command_prefix(0), sys.executable, "-m", "paceline", *arguments]
+        environment = os.environ | variables | {"PATH": self.machines.path_with_keys}
+        with (self.directory / "0.log").open("ab") as log:
+            process = self.exit_stack.enter_context(subprocess.Popen(command, env=environment, stdout=log, stderr=log))
+        self.exit_stack.callback(self.machines.kill, 0)
+        return process
+
+
 @contextmanager
-def _run_paceline(trial: Trial, directory: Path) -> Iterator[list[subprocess.Popen[bytes]]]:
-    """Each host has its own disk and SSH server."""
-    cluster = trial.cluster
+def paceline_hosts(trial: Trial, directory: Path) -> Iterator[PacelineHosts]:
     variables = "OMP_NUM_THREADS PYTHONPATH HF_HOME HF_HUB_OFFLINE TOKENIZERS_PARALLELISM"
     with (
-        start_machines(len(cluster.speeds), directory, variables=variables) as machines,
-        shaped_links(machines.hosts, cluster),
-        (directory / "0.log").open("wb") as log,
+        start_machines(len(trial.cluster.speeds), directory, variables=variables) as machines,
+        shaped_links(machines.hosts, trial.cluster),
+        ExitStack() as exit_stack,
     ):
-        hosts = ",".join(["localhost", *(host.address for host in machines.hosts[1:])])
-        script = Path(ROOT, *_SCRIPT.split(".")).with_suffix(".py")
-        arguments = ("run", "--hosts", hosts, "--script-kind", "wrap", str(script), str(directory))
-        options = {f"PACELINE_{name.upper()}": value for name, value in trial.method.options}
-        command = [*machines.command_prefix(0), sys.executable, "-m", "paceline", *arguments]
-        environment = os.environ | options | {"PATH": machines.path_with_keys}
-        with subprocess.Popen(command, env=environment, stdout=log, stderr=log) as process:
-            try:
-                yield [process]
-            finally:
-                machines.kill(0)
+        yield PacelineHosts(machines, trial, directory, exit_stack)
+
+
+@contextmanager
+def _run_paceline(trial: Trial, directory: Path) -> Iterator[list[subprocess.Popen[bytes]]]:
+    with paceline_hosts(trial, directory) as hosts:
+        yield [hosts.start_run()]
 
 
 @contextmanager

@@ -8,6 +8,7 @@ import msgspec
 from msgspec import Struct
 
 DIVERGED_LOSS = 100.0  # an untrained model has at most 5
+STEP_LOG = "steps.log"  # if it exists, each worker adds the time and the run's count of each step
 
 
 class Cluster(Struct, frozen=True):

@@ -36,6 +36,7 @@ class Replica(NamedTuple):
     loader: Iterable[Any]
     validation_loader: Iterable[Any]
     mean_over_workers: Callable[[float], float]
+    count_run_steps: Callable[[], int] = int
 
 
 _Prepared: TypeAlias = Iterator[Replica]
@@ -51,14 +52,17 @@ def _paceline(trial: Trial, parts: Parts) -> _Prepared:
     run = paceline.init()
     loaders = _make_loaders(trial, parts, slice(None))
     model, _, _, loader, validation_loader = run.wrap(parts.model, parts.optimizer, parts.scheduler, *loaders)
-    yield Replica(run.rank, model, loader, validation_loader, run.mean)
+    yield Replica(run.rank, model, loader, validation_loader, run.mean, lambda: run.step)
 
 
 @contextmanager
 def _ddp(trial: Trial, parts: Parts) -> _Prepared:
     dist.init_process_group("gloo")
-    replica = nn.parallel.DistributedDataParallel(parts.model, init_sync=False)  # all workers have the same seed
-    if rank := dict(trial.method.options).get("rank"):
+    rank = dict(trial.method.options).get("rank")
+    # All workers have the same seed. With several buckets, the hook of torch 2.13 starts gloo's all-reduces in another
+    # order on each rank.
+    replica = nn.parallel.DistributedDataParallel(parts.model, init_sync=False, bucket_cap_mb=10**6 if rank else None)
+    if rank:
         state = PowerSGDState(None, matrix_approximation_rank=int(rank), start_powerSGD_iter=2)
         replica.register_comm_hook(state, powerSGD_hook)
     dist.barrier()

@@ -20,11 +20,12 @@ from torch.nn.utils import parameters_to_vector
 from torch.optim.lr_scheduler import LambdaLR
 
 from benchmarks.harness.cores import worked_s
-from benchmarks.harness.trials import DIVERGED_LOSS, Outcome, Trial
+from benchmarks.harness.trials import DIVERGED_LOSS, STEP_LOG, Outcome, Trial
 from benchmarks.workloads.distributed_methods import LIBRARIES, Parts, Replica
 from benchmarks.workloads.recipes import RECIPES, trained_parameters
 
 _WARMUP = 0.05
+_NUM_WARMUP_STEPS = 2  # they allocate memory, so their CPU time does not count
 _NUM_VALIDATION_BATCHES = 16
 _FORWARD_FRACTION = 1 / 3  # of a batch's time
 
@@ -57,7 +58,8 @@ def main(directory: Path) -> None:
             start_s = time.monotonic()
             if step == 1:
                 times_s.append(start_s)
-                cpu_s -= time.process_time()
+            if step == _NUM_WARMUP_STEPS + 1:
+                cpu_s = -time.process_time()
             optimizer.zero_grad()
             loss = replica.model(batch)
             if not loss.item() < DIVERGED_LOSS:
@@ -77,13 +79,15 @@ def main(directory: Path) -> None:
             delay_s = _queued_s() - queued_s  # a host with a core of its own would not have lost this time
             scheduler.step()
             times_s.append(time.monotonic())
+            if (directory / STEP_LOG).exists():
+                _append_line(directory / STEP_LOG, f"{time.monotonic()} {replica.count_run_steps()}")
             if step in evaluated_steps:
                 cpu_s += time.process_time()
                 evaluations_s.append(_evaluate(model, replica, sample_s))
                 _save_weights(model, replica.rank, directory / f"{step}.weights")
                 cpu_s -= time.process_time()
         times_s[-1] = time.monotonic()  # with the exchange that ends the epoch
-        step_cpu_s = (cpu_s + time.process_time()) / (len(times_s) - 1)
+        step_cpu_s = (cpu_s + time.process_time()) / max(len(times_s) - 1 - _NUM_WARMUP_STEPS, 1)
         load = (worked_s(cores) - worked_before_s) / len(cores) / (times_s[-1] - times_s[0])
         evaluations_s.append(_evaluate(model, replica, sample_s))
     _save_weights(model, replica.rank, directory / f"{len(times_s) - 1}.weights")
@@ -113,6 +117,13 @@ def _evaluate(model: nn.Module, replica: Replica, sample_s: float) -> float:
 def _save_weights(model: nn.Module, rank: int, path: Path) -> None:
     if rank == 0:
         parameters_to_vector(parameter.detach() for parameter in trained_parameters(model)).numpy().tofile(path)
+
+
+def _append_line(path: Path, line: str) -> None:
+    """Does not use ``open``, whose files paceline cuts back when it restarts a script."""
+    descriptor = os.open(path, os.O_WRONLY | os.O_APPEND)
+    os.write(descriptor, f"{line}\n".encode())
+    os.close(descriptor)
 
 
 def _queued_s() -> float:
