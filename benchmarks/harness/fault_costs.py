@@ -115,7 +115,7 @@ class _FaultyRun:
         try:
             self._process.wait(self._deadline_s - time.monotonic())
         except subprocess.TimeoutExpired:
-            raise self._timeout_error() from None
+            raise self._failure() from None
         self._process = self._hosts.start("resume")
 
     def _wait_for_step(self, step: int) -> None:
@@ -124,15 +124,14 @@ class _FaultyRun:
     def _wait_until(self, condition: Callable[[], bool]) -> None:
         while not condition():
             if time.monotonic() > self._deadline_s or self._process.poll() not in (None, -signal.SIGKILL):
-                raise self._timeout_error()
+                raise self._failure()
             time.sleep(_POLL_INTERVAL_S)
 
     def _steps_since(self, since_s: float) -> list[int]:
         *lines, _ = (self._directory / STEP_LOG).read_text().split("\n")
         return [int(step) for time_s, step in map(str.split, lines) if float(time_s) > since_s]
 
-    def _timeout_error(self) -> TrialError:
+    def _failure(self) -> TrialError:
         output = (self._directory / "0.log").read_text()[-3000:]
-        return TrialError(
-            f"the run has failed, ended before the last fault, or took too long (--timeout):\n{output}\n{self._hosts.machines.report()}"
-        )
+        what = "the run has failed, has ended before the last fault, or took too long (--timeout)"
+        return TrialError(f"{what}:\n{output}\n{self._hosts.machines.report()}")
