@@ -113,7 +113,7 @@ def test_stop_leaves_state_on_hosts_and_resume_is_bit_exact(machines, pace, step
     assert f"stays on {machines.hosts[1].address}, {machines.hosts[2].address} (to copy it here" in last_line
     assert stop_bytes < 5.5 * MODEL_BYTES  # an average each way, its fragments in flight, and the attempt to upload
     assert json.loads((checkpoints(machines)[-1] / "manifest.json").read_text())["format"] == 3
-    assert [*absent_parts(checkpoints(machines)[-1])] == [1, 2]
+    assert sorted(absent_parts(checkpoints(machines)[-1])) == [1, 2]
     result, output = take_result(machines, machines.paceline(0, "resume"))
     assert (result, "warning" in output, "fetching" in output) == (expected, False, False), output
     assert not [path for disk in machines.disks for path in disk.glob("runs/*/parts")]
