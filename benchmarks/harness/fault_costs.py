@@ -31,10 +31,10 @@ class FaultCost(NamedTuple):
     size_bytes: float  # on the standby's link, in both directions
     num_steps: int  # of the measurement
 
-    def without_usual_cost(self, usual: FaultCost) -> FaultCost:
-        ratio = self.num_steps / usual.num_steps
+    def minus(self, baseline: FaultCost) -> FaultCost:
+        ratio = self.num_steps / baseline.num_steps
         return self._replace(
-            seconds=self.seconds - ratio * usual.seconds, size_bytes=self.size_bytes - ratio * usual.size_bytes
+            seconds=self.seconds - ratio * baseline.seconds, size_bytes=self.size_bytes - ratio * baseline.size_bytes
         )
 
 
@@ -55,7 +55,7 @@ def run_with_faults(trial: Trial, timeout_s: float) -> FaultyOutcome:
             machines = hosts.machines
             last = len(machines.hosts) - 1
             run.warm_up()
-            usual = run.measure(f"none: all of {_WINDOW_STEPS} steps", lambda: None)
+            baseline = run.measure(f"none: all of {_WINDOW_STEPS} steps", lambda: None)
             costs = [
                 run.measure("a machine is lost", lambda: machines.lose(last)),
                 run.measure("it returns", run.plug_last_machine),
@@ -69,8 +69,8 @@ def run_with_faults(trial: Trial, timeout_s: float) -> FaultyOutcome:
         for path in earlier:
             path.unlink()
         ((_, loss),) = score_weights(trial, directory)
-        costs = [cost.without_usual_cost(usual) for cost in costs]
-        return FaultyOutcome([usual, *costs], total_s, loss, (directory / "0.log").read_text())
+        costs = [cost.minus(baseline) for cost in costs]
+        return FaultyOutcome([baseline, *costs], total_s, loss, (directory / "0.log").read_text())
 
 
 def format_costs(costs: Sequence[FaultCost]) -> str:

@@ -29,6 +29,7 @@ from paceline.core.worker.extension import Extension
 from paceline.core.worker.scalar_allreduce import ReduceRequest
 from paceline.core.worker.worker import Worker
 from paceline.errors import HostError
+from paceline.hosts.allreduce.mirror import arithmetic_fingerprint
 from paceline.hosts.remote.link_probe import measure_link, time_probe
 from paceline.hosts.remote.remote_runtime import RemoteRuntime
 from paceline.protocol.hosts.trial_reports import MAX_TIMED_STEPS, TRIAL_NOTICE_KIND, WorkerTrialReport
@@ -45,6 +46,7 @@ class TrialMeter(Extension):
         self._client = worker.runtime.client if isinstance(worker.runtime, RemoteRuntime) else None
         self._thread_id = threading.get_native_id()
         self._report = WorkerTrialReport(worker.rank, worker.runtime.num_workers, host_id())
+        self._report.arithmetic = arithmetic_fingerprint()
         self._has_resizable_batches = False
         self._timed_optimizer: int | None = None  # the index of the first optimizer that has taken a step
         self._sizes_by_optimizer: dict[int, tuple[int, int, int]] = {}  # bytes of float32, of 16 bits, and others
@@ -119,6 +121,8 @@ class TrialMeter(Extension):
         report.step_times_s.append(self._compute_s)
         sizes = map(sum, zip(*self._sizes_by_optimizer.values(), strict=True))
         report.compressible_bytes, report.half_precision_bytes, report.other_bytes = sizes
+        if isinstance(self._runtime, RemoteRuntime):
+            report.route = self._runtime.state.groups.first.route
         report.can_balance = self._has_resizable_batches and not have_batch_norm(self._worker.script_loops.models)
         if len(report.step_times_s) >= MAX_TIMED_STEPS:
             self._stop_script()

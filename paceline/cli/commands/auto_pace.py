@@ -24,7 +24,14 @@ from paceline.config.job import TRIALS_DIRECTORY
 from paceline.errors import ConfigError, HostError, Interrupted, PacelineError, UsageError
 from paceline.events import Metric, Notice, Record, Started, Wrapped
 from paceline.paces import Local, Overlap, Sync
-from paceline.protocol.hosts.pace_choice import MIN_IMBALANCE, MIN_PERIOD, ClusterMeasurement, PaceChoice, choose_pace
+from paceline.protocol.hosts.pace_choice import (
+    MIN_IMBALANCE,
+    MIN_PERIOD,
+    ClusterMeasurement,
+    PaceChoice,
+    Route,
+    choose_pace,
+)
 from paceline.protocol.hosts.trial_reports import (
     TRIAL_NOTICE_KIND,
     WorkerTrialReport,
@@ -130,6 +137,9 @@ def _explain_choice(choice: PaceChoice, cluster: ClusterMeasurement, refusal: st
     if choice.codec != "none":
         text += f", or {_format_time(transfer_s(choice.codec))} with {choice.codec}"
     text += f" ({8e-6 * cluster.link_bytes_per_s:,.1f} Mbit/s, round trip {_format_time(cluster.round_trip_s)})"
+    route = cluster.choose_route(choice.codec, averages_parameters=choice.pace.averages_parameters)
+    if route != Route.MESH and not cluster.num_server_hosts:
+        text += ", through the first machine"
     if refusal:
         text += f"; no local steps: {refusal}"
     if choice.speedup < 1 and len(cluster.step_s_by_host) > 1:

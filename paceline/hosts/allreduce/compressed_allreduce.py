@@ -30,10 +30,11 @@ class CompressedReduceBuffers(DenseReduceBuffers):
         reducer_ranks: Sequence[int],
         buckets: Sequence[Bucket],
         averages: FlatVectors,
+        num_shards: int,
         codec: Codec,
         flush: Callable[[], None],
     ) -> None:
-        super().__init__(rank, reducer_ranks, buckets, averages, use_all_gather=False)
+        super().__init__(rank, reducer_ranks, buckets, averages, num_shards, use_all_gather=False)
         self._codec = codec
         self._wait_until_delivered = flush
         self._undelivered_step_by_shard: dict[tuple[int, int], int] = {}  # the gradients sent since the last flush

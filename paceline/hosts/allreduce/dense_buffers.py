@@ -34,7 +34,8 @@ class SubBucket:
 class DenseReduceBuffers:
     """Buffers for the dense gradients and averages that worker ``rank`` sends and receives in the all-reduce.
 
-    ``reducer_ranks``: one rank of each host. ``use_all_gather``: each host averages all values, not only a shard.
+    ``reducer_ranks``: one rank of each connected host; the first ``num_shards`` average a shard each.
+    ``use_all_gather``: each host averages all values, not only a shard.
     """
 
     def __init__(
@@ -43,17 +44,19 @@ class DenseReduceBuffers:
         reducer_ranks: Sequence[int],
         buckets: Sequence[Bucket],
         averages: FlatVectors,
+        num_shards: int,
         *,
         use_all_gather: bool,
     ) -> None:
         self._rank = rank
         self._reducer_ranks = list(reducer_ranks)
         self.averages = averages
+        self._num_shards = num_shards
         self._use_all_gather = use_all_gather
         self._other_reducer_ranks = [member for member in reducer_ranks if member != rank]
         # This host's gradients; a placeholder until ``bind_gradients`` is called.
         self._local_gradients: FlatVectors = averages
-        self.sub_buckets, self.sub_buckets_by_bucket = split_buckets(buckets, len(reducer_ranks) * MAX_SHARD_BYTES)
+        self.sub_buckets, self.sub_buckets_by_bucket = split_buckets(buckets, num_shards * MAX_SHARD_BYTES)
         self.owned_sub_buckets = [
             sub_bucket for sub_bucket in range(len(self.sub_buckets)) if len(self.owned_average_shard(sub_bucket))
         ]
@@ -78,9 +81,7 @@ class DenseReduceBuffers:
         start = span.start
         stop = span.stop
         if not self._use_all_gather:
-            start, stop = reduce_scatter.shard_range(
-                start, stop, self._reducer_ranks.index(reducer), len(self._reducer_ranks)
-            )
+            start, stop = reduce_scatter.shard_range(start, stop, self._reducer_ranks.index(reducer), self._num_shards)
         return vectors[span.vector_name][start:stop]
 
     def owned_average_shard(self, sub_bucket: int) -> torch.Tensor:

@@ -2,6 +2,9 @@
 
 Each worker listens on a port and publishes it in the run's key-value store. In each pair, the higher rank connects to
 the lower one. If a link ends, all gradients go to the coordinator until the hosts reconnect.
+
+At local steps, hosts that cannot all reach each other, as behind NAT, form a *star*: each keeps only its link to the
+first host, which computes the whole average.
 """
 
 from __future__ import annotations
@@ -9,23 +12,27 @@ from __future__ import annotations
 import dataclasses
 import math
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Protocol
 
 from paceline.errors import HostError
 from paceline.hosts.allreduce.mirror import arithmetic_fingerprint
+from paceline.hosts.allreduce.placement import needs_same_arithmetic
 from paceline.hosts.allreduce.topology import Topology
 from paceline.hosts.links.lost_hosts import abort_when_host_is_lost
 from paceline.network.connect import connect
 from paceline.network.link import Link, LinkClosed, LinkEndedError, LinkEvent, PeerConnected, PeerMessage
 from paceline.network.listener import Listener
 from paceline.network.tensor_inbox import Coalescer
+from paceline.paces import Pace
 from paceline.protocol.hosts import reduce_scatter
 from paceline.protocol.hosts.link_session import InvalidMessageError, PeerIdentity
+from paceline.protocol.hosts.pace_choice import Route
 
 _CONNECT_TIMEOUT_S = 20.0
+_MESH_TIMEOUT_S = 4.0  # for a connection that a star does not need; it begins once the other host listens
 _POLL_INTERVAL_S = 0.01
 _CLOSE_TIMEOUT_S = 2.0
 _DRAIN_TIMEOUT_S = 10.0  # after one host closes its connection, the others have this long to finish the step's messages
@@ -106,16 +113,20 @@ class PeerLinks:
     ``coordinator``: the worker's connection to the coordinator, whose settings the new connections copy.
     """
 
-    def __init__(self, rank: int, topology: Topology, coordinator: Link, *, needs_same_arithmetic: bool = True) -> None:
+    def __init__(self, rank: int, topology: Topology, coordinator: Link, pace: Pace) -> None:
         """Starts to listen for connections from other hosts. Raises HostError, LinkEndedError."""
         self.rank = rank
         self._topology = topology
-        self._needs_same_arithmetic = needs_same_arithmetic
+        self._needs_same_arithmetic = needs_same_arithmetic(pace)
         local_roots = topology.first_rank_per_host
+        # A star sends as much as the route through the coordinator, so it pays only where it can overlap the steps.
+        self._may_form_star = pace.averages_parameters and len(local_roots) > 2
+        self.is_star = False
         next_index = local_roots.index(rank) + 1
         # The list is rotated, so that not all workers send to the same host first.
         self.peer_ranks = local_roots[next_index:] + local_roots[: next_index - 1]
         self._links: dict[int, Link] = {}
+        self._unused_links: list[Link] = []
         self._allreduce_by_optimizer: dict[int, PeerMessageHandler] = {}  # optimizer index -> its all-reduce
         self.sent_bytes = 0
         self._first_link_closed_at_s = math.inf  # monotonic time at which the first connection to another host ended
@@ -138,13 +149,21 @@ class PeerLinks:
         )
         deadline_s = time.monotonic() + (self._topology.connect_timeout_s or _CONNECT_TIMEOUT_S)
         try:
+            addresses = {}
             for peer in self.peer_ranks:
                 published = self._topology.wait_for_value(f"peer/{peer}", deadline_s - time.monotonic())
                 host, port, peer_arithmetic = published.split(" ", 2)
-                if self._needs_same_arithmetic and peer_arithmetic != arithmetic_fingerprint():
+                is_unlike = self._needs_same_arithmetic and peer_arithmetic != arithmetic_fingerprint()
+                if is_unlike or published == NO_ADDRESS:
                     return False
                 if peer < self.rank:
-                    self._links[peer] = connect(self._link_settings, (host, int(port)), deadline_s - time.monotonic())
+                    addresses[peer] = host, int(port)
+            if self._may_form_star:
+                deadline_s += 2 * _MESH_TIMEOUT_S
+                self._agree_on_route(self._find_own_route(addresses, deadline_s), deadline_s)
+            else:
+                for peer, address in addresses.items():
+                    self._links[peer] = connect(self._link_settings, address, deadline_s - time.monotonic())
             while not (self.are_all_connected or self._has_ended_link) and time.monotonic() < deadline_s:
                 time.sleep(_POLL_INTERVAL_S)
         except (HostError, TimeoutError, ValueError):
@@ -153,9 +172,34 @@ class PeerLinks:
             abort_when_host_is_lost(link, self._topology.host_name(peer))
         return self.are_all_connected
 
+    def _find_own_route(self, addresses: Mapping[int, tuple[str, int]], deadline_s: float) -> Route:
+        """Connects to the lower ranks until one fails. Returns the best route that these links allow."""
+        for peer in sorted(addresses):
+            is_first = peer == min(addresses)
+            timeout_s = deadline_s - time.monotonic() if is_first else _MESH_TIMEOUT_S
+            try:
+                self._links[peer] = connect(self._link_settings, addresses[peer], timeout_s)
+            except HostError:
+                return Route.COORDINATOR if is_first else Route.STAR
+        return Route.MESH
+
+    def _agree_on_route(self, own_route: Route, deadline_s: float) -> None:
+        """Keeps the links of the best route that all hosts have. Raises HostError, TimeoutError, ValueError."""
+        self._topology.publish_to_store(f"route/{self.rank}", str(own_route.value))
+        texts = [self._topology.wait_for_value(f"route/{p}", deadline_s - time.monotonic()) for p in self.peer_ranks]
+        route = max(own_route, *(Route(int(text)) for text in texts))
+        if route == Route.COORDINATOR:
+            raise HostError("a host cannot connect to the first host")
+        self.is_star = route == Route.STAR
+        if self.is_star and (first := min(self.peer_ranks)) < self.rank:
+            self.peer_ranks = [first]
+            links, self._links = self._links, {first: self._links[first]}
+            self._unused_links = [link for peer, link in list(links.items()) if peer != first]
+        self._first_link_closed_at_s = math.inf
+
     @property
     def are_all_connected(self) -> bool:
-        return len(self._links) == len(self.peer_ranks) and not self._has_ended_link
+        return all(peer in self._links for peer in self.peer_ranks) and not self._has_ended_link
 
     @property
     def _has_ended_link(self) -> bool:
@@ -216,7 +260,7 @@ class PeerLinks:
         """Closes all links. Waits up to _CLOSE_TIMEOUT_S until sent messages have arrived."""
         self._listener.close()
         deadline_s = time.monotonic() + _CLOSE_TIMEOUT_S
-        for link in list(self._links.values()):  # iterate over a copy, since another worker may still connect
+        for link in [*self._links.values(), *self._unused_links]:  # a copy, since another worker may still connect
             link.close(max(deadline_s - time.monotonic(), 0.1))
 
     # --- called by the links' threads ---
@@ -235,7 +279,7 @@ class PeerLinks:
                 self._allreduce_by_optimizer[message.dist_optimizer].on_message(
                     link.peer.rank, message, len(payload or b"")
                 )
-            case LinkClosed():
+            case LinkClosed(link=link) if link.peer.rank in self.peer_ranks:
                 self._first_link_closed_at_s = min(self._first_link_closed_at_s, time.monotonic())
                 for allreduce in self._allreduce_by_optimizer.values():
                     allreduce.on_link_closed()

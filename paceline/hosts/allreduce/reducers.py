@@ -71,16 +71,17 @@ class InterHostAllReduce:
         self._is_any_host_lost = is_lost
         self.reducer_ranks = sorted([self._rank, *peers.peer_ranks])
         self._ranks_per_host = [hosts[member] for member in self.reducer_ranks]
-        self.workers = sorted(worker for host in self._ranks_per_host for worker in host)
+        self.workers = sorted(worker for host in hosts.values() for worker in host)
         self._use_all_gather = use_all_gather
         vectors = {vector: averages.gradient[vector] for vector in layout.dense_vector_sizes}
+        num_shards = 1 if peers.is_star else len(self.reducer_ranks)
         if codec is None or use_all_gather:
             self._dense_buffers = DenseReduceBuffers(
-                self._rank, self.reducer_ranks, buckets, vectors, use_all_gather=use_all_gather
+                self._rank, self.reducer_ranks, buckets, vectors, num_shards, use_all_gather=use_all_gather
             )
         else:
             self._dense_buffers = CompressedReduceBuffers(
-                self._rank, self.reducer_ranks, buckets, vectors, codec, peers.flush
+                self._rank, self.reducer_ranks, buckets, vectors, num_shards, codec, peers.flush
             )
         entries = [(param, entry) for param, entry in enumerate(layout.entries) if entry.sparse_row_length]
         sparse_gathers = [

@@ -43,6 +43,7 @@ from paceline.hosts.remote.remote_parameters import RemoteOptimizer
 from paceline.network.link import LinkEndedError
 from paceline.paces import Pace
 from paceline.protocol.hosts import mirror_messages, regrouping_rules
+from paceline.protocol.hosts.pace_choice import Route
 from paceline.protocol.hosts.rpc_methods import RpcMethods
 from paceline.protocol.sync_steps import NEVER_STEP
 from paceline.system.map_via_proc import can_map_process_fd, map_process_fd
@@ -109,6 +110,13 @@ class HostAggregator:
     @property
     def has_lost_peer(self) -> bool:
         return self._peer_links is not None and self._peer_links.is_any_host_lost(())
+
+    @property
+    def route(self) -> Route:
+        """The route between the hosts. Only a host's first worker knows whether they form a star."""
+        if not self._is_in_allreduce:
+            return Route.COORDINATOR
+        return Route.STAR if self._peer_links is not None and self._peer_links.is_star else Route.MESH
 
     @property
     def host_name(self) -> str:
@@ -181,12 +189,7 @@ class HostAggregator:
 
     def _connect_peers(self) -> PeerLinks | None:
         try:
-            peers = PeerLinks(
-                self.rank,
-                self._topology,
-                self._coordinator_link,
-                needs_same_arithmetic=needs_same_arithmetic(self._pace),
-            )
+            peers = PeerLinks(self.rank, self._topology, self._coordinator_link, self._pace)
         except (HostError, LinkEndedError):
             return None
         if not peers.wait_for_links():
@@ -247,7 +250,8 @@ class HostAggregator:
         return placement
 
     def _can_schedule(self, layout: FlatLayout) -> bool:
-        return can_schedule(layout, len(self._ranks_by_local_root), self._codec, self._pace)
+        num_hosts = len(self._ranks_by_local_root)
+        return self.route != Route.STAR and can_schedule(layout, num_hosts, self._codec, self._pace)
 
     def _make_inter_host_allreduce(
         self, dist_optimizer: RemoteOptimizer, peers: PeerLinks, averages: SlotGradient

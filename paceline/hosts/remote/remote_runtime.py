@@ -54,15 +54,17 @@ from paceline.paces import Async
 from paceline.protocol import messages
 from paceline.protocol.batch_claims import BatchClaim
 from paceline.protocol.hosts import mirror_messages
+from paceline.protocol.hosts.pace_choice import Route
 from paceline.protocol.hosts.regrouping_rules import COORDINATOR_HOST_KEY
 from paceline.protocol.hosts.rpc_methods import PushedGradientsInfo, RpcMethods, make_rpc_stub
 from paceline.protocol.schedule import SchedulerCount
 
 _NO_OVERLAP_WARNING = format_warning(
     "--pace overlap has no all-reduce in this run, so the workers wait for the network at each average",
-    why="the all-reduce needs worker 0 on the coordinator's machine, open ports and no servers",
+    why="the all-reduce needs worker 0 on the coordinator's machine, open ports there, and no servers",
     fix="change one of these, or average less often: --pace local:64",
 )
+_STAR_NOTE = "note: the machines cannot all connect to each other, so the first machine's link carries all averages"
 
 
 class RemoteRuntime:
@@ -193,6 +195,8 @@ class RemoteRuntime:
         is_first_start = self.client.status.has_joined and replaces is None and self.client.is_multi_host
         if self.job.pace.num_fragments and is_first_start and not dist_optimizer.sender.is_in_allreduce:
             self.show_notice(_NO_OVERLAP_WARNING, messages.SHOW_ONCE)
+        if is_first_start and not (self.rank or index) and self.state.groups.first.route == Route.STAR:
+            self.show_notice(_STAR_NOTE, "note")
         is_new_run = is_first_start and not self.client.run_config["resumes"]
         if is_new_run and not (self.rank or index) and (note := scale_lr_note(self.job)):
             self.show_notice(note, "note")

@@ -9,9 +9,10 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
+from enum import IntEnum
 from statistics import harmonic_mean
 
-from paceline.paces import Overlap, Pace, Sync
+from paceline.paces import Local, Overlap, Pace, Sync
 
 # Codec -> its fraction of the bytes of float32
 SIZE_RATIO_BY_CODEC = {"none": 1.0, "bf16": 1 / 2, "int8": 17 / 64, "int4": 9 / 64, "int2": 5 / 64}
@@ -31,6 +32,14 @@ MIN_PERIOD_EFFICIENCY = 0.64
 EFFICIENCY_EXPONENT = 0.2
 
 
+class Route(IntEnum):
+    """How the hosts average, the fastest first."""
+
+    MESH = 0  # each host averages a shard
+    STAR = 1  # the first host's worker averages everything; only at local steps
+    COORDINATOR = 2  # each worker sends its own values to the coordinator, and waits for the result
+
+
 @dataclass(frozen=True, kw_only=True)
 class ClusterMeasurement:
     step_s_by_host: Sequence[Sequence[float]]  # each worker's time for a step, without the exchange
@@ -40,6 +49,19 @@ class ClusterMeasurement:
     other_bytes: int = 0
     num_server_hosts: int = 0  # 0 if the hosts all-reduce
     half_precision_bytes: int = 0  # only local steps compress and all-reduce these
+    route: Route = Route.MESH  # of local steps
+    has_same_arithmetic: bool = True  # hosts all-reduce gradients only if they compute the same bits
+
+    @property
+    def can_overlap(self) -> bool:
+        return self.route != Route.COORDINATOR and not self.num_server_hosts
+
+    def choose_route(self, codec: str, *, averages_parameters: bool) -> Route:
+        if averages_parameters:
+            return self.route
+        must_round_once = self.half_precision_bytes and (len(self.step_s_by_host) > 2 or codec != "none")
+        has_mesh = self.route == Route.MESH and self.has_same_arithmetic and not must_round_once
+        return Route.MESH if has_mesh else Route.COORDINATOR
 
     @property
     def step_times_s(self) -> list[float]:
@@ -52,11 +74,14 @@ class ClusterMeasurement:
     def transfer_s(self, codec: str, *, averages_parameters: bool = False) -> float:
         """Predicts the time to exchange the whole model once, without round trips."""
         num_hosts = len(self.step_s_by_host)
-        num_copies = 2 * (num_hosts - 1) / num_hosts
+        num_workers = len(self.step_times_s)
+        num_copies = {
+            Route.MESH: 2 * (num_hosts - 1) / num_hosts,
+            Route.STAR: num_hosts - 1,  # the first host receives and sends at the same time
+            Route.COORDINATOR: 2 * num_workers * (num_hosts - 1) / num_hosts,
+        }[self.choose_route(codec, averages_parameters=averages_parameters)]
         if self.num_server_hosts:  # the servers receive from all workers, then send to all
-            num_copies = 2 * max(1, len(self.step_times_s) / self.num_server_hosts)
-        elif self.half_precision_bytes and not averages_parameters and (num_hosts > 2 or codec != "none"):
-            num_copies = 2 * (num_hosts - 1)  # through the coordinator
+            num_copies = 2 * max(1, num_workers / self.num_server_hosts)
         ratio = SIZE_RATIO_BY_CODEC[codec]
         half_ratio = min(1.0, 2 * ratio) if averages_parameters and not self.num_server_hosts else 1.0
         size_bytes = self.compressible_bytes * ratio + self.half_precision_bytes * half_ratio + self.other_bytes
@@ -87,13 +112,19 @@ def choose_pace(
     averages = {name: cluster.transfer_s(name, averages_parameters=True) / step_s for name in names}
     round_trip = cluster.round_trip_s / step_s
     if pace is None:
-        pace, codec = _choose_sync(gradients, round_trip) or _choose_overlap(averages, round_trip)
+        choose_period = _choose_overlap if cluster.can_overlap else _choose_local
+        pace, codec = _choose_sync(gradients, round_trip) or choose_period(averages, round_trip)
     else:
-        codec = _choose_codec(pace, averages if pace.averages_parameters else gradients)
+        codec = _choose_codec(_effective_pace(pace, cluster), averages if pace.averages_parameters else gradients)
     transfer = (averages if pace.averages_parameters else gradients)[codec]
-    batches_per_s = len(cluster.step_times_s) / step_s / (1 + _wait_per_step(pace, transfer, round_trip))
+    wait = _wait_per_step(_effective_pace(pace, cluster), transfer, round_trip)
+    batches_per_s = len(cluster.step_times_s) / step_s / (1 + wait)
     alone_batches_per_s = max(len(host) / max(host) for host in cluster.step_s_by_host)
     return PaceChoice(pace, codec, balance, _efficiency(pace) * batches_per_s / alone_batches_per_s)
+
+
+def _effective_pace(pace: Pace, cluster: ClusterMeasurement) -> Pace:
+    return Local(pace.every) if isinstance(pace, Overlap) and not cluster.can_overlap else pace
 
 
 def _choose_sync(transfers: dict[str, float], round_trip: float) -> tuple[Pace, str] | None:
@@ -111,6 +142,13 @@ def _choose_overlap(transfers: dict[str, float], round_trip: float) -> tuple[Pac
     codec = next(codec for codec, period in periods.items() if period <= max(SMALL_PERIOD, min(periods.values())))
     period = min(_shortest_period(transfers[codec], round_trip), MAX_PERIOD)
     return Overlap(period, _shortest_delay(period, transfers[codec], round_trip)), codec
+
+
+def _choose_local(transfers: dict[str, float], round_trip: float) -> tuple[Pace, str]:
+    """Returns the shortest period whose exchange is cheap, with the mildest codec that allows it."""
+    waits = {codec: _wait_per_step(Sync(), transfer, round_trip) for codec, transfer in transfers.items()}
+    period = min(max(math.ceil(min(waits.values()) / CHEAP_FRACTION), MIN_PERIOD), MAX_PERIOD)
+    return Local(period), _choose_codec(Local(period), waits)
 
 
 def _shortest_period(transfer: float, round_trip: float) -> int:

@@ -9,7 +9,7 @@ from typing import Annotated
 
 import msgspec
 
-from paceline.protocol.hosts.pace_choice import MIN_IMBALANCE, ClusterMeasurement
+from paceline.protocol.hosts.pace_choice import MIN_IMBALANCE, ClusterMeasurement, Route
 from paceline.protocol.messages import NonNegativeInt
 
 TRIAL_NOTICE_KIND = "trial"  # the text of such a notice is a ``WorkerTrialReport`` as JSON
@@ -32,6 +32,8 @@ class WorkerTrialReport(msgspec.Struct):
     num_workers: NonNegativeInt
     host_id: str
     link: LinkSpeed | None = None
+    route: Route = Route.MESH
+    arithmetic: str = ""  # equal on hosts that compute the same bits
     step_times_s: list[_PositiveFloat] = []  # without the first step, which warms up
     compressible_bytes: NonNegativeInt = 0
     half_precision_bytes: NonNegativeInt = 0
@@ -85,4 +87,6 @@ def merge_trial_reports(reports: Collection[WorkerTrialReport], num_server_hosts
         other_bytes=max(report.other_bytes for report in reports),
         num_server_hosts=num_server_hosts,
         half_precision_bytes=max(report.half_precision_bytes for report in reports),
+        route=max(report.route for report in reports),
+        has_same_arithmetic=len({report.arithmetic for report in reports}) == 1,
     )

@@ -12,6 +12,7 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 from paceline.core.exchange.periods.fragments import make_fragments
 from paceline.core.params.flat_layout import build_layout
+from paceline.errors import HostError
 from paceline.hosts.allreduce import peers
 from paceline.hosts.remote import host_aggregation, remote_fragments
 from paceline.paces import parse_pace
@@ -81,15 +82,39 @@ def formula(pace, num_workers, num_steps):
     return torch.stack(history, dim=1)
 
 
-@pytest.mark.parametrize("places", PLACEMENTS.values(), ids=PLACEMENTS)
+@pytest.fixture(params=["mesh"])
+def route(request, monkeypatch):
+    """For a star, worker 2 can connect only to the first host."""
+    connect = peers.connect
+
+    def connect_or_fail(settings, address, timeout_s):
+        if settings.identity.rank == 2 and timeout_s == peers._MESH_TIMEOUT_S:
+            raise HostError("no route to the host")
+        return connect(settings, address, timeout_s)
+
+    if request.param == "star":
+        monkeypatch.setattr(peers, "connect", connect_or_fail)
+    return request.param
+
+
+@pytest.mark.parametrize(
+    ("places", "route"),
+    [
+        *(pytest.param(places, "mesh", id=name) for name, places in PLACEMENTS.items()),
+        *(pytest.param(PLACEMENTS[name], "star", id=f"{name}-star") for name in ("2+2+1", "5")),
+    ],
+    indirect=["route"],
+)
 @pytest.mark.parametrize(("pace", "steps"), [("overlap:5", 14), ("overlap:2", 6), ("overlap:6:1", 13)])
-def test_each_workers_weights_follow_formula_and_end_as_their_average(pace, steps, places, seen):
+def test_each_workers_weights_follow_formula_and_end_as_their_average(pace, steps, places, route, seen):
     def body(run):
         model, optimizer = wrap(run, make_model())
         history = []
         for step in range(steps):
             take_step(model, optimizer, run.rank, step)
             history.append(flat(model))
+        if any(places) and run.rank < 3:
+            assert run.worker.runtime.state.groups[0].route.name.lower() == route
         run.barrier()
         return torch.stack(history), flat(model)
 
@@ -182,11 +207,12 @@ def test_period_of_skipped_gradients_sends_earlier_changes(places):
 
 
 @pytest.mark.slow
-def test_cut_link_between_peers_loses_no_step_and_needs_no_timeout(monkeypatch):
+@pytest.mark.parametrize("route", ["mesh", "star"], indirect=True)
+def test_cut_link_between_peers_loses_no_step_and_needs_no_timeout(route, monkeypatch):
     send = peers.PeerLinks.send
 
     def send_or_cut(self, peer, message, payload=None):
-        if (self.rank, peer) == (1, 2) and cuts:
+        if (self.rank, peer) == (1, 2 if route == "mesh" else 0) and cuts:
             self._links[peer].abort(cuts.pop())
         send(self, peer, message, payload)
 
@@ -210,7 +236,8 @@ def test_cut_link_between_peers_loses_no_step_and_needs_no_timeout(monkeypatch):
 
 
 @pytest.mark.parametrize("places", [PLACEMENTS["3"], PLACEMENTS["2+2+1"]])
-def test_run_with_codec_is_repeatable_and_close_to_formula(places):
+@pytest.mark.parametrize("route", ["mesh", "star"], indirect=True)
+def test_run_with_codec_is_repeatable_and_close_to_formula(places, route):
     def body(run):
         model, optimizer = wrap(run, make_model().float())
         for step in range(23):
@@ -254,6 +281,17 @@ def test_16_bit_parameters_go_by_allreduce_and_are_compressed(pace, places, dtyp
 def test_epochs_of_local_steps_go_by_allreduce_and_match_single_host(pace, places, seen):
     multi_host, single_host = run_remote_and_local(
         lambda run: train(run, OPTIMIZER_FACTORIES["adam"]), places, pace=pace
+    )
+    assert multi_host == pytest.approx(single_host, abs=1e-11)
+    assert seen.aggregated_pushes
+    assert not seen.left
+
+
+@pytest.mark.parametrize("route", ["star"], indirect=True)
+@pytest.mark.parametrize("pace", ["local:3:nesterov", "overlap:3"])
+def test_epochs_in_star_match_single_host(pace, route, seen):
+    multi_host, single_host = run_remote_and_local(
+        lambda run: train(run, OPTIMIZER_FACTORIES["adam"]), PLACEMENTS["5"], pace=pace
     )
     assert multi_host == pytest.approx(single_host, abs=1e-11)
     assert seen.aggregated_pushes

@@ -36,6 +36,14 @@ table inet firewall {{
     }}
 }}
 """
+_NAT = """
+table ip nat {{
+    chain postrouting {{
+        type nat hook postrouting priority 100;
+        oifname "{interface}" masquerade
+    }}
+}}
+"""
 _SSH_PORT = 22
 # Eight connections share the bytes; the receiver ends when it has them all.
 _FLOOD_RECEIVER = """
@@ -184,6 +192,26 @@ def some_hosts(count: int, cgroup_prefixes: Sequence[tuple[str, ...]] = ()) -> I
             _ip("link", "del", host.bridge_interface, must=False)
             _ip("netns", "del", host.namespace, must=False)
         _ip("link", "del", bridge, must=False)
+
+
+@contextmanager
+def behind_nat(router: Host) -> Iterator[Host]:
+    """A host whose connections seem to come from ``router``. All such hosts have the same private address."""
+    host = Host(f"{router.namespace}-private", "10.78.0.2", "lan")
+    try:
+        _ip("netns", "add", host.namespace)
+        _ip("-n", router.namespace, "link", "add", "lan", "type", "veth", "peer", "lan", "netns", host.namespace)
+        for namespace, address in ((router.namespace, "10.78.0.1"), (host.namespace, host.address)):
+            _ip("-n", namespace, "addr", "add", f"{address}/24", "dev", "lan")
+            for interface in ("lo", "lan"):
+                _ip("-n", namespace, "link", "set", interface, "up")
+        _ip("-n", host.namespace, "route", "add", "10.77.0.0/24", "via", "10.78.0.1")
+        subprocess.run([*router.exec_prefix, "sh", "-c", "echo 1 > /proc/sys/net/ipv4/ip_forward"], check=True)
+        rules = _NAT.format(interface=router.interface)
+        subprocess.run([*router.exec_prefix, "nft", "-f", "-"], input=rules, text=True, check=True)
+        yield host
+    finally:
+        _ip("netns", "del", host.namespace, must=False)
 
 
 def unavailable_reason() -> str:

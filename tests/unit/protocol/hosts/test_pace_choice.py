@@ -9,7 +9,7 @@ from itertools import product
 import pytest
 
 from paceline.paces import Overlap, Sync, parse_pace
-from paceline.protocol.hosts.pace_choice import MAX_PERIOD, ClusterMeasurement, choose_pace
+from paceline.protocol.hosts.pace_choice import MAX_PERIOD, ClusterMeasurement, Route, choose_pace
 
 
 def measured(mbit_s: float, round_trip_s: float = 1e-4, speeds: Sequence[float] = (1, 1, 1, 1)) -> ClusterMeasurement:
@@ -66,8 +66,23 @@ def test_given_codec_decides_period(codec: str, pace: str) -> None:
     assert (str(choice.pace), choice.codec) == (pace, codec)
 
 
-def test_servers_lengthen_period() -> None:
-    assert choose_pace(replace(measured(40), num_server_hosts=1)).pace == Overlap(14, 1)
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
+        ({"route": Route.STAR}, "overlap:6:1"),
+        ({"route": Route.COORDINATOR}, "local:30"),
+        ({"num_server_hosts": 1}, "local:40"),
+    ],
+)
+def test_slower_route_lengthens_period(changes: dict, expected: str) -> None:
+    assert str(choose_pace(replace(measured(40), **changes)).pace) == expected
+
+
+@pytest.mark.parametrize("changes", [{"route": Route.STAR}, {"has_same_arithmetic": False}])
+def test_gradients_without_mesh_pass_through_coordinator(changes: dict) -> None:
+    cluster = replace(measured(1000), **changes)
+    assert cluster.transfer_s("none") == pytest.approx(4 * measured(1000).transfer_s("none"))
+    assert isinstance(choose_pace(cluster).pace, Overlap)
 
 
 def test_balance_needs_unequal_machines_and_permission() -> None:
