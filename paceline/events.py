@@ -143,15 +143,18 @@ class Output(msgspec.Struct, frozen=True, tag="output"):
 
 class LongWait(msgspec.Struct, frozen=True, tag="waiting"):
     """Event for the progress line, not written to a file: workers have waited ``seconds`` for the processes ``whom``,
-    such as "worker 1". ``whom`` is empty when the wait is over."""
+    such as "worker 1", or for an ``activity``, such as "saving a checkpoint". Both are empty when the wait is over."""
 
     whom: tuple[str, ...]
     seconds: float
     # True if ``whom`` lists unresponsive ``--hosts`` machines; training may continue meanwhile.
     is_for_hosts: bool = False
+    activity: str = ""
+    size_bytes: int = 0  # what the activity has sent over the network so far
+    remaining_s: float = 0.0  # for the transfers that have begun
 
 
-WorkerState = Literal["starts", "computes", "waits", "catches up", "no answer", "lost", "done"]
+WorkerState = Literal["starts", "computes", "waits", "saves", "regroups", "catches up", "no answer", "lost", "done"]
 
 
 class WorkerStatus(msgspec.Struct, frozen=True):

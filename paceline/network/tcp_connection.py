@@ -34,15 +34,25 @@ _MIN_TRANSFER_BYTES = 1024  # heartbeats and acknowledgements are smaller
 class TransferDetector:
     """Tells whether any link of this process carries data, even in the middle of a message."""
 
-    _total_bytes = 0  # needs no lock, since only a change matters
+    _total_bytes = 0  # has no lock, since a small error does not matter
+    _expected_total_bytes = 0
 
     def __init__(self) -> None:
         self._seen_bytes = self._total_bytes
 
-    def poll(self) -> bool:
-        """Returns True if data was sent or received since the last call."""
+    def poll(self) -> int:
+        """Returns the bytes that were sent or received since the last call."""
         seen_bytes, self._seen_bytes = self._seen_bytes, self._total_bytes
-        return seen_bytes != self._seen_bytes
+        return max(self._seen_bytes - seen_bytes, 0)
+
+    @classmethod
+    def announce(cls, size_bytes: int) -> None:
+        """Records that at least ``size_bytes`` are about to be sent or received."""
+        cls._expected_total_bytes = max(cls._expected_total_bytes, cls._total_bytes + size_bytes)
+
+    @classmethod
+    def count_pending_bytes(cls) -> int:
+        return max(cls._expected_total_bytes - cls._total_bytes, 0)
 
     @classmethod
     def record(cls, size_bytes: int) -> None:

@@ -20,6 +20,7 @@ import msgspec
 import torch
 
 from paceline.core.advice.unwrapped_optimizers import warn_if_script_never_wraps
+from paceline.core.checkpoint.host_parts import PARTS_DIRECTORY, node_parts_directory
 from paceline.core.data.seeds import seed_all
 from paceline.core.process import main_module
 from paceline.core.process import process_context as contexts
@@ -89,8 +90,11 @@ def main(
         sys.exit(error.exit_code)
     if agent_fd >= 0 and isinstance(worker, RemoteWorker):
         worker.enable_standby_checkpoint(socket.socket(fileno=agent_fd), task.file_snapshot)
-    if before_failover is not None and isinstance(worker, RemoteWorker) and worker.job.pace.averages_parameters:
-        before_failover.append(worker.enable_parts(Path(task.run_directory)).store_last_state)
+    if isinstance(worker, RemoteWorker) and worker.job.pace.averages_parameters:
+        if before_failover is None:
+            worker.enable_parts(node_parts_directory(worker.job.run_dir, worker.directory.name, task.rank))
+        else:
+            before_failover.append(worker.enable_parts(Path(task.run_directory) / PARTS_DIRECTORY).store_last_state)
     exit_handler = WorkerExitHandler(worker, None)
     try:
         stages = None if stage_config is None else MultiHostPipeline(stage_config)

@@ -99,10 +99,16 @@ def _choose_job(job: Job, auto: Collection[str], run_trial: TrialRunner, log: Ca
     )
     codec = None if "codec" in auto else job.codec
     choice = choose_pace(cluster, pace=pace, codec=codec, may_balance=may_balance or job.balance)
-    chosen = replace(job, pace=choice.pace, codec=choice.codec, balance=choice.balance or job.balance)
-    if chosen.balance and has_slower_worker(reports):
-        step_times = (f"{report.step_s:.3g}" for _, report in sorted(trial.report_by_rank.items()))
-        chosen = replace(chosen, step_times=",".join(step_times))
+    step_times_s = [report.step_s for _, report in sorted(trial.report_by_rank.items())]
+    if not has_slower_worker(reports):
+        step_times_s = [min(step_times_s)] * len(step_times_s)
+    chosen = replace(
+        job,
+        pace=choice.pace,
+        codec=choice.codec,
+        balance=choice.balance or job.balance,
+        step_times=",".join(f"{step_s:.3g}" for step_s in step_times_s),
+    )
     return chosen, _explain_choice(choice, cluster, refusal if "pace" in auto else "")
 
 

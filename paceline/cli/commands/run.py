@@ -375,7 +375,8 @@ def _interrupted_error_with_resume(failure: Interrupted, console: Console, job: 
         last_checkpoint = CheckpointStore(Path(console.run_directory)).list_checkpoint_paths()[-1]
         step, _ = parse_step_and_attempt(last_checkpoint)
         saved = f" The last checkpoint is of step {step}: {failure.why}." if failure.why else ""
-        if hosts := sorted({parts.host for parts in absent_parts(last_checkpoint).values()}):
+        hosts = sorted({parts.host for parts in absent_parts(last_checkpoint).values()})
+        if hosts and job.engine == "ssh":
             fetch = f"paceline runs fetch {run_name_for_command_line(Path(console.run_directory))}"
             saved += f" The workers' own state stays on {', '.join(hosts)} (to copy it here: {fetch})."
         return Interrupted(f"Stopped{cause}.{saved} Continue with: {command}")

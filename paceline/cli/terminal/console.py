@@ -99,6 +99,7 @@ class Console:
         self._last_script_output_time_s = 0.0  # time of the script's last output
         self._needs_redraw = False  # True if steps have finished since the progress line was last drawn
         self._current_long_wait: LongWait | None = None  # during a long wait, shown instead of the speed and ETA
+        self._next_pause_line_time_s = 0.0
         self._last_step_time_s = 0.0
         self._panel = Panel(screen)
         self._workers: tuple[WorkerStatus, ...] = ()
@@ -136,10 +137,13 @@ class Console:
                     self.log(with_timestamp(f"waiting for {format_names(record.whom)}"))
                 self._current_long_wait = record if record.whom else None
             case LongWait() if self._is_live_redraw_enabled:
-                self._current_long_wait = record if record.whom else None
+                self._current_long_wait = record if record.whom or record.activity else None
                 # When a wait ends, redraw at once: no further record may arrive to trigger a redraw.
-                self._next_redraw_time_s = self._next_redraw_time_s if record.whom else 0.0
+                self._next_redraw_time_s = self._next_redraw_time_s if self._current_long_wait else 0.0
                 self._draw_progress_if_due(self._clock())
+            case LongWait() if record.size_bytes and self._clock() >= self._next_pause_line_time_s:
+                self._next_pause_line_time_s = self._clock() + PLAIN_LINE_INTERVAL_S
+                self.log(with_timestamp(format_long_wait(record)))
             case WorkerStatuses() if self._is_live_redraw_enabled and self._last_step_time_s:
                 now = self._clock()
                 self._workers = record.workers
@@ -371,12 +375,23 @@ def format_live_progress(progress: ProgressLineData, width: int) -> Text:
 
 def format_waiting_progress(progress: ProgressLineData, waiting: LongWait, width: int) -> Text:
     """Returns the progress line during a long wait: ``epoch 2   45 %  waiting for worker 1 (0:07)``."""
-    wait = f"waiting for {format_names(waiting.whom)} ({formatting.format_duration_as_h_mm_ss(waiting.seconds)})"
+    wait = format_long_wait(waiting)
     line = Text.assemble(
         (progress.label, "bold"), f"  {_progress_line_fields(progress)[0]}  ", (wait, "yellow"), no_wrap=True
     )
     line.truncate(max(width, 1), overflow="ellipsis")
     return line
+
+
+def format_long_wait(waiting: LongWait) -> str:
+    """Returns ``waiting for worker 1 (0:07)``, or ``resuming (0:07, 84 MB, at least 0:12 left)``."""
+    details = [formatting.format_duration_as_h_mm_ss(waiting.seconds)]
+    if waiting.size_bytes:
+        details.append(formatting.format_bytes(waiting.size_bytes))
+    if waiting.remaining_s >= 1:
+        details.append(f"at least {formatting.format_duration_as_h_mm_ss(waiting.remaining_s)} left")
+    what = waiting.activity or f"waiting for {format_names(waiting.whom)}"
+    return f"{what} ({', '.join(details)})"
 
 
 def format_plain_progress(progress: ProgressLineData) -> str:

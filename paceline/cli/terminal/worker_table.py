@@ -20,6 +20,8 @@ _STYLE_BY_STATE: dict[WorkerState, str] = {
     "no answer": "red",
     "catches up": "cyan",
     "starts": "cyan",
+    "regroups": "cyan",
+    "saves": "cyan",
     "computes": "green",
     "waits": "yellow",
     "done": "dim",

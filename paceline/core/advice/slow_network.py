@@ -63,9 +63,12 @@ def _format_options(job: Job, options: dict[str, str]) -> str:
 def _options_that_send_less(job: Job) -> dict[str, str]:
     if job.batches_per_step:
         return {}
-    if job.split_batches or job.stages > 1 or job.server_hosts > 1:  # these need a gradient in each step
-        return {"codec": "auto"} if job.codec == "none" else {}
-    if job.pace.averages_parameters and job.codec != "none":  # this may be what auto has chosen
+    is_chosen_by_auto = job.step_times is not None
+    if job.pace.averages_parameters and (job.codec != "none" or is_chosen_by_auto):
         name, _, *others = str(job.pace).split(":")
         return {"pace": ":".join([name, str(2 * job.pace.local_steps), *others])}
+    if is_chosen_by_auto:
+        return {} if job.codec in ("int4", "int2") else {"codec": "int4"}
+    if job.split_batches or job.stages > 1 or job.server_hosts > 1:  # these need a gradient in each step
+        return {"codec": "auto"} if job.codec == "none" else {}
     return {"pace": "auto", "codec": "auto"}

@@ -23,6 +23,7 @@ from paceline.core.checkpoint.safetensors import InvalidFileError
 from paceline.protocol.messages import PartName
 
 PARTS_DIRECTORY = "parts"
+NODE_PARTS_DIRECTORY = ".paceline-parts"  # within --run-dir, on a node of torchrun or Ray
 _HASHED_NAME_PATTERN = re.compile(r"part-([0-9a-f]{64})\.safetensors")
 _LOST_SUFFIX = ".lost"
 _STANDBY_FILE = "standby"
@@ -34,6 +35,11 @@ class HostParts(msgspec.Struct, frozen=True):
     host: str
     directory: str
     names: tuple[PartName, ...]
+
+
+def node_parts_directory(runs_directory: Path, run_name: str, rank: int) -> Path:
+    """Returns where a worker keeps its parts under torchrun or Ray, whose nodes have no directory of the run."""
+    return runs_directory / NODE_PARTS_DIRECTORY / f"{run_name}-worker-{rank}"
 
 
 def hashed_part_name(sha256: str) -> str:

@@ -34,7 +34,7 @@ def write_part(directory: Path, document: Any, tensors: TensorsByKey, name: str 
     entries = {key: (dtype_name(tensor.dtype, key), tuple(tensor.shape)) for key, tensor in tensors.items()}
     header, keys = safetensors.plan_file("a part", entries, {_DOCUMENT_KEY: msgspec.json.encode(document).decode()})
     digest = hashlib.sha256()
-    directory.mkdir(exist_ok=True)
+    directory.mkdir(0o700, parents=True, exist_ok=True)
     temporary = directory / f"new-{os.urandom(8).hex()}.safetensors"
     try:
         with temporary.open("xb") as file:

@@ -31,6 +31,7 @@ from paceline.core.exchange.periods.open_periods import (
 )
 from paceline.core.exchange.recent_steps import read_recent_steps
 from paceline.core.memory import spill_files
+from paceline.core.memory.run_state import PauseReason
 from paceline.core.params.packing import TensorsByKey
 from paceline.core.process.process_context import ProcessContext
 from paceline.core.variables.variable_files import CHECKPOINT_FILE_PREFIX
@@ -182,7 +183,8 @@ class WorkerCheckpointer:
         its end, since an optimizer may leave out an iteration. A restarted script saves once it has a state."""
         is_ready = self.is_due and (self._restart.has_script_state or self._should_save_shared_state)
         if is_ready and not self._progress.is_within_iteration(next_optimizers):
-            self._save()
+            with self._run_state.report_pause(self._context.rank, PauseReason.CHECKPOINT):
+                self._save()
 
     def _save(self) -> None:
         self._progress.send_metrics_before_checkpoint()

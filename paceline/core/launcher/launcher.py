@@ -25,6 +25,7 @@ from paceline.core.launcher.control_socket import ControlSocket
 from paceline.core.launcher.embedding_server_monitor import EmbeddingServerMonitor, unsaved_embeddings_warning
 from paceline.core.launcher.emergency_checkpoint import EmergencyCheckpoint
 from paceline.core.launcher.interrupts import InterruptCounter
+from paceline.core.launcher.pause_monitor import PauseMonitor
 from paceline.core.launcher.reporter import ProcessFailure, RunReporter
 from paceline.core.launcher.run_processes import FORKSERVER_KEY, RunProcesses
 from paceline.core.launcher.scale_handler import ScaleRequestValidator
@@ -116,6 +117,7 @@ class Launcher:
         self._shared_segments = SharedSegments(run_state, lock)
         self._deadlock_check = DeadlockCheck(run_state, lock, is_ddp_script=job.is_ddp_script)
         self._long_wait_detector = LongWaitDetector(run_state)
+        self._pause_monitor = PauseMonitor(run_state, is_resumed=bool(config.resume_checkpoint))
         self._worker_monitor = WorkerMonitor(run_state, is_resumed=bool(config.resume_checkpoint))
         self._next_worker_status_time_s = 0.0
         self._ranks_being_freed = set[int]()  # workers whose host is lost and whose proxy has been killed
@@ -539,6 +541,11 @@ class Launcher:
         alive = self._processes.live_pid_by_process
         steps = sum(times.steps for times in self._reporter.metrics_merger.time_breakdown_by_worker.values())
         waiting = self._long_wait_detector.poll_long_wait(alive, steps, self._watchdog_clock_s)
+        pause, notice = self._pause_monitor.poll(alive, steps, self._watchdog_clock_s)
+        if pause is not None and (pause.activity or waiting is None):
+            waiting = pause
+        if notice:
+            self._reporter.show_notice("pause", notice)
         if self._awaited_hosts is not None:
             waiting = self._awaited_hosts.poll_long_wait() or waiting
         if waiting is not None:

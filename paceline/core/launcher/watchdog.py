@@ -24,7 +24,7 @@ IDLE_WARNING_S = 30.0  # warn the user when a process that others wait for has b
 _POLL_INTERVAL_S = 10.0  # maximum seconds between two checks of a process's CPU time and I/O
 _MEDIAN_STEP_FACTOR = 20.0
 _LONGEST_STEP_FACTOR = 2.0
-_LONG_WAIT_S = 3.0  # how long workers wait for a process before the progress line names it
+LONG_WAIT_S = 3.0  # how long workers wait for a process before the progress line names it
 _DEADLOCK_SUSPICION_S = 3.0
 _CONFIRM_TIMEOUT_S = 1.0
 ProcessKey = tuple[str, int]  # role and rank of a process
@@ -206,7 +206,7 @@ class LongWaitDetector:
         if not (awaited and is_held_up) or num_steps != self._last_num_steps:
             self._waiting_since_s = now_s
             self._last_num_steps = num_steps
-        was_shown, self._is_wait_shown = self._is_wait_shown, now_s >= self._waiting_since_s + _LONG_WAIT_S
+        was_shown, self._is_wait_shown = self._is_wait_shown, now_s >= self._waiting_since_s + LONG_WAIT_S
         if self._is_wait_shown:
             return LongWait(tuple(awaited), now_s - self._waiting_since_s)
         return LongWait((), 0.0) if was_shown else None

@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 
 from paceline.core.launcher.watchdog import ProcessKey
-from paceline.core.memory.run_state import AWAITS_CONNECTION, AWAITS_PEERS, RunState
+from paceline.core.memory.run_state import AWAITS_CONNECTION, AWAITS_PEERS, PauseReason, RunState
 from paceline.core.steps.metric_rows import TimeBreakdown
 from paceline.events import WorkerState, WorkerStatus
 from paceline.protocol.sync_steps import EXITED, RESTARTING
@@ -18,6 +18,7 @@ from paceline.protocol.sync_steps import EXITED, RESTARTING
 WINDOW_S = 4.0  # speeds and waiting fractions are averaged over this many seconds, and at least one step
 _REPORT_DELAY_S = 1.0  # a worker counts as not stepping once its step metrics are this many seconds overdue
 _MOSTLY_WAITING = 0.5  # a worker with short steps is shown as waiting if it waits more than this fraction of the time
+_STATE_BY_PAUSE_REASON: dict[int, WorkerState] = {PauseReason.CHECKPOINT: "saves", PauseReason.REGROUPING: "regroups"}
 
 
 class WorkerMonitor:
@@ -81,6 +82,7 @@ class WorkerMonitor:
         is_waiting = self._run_state.wait_reasons[rank] == AWAITS_PEERS
         recent = recent_steps.sums
         state: WorkerState = "waits" if is_waiting else "computes"
+        state = _STATE_BY_PAUSE_REASON.get(self._run_state.pause_reasons[rank], state)
         seconds = recent.busy_s + recent.waiting_s
         if not recent.steps or seconds <= 0:
             is_starting = not (is_waiting or recent_steps.has_stepped or self._run_state.num_deaths[rank])

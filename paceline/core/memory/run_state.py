@@ -13,6 +13,7 @@ import signal
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
+from enum import IntEnum
 from typing import TypeAlias, TypeVar, cast
 
 from paceline.core.data.load_balancing import BatchSizeTable
@@ -47,6 +48,15 @@ _ABORT_POLL_INTERVAL_S = 0.5  # a sleeping process checks for an abort at least 
 T = TypeVar("T")
 # Type of a function like ``RunState.report_waiting``: its context manager marks this process as waiting, not as stuck.
 ReportWaiting = Callable[[], AbstractContextManager[None]]
+
+
+class PauseReason(IntEnum):
+    """Why a worker does not train. The progress line names the highest reason of any worker."""
+
+    STATE_TRANSFER = 1  # a starting worker gets the weights or its state
+    EARLY_AVERAGE = 2
+    REGROUPING = 3
+    CHECKPOINT = 4
 
 
 class RunAbortedError(BaseException):
@@ -224,6 +234,10 @@ class RunState(TrackedRunState):
     # while it computes.
     num_transfer_reports = _shared_array_field(lambda workers, servers: workers + servers)
     num_compute_reports = _shared_array_field(lambda workers, servers: workers + servers)
+    # For each worker's proxy: the bytes that it has sent or received, and those that it knows to follow.
+    transferred_bytes = _shared_array_field(lambda workers, servers: workers + servers)
+    pending_bytes = _shared_array_field(lambda workers, servers: workers + servers)
+    pause_reasons = _shared_array_field()  # for each worker, a ``PauseReason`` or 0
     # dummy target: processes that are neither worker nor server write here instead of to ``wait_reasons``
     _dummy_wait_reason_word = _shared_array_field(1)
     # One futex counter per process; incrementing it wakes everyone who is waiting for that process.
@@ -337,6 +351,7 @@ class RunState(TrackedRunState):
             self.current_batch[member] = 0
             self.nonfinite_history[member] = 0
             self.stop_positions[member] = 0
+            self.pause_reasons[member] = 0
             self.externally_started_pids[member] = adopted_pid
 
     @contextmanager
@@ -348,6 +363,15 @@ class RunState(TrackedRunState):
             yield
         finally:
             self._local_wait_reason[0] = 0
+
+    @contextmanager
+    def report_pause(self, rank: int, reason: PauseReason) -> Iterator[None]:
+        previous = self.pause_reasons[rank]
+        self.pause_reasons[rank] = max(reason, previous)
+        try:
+            yield
+        finally:
+            self.pause_reasons[rank] = previous
 
     def is_blocking_other_workers(self, member: int) -> bool:
         """True if some worker waits for other workers or servers, but the process ``member`` does not."""

@@ -13,6 +13,7 @@ from functools import cached_property
 from typing import NoReturn, Protocol
 
 from paceline.core.epochs.worker_components import WorkerComponents
+from paceline.core.memory.run_state import PauseReason
 from paceline.core.memory.secret_log import SecretLog
 from paceline.core.variables import variable_files
 from paceline.core.worker.chunked_allreduce import ChunkedAllReduce, SharedChunkedAllReduce
@@ -150,7 +151,8 @@ class LockstepRuntime:
                     components.checkpointer.save_if_due()
                 for dist_optimizer in components.dist_optimizers:
                     dist_optimizer.period.postpone_stop()
-            self._components.local_step_flusher.flush_local_steps()
+            with components.context.run_state.report_pause(components.context.rank, PauseReason.EARLY_AVERAGE):
+                components.local_step_flusher.flush_local_steps()
             self._components.termination.raise_if_interrupted()
         except RankGoneError as error:
             self.stop_without_rank(error)

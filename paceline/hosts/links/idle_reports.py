@@ -57,7 +57,7 @@ def _report_idle_time(link: Link, channel: ProxyChannel) -> None:
             idle_s = idle.update(time.monotonic(), measure_activity(_PROC, os.getpid()), is_exempt=channel.is_in_call)
             if idle_s >= _POLL_INTERVAL_S:
                 link.send(IdleReport(idle_s))
-            if (is_transferring := transfers.poll()) or idle.was_active:
+            if (is_transferring := transfers.poll() > 0) or idle.was_active:
                 link.send(ActivityReport(is_transferring))
 
 
@@ -83,7 +83,10 @@ def publish_activity(
     def publish_own_transfers() -> None:  # a report may be queued behind a large tensor
         transfers = TransferDetector()
         while not closing.wait(_POLL_INTERVAL_S):
-            run_state.num_transfer_reports[member] += transfers.poll()
+            size_bytes = transfers.poll()
+            run_state.num_transfer_reports[member] += size_bytes > 0
+            run_state.transferred_bytes[member] += size_bytes
+            run_state.pending_bytes[member] = transfers.count_pending_bytes()
 
     thread = threading.Thread(target=publish_own_transfers, name="paceline-activity", daemon=True)
     thread.start()

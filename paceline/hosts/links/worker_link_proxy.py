@@ -10,7 +10,7 @@ from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
 
 from paceline.core.memory.channel import Channel, ChannelClosedError
-from paceline.core.memory.run_state import AWAITS_SERVED_WORKER, RunAbortedError, RunState
+from paceline.core.memory.run_state import AWAITS_SERVED_WORKER, PauseReason, RunAbortedError, RunState
 from paceline.core.process.process_context import ProcessContext
 from paceline.errors import ConfigError, WorkersLost
 from paceline.hosts.links.idle_reports import publish_activity
@@ -30,7 +30,8 @@ from paceline.network.link import (
     Reconnected,
 )
 from paceline.network.listener import Listener
-from paceline.network.tensor_inbox import TENSOR_LINK_LIMITS, TensorInbox
+from paceline.network.tcp_connection import TransferDetector
+from paceline.network.tensor_inbox import FRAGMENT_BYTES, TENSOR_LINK_LIMITS, TensorInbox
 from paceline.network.tls import TlsCredentials
 from paceline.protocol import messages
 from paceline.protocol.hosts import remote_messages
@@ -176,6 +177,15 @@ class WorkerConnection:
     def flush(self) -> None:
         with self._run_state.report_waiting(AWAITS_SERVED_WORKER), self.raise_on_disconnect():
             self.link.flush()
+
+    @contextmanager
+    def report_state_transfer(self, size_bytes: int) -> Iterator[None]:
+        """Lets the terminal name what the ``with`` block sends. Waits until a large transfer has arrived."""
+        TransferDetector.announce(size_bytes)
+        with self._run_state.report_pause(self.rank, PauseReason.STATE_TRANSFER):
+            yield
+            if size_bytes >= FRAGMENT_BYTES:
+                self.flush()
 
     def forward_stop_request(self) -> None:
         """Tells the worker once that the run was asked to stop, if it was."""

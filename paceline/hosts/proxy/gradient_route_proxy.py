@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 
 from paceline.core.exchange.dist_optimizer import DistOptimizer
+from paceline.core.memory.run_state import PauseReason
 from paceline.core.process.process_context import ProcessContext
 from paceline.errors import ConfigError
 from paceline.hosts.allreduce.compressed_push_pull import CoordinatorCompressor
-from paceline.hosts.allreduce.compressed_updates import make_update_codec, receive_update
+from paceline.hosts.allreduce.compressed_updates import MAX_PERIODS, make_update_codec, receive_update
 from paceline.hosts.allreduce.gradient_buckets import make_buckets
 from paceline.hosts.allreduce.mirror_proxy import MirrorForwarder
 from paceline.hosts.allreduce.placement import has_equal_weights
@@ -65,6 +67,7 @@ class GradientRoute:
         self._new_group: list[int] = []  # the members of an all-reduce that was agreed on after the last step
         # True if the set of workers that now take steps differs from the all-reduce group.
         self._have_workers_changed = False
+        self._regrouping_end_step = 0
         self._start_aggregation(description.same_host_ranks, description.allreduce_ranks)
 
     def _make_compressor(self) -> CoordinatorCompressor | None:
@@ -171,6 +174,14 @@ class GradientRoute:
             return False
         return None if self.aggregating_pusher is None else self.aggregating_pusher.is_group_intact
 
+    def report_regrouping(self) -> AbstractContextManager[None]:
+        """Lets the terminal name the wait for an average that passes the coordinator because a group has just ended."""
+        if self._context.job.pace.averages_parameters and (
+            self.is_group_intact is False or self.dist_optimizer.step < self._regrouping_end_step
+        ):
+            return self._context.run_state.report_pause(self._context.rank, PauseReason.REGROUPING)
+        return nullcontext()
+
     def before_step(self, host_key: int) -> None:
         self.membership.offer_to_join(self.dist_optimizer.step + 1, host_key)
 
@@ -227,6 +238,7 @@ class GradientRoute:
         self._channel.worker_uses_shared_memory |= maps_memory
         self.param_placement = placement
         self.compressor = None
+        self._regrouping_end_step = 0
         self._channel.inbox.unregister(f"coded/{self.index}")
         self._start_aggregation(same_host_ranks, members)
         self.membership.wait_for_members(partial(opt_out_of_aggregation, self.dist_optimizer.memory, self._context))
@@ -240,6 +252,7 @@ class GradientRoute:
         opt_out_of_aggregation(self.dist_optimizer.memory, self._context)
         self.aggregating_pusher = None
         self.mirror_forwarder = None
+        self._regrouping_end_step = self.dist_optimizer.step + MAX_PERIODS
         self._have_workers_changed = False
         if self.param_placement != mirror_messages.COORDINATOR_MEMORY:
             self.param_placement = mirror_messages.PRIVATE_COPY

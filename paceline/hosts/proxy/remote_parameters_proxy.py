@@ -303,9 +303,11 @@ class ProxyParameterSender:
             self._route.add_sent_bytes(send_range(self._channel.link, name, vector, start, stop))
             return
         raw = vector.view(torch.uint8)
-        for first, end in self._find_missing_bytes(name, data, start * vector.itemsize):
-            self.average_relay.on_state_lost()
-            self._route.add_sent_bytes(send_range(self._channel.link, name, raw, first, end))
+        missing = self._find_missing_bytes(name, data, start * vector.itemsize)
+        with self._channel.report_state_transfer(sum(end - first for first, end in missing)):
+            for first, end in missing:
+                self.average_relay.on_state_lost()
+                self._route.add_sent_bytes(send_range(self._channel.link, name, raw, first, end))
 
     def _find_missing_bytes(self, name: str, data: memoryview, offset: int) -> list[tuple[int, int]]:
         """Returns the byte ranges of tensor ``name`` that the worker lacks. ``data``: its bytes from ``offset`` on."""

@@ -16,6 +16,7 @@ from paceline.core.checkpoint.checkpoints import CheckpointStore, fsync_path
 from paceline.core.process.process_context import ProcessContext
 from paceline.errors import HostError
 from paceline.hosts.links.worker_link_proxy import WorkerConnection
+from paceline.network.tcp_connection import TransferDetector
 from paceline.protocol.hosts.remote_messages import FindPart, PartChunk, UploadParts
 
 _QUICK_UPLOAD_S = 2.0  # a run that stops or ends waits for a part that takes at most this long
@@ -32,7 +33,9 @@ class ProxyParts:
         self._store = CheckpointStore(context.directory)
         self._directory = context.directory / host_parts.PARTS_DIRECTORY
         self._wanted_name = ""
+        self._newest_names: Sequence[str] = ()
         self._last_names: Sequence[str] = ()  # the parts of the run's last checkpoint
+        self._run_state = context.run_state
         self._next_poll_s = 0.0
         channel.on_part_chunk = self._write_chunk
 
@@ -50,14 +53,23 @@ class ProxyParts:
         return str(found) if found in names else ""
 
     def describe(self, names: Sequence[str], *, is_last: bool) -> host_parts.HostParts:
-        """``is_last``: the run stops or ends, so the parts come now if that is quick, or if a store needs them."""
+        """``is_last``: the run stops or ends. The parts then come now, unless that is slow and SSH can fetch them."""
+        self._newest_names = names
         self._last_names = names if is_last else ()
-        request = UploadParts([*self._last_names], math.inf if self._job.copy_to else _QUICK_UPLOAD_S)
+        may_stay = self._job.engine == "ssh" and not self._job.copy_to
+        absent = [name for name in self._last_names if not (self._directory / name).exists()]
+        request = UploadParts(absent, _QUICK_UPLOAD_S if may_stay else math.inf)
         return host_parts.HostParts(self._host, str(self._channel.call_worker(request).value), tuple(names))
+
+    def gather_last_checkpoint(self) -> None:
+        """Call it when the script has ended, since the newest checkpoint may have been saved as an ordinary one."""
+        is_kept = self._run_state.is_interrupted or (self._job.keeps_checkpoints and not self._job.copies_last_step)
+        if is_kept and self._newest_names and not self._last_names:
+            self.describe(self._newest_names, is_last=True)
 
     def choose_upload(self) -> str:
         """Returns the part that the worker is to upload in the background; "" for none."""
-        if self._job.pace.averages_parameters and self._job.engine == "ssh" and time.monotonic() >= self._next_poll_s:
+        if self._job.pace.averages_parameters and time.monotonic() >= self._next_poll_s:
             self._next_poll_s = time.monotonic() + _POLL_INTERVAL_S
             checkpoint = host_parts.checkpoint_to_gather(self._list_checkpoints())
             parts = None if checkpoint is None else host_parts.absent_parts(checkpoint).get(self._channel.rank)
@@ -84,6 +96,8 @@ class ProxyParts:
         self._directory.mkdir(exist_ok=True)
         if not chunk.offset and not 0 < 2 * chunk.size_bytes <= shutil.disk_usage(self._directory).free:
             return False
+        if chunk.name in self._last_names:
+            TransferDetector.announce(max(chunk.size_bytes - chunk.offset - len(chunk.data), 0))
         with temporary.open("ab" if chunk.offset else "wb") as file:
             if file.tell() != chunk.offset:  # the rest of an upload that was no longer wanted; the worker starts again
                 return True

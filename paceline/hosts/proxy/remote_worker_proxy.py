@@ -30,6 +30,7 @@ from paceline.core.data.seeds import seed_all
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.launcher.forked_process import ForkArguments, report_script_error_exit, use_worker_sys_path
 from paceline.core.memory.run_state import AWAITS_CONNECTION
+from paceline.core.memory.spill_files import total_bytes
 from paceline.core.params.packing import TensorsByKey, pack, unpack
 from paceline.core.process import process_context as contexts
 from paceline.core.process.process_context import ProcessContext
@@ -242,8 +243,12 @@ class _RemoteScriptState(ScriptState):
         super().continue_periods(periods, dist_optimizers)
         periods = {index: self._omit_what_host_has(period) for index, period in periods.items()}
         tensors: TensorsByKey = {}
-        state = send_packed(self._channel.link, "periods", pack(periods, tensors, "periods"), tensors)
+        state = self._send_state("periods", pack(periods, tensors, "periods"), tensors)
         self._channel.call_worker(remote_messages.ContinuePeriods(state))
+
+    def _send_state(self, prefix: str, document: Any, tensors: TensorsByKey) -> Any:
+        with self._channel.report_state_transfer(total_bytes(tensors.values())):
+            return send_packed(self._channel.link, prefix, document, tensors)
 
     def snapshot_schedulers(self, dist_optimizers: Sequence[HasOptimizer]) -> None:
         self._channel.call_worker(remote_messages.SnapshotSchedulers())
@@ -265,9 +270,7 @@ class _RemoteScriptState(ScriptState):
         if name := self._parts.find_on_host(document.get(OWN_PARTS_KEY, ())):
             tensors = {key: tensor for key, tensor in tensors.items() if not is_own_key(key)}
         document = document | {OWN_PARTS_KEY: [name] if name else []}
-        self._channel.call_worker(
-            remote_messages.SetScriptState(send_packed(self._channel.link, "keep", document, tensors), with_rng)
-        )
+        self._channel.call_worker(remote_messages.SetScriptState(self._send_state("keep", document, tensors), with_rng))
         self._model_buffers.receive_buffers()
         # A replayed script joins after its last counted step, so its peer may have more optimizers.
         for dist_optimizer, settings in zip(dist_optimizers, document["settings"], strict=False):

@@ -185,7 +185,8 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
         self, proxy_optimizer: ProxyOptimizer, pushed: PushedGradientsInfo, *, skip_gradient: bool
     ) -> bool:
         proxy_optimizer.route.before_step(pushed.group_host_key)
-        is_applied = self._step_if_allowed(proxy_optimizer.index, skip_gradient=skip_gradient)
+        with proxy_optimizer.route.report_regrouping():
+            is_applied = self._step_if_allowed(proxy_optimizer.index, skip_gradient=skip_gradient)
         if self._runtime.has_joined:
             proxy_optimizer.route.after_step(has_training_ended=self._runtime.finished)
         return is_applied
@@ -370,6 +371,7 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
         self._runtime.unwrapped_check = UnwrappedCheck(
             self._context, script_read_rank=has_read_rank, has_store=has_store, remote_warnings=unwrapped_warnings
         )
+        self._parts.gather_last_checkpoint()
         self._runtime.finish()
         self._is_script_finished = True
 

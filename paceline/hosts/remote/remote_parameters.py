@@ -17,6 +17,7 @@ from paceline.core.exchange.replica import ParameterReplica, PrivateGradientBuff
 from paceline.core.memory.optimizer_layout import OptimizerSpec
 from paceline.core.memory.optimizer_memory import OptimizerMemory
 from paceline.core.params import optimizers
+from paceline.core.params.average import FlatVectors
 from paceline.core.params.flat_layout import checksum
 from paceline.core.params.sparse_gradients import check_row_indices
 from paceline.errors import ConfigError, HostError
@@ -66,6 +67,7 @@ class RemoteOptimizer(DistOptimizerBase):
         self._checksums_before_load: list[int] | None = None
         # True once the script's parameters have the values that all workers share.
         self.has_pulled_initial_params = False
+        self.cached_weights: FlatVectors = {}  # at a resume: what the coordinator probably has
         self._hyperparameter_watcher = optimizers.HyperparameterWatcher(optimizer)
 
     @property
@@ -159,6 +161,10 @@ class RemoteOptimizer(DistOptimizerBase):
         known = self.replica.shared_parameters if self.has_pulled_initial_params else self.parameters
         for entry, values in zip(layout.entries, known, strict=True):
             layout.param_view(entry, memory.params[entry.vector_name]).copy_(values.detach())
+        for vector, values in self.cached_weights.items():
+            target = memory.params.get(vector)
+            if target is not None and (target.shape, target.dtype) == (values.shape, values.dtype):
+                target.copy_(values)
         if with_state and self._has_optimizer_state:
             memory.optimizer_state_byte_view().copy_(self.memory.optimizer_state_byte_view())
         self._has_optimizer_state = with_state
@@ -208,6 +214,7 @@ class RemoteOptimizer(DistOptimizerBase):
         ``optimizer.state_dict()``."""
         self.replica.bind_to_shared_parameters()
         self.has_pulled_initial_params = True
+        self.cached_weights = {}
         self._install_state_dict_hook(fetch_state)
 
     def remove_hooks(self) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import math
 import os
+import shutil
 import threading
 import time
 from collections import deque
@@ -14,8 +15,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from paceline.core.checkpoint.host_parts import PARTS_DIRECTORY, is_intact, last_state_name
+from paceline.core.checkpoint.host_parts import is_intact, last_state_name
 from paceline.core.checkpoint.part_files import OWN_PARTS_KEY, PERIOD_PART_KEY, is_own_key, read_part, write_part
+from paceline.core.checkpoint.safetensors import InvalidFileError
 from paceline.core.memory.spill_files import total_bytes
 from paceline.core.params.packing import TensorsByKey, pack, unpack
 from paceline.errors import ConfigError
@@ -35,8 +37,9 @@ _MIN_MEASURED_S = 0.5
 
 
 class WorkerParts:
-    def __init__(self, client: RpcClient, dist_optimizers: Sequence[RemoteOptimizer], run_directory: Path) -> None:
-        self.directory = run_directory.absolute() / PARTS_DIRECTORY
+    def __init__(self, client: RpcClient, dist_optimizers: Sequence[RemoteOptimizer], directory: Path) -> None:
+        self.directory = directory.absolute()
+        self._job = client.job
         self._channel = client.channel
         self._rank = client.rank
         self._num_workers = client.job.workers
@@ -44,6 +47,7 @@ class WorkerParts:
         self._is_on_coordinator_host = client.run_config["host"] == client.host_name
         # The launcher may not have written the last two checkpoints yet, so their parts stay.
         self._save_times_s = deque([time.time()], maxlen=2)
+        self._has_cached_period_start = False
         self._wanted_name = ""
         self._upload_lock = threading.Lock()
         self._uploader: threading.Thread | None = None
@@ -55,6 +59,9 @@ class WorkerParts:
                 if path.name not in kept and path.stat().st_mtime < self._save_times_s[0]:
                     path.unlink()
         self._save_times_s.append(time.time())
+        if not self._has_cached_period_start:
+            self._cache_weights()
+        self._has_cached_period_start = False
         own = {key: tensor for key, tensor in tensors.items() if is_own_key(key)}
         if name := self._write_if_large(document["own"], own):
             document |= {"own": [{} for _ in document["own"]], OWN_PARTS_KEY: [name]}
@@ -63,6 +70,9 @@ class WorkerParts:
 
     def store_period(self, state: dict[str, Any]) -> dict[str, Any]:
         """Returns what the checkpoint itself must have of a period's ``state``."""
+        if state["steps"] and not self._has_cached_period_start:  # a resume undoes the early average that follows
+            self._cache_weights()
+            self._has_cached_period_start = True
         tensors: TensorsByKey = {}
         name = self._write_if_large(pack(state, tensors, "period"), tensors)
         return {PERIOD_PART_KEY: name} if name else state
@@ -74,6 +84,29 @@ class WorkerParts:
                 return write_part(self.directory, document, tensors)
         return ""
 
+    def _cache_weights(self) -> None:
+        """Writes the shared weights, of which a resume then sends only the blocks that differ. Ignores errors."""
+        if self._is_on_coordinator_host or self._job.servers:
+            return
+        for each in self._dist_optimizers:
+            is_hosts_first = each.mirror is None or each.mirror.member_ranks[0] == self._rank
+            if is_hosts_first and total_bytes(each.memory.params.values()) >= MIN_PART_BYTES:
+                with suppress(OSError):
+                    write_part(self.directory, None, dict(each.memory.params), _weights_cache_name(each.index))
+
+    def read_cached_weights(self, optimizer_index: int) -> TensorsByKey:
+        """Returns the flat vectors of the shared weights at the last checkpoint; none if this host lacks them."""
+        with suppress(OSError, ValueError, InvalidFileError):
+            return read_part(self.directory / _weights_cache_name(optimizer_index))[1]
+        return {}
+
+    def on_script_end(self) -> None:
+        """Deletes the parts of a finished run under torchrun or Ray, whose last checkpoint is gathered."""
+        if self._job.engine != "ssh" and not self._channel.is_stop_requested:
+            shutil.rmtree(self.directory, ignore_errors=True)
+            with suppress(OSError):
+                self.directory.parent.rmdir()
+
     def store_last_state(self) -> None:
         """Keeps the optimizers' state for the worker that follows this one after a failover. Ignores errors."""
         tensors: TensorsByKey = {}
@@ -81,6 +114,7 @@ class WorkerParts:
         with suppress(ConfigError, OSError, RuntimeError):  # RuntimeError: the script changes the state meanwhile
             states = [each.local_state() for each in self._dist_optimizers]
             write_part(self.directory, pack(states, tensors, "own"), tensors, name)
+            self._cache_weights()
 
     def find(self, names: Sequence[str]) -> str:
         """Returns the first of these parts that this host has intact; else ""."""
@@ -102,7 +136,8 @@ class WorkerParts:
         """Begins to upload a part, unless an upload is under way. Ends the upload of any other part."""
         self._wanted_name = name
         if name and (self._uploader is None or not self._uploader.is_alive()):
-            upload = partial(self._upload, name, partial(self._wait_for_turn, name))
+            send = partial(self._send_file, may_send=partial(self._wait_for_turn, name), timeout_s=math.inf)
+            upload = partial(self._upload, name, send)
             self._uploader = threading.Thread(target=upload, name="paceline-parts", daemon=True)
             self._uploader.start()
 
@@ -110,17 +145,24 @@ class WorkerParts:
         """Gives up as soon as it is clear that a part would take longer than ``timeout_s``."""
         for name in names:
             self._wanted_name = ""
-            if not self._upload(name, lambda _: True, timeout_s):
+            send_if_quick = partial(self._send_file, may_send=lambda _: True, timeout_s=timeout_s)
+            if not self._upload(name, self._stream_file if math.isinf(timeout_s) else send_if_quick):
                 return
 
-    def _upload(self, name: str, may_send: Callable[[float], bool], timeout_s: float = math.inf) -> bool:
+    def _upload(self, name: str, send: Callable[[str, BinaryIO], bool]) -> bool:
         with self._upload_lock, suppress(LinkEndedError):
             try:
                 with (self.directory / name).open("rb") as file:
-                    return self._send_file(name, file, may_send, timeout_s)
+                    return send(name, file)
             except OSError:
                 self._channel.link.send(PartChunk(name, 0, 0, b""))
         return False
+
+    def _stream_file(self, name: str, file: BinaryIO) -> bool:
+        size_bytes = os.fstat(file.fileno()).st_size
+        while (offset := file.tell()) < size_bytes:
+            self._channel.link.send(PartChunk(name, offset, size_bytes, file.read(_MAX_CHUNK_BYTES)))
+        return True
 
     def _send_file(self, name: str, file: BinaryIO, may_send: Callable[[float], bool], timeout_s: float) -> bool:
         """Sends one chunk at a time, so that no queue builds up before other messages."""
@@ -154,3 +196,7 @@ class WorkerParts:
                 return True
             time.sleep(_POLL_INTERVAL_S)
         return False
+
+
+def _weights_cache_name(optimizer_index: int) -> str:
+    return f"weights-{optimizer_index}.cache"

@@ -169,6 +169,8 @@ class RemoteRuntime:
     ) -> RemoteOptimizer:
         index = len(self.dist_optimizers) if replaces is None else replaces
         dist_optimizer = RemoteOptimizer(self.client, optimizer, names, sparse_param_ids, index)
+        if self.state.parts is not None and self.client.run_config["resumes"] and replaces is None:
+            dist_optimizer.cached_weights = self.state.parts.read_cached_weights(index)
         if self.job.pace.num_fragments:
             dist_optimizer.period.fragment_exchange = AllReduceFragments(
                 dist_optimizer, self.client, lambda: self.state.groups[index].has_lost_peer
@@ -538,6 +540,8 @@ class RemoteRuntime:
                 unwrapped_check.unwrapped_optimizer_warnings(self.dist_optimizers),
             )
             self._disconnect()
+            if self.state.parts is not None:
+                self.state.parts.on_script_end()
 
     def _disconnect(self) -> None:
         self.abandon()

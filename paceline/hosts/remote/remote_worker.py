@@ -47,9 +47,9 @@ class RemoteWorker:
             self._runtime.client, self._runtime.script_state, self._runtime.dist_optimizers, agent, files
         )
 
-    def enable_parts(self, run_directory: Path) -> WorkerParts:
-        """Makes this worker keep its large state in the run's directory on its own host."""
-        self._runtime.state.parts = WorkerParts(self._runtime.client, self._runtime.dist_optimizers, run_directory)
+    def enable_parts(self, directory: Path) -> WorkerParts:
+        """Makes this worker keep its large state in ``directory`` on its own host."""
+        self._runtime.state.parts = WorkerParts(self._runtime.client, self._runtime.dist_optimizers, directory)
         return self._runtime.state.parts
 
     def log_output(self, data: bytes) -> None:

@@ -57,6 +57,7 @@ _SEND_INTERVAL_S = 1.0
 # separate, so that a large checkpoint does not delay the variables.
 _CHECKPOINT_TIME_FRACTION = 0.04
 _VARIABLES_TIME_FRACTION = 0.01
+_LINK_SHARE = 0.4  # of the time, in which a checkpoint that yields the link is sent
 _FILE_NAME = r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,127}"
 # The files of a run that are copied. Plots, and files that the script has written, are not among them.
 _REWRITTEN_FILES = ("config.toml", "wandb.id", "mlflow.id", STORE_ID_FILE, "run.json", "summary.json")
@@ -243,6 +244,7 @@ class ReplicaSender(threading.Thread):
 
     ``is_shared``: that machine shares the directory, and needs no files. ``is_standby()``: True if it also needs
     checkpoints and variables. ``get_samples_for_step(step)``: the number of samples trained on up to that step.
+    ``yields_link``: a checkpoint is sent with pauses, and not at all once the run has ended.
     """
 
     def __init__(
@@ -253,6 +255,7 @@ class ReplicaSender(threading.Thread):
         get_samples_for_step: Callable[[int], int],
         *,
         is_shared: bool,
+        yields_link: bool = False,
     ) -> None:
         super().__init__(name="paceline-copies", daemon=True)
         self.link = link
@@ -260,7 +263,10 @@ class ReplicaSender(threading.Thread):
         self._is_directory_shared = is_shared
         self._is_peer_standby_fn = is_standby
         self._get_samples_for_step = get_samples_for_step
-        self._file_sender = RunFileSender(directory, link.send, self._request_stored_chunks)
+        self._file_sender = RunFileSender(
+            directory, self._send_with_pauses if yields_link else link.send, self._request_stored_chunks
+        )
+        self._paused_s = 0.0
         self.chunk_listings = SimpleQueue[ModelChunksListed]()  # the peer's answers to ``ListModelChunks``
         # Name of the checkpoint that was sent last; "" if the run had none.
         self._last_sent_checkpoint_name: str | None = None
@@ -295,6 +301,17 @@ class ReplicaSender(threading.Thread):
                 self._send_script_variable_snapshots()  # the checkpoint lacks the variables of lost workers
             self.link.close()
 
+    def _send_with_pauses(self, message: ReplicationMessage) -> None:
+        """Raises InterruptedError to give up a checkpoint."""
+        start_s = time.monotonic()
+        self.link.send(message)
+        if isinstance(message, ReplicatedFileChunk) and message.is_checkpoint_file and not self.is_failing_over:
+            self.link.flush()
+            pause_s = min((time.monotonic() - start_s) * (1 / _LINK_SHARE - 1), _SEND_INTERVAL_S)
+            self._paused_s += pause_s
+            if self._finish_event.wait(pause_s) and not self.is_failing_over:
+                raise InterruptedError
+
     def _send_run_files(self) -> None:
         if not self._is_directory_shared:
             # Send the summary only at the run's end: a summary also exists briefly during a restart from a checkpoint.
@@ -315,12 +332,13 @@ class ReplicaSender(threading.Thread):
             self.link.send(CheckpointCopyFinished(None, self._get_samples_for_step(step)))
         else:
             start_s = time.monotonic()
+            self._paused_s = 0.0
             previous, self._standby_parts = self._standby_parts, host_parts.part_names([latest])
             host_parts.record_standby_parts(host_parts.parts_directory(latest), previous | self._standby_parts)
             self._file_sender.send_checkpoint_files(latest, self.stored_row_files, with_parts=False)
             self.link.send(CheckpointCopyFinished(step, self._get_samples_for_step(step)))
             self.link.flush()
-            self._checkpoint_throttle.record_transfer(start_s, time.monotonic())
+            self._checkpoint_throttle.record_transfer(start_s, time.monotonic() - self._paused_s)
         self._last_sent_checkpoint_name = name
 
     def _request_stored_chunks(self, timeout_s: float) -> ModelChunksListed:

@@ -464,6 +464,7 @@ class Agent:
             lambda: self._standby_host_index == peer_host,
             self._estimate_samples_at_step,
             is_shared=is_shared,
+            yields_link=decode_job(self._agent_config.encoded_job).pace.averages_parameters,
         )
         self._replica_senders.add(sender)
 

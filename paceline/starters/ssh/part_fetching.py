@@ -37,10 +37,11 @@ def fetch_parts(
     errors = []
     for rank, parts in sorted(host_parts.absent_parts(checkpoint).items()):
         if parts.host not in host_by_rank[rank : rank + 1]:
-            log(f"fetching the state of worker {rank} from {parts.host} ...")
-            why = _fetch(parts, checkpoint) if parts.host in known_hosts else "it is not a host of the run"
+            host = parts.host or "its node"
+            log(f"fetching the state of worker {rank} from {host} ...")
+            why = _fetch(parts, checkpoint) if parts.host in known_hosts else "it is not in the run's --hosts"
             if why:
-                errors.append(HostError(f"the state of worker {rank} cannot be fetched from {parts.host}", why=why))
+                errors.append(HostError(f"the state of worker {rank} cannot be fetched from {host}", why=why))
     return errors
 
 

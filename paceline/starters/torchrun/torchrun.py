@@ -32,6 +32,7 @@ from typing import Any, NamedTuple, TypeAlias
 import msgspec
 from msgspec.structs import replace
 
+from paceline.core.checkpoint.host_parts import node_parts_directory
 from paceline.core.process.file_snapshot import PROGRAM_SUFFIXES, diff_file_snapshots
 from paceline.core.process.gpu_assignment import assign_gpu_or_warn
 from paceline.core.process.process_context import ProcessContext
@@ -126,10 +127,16 @@ def join_torchrun_job(options: Mapping[str, Any]) -> RankRole:
                     follow_trial=trial_process.follow_store,
                 )
         try:
-            return _connect_in_assigned_role(coordinator, rank, incarnation, store, user_key)
+            role = _connect_in_assigned_role(coordinator, rank, incarnation, store, user_key)
         except HostError:
             if has_started or coordinator.is_alive:
                 raise  # if the error is from an earlier coordinator that has just ended, the loop waits for the next
+        else:
+            worker = joined_run and joined_run.worker
+            if isinstance(worker, RemoteWorker) and worker.job.pace.averages_parameters:
+                runs_directory = torchrun_node.local_runs_directory(options, os.environ)
+                worker.enable_parts(node_parts_directory(runs_directory, worker.directory.name, worker.rank))
+            return role
 
 
 def _buffer_output_by_line() -> None:

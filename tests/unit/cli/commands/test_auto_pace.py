@@ -93,7 +93,7 @@ def test_worker_that_seems_slower_is_timed_once_more(slow_steps_s: list[float], 
     assert is_trial_over(reports, idle_s=0) == is_over
 
 
-@pytest.mark.parametrize(("slow_steps_s", "step_times"), [([4.2, 4.5, 3.1], None), ([4.2, 4.5, 4.1], "3,4.2")])
+@pytest.mark.parametrize(("slow_steps_s", "step_times"), [([4.2, 4.5, 3.1], "3,3"), ([4.2, 4.5, 4.1], "3,4.2")])
 def test_balance_needs_three_slow_steps_and_begins_with_their_time(slow_steps_s: list[float], step_times: str) -> None:
     def run_trial(job: Job, watch: Callable[[Record], None]) -> None:
         for rank, steps_s in ((1, slow_steps_s), (0, [3.0] * 3)):
@@ -101,7 +101,7 @@ def test_balance_needs_three_slow_steps_and_begins_with_their_time(slow_steps_s:
             watch(Notice(0.0, TRIAL_NOTICE_KIND, msgspec.json.encode(report).decode()))
 
     job = resolve_auto_pace(Job("train", engine="ray"), ["pace", "codec", "balance"], run_trial, lambda _: None)
-    assert (job.balance, job.step_times) == (bool(step_times), step_times)
+    assert (job.balance, job.step_times) == (step_times != "3,3", step_times)
 
 
 @pytest.mark.parametrize(
