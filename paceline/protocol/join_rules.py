@@ -8,10 +8,24 @@ request, and 2 higher if worker w has sent it.
 
 from __future__ import annotations
 
+from enum import IntEnum
+
 from paceline.protocol.sync_steps import ALIVE, RunStateView, Waiting
 
 
-def check_state_request_answered(joiner: int, run_state: RunStateView, collectives_loader: int) -> bool | Waiting:
+class RequestedState(IntEnum):
+    ALL = 0
+    OPTIMIZERS = 1  # the state of a worker's own optimizers, which it has with local steps
+    ALL_BUT_OPTIMIZERS = 2
+
+    def is_served_by(self, rank: int) -> bool:
+        """Worker 0 is on the coordinator's host. Another worker would stop training to upload its optimizers."""
+        return self != RequestedState.OPTIMIZERS or rank == 0
+
+
+def check_state_request_answered(
+    joiner: int, run_state: RunStateView, collectives_loader: int, requested: RequestedState = RequestedState.ALL
+) -> bool | Waiting:
     """True if another worker has answered the request of the joining worker ``joiner``; False if no worker can.
 
     A worker cannot answer if it has ended or died, is joining itself, or waits in a collective call.
@@ -26,6 +40,7 @@ def check_state_request_answered(joiner: int, run_state: RunStateView, collectiv
         if (
             worker != joiner
             and is_training
+            and requested.is_served_by(worker)
             and not has_request
             and run_state.wait_state[worker] != collectives_loader + 1
         ):

@@ -145,7 +145,12 @@ class ScriptState:
         self.model_buffers.append(buffers)
 
     def pack_state(
-        self, dist_optimizers: Sequence[LocalOptimizerState], tensors: TensorsByKey, *, with_rng: bool = False
+        self,
+        dist_optimizers: Sequence[LocalOptimizerState],
+        tensors: TensorsByKey,
+        *,
+        with_rng: bool = False,
+        with_optimizers: bool = True,
     ) -> dict[str, Any]:
         """Returns the worker's state as a document, and adds its tensors to ``tensors`` (aliases, to be copied before
         the next step). ``with_rng``: includes random generators and the script's variables, as a checkpoint does.
@@ -171,7 +176,7 @@ class ScriptState:
             ],
             "own": [
                 pack(dist_optimizer.local_state(), tensors, f"own.{i}")
-                for i, dist_optimizer in enumerate(dist_optimizers)
+                for i, dist_optimizer in enumerate(dist_optimizers if with_optimizers else ())
             ],
             "setup": None if self.setup_checker is None else self.setup_checker.state_dict(is_checkpoint=with_rng),
             "scalings": table_scalings.fitted_scalings,

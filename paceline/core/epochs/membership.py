@@ -84,6 +84,8 @@ class Membership:
         is_added = fast_forward.is_added_worker
         # If a dead worker had finished an epoch before the others, its replacement waits for them at the epoch's end.
         finished_loader = fast_forward.last_replayed_loader if resumed is None and not is_added else None
+        if resumed is None:
+            self.state_restorer.copy_optimizers_before_joining()
         while True:
             wakeups = run_state.num_wakeups
             with self._context.lock:

@@ -7,6 +7,7 @@ is none for that position, a warning says what is lost. docs/design/faults.md ha
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import Callable, Sequence
 from functools import partial
 
@@ -15,10 +16,12 @@ from paceline.core.checkpoint.missing_workers import missing_workers_warning
 from paceline.core.checkpoint.script_state import WITHOUT_KEPT_OBJECTS, WITHOUT_LOCAL_STATE, WITHOUT_SCHEDULE
 from paceline.core.epochs.batch_gradients import BatchGradients
 from paceline.core.epochs.worker_components import WorkerComponents
+from paceline.core.memory.spill_files import total_bytes
 from paceline.core.restart.state_transfer import ScriptStateTransfer
 from paceline.core.steps import determinism_errors
 from paceline.errors import format_warning
 from paceline.protocol import messages
+from paceline.protocol.join_rules import RequestedState
 from paceline.protocol.position import (
     NO_LOOP,
     NO_POSITION,
@@ -29,6 +32,11 @@ from paceline.protocol.position import (
     read_position,
 )
 from paceline.protocol.sync_steps import Waiting
+
+_MIN_EARLY_COPY_BYTES = 1 << 20  # of the parameters
+# Optimizers that were copied before joining serve for this many times the copy's duration. After that, they are too
+# far behind, and the others lose little by waiting for a new copy.
+_EARLY_COPY_LIFETIME_FACTOR = 10
 
 
 class ScriptStateRestorer:
@@ -47,6 +55,7 @@ class ScriptStateRestorer:
             self._context, components.dist_optimizers, self._script_state, self._progress
         )
         self._num_handled_wakeups = 0
+        self._optimizers_expiry_s = 0.0
         # With ``--batches-per-step``: True until a restarted worker has copied the other workers' script state
         # (schedulers, hyper-parameters) before its first step.
         self.has_stale_script_state = bool(
@@ -88,6 +97,26 @@ class ScriptStateRestorer:
 
     # --- a peer's state ---
 
+    def copy_optimizers_before_joining(self) -> None:
+        """Copies worker 0's own optimizers to a worker on another host. The others train on meanwhile; after this
+        worker has joined, they would wait for the transfer."""
+        job = self._context.job
+        is_slow = not self._script_state.is_script_on_this_host and (
+            sum(total_bytes(each.parameters) for each in self._dist_optimizers) >= _MIN_EARLY_COPY_BYTES
+        )
+        if not (is_slow and job.pace.averages_parameters) or job.is_ddp_script or self.transfer.has_copied_optimizers:
+            return
+        start_s = time.monotonic()
+        if (state := self.transfer.request_and_await_state(RequestedState.OPTIMIZERS)) is not None:
+            self.transfer.load_state(state, WITHOUT_SCHEDULE | WITHOUT_KEPT_OBJECTS | {"buffers": []})
+            self.transfer.has_copied_optimizers = True
+            self._optimizers_expiry_s = start_s + _EARLY_COPY_LIFETIME_FACTOR * (time.monotonic() - start_s)
+
+    def _request_state(self) -> SavedWorkerState | None:
+        has_recent_optimizers = time.monotonic() < self._optimizers_expiry_s
+        requested = RequestedState.ALL_BUT_OPTIMIZERS if has_recent_optimizers else RequestedState.ALL
+        return self.transfer.request_and_await_state(requested)
+
     def refresh_script_state(self) -> None:
         """Copies another worker's schedulers again, since they have stepped while this new worker waited for
         a shard."""
@@ -101,7 +130,7 @@ class ScriptStateRestorer:
         ``defer``."""
         counters = self._components.script_counters
         is_restored = self._script_state.is_saved_in_variable_snapshot or self._context.job.is_ddp_script
-        state = self.transfer.request_and_await_state() if is_restored else self._request_or_read_state()
+        state = self._request_state() if is_restored else self._request_or_read_state()
         is_misplaced = state is not None and not self._is_at_position_of(state)
         self.transfer.has_provisional_state = is_misplaced
         # Before any worker has a record, the schedule of another position is better than that of the replay.
@@ -140,7 +169,7 @@ class ScriptStateRestorer:
 
     def _request_or_read_state(self) -> SavedWorkerState | None:
         """Returns a peer's state. Takes the checkpoint's if there is none, or if only that is from this position."""
-        state = self.transfer.request_and_await_state()
+        state = self._request_state()
         if state is not None and self._is_at_position_of(state):
             return state
         saved = self._read_checkpoint()

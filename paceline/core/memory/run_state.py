@@ -159,6 +159,7 @@ class RunState(TrackedRunState):
     end_status = _shared_array_field()
     state_requests = _shared_array_field()
     state_responses = _journaled_array_field()
+    requested_states = _shared_array_field()  # a ``RequestedState``
     requested_state_epochs = _shared_array_field()  # how many training loops the answering script should have begun
     # A bit for each of the worker's last gradients: 1 if NaN or infinite (protocol/nonfinite_policy.py).
     nonfinite_history = _shared_array_field()

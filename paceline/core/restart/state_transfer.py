@@ -22,7 +22,7 @@ from paceline.core.process.process_context import ProcessContext
 from paceline.core.steps.worker_progress import WorkerProgress
 from paceline.errors import ConfigError, PacelineError, format_warning
 from paceline.protocol import messages
-from paceline.protocol.join_rules import check_state_request_answered, workers_awaiting_script_state
+from paceline.protocol.join_rules import RequestedState, check_state_request_answered, workers_awaiting_script_state
 from paceline.protocol.position import NO_POSITION, POSITION_KEY
 
 
@@ -44,6 +44,7 @@ class ScriptStateTransfer:
         self._script_state = script_state
         self._progress = progress
         self.has_provisional_state = False  # True if this worker has loaded a state from another position
+        self.has_copied_optimizers = False  # True if this worker has got them before it joined
 
     def announce_state_request(self) -> None:
         """Announces that this joining worker needs a peer's script state, and so cannot provide its own to others."""
@@ -53,16 +54,22 @@ class ScriptStateTransfer:
         """Announces that this worker no longer needs another worker's script state (schedulers, hyper-parameters)."""
         self._run_state.state_requests[self._rank] = self._run_state.state_responses[self._rank]
 
-    def request_and_await_state(self) -> checkpoint_tensors.SavedWorkerState | None:
+    def request_and_await_state(
+        self, requested: RequestedState = RequestedState.ALL
+    ) -> checkpoint_tensors.SavedWorkerState | None:
         """Asks the other workers for the state of their scripts, and blocks until one answers. Returns None if no other
         worker is left."""
         run_state = self._run_state
         rank = self._rank
         position = self._progress.script_position
-        run_state.requested_state_epochs[rank] = position.num_begun_epochs if position.is_training else 0
+        needs_position = position.is_training and requested != RequestedState.OPTIMIZERS
+        run_state.requested_states[rank] = requested
+        run_state.requested_state_epochs[rank] = position.num_begun_epochs if needs_position else 0
         run_state.state_requests[rank] = run_state.state_responses[rank] + 2
         self._wake_all_workers()
-        answered = run_state.wait_until(lambda: check_state_request_answered(rank, run_state, COLLECTIVES_LOADER_ID))
+        answered = run_state.wait_until(
+            lambda: check_state_request_answered(rank, run_state, COLLECTIVES_LOADER_ID, requested)
+        )
         if not answered:
             self.cancel_request()
         if workers_awaiting_script_state(run_state):
@@ -122,16 +129,22 @@ class ScriptStateTransfer:
             return
         with lock:
             for worker in workers_awaiting_script_state(run_state):
-                self._send_state(worker, run_state.state_requests[worker], pending_state, is_stale=is_stale)
-                run_state.state_responses[worker] = run_state.state_requests[worker]
+                if RequestedState(run_state.requested_states[worker]).is_served_by(self._rank):
+                    self._send_state(worker, run_state.state_requests[worker], pending_state, is_stale=is_stale)
+                    run_state.state_responses[worker] = run_state.state_requests[worker]
             run_state.notify(run_state.any_rank)
 
     def _send_state(
         self, worker: int, request_id: int, pending_state: checkpoint_tensors.SavedWorkerState | None, *, is_stale: bool
     ) -> None:
         channel = self._context.channel
+        with_optimizers = self._run_state.requested_states[worker] != RequestedState.ALL_BUT_OPTIMIZERS
         try:
-            document, tensors, _ = pending_state or self._capture_state()
+            document, tensors, _ = pending_state or self._capture_state(with_optimizers=with_optimizers)
+            if with_optimizers and not document["own"] and self.has_copied_optimizers:
+                own_document, own_tensors, _ = self._capture_state(with_optimizers=True)
+                document = document | {"own": own_document["own"]}
+                tensors = own_tensors | tensors
             layout, fd = checkpoint_tensors.pack_to_shared_memory(
                 {"kept": tensors}, {"kept": document | {"is_behind": is_stale}}, may_spill=True
             )
@@ -145,9 +158,9 @@ class ScriptStateTransfer:
         finally:
             os.close(fd)
 
-    def _capture_state(self) -> checkpoint_tensors.SavedWorkerState:
+    def _capture_state(self, *, with_optimizers: bool) -> checkpoint_tensors.SavedWorkerState:
         tensors: TensorsByKey = {}
-        document = self._script_state.pack_state(self._dist_optimizers, tensors)
+        document = self._script_state.pack_state(self._dist_optimizers, tensors, with_optimizers=with_optimizers)
         position = NO_POSITION if self.has_provisional_state else self._progress.script_position
         return document | {POSITION_KEY: list(position)}, tensors, True
 

@@ -218,9 +218,16 @@ class _RemoteScriptState(ScriptState):
         self._model_buffers = buffers
 
     def pack_state(
-        self, dist_optimizers: Sequence[LocalOptimizerState], tensors: TensorsByKey, *, with_rng: bool = False
+        self,
+        dist_optimizers: Sequence[LocalOptimizerState],
+        tensors: TensorsByKey,
+        *,
+        with_rng: bool = False,
+        with_optimizers: bool = True,
     ) -> dict[str, Any]:
-        request = remote_messages.GetScriptState(with_rng, self._parts.names_in_use() if with_rng else ())
+        request = remote_messages.GetScriptState(
+            with_rng, self._parts.names_in_use() if with_rng else (), with_optimizers
+        )
         response = self._channel.call_worker(request)
         document, received_tensors = self._channel.inbox.take_packed("kept", response.value)
         tensors.update(received_tensors)

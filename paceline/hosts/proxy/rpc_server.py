@@ -455,6 +455,20 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
 
     # --- the status in each answer ---
 
+    def _would_weights_go_stale(self, call: RpcCall) -> bool:
+        """True if the others will average again before a joining worker can take its first local step."""
+        runtime = self._runtime
+        fast_forward = runtime.components.fast_forward
+        if self._had_joined_at_last_reply or not self._context.job.pace.averages_parameters:
+            return False
+        if not runtime.has_joined:
+            return call.is_call_to(RpcMethods.wrap_loader) and fast_forward.resume_checkpoint is None
+        loader = fast_forward.loader_at_join
+        assignment = None if loader is None else runtime.epoch_tracker.batches.shard_assignment(loader)
+        has_no_shard = assignment is not None and assignment.shard_index < 0
+        has_waited = call.is_call_to(RpcMethods.wait_for_more_batches, RpcMethods.end_loop)
+        return has_no_shard and call.belongs_to_protocol(LoopCalls) and not has_waited
+
     def _send_updates_and_build_status(self, call: RpcCall) -> remote_messages.RemoteStatus:
         """Sends the parameters and buffers that the worker needs after this call. Returns the status for the answer."""
         runtime = self._runtime
@@ -467,7 +481,8 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
                 is_main=runtime.is_main,
             )
         has_just_joined = runtime.has_joined and not self._had_joined_at_last_reply
-        self._had_joined_at_last_reply = runtime.has_joined
+        postpones_weights = self._would_weights_go_stale(call)
+        self._had_joined_at_last_reply = runtime.has_joined and not postpones_weights
         updated = {}
         mirror_steps = {}
         parameters_sent = {}
@@ -478,13 +493,17 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
             period = dist_optimizer.period
             period.has_ended_in_call = False
             has_loaded = call.is_call_to(RpcMethods.load_checkpoint) and getattr(call, "parameters", False)
-            if (period.num_steps and not has_loaded) or not (
-                has_just_joined
-                or dist_optimizer.sender.should_send_parameters(
-                    call,
-                    has_ended_period=index in ended,
-                    has_waited=epoch_tracker.barrier.has_waited_for_peers,
-                    has_epochs_to_replay=runtime.components.fast_forward.has_epochs_to_replay,
+            if (
+                postpones_weights
+                or (period.num_steps and not has_loaded)
+                or not (
+                    has_just_joined
+                    or dist_optimizer.sender.should_send_parameters(
+                        call,
+                        has_ended_period=index in ended,
+                        has_waited=epoch_tracker.barrier.has_waited_for_peers,
+                        has_epochs_to_replay=runtime.components.fast_forward.has_epochs_to_replay,
+                    )
                 )
             ):
                 continue

@@ -107,7 +107,12 @@ class RemoteTrainingState:
                 return describe_blocking_call()
             case remote_messages.GetScriptState():
                 tensors: TensorsByKey = {}
-                document = self.script_state.pack_state(self.dist_optimizers, tensors, with_rng=request.include_rng)
+                document = self.script_state.pack_state(
+                    self.dist_optimizers,
+                    tensors,
+                    with_rng=request.include_rng,
+                    with_optimizers=request.include_optimizers,
+                )
                 if request.include_rng and self.parts is not None:
                     self.parts.store_local_states(document, tensors, request.parts_in_use)
                 with self._client.channel.exit_on_disconnect():

@@ -71,6 +71,7 @@ class GetScriptState(RemoteMessage, frozen=True, tag=60):
 
     include_rng: bool = False
     parts_in_use: tuple[str, ...] = ()  # for a checkpoint: the parts that the worker's host must keep
+    include_optimizers: bool = True
 
 
 class FindPart(RemoteMessage, frozen=True, tag=103):
