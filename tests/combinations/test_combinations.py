@@ -45,6 +45,8 @@ TIMEOUT_S = 25  # for one start of a run
 FIXED_ROWS = [
     "ddp-sync-2_hosts-codec-kill_last-last_step",  # the script ends in a star, with rounded parameters
     "plain-overlap-folds-base-sigterm-first_step",  # the snapshot has frozen parameters of the optimizer
+    "wrap-overlap-2_hosts-codec-ctrl_c-then_kill-in_period",  # the second host keeps its state in parts
+    "ddp-overlap-2_hosts-codec-kill_last-then_ctrl_c-period_end",
 ]
 
 

@@ -114,7 +114,10 @@ def test_stop_leaves_state_on_hosts_and_resume_is_bit_exact(machines, pace, step
     assert stop_bytes < 5.5 * MODEL_BYTES  # an average each way, its fragments in flight, and the attempt to upload
     assert json.loads((checkpoints(machines)[-1] / "manifest.json").read_text())["format"] == 3
     assert sorted(absent_parts(checkpoints(machines)[-1])) == [1, 2]
+    before = machines.hosts[2].count_received_bytes()
     result, output = take_result(machines, machines.paceline(0, "resume"))
+    num_averages = 3 + pace.startswith("overlap")  # the last one has the unsent changes
+    assert machines.hosts[2].count_received_bytes() - before < (num_averages * 4 / 3 + 0.9) * MODEL_BYTES
     assert (result, "warning" in output, "fetching" in output) == (expected, False, False), output
     assert not [path for disk in machines.disks for path in disk.glob("runs/*/parts")]
 
@@ -160,7 +163,7 @@ def test_parts_are_gathered_in_background_and_rotated(machines):
     ended = running.end()
     assert "stays on" not in ended.err
     assert "warning" not in output_of(ended)
-    assert len(checkpoints(machines)) == 1
+    assert len(checkpoints(machines)) == 2
     assert len([*machines.disks[2].glob("runs/*/parts/*")]) <= 2 * 8
 
 
@@ -181,3 +184,22 @@ def test_failover_continues_from_last_average_with_each_hosts_optimizer(machines
         later = [(own, step) for own, step in machines.steps(machine)[22:] if step > 20]
         assert later == [(step + 2, step) for step in range(21, 36)]
     assert not [*machines.shared_directory.glob("foreign-state-*")]
+
+
+def test_returning_host_gets_weights_twice_and_optimizer_once(machines):
+    start(machines, 10**4, "--pace", "overlap:4:1", "--codec", "int4", "--checkpoint-every", "100000")
+    machines.await_steps(2)
+    machines.lose(2)
+    machines.wait(lambda: "all-reduce their gradients again" in machines.events(0), "the new group")
+    machines.hosts[2].slow("20mbit")
+    before = machines.hosts[2].count_bytes()
+    num_earlier = len(machines.steps(2))
+    machines.hosts[2].plug()
+    machines.await_steps(2, count=1)
+    assert machines.hosts[2].count_bytes() - before < 4.9 * MODEL_BYTES
+    own_step, _ = machines.steps(2)[num_earlier]
+    assert own_step > num_earlier + 1  # its optimizer is another worker's
+    machines.wait(lambda: "machines of 3 workers all-reduce" in machines.events(0), "the whole group")
+    machines.kill(0)
+    machines.kill(1)
+    machines.kill(2)

@@ -4,6 +4,7 @@ and nft: the machines are behind firewalls.
 python -m tests.soak.machines MINUTES [PACE [SEED [EPOCHS]]]
 
 paceline runs as a user without privileges, if such a user can read this Python. The faults begin after EPOCHS epochs.
+A pace with local steps gets a codec, and may lose the samples of a period of each worker in a fault.
 At the end it prints how long the other machines have paused, and how long a machine took to train again.
 """
 
@@ -18,6 +19,8 @@ from collections import defaultdict
 from pathlib import Path
 from statistics import median
 
+from paceline.paces import parse_pace
+from tests.soak import period_counts
 from tests.support.hosts.machines import Machines, start_machines
 from tests.support.hosts.ssh_server import AS_REMOTE_USER
 from tests.support.timeouts import scaled_timeout
@@ -76,6 +79,16 @@ def print_pauses(pauses_by_kind: dict[str, list[float]]) -> None:
         print(f"{kind:<36}{len(pauses_s):>6}{median(pauses_s):>7.1f} s{max(pauses_s):>7.1f} s")
 
 
+def finish_with_periods(machines: Machines, max_lost_batches: int) -> str:
+    (machines.shared_directory / "end").touch()
+    machines.await_all_exited()
+    epochs, missed, repeated = period_counts.count_errors(machines.shared_directory)
+    outcome = f"in {epochs} epochs, {missed} samples were left out and {repeated} counted twice"
+    assert epochs, machines.report()
+    assert (missed <= max_lost_batches * period_counts.BATCH_SIZE, repeated) == (True, 0), outcome + machines.report()
+    return outcome
+
+
 def main(minutes: str, pace: str = "sync", seed: str = "0", epochs: str = "0") -> None:
     chance, pauses_by_kind = random.Random(seed), defaultdict[str, list[float]](list)
     returns_s: list[float] = []
@@ -88,7 +101,10 @@ def main(minutes: str, pace: str = "sync", seed: str = "0", epochs: str = "0") -
         machines.reads_output = False
         if pace == "sync":
             (machines.shared_directory / "large").touch()
-        machines.run("--pace", pace)
+        has_periods = parse_pace(pace).averages_parameters
+        for disk in machines.disks if has_periods else ():
+            (disk / "train.py").write_text(period_counts.SCRIPT)
+        machines.run("--pace", pace, *("--codec", "int8") * has_periods)
         machines.hurry_through(int(epochs))
         began_s = time.monotonic()
         while time.monotonic() < began_s + 60 * float(minutes):
@@ -97,12 +113,16 @@ def main(minutes: str, pace: str = "sync", seed: str = "0", epochs: str = "0") -
             if not kind.endswith("cut off"):
                 returns_s.append(return_s)
         wait_for_common_leader(machines)
-        machines.finish()
+        faults = sum(map(len, pauses_by_kind.values()))
+        if has_periods:
+            outcome = finish_with_periods(machines, faults * parse_pace(pace).local_steps * len(_ALL))
+        else:
+            machines.finish()
+            outcome = "each sample counted once per epoch"
     print_pauses(pauses_by_kind)
     if returns_s:
         print(f"from a reboot to the first step: median {median(returns_s):.1f} s, worst {max(returns_s):.1f} s")
-    faults = sum(map(len, pauses_by_kind.values()))
-    print(f"{faults} faults in {(time.monotonic() - began_s) / 60:.0f} minutes; each sample counted once per epoch")
+    print(f"{faults} faults in {(time.monotonic() - began_s) / 60:.0f} minutes; {outcome}")
 
 
 if __name__ == "__main__":

@@ -39,7 +39,8 @@ def write_part(directory: Path, document: Any, tensors: TensorsByKey, name: str 
     try:
         with temporary.open("xb") as file:
             for chunk in chain([memoryview(header)], *(spill_files.iter_tensor_bytes(tensors[key]) for key in keys)):
-                digest.update(chunk)
+                if not name:
+                    digest.update(chunk)
                 file.write(chunk)
         fsync_path(temporary)
         name = temporary.rename(directory / (name or hashed_part_name(digest.hexdigest()))).name

@@ -21,6 +21,11 @@ class AllReduce(Protocol):
     def has_ended(self) -> bool:
         return False
 
+    @property
+    def is_step_cancelled(self) -> bool:
+        """True if a host has said that the current step will have no average."""
+        return False
+
     def start_average(self, step: int, *, is_enabled: bool) -> None:
         """Begins step ``step``. With ``is_enabled=False``, the gradients of this step are not averaged."""
 

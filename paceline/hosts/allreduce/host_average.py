@@ -62,6 +62,10 @@ class HierarchicalAllReduce(AveragingSender):
         return self._inter_host_allreduce.has_ended
 
     @property
+    def is_step_cancelled(self) -> bool:
+        return self._inter_host_allreduce.is_step_cancelled
+
+    @property
     def host_dense_averages(self) -> FlatVectors:
         return self._sent_averages
 

@@ -205,6 +205,7 @@ class InterHostAllReduce:
                     tracker = self._reduce_scatter_tracker
                     tracker.set_host_weights(tracker.step, tracker.host_weights)
             self.on_message(self._rank, final_message, 0)
+            self._cancel_if_cut_off()
 
     def _send_gradient_shards(self, peer_sender: PeerSender, bucket_indices: Iterable[int]) -> None:
         step = self._reduce_scatter_tracker.step
@@ -274,6 +275,10 @@ class InterHostAllReduce:
                     self._result_ready_condition.wait(_POLL_INTERVAL_S)
             return False
 
+    @property
+    def is_step_cancelled(self) -> bool:
+        return self._reduce_scatter_tracker.is_cancelled(self._reduce_scatter_tracker.step)
+
     def scale_residual(self, scale: float) -> None:
         self._residual_scale = scale
 
@@ -293,8 +298,23 @@ class InterHostAllReduce:
     # --- messages of other reducers; called by the links' threads ---
 
     def on_link_closed(self) -> None:
+        self._cancel_if_cut_off()
         with self._result_ready_condition:
             self._result_ready_condition.notify_all()
+
+    def _cancel_if_cut_off(self) -> None:
+        """At ``overlap``, tells the other hosts that this one has lost a link, and so cannot average its shard. Their
+        own links are intact, so they would wait for it."""
+        if self._early_averages is None or not self._peer_links.has_failed_link:
+            return
+        with self._result_ready_condition:
+            tracker = self._reduce_scatter_tracker
+            if tracker.have_all_sent_gradients(tracker.step):
+                return
+            message = reduce_scatter.AverageCancelled(self._optimizer_index, tracker.step)
+            self.on_message(self._rank, message, 0)
+        for peer in self._peer_links.peer_ranks:
+            self._peer_links.send_at_once(peer, message)
 
     def get_buffer(self, sender: int, message: Any, size_bytes: int) -> memoryview | None:
         """Returns the memory for a message's payload, or None if the message is invalid."""

@@ -54,5 +54,6 @@ class AllReduceFragments(FragmentExchange):
         return None
 
     def _may_arrive(self, fragment: int) -> bool:
-        has_failed = self._has_lost_peer() or (self._sender.allreduce is not None and self._sender.allreduce.has_ended)
+        allreduce = self._sender.allreduce
+        has_failed = self._has_lost_peer() or bool(allreduce and (allreduce.has_ended or allreduce.is_step_cancelled))
         return not has_failed and self._client.proxy.may_fragment_arrive(self._dist_optimizer.index, fragment)

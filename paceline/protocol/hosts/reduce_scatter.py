@@ -253,9 +253,10 @@ class ReduceScatterTracker:
 
     def has_all_gradients(self, step: int) -> bool:
         """True if all hosts' final gradients of this step have arrived, and their weights in the average are final."""
-        return step == self.step == self._last_step_with_final_weights and all(
-            sent_step >= step for sent_step in self._gradients_sent_step_by_host.values()
-        )
+        return step == self.step == self._last_step_with_final_weights and self.have_all_sent_gradients(step)
+
+    def have_all_sent_gradients(self, step: int) -> bool:
+        return all(sent_step >= step for sent_step in self._gradients_sent_step_by_host.values())
 
     def is_complete(self, step: int) -> bool:
         """True if the whole average of this step has arrived."""

@@ -3,6 +3,7 @@ process that computes the formula."""
 
 from __future__ import annotations
 
+import random
 from copy import deepcopy
 
 import pytest
@@ -16,6 +17,7 @@ from paceline.errors import HostError
 from paceline.hosts.allreduce import peers
 from paceline.hosts.remote import host_aggregation, remote_fragments
 from paceline.paces import parse_pace
+from paceline.protocol.hosts import regrouping_rules
 from tests.support.jobs.driver import run_job
 from tests.support.jobs.host_traffic import run_remote_and_local
 from tests.support.jobs.host_traffic import seen as seen
@@ -249,6 +251,35 @@ def test_run_with_codec_is_repeatable_and_close_to_formula(places, route):
     assert all(torch.equal(other, first) for other in others)
     expected = formula(parse_pace("overlap:5"), len(places), 23)[:, -1].mean(0)
     assert 1e-4 < (first - expected).norm() / (flat(make_model()) - expected).norm() < 0.1
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("route", ["mesh", "star"], indirect=True)
+@pytest.mark.parametrize("seed", range(6))
+def test_random_cuts_with_codec_lose_no_step_and_keep_hosts_equal(seed, route, monkeypatch):
+    chance = random.Random(seed)
+    places = PLACEMENTS[chance.choice(["3", "2+2+1", "5"])]
+    cuts = {(chance.randrange(3), chance.randrange(40)) for _ in range(3)}
+    directions = torch.randn(30000, generator=torch.Generator().manual_seed(seed))
+
+    def body(run):
+        weights = nn.Parameter(torch.zeros(30000))
+        optimizer = run.wrap(optim.SGD([weights], lr=1.0))
+        for step in range(42):
+            links = run.worker.runtime.state.groups[0]._peer_links
+            if (run.rank, step) in cuts and links is not None:
+                links._links[links.peer_ranks[0]].abort("it is cut")
+            weights.grad = -run.rank * directions.roll(step)
+            optimizer.step()
+        run.barrier()
+        return weights.detach().clone()
+
+    monkeypatch.setattr(regrouping_rules, "_COST_FACTOR", 0)
+    monkeypatch.setattr(remote_fragments, "_MIN_TIMEOUT_S", float("inf"))
+    first, *others = run_on(places, body, pace=chance.choice(["overlap:4:1", "overlap:5"]), codec="int8")
+    assert all(torch.equal(first, other) for other in others)
+    expected = (len(places) - 1) / 2 * sum(directions.roll(step) for step in range(42))
+    assert (first - expected).norm() < 0.01 * expected.norm()  # one lost step of one worker would be 0.015 or more
 
 
 @pytest.mark.parametrize("codec", ["none", "int8"])

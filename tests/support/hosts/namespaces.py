@@ -132,6 +132,9 @@ class Host:
         statistics = Path("/sys/class/net", self.bridge_interface, "statistics")
         return sum(int((statistics / name).read_text()) for name in ("rx_bytes", "tx_bytes"))
 
+    def count_received_bytes(self) -> int:
+        return int(Path("/sys/class/net", self.bridge_interface, "statistics", "tx_bytes").read_text())
+
     def count_tcp_timeouts(self) -> int:
         """How often TCP has sent something once more here, as nobody had confirmed it."""
         command = [*self.exec_prefix, "cat", "/proc/self/net/netstat"]

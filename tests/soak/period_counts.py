@@ -1,0 +1,52 @@
+"""Counts the samples of a run with local steps, whose averages weigh each sample differently.
+
+Each machine marks the samples that it trains on in a column of its own. The marks are float64, which no codec rounds.
+"""
+
+from __future__ import annotations
+
+from itertools import pairwise
+from pathlib import Path
+
+import numpy as np
+
+BATCH_SIZE = 4
+# The files of the shared directory are those of ``COUNTING_SCRIPT``.
+SCRIPT = f"""
+import itertools, os, sys, time
+import torch, paceline
+
+board, machine = sys.argv[1].removeprefix("at:"), int(open("machine").read())
+run = paceline.init()
+marks, end = torch.zeros(600, 3, dtype=torch.float64), torch.zeros(1, dtype=torch.float64)
+model = torch.nn.ParameterDict({{"marks": marks, "end": end, "large": torch.zeros(300_000)}})
+optimizer = torch.optim.Adam(model.parameters(), lr=1.0, betas=(0.0, 0.0), eps=1e-20)
+loader = torch.utils.data.DataLoader(torch.arange(600), batch_size={BATCH_SIZE}, shuffle=True)
+model, optimizer, loader = run.wrap(model, optimizer, loader)
+steps = open(f"{{board}}/steps-{{machine}}", "a", buffering=1)
+for epoch in itertools.count(1):
+    for numbers in loader:
+        time.sleep(0.05)  # stands for the computing of a larger model
+        before = model["marks"].sum().item()
+        loss = -model["marks"][numbers, machine].sum() - os.path.exists(f"{{board}}/end") * model["end"].sum()
+        optimizer.zero_grad()
+        (loss + model["large"] @ torch.randn(300_000)).backward()
+        optimizer.step()
+        if model["marks"].sum().item() != before:
+            steps.write(f"{{time.time()}} {{run.step}}\\n")
+    if not run.is_replaying:
+        with open(f"{{board}}/marks-{{epoch:06}}-{{time.time_ns()}}", "wb") as file:
+            file.write(model["marks"].detach().numpy().tobytes())
+    if model["end"].item():
+        break
+"""
+
+
+def count_errors(directory: Path) -> tuple[int, int, int]:
+    """Returns the number of compared epochs, and how many of their samples no machine, or several, have trained on."""
+    path_by_epoch = {int(path.name.split("-")[1]): path for path in sorted(directory.glob("marks-*"))}
+    marks = {epoch: np.fromfile(path).reshape(-1, 3) for epoch, path in path_by_epoch.items() if path.stat().st_size}
+    counts = np.array(
+        [(marks[later] - marks[epoch] > 1e-6).sum(1) for epoch, later in pairwise(marks) if later == epoch + 1]
+    )
+    return len(counts), int((counts == 0).sum()), int((counts > 1).sum())
