@@ -22,6 +22,7 @@ _WINDOW_STEPS = 20
 _STANDBY = 1  # the only machine that trains through all faults
 _RUN_START_TEXT = "workers started by SSH"
 _POLL_INTERVAL_S = 0.05
+_MAX_WAIT_S = 300.0  # for the steps after one fault
 
 
 class FaultCost(NamedTuple):
@@ -122,8 +123,9 @@ class _FaultyRun:
         self._wait_until(lambda: max(self._steps_since(0.0), default=0) >= step)
 
     def _wait_until(self, condition: Callable[[], bool]) -> None:
+        deadline_s = min(self._deadline_s, time.monotonic() + _MAX_WAIT_S)
         while not condition():
-            if time.monotonic() > self._deadline_s or self._process.poll() not in (None, -signal.SIGKILL):
+            if time.monotonic() > deadline_s or self._process.poll() not in (None, -signal.SIGKILL):
                 raise self._failure()
             time.sleep(_POLL_INTERVAL_S)
 

@@ -20,6 +20,7 @@ from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.launcher.spare_forkserver import fork_spare_forkserver
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.process_config import decode_job
+from paceline.errors import HostError
 from paceline.events import Record, Summary
 from paceline.protocol.hosts.restart_policy import move_ranks_to_available_hosts
 from paceline.run_lock import agent_directory
@@ -59,6 +60,12 @@ def main(parent_pid: int, agent_fd: int, worker_fd: int) -> NoReturn:
         why = collect_standby_checkpoint(
             socket.socket(fileno=worker_fd), agent_directory(config.run_directory, config.host_index), checkpoints
         )
+        if why is not None and takeover.needs_last_average:
+            raise HostError(
+                f"{local_host.display_name} cannot continue the run: it has no copy of a checkpoint yet",
+                why=why,
+                fix="paceline resume, on the lost machine once it is back",
+            )
         resume = latest_checkpoint_or_reset(config.run_directory)
         resume_text = NO_CHECKPOINT_TEXT
         if resume is not None:

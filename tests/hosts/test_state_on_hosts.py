@@ -203,3 +203,18 @@ def test_returning_host_gets_weights_twice_and_optimizer_once(machines):
     machines.kill(0)
     machines.kill(1)
     machines.kill(2)
+
+
+def test_standby_takes_over_after_resume_before_it_has_a_copy(machines):
+    stop_on_slow_link(machines, "overlap:4:1", 6)
+    hold = machines.shared_directory / "hold-10"
+    hold.touch()
+    machines.hosts[1].slow("8mbit")
+    machines.paceline(0, "resume")
+    machines.wait(lambda: all(machines.steps(each)[-1:] == [(10, 10)] for each in range(3)), "step 10")
+    machines.lose(0)
+    assert not [*machines.disks[1].glob("runs/*/checkpoints/step-*")]
+    machines.wait(lambda: "continues after step 8 with 2 workers" in machines.events(1), "the failover")
+    hold.unlink()
+    machines.await_all_exited()
+    assert (machines.shared_directory / "result").exists()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 from paceline.config import Job
 from paceline.config.conflicts import scale_lr_conflict
 from paceline.events import Metric, is_after_epoch
@@ -16,7 +18,13 @@ class SlowNetworkCheck:
         self._job = job
         self._has_reported = False
         self._window_start_s = 0.0
+        self._ignored_until_s = -math.inf
         self._network_and_total_s: list[tuple[float, float]] = []
+
+    def ignore_until(self, time_s: float) -> None:
+        """Leaves out the steps that began before ``time_s``, since a pause has lengthened them."""
+        self._ignored_until_s = time_s
+        self._network_and_total_s.clear()
 
     def add_metric(self, metric: Metric) -> str:
         """Returns the message to show now, or ""."""
@@ -24,6 +32,8 @@ class SlowNetworkCheck:
         if self._has_reported or is_after_epoch(metric) or not (window or metric.network_s):
             return ""
         step_s = metric.computing_s + metric.waiting_s + metric.exchanging_s
+        if metric.time_s - step_s < self._ignored_until_s:
+            return ""
         if not window:
             self._window_start_s = metric.time_s - step_s
         window.append((metric.network_s, step_s))

@@ -544,6 +544,8 @@ class Launcher:
         pause, notice = self._pause_monitor.poll(alive, steps, self._watchdog_clock_s)
         if pause is not None and (pause.activity or waiting is None):
             waiting = pause
+        if pause is not None and pause.activity:
+            self._reporter.record_pause()
         if notice:
             self._reporter.show_notice("pause", notice)
         if self._awaited_hosts is not None:

@@ -238,6 +238,7 @@ class RunState(TrackedRunState):
     # For each worker's proxy: the bytes that it has sent or received, and those that it knows to follow.
     transferred_bytes = _shared_array_field(lambda workers, servers: workers + servers)
     pending_bytes = _shared_array_field(lambda workers, servers: workers + servers)
+    is_on_this_host = _shared_array_field(lambda workers, servers: workers + servers)  # then no bytes are counted
     pause_reasons = _shared_array_field()  # for each worker, a ``PauseReason`` or 0
     # dummy target: processes that are neither worker nor server write here instead of to ``wait_reasons``
     _dummy_wait_reason_word = _shared_array_field(1)

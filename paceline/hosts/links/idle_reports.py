@@ -85,8 +85,9 @@ def publish_activity(
         while not closing.wait(_POLL_INTERVAL_S):
             size_bytes = transfers.poll()
             run_state.num_transfer_reports[member] += size_bytes > 0
-            run_state.transferred_bytes[member] += size_bytes
-            run_state.pending_bytes[member] = transfers.count_pending_bytes()
+            if not run_state.is_on_this_host[member]:
+                run_state.transferred_bytes[member] += size_bytes
+                run_state.pending_bytes[member] = transfers.count_pending_bytes()
 
     thread = threading.Thread(target=publish_own_transfers, name="paceline-activity", daemon=True)
     thread.start()

@@ -134,6 +134,7 @@ class WorkerConnection:
         self._display_name = name
         self._disconnect_reason = ""  # why there is no connection at the moment; empty if there is one
         self._run_state = context.run_state
+        self._run_state.is_on_this_host[self.rank] = 0
         self._launcher_channel = context.channel
         self._hang_timeout_s = context.job.hang_timeout
         self._has_forwarded_stop = False
@@ -143,6 +144,7 @@ class WorkerConnection:
 
     def open_worker_pidfd(self, pid: int) -> None:
         """Opens a pidfd for the worker's process, which must run on this host."""
+        self._run_state.is_on_this_host[self.rank] = 1
         with suppress(OSError, OverflowError):
             self.worker_pidfd = pidfd_open(pid)
 

@@ -67,6 +67,7 @@ class GradientRoute:
         self._new_group: list[int] = []  # the members of an all-reduce that was agreed on after the last step
         # True if the set of workers that now take steps differs from the all-reduce group.
         self._have_workers_changed = False
+        self._is_changing_group = False  # True until the worker has left its group for one that is agreed on
         self._regrouping_end_step = 0
         self._start_aggregation(description.same_host_ranks, description.allreduce_ranks)
 
@@ -201,7 +202,13 @@ class GradientRoute:
             if self._new_group and is_remote and self._context.job.pace.averages_gradients:
                 self._slot_releaser.release()  # before the first worker allocates the group's buffers
             return
-        if self._differs_from_group(self.membership.contributors_of(step)):
+        contributors = self.membership.contributors_of(step)
+        if self._context.job.pace.averages_parameters and self.will_group_end(contributors):
+            self._new_group = self.membership.agree_on_group(step)
+            self._is_changing_group = bool(self._new_group)
+        if self._is_changing_group:
+            self._have_workers_changed = True
+        elif self._differs_from_group(contributors):
             self._have_workers_changed = True
             opt_out_of_aggregation(self.dist_optimizer.memory, self._context)
 
@@ -249,7 +256,9 @@ class GradientRoute:
         coordinator."""
         self.stop()
         self._sent_bytes = self.sent_bytes
-        opt_out_of_aggregation(self.dist_optimizer.memory, self._context)
+        if not self._is_changing_group:  # the other members would take it for a failure to join
+            opt_out_of_aggregation(self.dist_optimizer.memory, self._context)
+        self._is_changing_group = False
         self.aggregating_pusher = None
         self.mirror_forwarder = None
         self._regrouping_end_step = self.dist_optimizer.step + MAX_PERIODS

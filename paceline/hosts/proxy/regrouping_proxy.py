@@ -52,7 +52,7 @@ class GroupMembership:
 
     def agree_on_group(self, step: int) -> list[int]:
         """Returns the members of a new all-reduce group that includes this worker, if one forms. Call this after each
-        step that the worker takes outside a group."""
+        step that the worker takes outside a group, or that ends its group."""
         memory = self._memory
         contributors = self.contributors_of(step)
         self._num_stable_steps = self._num_stable_steps + 1 if contributors == self._contributors else 0

@@ -14,6 +14,7 @@ from paceline.protocol.hosts import regrouping_rules
 from paceline.protocol.hosts.rpc_methods import RpcMethods
 
 _CONNECT_TIMEOUT_S = 10.0  # can be short: all members have just taken a step, so none is still starting up
+_AVERAGE_TIMEOUT_S = 600.0  # until the last period's average has reached the member with the slowest link
 
 
 class AllReduceGroups:
@@ -32,7 +33,8 @@ class AllReduceGroups:
 
     def host_key_if_able_to_join(self, dist_optimizer: RemoteOptimizer) -> int:
         is_in_group = dist_optimizer.sender.is_in_allreduce or dist_optimizer.mirror is not None
-        if is_in_group or not dist_optimizer.may_join_group:
+        # With local steps, the next group forms in the step that ends the last one: it saves a period without overlap.
+        if (is_in_group and not dist_optimizer.period.takes_local_steps) or not dist_optimizer.may_join_group:
             return regrouping_rules.CANNOT_JOIN
         first_attempt_s = self.first.failed_attempt_end_s + regrouping_rules.retry_delay_s(
             self.first.failed_attempt_s, 1
@@ -46,7 +48,10 @@ class AllReduceGroups:
         index = dist_optimizer.index
         start_s = time.monotonic()
         self[index].release(dist_optimizer)
-        topology = self._exchange_hosts(index, members)
+        takes_local_steps = dist_optimizer.period.takes_local_steps
+        topology = self._exchange_hosts(index, members, _AVERAGE_TIMEOUT_S if takes_local_steps else _CONNECT_TIMEOUT_S)
+        if takes_local_steps and topology.is_multi_host:
+            start_s = time.monotonic()  # the wait for the last average is no cost of this attempt
         aggregator = self.first.for_new_group(topology)
         self._aggregator_by_optimizer[index] = aggregator
         if not (topology.is_multi_host and aggregator.join_new_group(dist_optimizer)):
@@ -58,13 +63,13 @@ class AllReduceGroups:
             now_s - start_s, failures[index]
         )
 
-    def _exchange_hosts(self, optimizer_index: int, members: Sequence[int]) -> Topology:
+    def _exchange_hosts(self, optimizer_index: int, members: Sequence[int], timeout_s: float) -> Topology:
         """Exchanges host names with the members, and returns their topology, which is empty if a member is lost."""
         store = _StoreInProxy(partial(self._proxy.exchange_group_values, optimizer_index))
         empty = Topology((), store, _CONNECT_TIMEOUT_S)
         empty.publish_to_store(f"host/{self.first.rank}", self.first.host_name)
         try:
-            hosts = {rank: empty.wait_for_value(f"host/{rank}", _CONNECT_TIMEOUT_S) for rank in members}
+            hosts = {rank: empty.wait_for_value(f"host/{rank}", timeout_s) for rank in members}
         except TimeoutError:
             return empty
         return Topology([hosts.get(rank, "") for rank in range(max(members) + 1)], store, _CONNECT_TIMEOUT_S)

@@ -1,6 +1,7 @@
 """Decides when the hosts form a new all-reduce group. A group ends when a worker dies or joins, or a link breaks.
 
 1. With each gradient, a worker outside any all-reduce says whether it could join one: it sends the key of its host.
+   With local steps, so does a worker inside one, in case its group ends in this step.
 2. After a step, the first proxy to take the run's lock decides for all. The step's contributors become the new *group*
    if all of them could join, and the same workers have contributed to the last few steps.
 3. The members connect before their next step. If one fails or dies, all continue without an all-reduce.
@@ -17,7 +18,7 @@ from zlib import crc32
 from paceline.protocol.sync_steps import IntColumn
 
 # At ``sync``, a group forms only after this many steps with the same workers. This keeps groups from forming in the
-# last steps of an epoch, in which some workers have no batch. With local steps, it forms after the first period.
+# last steps of an epoch, in which some workers have no batch. With local steps, it forms at once.
 MIN_STABLE_STEPS = 8
 # A host keeps its optimizer state current for this many steps without a group. Each costs it an update and a checksum.
 MAX_RELAYED_STEPS = 64

@@ -126,6 +126,7 @@ class Agent:
         self._replication_link: Link | None = None
         # True while this machine's old coordinator, which has stepped down, may still be running
         self._has_stepped_down = False
+        self._needs_last_average = False  # True while this standby has no copy, and could take over only from memory
         self._live_hosts = set[int]()  # the other machines that were not lost at the last check
         self._peer_hosts = set[int]()  # the live machines with which this machine's workers may exchange gradients
         self._announced_state: object = None  # the last announced state; a change is sent without waiting for a tick
@@ -241,10 +242,18 @@ class Agent:
         if self._training_progress is not None:
             self._replica_senders.start()
 
+    @property
+    def _keeps_last_average(self) -> bool:
+        job = decode_job(self._agent_config.encoded_job)
+        return job.pace.averages_parameters and not job.is_ddp_script  # such a script returns to a checkpoint
+
+    def _record_copied_checkpoint(self, samples: int) -> None:
+        self._needs_last_average = False
+        self._election.checkpoint_samples = samples
+
     def _save_local_optimizers(self) -> None:
         """Lets the workers that follow a failover continue with this machine's optimizers."""
-        job = decode_job(self._agent_config.encoded_job)
-        if job.pace.averages_parameters and not job.is_ddp_script:  # such a script returns to a checkpoint
+        if self._keeps_last_average:
             self._worker_starter.let_workers_save_last_state()
 
     def _end_links_to_lost_hosts(self) -> None:
@@ -361,6 +370,9 @@ class Agent:
             task = replace(
                 start.task, file_snapshot=files, run_directory=os.path.abspath(self._agent_config.run_directory)
             )
+            if task.is_standby and self._keeps_last_average and self._election.checkpoint_samples == NO_CHECKPOINT:
+                self._needs_last_average = True  # on a slow link, the first copy of a checkpoint takes minutes
+                self._election.checkpoint_samples = 0
             process = self._standby_worker.start(task) if task.is_standby else self._worker_starter.start(task)
             self._worker_processes.add(task.process_index, start.attempt, process)
         elif self._coordinator_channel is not None and not self._links.send(
@@ -378,7 +390,6 @@ class Agent:
 
     def _maintain_replication_link(self) -> None:
         """Keeps a connection to the coordinator's machine, which sends the run's files. Runs in its own thread."""
-        election = self._election
         source = self._current_coordinator_id
         while True:
             link = self._replication_link
@@ -396,7 +407,7 @@ class Agent:
                 receiver = ReplicaReceiver(
                     self._run_directory,
                     self._agent_directory / "incoming",
-                    partial(setattr, election, "checkpoint_samples"),
+                    self._record_copied_checkpoint,
                 )
                 self._replication_link = self._links.connect_to_host(source[0], REPLICATION_LINK_ROLE, receiver)
             time.sleep(_POLL_INTERVAL_S)
@@ -479,11 +490,13 @@ class Agent:
             replace(self._agent_config, agent_addresses=tuple(self._links.addresses)),
             tuple(self._election.hosts_usable_after_takeover),
             lost_host,
+            self._needs_last_average,
         )
         parent_socket, child_socket = socket.socketpair()
         with child_socket, worker_socket, (self._agent_directory / "coordinator.log").open("ab") as log:
             fds = child_socket.fileno(), worker_socket.fileno()
             self._failover_coordinator_process = self._forkserver.fork(_FAILOVER_MODULE, takeover, *fds, log=log)
+        self._needs_last_average = False
         self._start_coordinator_reader(AgentCoordinatorChannel(parent_socket))
 
     def _step_down_as_coordinator(self, channel: AgentCoordinatorChannel) -> None:

@@ -89,6 +89,7 @@ class FailoverConfig(msgspec.Struct, frozen=True):
     agent_config: AgentConfig
     surviving_hosts: tuple[int, ...]  # the machines with which the new coordinator begins, its own first
     lost_host: int  # the index of the previous coordinator's machine
+    needs_last_average: bool = False  # True if this machine's checkpoints may be older than the run's
 
 
 class StartWorker(msgspec.Struct, frozen=True, tag=1):

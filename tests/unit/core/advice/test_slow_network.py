@@ -9,9 +9,10 @@ from paceline.core.advice.slow_network import SlowNetworkCheck, slow_network_adv
 from paceline.events import Metric
 
 
-def messages_by_time(network_times_s: list[float]) -> dict[float, str]:
+def messages_by_time(network_times_s: list[float], paused_until_s: float = 0.0) -> dict[float, str]:
     """Each step also computes for a second."""
     check = SlowNetworkCheck(Job("train", workers=2, engine="ray"))
+    check.ignore_until(paused_until_s)
     messages = {}
     time_s = 0.0
     for step, network_s in enumerate(network_times_s, 1):
@@ -27,6 +28,10 @@ def test_slow_network_is_reported_once_in_first_minute() -> None:
 
 def test_slow_network_is_reported_if_it_begins_later() -> None:
     assert list(messages_by_time([0.25] * 800 + [3.0] * 100)) == [1020]
+
+
+def test_steps_of_a_named_pause_are_not_reported() -> None:
+    assert not messages_by_time([30.0] * 3 + [0.25] * 100, paused_until_s=80.0)
 
 
 @pytest.mark.parametrize("num_steps_before", [0, 5, 16])
