@@ -426,7 +426,7 @@ def _value_locations(value: Any, found: list[tuple[Any, Any]]) -> list[tuple[Any
 class Network:
     """That of ``InterHostAllReduce``, to nobody."""
 
-    rank, peer_ranks, is_star = 0, (1, 2), False
+    rank, peer_ranks, has_one_reducer = 0, (1, 2), False
 
     def register_allreduce(self, optimizer_index: int, allreduce: Any) -> None: ...
 

@@ -17,6 +17,7 @@ from paceline.cli.commands.remote_runs import hosts_to_ask
 from paceline.cli.parsing.options import Flags, int_option, runs_root_directory
 from paceline.cli.terminal import formatting
 from paceline.cli.terminal.output import create_screen, print_error, print_table
+from paceline.core.checkpoint.host_parts import NODE_PARTS_DIRECTORY
 from paceline.errors import HostError, PacelineError, UsageError
 from paceline.report.run_directories import UNFINISHED_STATUSES, RunDirectoryContents, list_runs
 from paceline.starters.ssh import leftovers, ssh_hosts
@@ -27,10 +28,13 @@ T = TypeVar("T")
 _DAY_S = 86_400
 _DEFAULT_DAYS = 7
 _HERE = "localhost"
+_PARTS = "a worker's state"
+_COPY = "copy, with the runs and results in it"
 
 
 class Leftover(msgspec.Struct, frozen=True):
-    """A directory on any machine: a run's directory, or a copy of this machine's Python environment and scripts."""
+    """A directory on any machine: a run's directory, a copy of this machine's Python environment and scripts, or a
+    worker's parts of checkpoints."""
 
     path: str
     run: str  # the run's absolute path on this machine; "" for a copy
@@ -49,6 +53,7 @@ def clean(arguments: Sequence[str], flags: Flags) -> int:
     named_hosts = [_remote_hosts(flags.get("hosts")), *map(_hosts_of_run, runs.values())]
     hosts = list(dict.fromkeys(host for names in named_hosts for host in names))
     found = {_HERE: [Leftover(**leftovers.inspect_directory(path, path)) for path in runs]}
+    found[_HERE] += _find_node_parts(runs_root_directory(flags))
     found |= _ask_hosts(hosts, list(runs))
     found = decide_what_to_keep(found, runs, days)
     _print_leftovers(found, runs)
@@ -64,6 +69,12 @@ def clean(arguments: Sequence[str], flags: Flags) -> int:
     for error in errors:
         print_error(error, sys.stderr)
     return HostError.exit_code if errors or not set(hosts) <= set(found) else 0
+
+
+def _find_node_parts(runs_directory: Path) -> list[Leftover]:
+    """Returns what this machine keeps as a node of torchrun or Ray, for runs whose directory may be elsewhere."""
+    paths = sorted(runs_directory.resolve().glob(f"{NODE_PARTS_DIRECTORY}/*/"))
+    return [Leftover(**leftovers.inspect_directory(str(path))) for path in paths]
 
 
 def decide_what_to_keep(
@@ -159,7 +170,7 @@ def _print_leftovers(found: Mapping[str, Sequence[Leftover]], runs: Mapping[str,
     rows = [
         (
             formatting.format_path_relative_to_cwd(Path(each.path)) if host == _HERE else f"{host}:{each.path}",
-            f"run, {runs[each.run].status}" if each.run else "copy, with the runs and results in it",
+            f"run, {runs[each.run].status}" if each.run else _PARTS if host == _HERE else _COPY,
             f"keep: {each.why_kept}" if each.why_kept else "delete",
             str(max(int(each.age_s // _DAY_S), 0)),
             formatting.format_bytes(each.size_bytes),

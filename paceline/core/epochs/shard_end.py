@@ -65,6 +65,7 @@ class ShardEndWaiter:
                 self._state_restorer.refresh_script_state()  # the epoch has ended without a shard for this worker
         if has_more:
             self._components.schedule.recount(loader)
+            self._components.progress.refresh_local_step_count()  # the others may have averaged meanwhile
         self._components.progress.record_wait_time(start_s)
         return has_more
 

@@ -126,6 +126,9 @@ class WorkerProgress:
         """Updates the step count after steps that other workers have taken without this worker."""
         self.primary_optimizer.reload_primary_record()
         self.record_own_step()
+        self.refresh_local_step_count()
+
+    def refresh_local_step_count(self) -> None:
         if self._pace.averages_parameters:
             self.steps_at_last_average = max(
                 (max(dist_optimizer.memory.worker_clocks) for dist_optimizer in self._dist_optimizers), default=0

@@ -3,8 +3,8 @@
 Each worker listens on a port and publishes it in the run's key-value store. In each pair, the higher rank connects to
 the lower one. If a link ends, all gradients go to the coordinator until the hosts reconnect.
 
-At local steps, hosts that cannot all reach each other, as behind NAT, form a *star*: each keeps only its link to the
-first host, which computes the whole average.
+At local steps, hosts that cannot all reach each other, as behind NAT, keep only their links to the first host.
+Its worker is then the only reducer, and computes the whole average.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from paceline.protocol.hosts.link_session import InvalidMessageError, PeerIdenti
 from paceline.protocol.hosts.pace_choice import Route
 
 _CONNECT_TIMEOUT_S = 20.0
-_MESH_TIMEOUT_S = 4.0  # for a connection that a star does not need; it begins once the other host listens
+_MESH_TIMEOUT_S = 4.0  # for a connection to another host than the first, once that host listens
 _POLL_INTERVAL_S = 0.01
 _CLOSE_TIMEOUT_S = 2.0
 _DRAIN_TIMEOUT_S = 10.0  # after one host closes its connection, the others have this long to finish the step's messages
@@ -119,9 +119,9 @@ class PeerLinks:
         self._topology = topology
         self._needs_same_arithmetic = needs_same_arithmetic(pace)
         local_roots = topology.first_rank_per_host
-        # A star sends as much as the route through the coordinator, so it pays only where it can overlap the steps.
-        self._may_form_star = pace.averages_parameters and len(local_roots) > 2
-        self.is_star = False
+        # One reducer gets as many bytes as the coordinator would, so it pays only where it can overlap the steps.
+        self._allows_one_reducer = pace.averages_parameters and len(local_roots) > 2
+        self.has_one_reducer = False
         next_index = local_roots.index(rank) + 1
         # The list is rotated, so that not all workers send to the same host first.
         self.peer_ranks = local_roots[next_index:] + local_roots[: next_index - 1]
@@ -158,7 +158,7 @@ class PeerLinks:
                     return False
                 if peer < self.rank:
                     addresses[peer] = host, int(port)
-            if self._may_form_star:
+            if self._allows_one_reducer:
                 deadline_s += 2 * _MESH_TIMEOUT_S
                 self._agree_on_route(self._find_own_route(addresses, deadline_s), deadline_s)
             else:
@@ -180,7 +180,7 @@ class PeerLinks:
             try:
                 self._links[peer] = connect(self._link_settings, addresses[peer], timeout_s)
             except HostError:
-                return Route.COORDINATOR if is_first else Route.STAR
+                return Route.COORDINATOR if is_first else Route.ONE_REDUCER
         return Route.MESH
 
     def _agree_on_route(self, own_route: Route, deadline_s: float) -> None:
@@ -190,8 +190,8 @@ class PeerLinks:
         route = max(own_route, *(Route(int(text)) for text in texts))
         if route == Route.COORDINATOR:
             raise HostError("a host cannot connect to the first host")
-        self.is_star = route == Route.STAR
-        if self.is_star and (first := min(self.peer_ranks)) < self.rank:
+        self.has_one_reducer = route == Route.ONE_REDUCER
+        if self.has_one_reducer and (first := min(self.peer_ranks)) < self.rank:
             self.peer_ranks = [first]
             links, self._links = self._links, {first: self._links[first]}
             self._unused_links = [link for peer, link in list(links.items()) if peer != first]

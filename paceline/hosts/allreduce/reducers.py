@@ -74,7 +74,7 @@ class InterHostAllReduce:
         self.workers = sorted(worker for host in hosts.values() for worker in host)
         self._use_all_gather = use_all_gather
         vectors = {vector: averages.gradient[vector] for vector in layout.dense_vector_sizes}
-        num_shards = 1 if peers.is_star else len(self.reducer_ranks)
+        num_shards = 1 if peers.has_one_reducer else len(self.reducer_ranks)
         if codec is None or use_all_gather:
             self._dense_buffers = DenseReduceBuffers(
                 self._rank, self.reducer_ranks, buckets, vectors, num_shards, use_all_gather=use_all_gather

@@ -113,10 +113,10 @@ class HostAggregator:
 
     @property
     def route(self) -> Route:
-        """The route between the hosts. Only a host's first worker knows whether they form a star."""
+        """The route between the hosts. Only a host's first worker knows how many reducers there are."""
         if not self._is_in_allreduce:
             return Route.COORDINATOR
-        return Route.STAR if self._peer_links is not None and self._peer_links.is_star else Route.MESH
+        return Route.ONE_REDUCER if self._peer_links is not None and self._peer_links.has_one_reducer else Route.MESH
 
     @property
     def host_name(self) -> str:
@@ -251,7 +251,7 @@ class HostAggregator:
 
     def _can_schedule(self, layout: FlatLayout) -> bool:
         num_hosts = len(self._ranks_by_local_root)
-        return self.route != Route.STAR and can_schedule(layout, num_hosts, self._codec, self._pace)
+        return self.route != Route.ONE_REDUCER and can_schedule(layout, num_hosts, self._codec, self._pace)
 
     def _make_inter_host_allreduce(
         self, dist_optimizer: RemoteOptimizer, peers: PeerLinks, averages: SlotGradient

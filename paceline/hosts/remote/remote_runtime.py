@@ -64,7 +64,7 @@ _NO_OVERLAP_WARNING = format_warning(
     why="the all-reduce needs worker 0 on the coordinator's machine, open ports there, and no servers",
     fix="change one of these, or average less often: --pace local:64",
 )
-_STAR_NOTE = "note: the machines cannot all connect to each other, so the first machine's link carries all averages"
+_ONE_REDUCER_NOTE = "note: the machines cannot all connect to each other, so the first machine's link carries all averages"
 
 
 class RemoteRuntime:
@@ -197,8 +197,8 @@ class RemoteRuntime:
         is_first_start = self.client.status.has_joined and replaces is None and self.client.is_multi_host
         if self.job.pace.num_fragments and is_first_start and not dist_optimizer.sender.is_in_allreduce:
             self.show_notice(_NO_OVERLAP_WARNING, messages.SHOW_ONCE)
-        if is_first_start and not (self.rank or index) and self.state.groups.first.route == Route.STAR:
-            self.show_notice(_STAR_NOTE, "note")
+        if is_first_start and not (self.rank or index) and self.state.groups.first.route == Route.ONE_REDUCER:
+            self.show_notice(_ONE_REDUCER_NOTE, "note")
         is_new_run = is_first_start and not self.client.run_config["resumes"]
         if is_new_run and not (self.rank or index) and (note := scale_lr_note(self.job)):
             self.show_notice(note, "note")

@@ -36,7 +36,7 @@ class Route(IntEnum):
     """How the hosts average, the fastest first."""
 
     MESH = 0  # each host averages a shard
-    STAR = 1  # the first host's worker averages everything; only at local steps
+    ONE_REDUCER = 1  # the first host's worker averages everything; only at local steps
     COORDINATOR = 2  # each worker sends its own values to the coordinator, and waits for the result
 
 
@@ -77,7 +77,7 @@ class ClusterMeasurement:
         num_workers = len(self.step_times_s)
         num_copies = {
             Route.MESH: 2 * (num_hosts - 1) / num_hosts,
-            Route.STAR: num_hosts - 1,  # the first host receives and sends at the same time
+            Route.ONE_REDUCER: num_hosts - 1,  # the first host receives and sends at the same time
             Route.COORDINATOR: 2 * num_workers * (num_hosts - 1) / num_hosts,
         }[self.choose_route(codec, averages_parameters=averages_parameters)]
         if self.num_server_hosts:  # the servers receive from all workers, then send to all

@@ -124,7 +124,8 @@ def _is_locked(path: str) -> bool:
 
 def _may_be_starting(copy: str, locks: list[str]) -> bool:
     """True if the copied files were updated a short while ago, and no run has used them since."""
-    updated_s = os.lstat(os.path.join(copy, "lists")).st_mtime
+    lists = os.path.join(copy, "lists")
+    updated_s = os.lstat(lists).st_mtime if os.path.lexists(lists) else 0.0
     return time.time() - updated_s < _START_TIMEOUT_S and all(os.lstat(lock).st_mtime < updated_s for lock in locks)
 
 

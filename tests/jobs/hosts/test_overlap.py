@@ -86,7 +86,7 @@ def formula(pace, num_workers, num_steps):
 
 @pytest.fixture(params=["mesh"])
 def route(request, monkeypatch):
-    """For a star, worker 2 can connect only to the first host."""
+    """With one reducer, worker 2 can connect only to the first host."""
     connect = peers.connect
 
     def connect_or_fail(settings, address, timeout_s):
@@ -94,7 +94,7 @@ def route(request, monkeypatch):
             raise HostError("no route to the host")
         return connect(settings, address, timeout_s)
 
-    if request.param == "star":
+    if request.param == "one_reducer":
         monkeypatch.setattr(peers, "connect", connect_or_fail)
     return request.param
 
@@ -103,7 +103,7 @@ def route(request, monkeypatch):
     ("places", "route"),
     [
         *(pytest.param(places, "mesh", id=name) for name, places in PLACEMENTS.items()),
-        *(pytest.param(PLACEMENTS[name], "star", id=f"{name}-star") for name in ("2+2+1", "5")),
+        *(pytest.param(PLACEMENTS[name], "one_reducer", id=f"{name}-one_reducer") for name in ("2+2+1", "5")),
     ],
     indirect=["route"],
 )
@@ -209,7 +209,7 @@ def test_period_of_skipped_gradients_sends_earlier_changes(places):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("route", ["mesh", "star"], indirect=True)
+@pytest.mark.parametrize("route", ["mesh", "one_reducer"], indirect=True)
 def test_cut_link_between_peers_loses_no_step_and_needs_no_timeout(route, monkeypatch):
     send = peers.PeerLinks.send
 
@@ -238,7 +238,7 @@ def test_cut_link_between_peers_loses_no_step_and_needs_no_timeout(route, monkey
 
 
 @pytest.mark.parametrize("places", [PLACEMENTS["3"], PLACEMENTS["2+2+1"]])
-@pytest.mark.parametrize("route", ["mesh", "star"], indirect=True)
+@pytest.mark.parametrize("route", ["mesh", "one_reducer"], indirect=True)
 def test_run_with_codec_is_repeatable_and_close_to_formula(places, route):
     def body(run):
         model, optimizer = wrap(run, make_model().float())
@@ -254,7 +254,7 @@ def test_run_with_codec_is_repeatable_and_close_to_formula(places, route):
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize("route", ["mesh", "star"], indirect=True)
+@pytest.mark.parametrize("route", ["mesh", "one_reducer"], indirect=True)
 @pytest.mark.parametrize("seed", range(6))
 def test_random_cuts_with_codec_lose_no_step_and_keep_hosts_equal(seed, route, monkeypatch):
     chance = random.Random(seed)
@@ -318,9 +318,9 @@ def test_epochs_of_local_steps_go_by_allreduce_and_match_single_host(pace, place
     assert not seen.left
 
 
-@pytest.mark.parametrize("route", ["star"], indirect=True)
+@pytest.mark.parametrize("route", ["one_reducer"], indirect=True)
 @pytest.mark.parametrize("pace", ["local:3:nesterov", "overlap:3"])
-def test_epochs_in_star_match_single_host(pace, route, seen):
+def test_epochs_with_one_reducer_match_single_host(pace, route, seen):
     multi_host, single_host = run_remote_and_local(
         lambda run: train(run, OPTIMIZER_FACTORIES["adam"]), PLACEMENTS["5"], pace=pace
     )

@@ -69,7 +69,7 @@ def test_given_codec_decides_period(codec: str, pace: str) -> None:
 @pytest.mark.parametrize(
     ("changes", "expected"),
     [
-        ({"route": Route.STAR}, "overlap:6:1"),
+        ({"route": Route.ONE_REDUCER}, "overlap:6:1"),
         ({"route": Route.COORDINATOR}, "local:30"),
         ({"num_server_hosts": 1}, "local:40"),
     ],
@@ -78,7 +78,7 @@ def test_slower_route_lengthens_period(changes: dict, expected: str) -> None:
     assert str(choose_pace(replace(measured(40), **changes)).pace) == expected
 
 
-@pytest.mark.parametrize("changes", [{"route": Route.STAR}, {"has_same_arithmetic": False}])
+@pytest.mark.parametrize("changes", [{"route": Route.ONE_REDUCER}, {"has_same_arithmetic": False}])
 def test_gradients_without_mesh_pass_through_coordinator(changes: dict) -> None:
     cluster = replace(measured(1000), **changes)
     assert cluster.transfer_s("none") == pytest.approx(4 * measured(1000).transfer_s("none"))
