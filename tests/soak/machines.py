@@ -92,7 +92,8 @@ def finish_with_periods(machines: Machines, max_lost_batches: int) -> str:
 def main(minutes: str, pace: str = "sync", seed: str = "0", epochs: str = "0") -> None:
     chance, pauses_by_kind = random.Random(seed), defaultdict[str, list[float]](list)
     returns_s: list[float] = []
-    as_root = bool(subprocess.run([*AS_REMOTE_USER, sys.executable, "-c", "import paceline, torch"]).returncode)
+    probe = f"import paceline, torch; open({str(Path(sys.executable).resolve())!r})"
+    as_root = bool(subprocess.run([*AS_REMOTE_USER, sys.executable, "-c", probe], capture_output=True).returncode)
     print(f"paceline runs as {'root: other users cannot start this Python' if as_root else 'a user'}", flush=True)
     with (
         tempfile.TemporaryDirectory() as directory,

@@ -64,7 +64,7 @@ _NO_OVERLAP_WARNING = format_warning(
     why="the all-reduce needs worker 0 on the coordinator's machine, open ports there, and no servers",
     fix="change one of these, or average less often: --pace local:64",
 )
-_ONE_REDUCER_NOTE = "note: the machines cannot all connect to each other, so the first machine's link carries all averages"
+_ONE_REDUCER_NOTE = "note: not all machines can connect to each other, so the first machine's link carries all averages"
 
 
 class RemoteRuntime:

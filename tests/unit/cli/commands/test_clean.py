@@ -123,3 +123,11 @@ def test_run_that_may_be_running_remotely_keeps_directory_and_copies(
 
 def test_program_for_other_machines_has_syntax_of_python_3_7() -> None:
     ast.parse(Path(leftovers.__file__).read_text(), feature_version=(3, 7))
+
+
+def test_old_parts_of_a_node_are_deleted() -> None:
+    for name in ("old-worker-1", "new-worker-1"):
+        Path("runs/.paceline-parts", name).mkdir(parents=True)
+    make_old(Path("runs/.paceline-parts/old-worker-1"))
+    assert run_command_line(["clean", "--yes"]) == 0
+    assert os.listdir("runs/.paceline-parts") == ["new-worker-1"]
