@@ -25,6 +25,7 @@ loader = torch.utils.data.DataLoader(torch.arange(600), batch_size={BATCH_SIZE},
 model, optimizer, loader = run.wrap(model, optimizer, loader)
 steps = open(f"{{board}}/steps-{{machine}}", "a", buffering=1)
 for epoch in itertools.count(1):
+    num_steps = 0
     for numbers in loader:
         time.sleep(0.05)  # stands for the computing of a larger model
         before = model["marks"].sum().item()
@@ -33,8 +34,9 @@ for epoch in itertools.count(1):
         (loss + model["large"] @ torch.randn(300_000)).backward()
         optimizer.step()
         if model["marks"].sum().item() != before:
+            num_steps += 1
             steps.write(f"{{time.time()}} {{run.step}}\\n")
-    if not run.is_replaying:
+    if num_steps > 1:  # not in an epoch that a restarted script only replays
         with open(f"{{board}}/marks-{{epoch:06}}-{{time.time_ns()}}", "wb") as file:
             file.write(model["marks"].detach().numpy().tobytes())
     if model["end"].item():

@@ -106,6 +106,8 @@ class ScriptStateRestorer:
         )
         if not (is_slow and job.pace.averages_parameters) or job.is_ddp_script or self.transfer.has_copied_optimizers:
             return
+        if self._run_state.reconciled_deaths[self._rank] != self._run_state.num_deaths[self._rank]:
+            return  # the cleanup after this worker's predecessor would cancel the request
         start_s = time.monotonic()
         if (state := self.transfer.request_and_await_state(RequestedState.OPTIMIZERS)) is not None:
             self.transfer.load_state(state, WITHOUT_SCHEDULE | WITHOUT_KEPT_OBJECTS | {"buffers": []})
