@@ -5,12 +5,12 @@ Each machine marks the samples that it trains on in a column of its own. The mar
 
 from __future__ import annotations
 
-from itertools import pairwise
 from pathlib import Path
 
 import numpy as np
 
 BATCH_SIZE = 4
+_ROUNDING_ERROR = 1e-6
 # The files of the shared directory are those of ``COUNTING_SCRIPT``.
 SCRIPT = f"""
 import itertools, os, sys, time
@@ -46,9 +46,13 @@ for epoch in itertools.count(1):
 
 def count_errors(directory: Path) -> tuple[int, int, int]:
     """Returns the number of compared epochs, and how many of their samples no machine, or several, have trained on."""
-    path_by_epoch = {int(path.name.split("-")[1]): path for path in sorted(directory.glob("marks-*"))}
-    marks = {epoch: np.fromfile(path).reshape(-1, 3) for epoch, path in path_by_epoch.items() if path.stat().st_size}
-    counts = np.array(
-        [(marks[later] - marks[epoch] > 1e-6).sum(1) for epoch, later in pairwise(marks) if later == epoch + 1]
-    )
-    return len(counts), int((counts == 0).sum()), int((counts > 1).sum())
+    paths = [path for path in sorted(directory.glob("marks-*"), reverse=True) if path.stat().st_size]
+    snapshots = [(int(path.name.split("-")[1]), np.fromfile(path).reshape(-1, 3)) for path in paths]
+    later_epoch, later = snapshots[0]
+    counts = []
+    for epoch, marks in snapshots:
+        # A machine that is cut off trains a model of its own, with marks that the final model lacks.
+        if epoch < later_epoch and (later - marks).min() > -_ROUNDING_ERROR:
+            counts += [(later - marks > _ROUNDING_ERROR).sum(1)] * (epoch + 1 == later_epoch)
+            later_epoch, later = epoch, marks
+    return len(counts), int((np.array(counts) == 0).sum()), int((np.array(counts) > 1).sum())
