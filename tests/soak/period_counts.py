@@ -36,7 +36,7 @@ for epoch in itertools.count(1):
         if model["marks"].sum().item() != before:
             num_steps += 1
             steps.write(f"{{time.time()}} {{run.step}}\\n")
-    if num_steps > 1:  # not in an epoch that a restarted script only replays
+    if num_steps > 1 and run.step:  # not in an epoch that a restarted script only replays
         with open(f"{{board}}/marks-{{epoch:06}}-{{time.time_ns()}}", "wb") as file:
             file.write(model["marks"].detach().numpy().tobytes())
     if model["end"].item():

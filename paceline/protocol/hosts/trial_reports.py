@@ -32,8 +32,6 @@ class WorkerTrialReport(msgspec.Struct):
     num_workers: NonNegativeInt
     host_id: str
     link: LinkSpeed | None = None
-    route: Route = Route.MESH
-    arithmetic: str = ""  # equal on hosts that compute the same bits
     step_times_s: list[_PositiveFloat] = []  # without the first step, which warms up
     compressible_bytes: NonNegativeInt = 0
     half_precision_bytes: NonNegativeInt = 0
@@ -41,6 +39,8 @@ class WorkerTrialReport(msgspec.Struct):
     has_sparse_gradients: bool = False
     can_balance: bool = False
     has_stopped: bool = False  # True after MAX_TIMED_STEPS, or if the script was about to save
+    route: Route = Route.MESH
+    arithmetic: str = ""  # equal on hosts that compute the same bits
 
     @property
     def is_complete(self) -> bool:
