@@ -16,6 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from paceline.core.checkpoint.checkpoints import CheckpointStore
+from paceline.core.checkpoint.host_parts import absent_parts
 from paceline.errors import ConfigError, HostError, PacelineError, format_warning
 from paceline.network.job_key import JobKey
 from paceline.network.listener import Listener
@@ -202,7 +203,8 @@ class CheckpointReplicator:
 
     def _checkpoint_names(self) -> list[str]:
         with suppress(HostError):  # ignored here: the launcher reports the error when it saves a checkpoint
-            return [path.name for path in CheckpointStore(self._run_directory).list_checkpoint_paths()]
+            paths = CheckpointStore(self._run_directory).list_checkpoint_paths()
+            return [path.name for path in paths if not absent_parts(path)]  # a job may continue on other nodes
         return []
 
     def _send_checkpoint_to_replica(self, latest: str | None, *, is_last: bool) -> None:
