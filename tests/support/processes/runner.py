@@ -48,7 +48,7 @@ class CommandResult:
     @property
     def directory(self) -> Path:
         """The run directory, the only one of this folder or the one that the answer names."""
-        found = sorted((self.cwd / "runs").iterdir())
+        found = sorted((self.cwd / "runs").glob("[!.]*"))
         if len(found) > 1:
             return self.cwd / str(self.json_output["run"])
         return found[0]
