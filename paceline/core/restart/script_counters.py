@@ -7,6 +7,7 @@ variables have snapshots of their own (``script_variables.py``).
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 from weakref import ref
@@ -74,6 +75,8 @@ class ScriptCounters:
             self._replaced_process_record = msgspec.msgpack.decode(encoded, type=CounterRecord)
             fast_forward.last_started_epoch_id = self._replaced_process_record.data_position[0]
         self._fast_forward = fast_forward
+        # Without a real batch, a replacement restores its record again, perhaps after it has ended that record's epoch.
+        self._num_epochs_at_first_restore = math.inf
         self._period_start: CounterRecord | None = None  # the last record that was written without unsent local steps
         self._num_steps_at_record: int | None = None  # this process's steps when it wrote its last record
         self._hyperparams_after_replay: object = None  # the hyper-parameters at the end of the last replayed epoch
@@ -196,6 +199,10 @@ class ScriptCounters:
         replaced process, because the other worker has trained on more batches since. ``load`` is None if all workers
         died at once. ``loads_schedule``: True if it includes the schedulers and hyper-parameters.
         """
+        if self._own_record is not None:
+            self._num_epochs_at_first_restore = min(
+                self._num_epochs_at_first_restore, self._progress.num_finished_epochs
+            )
         records = [] if loads_schedule and self._own_record is None else self._find_usable_records()
         if any(record.scheduler_steps for record in records):
             self._script_state.snapshot_schedulers(self._dist_optimizers)
@@ -281,9 +288,8 @@ class ScriptCounters:
         counts as trained on, because the record was written before the batch.
         """
         is_trained = self._is_batch_trained(record)
-        was_left_by_break = bool(record.data_position[0]) and (
-            record.num_finished_epochs < self._progress.num_finished_epochs
-        )
+        num_epochs = min(self._progress.num_finished_epochs, self._num_epochs_at_first_restore)
+        was_left_by_break = bool(record.data_position[0]) and record.num_finished_epochs < num_epochs
         num_schedulers = len(record.scheduler_steps)
         # A record from before the process's first step has no rates yet.
         rates = record.scheduler_step_rates or _first_known_rates(
