@@ -35,7 +35,13 @@ PACES = {
 def cases() -> list[Any]:
     """Every CI run has one script at ``sync``; the others take turns."""
     return [
-        pytest.param(options, 100 * index + seed, marks=pytest.mark.long if seed or index != 1 else pytest.mark.slow)
+        pytest.param(
+            options,
+            100 * index + seed,
+            # A habit may set the rate by the worker's own count of batches, which differs if workers claim them.
+            marks=[pytest.mark.long if seed or index != 1 else pytest.mark.slow]
+            + [pytest.mark.replicas_may_differ] * ("--batches-per-step" in options),
+        )
         for index, options in enumerate(PACES)
         for seed in SEEDS
     ]
