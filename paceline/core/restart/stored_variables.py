@@ -29,6 +29,7 @@ from paceline.core.variables import variable_files
 from paceline.core.variables.variable_files import SnapshotHeader
 from paceline.errors import HostError, format_warning
 from paceline.protocol import messages
+from paceline.protocol.join_rules import workers_awaiting_script_state
 from paceline.protocol.loader_progress import LoaderTable
 from paceline.protocol.sync_steps import EXITED
 
@@ -272,6 +273,9 @@ class VariableSnapshotStore:
                     and (loader_from_epoch_id(stored[0].epoch_id), epoch_from_epoch_id(stored[0].epoch_id)) == expected
                 ):
                     return peer
+            others = (w for w in range(run_state.rank_limit) if w != self._rank and not run_state.worker_state[w])
+            if {*others} <= {*workers_awaiting_script_state(run_state)}:
+                return None  # they wait for this worker's state before their first batch
             if not awaited or run_state.is_aborting or run_state.is_interrupted or time.monotonic() > deadline_s:
                 return None
             time.sleep(_POLL_INTERVAL_S)
