@@ -197,7 +197,7 @@ def measure(
 def measure_faults(comparison: LossComparison, row: Row, seed: int, options: argparse.Namespace) -> None:
     if len(comparison.cluster.speeds) < 3 or comparison.num_steps < fault_costs.MIN_STEPS:
         raise TrialError(f"--faults needs three machines or more, and {fault_costs.MIN_STEPS} steps")
-    # The workers would not meet in an evaluation, since each counts its own steps.
+    # Evaluate only at the end: after a fault, the workers' step counters may reach an evaluation at different times.
     trial = replace(comparison.paceline_trial(row, seed), num_evaluations=1)
     outcome = fault_costs.run_with_faults(trial, options.timeout)
     print(f"{outcome.output if options.verbose else ''}\n{fault_costs.format_costs(outcome.costs)}\n", flush=True)

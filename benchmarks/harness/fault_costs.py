@@ -47,7 +47,7 @@ class FaultyOutcome(NamedTuple):
 
 
 def run_with_faults(trial: Trial, timeout_s: float) -> FaultyOutcome:
-    """Needs three machines or more. Raises TrialError."""
+    """Runs the trial with four faults in a row. Needs at least three machines. Raises TrialError."""
     with trial_directory(trial) as directory:
         (directory / STEP_LOG).touch()
         with paceline_hosts(trial, directory) as hosts:

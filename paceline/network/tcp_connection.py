@@ -47,7 +47,7 @@ class TransferDetector:
 
     @classmethod
     def announce(cls, size_bytes: int) -> None:
-        """Records that at least ``size_bytes`` are about to be sent or received."""
+        """Records the size of a transfer that begins, from which the progress line estimates the time left."""
         cls._expected_total_bytes = max(cls._expected_total_bytes, cls._total_bytes + size_bytes)
 
     @classmethod

@@ -19,7 +19,7 @@ class RequestedState(IntEnum):
     ALL_BUT_OPTIMIZERS = 2
 
     def is_served_by(self, rank: int) -> bool:
-        """Worker 0 is on the coordinator's host. Another worker would stop training to upload its optimizers."""
+        """Only worker 0 serves optimizer state alone: it is on the coordinator's host, so it needs no upload."""
         return self != RequestedState.OPTIMIZERS or rank == 0
 
 

@@ -92,9 +92,13 @@ def main(
         worker.enable_standby_checkpoint(socket.socket(fileno=agent_fd), task.file_snapshot)
     if isinstance(worker, RemoteWorker) and worker.job.pace.averages_parameters:
         if before_failover is None:
-            worker.enable_parts(node_parts_directory(worker.job.run_dir, worker.directory.name, task.rank))
+            worker.enable_local_checkpoint_parts(
+                node_parts_directory(worker.job.run_dir, worker.directory.name, task.rank)
+            )
         else:
-            before_failover.append(worker.enable_parts(Path(task.run_directory) / PARTS_DIRECTORY).store_last_state)
+            before_failover.append(
+                worker.enable_local_checkpoint_parts(Path(task.run_directory) / PARTS_DIRECTORY).store_last_state
+            )
     exit_handler = WorkerExitHandler(worker, None)
     try:
         stages = None if stage_config is None else MultiHostPipeline(stage_config)

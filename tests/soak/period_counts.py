@@ -11,7 +11,7 @@ import numpy as np
 
 BATCH_SIZE = 4
 _ROUNDING_ERROR = 1e-6
-# The files of the shared directory are those of ``COUNTING_SCRIPT``.
+# Like ``COUNTING_SCRIPT``, it logs its steps to ``steps-MACHINE``, and ends once the file ``end`` exists.
 SCRIPT = f"""
 import itertools, os, sys, time
 import torch, paceline

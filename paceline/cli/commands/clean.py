@@ -28,13 +28,11 @@ T = TypeVar("T")
 _DAY_S = 86_400
 _DEFAULT_DAYS = 7
 _HERE = "localhost"
-_PARTS = "a worker's state"
-_COPY = "copy, with the runs and results in it"
 
 
 class Leftover(msgspec.Struct, frozen=True):
-    """A directory on any machine: a run's directory, a copy of this machine's Python environment and scripts, or a
-    worker's parts of checkpoints."""
+    """A directory that a run has left on any machine: the run's directory, a copy of this machine's Python environment
+    and scripts, or a worker's checkpoint files."""
 
     path: str
     run: str  # the run's absolute path on this machine; "" for a copy
@@ -53,7 +51,7 @@ def clean(arguments: Sequence[str], flags: Flags) -> int:
     named_hosts = [_remote_hosts(flags.get("hosts")), *map(_hosts_of_run, runs.values())]
     hosts = list(dict.fromkeys(host for names in named_hosts for host in names))
     found = {_HERE: [Leftover(**leftovers.inspect_directory(path, path)) for path in runs]}
-    found[_HERE] += _find_node_parts(runs_root_directory(flags))
+    found[_HERE] += _find_local_checkpoint_parts(runs_root_directory(flags))
     found |= _ask_hosts(hosts, list(runs))
     found = decide_what_to_keep(found, runs, days)
     _print_leftovers(found, runs)
@@ -71,8 +69,8 @@ def clean(arguments: Sequence[str], flags: Flags) -> int:
     return HostError.exit_code if errors or not set(hosts) <= set(found) else 0
 
 
-def _find_node_parts(runs_directory: Path) -> list[Leftover]:
-    """Returns what this machine keeps as a node of torchrun or Ray, for runs whose directory may be elsewhere."""
+def _find_local_checkpoint_parts(runs_directory: Path) -> list[Leftover]:
+    """Returns the checkpoint files that workers of torchrun or Ray have left on this machine."""
     paths = sorted(runs_directory.resolve().glob(f"{NODE_PARTS_DIRECTORY}/*/"))
     return [Leftover(**leftovers.inspect_directory(str(path))) for path in paths]
 
@@ -170,7 +168,7 @@ def _print_leftovers(found: Mapping[str, Sequence[Leftover]], runs: Mapping[str,
     rows = [
         (
             formatting.format_path_relative_to_cwd(Path(each.path)) if host == _HERE else f"{host}:{each.path}",
-            f"run, {runs[each.run].status}" if each.run else _PARTS if host == _HERE else _COPY,
+            _describe_content(each, host, runs),
             f"keep: {each.why_kept}" if each.why_kept else "delete",
             str(max(int(each.age_s // _DAY_S), 0)),
             formatting.format_bytes(each.size_bytes),
@@ -180,6 +178,12 @@ def _print_leftovers(found: Mapping[str, Sequence[Leftover]], runs: Mapping[str,
     ]
     if rows:
         print_table(create_screen(), ("directory", "content", "action", "days old", "size"), rows, num_numeric=2)
+
+
+def _describe_content(leftover: Leftover, host: str, runs: Mapping[str, RunDirectoryContents]) -> str:
+    if leftover.run:
+        return f"run, {runs[leftover.run].status}"
+    return "a worker's state" if host == _HERE else "copy, with the runs and results in it"
 
 
 def _describe_total(listed: Sequence[Leftover]) -> str:

@@ -21,8 +21,8 @@ class SlowNetworkCheck:
         self._ignored_until_s = -math.inf
         self._network_and_total_s: list[tuple[float, float]] = []
 
-    def ignore_until(self, time_s: float) -> None:
-        """Leaves out the steps that began before ``time_s``, since a pause has lengthened them."""
+    def ignore_steps_before(self, time_s: float) -> None:
+        """Call it during a checkpoint, resume or regrouping, whose time must not count as a slow network."""
         self._ignored_until_s = time_s
         self._network_and_total_s.clear()
 

@@ -114,7 +114,7 @@ class ScriptStateRestorer:
             self.transfer.has_copied_optimizers = True
             self._optimizers_expiry_s = start_s + _EARLY_COPY_LIFETIME_FACTOR * (time.monotonic() - start_s)
 
-    def _request_state(self) -> SavedWorkerState | None:
+    def _request_peer_state(self) -> SavedWorkerState | None:
         has_recent_optimizers = time.monotonic() < self._optimizers_expiry_s
         requested = RequestedState.ALL_BUT_OPTIMIZERS if has_recent_optimizers else RequestedState.ALL
         return self.transfer.request_and_await_state(requested)
@@ -132,7 +132,7 @@ class ScriptStateRestorer:
         ``defer``."""
         counters = self._components.script_counters
         is_restored = self._script_state.is_saved_in_variable_snapshot or self._context.job.is_ddp_script
-        state = self._request_state() if is_restored else self._request_or_read_state()
+        state = self._request_peer_state() if is_restored else self._request_or_read_state()
         is_misplaced = state is not None and not self._is_at_position_of(state)
         self.transfer.has_provisional_state = is_misplaced
         # Before any worker has a record, the schedule of another position is better than that of the replay.
@@ -171,7 +171,7 @@ class ScriptStateRestorer:
 
     def _request_or_read_state(self) -> SavedWorkerState | None:
         """Returns a peer's state. Takes the checkpoint's if there is none, or if only that is from this position."""
-        state = self._request_state()
+        state = self._request_peer_state()
         if state is not None and self._is_at_position_of(state):
             return state
         saved = self._read_checkpoint()

@@ -545,7 +545,7 @@ class Launcher:
         if pause is not None and (pause.activity or waiting is None):
             waiting = pause
         if pause is not None and pause.activity:
-            self._reporter.record_pause()
+            self._reporter.exclude_pause_from_network_check()
         if notice:
             self._reporter.show_notice("pause", notice)
         if self._awaited_hosts is not None:

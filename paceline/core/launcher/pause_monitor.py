@@ -40,7 +40,7 @@ class PauseMonitor:
         a long pause that has ended, or "". ``num_steps``: the sum of the steps that the workers have reported."""
         run_state = self._run_state
         ranks = [rank for role, rank in alive if role == "worker"]
-        activity = self._find_activity(ranks, has_stepped=num_steps > 0)
+        activity = self._describe_current_pause(ranks, has_stepped=num_steps > 0)
         total_bytes = sum(run_state.transferred_bytes)
         notice = ""
         pause = self._pause
@@ -62,7 +62,7 @@ class PauseMonitor:
         remaining_s = sum(run_state.pending_bytes[rank] for rank in ranks) * seconds / size_bytes
         return LongWait((), seconds, activity=pause.activity, size_bytes=size_bytes, remaining_s=remaining_s), notice
 
-    def _find_activity(self, ranks: Collection[int], *, has_stepped: bool) -> str:
+    def _describe_current_pause(self, ranks: Collection[int], *, has_stepped: bool) -> str:
         run_state = self._run_state
         reason = max((run_state.pause_reasons[rank] for rank in ranks), default=0)
         if reason == PauseReason.STATE_TRANSFER:

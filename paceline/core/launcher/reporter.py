@@ -104,8 +104,8 @@ class RunReporter(RunRecorder):
             events.Notice(self.elapsed_s(), events.KIND_BY_SUBKIND.get(kind, kind), text, role, rank, ends_run, subkind)
         )
 
-    def record_pause(self) -> None:
-        self._slow_network_check.ignore_until(self.elapsed_s())
+    def exclude_pause_from_network_check(self) -> None:
+        self._slow_network_check.ignore_steps_before(self.elapsed_s())
 
     def warn(self, text: str, role: str = "", rank: int | None = None) -> None:
         self.show_notice("alarm", text, role, rank)

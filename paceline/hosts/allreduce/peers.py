@@ -3,7 +3,7 @@
 Each worker listens on a port and publishes it in the run's key-value store. In each pair, the higher rank connects to
 the lower one. If a link ends, all gradients go to the coordinator until the hosts reconnect.
 
-At local steps, hosts that cannot all reach each other, as behind NAT, keep only their links to the first host.
+With local steps, hosts that cannot all reach each other, as behind NAT, keep only their links to the first host.
 Its worker is then the only reducer, and computes the whole average.
 """
 
@@ -119,7 +119,7 @@ class PeerLinks:
         self._topology = topology
         self._needs_same_arithmetic = needs_same_arithmetic(pace)
         local_roots = topology.first_rank_per_host
-        # One reducer gets as many bytes as the coordinator would, so it pays only where it can overlap the steps.
+        # A single reducer saves no traffic over the coordinator. Its gain is overlap, which only local steps have.
         self._allows_one_reducer = pace.averages_parameters and len(local_roots) > 2
         self.has_one_reducer = False
         next_index = local_roots.index(rank) + 1
@@ -153,14 +153,14 @@ class PeerLinks:
             for peer in self.peer_ranks:
                 published = self._topology.wait_for_value(f"peer/{peer}", deadline_s - time.monotonic())
                 host, port, peer_arithmetic = published.split(" ", 2)
-                is_unlike = self._needs_same_arithmetic and peer_arithmetic != arithmetic_fingerprint()
-                if is_unlike or published == NO_ADDRESS:
+                has_other_arithmetic = self._needs_same_arithmetic and peer_arithmetic != arithmetic_fingerprint()
+                if has_other_arithmetic or published == NO_ADDRESS:
                     return False
                 if peer < self.rank:
                     addresses[peer] = host, int(port)
             if self._allows_one_reducer:
                 deadline_s += 2 * _MESH_TIMEOUT_S
-                self._agree_on_route(self._find_own_route(addresses, deadline_s), deadline_s)
+                self._agree_on_route(self._connect_to_lower_ranks(addresses, deadline_s), deadline_s)
             else:
                 for peer, address in addresses.items():
                     self._links[peer] = connect(self._link_settings, address, deadline_s - time.monotonic())
@@ -172,7 +172,7 @@ class PeerLinks:
             abort_when_host_is_lost(link, self._topology.host_name(peer))
         return self.are_all_connected
 
-    def _find_own_route(self, addresses: Mapping[int, tuple[str, int]], deadline_s: float) -> Route:
+    def _connect_to_lower_ranks(self, addresses: Mapping[int, tuple[str, int]], deadline_s: float) -> Route:
         """Connects to the lower ranks until one fails. Returns the best route that these links allow."""
         for peer in sorted(addresses):
             is_first = peer == min(addresses)

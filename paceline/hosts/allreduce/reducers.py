@@ -205,7 +205,7 @@ class InterHostAllReduce:
                     tracker = self._reduce_scatter_tracker
                     tracker.set_host_weights(tracker.step, tracker.host_weights)
             self.on_message(self._rank, final_message, 0)
-            self._cancel_if_cut_off()
+            self._cancel_step_if_link_failed()
 
     def _send_gradient_shards(self, peer_sender: PeerSender, bucket_indices: Iterable[int]) -> None:
         step = self._reduce_scatter_tracker.step
@@ -298,11 +298,11 @@ class InterHostAllReduce:
     # --- messages of other reducers; called by the links' threads ---
 
     def on_link_closed(self) -> None:
-        self._cancel_if_cut_off()
+        self._cancel_step_if_link_failed()
         with self._result_ready_condition:
             self._result_ready_condition.notify_all()
 
-    def _cancel_if_cut_off(self) -> None:
+    def _cancel_step_if_link_failed(self) -> None:
         """At ``overlap``, tells the other hosts that this one has lost a link, and so cannot average its shard. Their
         own links are intact, so they would wait for it."""
         if self._early_averages is None or not self._peer_links.has_failed_link:

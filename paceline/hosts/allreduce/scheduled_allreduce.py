@@ -96,7 +96,7 @@ class ScheduledAllReduce:
         self._condition = threading.Condition()  # guards all below; notified when ``finish_average`` may continue
         self.is_enabled = False
         self.has_ended = False
-        self.is_step_cancelled = False  # only ``overlap`` asks, which has no schedule
+        self.is_step_cancelled = False  # read only at ``overlap``, which never uses this class
         self._step = 0
         self._cancelled_steps: set[int] = set()
         self._coef = len(self._local_workers) / len(self.workers)

@@ -182,7 +182,7 @@ class WorkerConnection:
 
     @contextmanager
     def report_state_transfer(self, size_bytes: int) -> Iterator[None]:
-        """Lets the terminal name what the ``with`` block sends. Waits until a large transfer has arrived."""
+        """Shows the ``with`` block's transfer in the progress line. Waits until a large transfer has arrived."""
         TransferDetector.announce(size_bytes)
         with self._run_state.report_pause(self.rank, PauseReason.STATE_TRANSFER):
             yield

@@ -68,7 +68,7 @@ class GradientRoute:
         # True if the set of workers that now take steps differs from the all-reduce group.
         self._have_workers_changed = False
         self._is_changing_group = False  # True until the worker has left its group for one that is agreed on
-        self._regrouping_end_step = 0
+        self._regrouping_end_step = 0  # averages before this step are shown as "regrouping"
         self._start_aggregation(description.same_host_ranks, description.allreduce_ranks)
 
     def _make_compressor(self) -> CoordinatorCompressor | None:
@@ -176,7 +176,7 @@ class GradientRoute:
         return None if self.aggregating_pusher is None else self.aggregating_pusher.is_group_intact
 
     def report_regrouping(self) -> AbstractContextManager[None]:
-        """Lets the terminal name the wait for an average that passes the coordinator because a group has just ended."""
+        """Shows the ``with`` block as "regrouping" in the progress line, if the all-reduce group has just ended."""
         if self._context.job.pace.averages_parameters and (
             self.is_group_intact is False or self.dist_optimizer.step < self._regrouping_end_step
         ):

@@ -53,7 +53,7 @@ class ProxyParts:
         return str(found) if found in names else ""
 
     def describe(self, names: Sequence[str], *, is_last: bool) -> host_parts.HostParts:
-        """``is_last``: the run stops or ends. The parts then come now, unless that is slow and SSH can fetch them."""
+        """``is_last``: the run stops or ends, so the worker uploads now. With SSH, it may skip a slow upload."""
         self._newest_names = names
         self._last_names = names if is_last else ()
         may_stay = self._job.engine == "ssh" and not self._job.copy_to
@@ -62,7 +62,7 @@ class ProxyParts:
         return host_parts.HostParts(self._host, str(self._channel.call_worker(request).value), tuple(names))
 
     def gather_last_checkpoint(self) -> None:
-        """Call it when the script has ended, since the newest checkpoint may have been saved as an ordinary one."""
+        """Uploads the newest checkpoint's parts at the script's end, if it was a periodic checkpoint that is kept."""
         is_kept = self._run_state.is_interrupted or (self._job.keeps_checkpoints and not self._job.copies_last_step)
         if is_kept and self._newest_names and not self._last_names:
             self.describe(self._newest_names, is_last=True)

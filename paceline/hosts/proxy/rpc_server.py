@@ -455,7 +455,7 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
 
     # --- the status in each answer ---
 
-    def _would_weights_go_stale(self, call: RpcCall) -> bool:
+    def _should_postpone_weights(self, call: RpcCall) -> bool:
         """True if the others will average again before a joining worker can take its first local step."""
         runtime = self._runtime
         fast_forward = runtime.components.fast_forward
@@ -481,7 +481,7 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
                 is_main=runtime.is_main,
             )
         has_just_joined = runtime.has_joined and not self._had_joined_at_last_reply
-        postpones_weights = self._would_weights_go_stale(call)
+        postpones_weights = self._should_postpone_weights(call)
         self._had_joined_at_last_reply = runtime.has_joined and not postpones_weights
         updated = {}
         mirror_steps = {}

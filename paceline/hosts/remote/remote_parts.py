@@ -85,7 +85,7 @@ class WorkerParts:
         return ""
 
     def _cache_weights(self) -> None:
-        """Writes the shared weights, of which a resume then sends only the blocks that differ. Ignores errors."""
+        """Caches the shared weights on this host's disk, so that a resume need not download them. Ignores errors."""
         if self._is_on_coordinator_host or self._job.servers:
             return
         for each in self._dist_optimizers:

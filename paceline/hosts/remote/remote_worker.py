@@ -47,7 +47,7 @@ class RemoteWorker:
             self._runtime.client, self._runtime.script_state, self._runtime.dist_optimizers, agent, files
         )
 
-    def enable_parts(self, directory: Path) -> WorkerParts:
+    def enable_local_checkpoint_parts(self, directory: Path) -> WorkerParts:
         """Makes this worker keep its large state in ``directory`` on its own host."""
         self._runtime.state.parts = WorkerParts(self._runtime.client, self._runtime.dist_optimizers, directory)
         return self._runtime.state.parts

@@ -112,7 +112,7 @@ def choose_pace(
     averages = {name: cluster.transfer_s(name, averages_parameters=True) / step_s for name in names}
     round_trip = cluster.round_trip_s / step_s
     if pace is None:
-        choose_period = _choose_overlap if cluster.can_overlap else _choose_local
+        choose_period = _choose_overlap if cluster.can_overlap else _choose_local_sgd
         pace, codec = _choose_sync(gradients, round_trip) or choose_period(averages, round_trip)
     else:
         codec = _choose_codec(_effective_pace(pace, cluster), averages if pace.averages_parameters else gradients)
@@ -144,8 +144,8 @@ def _choose_overlap(transfers: dict[str, float], round_trip: float) -> tuple[Pac
     return Overlap(period, _shortest_delay(period, transfers[codec], round_trip)), codec
 
 
-def _choose_local(transfers: dict[str, float], round_trip: float) -> tuple[Pace, str]:
-    """Returns the shortest period whose exchange is cheap, with the mildest codec that allows it."""
+def _choose_local_sgd(transfers: dict[str, float], round_trip: float) -> tuple[Pace, str]:
+    """Returns ``local:H`` with the least H that keeps the exchange under CHEAP_FRACTION, and the codec for it."""
     waits = {codec: _wait_per_step(Sync(), transfer, round_trip) for codec, transfer in transfers.items()}
     period = min(max(math.ceil(min(waits.values()) / CHEAP_FRACTION), MIN_PERIOD), MAX_PERIOD)
     return Local(period), _choose_codec(Local(period), waits)

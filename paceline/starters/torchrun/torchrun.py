@@ -135,7 +135,9 @@ def join_torchrun_job(options: Mapping[str, Any]) -> RankRole:
             worker = joined_run and joined_run.worker
             if isinstance(worker, RemoteWorker) and worker.job.pace.averages_parameters:
                 runs_directory = torchrun_node.local_runs_directory(options, os.environ)
-                worker.enable_parts(node_parts_directory(runs_directory, worker.directory.name, worker.rank))
+                worker.enable_local_checkpoint_parts(
+                    node_parts_directory(runs_directory, worker.directory.name, worker.rank)
+                )
             return role
 
 

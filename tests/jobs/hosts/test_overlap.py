@@ -86,7 +86,7 @@ def formula(pace, num_workers, num_steps):
 
 @pytest.fixture(params=["mesh"])
 def route(request, monkeypatch):
-    """With one reducer, worker 2 can connect only to the first host."""
+    """Forces the route ``one_reducer`` by letting worker 2 connect only to the first host."""
     connect = peers.connect
 
     def connect_or_fail(settings, address, timeout_s):

@@ -199,7 +199,7 @@ def some_hosts(count: int, cgroup_prefixes: Sequence[tuple[str, ...]] = ()) -> I
 
 @contextmanager
 def behind_nat(router: Host) -> Iterator[Host]:
-    """A host whose connections seem to come from ``router``. All such hosts have the same private address."""
+    """Yields a host behind the NAT router ``router``. All such hosts have the same private address."""
     host = Host(f"{router.namespace}-private", "10.78.0.2", "lan")
     try:
         _ip("netns", "add", host.namespace)

@@ -12,7 +12,7 @@ from paceline.events import Metric
 def messages_by_time(network_times_s: list[float], paused_until_s: float = 0.0) -> dict[float, str]:
     """Each step also computes for a second."""
     check = SlowNetworkCheck(Job("train", workers=2, engine="ray"))
-    check.ignore_until(paused_until_s)
+    check.ignore_steps_before(paused_until_s)
     messages = {}
     time_s = 0.0
     for step, network_s in enumerate(network_times_s, 1):
