@@ -203,8 +203,8 @@ class GradientRoute:
                 self._slot_releaser.release()  # before the first worker allocates the group's buffers
             return
         contributors = self.membership.contributors_of(step)
-        if self._context.job.pace.averages_parameters and self.will_group_end(contributors):
-            self._new_group = self.membership.agree_on_group(step)
+        if self._context.job.pace.averages_parameters:
+            self._new_group = self.membership.agree_on_group(step, needs_group=self.will_group_end(contributors))
             self._is_changing_group = bool(self._new_group)
         if self._is_changing_group:
             self._have_workers_changed = True

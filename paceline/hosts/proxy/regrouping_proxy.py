@@ -50,9 +50,12 @@ class GroupMembership:
         key = host_key if is_stable else regrouping_rules.CANNOT_JOIN
         self._memory.group_offers[self._rank] = regrouping_rules.encode_offer(step, key)
 
-    def agree_on_group(self, step: int) -> list[int]:
-        """Returns the members of a new all-reduce group that includes this worker, if one forms. Call this after each
-        step that the worker takes outside a group, or that ends its group."""
+    def agree_on_group(self, step: int, *, needs_group: bool = True) -> list[int]:
+        """Returns the members of a new all-reduce group that includes this worker, if one forms.
+
+        Call this after each step for which the worker may have offered to join. The first caller's ``needs_group``
+        counts for all: a group may end between two proxies' calls, and the later one must not form a group alone.
+        """
         memory = self._memory
         contributors = self.contributors_of(step)
         self._num_stable_steps = self._num_stable_steps + 1 if contributors == self._contributors else 0
@@ -62,7 +65,8 @@ class GroupMembership:
         with self._lock:
             if memory.last_group_decision[0] < step:
                 memory.last_group_decision[0] = step
-                self._decide(step, contributors)
+                if needs_group:
+                    self._decide(step, contributors)
             if memory.group_generations[self._rank] != step or self._generation == step:
                 return []
             self._deaths_at_start = [*memory.attached_incarnation]
