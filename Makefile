@@ -47,7 +47,7 @@ export PIP_ROOT_USER_ACTION := ignore
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help setup demo test ci hosts long trackers newest versions release check lint types format simulate groups defaults \
-  combinations elsewhere gpu docs soak machines fuzz bench clean
+  programs combinations elsewhere gpu docs soak machines fuzz bench clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(firstword $(MAKEFILE_LIST))
@@ -78,6 +78,9 @@ ci: $(LIBRARIES) ## what CI adds to test on one machine: the slow tests, other l
 # Only one test a core: a virtual machine that gets no CPU time misses its heartbeats, and counts as lost.
 hosts: $(LIBRARIES) ## what CI adds to test on several machines: SSH, torchrun, Ray, Kubernetes, and a rotating part of long
 	@$(PYTEST) --numprocesses $(CORES) -m ci $(HOST_TESTS) $(ARGS)
+
+programs: $(LIBRARIES) ## real libraries on one worker and on two: undisturbed, resumed, killed, and both
+	@$(PYTEST) --numprocesses $(CORES) -m "" tests/process/ddp/test_programs.py $(ARGS)
 
 combinations: $(READY) ## every pair of a kind of script, a pace, hosts, a loop and a fault; several hosts need root
 	@$(PYTEST) --numprocesses $(CORES) -m "" tests/combinations $(ARGS)
@@ -204,6 +207,7 @@ $(READY): $(TRAINS)
 $(LIBRARIES): $(READY)
 	@echo "installing Ray, Flower, Transformers, Lightning and Accelerate into .venv: once, for some minutes"
 	@$(INSTALL) -qq -e '.[test-libraries]'
+	@$(INSTALL) -qq --no-deps litgpt # it asks for an older huggingface-hub than Transformers, but only to download
 	@[ -x $(S3_SERVER)/bin/weed ] || micromamba create -qy -p "$$PWD/$(S3_SERVER)" --override-channels -c conda-forge seaweedfs \
 	  >/dev/null || echo "SeaweedFS could not be installed with micromamba: the tests with an S3 server skip"
 	@[ -x $(KUBERNETES)/bin/kube-apiserver ] || micromamba create -qy -p "$$PWD/$(KUBERNETES)" --override-channels -c conda-forge \

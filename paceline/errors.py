@@ -4,6 +4,9 @@ PacelineError                1   any other error
 ├── ScriptError              1   the script raised an exception; the code is the script's own if it exited with one
 ├── UsageError               2   a wrong option or argument
 ├── ConfigError              3   a config file, data or a model that cannot be used as it is
+│   ├── UnshareableStateError  3   an optimizer's state does not fit into shared memory
+│   └── ReplayError          3   a restarted script cannot repeat its steps
+│       └── SkipError        3   a restarted script cannot continue from its snapshot
 ├── HostError                4   the machine lacks something: memory, a port, a kernel feature
 ├── WorkersLost              5   fewer workers are left than the run needs
 │   ├── NotBack              5   a worker on another machine was lost and did not reconnect in time
@@ -106,6 +109,18 @@ class UsageError(PacelineError):
 
 class ConfigError(PacelineError):
     exit_code = 3
+
+
+class UnshareableStateError(ConfigError):
+    pass
+
+
+class ReplayError(ConfigError):
+    """A replaced worker's script cannot repeat its steps. The run restarts from its latest checkpoint."""
+
+
+class SkipError(ReplayError):
+    """A restarted script cannot continue from its snapshot. Ends only this worker, whose replacement skips no step."""
 
 
 class HostError(PacelineError):

@@ -37,6 +37,10 @@ NEVER_WRAPPED_WARNING = format_warning(
     "    model, optimizer, loader = run.wrap(model, optimizer, loader)",
 )
 NEVER_WRAPPED_CHECKPOINT_REASON = "the script never called run.wrap, so paceline has no model to save"
+_OUTCOME_BY_ERROR_CLASS = {
+    "WorkersLost": "its place is kept",  # a worker on another host was lost; its host may come back
+    "SkipError": "it starts again, and this time replays all steps",
+}
 
 
 @dataclass
@@ -286,7 +290,7 @@ class Coordinator:
         elif failure.error_class == "Poisoned":
             worker.num_nonfinite_restarts += 1
         # WorkersLost: a worker on another host has died, and may be replaced.
-        elif failure.error_class != "WorkersLost":
+        elif failure.error_class not in ("WorkersLost", "SkipError"):
             return self._fail_run("worker", rank, failure)
         worker.failure = worker.failure or failure
         return []
@@ -294,9 +298,8 @@ class Coordinator:
     def _on_worker_exit(self, rank: int, worker: _WorkerStatus, exit_event: messages.ProcessExited) -> list[Effect]:
         death = _death_failure(f"worker {rank}", exit_event, self._log_directory)
         if not worker.script_finished and not self._has_failed:
-            # a worker on another host was lost; its host may come back
-            is_remote = worker.failure is not None and worker.failure.error_class == "WorkersLost"
-            outcome = "its place is kept" if is_remote else "another takes its place"
+            error_class = "" if worker.failure is None else worker.failure.error_class
+            outcome = _OUTCOME_BY_ERROR_CLASS.get(error_class, "another takes its place")
             failure = worker.failure or death
             worker.failure = None
             is_reported = failure.exception in self._seen_exception_texts
@@ -350,7 +353,7 @@ class Coordinator:
             num_remaining < (self.desired_num_workers if self._min_workers is None else self._min_workers)
             and not self._is_interrupt_requested
         ):
-            if failure.error_class not in ("Poisoned", "NotBack"):
+            if failure.error_class not in ("Poisoned", "NotBack", "SkipError"):
                 failure = _with_death_count(failure, worker.consecutive_deaths)
             return [ShowMessage("died", what, "worker", rank, ends_run=True), *self._fail_run("worker", rank, failure)]
         worker.process_exited = True

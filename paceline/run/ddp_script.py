@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 
 import torch
 
 from paceline.config import Job
 from paceline.core.data.seeds import seed_all
+from paceline.core.memory.channel import ChannelClosedError
+from paceline.core.memory.run_state import RunAbortedError
 from paceline.core.process import process_context as contexts
 from paceline.core.process.process_context import ProcessContext
 from paceline.core.restart import script_files
@@ -23,8 +25,11 @@ from paceline.extensions.ddp.data_parallel import patch_distributed_data_paralle
 from paceline.extensions.ddp.ddp_worker import DdpWorker
 from paceline.extensions.ddp.libraries import adapt_libraries
 from paceline.extensions.ddp.process_group import RecordedProcessGroup, install_process_group
+from paceline.extensions.ddp.replay_failures import raise_for_fallback
 from paceline.extensions.ddp.spawned_ranks import SpawnRunner
 from paceline.extensions.ddp.torch_hooks import hook_backward, live_optimizers
+from paceline.network.link import LinkEndedError
+from paceline.protocol.lockstep import RankGoneError
 from paceline.run.wrapping import WrappedOptimizer
 
 _REPLAY_NOTICE = "the script repeats its last steps; what it prints there is left out"
@@ -59,14 +64,27 @@ def _torchrun_environment(local_rank: int, host_by_rank: Sequence[str]) -> Itera
     make_group = partial(RecordedProcessGroup, rank, job.workers, worker.log, worker.average_local_steps)
     install_process_group(make_group, worker.log, insecure=job.insecure)
     patch_distributed_data_parallel(worker)
-    live_optimizers.install(worker.check_unwrapped_step)
+    live_optimizers.install(worker.wrap_new_optimizers, worker.check_unwrapped_step)
     hook_backward(worker.before_backward)
     adapt_libraries(worker)
     if worker.log.has_steps_to_replay:
         notify = partial(runtime.show_notice, kind="note") if rank == 0 else lambda _: None
         StdoutSilencer(lambda: worker.log.has_steps_to_replay, notify, _REPLAY_NOTICE)
     try:
-        yield worker
+        with _finishing(worker):
+            yield worker
+    except (ChannelClosedError, LinkEndedError, RankGoneError):
+        raise
+    except Exception as error:
+        with suppress(RunAbortedError, ChannelClosedError, LinkEndedError):
+            raise_for_fallback(error, worker.log, rank)
+        raise
+
+
+@contextmanager
+def _finishing(worker: DdpWorker) -> Iterator[None]:
+    try:
+        yield
     except FileNotFoundError as error:
         worker.explain_missing_file(error)
         raise

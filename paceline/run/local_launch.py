@@ -11,12 +11,14 @@ from paceline.config import Job
 from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
 from paceline.core.launcher.run_local import run_local
 from paceline.core.process.entrypoint import LaunchedFunction, Script
-from paceline.errors import WorkersLost, format_warning
+from paceline.errors import ReplayError, WorkersLost, format_warning
 from paceline.events import ON_DEVICE, Notice, Record, Started, Summary, Wrapped
 from paceline.extensions.columns.party_endpoints import reserve_party_ports_and_roles
 from paceline.protocol.hosts.restart_policy import RestartPolicy
 from paceline.starters.entry_points import ENTRY_POINTS
 from paceline.starters.run_supervisor import describe_restart, latest_checkpoint_or_reset
+
+_ON_DEVICE_REASON = "the newer parameters were only in the worker, so the later steps are trained again"
 
 
 def launch_locally(
@@ -27,8 +29,8 @@ def launch_locally(
     resume: LoadedCheckpoint | None = None,
     **options: Any,
 ) -> Summary:
-    """Calls ``run_local`` with ``options``. If the only worker dies with the parameters on its device, continues from
-    the newest checkpoint, at most ``job.restarts`` times from the same one."""
+    """Calls ``run_local`` with ``options``. If the only worker dies with the parameters on its device, or a replay
+    fails, continues from the newest checkpoint, at most ``job.restarts`` times from the same one."""
     policy = RestartPolicy(job.restarts, has_stages=False, checkpoint_step=None if resume is None else resume.step)
     options |= {"entry_points": ENTRY_POINTS, "roles": reserve_party_ports_and_roles}
     is_on_device = False
@@ -39,7 +41,7 @@ def launch_locally(
         is_on_device |= isinstance(record, Wrapped) and record.groups == ON_DEVICE
         if isinstance(record, Started):
             options["directory"] = Path(record.directory)
-        if isinstance(record, Summary) and is_on_device:
+        if isinstance(record, Summary) and job.is_ddp_script and record.status == "failed":
             summary = record  # held back, since the run may continue
         else:
             watch(record)
@@ -48,8 +50,8 @@ def launch_locally(
         while True:
             try:
                 return run_local(job, program, watch=on_record, resume=resume, **options)
-            except WorkersLost as lost:
-                if lost.stopped_by or summary is None:
+            except (WorkersLost, ReplayError) as lost:
+                if summary is None or (isinstance(lost, WorkersLost) and (lost.stopped_by or not is_on_device)):
                     raise
                 resume = latest_checkpoint_or_reset(options["directory"])
                 next_policy = policy.after_restart(None if resume is None else resume.step)
@@ -58,11 +60,10 @@ def launch_locally(
                 policy = next_policy
                 for damage in () if resume is None else resume.warnings:
                     watch(Notice(summary.seconds, "warning", format_warning(f"{damage}; an older checkpoint is used")))
-                text = format_warning(
-                    f"{lost.what}; {describe_restart(resume, job.workers)}",
-                    why="the newer parameters were only on the worker's device, so the later steps are trained again",
-                )
+                why = _ON_DEVICE_REASON if isinstance(lost, WorkersLost) else lost.why
+                text = format_warning(f"{lost.what}; {describe_restart(resume, job.workers)}", why=why)
                 watch(Notice(summary.seconds, "warning", text))
+                summary = None
     finally:
         if summary is not None:
             watch(summary)

@@ -24,7 +24,7 @@ from paceline.core.launcher.scale_handler import format_count_with_noun
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.file_snapshot import FileSnapshot
 from paceline.core.restart import epoch_hashes, reduce_history
-from paceline.errors import Interrupted, PacelineError, WorkersLost
+from paceline.errors import Interrupted, PacelineError, ReplayError, WorkersLost
 from paceline.events import Record, Started, Summary
 from paceline.protocol.hosts.restart_policy import RestartPolicy
 from paceline.starters.entry_points import ENTRY_POINTS
@@ -91,7 +91,7 @@ class Supervisor:
         while True:
             try:
                 return self._train(placement, resume, watch)
-            except WorkersLost as lost:
+            except (WorkersLost, ReplayError) as lost:
                 if not policy.applies_to(lost) or not self._starter.can_restart or self._run_directory is None:
                     raise
                 self._starter.release()

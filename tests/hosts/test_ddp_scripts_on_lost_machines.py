@@ -104,3 +104,24 @@ def test_run_without_standby_waits_for_lost_host(machines: Machines) -> None:
     machines.shut_down(1)
     gate.open()
     assert "worker 1 on 10.77.0.2 did not reconnect" in running.end().error
+
+
+@pytest.mark.parametrize("fallback", ["this time replays all steps", "continues from the checkpoint of step 14"])
+def test_failed_replay_of_remote_rank_falls_back(machines: Machines, oracle: Oracle, fallback: str) -> None:
+    """Rank 1 dies in step 21. Its replacement raises an error in that step, once or twice."""
+    gate = Gate(machines, "ddp_loop.py", step=20)
+    gate.open()
+    num_errors = 1 if "replays" in fallback else 2
+    with (machines.disks[1] / "faults.py").open("a") as file:
+        file.write(f"""
+def point(place, step):
+    count = sum(os.path.lexists(f"{{BOARD}}/fault-{{index}}") for index in range(3))
+    if (place, step) == ("before_step", 20) and count <= {num_errors}:
+        os.symlink(".", f"{{BOARD}}/fault-{{count}}")
+        assert not count, "cannot continue"
+        os.kill(os.getpid(), signal.SIGKILL)
+""")
+    ended = start_run(machines, "ddp_loop.py", "--checkpoint-every", "14").end()
+    assert ended.code == 0, ended.out + ended.err
+    assert fallback in machines.events(0)
+    assert_ranks_match(machines, [0, 1, 2], oracle("ddp_loop.py", 3))

@@ -56,3 +56,11 @@ def test_steps_and_weights_match_single_process(kind: str) -> None:
 def test_batch_with_fewer_samples_than_workers_is_rejected() -> None:
     with pytest.raises(ConfigError, match="a batch of 2 cannot be divided among 3 workers"):
         run_job(lambda run: train(run, DataLoader(DATA, 2)), workers=3, split_batches=True)
+
+
+def test_workers_take_turns_in_evaluation_with_batches_of_one() -> None:
+    def body(run: Any) -> float:
+        train(run, DataLoader(DATA, 4))
+        return run.sum(sum(len(x) for x, _ in run.wrap(DataLoader(DATA, 1))))
+
+    assert run_job(body, workers=2, split_batches=True) == [len(DATA)] * 2

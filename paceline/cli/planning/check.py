@@ -94,7 +94,7 @@ def _count_steps(job: Job, program: Script, settings: RunOptions, max_steps: int
         _require_success(result)
     is_whole = result.exit_code == 0
     if (is_whole or max_steps) and result.steps < _MIN_STEPS:
-        fix = "train longer; a script calls run.wrap(model, optimizer, loader), unless it is for torchrun"
+        fix = "train longer; only the steps of a torch.optim.Optimizer count, in a script with run.wrap a wrapped one"
         raise UsageError(f"paceline check needs {_MIN_STEPS} steps, and the script has taken {result.steps}", fix=fix)
     # In a loop over counted steps, workers with fewer batches in each epoch go on after worker 0 has ended.
     steps = min(result.steps, result.steps_of_worker_0) if is_whole else result.steps

@@ -170,7 +170,8 @@ class Console:
                     f"{record.optimizer}"
                 )
                 if record.groups == ON_DEVICE:
-                    line += " · steps on the device (after a kill, the run returns to its newest checkpoint)"
+                    line += f" · steps {'in the script' if record.reason else 'on the device'}"
+                    line += " (after a kill, the run returns to its newest checkpoint)"
                 elif record.groups or record.reason:
                     line += f" · gradients by {record.groups or 'shared memory'}"
                 self.log(f"{line} ({record.reason})" if record.reason else line)

@@ -21,7 +21,7 @@ from paceline.core.data.indexed_batches import CountedBatch, StepBatchReader, St
 from paceline.core.data.loader_iterator import LeaseSource, LoaderHooks, WorkerLoader, length_or_none
 from paceline.core.data.sample_count import count_samples
 from paceline.core.data.seeds import iter_with_isolated_rng
-from paceline.core.data.split_batches import split_collated_batches
+from paceline.core.data.split_batches import check_batch_is_splittable, split_collated_batches
 from paceline.protocol.sharding import ShardAssignment
 from paceline.protocol.stream_log import StreamOpened
 
@@ -53,6 +53,14 @@ class BatchSharder(WorkerLoader):
         return self._epoch_tracker.current_epoch(self._loader_id), self._data_shard.with_assignment(
             evaluation_shard or self._epoch_tracker.shard_assignment(self._loader_id)
         )
+
+    @property
+    def begins_within_epoch(self) -> bool:
+        """True if some batches of the current epoch were trained on before a restart, and some are left."""
+        epoch, data_shard = self._current_epoch_and_shard()
+        num_skipped = self._record.num_batches_to_skip
+        has_begun = bool(num_skipped or data_shard.trained_batch_records(self._loader_id, epoch))
+        return has_begun and length_or_none(self) is not None and self.exact_num_batches() > num_skipped
 
     @abstractmethod
     def num_batches_in_shard(self, data_shard: DataShard) -> int:
@@ -116,7 +124,8 @@ class BatchSharder(WorkerLoader):
         if claimer is None:
             read_shard = super()._training_batches
             is_evaluation = not self._record.is_training
-            yield from self._iter_evaluation(read_shard) if is_evaluation else read_shard()
+            batches = self._iter_evaluation(read_shard) if is_evaluation else read_shard()
+            yield from self._refuse_steps(batches) if self._data_shard.has_unsplittable_batches else batches
             return
         epoch_tracker.prefetch_tracker.detect_all_batches_kept(loader_id)
         epoch_tracker.before_first_fetch()
@@ -128,6 +137,13 @@ class BatchSharder(WorkerLoader):
             lambda: epoch_tracker.on_batch_fetched(loader_id),
         )
         epoch_tracker.wait_for_more_batches(loader_id)
+
+    def _refuse_steps(self, batches: Iterator[CountedBatch]) -> Iterator[CountedBatch]:
+        """Lets the workers take turns with batches that ``--split-batches`` cannot divide, unless the loop trains."""
+        for batch in batches:
+            yield batch
+            if self._record.has_stepped_in_loop:
+                check_batch_is_splittable(self._data_shard.batch_size, self._data_shard.num_workers)
 
     def _iter_evaluation(self, read_shard: Callable[[], Iterator[CountedBatch]]) -> Iterator[CountedBatch]:
         """Yields this worker's shard, and then the shards of workers that will be missing from ``run.sum``."""

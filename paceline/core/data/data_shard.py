@@ -43,6 +43,7 @@ class DataShard:
     # per-worker batch sizes; only with ``--balance``.
     balanced_batch_sizes: BalancedBatchSizes | None = field(default=None, compare=False)
     split_batches: bool = False  # True with ``--split-batches``
+    batch_size: int = 0  # the loader's, with ``--split-batches``; 0 if it is unknown
     # False if a step need not average over all workers (``--pace`` quorum, bounded, async).
     averages_all_workers: bool = True
     batches_per_step: int = 0  # the value of ``--batches-per-step``; 0 if it is not set
@@ -203,12 +204,17 @@ class DataShard:
             return batch_index % self.num_workers == self.rank
         return bool(self.ownership_mask(np.array([batch_index]), total, epoch, sharding_id)[0])
 
+    @property
+    def has_unsplittable_batches(self) -> bool:
+        return 0 < self.batch_size < self.num_workers
+
     def slices_per_batch(self, loader_id: int, epoch: int) -> int:
-        """Returns the number of slices per batch: 1 without ``--split-batches``, else one for each worker, including
-        workers that have left during the epoch.
+        """Returns the number of slices per batch: with ``--split-batches``, one for each worker, including workers that
+        have left during the epoch. Returns 1 without it, and if a batch has fewer samples than that.
         """
         trained = self.trained_batch_records(loader_id, epoch) if self.split_batches else ()
-        return (trained[0].num_workers if trained else self.num_workers) if self.split_batches else 1
+        num_slices = (trained[0].num_workers if trained else self.num_workers) if self.split_batches else 1
+        return 1 if 0 < self.batch_size < num_slices else num_slices
 
     def nominal_length(self, num_batches: int, epoch: int) -> int:
         """Returns how many of the ``num_batches`` belong to this worker. With ``round_robin``, returns the largest

@@ -8,6 +8,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from dataclasses import replace
 from functools import cache, partial
 from itertools import chain, islice
 from typing import Any
@@ -21,6 +22,7 @@ from paceline.core.data.batch_copies import may_reuse_buffers
 from paceline.core.data.batch_sharder import (
     BatchSharder,
     StreamSharder,
+    loader_batch_size,
     never_overwrites_batches,
     shard_stream_with_sample_counts,
 )
@@ -88,6 +90,8 @@ def make_sharder(
             "the DataLoader has a DistributedSampler, but run.wrap already divides the data among the workers",
             fix=f"remove the sampler: DataLoader(dataset, batch_size={loader.batch_size or 32}, shuffle=True)",
         )
+    if data_shard.split_batches:
+        data_shard = replace(data_shard, batch_size=loader_batch_size(loader))
     if isinstance(loader.dataset, IterableDataset):
         source = copy_loader(loader)
         # Start new DataLoader processes in each epoch. With persistent processes, the RNG states would differ between

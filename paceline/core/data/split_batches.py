@@ -16,13 +16,14 @@ from torch import Tensor
 from torch.utils import _pytree as pytree
 
 from paceline.core.data.sample_count import count_samples
+from paceline.core.steps.call_site import script_call_site
 from paceline.errors import ConfigError
 
 
 def subdivide_batch_bounds(bounds: NDArray[np.int64], num_slices: int) -> NDArray[np.int64]:
     """Splits each batch [bounds[i], bounds[i + 1]) into ``num_slices`` slices, and returns the bounds of all slices."""
     sizes = np.diff(bounds)
-    _check_batch_is_splittable(int(sizes[:-1].min(initial=num_slices)), num_slices)
+    check_batch_is_splittable(int(sizes[:-1].min(initial=num_slices)), num_slices)
     return np.append(bounds[:-1, None] + np.arange(num_slices) * sizes[:, None] // num_slices, bounds[-1])
 
 
@@ -30,7 +31,7 @@ def split_index_batches(batches: Iterable[Sequence[Any]], num_slices: int) -> It
     """Splits each batch, a list of samples or of their indices, into ``num_slices`` slices, and yields the slices."""
     previous_size = num_slices
     for batch in batches:
-        _check_batch_is_splittable(previous_size, num_slices)
+        check_batch_is_splittable(previous_size, num_slices)
         previous_size = len(batch)
         yield from (batch[start:end] for start, end in pairwise(_even_bounds(len(batch), num_slices)))
 
@@ -41,7 +42,7 @@ def split_collated_batches(batches: Iterable[Any], num_slices: int, dummy_slices
     """
     size = num_slices
     for batch in batches:
-        _check_batch_is_splittable(size, num_slices)
+        check_batch_is_splittable(size, num_slices)
         size = count_samples(batch)
         for start, end in pairwise(_even_bounds(size, num_slices)):
             batch_slice = select_samples(batch, size, range(start, max(end, start + 1)))
@@ -54,11 +55,11 @@ def _even_bounds(size: int, num_slices: int) -> list[int]:
     return [size * index // num_slices for index in range(num_slices + 1)]
 
 
-def _check_batch_is_splittable(size: int, num_slices: int) -> None:
+def check_batch_is_splittable(size: int, num_slices: int) -> None:
     """Raises ConfigError if a batch that is not the last one has too few samples for the workers."""
     if size < num_slices:
         raise ConfigError(
-            f"a batch of {size} cannot be divided among {num_slices} workers",
+            f"a batch of {size} cannot be divided among {num_slices} workers, in the loop at {script_call_site()[1]}",
             why="--split-batches gives each worker a part of the script's batch",
             fix=f"a batch_size of {num_slices} or more; or --workers {size}",
         )

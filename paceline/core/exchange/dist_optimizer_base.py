@@ -69,6 +69,11 @@ class DistOptimizerBase:
         return self.period if self.period.takes_local_steps else None
 
     @property
+    def has_state_in_snapshots(self) -> bool:
+        """True if the optimizer's state is saved with the script's variables, since it has a shape of its own."""
+        return False
+
+    @property
     def runs_step_hooks(self) -> bool:
         """True if the original ``optimizer.step`` runs the script's step hooks, so that the patched one must not."""
         return self.original_step_caller is not None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -20,7 +21,8 @@ from paceline.core.params.flat_layout import (
     is_remote,
     trainable_parameters,
 )
-from paceline.errors import ConfigError
+from paceline.errors import ConfigError, UnshareableStateError
+from paceline.events import ON_DEVICE
 from paceline.paces import Pace
 
 _UNNAMED_PARAM_PREFIX = "parameter "  # name prefix for a parameter outside all wrapped models; its position follows
@@ -82,7 +84,10 @@ def build_optimizer_spec(
     is_unsharded = optimizers.needs_unsharded_step(optimizer_class)
     existing = [global_optimizer.state.get(p) or {} for _, p in numbered]
     if is_unsharded:
-        state_items = _describe_custom_state(global_optimizer, table, encoded, existing, backend)
+        state_items: tuple[optimizers.OptimizerStateItem, ...] = ()
+        # The only worker steps with the script's own optimizer, and can leave any state to its snapshots.
+        with suppress(*[UnshareableStateError] * (backend == ON_DEVICE)):
+            state_items = _describe_custom_state(global_optimizer, table, encoded, existing, backend)
     else:
         state_items = optimizer_probe.describe_optimizer_state(
             table,

@@ -16,6 +16,7 @@ from typing import Any
 import torch
 from torch import optim
 
+from paceline.config import Job
 from paceline.core.exchange.async_synchronizer import LogEntryCallback
 from paceline.core.exchange.device_gradients import DeviceGradients
 from paceline.core.exchange.dist_optimizer import DistOptimizer
@@ -61,11 +62,15 @@ def backend_for_optimizer(
     }
     conflict = next((reason for reason, applies in conflicts.items() if applies), "")
     if job.is_ddp_script and not conflict:
-        is_alone = job.workers == 1 and job.engine == "local" and os.environ.get("PACELINE_GROUPS") != "off"
-        if is_alone and not all(parameter.is_cpu for parameter in parameters):
+        if can_keep_own_optimizer(job) and not all(parameter.is_cpu for parameter in parameters):
             return ReduceBackend(ON_DEVICE)
         conflict = "a script written for torchrun"
     return backend_for_parameters(parameters, job.workers, count_distinct, conflict)
+
+
+def can_keep_own_optimizer(job: Job) -> bool:
+    is_alone = job.workers == 1 and job.engine == "local" and os.environ.get("PACELINE_GROUPS") != "off"
+    return is_alone and job.is_ddp_script and job.pace.averages_gradients
 
 
 class ProcessGroupOptimizer(DistOptimizer):

@@ -1,4 +1,5 @@
-"""Steps the optimizer of an unchanged script on its device, if the run has only one worker.
+"""Steps with the own optimizer of an unchanged script, if the run has only one worker, and the parameters are on a
+device or the optimizer's state does not fit into shared memory.
 
 Only checkpoints copy parameters and optimizer state to the CPU. Both die with the worker, so the run then returns to
 its newest checkpoint (``run/local_launch.py``).
@@ -64,6 +65,10 @@ class SingleWorkerOptimizer(ProcessGroupOptimizer):
         self.load_broadcaster = _UnsharedLoads(self, sends_with_gradient=True)
 
     @property
+    def has_state_in_snapshots(self) -> bool:
+        return self.spec.needs_unsharded_step and not self._state_items
+
+    @property
     def runs_step_hooks(self) -> bool:
         """False, since a replayed step must run the hooks too."""
         return False
@@ -85,6 +90,9 @@ class SingleWorkerOptimizer(ProcessGroupOptimizer):
     def named_optimizer_states(self) -> Iterator[tuple[str, dict[str, Any]]]:
         """Adds items that are None and values of ``param_groups``, under the names that ``unsharded_step.py`` gives
         them. A value that steps change has no ``group.NAME=``, and replaces that of the replayed script."""
+        if self.has_state_in_snapshots:
+            yield from ((name, {}) for name in self.replica.parameter_names)
+            return
         groups = self._groups_after_step or self.optimizer.param_groups
         states = [dict(state) for _, state in super().named_optimizer_states()]
         for item in self._state_items:
@@ -134,6 +142,8 @@ class SingleWorkerOptimizer(ProcessGroupOptimizer):
 
     def _load_resumed_states(self, *, into_groups: bool) -> None:
         assert self._resumed_states is not None
+        if self.has_state_in_snapshots:
+            return
         optimizer = self.optimizer
         for parameter in self.parameters:
             optimizer.state.pop(parameter, None)

@@ -25,7 +25,13 @@ from paceline.core.interpreter.bytecode import (
     is_next_without_default,
     loop_ignores_items,
 )
-from paceline.core.process.user_traceback import defining_module_name, is_paceline_file, is_user_file, is_user_module
+from paceline.core.process.user_traceback import (
+    cache_until_user_code_changes,
+    defining_module_name,
+    is_paceline_file,
+    is_user_file,
+    is_user_module,
+)
 
 _POINTER_BYTES = ctypes.sizeof(ctypes.c_void_p)
 CAN_READ_STACK = sys.implementation.name == "cpython" and sys.version_info < (3, 15)
@@ -129,29 +135,36 @@ def _module_name(module: Mapping[str, Any]) -> str:
     return str(module.get("__name__", "")).replace("__mp_main__", "__main__")
 
 
-def _user_frames() -> Iterator[tuple[FrameType, tuple[FrameType, ...]]]:
-    """Yields the user's frames, innermost first, each with the frames of libraries that it has called."""
-    frame: FrameType | None = sys._getframe(2)
-    library_frames: tuple[FrameType, ...] = ()
+def script_frames() -> Iterator[FrameType]:
+    """Yields the frames of the user and of libraries, innermost first, up to the script's top level."""
+    frame: FrameType | None = sys._getframe(1)
     while frame is not None:
         code = frame.f_code
-        if is_user_code(code):
-            yield frame, library_frames
-            library_frames = ()
-            if code.co_name == "<module>" and frame.f_globals.get("__name__") == "__main__":
+        if not is_paceline_file(code.co_filename):
+            yield frame
+            if code.co_name == "<module>" and frame.f_globals.get("__name__") == "__main__" and is_user_code(code):
                 return
-        elif not is_paceline_file(code.co_filename):
-            library_frames = (frame, *library_frames)
         elif code.co_name in ("run_user_program", "_run_spawned_rank"):
             return  # the remaining frames belong to the process that forked this worker or called ``mp.spawn``
         frame = frame.f_back
+
+
+def _user_frames() -> Iterator[tuple[FrameType, tuple[FrameType, ...]]]:
+    """Yields the user's frames, innermost first, each with the frames of libraries that it has called."""
+    library_frames: tuple[FrameType, ...] = ()
+    for frame in script_frames():
+        if is_user_code(frame.f_code):
+            yield frame, library_frames
+            library_frames = ()
+        else:
+            library_frames = (frame, *library_frames)
 
 
 def is_user_code(code: CodeType) -> bool:
     return _is_user_source_file(code.co_filename)
 
 
-@cache
+@cache_until_user_code_changes
 def _is_user_source_file(file: str) -> bool:
     return is_user_file(file) and not file.startswith("<")
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import torch
@@ -42,7 +44,7 @@ def describe_optimizer_state(
         else:
             cache_key = (entry.group_index, entry.vector_name) if elementwise else (index, "")
             if cache_key not in probe_cache:
-                probe_cache[cache_key] = probe_state_items(entry, group, make_optimizer, elementwise=elementwise)
+                probe_cache[cache_key] = _probe_together([entry], groups, make_optimizer, elementwise=elementwise)[0]
             items = probe_cache[cache_key]
         for item in items:
             shape = entry.shape if item.kind == "like" else item.shape
@@ -50,15 +52,54 @@ def describe_optimizer_state(
     return tuple(all_items)
 
 
-def probe_state_items(
-    entry: ParameterEntry,
-    group: ParamGroup,
+def probe_custom_state(
+    entries: Sequence[ParameterEntry],
+    groups: list[ParamGroup],
+    make_optimizer: Callable[[list[ParamGroup]], optim.Optimizer],
+) -> list[list[OptimizerStateItem]]:
+    """Returns each parameter's items of state. Tries one parameter at a time, which saves memory, unless the state
+    depends on the other parameters, as a momentum that is stacked for a whole group does."""
+    probe = partial(_probe_together, groups=groups, make_optimizer=make_optimizer, elementwise=False)
+    smallest = [*{entry.group_index: entry for entry in sorted(entries, key=lambda each: -each.numel)}.values()]
+    smallest.sort(key=lambda entry: entry.group_index)
+
+    def own_items(items: list[OptimizerStateItem]) -> list[OptimizerStateItem]:
+        return [item for item in items if item.key.partition(".")[0] != "group"]  # see ``unsharded_step.py``
+
+    alone = [own_items(probe([entry])[0]) for entry in smallest]
+    if [*map(own_items, probe(smallest * 2))] == alone * 2:
+        return [probe([entry])[0] for entry in entries]
+    return probe(entries)
+
+
+def _probe_together(
+    entries: Sequence[ParameterEntry],
+    groups: list[ParamGroup],
     make_optimizer: Callable[[list[ParamGroup]], optim.Optimizer],
     *,
     elementwise: bool,
-) -> list[OptimizerStateItem]:
-    """Returns the items of state that a trial step creates for one parameter. The caller sets
-    ``OptimizerStateItem.param_index``. If ``elementwise``, the trial uses only a small part of the parameter."""
+) -> list[list[OptimizerStateItem]]:
+    """Returns the items of state that one trial step creates for each of these parameters. The caller sets
+    ``OptimizerStateItem.param_index``. If ``elementwise``, the trial uses only a small part of each parameter."""
+    dummies = [_make_dummy(entry, elementwise=elementwise) for entry in entries]
+    dummies_by_group = defaultdict[int, list[torch.Tensor]](list)
+    for entry, dummy in zip(entries, dummies, strict=True):
+        dummies_by_group[entry.group_index].append(dummy)
+    with sparse_gradients.no_invariant_checks(), cpu_as_default_device():
+        optimizer = make_optimizer([groups[index] | {"params": params} for index, params in dummies_by_group.items()])
+        optimizer.step()
+    return [
+        describe_param_state(
+            optimizer.state[dummy],
+            tuple(dummy.shape),
+            fused=bool(groups[entry.group_index].get("fused")),
+            elementwise=elementwise,
+        )
+        for entry, dummy in zip(entries, dummies, strict=True)
+    ]
+
+
+def _make_dummy(entry: ParameterEntry, *, elementwise: bool) -> torch.Tensor:
     shape = (
         entry.shape if not elementwise else (ALIGN, entry.sparse_row_length) if entry.sparse_row_length else (ALIGN,)
     )
@@ -69,12 +110,7 @@ def probe_state_items(
         dummy.grad = sparse_gradients.to_sparse_tensor(
             sparse_gradients.SparseGradient(torch.zeros(1, dtype=torch.int64, device="cpu"), dummy[:1].clone()), shape
         )
-    with sparse_gradients.no_invariant_checks(), cpu_as_default_device():
-        trial_optimizer = make_optimizer([group | {"params": [dummy]}])
-        trial_optimizer.step()
-    return describe_param_state(
-        trial_optimizer.state[dummy], shape, fused=bool(group.get("fused")), elementwise=elementwise
-    )
+    return dummy
 
 
 def describe_param_state(

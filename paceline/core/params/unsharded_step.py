@@ -25,7 +25,7 @@ from paceline.core.params import optimizer_probe, optimizers, step_collectives
 from paceline.core.params.default_device import cpu_as_default_device
 from paceline.core.params.flat_layout import DTYPES_BY_NAME, FlatLayout, ParameterEntry
 from paceline.core.params.optimizers import OptimizerFromGroups, OptimizerStateItem, ParamGroup
-from paceline.errors import ConfigError
+from paceline.errors import ConfigError, UnshareableStateError
 
 _GROUP_PREFIX = "group."
 _USER_VALUE_SUFFIX = "="
@@ -62,15 +62,16 @@ def describe_custom_optimizer_state(
     ``param_groups``. Raises ConfigError if workers cannot share that state.
     """
     try:
-        with step_collectives.refuse_in_trial(optimizer_class.__name__):
+        # A compiled step would be compiled anew for each trial, and use up its limit of recompilations.
+        with step_collectives.refuse_in_trial(optimizer_class.__name__), torch.compiler.set_stance("force_eager"):
             return _probe_state(layout, groups, source, optimizer_class, existing)
     except ConfigError as error:
         if error.fix:
             raise
-        raise ConfigError(error.what, why=_WHY, fix=_FIX) from None
+        raise UnshareableStateError(error.what, why=_WHY, fix=_FIX) from None
     except Exception as error:  # the user's class may raise anything
         what = f"{optimizer_class.__name__} does not work with shared memory: {type(error).__name__}: {error}"
-        raise ConfigError(what, why=_WHY, fix=_FIX) from error
+        raise UnshareableStateError(what, why=_WHY, fix=_FIX) from error
 
 
 def _probe_state(
@@ -89,8 +90,8 @@ def _probe_state(
     first_param_by_group = {entry.group_index: index for index, entry in reversed(list(enumerate(layout.entries)))}
     all_items: list[OptimizerStateItem] = []
     groups = _groups_in_train_mode(groups, source, optimizer_class)
-    for index, entry in enumerate(layout.entries):
-        items = optimizer_probe.probe_state_items(entry, groups[entry.group_index], make_optimizer, elementwise=False)
+    items_by_param = optimizer_probe.probe_custom_state(layout.entries, groups, make_optimizer)
+    for index, (entry, items) in enumerate(zip(layout.entries, items_by_param, strict=True)):
         items += optimizer_probe.describe_param_state(existing[index], entry.shape)
         if index == first_param_by_group[entry.group_index]:
             items.append(OptimizerStateItem(index, _ONLY_GROUP_VALUES_KEY, "float", "float64", ()))
@@ -291,7 +292,7 @@ class HyperparamsInStateMixin(optim.Optimizer):
                 state.update({f"{_NONE_PREFIX}{key}": 1.0 for key, value in state.items() if value is None})
         if changed:
             what = f"{type(self).__name__} changes {changed[0]!r} in step(), in a way that workers cannot share"
-            raise ConfigError(what, why=_WHY, fix=_FIX)
+            raise UnshareableStateError(what, why=_WHY, fix=_FIX)
 
 
 def _restore_none_items(state: Any) -> list[str]:

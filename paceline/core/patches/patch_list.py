@@ -392,8 +392,8 @@ LIGHTNING = Patch(
     *_in_each(
         "lightning.pytorch pytorch_lightning",
         "Trainer.__init__ LightningModule.log callbacks.ModelCheckpoint.file_exists "
-        "strategies.DDPStrategy.on_train_start strategies.DDPStrategy.on_train_end "
-        "strategies.DDPStrategy.on_validation_start strategies.DDPStrategy.on_validation_end",
+        "strategies.Strategy.on_train_start strategies.Strategy.training_step strategies.Strategy.on_train_end "
+        "strategies.Strategy.on_validation_start strategies.Strategy.on_validation_end",
     ),
     *_in_each("lightning.fabric lightning_fabric", "Fabric.__init__ Fabric._validate_launched"),
     *_in_each(
@@ -401,5 +401,5 @@ LIGHTNING = Patch(
         "loggers.CSVLogger._get_next_version loggers.TensorBoardLogger._get_next_version",
     ),
     when=f"{_IN_UNCHANGED_SCRIPTS} that imports Lightning or Fabric",
-    why='strategy="auto" means DDP, and a replay gets the logged values and the file names of the first time',
+    why='strategy="auto" means DDP on several workers, and a replay gets the first logged values and file names',
 )

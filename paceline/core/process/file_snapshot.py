@@ -140,7 +140,8 @@ class FileChanges(msgspec.Struct, frozen=True):
 
 def diff_file_snapshots(old: FileSnapshot, new: FileSnapshot, directory: Path) -> FileChanges:
     """Compares the modules and small text files of two snapshots, which may be from different hosts or directories.
-    Leaves out the files that the run in ``directory`` has written since ``old``."""
+    Leaves out the files that the run in ``directory`` has written since ``old``. Native code leaves no record of its
+    writes, so a new settings file counts only if it is newer than the run's last event."""
     changes = FileChanges([], [], [])
     hashes = new.hashes | new.data_hashes
     if not (old.script and new.script):
@@ -156,18 +157,21 @@ def diff_file_snapshots(old: FileSnapshot, new: FileSnapshot, directory: Path) -
             new_hash = hashes.get(new_path) or hash_file(new_path)
             if new_hash != old_hash:
                 (changes.edited if new_hash else changes.removed).append(name)
+    run_end_ns = old.taken_ns
+    with suppress(OSError):
+        run_end_ns = max(run_end_ns, *(path.stat().st_mtime_ns for path in directory.glob("*.jsonl")), 0)
     for name, path in unmatched.items():
         old_path = os.path.join(os.path.dirname(old.script), name)
         if (
             name.endswith(PROGRAM_SUFFIXES)
             and not old.marker_path(directory, WRITTEN_MARKER, old_path).exists()
-            and _changed_after_snapshot(path, old)
+            and _changed_after(path, old.taken_ns if name.endswith(".py") else run_end_ns)
         ):
             changes.added.append(name)
     return changes
 
 
-def _changed_after_snapshot(path: str, snapshot: FileSnapshot) -> bool:
+def _changed_after(path: str, time_ns: int) -> bool:
     with suppress(OSError):
-        return os.stat(path).st_ctime_ns > snapshot.taken_ns
+        return os.stat(path).st_ctime_ns > time_ns
     return False

@@ -5,10 +5,12 @@ from __future__ import annotations
 import os
 import sys
 import traceback
+from collections.abc import Callable, Sequence
 from functools import cache
 from pathlib import Path
 from traceback import TracebackException
 from types import FunctionType
+from typing import Any, TypeVar
 
 from paceline.core.patches import patch
 from paceline.system.spawn import PACKAGE_DIRECTORY
@@ -16,6 +18,10 @@ from paceline.system.spawn import PACKAGE_DIRECTORY
 _PACKAGE_DIRECTORY = f"{PACKAGE_DIRECTORY}{os.sep}"
 _EXAMPLES_DIRECTORY = f"{_PACKAGE_DIRECTORY}examples{os.sep}"
 _STDLIB_DIRECTORY = f"{Path(os.__file__).parent}{os.sep}"
+
+T = TypeVar("T")
+_added_user_paths: tuple[str, ...] = ()
+_cache_clearers = list[Callable[[], None]]()
 
 
 def format_user_traceback(error: BaseException) -> str:
@@ -62,10 +68,26 @@ def is_paceline_file(file: str) -> bool:
 
 
 def is_user_file(file: str) -> bool:
-    """True for a file of the user's project. False for files of Python and of installed packages."""
-    return not (
+    """True for a file of the user's project. False for files of Python and of installed packages, unless
+    ``add_user_code`` has named them."""
+    return file.startswith(_added_user_paths) or not (
         is_paceline_file(file) or file.startswith(("<frozen", _STDLIB_DIRECTORY)) or f"-packages{os.sep}" in file
     )
+
+
+def add_user_code(paths: Sequence[str]) -> None:
+    """Makes the files that begin with these paths count as the user's."""
+    global _added_user_paths
+    if new := [path for path in paths if path not in _added_user_paths]:
+        _added_user_paths = (*_added_user_paths, *new)
+        for clear in _cache_clearers:
+            clear()
+
+
+def cache_until_user_code_changes(function: Callable[[Any], T]) -> Callable[[Any], T]:
+    cached = cache(function)
+    _cache_clearers.append(cached.cache_clear)
+    return cached
 
 
 def defining_module_name(definition: type | FunctionType) -> str:
@@ -74,7 +96,7 @@ def defining_module_name(definition: type | FunctionType) -> str:
     return module if isinstance(module, str) else "builtins"
 
 
-@cache
+@cache_until_user_code_changes
 def is_user_module(module: str) -> bool:
     """True if the module belongs to the user's project. That includes modules without a file, such as a notebook's
     ``__main__``, unless they are in the standard library.

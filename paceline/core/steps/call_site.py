@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import zlib
 from collections.abc import Callable
@@ -12,6 +13,7 @@ from typing import cast
 
 import torch
 
+from paceline.core.interpreter.stack_frames import is_user_code, script_frames
 from paceline.core.process.process_context import ProcessContext
 from paceline.protocol import messages
 from paceline.system.spawn import PACKAGE_DIRECTORY
@@ -32,8 +34,10 @@ def _is_user_script_file(file: str) -> bool:
 
 def script_call_site() -> tuple[int, str]:
     """Returns the script's current line: as an ID that is the same on all workers, and as text, such as
-    ``train.py:41``. The text is "" if no script runs."""
-    return _call_site_id_and_text(_called_api_and_script_lines()[1])
+    ``train.py:41``. The text names a library's line only if no code of the user runs; it is "" if no script runs."""
+    site_id, text = _call_site_id_and_text(_called_api_and_script_lines()[1])
+    frame = next((frame for frame in script_frames() if is_user_code(frame.f_code)), None)
+    return site_id, text if frame is None else f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
 
 
 def describe_blocking_call() -> str:
@@ -42,7 +46,7 @@ def describe_blocking_call() -> str:
     name = _DISPLAY_NAME_BY_FUNCTION.get(
         called.rpartition(".")[2], called.replace("Run.", "run.").removeprefix("RecordedProcessGroup.")
     )
-    return f"{name} at {_call_site_id_and_text(lines)[1]}" if lines else ""
+    return f"{name} at {script_call_site()[1]}" if lines else ""
 
 
 def _called_api_and_script_lines() -> tuple[str, tuple[tuple[str, int], ...]]:

@@ -16,7 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import ConcatDataset, DataLoader, Subset
 
 from paceline.core.interpreter.stack_frames import UNSET, cell_value, is_user_code
-from paceline.core.process.user_traceback import defining_module_name, is_user_module
+from paceline.core.process.user_traceback import cache_until_user_code_changes, defining_module_name, is_user_module
 
 _PLAIN_ATTRIBUTE_CLASSES = (SimpleNamespace, argparse.Namespace, UserDict, nn.Module, torch.amp.GradScaler)
 _DATA_CLASSES = (
@@ -24,8 +24,8 @@ _DATA_CLASSES = (
     torch.Tensor, torch.device, torch.dtype, nn.Module,
 )  # fmt: skip
 _DATASET_WRAPPERS = (DataLoader, Subset, ConcatDataset)
-# Attributes that every ``nn.Module`` has for its hooks and its training mode.
-_NN_MODULE_INTERNALS = frozenset(vars(nn.Module())) - {"_parameters", "_buffers", "_modules"}
+# Attributes that every ``nn.Module`` has for its hooks, its training mode and its compiled or observed call.
+_NN_MODULE_INTERNALS = frozenset((*vars(nn.Module()), "_compiled_call_impl")) - {"_parameters", "_buffers", "_modules"}
 
 _library_prefixes: tuple[str, ...] = ()
 _excluded_prefixes: tuple[str, ...] = ()
@@ -92,7 +92,7 @@ def set_attribute(owner: Any, name: str, value: Any) -> None:
         vars(owner)[name] = value
 
 
-@cache
+@cache_until_user_code_changes
 def can_capture_attributes(value_type: type) -> bool:
     if is_user_module(defining_module_name(value_type)) or is_captured_library(defining_module_name(value_type)):
         return True

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from contextlib import suppress
 from dis import opmap
 from enum import Enum
-from functools import cache, partial
+from functools import partial
 from itertools import islice
 from pathlib import PurePath
 from types import BuiltinFunctionType, FunctionType, GeneratorType, MethodDescriptorType, ModuleType
@@ -27,7 +27,7 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from paceline.core.interpreter.iterator_positions import COUNTING_ITERATOR_TYPES, iterator_position
 from paceline.core.interpreter.stack_frames import frame_locals, is_user_code, loop_iterators
-from paceline.core.process.user_traceback import defining_module_name, is_user_module
+from paceline.core.process.user_traceback import cache_until_user_code_changes, defining_module_name, is_user_module
 from paceline.core.variables import value_nodes
 from paceline.core.variables.checksums import SCALAR_TYPES, as_byte_array, is_plain_dense, sampled_checksum
 from paceline.core.variables.object_attributes import is_captured_library, state_attributes
@@ -358,14 +358,14 @@ def qualified_type_name(kind: type) -> str:
     return f"{defining_module_name(kind).replace('__mp_main__', '__main__')}.{kind.__qualname__}"
 
 
-@cache
+@cache_until_user_code_changes
 def _is_container(kind: type) -> bool:
     module = defining_module_name(kind)
     is_followed = is_user_module(module) or is_captured_library(module)
     return kind in CONTAINER_TYPES or (issubclass(kind, CONTAINER_TYPES) and is_followed)
 
 
-@cache
+@cache_until_user_code_changes
 def _is_ignored_type(kind: type) -> bool:
     if is_user_module(defining_module_name(kind)):
         return False

@@ -73,6 +73,12 @@ class ValueRestorer:
                 return
         self.failure_reason_by_path[path] = reason
 
+    def find_value(self, path: VariablePath) -> Any:
+        """Returns ``UNSET`` if the script has no value at ``path``."""
+        with suppress(LookupError):
+            return self._resolve_owner_and_value(path)[1]
+        return UNSET
+
     def _resolve_owner_and_value(self, path: VariablePath) -> tuple[Any, Any]:
         """Returns the container or object that holds the value at ``path``, and the value. Raises LookupError if the
         holder is missing."""
@@ -286,8 +292,11 @@ class ValueRestorer:
 
     @cached_property
     def _classes_by_name(self) -> dict[str, Any]:
-        seen = (value if isinstance(value, type) else type(value) for value in self._capture.values_by_id.values())
-        return {qualified_type_name(kind): kind for kind in (*seen, *CONTAINER_TYPES, *RNG_TYPES)}
+        values = self._capture.values_by_id.values()
+        seen = {id(kind): kind for kind in (value if isinstance(value, type) else type(value) for value in values)}
+        members = (member for kind in seen.values() for base in kind.__mro__ for member in vars(base).values())
+        nested = (member for member in members if issubclass(type(member), type))
+        return {qualified_type_name(kind): kind for kind in (*nested, *seen.values(), *CONTAINER_TYPES, *RNG_TYPES)}
 
 
 def _is_equal_frozen_parameter(node: ValueNode, current: Any) -> bool:

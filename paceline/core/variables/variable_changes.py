@@ -14,8 +14,9 @@ import msgspec
 import numpy as np
 import torch
 
-from paceline.core.interpreter.stack_frames import VariableScope, imported_module_scopes, user_scopes_on_stack
+from paceline.core.interpreter.stack_frames import UNSET, VariableScope, imported_module_scopes, user_scopes_on_stack
 from paceline.core.variables import value_nodes
+from paceline.core.variables.addresses import ADDRESS_REASON, find_addresses, find_paths, replace_addresses
 from paceline.core.variables.checksums import SCALAR_TYPES
 from paceline.core.variables.moved_devices import (
     accelerator_names,
@@ -38,6 +39,8 @@ class VariableChange(msgspec.Struct, array_like=True, frozen=True):
     initial: Scalar | ValueNode = MISSING  # the value when training began, if that was a scalar
     is_saved: bool = True  # False if only checksums were saved, because of the size limit
     model_devices: tuple[str, ...] = ()  # the model's accelerators when the value was saved
+    # For each ``id()`` in the path or the value: that number, and the path to its object (empty if there is none).
+    addresses: tuple[tuple[int, tuple[Scalar, ...]], ...] = ()
 
     def moved_to(self, model_devices: Sequence[str]) -> VariableChange:
         moved = find_moved_devices(self.model_devices, model_devices)
@@ -141,7 +144,7 @@ class VariableTracker:
                 changes.append(
                     VariableChange(path, value, MISSING if isinstance(before, ValueNode) else before, is_saved, devices)
                 )
-        return changes
+        return _with_address_paths(changes, view)
 
     def _diff_against_initial(
         self, view: VariablesView
@@ -188,7 +191,10 @@ class VariableTracker:
         restorer = ValueRestorer(view.scopes, view.value_capture)
         devices = accelerator_names(view.value_capture.model_tensors)
         changes = [change.moved_to(devices) for change in self._drop_index_changes(changes, view.value_capture)]
-        paths = {change.path for change in changes}
+        new_addresses = _find_new_addresses(changes, restorer)
+        stale_paths = [each.path for each in changes if any(old not in new_addresses for old, _ in each.addresses)]
+        paths = {_with_addresses(change, new_addresses).path for change in changes}
+        changes = [change for change in changes if change.path not in stale_paths]
         for path, initial, _ in list(self._diff_against_initial(view)) if reset_other_changes else ():
             is_saved = any(path[:length] in paths for length in range(2, len(path) + 1))
             if not is_saved and not any(value_nodes.paths_overlap(path, spared_path) for spared_path in spared):
@@ -199,7 +205,9 @@ class VariableTracker:
             if reason == TOO_LARGE_REASON
         }
         restorer = ValueRestorer(view.scopes, view.value_capture, keeps_graphs=keeps_graphs)
-        for change in changes:
+        for change in sorted(changes, key=lambda change: bool(change.addresses)):
+            if change.addresses:  # these come last, since the other changes may replace objects
+                change = _with_addresses(change, new_addresses | _find_new_addresses([change], restorer))
             if any(value_nodes.paths_overlap(change.path, spared_path) for spared_path in spared):
                 restorer.record_failure_if_different(
                     change.path, change.value, "is changed by reading the data, which has restarted"
@@ -208,7 +216,7 @@ class VariableTracker:
                 restorer.restore_value(change.path, change.value)
             else:
                 restorer.record_failure_if_different(change.path, change.value, TOO_LARGE_REASON)
-        return failures | restorer.failure_reason_by_path
+        return failures | dict.fromkeys(stale_paths, ADDRESS_REASON) | restorer.failure_reason_by_path
 
     def _drop_index_changes(self, changes: Sequence[VariableChange], capture: ValueCapture) -> list[VariableChange]:
         """Version 0.4 saved a parameter's new index as a change. That index may name another parameter now."""
@@ -256,6 +264,30 @@ def diff_variables(
     seen = set[int]()
     for key, now in after.items():
         yield from value_nodes.diff_values(key, before.get(key, MISSING), now, seen)
+
+
+def _with_address_paths(changes: list[VariableChange], view: VariablesView) -> list[VariableChange]:
+    found = [find_addresses((*each.path, each.value), view.value_capture.values_by_id) for each in changes]
+    if not any(found):
+        return changes
+    paths = find_paths(view.describe_all(view.scopes), set().union(*found))
+    return [
+        msgspec.structs.replace(change, addresses=tuple((address, paths[address]) for address in addresses))
+        for change, addresses in zip(changes, found, strict=True)
+    ]
+
+
+def _find_new_addresses(changes: Iterable[VariableChange], restorer: ValueRestorer) -> dict[int, int]:
+    """Returns old address -> address in this process, for the objects that the script has now."""
+    objects = {old: restorer.find_value(path) for change in changes for old, path in change.addresses if path}
+    return {old: id(value) for old, value in objects.items() if value is not UNSET and value is not None}
+
+
+def _with_addresses(change: VariableChange, new_by_old: Mapping[int, int]) -> VariableChange:
+    if not change.addresses:
+        return change
+    path = tuple(new_by_old.get(key, key) if type(key) is int else key for key in change.path)
+    return msgspec.structs.replace(change, path=path, value=replace_addresses(change.value, new_by_old))
 
 
 def _with_in_place_flags(initial: DescribedValue, capture: ValueCapture) -> DescribedValue:

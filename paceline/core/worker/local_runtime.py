@@ -33,7 +33,12 @@ from paceline.core.epochs.worker_components import WorkerComponents
 from paceline.core.exchange import average_buffers as buffers
 from paceline.core.exchange.average_buffers import BufferAverager
 from paceline.core.exchange.dist_optimizer import DistOptimizer
-from paceline.core.exchange.process_group_optimizer import ProcessGroupOptimizer, backend_for_optimizer
+from paceline.core.exchange.process_group_optimizer import (
+    ProcessGroupOptimizer,
+    backend_for_optimizer,
+    can_keep_own_optimizer,
+)
+from paceline.core.exchange.process_groups import ReduceBackend
 from paceline.core.exchange.single_worker_optimizer import SingleWorkerOptimizer
 from paceline.core.exchange.store_optimizer import StoreOptimizer
 from paceline.core.memory.reduce_buffer import ReduceValues
@@ -54,6 +59,7 @@ from paceline.core.worker.runtime_steps import RuntimeSteps
 from paceline.core.worker.scalar_allreduce import ReduceRequest, ScalarReducer
 from paceline.core.worker.shared_fragments import SharedMemoryFragments
 from paceline.core.worker.stop_barrier import StopBarrier
+from paceline.errors import UnshareableStateError
 from paceline.events import ON_DEVICE
 from paceline.paces import Async
 from paceline.protocol import messages
@@ -201,20 +207,27 @@ class LocalRuntime:
             self.job.pace,
             self.components.collectives.count_distinct_across_workers,
         )
-        optimizer_class = ProcessGroupOptimizer if backend.group_backend else DistOptimizer
-        if backend.group_backend == ON_DEVICE:
-            optimizer_class = SingleWorkerOptimizer
         index = len(self.dist_optimizers) if replaces is None else replaces
-        dist_optimizer = optimizer_class(
-            optimizer,
-            names,
-            sparse_param_ids,
-            self.context,
-            use_shared_views=use_shared_memory,
-            pace=self.job.pace,
-            reduce_backend=backend,
-            index=index,
-        )
+
+        def make(backend: ReduceBackend) -> DistOptimizer:
+            optimizer_class = ProcessGroupOptimizer if backend.group_backend else DistOptimizer
+            return (SingleWorkerOptimizer if backend.group_backend == ON_DEVICE else optimizer_class)(
+                optimizer,
+                names,
+                sparse_param_ids,
+                self.context,
+                use_shared_views=use_shared_memory,
+                pace=self.job.pace,
+                reduce_backend=backend,
+                index=index,
+            )
+
+        try:
+            dist_optimizer = make(backend)
+        except UnshareableStateError as error:
+            if sparse_param_ids or not can_keep_own_optimizer(self.job):
+                raise
+            dist_optimizer = make(ReduceBackend(ON_DEVICE, error.what))
         replaced = None if replaces is None else self.dist_optimizers[replaces]
         if replaced is not None:
             # Share pending local steps first, or they would be lost when the old shared memory is dropped.

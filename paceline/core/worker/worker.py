@@ -7,6 +7,7 @@ All communication with other workers and the launcher goes through a ``WorkerRun
 from __future__ import annotations
 
 import os
+import weakref
 from collections.abc import Iterable, Sequence
 from contextlib import nullcontext
 from functools import partial
@@ -14,6 +15,7 @@ from typing import Any
 
 from torch import Tensor, nn, optim
 
+from paceline.core.advice.augmentation_check import AugmentationCheck
 from paceline.core.advice.duplicate_gradient_check import DuplicateGradientCheck
 from paceline.core.advice.grad_after_step_check import GradAfterStepCheck
 from paceline.core.advice.local_weights_check import LocalWeightsCheck
@@ -36,6 +38,7 @@ from paceline.core.positions.stream_logs import cannot_shard_stream_error
 from paceline.core.process.sandboxed_run import BATCH_FACTOR_ENV_VAR
 from paceline.core.restart.initial_weights import copy_values
 from paceline.core.restart.replay_output import PostTrainingSilencer
+from paceline.core.restart.stored_variables import RESUMED
 from paceline.core.steps import clipping
 from paceline.core.steps.sample_weights import ZeroGradTracker
 from paceline.core.steps.stop_points import StopPoints
@@ -178,6 +181,10 @@ class Worker:
         if self._user_shuffle_check is not None:
             self._user_shuffle_check.add_loader(index, loader)
             wrapped._paceline.before_epoch = partial(self._user_shuffle_check.before_epoch, index, loader)
+        elif self.rank == 0 and self.runtime.variable_calls.restart_reason == RESUMED and not self.job.batches_per_step:
+            sharder: Any = weakref.proxy(wrapped._paceline)  # a cycle would keep the loader's processes alive
+            check = AugmentationCheck(self.runtime.show_notice)
+            wrapped._paceline.before_epoch = partial(check.before_epoch, sharder)
         return wrapped
 
     def _register_loader(self, loader: Any) -> tuple[int, ShardSource | None]:

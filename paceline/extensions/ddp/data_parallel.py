@@ -22,7 +22,6 @@ from paceline.core.variables.checksums import sampled_checksum
 from paceline.extensions.ddp.refusals import refuse, refusing_function
 from paceline.extensions.ddp.replay_log import ReplayLog, tensor_from_bytes, tensor_to_bytes
 
-BUFFER_SYNC_ATTRIBUTE = "_buffer_sync_state"
 # Buffers are compared between ranks in the first few forward passes, then once every _COMPARISON_INTERVAL passes.
 _NUM_FIRST_COMPARISONS = 4
 _COMPARISON_INTERVAL = 64
@@ -36,6 +35,7 @@ class ModelTrainer(Protocol):
     log: ReplayLog
     is_exact: bool  # False at ``local:H``, where ranks have their own weights and a replay cannot be exact
     syncs_buffers_by_model: dict[nn.Module, bool]
+    buffer_broadcaster_by_model: dict[nn.Module, BufferBroadcaster]
 
     def register_model(self, model: nn.Module, *, sync_buffers: bool) -> None: ...
 
@@ -104,7 +104,8 @@ def patch_distributed_data_parallel(trainer: ModelTrainer) -> None:
             vars(self)["broadcast_buffers"] = sync_buffers
             self.forward_sync_buffers = sync_buffers
         self.reducer = SimpleNamespace(_rebuild_buckets=_do_nothing, prepare_for_backward=_do_nothing)  # for Lightning
-        _add_buffer_broadcaster(self)
+        self._buffer_broadcaster = BufferBroadcaster(module)
+        trainer.buffer_broadcaster_by_model[module] = self._buffer_broadcaster
         trainer.register_model(module, sync_buffers=sync_buffers)
         trainer.syncs_buffers_by_model[module] = self.forward_sync_buffers
 
@@ -151,20 +152,14 @@ def outside_compilation(function: Callable[..., Any], *args: Any) -> Any:
 
 
 def _getstate(model: nn.Module) -> dict[str, Any]:
-    left_out = ("process_group", "reducer", "_buffer_broadcaster", BUFFER_SYNC_ATTRIBUTE)
+    left_out = ("process_group", "reducer", "_buffer_broadcaster")
     return {name: value for name, value in vars(model).items() if name not in left_out}
 
 
 def _setstate(model: Any, state: dict[str, Any]) -> None:
     nn.Module.__setstate__(model, state)
     model.process_group = torch.distributed.group.WORLD
-    _add_buffer_broadcaster(model)
-
-
-def _add_buffer_broadcaster(model: Any) -> None:
     model._buffer_broadcaster = BufferBroadcaster(model.module)
-    # Exposes the broadcaster's state on the model, so that script snapshots save it.
-    setattr(model, BUFFER_SYNC_ATTRIBUTE, model._buffer_broadcaster.state)
 
 
 def _do_nothing(*_: Any) -> None:

@@ -36,7 +36,9 @@ from paceline.extensions.ddp.data_parallel import BROADCAST_CALL, COMPARISON_CAL
 from paceline.extensions.ddp.evaluations import EvaluationRecorder
 from paceline.extensions.ddp.gradient_averages import AVERAGE_CALL, GradientAverages
 from paceline.extensions.ddp.gradient_reads import BackwardAverager
+from paceline.extensions.ddp.history import FIRST_STEP_BEFORE_SKIP
 from paceline.extensions.ddp.loader_positions import LoaderTracker
+from paceline.extensions.ddp.metric_states import MetricStates
 from paceline.extensions.ddp.plain_models import PlainModels
 from paceline.extensions.ddp.refusals import refuse
 from paceline.extensions.ddp.replay_log import ReplayLog
@@ -72,6 +74,7 @@ class DdpWorker(Worker):
         self.has_true_outputs = self.is_exact  # True as long as every model output has been recorded for a replay
         self.shared_param_ids = set[int]()  # IDs of the parameters that DistributedDataParallel would average
         self.syncs_buffers_by_model = dict[nn.Module, bool]()
+        self.buffer_broadcaster_by_model = dict[nn.Module, BufferBroadcaster]()
         self._last_buffer_broadcast_step = 0  # only with local steps
         self._loaders = LoaderTracker(lambda: self.log.num_steps, self._after_training_epoch)
         self._gradient_averager = None
@@ -83,11 +86,23 @@ class DdpWorker(Worker):
                 self.log, self.job.workers, averages, self._notify_of_gradient_reads
             )
             self._gradient_averager.before_average = self._sketch_own_gradients
+        self._metric_states = MetricStates(self.models)
         self.evaluations = EvaluationRecorder(self.models, self.log)
-        self._plain_models = PlainModels(self._before_plain_forward, self.remember_outputs, self.evaluations)
-        self._snapshotter = ScriptSnapshotter(
-            self.models, self.dist_optimizers, self._loaders, self.job.save_variables << 20, runtime.show_notice
+        self._plain_models = PlainModels(
+            self._before_plain_forward,
+            self.remember_outputs,
+            self.evaluations,
+            observes_parts=not self.log.began_before_0_6,
         )
+        self._snapshotter = ScriptSnapshotter(
+            self.models,
+            self.buffer_broadcaster_by_model,
+            self.dist_optimizers,
+            self._loaders,
+            self.job.save_variables << 20,
+            runtime.show_notice,
+        )
+        self._snapshotter.is_trusted = not self.log.replays_all_steps
         self._weight_edits = WeightEditTracker(self.dist_optimizers, self.job.pace, self._report_lost_edit)
         self.extensions.append(self._weight_edits)
         self._budget = SnapshotTimeBudget()
@@ -319,6 +334,7 @@ class DdpWorker(Worker):
         self.log.remember_tensors(
             [each for each in self._plain_models.buffers() if each.nbytes <= MAX_RECORDED_OUTPUT_BYTES]
         )
+        self.log.remember_tensors(self._metric_states.tensors())
         samples = self._samples_by_mode[True] or self._samples_by_mode[False]  # an evaluation may lack ``no_grad``
         self._samples_by_mode = [0, 0]
         loss, self._loss = self._loss, None
@@ -424,6 +440,7 @@ class DdpWorker(Worker):
         is_affordable = self._budget.has_budget_left or time.monotonic() - self._last_step_s > self._snapshot_cost_s
         return (
             self._must_snapshot
+            or number == FIRST_STEP_BEFORE_SKIP
             or self.log.is_large
             or ((self.evaluations.has_evaluated or self.log.has_new_barrier) and is_affordable)
             or (self.evaluations.has_evaluated and self._snapshotter.has_unsaved_model_copy())
@@ -481,9 +498,12 @@ class DdpWorker(Worker):
             is_exact = (
                 self.has_true_outputs and self._plain_models.are_all_observed and not self._has_replayed_evaluation
             )
-            names = self._snapshotter.names_changed_since_restore(count, had_true_outputs=is_exact)
+            names = self._snapshotter.names_changed_since_restore(
+                count, self._metric_states.metrics, had_true_outputs=is_exact
+            )
             reason = f"the last {count} steps before the interruption were computed again, with newer weights"
             names += ["what follows from an evaluation"] * self._has_replayed_evaluation
+            names += ["its optimizer's state"] * any(each.has_state_in_snapshots for each in self.dist_optimizers)
             self._restore_report.add_unrestored(names, reason, suggests_keep=False)
         if not self.log.has_steps_to_replay:
             # Only a checkpoint at ``sync`` has edits, and only if worker 0 has saved it itself, not through a proxy.
@@ -570,9 +590,9 @@ _NOT_SAVED_WARNING = format_warning(
     fix="pass the model and the optimizer to run.wrap",
 )
 _NO_OPTIMIZER_WARNING = format_warning(
-    "nothing is saved so far: the script computes gradients, but has no optimizer",
+    "nothing is saved so far: the script computes gradients, but steps no torch.optim.Optimizer",
     why="paceline saves and stops a script in optimizer.step(); without one, a restart repeats all training",
-    fix="update the weights with an optimizer, such as torch.optim.SGD",
+    fix="update the weights with one, such as torch.optim.SGD; in fastai, with OptimWrapper",
 )
 _PARTLY_SHARED_WARNING = format_warning(
     "an optimizer also trains parameters outside DistributedDataParallel, whose gradients are averaged too",

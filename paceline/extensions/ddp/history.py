@@ -18,6 +18,8 @@ _SIZE_STRUCT = struct.Struct("<Q")
 # The steps before the latest snapshot keep this many bytes of tensors, and as many of evaluations' outputs. The whole
 # history is written again with each snapshot.
 MAX_EARLIER_VALUES_BYTES = 1 << 23
+# A replay runs the code after the first step too, where scripts and libraries create loggers and averages on first use.
+FIRST_STEP_BEFORE_SKIP = 2
 
 
 class CallRecord(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=0):
@@ -110,7 +112,7 @@ def compact(
     if not snapshots:
         return list(records)
     latest = max(snapshots)
-    start = next((number for number, each in snapshots.items() if each.can_skip_to(snapshots[latest])), latest)
+    start = _find_start_of_skip(snapshots)
     start = start if start < latest - 1 else latest  # a replay skips only if at least one step is left out
     kept = list[HistoryRecord]()
     previous = 0
@@ -143,13 +145,20 @@ def compact(
     return kept
 
 
+def _find_start_of_skip(snapshots: dict[int, ScriptSnapshot]) -> int:
+    """Returns the step from which a replay can skip to the last of these snapshots."""
+    latest = max(snapshots)
+    starts = [number for number, each in snapshots.items() if each.can_skip_to(snapshots[latest])]
+    return FIRST_STEP_BEFORE_SKIP if FIRST_STEP_BEFORE_SKIP in starts else min(starts, default=latest)
+
+
 def find_repeated_steps(records: Sequence[HistoryRecord], num_counted_steps: int) -> list[StepRecord]:
-    """Returns the steps after the first that a replay of a compacted history computes to reach its latest snapshot."""
+    """Returns the steps after the first that a replay of a compacted history computes to reach its latest snapshot;
+    none if it skips from the second."""
     steps = [record for record in records if isinstance(record, StepRecord) and record.number <= num_counted_steps]
-    snapshots = [(step.number, step.snapshot) for step in steps if step.snapshot is not None]
-    if not snapshots:
-        return []
-    latest, last = snapshots[-1]
+    snapshots = {step.number: step.snapshot for step in steps if step.snapshot is not None}
     # ``compact`` leaves the step after this one only until the next snapshot.
-    stop = next((number for number, snapshot in snapshots if snapshot.can_skip_to(last)), latest)
+    stop = _find_start_of_skip(snapshots) if snapshots else 0
+    if stop <= FIRST_STEP_BEFORE_SKIP:
+        return []
     return [step for before, step in itertools.pairwise(steps) if before.number + 1 == step.number <= stop]

@@ -1,6 +1,6 @@
 """Adapts Accelerate, Hugging Face's Trainer and Lightning when the script imports them, and refuses what cannot work.
 
-Checked against accelerate 1.16, transformers 5.27, TRL 1.20 and Lightning 2.6. Ignite 0.5, MMEngine 0.10, timm 1.0 and
+Checked against accelerate 1.16, transformers 5.27, TRL 1.21 and Lightning 2.6. Ignite 0.5, MMEngine 0.10, timm 1.0 and
 sentence-transformers 6.3 need only their entries in ``_STATEFUL_MODULES`` and ``_MACHINERY_PACKAGES``.
 """
 
@@ -31,7 +31,7 @@ _FABRIC_PACKAGES = ("lightning.fabric", "lightning_fabric")
 # count steps and epochs, track the best score, and prefetch batches.
 _STATEFUL_MODULES = (
     "torch.optim.lr_scheduler",
-    *(f"accelerate.{name}" for name in ("accelerator", "data_loader", "scheduler")),
+    *(f"accelerate.{name}" for name in ("accelerator", "data_loader", "scheduler", "utils.memory")),
     "transformers.trainer",
     "transformers.optimization",
     "trl.trainer",
@@ -42,11 +42,12 @@ _STATEFUL_MODULES = (
         for package in _LIGHTNING_PACKAGES
         for name in ("trainer", "loops", "callbacks", "loggers.csv_logs", "utilities.combined_loader")
     ),
-    *(f"{package}.{name}" for package in _FABRIC_PACKAGES for name in ("loggers.csv_logs", "wrappers")),
+    *(f"{package}.{name}" for package in _FABRIC_PACKAGES for name in ("fabric", "loggers.csv_logs", "wrappers")),
     *(f"ignite.{name}" for name in ("engine", "handlers", "metrics")),
     *(f"mmengine.{name}" for name in ("runner", "hooks", "optim", "evaluator", "model")),
     *(f"mmengine.logging.{name}" for name in ("message_hub", "history_buffer")),
 )
+ADAPTED_PACKAGES = frozenset(name.partition(".")[0] for name in _STATEFUL_MODULES)
 _PROGRESS_BAR_MODULES = tuple(f"{package}.callbacks.progress" for package in _LIGHTNING_PACKAGES)
 # All other objects from these packages hold no training state, so a restarted script simply creates new ones.
 _MACHINERY_PACKAGES = (
@@ -62,6 +63,8 @@ class LibraryHooks(Protocol):
     has_true_outputs: bool
 
     def wrap_new_optimizers(self) -> None: ...
+
+    def before_training_forward(self, inputs: Any, *, syncs_gradients: bool) -> None: ...
 
     def average_local_steps(self) -> None: ...
 
@@ -196,8 +199,10 @@ def _scalar_metrics_without_timings(metrics: Mapping[str, Any]) -> dict[str, flo
 
 def _adapt_lightning(hooks: LibraryHooks, package: Any) -> None:
     strategy = import_module(f"{package.__name__}.strategies").DDPStrategy
-    strategy_name = f"{package.__name__}.strategies.DDPStrategy"
-    _call_before(patch_list.LIGHTNING, f"{package.__name__}.Trainer.__init__", partial(_choose_ddp, strategy))
+    strategy_name = f"{package.__name__}.strategies.Strategy"
+    _call_before(
+        patch_list.LIGHTNING, f"{package.__name__}.Trainer.__init__", partial(_choose_ddp, hooks.log, strategy)
+    )
 
     def on_train_start(*_: Any) -> None:
         # Wrap now: the first forward pass is too late, since Lightning runs it inside ``optimizer.step``.
@@ -207,6 +212,16 @@ def _adapt_lightning(hooks: LibraryHooks, package: Any) -> None:
     _call_before(patch_list.LIGHTNING, f"{strategy_name}.on_train_start", on_train_start)
     for name in ("on_validation_start", "on_train_end"):
         _call_before(patch_list.LIGHTNING, f"{strategy_name}.{name}", lambda *_: hooks.average_local_steps())
+
+    original_training_step = patch_list.LIGHTNING.current(f"{strategy_name}.training_step")
+
+    @wraps(original_training_step)
+    def training_step(self: Any, *args: Any, **kwargs: Any) -> Any:
+        if not isinstance(self.model, torch.nn.parallel.DistributedDataParallel):  # whose ``forward`` makes this call
+            hooks.before_training_forward((args, kwargs), syncs_gradients=True)
+        return original_training_step(self, *args, **kwargs)
+
+    patch_list.LIGHTNING.replace(f"{strategy_name}.training_step", training_step)
 
     def on_validation_end(self: Any, _: Any) -> None:
         if not (trainer := self.lightning_module.trainer).sanity_checking:
@@ -241,14 +256,14 @@ def _adapt_lightning(hooks: LibraryHooks, package: Any) -> None:
 
 def _adapt_fabric(hooks: LibraryHooks, package: Any) -> None:
     strategy = import_module(f"{package.__name__}.strategies").DDPStrategy
-    _call_before(patch_list.LIGHTNING, f"{package.__name__}.Fabric.__init__", partial(_choose_ddp, strategy))
+    _call_before(patch_list.LIGHTNING, f"{package.__name__}.Fabric.__init__", partial(_choose_ddp, hooks.log, strategy))
     if hasattr(package.Fabric, "_validate_launched"):  # a script for ``fabric run`` does not call ``launch``
         name = f"{package.__name__}.Fabric._validate_launched"
         _call_before(patch_list.LIGHTNING, name, lambda fabric, _: fabric._launched or fabric.launch())
     _remember_log_versions(hooks, package)
 
 
-def _choose_ddp(strategy_class: type, _: Any, options: dict[str, Any]) -> None:
+def _choose_ddp(log: ReplayLog, strategy_class: type, _: Any, options: dict[str, Any]) -> None:
     """Sets the ``strategy`` and ``devices`` options of a ``Trainer`` or ``Fabric`` to match the run's workers."""
     strategy = options.get("strategy", "auto")
     devices = options.get("devices", "auto")
@@ -256,7 +271,9 @@ def _choose_ddp(strategy_class: type, _: Any, options: dict[str, Any]) -> None:
     local_size = int(os.environ["LOCAL_WORLD_SIZE"])
     if (strategy, devices) == ("auto", 1) and torch.distributed.is_initialized():
         return  # keep one device: Lightning recommends that for testing after training
-    if isinstance(strategy, str) and strategy.startswith(("auto", "ddp")):
+    if size == 1 and not log.began_before_0_6 and (strategy == "auto" or "SingleDevice" in type(strategy).__name__):
+        pass  # as under ``python``; DDP would add a DistributedSampler, which shuffles in another order
+    elif isinstance(strategy, str) and strategy.startswith(("auto", "ddp")):
         options["strategy"] = "ddp"
     elif not isinstance(strategy, strategy_class) or getattr(strategy, "_start_method", "popen") != "popen":
         refuse(f"Lightning's strategy {strategy if isinstance(strategy, str) else type(strategy).__name__}")

@@ -25,7 +25,12 @@ class PlainModels:
         before_forward: Callable[[Any], None],
         remember_outputs: Callable[[list[Tensor]], None],
         evaluations: EvaluationRecorder,
+        *,
+        observes_parts: bool,
     ) -> None:
+        """``observes_parts``: True to observe the parts of a model that has no ``forward``, such as an actor and a
+        critic. The histories of version 0.5 lack their outputs."""
+        self._observes_parts = observes_parts
         self._evaluations = evaluations
         self._before_forward = before_forward
         self._remember_outputs = remember_outputs
@@ -48,10 +53,12 @@ class PlainModels:
             self._models.append(model)
             self._buffer_slots += [(layer._buffers, name) for layer in model.modules() for name in layer._buffers]
             known.update(map(id, model.parameters()))
-            # Unlike a hook, this attribute is left out of the model's copies and pickles.
-            if model._compiled_call_impl is None and type(model).__getstate__ is nn.Module.__getstate__:
-                vars(model)["_compiled_call_impl"] = partial(self._call_observed, model)
-        self._uncalled_ids |= {*map(id, models)} | ({*map(id, parameters)} - known)
+            for part in _callable_parts(model) if self._observes_parts else [model]:
+                self._uncalled_ids.add(id(part))
+                # Unlike a hook, this attribute is left out of the model's copies and pickles.
+                if part._compiled_call_impl is None and type(part).__getstate__ is nn.Module.__getstate__:
+                    vars(part)["_compiled_call_impl"] = partial(self._call_observed, part)
+        self._uncalled_ids |= {*map(id, parameters)} - known
         return models
 
     def buffers(self) -> list[Tensor]:
@@ -82,6 +89,15 @@ class PlainModels:
         if torch.is_grad_enabled():
             self._uncalled_ids.discard(id(model))
             self._remember_outputs([leaf for leaf in iter_leaves(output) if isinstance(leaf, Tensor)])
+
+
+def _callable_parts(model: nn.Module) -> list[nn.Module]:
+    """Returns the outermost modules with parameters that have a ``forward``. A model with parameters of its own counts
+    too, since their use cannot be observed."""
+    if type(model).forward is not nn.Module.forward:
+        return [model]
+    children = (child for child in model.children() if any(True for _ in child.parameters()))
+    return [*[model] * bool(model._parameters), *(part for child in children for part in _callable_parts(child))]
 
 
 def find_outermost_modules(parameters: Sequence[Tensor]) -> list[nn.Module]:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections import deque
 from collections.abc import Callable, Container, Sequence
 
+import msgspec
 import torch
 from msgspec.structs import replace
 from torch import Tensor
@@ -15,9 +17,10 @@ from paceline.core.params.step_collectives import collectives_error, stepping_cl
 from paceline.core.steps.call_site import script_call_site
 from paceline.core.variables.checksums import as_byte_array, is_plain_dense
 from paceline.core.worker.runtime import WorkerRuntime
-from paceline.errors import ConfigError, format_warning
+from paceline.errors import ConfigError, ReplayError, format_warning
 from paceline.extensions.ddp import history
 from paceline.extensions.ddp.history import CallRecord, HistoryRecord, ScriptSnapshot, StepRecord
+from paceline.extensions.ddp.step_archive import StepArchive
 
 MAX_HISTORY_BYTES = 1 << 30
 # A snapshot is due when the history has grown by the size of the last one, but at least and at most by these sizes.
@@ -25,6 +28,10 @@ _MIN_GROWTH_BYTES = 16 << 20
 _MAX_GROWTH_BYTES = 128 << 20
 # The steps before the latest snapshot keep optional results up to this size, or up to a raised ``--save-variables``.
 _MAX_OPTIONAL_BYTES = 16 << 20
+# Names of values that a history stores before its first step.
+_ARCHIVE_VALUE = "the archive of steps"
+_NO_SKIPS_VALUE = "a skip has failed"
+_OLD_HISTORY_VALUE = "a run of version 0.5 or earlier"
 
 
 class ReplayLog:
@@ -45,8 +52,12 @@ class ReplayLog:
         self.is_replaying = bool(runtime.variable_calls.restart_reason)
         self.num_steps = 0
         self._num_calls = [0, 0]  # see ``ScriptSnapshot.num_calls``
-        self._records = _load_history(runtime) if self.is_replaying else []
+        self._records, self._archive = _load_history(runtime) if self.is_replaying else ([], StepArchive())
+        self.began_before_0_6 = _has_value(self._records, _OLD_HISTORY_VALUE)
+        self.replays_all_steps = _has_value(self._records, _NO_SKIPS_VALUE)
+        self._has_skipped = False
         self._checkpoint_steps = self._calls.count_checkpoint_steps() if self.is_replaying else None
+        self.is_resumed = self._checkpoint_steps is not None
         self._pushed_steps_by_registration: list[int] = []
         self._unsaved = list[HistoryRecord]()
         self._size_bytes = 0
@@ -62,14 +73,17 @@ class ReplayLog:
         last = self._steps_to_replay[-1].number if self._steps_to_replay else 0
         if self._checkpoint_steps is not None:  # after the checkpoint, each rank's history may end at a different call
             self._records = [r for r in self._records if isinstance(r, StepRecord) or r.num_steps_before < last]
-            self._records = history.compact(self._records, last)
+            self._compact(last)
         # Whether the run applied the last recorded step is known only once that step's optimizer is wrapped.
         elif runtime.job.pace.averages_gradients:
-            self._records = history.compact(self._records, last - 1)
+            self._compact(last - 1)
         self._steps_to_replay = deque(record for record in self._records if isinstance(record, StepRecord))
         calls = [record for record in self._records if isinstance(record, CallRecord)]
         self._recorded_calls = {(r.is_collective, r.call_id): r for r in calls if r.call_id >= 0}
         self._recorded_values = {(r.name, r.num_steps_before, ~r.call_id): r.result for r in calls if r.call_id < 0}
+        # True from the start of a replay until the script's first new step.
+        self.is_recovering = self.has_steps_to_replay
+        self._is_replacement = self.has_steps_to_replay and not self.is_resumed
         self._load_next_tensors()
         self._save_all()
 
@@ -91,7 +105,7 @@ class ReplayLog:
         steps = self._steps_to_replay
         if steps and not self.num_steps and all(step.registration < num_registrations for step in steps):
             # Now it is known whether the run applied the last recorded step.
-            self._records = history.compact(self._records, steps[-1].number)
+            self._compact(steps[-1].number)
             self._steps_to_replay = deque(record for record in self._records if isinstance(record, StepRecord))
         return num_registrations - 1
 
@@ -109,8 +123,23 @@ class ReplayLog:
 
     def end_replay(self) -> None:
         self.is_replaying = False
-        self._records = history.compact(self._records, self.num_steps)
+        self._compact(self.num_steps)
         self._save_all()
+
+    def _compact(self, num_counted_steps: int, max_optional_bytes: float = math.inf) -> None:
+        if self.replays_all_steps:
+            self._archive.chunks = None
+        self._archive.add(self._records, num_counted_steps)
+        self._records = history.compact(self._records, num_counted_steps, max_optional_bytes=max_optional_bytes)
+
+    @property
+    def can_replay_all_steps(self) -> bool:
+        """True if this replay has skipped steps, and the next one would not have to."""
+        return self._has_skipped and self._archive.chunks is not None
+
+    def request_replay_of_all_steps(self) -> None:
+        self._append(_value_record(_NO_SKIPS_VALUE))
+        self.flush()
 
     # --- calls ---
 
@@ -147,14 +176,16 @@ class ReplayLog:
 
         def gather() -> bytes:
             self.flush()
-            parts = self._calls.all_gather(self._num_calls[True], name.encode() + b"\n" + data)
+            parts = self._calls.all_gather(
+                self._num_calls[True], b"%d%b\n%b" % (self._is_replacement, name.encode(), data)
+            )
             for rank, part in enumerate(parts):
-                if (other := part[: part.find(b"\n")].decode(errors="replace")) != name:
-                    raise ConfigError(
-                        f"rank {self._rank} is in {name} at {script_call_site()[1]}, but rank {rank} is in {other}",
-                        why="all ranks must make the same collective calls, in the same order",
-                    )
-            return combine([part[len(name) + 1 :] for part in parts])
+                if (other := part[1 : part.find(b"\n")].decode(errors="replace")) != name:
+                    what = f"rank {self._rank} is in {name} at {script_call_site()[1]}, but rank {rank} is in {other}"
+                    if any(each.startswith(b"1") for each in parts):
+                        raise ReplayError(what, why="a replaced rank may have lost a part of its state")
+                    raise ConfigError(what, why="all ranks must make the same collective calls, in the same order")
+            return combine([part[len(name) + 2 :] for part in parts])
 
         substitute = (lambda: combine([data] * self._num_ranks)) if is_optional else None
         return self._call(name, gather, is_collective=True, substitute=substitute)
@@ -224,10 +255,17 @@ class ReplayLog:
             self._show_notice(text)
 
     def divergence_error(self, before: str, now: str) -> ConfigError:
-        return ConfigError(
+        what = (
             f"the restarted script of worker {self._rank} takes another path: after step {self.num_steps} it came to "
-            f"{before} the first time, and now to {now} at {script_call_site()[1]}",
-            why="it decides by something that differs after a restart, such as a clock, a file or an edited setting",
+            f"{before} the first time, and now to {now} at {script_call_site()[1]}"
+        )
+        if self._has_skipped:
+            why = "it has skipped steps, and its snapshot may lack some state, such as a counter inside a library"
+            return ConfigError(what, why=why, fix="pass the model, the optimizer and a DataLoader to run.wrap")
+        return ConfigError(
+            what,
+            why="it has skipped no step, so it decides by something that differs after a restart, such as "
+            f"{'the newer weights, ' * bool(self.num_steps)}a clock, a file or an edited setting",
             fix="let one rank decide, and send the decision with torch.distributed.broadcast",
         )
 
@@ -253,7 +291,8 @@ class ReplayLog:
     ) -> None:
         tensors = [tensor_to_bytes(tensor) for tensor in self._step_tensors]
         self._step_tensors = []
-        self._recorded_values = {}
+        self._recorded_values = {key: each for key, each in self._recorded_values.items() if not key[1]}
+        self.is_recovering = False
         self.has_new_barrier = False
         self.num_steps += 1
         self._append(
@@ -264,11 +303,11 @@ class ReplayLog:
         """Adds a snapshot to the last step, and shortens the history, which must then be stored whole. Returns the
         steps that a replay would repeat before its snapshot."""
         self._snapshot_bytes = len(snapshot.state) if isinstance(snapshot.state, bytes) else _MAX_GROWTH_BYTES
-        records = [
+        self._records = [
             replace(r, snapshot=snapshot) if isinstance(r, StepRecord) and r.number == self.num_steps else r
             for r in self._records
         ]
-        self._records = history.compact(records, num_counted_steps, max_optional_bytes=self._max_optional_bytes)
+        self._compact(num_counted_steps, self._max_optional_bytes)
         return history.find_repeated_steps(self._records, num_counted_steps)
 
     def find_dropped_call(self, steps: Sequence[StepRecord]) -> CallRecord | None:
@@ -305,6 +344,7 @@ class ReplayLog:
             raise self.divergence_error(f"the step of optimizer {steps[0].optimizer_index}", f"that of {index}")
         while self._steps_to_replay and self._steps_to_replay[0].number != steps[-1].number + 1:
             steps.append(self._steps_to_replay.popleft())
+        self._has_skipped |= len(steps) > 1
         if (snapshot := steps[-1].snapshot) is not None:
             self._num_calls = list(snapshot.num_calls)
         self.num_steps = steps[-1].number
@@ -334,18 +374,33 @@ class ReplayLog:
 
     def encode_for_storage(self) -> bytes:
         """Returns the whole history. The caller must replace the stored history with it."""
-        data = history.encode_records(self._records)
+        archive = _value_record(_ARCHIVE_VALUE, msgspec.msgpack.encode(self._archive))
+        data = history.encode_records((archive, *self._records))
         self._unsaved = []
         self._size_bytes = len(data)
         self._size_bytes_after_compaction = len(data)
         return data
 
 
-def _load_history(runtime: WorkerRuntime) -> list[HistoryRecord]:
+def _load_history(runtime: WorkerRuntime) -> tuple[list[HistoryRecord], StepArchive]:
     try:
-        return history.decode_records(runtime.variable_calls.load_variables(runtime.rank))
+        records = history.decode_records(runtime.variable_calls.load_variables(runtime.rank))
+        archive = StepArchive()
+        if _has_value(records[:1], _ARCHIVE_VALUE):
+            archive = msgspec.msgpack.decode(getattr(records.pop(0), "result", b""), type=StepArchive)
+        elif records:
+            records.insert(0, _value_record(_OLD_HISTORY_VALUE))
+        return archive.fill_gaps(records) if _has_value(records, _NO_SKIPS_VALUE) else records, archive
     except ValueError as error:
         raise ConfigError(f"the stored history of worker {runtime.rank} is damaged: {error}") from None
+
+
+def _value_record(name: str, value: bytes = b"") -> CallRecord:
+    return CallRecord(False, ~0, 0, name, "", value)
+
+
+def _has_value(records: Sequence[HistoryRecord], name: str) -> bool:
+    return any(isinstance(record, CallRecord) and record.name == name for record in records)
 
 
 def overwrite_tensor(tensor: Tensor, data: bytes) -> None:

@@ -17,13 +17,13 @@ from paceline.core.interpreter.iterator_positions import (
 from paceline.core.interpreter.stack_frames import (
     VariableScope,
     can_read_loops,
-    is_user_code,
     loop_iterators,
     user_scopes_on_stack,
 )
 from paceline.core.process.user_traceback import defining_module_name
 from paceline.core.variables.checksums import sampled_checksum
-from paceline.core.variables.object_attributes import can_capture_attributes, is_captured_library, state_attributes
+from paceline.core.variables.object_attributes import can_capture_attributes, state_attributes
+from paceline.extensions.ddp.followed_packages import follow_running_packages, is_followed
 from paceline.extensions.ddp.loader_positions import TrackedBatches
 
 # Iterators that have no position of their own, or whose position can be set to any number.
@@ -46,12 +46,12 @@ class ScriptPosition:
 
 
 def find_script_position() -> ScriptPosition:
-    position = ScriptPosition()
+    position = ScriptPosition(immovable_iterators=follow_running_packages())
     user_scopes = user_scopes_on_stack()
     position.scopes = {name: VariableScope(scope.module_globals, scope.frame) for name, scope in user_scopes.items()}
     for scope in user_scopes.values():
         for frame in scope.library_frames:
-            if _is_followed(frame):
+            if is_followed(frame):
                 _add_frame(position, frame)
     visited = 0
     while visited < len(position.scopes):  # the dict grows during the loop: each generator adds a scope
@@ -66,10 +66,6 @@ def find_script_position() -> ScriptPosition:
         for generator in _generators_in(scope):
             _add_generator(position, generator)
     return position
-
-
-def _is_followed(frame: FrameType) -> bool:
-    return is_user_code(frame.f_code) or is_captured_library(str(frame.f_globals.get("__name__")))
 
 
 def _add_frame(position: ScriptPosition, frame: FrameType) -> None:
@@ -89,7 +85,7 @@ def _generators_in(scope: VariableScope) -> Iterator[GeneratorType[Any, Any, Any
 
 
 def is_suspended_in_script(generator: GeneratorType[Any, Any, Any]) -> bool:
-    return generator.gi_suspended and generator.gi_frame is not None and _is_followed(generator.gi_frame)
+    return generator.gi_suspended and generator.gi_frame is not None and is_followed(generator.gi_frame)
 
 
 def _add_generator(position: ScriptPosition, generator: GeneratorType[Any, Any, Any]) -> None:

@@ -13,7 +13,7 @@ import os
 import re
 import weakref
 import zlib
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import PurePath
 from types import GeneratorType, SimpleNamespace
 from typing import Any
@@ -26,7 +26,7 @@ from paceline.core.checkpoint.schedulers import find_schedulers
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.interpreter.bytecode import analyze_liveness, innermost_loop_head
 from paceline.core.interpreter.loop_positions import LoopPositions, loop_positions, restore_loop_positions
-from paceline.core.interpreter.stack_frames import VariableScope, user_scopes_on_stack
+from paceline.core.interpreter.stack_frames import VariableScope, is_user_code, user_scopes_on_stack
 from paceline.core.process.user_traceback import defining_module_name
 from paceline.core.restart.restore_report import RestoreReport, format_variable_path
 from paceline.core.restart.unsaved_variables import UnsavedVariableNotices
@@ -42,7 +42,7 @@ from paceline.core.variables.object_attributes import is_captured_library, state
 from paceline.core.variables.rng_states import NUM_CPU_RNGS, global_rng_states, global_rngs, set_rng_state
 from paceline.core.variables.value_capture import ValueCapture
 from paceline.core.variables.value_nodes import DescribedValue, ValueNode, VariablePath
-from paceline.core.variables.value_restorer import NOT_SAVED_REASON
+from paceline.core.variables.value_restorer import MISMATCH_REASON, NOT_SAVED_REASON
 from paceline.core.variables.variable_changes import (
     DescribedVariables,
     VariableChange,
@@ -51,15 +51,18 @@ from paceline.core.variables.variable_changes import (
     diff_variables,
 )
 from paceline.errors import ConfigError
-from paceline.extensions.ddp.data_parallel import BUFFER_SYNC_ATTRIBUTE
+from paceline.extensions.ddp.data_parallel import BufferBroadcaster
 from paceline.extensions.ddp.history import ScriptSnapshot, split_state
 from paceline.extensions.ddp.libraries import is_library_machinery
 from paceline.extensions.ddp.loader_positions import LoaderPosition, LoaderTracker, TrackedBatches
+from paceline.extensions.ddp.metric_states import is_small_tensor
 from paceline.extensions.ddp.script_position import ScriptPosition, find_script_position, is_suspended_in_script
 from paceline.extensions.ddp.secret_values import may_be_secret
 
 # A pseudo-scope for the objects that training changes, even if no variable of the script refers to them.
 _TRAINING_SCOPE = "(training)"
+# Up to version 0.5, this attribute of DistributedDataParallel held the counters of its ``BufferBroadcaster``.
+_OLD_BUFFER_SYNC_ATTRIBUTE = "_buffer_sync_state"
 _WEIGHT_INDEPENDENT_KINDS = (value_nodes.IGNORED, value_nodes.RNG, value_nodes.COUNTING_ITERATOR)
 
 
@@ -76,12 +79,14 @@ class ScriptSnapshotter:
     def __init__(
         self,
         models: Sequence[nn.Module],
+        buffer_broadcaster_by_model: Mapping[nn.Module, BufferBroadcaster],
         dist_optimizers: Sequence[DistOptimizerBase],
         loaders: LoaderTracker,
         max_bytes: int,
         show_notice: Callable[[str, str], None],
     ) -> None:
         self._models = models
+        self._buffer_broadcaster_by_model = buffer_broadcaster_by_model
         self._dist_optimizers = dist_optimizers
         self._loaders = loaders
         self._max_bytes = max_bytes
@@ -89,6 +94,7 @@ class ScriptSnapshotter:
         self._unsaved_notices = UnsavedVariableNotices(show_notice)
         self._position = ScriptPosition()  # set only inside ``_at_current_position``
         self._variables = VariableTracker(self._new_capture, self._scopes)
+        self.is_trusted = True  # False once a skip has failed: snapshots then lack something
         self.unsaved_names: list[str] = []  # names of the values that the latest snapshot could not save
         self._values_after_restore: DescribedVariables | None = None
         # ``id`` -> tensor. A later tensor, such as a batch, may reuse a freed tensor's ``id``; weak references drop the
@@ -112,6 +118,10 @@ class ScriptSnapshotter:
             "param_group": groups,
             "scheduler": find_schedulers(self._dist_optimizers),
             "iterator": self._position.iterator_objects,
+            "buffer_sync": [each.state for each in self._buffer_broadcaster_by_model.values()],
+            "optimizer": [
+                _as_object(vars(each.optimizer)) for each in self._dist_optimizers if each.has_state_in_snapshots
+            ],
         }
         objects = {f"{kind}_{index}": item for kind, items in lists.items() for index, item in enumerate(items)}
         return self._position.scopes | {_TRAINING_SCOPE: VariableScope(objects)}
@@ -149,6 +159,7 @@ class ScriptSnapshotter:
             *position.immovable_iterators,
             *(format_variable_path(change.path) for change in changes if not _is_saved(change)),
             *self._hidden_iterators(view),
+            *["what made an earlier replay fail"] * (not self.is_trusted),
         ]
         saved = _SavedScript(
             changes,
@@ -201,6 +212,7 @@ class ScriptSnapshotter:
             raise ConfigError(f"the stored snapshot of the script is damaged: {error}") from None
 
         def restore() -> None:
+            saved.changes[:] = map(self._migrate_buffer_counters, saved.changes)
             if skips:
                 self._move_loops(saved, report)
             elif not self._is_at_position(saved):
@@ -215,6 +227,16 @@ class ScriptSnapshotter:
             self._restore_variables(saved, report)
 
         self._at_current_position(restore)
+
+    def _migrate_buffer_counters(self, change: VariableChange) -> VariableChange:
+        if _OLD_BUFFER_SYNC_ATTRIBUTE in change.path:
+            start = change.path.index(_OLD_BUFFER_SYNC_ATTRIBUTE) + 1
+            owners = _owners(change.path[:start], self._variables.current_view())
+            for index, broadcaster in enumerate(self._buffer_broadcaster_by_model.values()):
+                if owners and getattr(owners[-1], "_buffer_broadcaster", None) is broadcaster:
+                    path = (_TRAINING_SCOPE, f"buffer_sync_{index}", *change.path[start:])
+                    return msgspec.structs.replace(change, path=path)
+        return change
 
     def _is_at_position(self, saved: _SavedScript) -> bool:
         def counters(loops: LoopPositions) -> list[list[list[int]]]:
@@ -237,6 +259,9 @@ class ScriptSnapshotter:
                 why="the script was edited, or begins elsewhere than the first time",
                 fix="resume with the unchanged script, or start a new run",
             )
+        frames = {name: scope.frame for name, scope in self._position.scopes.items() if name not in saved.loops}
+        unsaved = [f"the counters of {name}" for name, frame in frames.items() if frame and is_user_code(frame.f_code)]
+        report.add_unrestored(unsaved[-1:], "an earlier version of paceline has not saved them", suggests_keep=False)
         for reason in filter(None, map(TrackedBatches.move_to, iterations, saved.loaders)):
             report.add_unrestored(["the rest of the epoch"], reason, suggests_keep=False)
 
@@ -247,7 +272,9 @@ class ScriptSnapshotter:
             # The path may lead, through a closure or an attribute, to a library object that was saved only in part.
             inner_path = (*path, "") if reason == NOT_SAVED_REASON and len(path) > 2 else path
             kinds = _owner_types(path, view)[-1:] + _owner_types(inner_path, view)[-1:]
-            if not _is_library_state(path, kinds):
+            # Libraries make their loaders and files anew. But a saved value that does not fit is lost state.
+            is_lost = reason == MISMATCH_REASON and _OLD_BUFFER_SYNC_ATTRIBUTE not in path
+            if is_lost or not _is_library_state(path, kinds):
                 report.add_unrestored([format_variable_path(path)], reason, suggests_keep=False)
         for generator, rng_state in zip(global_rngs(), saved.rng_states, strict=False):
             set_rng_state(generator, rng_state)
@@ -259,9 +286,12 @@ class ScriptSnapshotter:
             {key: value for key, value in view.value_capture.values_by_id.items() if isinstance(value, torch.Tensor)}
         )
 
-    def names_changed_since_restore(self, num_steps: int, *, had_true_outputs: bool) -> list[str]:
+    def names_changed_since_restore(
+        self, num_steps: int, metrics: Sequence[nn.Module], *, had_true_outputs: bool
+    ) -> list[str]:
         """Returns the variables that may be wrong because the last ``num_steps`` steps were replayed with newer
-        weights. If the replay used the recorded model outputs, only tensors shaped like a parameter can be wrong."""
+        weights. If the replay used the recorded model outputs, only tensors shaped like a parameter can be wrong.
+        The numbers and small tensors of ``metrics`` were recorded."""
         before = self._values_after_restore or {}
         self._values_after_restore = None
         shapes = [list(parameter.shape) for each in self._dist_optimizers for parameter in each.parameters]
@@ -287,6 +317,7 @@ class ScriptSnapshotter:
                 if may_be_wrong(path, old, new)
                 and not _is_library_state(path, (base for kind in _owner_types(path, view) for base in kind.__mro__))
                 and _accumulates(path, view)
+                and not _is_recorded_by_metric(path, view, metrics)
             ]
 
         names: list[str] = self._at_current_position(find)
@@ -332,26 +363,36 @@ def _is_machinery(change: VariableChange) -> bool:
     return isinstance(change.value, ValueNode) and is_library_machinery(change.value)
 
 
-def _owner_types(path: VariablePath, view: VariablesView) -> list[type]:
-    """Returns the classes of the objects along the path to a value, outermost first."""
+def _owners(path: VariablePath, view: VariablesView) -> list[Any]:
+    """Returns the objects along the path to a value, outermost first."""
     children: Any = view.scopes[str(path[0])].read_variables() if path[0] in view.scopes else {}
-    kinds = list[type]()
+    owners = list[Any]()
     for key in path[1:-1]:
         try:
             owner = children[key]
         except (LookupError, TypeError):
             break
         children = owner if isinstance(owner, dict | list | tuple) else state_attributes(owner) or {}
-        kinds += [type(owner)] * (children is not owner)
-    return kinds
+        owners += [owner] * (children is not owner)
+    return owners
+
+
+def _owner_types(path: VariablePath, view: VariablesView) -> list[type]:
+    return [*map(type, _owners(path, view))]
 
 
 def _is_library_state(path: VariablePath, kinds: Iterable[type]) -> bool:
     modules = [defining_module_name(kind) for kind in kinds]
     # ``evaluate.load`` copies a metric's code to a cache directory, where it would be mistaken for user code.
     is_in_library_object = any(is_captured_library(name) or name.startswith("evaluate_modules.") for name in modules)
-    is_own = BUFFER_SYNC_ATTRIBUTE in path or str(path[1]).startswith("param_group_")
+    is_own = _OLD_BUFFER_SYNC_ATTRIBUTE in path or str(path[1]).startswith(("param_group_", "buffer_sync_"))
     return is_own or is_in_library_object or is_captured_library(str(path[0]))
+
+
+def _is_recorded_by_metric(path: VariablePath, view: VariablesView, metrics: Sequence[nn.Module]) -> bool:
+    owner = next(reversed(_owners(path, view)), None)
+    value = vars(owner).get(str(path[-1]), ()) if any(owner is metric for metric in metrics) else ()
+    return value is None or type(value) is int or is_small_tensor(value)
 
 
 def _accumulates(path: VariablePath, view: VariablesView) -> bool:

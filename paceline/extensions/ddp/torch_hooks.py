@@ -19,6 +19,7 @@ from paceline.core.params import sparse_kernels
 from paceline.core.params.master_weights import pair_with_masters
 from paceline.core.params.optimizers import inner_optimizers
 from paceline.core.patches import patch_list
+from paceline.extensions.ddp.closure_steps import StepArguments, find_closure, redirect_to_wrapped_step
 from paceline.extensions.ddp.plain_models import find_outermost_modules
 
 
@@ -31,7 +32,7 @@ class OptimizerRegistry:
         self._unexamined = weakref.WeakValueDictionary[int, optim.Optimizer]()
         self.with_master_weights = weakref.WeakSet[optim.Optimizer]()
 
-    def install(self, on_unwrapped_step: Callable[[optim.Optimizer], None]) -> None:
+    def install(self, wrap_new: Callable[[], None], on_unwrapped_step: Callable[[optim.Optimizer], None]) -> None:
         def create(optimizer_class: type[optim.Optimizer], *_: Any, **__: Any) -> optim.Optimizer:
             optimizer = object.__new__(optimizer_class)
             number = next(self._counter)
@@ -40,9 +41,14 @@ class OptimizerRegistry:
             self._unexamined[number] = optimizer
             return optimizer
 
-        def before_step(optimizer: optim.Optimizer, *_: Any) -> None:
+        def before_step(optimizer: optim.Optimizer, args: Any, kwargs: Any) -> StepArguments | None:
             if self._unwrapped and optimizer in self.unwrapped() and inner_optimizers(optimizer) == [optimizer]:
+                if (closure := find_closure(optimizer, args, kwargs)) is not None:
+                    wrap_new()
+                    if optimizer not in self.unwrapped():
+                        return redirect_to_wrapped_step(optimizer, closure)
                 on_unwrapped_step(optimizer)
+            return None
 
         patch_list.LISTED_OPTIMIZERS.replace("__new__", create)
         sparse_kernels.internal_optimizer_hooks.add(before_step)

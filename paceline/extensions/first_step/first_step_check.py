@@ -347,7 +347,8 @@ class FirstStepCheck:
                 continue
             relation = compare_whole_to_halves(*sketches)
             if relation.kind == "unknown":
-                why = "the gradients are not finite"
+                has_skipped = len({sketch.num_batches for sketch in sketches}) > 1
+                why = "the script skips some batches" if has_skipped else "the gradients are not finite"
                 continue
             if relation.kind == "equal" and time.monotonic() - start_s < _REPEAT_IF_FASTER_THAN_S:
                 relation, sketches, selection = _retry_with_one_sample_per_half(selection) or (

@@ -169,6 +169,7 @@ class ForkGradientRecorder:
             else:
                 batch, samples = item
                 self._gradient_sketch.num_samples += samples
+                self._gradient_sketch.num_batches += 1
                 for name, count in candidate_loss_divisors(batch).items():
                     self._gradient_sketch.candidate_divisors[name] = (
                         self._gradient_sketch.candidate_divisors.get(name, 0.0) + count

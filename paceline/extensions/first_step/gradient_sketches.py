@@ -35,6 +35,7 @@ class GradientSketch(msgspec.Struct):
     # Parameters and buffers that the script's loop has changed before the step.
     modified_tensors: ProjectionsByName = {}
     num_samples: float = 0.0
+    num_batches: int = 0  # including those that the script has skipped
     candidate_divisors: dict[str, float] = {}  # possible divisors of the loss, as Python expressions -> their values
     dtype_epsilon: float = 0.0  # machine epsilon of the model's least precise dtype
     is_loss_divided_by_samples: bool = False  # True if the script has divided its loss by its number of samples
@@ -50,8 +51,8 @@ class WholeVsHalvesComparison:
     ``kind`` is "equal" (it is their mean, weighted by samples), "sum" (their sum), "divisor" (their sum, divided by the
     whole batch's size as a constant), "weights" (a mean with other weights), "mixes" (no weighted sum fits), "changes"
     (equal until the script changed the gradients), "writes" (the script's loop sets parameters or buffers from the
-    batch), "carries" (equal, but the next gradient depends on this batch) or "unknown" (gradients are not finite).
-    "pads" is "mixes" with batches of unequal length.
+    batch), "carries" (equal, but the next gradient depends on this batch) or "unknown" (gradients are not finite, or
+    are of other batches). "pads" is "mixes" with batches of unequal length.
 
     ``relative_difference``: relative difference from the mean over samples. ``fitted_half_batch_weights``: the fitted
     weights of the two halves. ``suspect_names``: for "weights", Python expressions over the batch that yield these
@@ -103,7 +104,9 @@ def compare_whole_to_halves(
     """
     names = sorted({*full_batch.grads_after_backward, *first.grads_after_backward, *second.grads_after_backward})
     w, a, b = (_concatenate_projections(sketch.grads_after_backward, names) for sketch in (full_batch, first, second))
-    if not all(np.isfinite(vector).all() for vector in (w, a, b)):
+    if not all(np.isfinite(vector).all() for vector in (w, a, b)) or not (
+        full_batch.num_batches == first.num_batches == second.num_batches
+    ):
         return WholeVsHalvesComparison("unknown")
     size = max(map(_norm, (w, a, b))) or 1.0
     if written := [

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
-from paceline.errors import ServerLost, WorkersLost
+from paceline.errors import ReplayError, ServerLost, WorkersLost
 
 
 @dataclass(frozen=True)
@@ -21,7 +21,9 @@ class RestartPolicy:
     checkpoint_step: int | None
     num_restarts: int = 0
 
-    def applies_to(self, lost: WorkersLost) -> bool:
+    def applies_to(self, lost: WorkersLost | ReplayError) -> bool:
+        if isinstance(lost, ReplayError):
+            return True
         return not lost.stopped_by and (isinstance(lost, ServerLost) or self.has_stages)
 
     def after_restart(self, checkpoint_step: int | None) -> RestartPolicy | None:

@@ -15,7 +15,6 @@ from tests.support.ddp.commands import (
     Oracle,
     assert_finished,
     assert_matches_torchrun,
-    assert_refused,
     start_paceline,
 )
 from tests.support.ddp.outcomes import assert_close, assert_equal_parameters_on_all_ranks, read_outcome
@@ -68,9 +67,10 @@ def test_read_gradients_augmentations_and_exchanged_files_match_torchrun(
 
 
 @pytest.mark.long
-def test_kill_after_deletion_of_exchanged_files_ends_with_explanation(runner: Runner) -> None:
+def test_kill_after_deletion_of_exchanged_files_restarts_all_ranks(runner: Runner, oracle: Oracle) -> None:
     ended = start_paceline(runner, "gradients_and_files.py", faults="1:after_step:8").end()
-    assert_refused(ended, r"worker 1 repeats code that needs \S+/1, which is gone", fix="paceline resume")
+    assert "which is gone; the run continues from the start" in ended.err, ended.err
+    assert_close(read_outcome(runner.cwd).ranks, oracle("gradients_and_files.py").ranks)
 
 
 @pytest.mark.slow

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.ddp.commands import Oracle, assert_matches_torchrun, assert_refused, start_paceline
-from tests.support.ddp.outcomes import read_outcome
+from tests.support.ddp.commands import Oracle, assert_finished, assert_matches_torchrun, assert_refused, start_paceline
+from tests.support.ddp.outcomes import assert_close, read_outcome
 from tests.support.processes.resumes import resume_run
 from tests.support.processes.runner import Runner
 
@@ -18,11 +18,18 @@ LONG_CASES = [
     ("master", 2),
     ("collective", 1),
     ("unfreeze", 2),
+    ("stacked", 1),
 ]
 
 
 @pytest.mark.parametrize(
-    ("kind", "num_ranks"), [("compiled", 2), *(pytest.param(*case, marks=pytest.mark.long) for case in LONG_CASES)]
+    ("kind", "num_ranks"),
+    [
+        ("compiled", 2),
+        ("stacked", 2),
+        ("windowed", 1),
+        *(pytest.param(*case, marks=pytest.mark.long) for case in LONG_CASES),
+    ],
 )
 def test_optimizer_matches_torchrun_through_resume(kind: str, num_ranks: int, runner: Runner, oracle: Oracle) -> None:
     command = f"optimizer_loop.py {kind}"
@@ -52,3 +59,19 @@ def test_collective_in_local_step_trains_with_warning(runner: Runner) -> None:
 def test_collective_in_step_is_refused(runner: Runner) -> None:
     ended = start_paceline(runner, "optimizer_loop.py collective").end()
     assert_refused(ended, "Gathering uses torch.distributed in its step", fix="single device")
+
+
+def test_own_optimizer_of_only_worker_returns_to_checkpoint_after_kill(runner: Runner, oracle: Oracle) -> None:
+    command, faults = "optimizer_loop.py windowed", "0:before_step:7"
+    ended = start_paceline(runner, command, "--checkpoint-every", "5", faults=faults, num_ranks=1).end()
+    assert_finished(ended, faults)
+    assert "the run continues from the checkpoint of step 5" in ended.err
+    assert_close(read_outcome(runner.cwd), oracle(command, 1))
+
+
+def test_unshareable_state_is_refused_with_pace_that_works(runner: Runner) -> None:
+    assert_refused(
+        start_paceline(runner, "optimizer_loop.py windowed").end(), "workers cannot share", fix="--pace local:8"
+    )
+    ended = start_paceline(runner, "optimizer_loop.py windowed", "--pace", "local:8").end()
+    assert ended.code == 0, ended.err

@@ -134,7 +134,9 @@ def test_plain_script_with_closure_is_warned_that_it_is_not_saved(runner: Runner
 def test_plain_script_without_optimizer_is_warned_that_it_is_not_saved(runner: Runner) -> None:
     script = "import torch\nw = torch.nn.Parameter(torch.ones(1))\n"
     ended = runner.run(script + "for _ in range(50): w.sum().backward(); w.data -= w.grad", "--workers", "1")
-    assert (ended.code, ended.err.count("warning:"), "has no optimizer" in ended.err) == (0, 1, True), ended.err
+    assert (ended.code, ended.err.count("warning:"), "steps no torch.optim.Optimizer" in ended.err) == (0, 1, True), (
+        ended.err
+    )
 
 
 def test_workers_follow_nprocs_unless_given(runner: Runner) -> None:

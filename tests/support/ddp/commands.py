@@ -16,7 +16,7 @@ import tempfile
 from collections.abc import Callable
 from contextlib import closing
 from functools import partial
-from importlib.util import find_spec
+from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 
 import pytest
@@ -35,6 +35,17 @@ TORCH_SCRIPTS = [
     "gan.py",
 ]
 LIBRARY_SCRIPTS = ["accelerate_loop.py", "trainer.py", "lightning_module.py"]
+# The programs of test_programs.py, and the distributions that each of them tests.
+PROGRAMS = {
+    "lightning_metrics.py": ["lightning", "torchmetrics"],
+    "fabric_metrics.py": ["lightning", "torchmetrics"],
+    "litgpt_lora.py": ["litgpt"],
+    "trainer_peft.py": ["transformers", "peft"],
+    "trl_sft.py": ["trl"],
+    "sentence_embeddings.py": ["sentence-transformers"],
+    "accelerate_metrics.py": ["accelerate"],
+    "ignite_engines.py": ["pytorch-ignite"],
+}
 TIMEOUT_S = 200.0
 _LIBRARIES = {
     "gan.py": ["tqdm"],
@@ -42,13 +53,15 @@ _LIBRARIES = {
     "trainer.py": ["transformers", "accelerate"],
     "lightning_module.py": ["lightning"],
     "fabric_loop.py": ["lightning"],
+    **PROGRAMS,
 }
 _VARIABLES = {"GLOO_SOCKET_IFNAME": "lo", "HF_HUB_OFFLINE": "1"}
 
 
 @pytest.fixture(scope="session")
 def oracle(tmp_path_factory: pytest.TempPathFactory) -> Oracle:
-    """``oracle(command, num_ranks=2)`` returns the outcome under torchrun, computed once for all test processes."""
+    """``oracle(command, num_ranks=2)`` returns the outcome under torchrun, computed once for all test processes.
+    With 0 ranks, plain ``python`` runs the script."""
     directory = tmp_path_factory.getbasetemp()
     return partial(cached_torchrun, (directory.parent if "PYTEST_XDIST_WORKER" in os.environ else directory) / "oracle")
 
@@ -70,10 +83,11 @@ def run_torchrun(directory: Path, command: str, num_ranks: int = 2) -> Outcome:
     copy_script(directory, command)
     options = ("--standalone", "--local-addr", "127.0.0.1", "--nproc-per-node", str(num_ranks))
     with closing(Runner(directory, TIMEOUT_S)) as runner:
-        ended = runner.python("-m", "torch.distributed.run", *options, *command.split(), **_VARIABLES)
+        launcher = ("-m", "torch.distributed.run", *options) if num_ranks else ()
+        ended = runner.python(*launcher, *command.split(), **_VARIABLES)
     assert ended.code == 0, ended.err
     outcome = read_outcome(directory)
-    assert len(outcome.ranks) == num_ranks
+    assert len(outcome.ranks) == max(num_ranks, 1)
     return outcome
 
 
@@ -81,10 +95,17 @@ def copy_script(directory: Path, command: str) -> None:
     """Copies the script and the modules that it imports. Skips the test if a library is missing."""
     name = command.split()[0]
     for library in _LIBRARIES.get(name, []):
-        if find_spec(library) is None:  # importing it would take seconds
-            pytest.skip(f"{library} is not installed")
-    for file in (name, "faults.py", "results.py"):
+        installed_version(library)
+    for file in (name, "faults.py", "results.py", "tiny_data.py"):
         shutil.copy(SCRIPTS / file, directory)
+
+
+def installed_version(distribution: str) -> str:
+    """Skips the test if the distribution is missing. Imports nothing, which would take seconds."""
+    try:
+        return version(distribution)
+    except PackageNotFoundError:
+        pytest.skip(f"{distribution} is not installed")
 
 
 def start_paceline(runner: Runner, command: str, *options: str, faults: str = "", num_ranks: int = 2) -> RunningCommand:

@@ -30,6 +30,21 @@ def point_in_backward(parameter, step):
         parameter.register_hook(lambda _: point("backward", step))
 
 
+def watch_backward():
+    """Puts the place "backward" before every backward pass, for a loop that has no step counter within reach. The step
+    is paceline's count. Also lifts the time budget. Does nothing without paceline."""
+    if "FAULTS" in os.environ:
+        lift_snapshot_time_budget()
+        autograd = sys.modules["torch"].autograd
+        original = autograd.backward
+
+        def backward(*args, **kwargs):
+            point("backward", sys.modules["paceline.core.process.process_context"].current_worker.log.num_steps)
+            original(*args, **kwargs)
+
+        autograd.backward = backward
+
+
 def lift_snapshot_time_budget():
     """Makes paceline take a snapshot after every evaluation, however slow this machine is."""
     if module := sys.modules.get("paceline.core.variables.saved_variables"):

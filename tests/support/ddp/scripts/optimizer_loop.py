@@ -28,6 +28,31 @@ class Gathering(torch.optim.SGD):
             dist.all_gather([parameter.data] * dist.get_world_size(), parameter.data.clone())
 
 
+class Stacked(torch.optim.SGD):
+    """Keeps one momentum for the whole group, under its first parameter."""
+
+    def step(self):
+        (group,) = self.param_groups
+        gradient = nn.utils.parameters_to_vector(parameter.grad for parameter in group["params"])
+        momentum = self.state[group["params"][0]].setdefault("momentum", torch.zeros_like(gradient))
+        updates = momentum.lerp_(gradient, 0.5).split([parameter.numel() for parameter in group["params"]])
+        for parameter, update in zip(group["params"], updates, strict=True):
+            parameter.data -= group["lr"] * update.view_as(parameter)
+
+
+class Windowed(torch.optim.SGD):
+    """Keeps a list of gradients for each parameter, and counts its steps in an attribute."""
+
+    num_steps = 0
+
+    def step(self):
+        self.num_steps += 1
+        for parameter in self.param_groups[0]["params"]:
+            window = self.state[parameter].setdefault("window", [])
+            window[:] = [*window[-2:], parameter.grad.clone()]
+            parameter.data -= self.param_groups[0]["lr"] * sum(window) / self.num_steps
+
+
 kind = sys.argv[1]
 has_masters = kind.startswith("master")
 dtype = torch.bfloat16 if has_masters else torch.float64
@@ -40,7 +65,8 @@ torch.manual_seed(0 if kind == "master" else dist.get_rank())
 trained = list(model.parameters())
 if has_masters:
     trained = [parameter.detach().float().requires_grad_() for parameter in trained]
-optimizer_class = {"flag": Flagged, "collective": Gathering}.get(kind, torch.optim.SGD)
+classes = {"flag": Flagged, "collective": Gathering, "stacked": Stacked, "windowed": Windowed}
+optimizer_class = classes.get(kind, torch.optim.SGD)
 optimizer = optimizer_class([{"params": trained, "is_ready": None}], lr=0.125, momentum=0.5)
 scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 5, 0.5)
 

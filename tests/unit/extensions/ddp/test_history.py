@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import random
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -18,15 +20,18 @@ from paceline.extensions.ddp.history import (
     find_repeated_steps,
     split_state,
 )
+from paceline.extensions.ddp.step_archive import MAX_ARCHIVE_BYTES, StepArchive
 
 
-def record_run(snapshots: list[ScriptSnapshot | None]) -> list[HistoryRecord]:
+def record_run(snapshots: list[ScriptSnapshot | None], archive: StepArchive | None = None) -> list[HistoryRecord]:
     """Returns the history of steps with one collective before each, compacted at each snapshot as a worker does."""
     records = list[HistoryRecord]()
     for number, snapshot in enumerate(snapshots, 1):
         records.append(CallRecord(True, number - 1, number - 1, "barrier", "train.py:1", b""))
         records.append(StepRecord(number, 0, 0, number, 0.0, [b"loss"], snapshot))
         if snapshot is not None:
+            if archive is not None:
+                archive.add(records, number - 1)
             records = compact(records, number - 1)
     return records
 
@@ -99,3 +104,25 @@ def test_state_beyond_limit_of_one_value_is_stored_whole() -> None:
     large = ScriptSnapshot(1, [], True, (0, 0), split_state(b"0123456789", max_bytes=4))
     (step,) = decode_records(encode_records([StepRecord(1, 0, 0, 1, 0.0, [], large)]))
     assert (len(step.snapshot.state), step.snapshot.joined_state) == (3, b"0123456789")
+
+
+def test_replay_runs_second_step_before_it_skips() -> None:
+    records = record_run([snapshot_at(7)] * 10)
+    assert step_numbers(compact(records, 10)) == [1, 2, 10]
+
+
+@given(st.lists(SNAPSHOTS, min_size=1, max_size=40))
+def test_archive_gives_back_every_step_and_call(snapshots: list[ScriptSnapshot | None]) -> None:
+    archive = StepArchive()
+    records = archive.fill_gaps(record_run(snapshots, archive))
+    assert step_numbers(compact(records, len(snapshots))) == [*range(1, len(snapshots) + 1)]
+    assert [record.call_id for record in records if isinstance(record, CallRecord)] == [*range(len(snapshots))]
+
+
+def test_archive_is_given_up_beyond_its_size_limit() -> None:
+    archive = StepArchive()
+    for number in range(1, 4):
+        result = random.Random(number).randbytes(MAX_ARCHIVE_BYTES // 3 + 1)
+        assert archive.chunks is not None
+        archive.add([CallRecord(True, 0, number - 1, "", "", result), StepRecord(number, 0, 0, 0, 0.0, [])], number)
+    assert archive.chunks is None

@@ -1,0 +1,40 @@
+"""Decides whose frames a snapshot reads. An installed package that runs the training loop counts as the user's code."""
+
+from __future__ import annotations
+
+import os
+import sys
+from types import FrameType
+
+from paceline.core.interpreter.bytecode import innermost_loop_head
+from paceline.core.interpreter.stack_frames import is_user_code, script_frames
+from paceline.core.process.user_traceback import add_user_code
+from paceline.core.variables.object_attributes import is_captured_library
+from paceline.extensions.ddp.libraries import ADAPTED_PACKAGES
+
+_NEVER_FOLLOWED = frozenset(("torch", *ADAPTED_PACKAGES, *sys.stdlib_module_names))
+
+
+def is_followed(frame: FrameType) -> bool:
+    return is_user_code(frame.f_code) or is_captured_library(str(frame.f_globals.get("__name__")))
+
+
+def follow_running_packages() -> list[str]:
+    """Follows the package of ``python -m``, and each package that has an open loop around the caller. Returns a
+    description of the open loops that remain out of reach."""
+    unfollowed = []
+    for frame in script_frames():
+        code = frame.f_code
+        is_main = frame.f_globals.get("__name__") == "__main__"
+        if is_user_code(code) or not (is_main or innermost_loop_head(code, frame.f_lasti) is not None):
+            continue
+        package = str(frame.f_globals.get("__package__") or "").partition(".")[0]
+        name = package or str(frame.f_globals.get("__name__"))
+        if name not in _NEVER_FOLLOWED:
+            directories = getattr(sys.modules.get(package), "__path__", ())
+            add_user_code([os.path.join(directory, "") for directory in directories] or [code.co_filename])
+        elif is_main:
+            add_user_code([code.co_filename])
+        if not (is_followed(frame) or innermost_loop_head(code, frame.f_lasti) is None):
+            unfollowed.append(f"the loop in {frame.f_globals.get('__name__')}.{code.co_qualname}")
+    return unfollowed

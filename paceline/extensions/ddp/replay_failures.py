@@ -1,0 +1,38 @@
+"""Decides what follows if a restarted script fails before its first new step.
+
+replay that skips steps --> replay of all steps --> all ranks return to the last checkpoint --> the run ends
+"""
+
+from __future__ import annotations
+
+import zlib
+
+from paceline.core.process.user_traceback import format_user_error_location
+from paceline.errors import ConfigError, PacelineError, ReplayError, SkipError
+from paceline.extensions.ddp.replay_log import ReplayLog
+
+_SCRIPT_ERROR_VALUE = "an error of the script"
+
+
+def raise_for_fallback(error: Exception, log: ReplayLog, rank: int) -> None:
+    """Raises SkipError or ReplayError if the restart may have caused ``error``, and a slower way is left."""
+    is_own = isinstance(error, PacelineError)
+    if isinstance(error, ReplayError) or (is_own and not isinstance(error, ConfigError)):
+        return
+    what = error.what if isinstance(error, PacelineError) else f"{type(error).__name__}: {error}".partition("\n")[0]
+    position = 0, zlib.crc32(what.encode(errors="replace"))
+    if log.find_value(_SCRIPT_ERROR_VALUE, position) is not None:
+        return  # the script has failed in the same way before its restart
+    if not log.is_recovering:
+        if log.num_steps:
+            log.store_value(_SCRIPT_ERROR_VALUE, position, b"")
+            log.flush()
+        return
+    if not is_own:
+        what = f"the restarted script of worker {rank} raised {what}, in {format_user_error_location(error)}"
+    why, fix = (error.why, error.fix) if isinstance(error, PacelineError) else ("", "")
+    if log.can_replay_all_steps:
+        log.request_replay_of_all_steps()
+        raise SkipError(what, why=why, fix=fix) from error
+    if not log.is_resumed:
+        raise ReplayError(what, why=why, fix=fix) from error

@@ -1,0 +1,189 @@
+"""A restart of an unchanged script is right, or takes a slower way that is, whatever holds the script's state."""
+
+from __future__ import annotations
+
+import json
+import os
+from typing import Any
+
+import pytest
+
+from tests.support.ddp.commands import assert_refused
+from tests.support.processes.resumes import resume_run
+from tests.support.processes.runner import CommandResult, Runner
+
+pytestmark = [pytest.mark.timeout(300), pytest.mark.slow]
+
+# Each step adds 1 to the weight. The last rank dies once, at the weight in KILL_AT.
+SETUP = """\
+import json, os, signal
+import torch
+import torch.distributed as dist
+
+rank, size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+model = module = torch.nn.Linear(1, 1, bias=False)
+torch.nn.init.zeros_(module.weight)
+optimizer = torch.optim.SGD(module.parameters(), lr=1.0)
+if size > 1:
+    dist.init_process_group("gloo")
+    model = torch.nn.parallel.DistributedDataParallel(module)
+
+
+def train_step():
+    optimizer.zero_grad()
+    (-model(torch.ones(1, 1) + rank - (size - 1) / 2).sum()).backward()
+    if rank == size - 1 and str(int(module.weight)) == os.environ.get("KILL_AT") and not os.path.exists("killed"):
+        os.symlink(".", "killed")
+        os.kill(os.getpid(), signal.SIGKILL)
+    optimizer.step()
+
+
+def finish(*values):
+    with open(f"result-{rank}.json", "w") as file:
+        json.dump([module.weight.item(), *values], file)
+
+"""
+# No snapshot holds the environment, so it stands for a counter inside a library.
+HIDDEN_COUNTER = """
+for step in range(30):
+    os.environ["COUNT"] = str(int(os.environ.get("COUNT", 0)) + 1)
+    train_step()
+    module.state_dict()  # makes the next step take a snapshot
+    {}
+finish(int(os.environ["COUNT"]))
+"""
+ASSERT_COUNT = 'assert int(os.environ["COUNT"]) == step + 1, "lost count"'
+BARRIER_BY_COUNT = 'dist.barrier() if int(os.environ["COUNT"]) % 30 == step + 1 else dist.all_reduce(torch.ones(1))'
+LOOP_IN_PACKAGE = """
+def fit(train_step):
+    step = 0
+    while step < 30:
+        step += 1
+        train_step()
+    return step
+"""
+KEYED_BY_ADDRESS = """
+counts = {id(module.weight): 0}
+seen = set()
+for step in range(30):
+    train_step()
+    counts[id(module.weight)] += 1
+    if step == 5:
+        seen.add(id(module))
+finish([*counts.values()], seen == {id(module)})
+"""
+
+
+def results(ended: CommandResult) -> list[Any]:
+    assert ended.code == 0, ended.err
+    return [json.loads(path.read_text()) for path in sorted(ended.cwd.glob("result-*.json"))]
+
+
+def stop_and_resume(runner: Runner, script: str, num_workers: int = 1, **variables: str) -> CommandResult:
+    options = ("--workers", str(num_workers), "--steps", "20", "--checkpoint-every", "20")
+    stopped = runner.start_run(script, *options, **variables).end()
+    assert stopped.code == 0, stopped.err
+    return runner.python("-m", "paceline", "resume", "--json", "--steps", "1000", **variables)
+
+
+@pytest.mark.parametrize("num_workers", [2, pytest.param(1, marks=pytest.mark.long)])
+def test_failed_skip_after_kill_is_followed_by_replay_of_all_steps(num_workers: int, runner: Runner) -> None:
+    script = SETUP + HIDDEN_COUNTER.format(ASSERT_COUNT)
+    ended = runner.start_run(script, "--workers", str(num_workers), KILL_AT="20").end()
+    assert results(ended) == [[30.0, 30]] * num_workers
+    assert "raised AssertionError: lost count" in ended.err
+    assert "this time replays all steps" in ended.err
+    assert "the run continues from" not in ended.err
+
+
+@pytest.mark.parametrize("num_workers", [2, pytest.param(1, marks=pytest.mark.long)])
+def test_failed_skip_after_resume_is_followed_by_replay_of_all_steps(num_workers: int, runner: Runner) -> None:
+    ended = stop_and_resume(runner, SETUP + HIDDEN_COUNTER.format(ASSERT_COUNT), num_workers, KILL_AT="25")
+    assert results(ended) == [[30.0, 30]] * num_workers
+    assert ended.err.count("this time replays all steps") == num_workers  # not again after the kill
+
+
+def test_replacement_in_other_collective_returns_all_ranks_to_start(runner: Runner) -> None:
+    script = SETUP + HIDDEN_COUNTER.format(f"step < 25 or ({BARRIER_BY_COUNT})")
+    ended = runner.start_run(script, "--workers", "2", KILL_AT="20").end()
+    assert results(ended) == [[30.0, 30]] * 2
+    assert "the run continues from the start" in ended.err
+
+
+def test_failed_replay_of_all_steps_returns_all_ranks_to_checkpoint(runner: Runner) -> None:
+    remove_file = """
+for step in range(30):
+    train_step()
+    if step == 15 and rank == 1:
+        with open("handed-over") as file:
+            os.environ["TEXT"] = file.read()
+    assert step < 15 or rank == 0 or os.environ["TEXT"]
+    if step == 14 and rank == 0:
+        with open("handed-over", "w") as file:
+            file.write("text")
+    dist.barrier()
+    if step == 16 and rank == 0:
+        os.remove("handed-over")
+finish()
+"""
+    ended = runner.start_run(SETUP + remove_file, "--workers", "2", "--checkpoint-every", "12", KILL_AT="20").end()
+    assert results(ended) == [[30.0]] * 2
+    assert "this time replays all steps" in ended.err
+    assert "the run continues from the checkpoint of step 12" in ended.err
+
+
+def test_resume_that_no_replay_saves_names_what_differs(runner: Runner) -> None:
+    script = SETUP + HIDDEN_COUNTER.format('os.path.exists("flag") and dist.barrier()')
+    stopped = runner.start_run(script, "--workers", "2", "--steps", "20", "--checkpoint-every", "20").end()
+    runner.write("flag", "")
+    assert_refused(resume_run(runner, stopped, "--steps", "1000"), "(?s)another path.*skipped no step.*a file")
+
+
+@pytest.mark.parametrize("as_module", [True, pytest.param(False, marks=pytest.mark.long)])
+def test_loop_in_installed_package_continues_at_its_step(as_module: bool, runner: Runner) -> None:
+    (package := runner.cwd / "site-packages" / "small_trainer").mkdir(parents=True)
+    (package / "__init__.py").write_text(LOOP_IN_PACKAGE)
+    (package / "__main__.py").write_text(
+        script := f"{SETUP}import small_trainer\nfinish(small_trainer.fit(train_step))"
+    )
+    runner.write("train.py", script)
+    variables = {"PYTHONPATH": f"{package.parent}:{os.environ['PYTHONPATH']}", "KILL_AT": "25"}
+    program = ("-m", "small_trainer") if as_module else ("train.py",)
+    options = ("--workers", "1", "--steps", "20", "--checkpoint-every", "20")
+    assert runner.python("-m", "paceline", "run", *options, *program, **variables).code == 0
+    ended = runner.python("-m", "paceline", "resume", "--steps", "1000", **variables)
+    assert results(ended) == [[30.0, 30]]
+    assert "warning:" not in ended.err
+
+
+def test_addresses_are_translated_to_new_process(runner: Runner) -> None:
+    # The allocation gives the objects other addresses, even in a fork of the same server.
+    shift = "import os\npadding = [bytearray(n % 500) for n in range(os.getpid() % 1000 * 9)]\n"
+    ended = stop_and_resume(runner, shift + SETUP + KEYED_BY_ADDRESS)
+    assert results(ended) == [[30.0, [30], True]]
+    assert "warning:" not in ended.err
+
+
+def test_address_of_unreachable_object_is_named(runner: Runner) -> None:
+    loop = "\nwhere = 0\nfor step in range(30):\n    train_step()\n    where = where if step != 5 else id(json.dump)\n"
+    ended = stop_and_resume(runner, f"{SETUP}{loop}finish(where)")
+    assert results(ended) == [[30.0, 0]]
+    assert "`where`" in ended.err
+
+
+def test_script_whose_steps_have_closures_is_resumed(runner: Runner) -> None:
+    loop = """
+def closure():
+    optimizer.zero_grad()
+    (loss := -model(torch.ones(1, 1)).sum()).backward()
+    return loss
+
+losses = []
+for step in range(30):
+    losses.append(optimizer.step(closure).item())
+    assert module.weight.grad is not None
+finish(losses)
+"""
+    ended = stop_and_resume(runner, SETUP + loop)
+    assert results(ended) == [[30.0, [-float(step) for step in range(30)]]]
+    assert "warning:" not in ended.err
