@@ -128,7 +128,10 @@ def check(environment: Environment, package: Path = ROOT, source: Path = ROOT) -
             (source / "paceline").symlink_to(installed.stdout.strip())
     # Warnings are no errors here: old and new libraries deprecate functions that others still call.
     options = ["-W", "default", "-p", "no:cacheprovider", "-n", str(os.cpu_count())]
-    tested = subprocess.run([python, "-m", "pytest", *options, "tests/unit", "tests/jobs"], cwd=source).returncode
+    tested = subprocess.run(
+        [python, "-m", "pytest", *options, "tests/unit", "tests/jobs", "tests/process/test_torch_contracts.py"],
+        cwd=source,
+    ).returncode
     print(f"== {environment.name}: demo {_format_exit_code(demo)}, tests {_format_exit_code(tested)}", flush=True)
     return int(bool(demo or tested))
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import difflib
+import itertools
 import json
 import re
 import shlex
@@ -25,6 +26,18 @@ _TYPES_BY_KEY = {
     **{field: option.value_type for field, option in OPTIONS.items()},
 }
 _QUOTES = "\"'"
+OPTIONS_WITH_AUTO = ("workers", "pace", "codec")
+MAX_FILE_BYTES = 8 << 20  # above the longest command line of Linux, whose arguments a run's config.toml holds
+MAX_DEPTH = 16  # of dotted keys and of brackets; tomllib needs memory that is quadratic in a key's depth
+_MAX_VALUE_LENGTH = 1 << 16
+_MAX_QUOTED_LENGTH = 200
+_ONLY_OPTIONS_FIX = "keep only the options of paceline run"
+# An unclosed string matches too, so that the search never backtracks.
+_STRING_OR_COMMENT_PATTERN = re.compile(
+    r'''"""(?:[^"\\]++|\\.|"(?!""))*+"{0,5}|"(?:[^"\\\n]++|\\.)*+"?|#[^\n]*'''
+    r"""|'''(?:[^']++|'(?!''))*+'{0,5}|'[^'\n]*+'?""",
+    re.DOTALL,
+)
 
 
 def dump_config(job: Job, script: str | None, args: tuple[str, ...]) -> str:
@@ -44,7 +57,8 @@ def load_config(path: Path) -> dict[str, object]:
     flags and environment variables.
     """
     try:
-        data = path.read_bytes()
+        with path.open("rb") as file:
+            data = file.read(MAX_FILE_BYTES + 1)
     except OSError as error:
         close_matches = difflib.get_close_matches(str(path), map(str, path.parent.glob("*.toml")), n=1)
         why = (
@@ -56,18 +70,38 @@ def load_config(path: Path) -> dict[str, object]:
         raise UsageError(
             what, why=why, meant=(str(path), close_matches[0]) if close_matches and why else None
         ) from None
+    if len(data) > MAX_FILE_BYTES:
+        raise ConfigError(
+            f"{path} is no config file: it has more than {MAX_FILE_BYTES >> 20} MB", fix=_ONLY_OPTIONS_FIX
+        )
     text = _decode_text(path, data)
+    if _is_nested_too_deeply(text):
+        raise ConfigError(
+            f"{path} cannot be read: keys or lists are nested too deeply",
+            why=f"the limit is {MAX_DEPTH} levels",
+            fix=_ONLY_OPTIONS_FIX,
+        )
     try:
         raw = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
         raise _toml_syntax_error(path, text, str(error)) from None
-    except (RecursionError, ValueError) as error:  # tomllib raises these for deeply nested lists or huge numbers
-        why = "lists are nested too deeply" if isinstance(error, RecursionError) else "a number has too many digits"
-        raise ConfigError(f"{path} cannot be read: {why}", fix="keep only the options of paceline run") from None
+    except ValueError:
+        raise ConfigError(f"{path} cannot be read: a number has too many digits", fix=_ONLY_OPTIONS_FIX) from None
     values: dict[str, object] = {}
     for key, value in raw.items():
         values |= value if isinstance(value, dict) and key not in CONFIG_KEYS else {key: value}
     return {FIELD_ALIASES.get(key, key): _convert_value(path, key, value) for key, value in values.items()}
+
+
+def _is_nested_too_deeply(text: str) -> bool:
+    bare = _STRING_OR_COMMENT_PATTERN.sub("", text)
+    depths = itertools.accumulate(1 if bracket in "[{" else -1 for bracket in re.findall(r"[][{}]", bare))
+    has_deep_key = any(part.count(".") >= MAX_DEPTH for part in re.findall(r"\.[\w\-. \t]*", bare))
+    return has_deep_key or max(depths, default=0) > MAX_DEPTH
+
+
+def _shorten(text: str) -> str:
+    return text if len(text) <= _MAX_QUOTED_LENGTH else f"{text[:_MAX_QUOTED_LENGTH]}..."
 
 
 def _decode_text(path: Path, data: bytes) -> str:
@@ -95,14 +129,14 @@ def _toml_syntax_error(path: Path, text: str, message: str) -> ConfigError:
     """Returns the error for a TOML syntax error, with a suggested correction of the line. ``message`` is tomllib's
     error message."""
     location = re.search(r" \(at line (\d+), column \d+\)$", message)
-    line_number = int(location[1]) if location else len(text.splitlines())
-    line = text.splitlines()[line_number - 1].strip() if text.strip() else ""
+    line_number = int(location[1]) if location else len(text.removesuffix("\n").split("\n"))
+    line = _shorten(text.split("\n")[line_number - 1].strip()) if text.strip() else ""
     key, _, value = (part.strip() for part in line.replace(":", "=", "=" not in line).partition("="))
     if not value or _is_valid_toml(line):  # if the line parses on its own, its key is a duplicate: comment it out
         fix = f"# {line}"
     else:
         fix = f"{key} = {value}" if _is_valid_toml(f"{key} = {value}") else f"{key} = '{value.strip(_QUOTES)}'"
-    reason = message[: location.start()] if location else message
+    reason = _shorten(message[: location.start()] if location else message)
     return ConfigError(
         f"{path} is not TOML: line {line_number} is {line!r}", why=reason[:1].lower() + reason[1:], fix=fix
     )
@@ -111,7 +145,7 @@ def _toml_syntax_error(path: Path, text: str, message: str) -> ConfigError:
 def _is_valid_toml(text: str) -> bool:
     try:
         tomllib.loads(text)
-    except tomllib.TOMLDecodeError:
+    except ValueError:
         return False
     return True
 
@@ -127,14 +161,20 @@ def _format_toml_value(key: str, value: object) -> str:
 
 
 def _convert_value(path: Path, key: str, value: object) -> object:
-    key = FIELD_ALIASES.get(key, key)
+    key = _shorten(FIELD_ALIASES.get(key, key))
+    if key in OPTIONS_WITH_AUTO and value == "auto":
+        return value
+    if isinstance(value, str) and len(value) > _MAX_VALUE_LENGTH:
+        raise ConfigError(f"{path}: {key} has {len(value):,} characters; the limit is {_MAX_VALUE_LENGTH:,}")
     if key not in CONFIG_KEYS:
         keys = [option_name(name) for name in CONFIG_KEYS if name != DEPRECATED_OPTION]
         close_matches = difflib.get_close_matches(key.replace("-", "_"), keys, n=1)
         raise ConfigError(
             f"{path} has an unknown key {key!r}",
             why=f"the keys are {', '.join(keys)}",
-            fix=f"{close_matches[0]} = {json.dumps(value, ensure_ascii=False, default=str)}" if close_matches else "",
+            fix=f"{close_matches[0]} = {_shorten(json.dumps(value, ensure_ascii=False, default=str))}"
+            if close_matches
+            else "",
         )
     value_type, expected, example = _TYPES_BY_KEY[key].toml
     try:
@@ -142,5 +182,7 @@ def _convert_value(path: Path, key: str, value: object) -> object:
     except msgspec.ValidationError:
         with contextlib.suppress(msgspec.ValidationError):
             example = json.dumps(msgspec.convert(value, value_type, strict=False))  # suggests 4 if the file has '4'
-        raise ConfigError(f"{path}: {key} is {value!r}; it must be {expected}", fix=f"{key} = {example}") from None
+        raise ConfigError(
+            f"{path}: {key} is {_shorten(repr(value))}; it must be {expected}", fix=f"{key} = {_shorten(example)}"
+        ) from None
     return _TYPES_BY_KEY[key].parse(converted) if value_type is str else converted

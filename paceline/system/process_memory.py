@@ -28,7 +28,8 @@ def peak_bytes_per_process(stages: Sequence[int]) -> list[int]:
     """Returns the peak memory in bytes of this worker and of each stage, without mapped files such as libraries. Shared
     memory counts in each process that has used the memory."""
     measured = [read_memory_stats(), *(read_memory_stats(stage) for stage in stages)]
-    return [stats["VmHWM"] - stats["RssFile"] for stats in measured if stats]
+    # gVisor reports only the current size.
+    return [stats.get("VmHWM", stats.get("VmRSS", 0)) - stats.get("RssFile", 0) for stats in measured if stats]
 
 
 def descendants_peak_bytes() -> int:

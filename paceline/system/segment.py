@@ -9,6 +9,8 @@ from __future__ import annotations
 import ctypes
 import mmap
 import os
+import shutil
+import tempfile
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -51,6 +53,17 @@ def create(name: str, size_bytes: int, per_worker_regions: PerWorkerRegions = ()
         raise
     seal_size(fd)  # if the segment were shortened, every process that maps it would get a SIGBUS
     return fd
+
+
+def create_on_disk(directory: Path, size_bytes: int) -> int | None:
+    """Like ``create``, but in a file without a name, whose pages the kernel can evict. Reserves nothing, since most
+    of it may stay unused. Returns None unless the file system has room for twice the size."""
+    with suppress(OSError), tempfile.TemporaryFile(dir=directory) as file:
+        if shutil.disk_usage(directory).free > 2 * size_bytes:
+            file.truncate(round_up_to_page(size_bytes))
+            mmap.mmap(file.fileno(), PAGE_BYTES).close()  # some network and FUSE file systems refuse that
+            return os.dup(file.fileno())
+    return None
 
 
 def reserve_worker_memory(fd: int, name: str, per_worker_regions: PerWorkerRegions, rank: int) -> None:

@@ -8,8 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from paceline.cli.parsing.options import resolve_options, source_of_auto
 from paceline.config import ASSIGN_MODES, DATA_MODES, ENGINES, Job
-from paceline.config.config_file import dump_config, load_config
+from paceline.config.config_file import MAX_FILE_BYTES, OPTIONS_WITH_AUTO, dump_config, load_config
 from paceline.core.process.process_config import decode_job, encode_job
 from paceline.errors import ConfigError, UsageError
 from paceline.paces import Async, Bounded, Local, Quorum, Sync
@@ -225,3 +226,39 @@ def test_keep_defaults_to_2_and_is_dumped_only_if_set(options: dict[str, Any]) -
         assert same.keep == 2
         assert same.keeps_checkpoints == any(options.values())
         assert ("keep = 2" in dump_config(same, None, ())) == (options == {"keep": 2})
+
+
+UNUSABLE_TEXTS = {
+    "dotted": "a" + ".a" * 30_000 + " = 1",
+    "quoted_dots": "x = {" + '"a" . ' * 30_000 + "a = 1}",
+    "deep_syntax_error": "args : " + "[" * 5000,
+    "long_value": f"workers = '{'x' * 5_000_000}'",
+    "long_key": f"{'x' * 5_000_000} = 1",
+    "long_list": f"workers = [{'1,' * 50_000}]",
+    "unclosed_string": '"' + '\\"' * 500_000,
+    "huge": "#" * (MAX_FILE_BYTES + 1),
+}
+
+
+@pytest.mark.parametrize("name", UNUSABLE_TEXTS)
+def test_huge_or_deep_file_gets_short_error(name: str, tmp_path: Path) -> None:
+    (path := tmp_path / "job.toml").write_text(UNUSABLE_TEXTS[name])
+    with pytest.raises(ConfigError) as raised:
+        load_config(path)
+    assert len(str(raised.value)) < 2000
+
+
+def test_dots_and_brackets_in_strings_are_no_nesting(tmp_path: Path) -> None:
+    args = ("a." * 40, '\\"' + "[" * 40, "'''" + "{" * 40)
+    (path := tmp_path / "job.toml").write_text(dump_config(Job(name="job"), "train.py", args) + "# " + "." * 40)
+    assert load_config(path)["args"] == args
+
+
+@pytest.mark.parametrize("option", OPTIONS_WITH_AUTO)
+def test_auto_in_file_counts_unless_flag_or_variable_is_set(option: str, tmp_path: Path) -> None:
+    (path := tmp_path / "job.toml").write_text(f'{option} = "auto"')
+    flags = {"config": str(path)}
+    value = {"workers": "3", "pace": "async", "codec": "none"}[option]
+    assert source_of_auto(option, flags, {}) == str(path)
+    assert source_of_auto(option, flags | {option: value}, {}) == ""
+    assert str(resolve_options(flags, {f"PACELINE_{option.upper()}": value}).values[option]) == value

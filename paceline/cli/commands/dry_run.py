@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shlex
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from rich.console import Console as Screen
@@ -15,11 +16,13 @@ from paceline.cli.parsing.options import (
     OutputFlags,
     RunOptions,
     resolve_options,
+    source_of_auto,
     unknown_env_var_warnings,
 )
 from paceline.cli.terminal.formatting import count_with_plural_noun
 from paceline.cli.terminal.output import create_screen, print_json, print_table
 from paceline.config import DEPRECATED_OPTION, FIELD_ALIASES, OPTIONS, Job, option_name
+from paceline.config.config_file import OPTIONS_WITH_AUTO
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.sandboxed_run import describe_sandbox
 from paceline.starters.ssh.ssh_hosts import (
@@ -80,12 +83,16 @@ def dry_run(job: Job, program: Script, settings: RunOptions, show: OutputFlags) 
 
 
 def show_settings(arguments: Sequence[str], flags: Flags) -> int:
-    settings = resolve_options(flags, os.environ)
+    measured = {name: source for name in OPTIONS_WITH_AUTO if (source := source_of_auto(name, flags, os.environ))}
+    settings = resolve_options(
+        {**flags, "workers": "2"} if "workers" in measured else flags, os.environ, accepts_auto=True
+    )
+    settings = replace(settings, sources={**settings.sources, **measured}, auto=tuple(measured))
     show = OutputFlags(json="json" in flags, all="all" in flags)
     job = settings.to_job("-")
     screen = _create_screen_warn_unknown_env(show)
     if show.json:
-        values = _option_values(job)
+        values = _option_values(job) | dict.fromkeys(measured, "auto")
         sources = settings.sources.items()
         print_json(_add_legacy_option_names({key: {"value": values[key], "source": source} for key, source in sources}))
     else:
@@ -162,10 +169,12 @@ def _print_settings(job: Job, settings: RunOptions, screen: Screen, *, show_all:
     shown_options = [
         name for name, source in sources.items() if show_all or source != "default" or name in ALWAYS_SHOWN_OPTIONS
     ]
+    values = {name: format_effective_option_value(job, name) for name in shown_options}
+    values |= {name: "auto" for name in settings.auto if name in OPTIONS_WITH_AUTO}
     print_table(
         screen,
         ("option", "value", "from"),
-        [(option_name(name), format_effective_option_value(job, name), sources[name]) for name in shown_options],
+        [(option_name(name), values[name], sources[name]) for name in shown_options],
     )
     if num_hidden := len(sources) - len(shown_options):
         screen.print(f"{num_hidden} more options have their default value; --all shows them", soft_wrap=True)

@@ -59,7 +59,6 @@ def render_slurm_script(job: Job, command: Sequence[str], user_options: Mapping[
 
 set -euo pipefail
 cd "${{SLURM_SUBMIT_DIR:-.}}"
-export SLURM_EXPORT_ENV=ALL # srun passes on this script's variables, even after sbatch --export=NONE
 {"" if job.insecure else _KEY_SNIPPET}{options}
 # A job that is requeued, also after a node failure or preemption, continues the newest run of the same job.
 # Jobs that differ only in their data, or in variables that the script reads, need a PACELINE_RUN_DIR each.
@@ -71,8 +70,9 @@ export MASTER_ADDR=${{first%%$'\\n'*}} MASTER_PORT=$(({SLURM_PORTS.start} + SLUR
 export TORCH_ELASTIC_SHUTDOWN_TIMEOUT={_GRACE_S - 10}
 
 {_TIME_LIMIT_SNIPPET}
+# --export passes on this script's variables, even after sbatch --export=NONE or with SRUN_EXPORT_ENV.
 # SLURM 22.05 to 23.02 give srun only one core of a node without --cpus-per-task.
-srun --kill-on-bad-exit=1 --cpus-per-task="$SLURM_CPUS_PER_TASK" bash -c 'exec torchrun \\
+srun --export=ALL --kill-on-bad-exit=1 --cpus-per-task="$SLURM_CPUS_PER_TASK" bash -c 'exec torchrun \\
   --nnodes "$SLURM_NNODES" --node-rank "$SLURM_NODEID" --master-addr "$MASTER_ADDR" --master-port "$MASTER_PORT" \\
   --nproc-per-node {processes} --max-restarts {job.restarts} "$@"' torchrun {words} &
 {_REQUEUE_SNIPPET}"""

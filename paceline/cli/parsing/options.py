@@ -163,16 +163,18 @@ def resolve_options(
 
     With ``accepts_auto``, a pace or codec of ``auto`` gets the file's value, if any. So a resumed run keeps its choice.
     """
-    config = config or flags.get("config") or environment.get(env_var_name("config")) or None
+    config = config or _config_path(flags, environment)
     file = config_file.load_config(Path(config)) if config else {}
     values: dict[str, Any] = {}
     sources: dict[str, str] = {}
-    auto = options_set_to_auto(flags, environment, ("pace", "codec")) if accepts_auto else []
+    auto = options_set_to_auto(flags, environment, ("pace", "codec"), config) if accepts_auto else []
+    auto_in_file = [option for option in config_file.OPTIONS_WITH_AUTO if file.get(option) == "auto"]
+    file = {option: value for option, value in file.items() if option not in auto_in_file}
     for option in OPTION_FIELDS:
         if option in auto:
             values |= {option: file[option]} if option in file else {}
-            sources[option] = _source_of_auto(option, flags, environment)
-        elif accepts_auto and option == "scale_lr" and (source := _source_of_auto(option, flags, environment)):
+            sources[option] = source_of_auto(option, flags, environment, config)
+        elif accepts_auto and option == "scale_lr" and (source := source_of_auto(option, flags, environment)):
             values[option] = "auto"
             sources[option] = source
         elif option in flags:
@@ -181,8 +183,8 @@ def resolve_options(
         elif name := next(filter(environment.get, _current_and_legacy_env_names(option)), None):
             values[option] = parse_option_value(option, environment[name], name)
             sources[option] = name
-        elif option in file:
-            values[option] = file[option]
+        elif option in file or option in auto_in_file:
+            values[option] = file[option] if option in file else parse_option_value(option, "auto", str(config))
             sources[option] = str(config)
         else:
             sources[option] = "default"
@@ -221,16 +223,20 @@ def unknown_env_var_warnings(environment: Mapping[str, str]) -> list[str]:
     return warnings
 
 
+def _config_path(flags: Flags, environment: Mapping[str, str]) -> str | None:
+    return flags.get("config") or environment.get(env_var_name("config")) or None
+
+
 def options_set_to_auto(
-    flags: Flags, environment: Mapping[str, str], names: Sequence[str] = ("workers", "pace")
+    flags: Flags, environment: Mapping[str, str], names: Sequence[str] = ("workers", "pace"), config: str | None = None
 ) -> list[str]:
     """Returns which of these options are set to ``auto``, and so must be chosen by a benchmark."""
-    return [name for name in names if _source_of_auto(name, flags, environment)]
+    return [name for name in names if source_of_auto(name, flags, environment, config)]
 
 
-def _source_of_auto(option: str, flags: Flags, environment: Mapping[str, str]) -> str:
-    """Returns the flag or variable that sets the option to ``auto``, or "". An option's own flag wins over ``--auto``,
-    and its own variable over PACELINE_AUTO."""
+def source_of_auto(option: str, flags: Flags, environment: Mapping[str, str], config: str | None = None) -> str:
+    """Returns the flag, variable or file that sets the option to ``auto``, or "". An option's own flag wins over
+    ``--auto``, and its own variable over PACELINE_AUTO."""
     if option in flags:
         return option_to_flag(option) if flags[option] == "auto" else ""
     if option in _OPTIONS_OF_AUTO and flags.get("auto"):
@@ -238,8 +244,16 @@ def _source_of_auto(option: str, flags: Flags, environment: Mapping[str, str]) -
     if text := environment.get(variable := env_var_name(option)):
         return variable if text == "auto" else ""
     variable = env_var_name("auto")
-    is_set = option in _OPTIONS_OF_AUTO and parse_option_value("auto", environment.get(variable, ""), variable)
-    return variable if is_set else ""
+    if option in _OPTIONS_OF_AUTO and parse_option_value("auto", environment.get(variable, ""), variable):
+        return variable
+    config = config or _config_path(flags, environment)
+    return (
+        config
+        if config
+        and option in config_file.OPTIONS_WITH_AUTO
+        and config_file.load_config(Path(config)).get(option) == "auto"
+        else ""
+    )
 
 
 def runs_root_directory(flags: Flags) -> Path:

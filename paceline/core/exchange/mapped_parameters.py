@@ -127,7 +127,7 @@ def mark_script_ended() -> None:
 
 
 def can_map_parameters() -> bool:
-    """True if the kernel and PyTorch support mapped parameters. PyTorch 2.6 does not, since it cannot count the
+    """True if the kernel and PyTorch support mapped parameters. CPU builds before PyTorch 2.8 cannot count the
     references to a storage."""
     return hasattr(torch._C, "_storage_Use_Count") and copy_on_write.is_supported()
 

@@ -114,7 +114,9 @@ class Launcher:
         run_state = RunState(segment.attach(descriptors[0]))
         self._run_state = run_state
         lock = InterProcessLock(descriptors[0], run_state.journal)
-        self._shared_segments = SharedSegments(run_state, lock)
+        self._shared_segments = SharedSegments(
+            run_state, lock, reporter.directory if job.is_ddp_script and job.workers > 1 else None
+        )
         self._deadlock_check = DeadlockCheck(run_state, lock, is_ddp_script=job.is_ddp_script)
         self._long_wait_detector = LongWaitDetector(run_state)
         self._pause_monitor = PauseMonitor(run_state, is_resumed=bool(config.resume_checkpoint))

@@ -4,17 +4,22 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
+from pathlib import Path
 
 from paceline.core.memory.process_lock import InterProcessLock
 from paceline.core.memory.run_state import RunState
 from paceline.protocol import messages
 from paceline.system import segment
 
+_MIN_FILE_BYTES = 16 << 20
+
 
 class SharedSegments:
     """The shared memory segments of collective calls, such as ``run.wrap``, indexed by the call's sequence number."""
 
-    def __init__(self, run_state: RunState, lock: InterProcessLock) -> None:
+    def __init__(self, run_state: RunState, lock: InterProcessLock, broadcast_directory: Path | None) -> None:
+        """``broadcast_directory``: where large broadcasts are kept, which only a replay reads again, or None."""
+        self._broadcast_directory = broadcast_directory
         self._run_state = run_state
         self._lock = lock
         self._segment_by_collective_id: dict[int, tuple[messages.MemoryGranted, int]] = {}
@@ -35,7 +40,11 @@ class SharedSegments:
             self._segment_by_collective_id[memory.collective_id] = memory, self._barrier_segment_fd
             return
         num_workers = 0 if request.is_reserved_by_workers else self._run_state.rank_limit
-        fd = segment.create(request.description, request.size_bytes, request.per_worker_regions, num_workers)
+        fd = None
+        if request.kind == "copy" and request.size_bytes > _MIN_FILE_BYTES and self._broadcast_directory is not None:
+            fd = segment.create_on_disk(self._broadcast_directory, request.size_bytes)
+        if fd is None:
+            fd = segment.create(request.description, request.size_bytes, request.per_worker_regions, num_workers)
         self._segment_by_collective_id[memory.collective_id] = memory, fd
         if request.kind == "barrier":
             self._barrier_segment_fd = fd

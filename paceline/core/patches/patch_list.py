@@ -353,8 +353,9 @@ GRADIENT_READS_BEFORE_STEP = Patch(
 )
 WATCHED_GRADIENTS = Patch(
     "torch.utils._foreach_utils:_foreach_supported_types.append",
+    "torch._functorch.config:check_custom_op_aliasing",
     when="in an unchanged script on several ranks at sync",
-    why="clipping treats averaged gradients, whose class records reads for a replay, like plain tensors",
+    why="clipping and torch.compile treat averaged gradients, whose class records reads, like plain tensors",
 )
 SPAWNED_RANKS = Patch(
     *_in_each("torch.multiprocessing torch.multiprocessing.spawn", "start_processes"),

@@ -33,6 +33,7 @@ from paceline.core.variables.moved_devices import (
 from paceline.core.variables.rng_states import NUM_CPU_RNGS, global_rngs, set_rng_state
 from paceline.core.variables.saved_variables import SavedVariables, source_checksum
 from paceline.core.variables.temporary_paths import temporary_root
+from paceline.core.variables.text_hashes import matches_stored_text
 from paceline.core.variables.value_nodes import DescribedValue, ValueNode, VariablePath
 from paceline.core.variables.value_restorer import OTHER_GRAPH_REASON
 from paceline.core.variables.variable_changes import (
@@ -194,10 +195,16 @@ class VariableRestorer:
                 isinstance(change.initial, ValueNode)
                 or isinstance(initial, ValueNode)
                 or value_nodes.are_equal(initial, change.initial)
+                or (
+                    type(initial) is str
+                    and type(change.initial) is str
+                    and matches_stored_text(initial, change.initial)
+                )
             ):
                 applicable.append(change)
             else:
-                reason = f"begins with {initial!r:.40} in the edited script, so its saved value is not used"
+                shown = "another text" if isinstance(initial, str) else f"{initial!r:.40}"
+                reason = f"begins with {shown} in the edited script, so its saved value is not used"
                 self._restore_report.add_unrestored([format_variable_path(change.path)], reason, suggests_keep=False)
         return applicable
 

@@ -99,17 +99,23 @@ def _clip_grad_norm_(
 
 @_disable_dynamo
 def _get_total_norm(
-    tensors: Tensors, norm_type: float = 2.0, error_if_nonfinite: bool = False, foreach: bool | None = None
+    tensors: Tensors,
+    norm_type: float = 2.0,
+    error_if_nonfinite: bool = False,
+    foreach: bool | None = None,
+    dtype: torch.dtype | None = None,
 ) -> torch.Tensor:
+    """``dtype``: since torch 2.16."""
     gradients = _as_list(tensors)
     _share_new_parameters(gradients)
     tensor_ids = set(map(id, gradients))
     wrapped = [p for _, dist_optimizer in _wrapped_optimizers() for p in dist_optimizer.parameters]
     groups = _group_by_optimizer({id(p) for p in wrapped if p.grad is not None and id(p.grad) in tensor_ids})
     if not groups:  # not the gradients of a wrapped optimizer
-        local: torch.Tensor = _original_total_norm(gradients, norm_type, error_if_nonfinite, foreach)
+        options = {} if dtype is None else {"dtype": dtype}
+        local: torch.Tensor = _original_total_norm(gradients, norm_type, error_if_nonfinite, foreach, **options)
         return local
-    return _global_grad_norm(groups, gradients, norm_type, must_be_finite=error_if_nonfinite)
+    return _global_grad_norm(groups, gradients, norm_type, must_be_finite=error_if_nonfinite, dtype=dtype)
 
 
 @_disable_dynamo
@@ -179,6 +185,7 @@ def _global_grad_norm(
     norm_type: float,
     *,
     must_be_finite: bool,
+    dtype: torch.dtype | None = None,
 ) -> torch.Tensor:
     """Returns the norm of the gradient averaged over all workers. ``gradients``: those of this worker.
 
@@ -219,4 +226,4 @@ def _global_grad_norm(
         )
     reference = gradients[0] if gradients else groups[0].step_optimizer.parameters[0]
     # ``torch.full`` avoids the GPU synchronization that copying ``total`` to the device would cause.
-    return torch.full((), float(total), dtype=reference.dtype, device=reference.device)
+    return torch.full((), float(total), dtype=dtype or reference.dtype, device=reference.device)

@@ -24,6 +24,7 @@ from paceline.core.variables.moved_devices import (
     remap_tensor_devices,
 )
 from paceline.core.variables.temporary_paths import temporary_root
+from paceline.core.variables.text_hashes import hash_text
 from paceline.core.variables.value_capture import CONTAINER_TYPES, SizeLimitError, ValueCapture
 from paceline.core.variables.value_nodes import MISSING, DescribedValue, Scalar, ValueNode, VariablePath
 from paceline.core.variables.value_restorer import TOO_LARGE_REASON, ValueRestorer
@@ -36,7 +37,7 @@ CHANGED_BY_REPLAY_REASON = "was changed by the repeated epochs, and is too large
 class VariableChange(msgspec.Struct, array_like=True, frozen=True):
     path: tuple[Scalar, ...]
     value: Scalar | ValueNode
-    initial: Scalar | ValueNode = MISSING  # the value when training began, if that was a scalar
+    initial: Scalar | ValueNode = MISSING  # the value when training began, if that was a scalar; a string's hash
     is_saved: bool = True  # False if only checksums were saved, because of the size limit
     model_devices: tuple[str, ...] = ()  # the model's accelerators when the value was saved
     # For each ``id()`` in the path or the value: that number, and the path to its object (empty if there is none).
@@ -141,9 +142,7 @@ class VariableTracker:
                 capture.remaining_byte_budget = remaining_bytes
                 values = [(now, True) if _is_number(now) else (_drop_text_value(now), False) for _, _, now in diffs]
             for (path, before, _), (value, is_saved) in zip(diffs, values, strict=True):
-                changes.append(
-                    VariableChange(path, value, MISSING if isinstance(before, ValueNode) else before, is_saved, devices)
-                )
+                changes.append(VariableChange(path, value, _as_stored_initial(before), is_saved, devices))
         return _with_address_paths(changes, view)
 
     def _diff_against_initial(
@@ -264,6 +263,10 @@ def diff_variables(
     seen = set[int]()
     for key, now in after.items():
         yield from value_nodes.diff_values(key, before.get(key, MISSING), now, seen)
+
+
+def _as_stored_initial(value: DescribedValue) -> DescribedValue:
+    return MISSING if isinstance(value, ValueNode) else hash_text(value) if isinstance(value, str) else value
 
 
 def _with_address_paths(changes: list[VariableChange], view: VariablesView) -> list[VariableChange]:

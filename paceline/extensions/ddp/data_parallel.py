@@ -28,6 +28,13 @@ _COMPARISON_INTERVAL = 64
 BROADCAST_CALL = "the broadcast of DistributedDataParallel's buffers"
 COMPARISON_CALL = "the comparison of DistributedDataParallel's buffers"
 _UNSUPPORTED_ARGUMENTS = ("delay_all_reduce_named_params", "mixed_precision", "device_mesh")
+# What ``finalize_backward`` of torch 2.16 reads.
+_MANUAL_FINALIZATION_ATTRIBUTES = {
+    "_delay_all_reduce_all_params": False,
+    "_use_python_reducer": False,
+    "_require_manual_backward_finalization": False,
+    "mixed_precision": None,
+}
 
 
 class ModelTrainer(Protocol):
@@ -79,6 +86,21 @@ class BufferBroadcaster:
         self.state.differs = [differs or bool(is_new) for (_, differs), is_new in zip(pairs, found, strict=True)]
 
 
+class _IdleReducer:
+    """Stands in for torch's reducer, whose methods Lightning and ``finalize_backward`` call."""
+
+    def _should_finalize_after_backward(self) -> bool:
+        return True  # the average exists only then, so no hook may step earlier
+
+    def _do_nothing(self, *_: Any) -> None:
+        pass
+
+    _rebuild_buckets = _do_nothing
+    prepare_for_backward = _do_nothing
+    _set_manual_finalization_required = _do_nothing
+    _finalize_backward_manual = _do_nothing
+
+
 def patch_distributed_data_parallel(trainer: ModelTrainer) -> None:
     def init(self: Any, module: nn.Module, device_ids: Any = None, *args: Any, **options: Any) -> None:
         options |= zip(("output_device", "dim", "broadcast_buffers"), args, strict=False)
@@ -103,7 +125,8 @@ def patch_distributed_data_parallel(trainer: ModelTrainer) -> None:
         if self.forward_sync_buffers is None:
             vars(self)["broadcast_buffers"] = sync_buffers
             self.forward_sync_buffers = sync_buffers
-        self.reducer = SimpleNamespace(_rebuild_buckets=_do_nothing, prepare_for_backward=_do_nothing)  # for Lightning
+        self.reducer = _IdleReducer()
+        vars(self).update(_MANUAL_FINALIZATION_ATTRIBUTES)
         self._buffer_broadcaster = BufferBroadcaster(module)
         trainer.buffer_broadcaster_by_model[module] = self._buffer_broadcaster
         trainer.register_model(module, sync_buffers=sync_buffers)
@@ -159,6 +182,7 @@ def _getstate(model: nn.Module) -> dict[str, Any]:
 def _setstate(model: Any, state: dict[str, Any]) -> None:
     nn.Module.__setstate__(model, state)
     model.process_group = torch.distributed.group.WORLD
+    model.reducer = _IdleReducer()
     model._buffer_broadcaster = BufferBroadcaster(model.module)
 
 

@@ -32,6 +32,7 @@ from paceline.core.worker.runtime import WorkerRuntime
 from paceline.core.worker.worker import Worker
 from paceline.errors import ConfigError, format_warning
 from paceline.events import ON_DEVICE
+from paceline.extensions.ddp.changed_texts import find_changed_texts, texts_with_digits
 from paceline.extensions.ddp.data_parallel import BROADCAST_CALL, COMPARISON_CALL, BufferBroadcaster
 from paceline.extensions.ddp.evaluations import EvaluationRecorder
 from paceline.extensions.ddp.gradient_averages import AVERAGE_CALL, GradientAverages
@@ -44,7 +45,7 @@ from paceline.extensions.ddp.refusals import refuse
 from paceline.extensions.ddp.replay_log import ReplayLog
 from paceline.extensions.ddp.replay_warnings import ReplayWarnings
 from paceline.extensions.ddp.replayed_files import FileLookups, NewFileHider, RepeatedLineRemover
-from paceline.extensions.ddp.script_snapshots import ScriptSnapshotter, texts_with_digits
+from paceline.extensions.ddp.script_snapshots import ScriptSnapshotter
 from paceline.extensions.ddp.torch_hooks import live_optimizers
 from paceline.extensions.ddp.weight_edits import WeightEditTracker
 from paceline.protocol.coordinator import NEVER_WRAPPED_WARNING
@@ -521,9 +522,7 @@ class DdpWorker(Worker):
         differ from the recorded ones."""
         self._file_hider.stop()
         self.log.remember(_LOOKUPS_CALL, lambda: msgspec.msgpack.encode(self._file_hider.lookups))
-        texts = texts_with_digits()
-        first = msgspec.msgpack.decode(self.log.remember("the first step", lambda: msgspec.msgpack.encode(texts)))
-        self._changed_texts = [name for name in texts if first.get(name, texts[name]) != texts[name]]
+        self._changed_texts = find_changed_texts(texts_with_digits(), self.log, "the first step")
 
     def _end_replay_if_complete(self, *, has_stepped: bool) -> None:
         if not self.log.is_replaying or self.log.has_steps_to_replay:

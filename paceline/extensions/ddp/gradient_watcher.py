@@ -12,11 +12,11 @@ from contextlib import contextmanager
 from typing import Any, ClassVar, TypeAlias
 
 import torch
+import torch._functorch.config
 from torch import Tensor
 from torch.multiprocessing.reductions import StorageWeakRef
 
 from paceline.core.patches import patch_list
-from paceline.extensions.ddp.data_parallel import outside_compilation
 from paceline.extensions.ddp.replay_log import tensor_from_bytes, tensor_to_bytes
 
 # An operation's name and the size of its input -> its results, in order.
@@ -35,7 +35,11 @@ class WatchedGradient(Tensor):
 
     @classmethod
     def __torch_function__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        return outside_compilation(cls.watcher.call, function, args, kwargs or {})
+        if torch.compiler.is_compiling():  # observing would break the graph
+            WatchedGradient.watcher.has_compiled_read = True
+            with torch._C.DisableTorchFunctionSubclass():
+                return function(*args, **(kwargs or {}))
+        return cls.watcher.call(function, args, kwargs or {})
 
 
 class GradientWatcher:
@@ -52,9 +56,12 @@ class GradientWatcher:
         self.has_computed_tensors = False  # True if a large one was computed since the last average or step
         self._has_edits = False
         self.has_reads = False  # True once the script has read values; the caller resets it
+        self.has_compiled_read = False  # set by compiled code, until the next pause
         self._reuses_copies = False  # True once the script has used a tensor computed from an earlier average
         WatchedGradient.watcher = self
         patch_list.WATCHED_GRADIENTS.register("append", WatchedGradient)
+        if hasattr(torch._functorch.config, "check_custom_op_aliasing"):  # in torch 2.13, it refuses all subclasses
+            patch_list.WATCHED_GRADIENTS.replace("check_custom_op_aliasing", False)
 
     def watch(self, gradients: list[Tensor], *, is_exact: bool) -> None:
         """Begins with a new average. Call it while paused. Copies of the previous one stay watched until the next."""
@@ -67,6 +74,9 @@ class GradientWatcher:
         self._has_edits = False
 
     def pause(self) -> None:
+        if self.has_compiled_read:
+            self.has_compiled_read = False
+            self._report_unrecorded_read()
         _set_class(self._tensors.values(), Tensor)
 
     def resume(self) -> None:

@@ -1,7 +1,7 @@
 """Gives a rank of ``mp.spawn`` its parent's ``sys.path``, ``sys.argv`` and environment, as ``multiprocessing`` does.
 
-Only the script's changes are passed on, since another host has its own paths and variables. The history stores ordinary
-variables. All else may hold a secret or select code, so it stays in memory, and a resumed script provides it again.
+Only the script's changes are passed on, since another host has its own paths and variables. They may hold a secret or
+select code, so they stay in memory, and a resumed script provides them again.
 """
 
 from __future__ import annotations
@@ -14,7 +14,6 @@ from contextlib import contextmanager
 from typing import Any
 
 from paceline.core.patches import patch_list
-from paceline.extensions.ddp.secret_values import may_be_secret
 
 
 class InheritedState:
@@ -31,12 +30,10 @@ class InheritedState:
         self._parent: dict[str, Any] = {}  # what ``send`` describes, as of the latest call of ``mp.spawn``
 
     def send(self) -> dict[str, str]:
-        """Worker 0 calls this for each ``mp.spawn``. Returns the variables that the caller must broadcast."""
+        """Worker 0 calls this for each ``mp.spawn``. Returns the variables that the script has set."""
         changed = {name: value for name, value in os.environ.items() if self._first_variables.get(name) != value}
-        known = self._first_variables | changed
-        secrets = {name: value for name, value in changed.items() if may_be_secret(name, value, known)}
         parent = {
-            "secrets": secrets,
+            "variables": changed,
             "deleted": sorted(self._first_variables.keys() - os.environ.keys()),
             "program": [*map(str, sys.argv[:1])],
             "args": None if sys.argv[1:] == self._first_args else [*map(str, sys.argv[1:])],
@@ -45,7 +42,7 @@ class InheritedState:
             "first_directory": self.first_directory,
         }
         self._broadcast_changes({key: value for key, value in parent.items() if self._parent.get(key) != value})
-        return {name: value for name, value in changed.items() if name not in secrets}
+        return changed
 
     def receive(self) -> None:
         """The other workers call this for each ``mp.spawn``. Waits until worker 0 has called ``send``."""
@@ -62,7 +59,7 @@ class InheritedState:
         old_path = [*sys.path]
         old_argv = sys.argv
         old_directory = os.getcwd()
-        os.environ.update({**variables, **parent["secrets"]})
+        os.environ.update({**parent["variables"], **variables})
         for name in parent["deleted"]:
             os.environ.pop(name, None)
         directories = (parent["first_directory"], self.first_directory)

@@ -7,15 +7,11 @@ first step (``core/variables``), whether by the script or by a library that runs
 from __future__ import annotations
 
 import argparse
-import dataclasses
 import itertools
-import os
-import re
 import weakref
 import zlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from pathlib import PurePath
-from types import GeneratorType, SimpleNamespace
+from types import GeneratorType
 from typing import Any
 
 import msgspec
@@ -26,7 +22,7 @@ from paceline.core.checkpoint.schedulers import find_schedulers
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.interpreter.bytecode import analyze_liveness, innermost_loop_head
 from paceline.core.interpreter.loop_positions import LoopPositions, loop_positions, restore_loop_positions
-from paceline.core.interpreter.stack_frames import VariableScope, is_user_code, user_scopes_on_stack
+from paceline.core.interpreter.stack_frames import VariableScope, is_user_code
 from paceline.core.process.user_traceback import defining_module_name
 from paceline.core.restart.restore_report import RestoreReport, format_variable_path
 from paceline.core.restart.unsaved_variables import UnsavedVariableNotices
@@ -57,7 +53,6 @@ from paceline.extensions.ddp.libraries import is_library_machinery
 from paceline.extensions.ddp.loader_positions import LoaderPosition, LoaderTracker, TrackedBatches
 from paceline.extensions.ddp.metric_states import is_small_tensor
 from paceline.extensions.ddp.script_position import ScriptPosition, find_script_position, is_suspended_in_script
-from paceline.extensions.ddp.secret_values import may_be_secret
 
 # A pseudo-scope for the objects that training changes, even if no variable of the script refers to them.
 _TRAINING_SCOPE = "(training)"
@@ -331,20 +326,6 @@ def _other_position_error() -> ConfigError:
         why="the script was edited, or a loop's length depends on the weights, a clock or unseeded random numbers",
         fix="resume with the unchanged script, or start a new run",
     )
-
-
-def texts_with_digits() -> dict[str, str]:
-    """Returns the script's strings and paths that may contain a timestamp or a random name. Also searches config
-    objects. Leaves out secrets, since the history stores the result."""
-    texts = {}
-    for scope in user_scopes_on_stack().values():
-        for name, value in scope.read_variables().items():
-            is_settings = type(value) in (argparse.Namespace, SimpleNamespace) or dataclasses.is_dataclass(type(value))
-            members = getattr(value, "__dict__", {}) if is_settings else {}
-            for label, each in {name: value, **{f"{name}.{key}": members[key] for key in members}}.items():
-                if isinstance(each, str | PurePath) and len(text := str(each)) < 500 and re.search(r"\d{4}", text):
-                    texts[label] = text
-    return {label: ascii(text) for label, text in texts.items() if not may_be_secret(label, text, os.environ)}
 
 
 def _as_object(attributes: dict[str, Any]) -> argparse.Namespace:

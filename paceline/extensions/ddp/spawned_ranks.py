@@ -31,12 +31,12 @@ from paceline.core.process.script_children import exit_forks_at_end
 from paceline.core.process.user_traceback import is_user_file
 from paceline.core.variables.rng_states import global_rng_states, global_rngs, set_rng_state
 from paceline.errors import ConfigError, UsageError, format_names, format_warning
+from paceline.extensions.ddp.changed_texts import find_changed_texts, texts_with_digits
 from paceline.extensions.ddp.ddp_worker import DdpWorker
 from paceline.extensions.ddp.inherited_state import InheritedState
 from paceline.extensions.ddp.process_settings import ProcessSettings
 from paceline.extensions.ddp.refusals import refuse, torchrun_command
 from paceline.extensions.ddp.script_imports import ScriptImporter
-from paceline.extensions.ddp.script_snapshots import texts_with_digits
 from paceline.extensions.ddp.spawn_arguments import UnsupportedValueError, decode_value, encode_value
 
 _PORT_PATTERN = re.compile(r"[':]\d{4,5}'$")
@@ -48,7 +48,7 @@ class _Order(msgspec.Struct, frozen=True):
 
     action: Literal["call", "run_script", "exit"]
     call: Any = None  # the encoded function and arguments
-    variables: dict[str, str] = {}  # the environment variables that the script has set, without secrets
+    variables: dict[str, str] = {}  # only in histories of version 0.5: environment variables that the script has set
     directory: str = "."  # the working directory that the script has changed to
 
 
@@ -137,10 +137,9 @@ class SpawnRunner:
         except UnsupportedValueError as error:
             why = "the ranks get only data and the script's own functions; make other objects in the spawned function"
             self._refuse(f"mp.spawn with {error} among its arguments", why)
-        variables = self._inherited.send()
-        self._warn_if_texts_changed()
+        self._warn_if_texts_changed(self._inherited.send())
         order = self._broadcast_order(
-            _Order("call", call, variables, os.path.relpath(os.getcwd(), self._inherited.first_directory))
+            _Order("call", call, directory=os.path.relpath(os.getcwd(), self._inherited.first_directory))
         )
         self._run_spawned_rank(order)
 
@@ -177,12 +176,15 @@ class SpawnRunner:
     def _refuse(self, what: str, why: str) -> NoReturn:
         refuse(what, why=why, fix=self._python_command)
 
-    def _warn_if_texts_changed(self) -> None:
-        texts = {name: text for name, text in texts_with_digits().items() if not _PORT_PATTERN.search(text)}
-        first = msgspec.msgpack.decode(self._worker.log.remember("mp.spawn", lambda: msgspec.msgpack.encode(texts)))
-        if names := [name for name in texts if first.get(name, texts[name]) != texts[name]]:
+    def _warn_if_texts_changed(self, variables: dict[str, str]) -> None:
+        texts = texts_with_digits({f"${name}": value for name, value in variables.items()})
+        texts = {name: text for name, text in texts.items() if not _PORT_PATTERN.search(text)}
+        if names := find_changed_texts(texts, self._worker.log, "mp.spawn"):
             what = f"{format_names(names)} has another value at each start of the script"
-            why = "the ranks keep the arguments of the first start, but the code around mp.spawn has the new value"
+            why = (
+                "the ranks keep the arguments of the first start, but the code around mp.spawn has the new value; "
+                "so has the ranks' environment after a resume"
+            )
             self._worker.runtime.show_notice(format_warning(what, why=why))
 
     # --- in each worker, within the call ---
