@@ -16,7 +16,6 @@ from torch import Tensor
 from torch.utils import _pytree as pytree
 
 from paceline.core.data.sample_count import count_samples
-from paceline.core.steps.call_site import script_call_site
 from paceline.errors import ConfigError
 
 
@@ -59,7 +58,7 @@ def check_batch_is_splittable(size: int, num_slices: int) -> None:
     """Raises ConfigError if a batch that is not the last one has too few samples for the workers."""
     if size < num_slices:
         raise ConfigError(
-            f"a batch of {size} cannot be divided among {num_slices} workers, in the loop at {script_call_site()[1]}",
+            f"a batch of {size} cannot be divided among {num_slices} workers",
             why="--split-batches gives each worker a part of the script's batch",
             fix=f"a batch_size of {num_slices} or more; or --workers {size}",
         )

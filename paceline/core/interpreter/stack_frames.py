@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ctypes
 import inspect
+import os
 import sys
 import zlib
 from collections.abc import Iterator, Mapping
@@ -147,6 +148,12 @@ def script_frames() -> Iterator[FrameType]:
         elif code.co_name in ("run_user_program", "_run_spawned_rank"):
             return  # the remaining frames belong to the process that forked this worker or called ``mp.spawn``
         frame = frame.f_back
+
+
+def innermost_user_line() -> str:
+    """Returns text such as ``train.py:41``; "" if no code of the user runs."""
+    frame = next((frame for frame in script_frames() if is_user_code(frame.f_code)), None)
+    return "" if frame is None else f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
 
 
 def _user_frames() -> Iterator[tuple[FrameType, tuple[FrameType, ...]]]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sys
 import zlib
 from collections.abc import Callable
@@ -13,7 +12,7 @@ from typing import cast
 
 import torch
 
-from paceline.core.interpreter.stack_frames import is_user_code, script_frames
+from paceline.core.interpreter.stack_frames import innermost_user_line
 from paceline.core.process.process_context import ProcessContext
 from paceline.protocol import messages
 from paceline.system.spawn import PACKAGE_DIRECTORY
@@ -36,8 +35,7 @@ def script_call_site() -> tuple[int, str]:
     """Returns the script's current line: as an ID that is the same on all workers, and as text, such as
     ``train.py:41``. The text names a library's line only if no code of the user runs; it is "" if no script runs."""
     site_id, text = _call_site_id_and_text(_called_api_and_script_lines()[1])
-    frame = next((frame for frame in script_frames() if is_user_code(frame.f_code)), None)
-    return site_id, text if frame is None else f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
+    return site_id, innermost_user_line() or text
 
 
 def describe_blocking_call() -> str:

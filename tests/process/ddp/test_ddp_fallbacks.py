@@ -140,7 +140,7 @@ def test_resume_that_no_replay_saves_names_what_differs(runner: Runner) -> None:
 
 
 @pytest.mark.parametrize("as_module", [True, pytest.param(False, marks=pytest.mark.long)])
-def test_loop_in_installed_package_continues_at_its_step(as_module: bool, runner: Runner) -> None:
+def test_loop_in_installed_package_keeps_step_count(as_module: bool, runner: Runner) -> None:
     (package := runner.cwd / "site-packages" / "small_trainer").mkdir(parents=True)
     (package / "__init__.py").write_text(LOOP_IN_PACKAGE)
     (package / "__main__.py").write_text(
@@ -171,7 +171,7 @@ def test_address_of_unreachable_object_is_named(runner: Runner) -> None:
     assert "`where`" in ended.err
 
 
-def test_script_whose_steps_have_closures_is_resumed(runner: Runner) -> None:
+def test_script_with_closure_in_each_step_is_resumed(runner: Runner) -> None:
     loop = """
 def closure():
     optimizer.zero_grad()

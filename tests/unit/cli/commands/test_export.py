@@ -26,7 +26,7 @@ SECRET = "0123456789abcdef" * 4
 STUBS = {
     "scontrol": "#!/bin/bash\nprintf 'node7\\nnode8\\n'\n",
     "srun": (
-        "#!/bin/bash\n[[ $2 = --cpus-per-task=3 ]] || exit 1\nshift 2\n"
+        "#!/bin/bash\n[[ $1 = --export=ALL && $3 = --cpus-per-task=3 ]] || exit 1\nshift 3\n"
         'for SLURM_NODEID in 0 1; do export SLURM_NODEID; "$@"; done\n'
     ),
     "torchrun": (

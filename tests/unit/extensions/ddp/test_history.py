@@ -119,7 +119,7 @@ def test_archive_gives_back_every_step_and_call(snapshots: list[ScriptSnapshot |
     assert [record.call_id for record in records if isinstance(record, CallRecord)] == [*range(len(snapshots))]
 
 
-def test_archive_is_given_up_beyond_its_size_limit() -> None:
+def test_archive_is_dropped_beyond_size_limit() -> None:
     archive = StepArchive()
     for number in range(1, 4):
         result = random.Random(number).randbytes(MAX_ARCHIVE_BYTES // 3 + 1)
