@@ -113,7 +113,7 @@ def test_ci_reaches_every_case_and_always_runs_documented_tests(tmp_path: Path) 
 
 def test_every_promise_of_readme_has_documented_test() -> None:
     rows = [line for line in read_section("README.md", "Promises").splitlines() if line.startswith("| ")][1:]
-    numbers = re.findall(r"\(promise (\d+)\) \| `tests/", (ROOT / "docs/guarantees.md").read_text(encoding="utf-8"))
+    numbers = re.findall(r"\(promise (\d+)\) \| `tests/", (ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8"))
     assert rows
     assert set(map(int, numbers)) == set(range(1, len(rows) + 1))
 
@@ -121,13 +121,13 @@ def test_every_promise_of_readme_has_documented_test() -> None:
 def test_every_release_has_documented_resume() -> None:
     headings = re.findall(r"^## (\d+\.\d+\.\d+)", (ROOT / "CHANGELOG.md").read_text(encoding="utf-8"), re.MULTILINE)
     releases = [version for version in headings if not paceline.__version__.startswith(version)]
-    page = (ROOT / "docs/guarantees.md").read_text(encoding="utf-8")
+    page = (ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8")
     assert releases
     assert [version for version in releases if f"| a run of {version} resumes | `tests/" not in page] == []
 
 
 def list_documented_tests(heading: str) -> set[str]:
-    tests = set(re.findall(r"`(tests/\S+\.py::[^`]+)`", read_section("docs/guarantees.md", heading)))
+    tests = set(re.findall(r"`(tests/\S+\.py::[^`]+)`", read_section("CONTRIBUTING.md", heading)))
     assert tests
     return tests
 
