@@ -270,6 +270,8 @@ class Coordinator:
 
         A proxy reports its worker's error, and then that the script has exited. The user is shown the first report.
         """
+        if worker.failure is not None and worker.failure.error_class == "SkipError":
+            return []
         if worker.is_joining or failure.error_class == "NotBack":
             worker.consecutive_deaths = self._max_restarts  # prevents a restart, since a new process would fail too
         elif failure.error_class == "ScriptError":

@@ -158,7 +158,10 @@ class WrappedOptimizer:
             self._worker.resume_setup_checker.before_step(self._optimizer_index)
             self._reregister_if_params_changed()
 
-    def _run_distributed_step(self) -> None:
+    def _run_distributed_step(self, closure_loss: Any) -> Any:
+        """Returns ``closure_loss``, or that of a later step if a replay has skipped ahead."""
+        result = self._worker.closure_result
+        result.loss = closure_loss
         norms = None
         if self._lr_range_test.is_enabled or self._gradient_norm_meter.is_enabled:
             step = self._worker.runtime.step_number
@@ -168,6 +171,8 @@ class WrappedOptimizer:
             self._after_step_callback(self._optimizer)
             if norms:
                 self._worker.runtime.log(None, norms)
+        closure_loss, result.loss = result.loss, None
+        return closure_loss
 
     def _patch_step(self) -> None:
         optimizer = self._optimizer
@@ -185,11 +190,10 @@ class WrappedOptimizer:
             optimizer._opt_called = True  # type: ignore[attr-defined]  # else LR schedulers warn of a missing step
             # In this case ``_run_distributed_step`` calls the original ``step``, which runs the step hooks itself.
             if self.dist_optimizer.runs_step_hooks:
-                self._run_distributed_step()
-                return loss
+                return self._run_distributed_step(loss)
             for hook in list(optimizer._optimizer_step_pre_hooks.values()):
                 hook(optimizer, (), {})
-            self._run_distributed_step()
+            loss = self._run_distributed_step(loss)
             if not self._worker.stepped:
                 scheduler_patch.skip_lr_and_ema_on_accumulation(self._worker)
                 return loss

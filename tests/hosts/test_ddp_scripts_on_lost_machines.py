@@ -112,16 +112,17 @@ def test_failed_replay_of_remote_rank_falls_back(machines: Machines, oracle: Ora
     gate = Gate(machines, "ddp_loop.py", step=20)
     gate.open()
     num_errors = 1 if "replays" in fallback else 2
-    with (machines.disks[1] / "faults.py").open("a") as file:
-        file.write(f"""
+    code = f"""
 def point(place, step):
     count = sum(os.path.lexists(f"{{BOARD}}/fault-{{index}}") for index in range(3))
-    if (place, step) == ("before_step", 20) and count <= {num_errors}:
+    if (os.environ["RANK"], place, step) == ("1", "before_step", 20) and count <= {num_errors}:
         os.symlink(".", f"{{BOARD}}/fault-{{count}}")
         assert not count, "cannot continue"
         os.kill(os.getpid(), signal.SIGKILL)
-""")
+"""
+    for path in (disk / "faults.py" for disk in machines.disks):
+        path.write_text(path.read_text() + code)
     ended = start_run(machines, "ddp_loop.py", "--checkpoint-every", "14").end()
     assert ended.code == 0, ended.out + ended.err
-    assert fallback in machines.events(0)
+    assert fallback in machines.events(0), ended.out
     assert_ranks_match(machines, [0, 1, 2], oracle("ddp_loop.py", 3))

@@ -16,7 +16,7 @@ from torch import nn
 import paceline
 from tests.support.paths import ROOT
 from tests.support.processes.leased_schedule import LEASED_SCHEDULE_SCRIPT, assert_leased_schedule_ends_with_run
-from tests.support.processes.resumes import resume_run
+from tests.support.processes.resumes import interrupt_run, resume_run
 from tests.support.processes.runner import Runner
 from tests.support.released_version import COMMITS, Release
 
@@ -141,3 +141,24 @@ def test_entry_point_of_exported_kubernetes_jobs_runs() -> None:
     command = [sys.executable, "-m", module, "sh", "-c", "exit 7"]
     started = subprocess.run(command, capture_output=True, cwd=ROOT, env=os.environ | {"PET_MASTER_ADDR": "localhost"})
     assert started.returncode == 7, started.stderr
+
+
+@pytest.mark.long
+@pytest.mark.timeout(400)
+def test_run_of_release_on_hosts_resumes_within_overlap_period(
+    release: Release, runner: Runner, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pause = "if len(sys.argv) > 1 and run.is_main and run.step == 29: __import__('standing').stand(29)\n        "
+    script = "import sys\n" + (RELEASED / "train.py").read_text().replace(
+        "optimizer.step()", f"{pause}optimizer.step()"
+    )
+    options = ("--hosts", "localhost:2", "--pace", "overlap:4")
+    with monkeypatch.context() as patch:
+        patch.setenv("PYTHONPATH", str(release("0.5.0")))
+        stopped = interrupt_run(runner, script, *options, args=["pause"], place=29)
+        directory = stopped.directory
+        undisturbed = runner.run(script, *options)
+    resumed = runner.paceline("resume", "--json", str(directory))
+    assert (resumed.code, resumed.summary["samples"]) == (0, undisturbed.summary["samples"]), resumed.err
+    actual, expected = ([float(line) for line in run.log(0).splitlines()[-4:]] for run in (resumed, undisturbed))
+    assert actual == pytest.approx(expected, rel=1e-12)

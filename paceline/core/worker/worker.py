@@ -11,6 +11,7 @@ import weakref
 from collections.abc import Iterable, Sequence
 from contextlib import nullcontext
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 from torch import Tensor, nn, optim
@@ -88,6 +89,7 @@ class Worker:
             self.dist_optimizers, runtime.on_zero_grad, self._run_checks_before_zero_grad
         )
         self.extensions: list[Extension] = probes_of_paceline_check(runtime, self.script_loops)
+        self.closure_result = SimpleNamespace(loss=None)  # what the closure of the running step has returned
         self._are_gradients_averaged = False  # True if the backward pass has already averaged this step's gradients
         has_peers = self.job.workers > 1
         self._grad_after_step_check = GradAfterStepCheck(runtime.show_notice, enabled=self.rank == 0 and has_peers)

@@ -103,6 +103,7 @@ class DdpWorker(Worker):
             self.job.save_variables << 20,
             runtime.show_notice,
         )
+        self._snapshotter.closure_results.append(self.closure_result)
         self._snapshotter.is_trusted = not self.log.replays_all_steps
         self._weight_edits = WeightEditTracker(self.dist_optimizers, self.job.pace, self._report_lost_edit)
         self.extensions.append(self._weight_edits)

@@ -26,7 +26,7 @@ def raise_for_fallback(error: Exception, log: ReplayLog, rank: int) -> None:
     if not log.is_recovering:
         if log.num_steps:
             log.store_value(_SCRIPT_ERROR_VALUE, position, b"")
-            log.flush()
+            log.save_all()
         return
     if not is_own:
         what = f"the restarted script of worker {rank} raised {what}, in {format_user_error_location(error)}"

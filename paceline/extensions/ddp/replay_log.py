@@ -85,7 +85,7 @@ class ReplayLog:
         self.is_recovering = self.has_steps_to_replay
         self._is_replacement = self.has_steps_to_replay and not self.is_resumed
         self._load_next_tensors()
-        self._save_all()
+        self.save_all()
 
     # --- which steps count ---
 
@@ -124,7 +124,7 @@ class ReplayLog:
     def end_replay(self) -> None:
         self.is_replaying = False
         self._compact(self.num_steps)
-        self._save_all()
+        self.save_all()
 
     def _compact(self, num_counted_steps: int, max_optional_bytes: float = math.inf) -> None:
         if self.replays_all_steps:
@@ -139,7 +139,7 @@ class ReplayLog:
 
     def request_replay_of_all_steps(self) -> None:
         self._append(_value_record(_NO_SKIPS_VALUE))
-        self.flush()
+        self.save_all()
 
     # --- calls ---
 
@@ -369,7 +369,8 @@ class ReplayLog:
             self._calls.append_history(data)
             self._size_bytes += len(data)
 
-    def _save_all(self) -> None:
+    def save_all(self) -> None:
+        """Stores the whole history. Unlike ``flush``, waits until a remote worker's coordinator has it."""
         self._calls.replace_history(self.encode_for_storage())
 
     def encode_for_storage(self) -> bytes:

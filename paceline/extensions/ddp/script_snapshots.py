@@ -11,7 +11,7 @@ import itertools
 import weakref
 import zlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from types import GeneratorType
+from types import GeneratorType, SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -86,6 +86,7 @@ class ScriptSnapshotter:
         self._loaders = loaders
         self._max_bytes = max_bytes
         self._model_copies = ModelCopyTracker(lambda: models)
+        self.closure_results = list[SimpleNamespace]()
         self._unsaved_notices = UnsavedVariableNotices(show_notice)
         self._position = ScriptPosition()  # set only inside ``_at_current_position``
         self._variables = VariableTracker(self._new_capture, self._scopes)
@@ -112,6 +113,7 @@ class ScriptSnapshotter:
             "model": self._models,
             "param_group": groups,
             "scheduler": find_schedulers(self._dist_optimizers),
+            "closure_result": self.closure_results,
             "iterator": self._position.iterator_objects,
             "buffer_sync": [each.state for each in self._buffer_broadcaster_by_model.values()],
             "optimizer": [
@@ -366,7 +368,9 @@ def _is_library_state(path: VariablePath, kinds: Iterable[type]) -> bool:
     modules = [defining_module_name(kind) for kind in kinds]
     # ``evaluate.load`` copies a metric's code to a cache directory, where it would be mistaken for user code.
     is_in_library_object = any(is_captured_library(name) or name.startswith("evaluate_modules.") for name in modules)
-    is_own = _OLD_BUFFER_SYNC_ATTRIBUTE in path or str(path[1]).startswith(("param_group_", "buffer_sync_"))
+    is_own = _OLD_BUFFER_SYNC_ATTRIBUTE in path or str(path[1]).startswith(
+        ("param_group_", "buffer_sync_", "closure_result_")
+    )
     return is_own or is_in_library_object or is_captured_library(str(path[0]))
 
 
