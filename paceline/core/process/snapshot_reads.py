@@ -38,7 +38,7 @@ from paceline.system.system_calls import memfd_create
 # Kinds of marker: a worker has read the changed file; the user has been notified about the file.
 _REREAD_MARKER = "reread"
 _NOTIFIED_MARKER = "told"
-_AUDITED_EVENTS = frozenset({"open", "os.rename", "os.remove", "os.truncate", "shutil.rmtree"})
+_AUDITED_EVENTS = frozenset({"open", "os.mkdir", "os.rename", "os.remove", "os.truncate", "shutil.rmtree"})
 _MAX_MARKERS = 1000  # the most markers that one process sets for files outside the snapshot
 _NOT_KEPT_REASON = (
     f"a run keeps only text files and modules that the script names, up to {MAX_FILE_BYTES // 10**6} MB each and "
@@ -293,7 +293,10 @@ class SnapshotFileHooks:
             self._audit_reentrancy_guard.is_busy = was_busy
 
     def _handle_file_audit_event(self, event: str, args: tuple[Any, ...]) -> None:
-        """Called before Python opens, renames or deletes a file."""
+        """Called before Python opens, renames or deletes a file, or creates a directory."""
+        if event == "os.mkdir":
+            self._record_new_directory(os.fsdecode(args[0]))
+            return
         if event == "os.remove" and args[1] not in (None, -1):
             return  # the name is relative to another directory, as within ``shutil.rmtree``
         for file in args[: 2 if event == "os.rename" else 1]:
@@ -307,6 +310,13 @@ class SnapshotFileHooks:
                 self._record_write(name)
             elif not name.endswith(".py"):
                 self._warn_if_changed(name)
+
+    def _record_new_directory(self, directory: str) -> None:
+        """Native code, such as that of tokenizers, writes without an audit event. So all new files in a directory that
+        the run has created count as its own."""
+        has_room = len(self._markers_set_by_this_process) < _MAX_MARKERS
+        if has_room and not os.access(directory, os.F_OK) and (key := self._untracked_key(directory)) is not None:
+            self._set_marker(WRITTEN_MARKER, key)
 
     def _record_write(self, file: str) -> None:
         if (path := self._resolve_if_tracked(file)) is None:
@@ -329,7 +339,8 @@ class SnapshotFileHooks:
             key = self._untracked_file_key(file)
             if key is None or not (key.endswith(".py") or key.startswith(self._snapshot.directory + os.sep)):
                 return
-            if not self._snapshot.taken_ns < _original_stat(file).st_mtime_ns < self._process_start_ns:
+            is_new = self._snapshot.taken_ns < _original_stat(file).st_mtime_ns < self._process_start_ns
+            if not is_new or self._has_marker(WRITTEN_MARKER, os.path.dirname(key)):
                 return
         else:
             key = self._snapshot_key_by_local_path[path]
@@ -358,8 +369,9 @@ class SnapshotFileHooks:
 
     def _untracked_file_key(self, file: str) -> str | None:
         """Returns the key that a user's module or settings file would have in the snapshot; None for other files."""
-        if not file.endswith(PROGRAM_SUFFIXES):
-            return None
+        return self._untracked_key(file) if file.endswith(PROGRAM_SUFFIXES) else None
+
+    def _untracked_key(self, file: str) -> str | None:
         path = Path(os.path.abspath(file))
         relative = os.path.relpath(path, self._cwd)
         is_hidden = any(part.startswith(".") and part != ".." for part in relative.split(os.sep))

@@ -55,7 +55,7 @@ _LIBRARIES = {
     "fabric_loop.py": ["lightning"],
     **PROGRAMS,
 }
-_VARIABLES = {"GLOO_SOCKET_IFNAME": "lo", "HF_HUB_OFFLINE": "1"}
+_VARIABLES = {"GLOO_SOCKET_IFNAME": "lo", "HF_HUB_OFFLINE": "1", "PYTHONHASHSEED": "0"}
 
 
 @pytest.fixture(scope="session")
