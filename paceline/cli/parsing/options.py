@@ -247,13 +247,9 @@ def source_of_auto(option: str, flags: Flags, environment: Mapping[str, str], co
     if option in _OPTIONS_OF_AUTO and parse_option_value("auto", environment.get(variable, ""), variable):
         return variable
     config = config or _config_path(flags, environment)
-    return (
-        config
-        if config
-        and option in config_file.OPTIONS_WITH_AUTO
-        and config_file.load_config(Path(config)).get(option) == "auto"
-        else ""
-    )
+    if config is None or option not in config_file.OPTIONS_WITH_AUTO or not Path(config).is_file():
+        return ""  # a pipe can be read only once
+    return config if config_file.load_config(Path(config)).get(option) == "auto" else ""
 
 
 def runs_root_directory(flags: Flags) -> Path:
