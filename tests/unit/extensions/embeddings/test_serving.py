@@ -153,12 +153,15 @@ def test_file_without_lookup_options_takes_those_of_the_model(ssh_path: Path) ->
     torch.testing.assert_close(served(IDS[None]), table(IDS[None]).sum(1))
 
 
+needs_jit = pytest.mark.skipif(not hasattr(torch.jit, "script"), reason="PyTorch 2.16 has no TorchScript")
+
+
 @pytest.mark.parametrize("table", [paceline.Embedding, paceline.EmbeddingBag])
 @pytest.mark.parametrize(
     "capture",
     [
-        pytest.param(lambda model, inputs: torch.jit.trace(model, inputs), id="trace"),
-        pytest.param(lambda model, _: torch.jit.script(model), id="script"),
+        pytest.param(lambda model, inputs: torch.jit.trace(model, inputs), id="trace", marks=needs_jit),
+        pytest.param(lambda model, _: torch.jit.script(model), id="script", marks=needs_jit),
         pytest.param(lambda model, _: torch.fx.symbolic_trace(model), id="fx"),
         # A strict export, the default of torch 2.6, fails with Dynamo's own error, as in the next test.
         pytest.param(lambda model, inputs: torch.export.export(model, (inputs,), strict=False).module(), id="export"),
@@ -191,6 +194,7 @@ class RankerWithIgnoredTable(nn.Module):
 
 @pytest.mark.parametrize("table", [paceline.Embedding, paceline.EmbeddingBag])
 @pytest.mark.filterwarnings("ignore:.*torch.jit")
+@needs_jit
 def test_jit_script_works_with_ignored_table(table: Any) -> None:
     ids = IDS[:12].view(4, 3)
     for ignored in (table(2), nn.Sequential(table(2))):
