@@ -100,7 +100,7 @@ def _is_nested_too_deeply(text: str) -> bool:
     return has_deep_key or max(depths, default=0) > MAX_DEPTH
 
 
-def _shorten(text: str) -> str:
+def _truncate(text: str) -> str:
     return text if len(text) <= _MAX_QUOTED_LENGTH else f"{text[:_MAX_QUOTED_LENGTH]}..."
 
 
@@ -130,13 +130,13 @@ def _toml_syntax_error(path: Path, text: str, message: str) -> ConfigError:
     error message."""
     location = re.search(r" \(at line (\d+), column \d+\)$", message)
     line_number = int(location[1]) if location else len(text.removesuffix("\n").split("\n"))
-    line = _shorten(text.split("\n")[line_number - 1].strip()) if text.strip() else ""
+    line = _truncate(text.split("\n")[line_number - 1].strip()) if text.strip() else ""
     key, _, value = (part.strip() for part in line.replace(":", "=", "=" not in line).partition("="))
     if not value or _is_valid_toml(line):  # if the line parses on its own, its key is a duplicate: comment it out
         fix = f"# {line}"
     else:
         fix = f"{key} = {value}" if _is_valid_toml(f"{key} = {value}") else f"{key} = '{value.strip(_QUOTES)}'"
-    reason = _shorten(message[: location.start()] if location else message)
+    reason = _truncate(message[: location.start()] if location else message)
     return ConfigError(
         f"{path} is not TOML: line {line_number} is {line!r}", why=reason[:1].lower() + reason[1:], fix=fix
     )
@@ -161,7 +161,7 @@ def _format_toml_value(key: str, value: object) -> str:
 
 
 def _convert_value(path: Path, key: str, value: object) -> object:
-    key = _shorten(FIELD_ALIASES.get(key, key))
+    key = _truncate(FIELD_ALIASES.get(key, key))
     if key in OPTIONS_WITH_AUTO and value == "auto":
         return value
     if isinstance(value, str) and len(value) > _MAX_VALUE_LENGTH:
@@ -172,7 +172,7 @@ def _convert_value(path: Path, key: str, value: object) -> object:
         raise ConfigError(
             f"{path} has an unknown key {key!r}",
             why=f"the keys are {', '.join(keys)}",
-            fix=f"{close_matches[0]} = {_shorten(json.dumps(value, ensure_ascii=False, default=str))}"
+            fix=f"{close_matches[0]} = {_truncate(json.dumps(value, ensure_ascii=False, default=str))}"
             if close_matches
             else "",
         )
@@ -183,6 +183,6 @@ def _convert_value(path: Path, key: str, value: object) -> object:
         with contextlib.suppress(msgspec.ValidationError):
             example = json.dumps(msgspec.convert(value, value_type, strict=False))  # suggests 4 if the file has '4'
         raise ConfigError(
-            f"{path}: {key} is {_shorten(repr(value))}; it must be {expected}", fix=f"{key} = {_shorten(example)}"
+            f"{path}: {key} is {_truncate(repr(value))}; it must be {expected}", fix=f"{key} = {_truncate(example)}"
         ) from None
     return _TYPES_BY_KEY[key].parse(converted) if value_type is str else converted

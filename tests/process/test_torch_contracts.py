@@ -9,7 +9,7 @@ import torch
 
 from tests.support.processes.runner import Runner
 
-# Writes the parameters of each function of torch that paceline may patch, as they are in this process.
+# Dumps the current signature of each torch function in the patch list to a JSON file.
 LIST_PARAMETERS = """
 import inspect, json, os, sys, types
 from pkgutil import resolve_name

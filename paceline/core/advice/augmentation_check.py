@@ -34,8 +34,8 @@ class AugmentationCheck:
         if (loader.persistent_workers or sharder.begins_within_epoch) and _has_random_samples(loader):
             until = "from now on" if loader.persistent_workers else "for the rest of this epoch"
             self._show_notice(
-                f"the loader at {script_call_site()[1]} draws other random augmentations {until} than an "
-                "uninterrupted run would, since its processes have started anew",
+                f"the loader at {script_call_site()[1]} draws other random augmentations than an uninterrupted run "
+                f"{until}: its DataLoader processes have restarted with new RNG states",
                 "note",
             )
 

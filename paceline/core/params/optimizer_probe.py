@@ -57,8 +57,11 @@ def probe_custom_state(
     groups: list[ParamGroup],
     make_optimizer: Callable[[list[ParamGroup]], optim.Optimizer],
 ) -> list[list[OptimizerStateItem]]:
-    """Returns each parameter's items of state. Tries one parameter at a time, which saves memory, unless the state
-    depends on the other parameters, as a momentum that is stacked for a whole group does."""
+    """Returns the optimizer state entries of each parameter, found by trial steps.
+
+    Steps one parameter at a time to save memory. Steps all at once if the state depends on the other parameters, as
+    with one momentum buffer for a whole param group.
+    """
     probe = partial(_probe_together, groups=groups, make_optimizer=make_optimizer, elementwise=False)
     smallest = [*{entry.group_index: entry for entry in sorted(entries, key=lambda each: -each.numel)}.values()]
     smallest.sort(key=lambda entry: entry.group_index)

@@ -1,4 +1,4 @@
-"""Stands in for a script's string in a run's files, where a restart only compares it. The string may be a password."""
+"""Hashes a script's strings, which may be passwords, so that a restart can compare them without storing them."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import hashlib
 import os
 
 _PREFIX = "\0hash:"
-# So short that it cannot confirm a guess of a password, and misses one change in 65,536.
+# Truncated, so that a password cannot be recovered by brute force. A comparison misses 1 change in 65,536.
 _DIGEST_BYTES = 2
 
 

@@ -73,7 +73,7 @@ class ValueRestorer:
                 return
         self.failure_reason_by_path[path] = reason
 
-    def find_value(self, path: VariablePath) -> Any:
+    def value_at(self, path: VariablePath) -> Any:
         """Returns ``UNSET`` if the script has no value at ``path``."""
         with suppress(LookupError):
             return self._resolve_owner_and_value(path)[1]

@@ -40,7 +40,7 @@ class VariableChange(msgspec.Struct, array_like=True, frozen=True):
     initial: Scalar | ValueNode = MISSING  # the value when training began, if that was a scalar; a string's hash
     is_saved: bool = True  # False if only checksums were saved, because of the size limit
     model_devices: tuple[str, ...] = ()  # the model's accelerators when the value was saved
-    # For each ``id()`` in the path or the value: that number, and the path to its object (empty if there is none).
+    # (address, variable path of its object) for each ``id()`` used as a key or value; the path is empty if unknown.
     addresses: tuple[tuple[int, tuple[Scalar, ...]], ...] = ()
 
     def moved_to(self, model_devices: Sequence[str]) -> VariableChange:
@@ -282,7 +282,7 @@ def _with_address_paths(changes: list[VariableChange], view: VariablesView) -> l
 
 def _find_new_addresses(changes: Iterable[VariableChange], restorer: ValueRestorer) -> dict[int, int]:
     """Returns old address -> address in this process, for the objects that the script has now."""
-    objects = {old: restorer.find_value(path) for change in changes for old, path in change.addresses if path}
+    objects = {old: restorer.value_at(path) for change in changes for old, path in change.addresses if path}
     return {old: id(value) for old, value in objects.items() if value is not UNSET and value is not None}
 
 

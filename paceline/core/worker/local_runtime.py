@@ -209,7 +209,7 @@ class LocalRuntime:
         )
         index = len(self.dist_optimizers) if replaces is None else replaces
 
-        def make(backend: ReduceBackend) -> DistOptimizer:
+        def make_dist_optimizer(backend: ReduceBackend) -> DistOptimizer:
             optimizer_class = ProcessGroupOptimizer if backend.group_backend else DistOptimizer
             return (SingleWorkerOptimizer if backend.group_backend == ON_DEVICE else optimizer_class)(
                 optimizer,
@@ -223,11 +223,11 @@ class LocalRuntime:
             )
 
         try:
-            dist_optimizer = make(backend)
+            dist_optimizer = make_dist_optimizer(backend)
         except UnshareableStateError as error:
             if sparse_param_ids or not can_keep_own_optimizer(self.job):
                 raise
-            dist_optimizer = make(ReduceBackend(ON_DEVICE, error.what))
+            dist_optimizer = make_dist_optimizer(ReduceBackend(ON_DEVICE, error.what))
         replaced = None if replaces is None else self.dist_optimizers[replaces]
         if replaced is not None:
             # Share pending local steps first, or they would be lost when the old shared memory is dropped.

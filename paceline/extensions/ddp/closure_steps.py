@@ -1,4 +1,7 @@
-"""Takes over an optimizer whose first step has a closure, and so begins before any forward or backward pass."""
+"""Wraps an optimizer during its first ``step(closure)``.
+
+Other optimizers are wrapped in the forward or backward pass. With a closure, both run inside ``step``.
+"""
 
 from __future__ import annotations
 

@@ -86,7 +86,7 @@ class BufferBroadcaster:
         self.state.differs = [differs or bool(is_new) for (_, differs), is_new in zip(pairs, found, strict=True)]
 
 
-class _IdleReducer:
+class _NoOpReducer:
     """Stands in for torch's reducer, whose methods Lightning and ``finalize_backward`` call."""
 
     def _should_finalize_after_backward(self) -> bool:
@@ -125,7 +125,7 @@ def patch_distributed_data_parallel(trainer: ModelTrainer) -> None:
         if self.forward_sync_buffers is None:
             vars(self)["broadcast_buffers"] = sync_buffers
             self.forward_sync_buffers = sync_buffers
-        self.reducer = _IdleReducer()
+        self.reducer = _NoOpReducer()
         vars(self).update(_MANUAL_FINALIZATION_ATTRIBUTES)
         self._buffer_broadcaster = BufferBroadcaster(module)
         trainer.buffer_broadcaster_by_model[module] = self._buffer_broadcaster
@@ -182,7 +182,7 @@ def _getstate(model: nn.Module) -> dict[str, Any]:
 def _setstate(model: Any, state: dict[str, Any]) -> None:
     nn.Module.__setstate__(model, state)
     model.process_group = torch.distributed.group.WORLD
-    model.reducer = _IdleReducer()
+    model.reducer = _NoOpReducer()
     model._buffer_broadcaster = BufferBroadcaster(model.module)
 
 

@@ -201,7 +201,7 @@ def _adapt_lightning(hooks: LibraryHooks, package: Any) -> None:
     strategy = import_module(f"{package.__name__}.strategies").DDPStrategy
     strategy_name = f"{package.__name__}.strategies.Strategy"
     _call_before(
-        patch_list.LIGHTNING, f"{package.__name__}.Trainer.__init__", partial(_choose_ddp, hooks.log, strategy)
+        patch_list.LIGHTNING, f"{package.__name__}.Trainer.__init__", partial(_choose_strategy, hooks.log, strategy)
     )
 
     def on_train_start(*_: Any) -> None:
@@ -256,14 +256,16 @@ def _adapt_lightning(hooks: LibraryHooks, package: Any) -> None:
 
 def _adapt_fabric(hooks: LibraryHooks, package: Any) -> None:
     strategy = import_module(f"{package.__name__}.strategies").DDPStrategy
-    _call_before(patch_list.LIGHTNING, f"{package.__name__}.Fabric.__init__", partial(_choose_ddp, hooks.log, strategy))
+    _call_before(
+        patch_list.LIGHTNING, f"{package.__name__}.Fabric.__init__", partial(_choose_strategy, hooks.log, strategy)
+    )
     if hasattr(package.Fabric, "_validate_launched"):  # a script for ``fabric run`` does not call ``launch``
         name = f"{package.__name__}.Fabric._validate_launched"
         _call_before(patch_list.LIGHTNING, name, lambda fabric, _: fabric._launched or fabric.launch())
     _remember_log_versions(hooks, package)
 
 
-def _choose_ddp(log: ReplayLog, strategy_class: type, _: Any, options: dict[str, Any]) -> None:
+def _choose_strategy(log: ReplayLog, strategy_class: type, _: Any, options: dict[str, Any]) -> None:
     """Sets the ``strategy`` and ``devices`` options of a ``Trainer`` or ``Fabric`` to match the run's workers."""
     strategy = options.get("strategy", "auto")
     devices = options.get("devices", "auto")
@@ -271,12 +273,10 @@ def _choose_ddp(log: ReplayLog, strategy_class: type, _: Any, options: dict[str,
     local_size = int(os.environ["LOCAL_WORLD_SIZE"])
     if (strategy, devices) == ("auto", 1) and torch.distributed.is_initialized():
         return  # keep one device: Lightning recommends that for testing after training
-    if size == 1 and not log.began_before_0_6 and (strategy == "auto" or "SingleDevice" in type(strategy).__name__):
-        pass  # as under ``python``; DDP would add a DistributedSampler, which shuffles in another order
-    elif isinstance(strategy, str) and strategy.startswith(("auto", "ddp")):
-        options["strategy"] = "ddp"
-    elif not isinstance(strategy, strategy_class) or getattr(strategy, "_start_method", "popen") != "popen":
-        refuse(f"Lightning's strategy {strategy if isinstance(strategy, str) else type(strategy).__name__}")
+    # One worker keeps Lightning's choice: DDP would add a DistributedSampler, which shuffles in another order.
+    is_single_device = strategy == "auto" or "SingleDevice" in type(strategy).__name__
+    if size > 1 or log.began_before_0_6 or not is_single_device:
+        options["strategy"] = _as_ddp_strategy(strategy, strategy_class)
     if devices in ("auto", -1, "-1", None):
         is_uniform = torch.accelerator.is_available() and size % local_size == 0
         options.update(devices=local_size if is_uniform else size, num_nodes=size // local_size if is_uniform else 1)
@@ -290,6 +290,15 @@ def _choose_ddp(log: ReplayLog, strategy_class: type, _: Any, options: dict[str,
                 why="each device is a worker",
                 fix=f"paceline run --workers {count} ...",
             )
+
+
+def _as_ddp_strategy(strategy: Any, ddp_class: type) -> Any:
+    """Raises ConfigError for a strategy other than DDP."""
+    if isinstance(strategy, str) and strategy.startswith(("auto", "ddp")):
+        return "ddp"
+    if not isinstance(strategy, ddp_class) or getattr(strategy, "_start_method", "popen") != "popen":
+        refuse(f"Lightning's strategy {strategy if isinstance(strategy, str) else type(strategy).__name__}")
+    return strategy
 
 
 def _remember_log_versions(hooks: LibraryHooks, package: Any) -> None:

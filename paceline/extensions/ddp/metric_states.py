@@ -1,4 +1,4 @@
-"""Finds the running sums of the metrics inside a model, which a replay would compute with newer weights."""
+"""Finds the state tensors of a model's torchmetrics modules. Steps record them, since a replay has newer weights."""
 
 from __future__ import annotations
 

@@ -92,8 +92,10 @@ class PlainModels:
 
 
 def _callable_parts(model: nn.Module) -> list[nn.Module]:
-    """Returns the outermost modules with parameters that have a ``forward``. A model with parameters of its own counts
-    too, since their use cannot be observed."""
+    """Returns the modules to hook: the model, or its submodules with parameters if it has no ``forward``.
+
+    A model without ``forward`` stays in the list if it holds parameters directly, so that it counts as never called.
+    """
     if type(model).forward is not nn.Module.forward:
         return [model]
     children = (child for child in model.children() if any(True for _ in child.parameters()))

@@ -15,7 +15,8 @@ _SCRIPT_ERROR_VALUE = "an error of the script"
 
 
 def raise_for_fallback(error: Exception, log: ReplayLog, rank: int) -> None:
-    """Raises SkipError or ReplayError if the restart may have caused ``error``, and a slower way is left."""
+    """Chooses the next fallback after ``error``. Raises SkipError to replay all steps, or ReplayError to restart from
+    the last checkpoint. Returns if the restart did not cause the error, or no fallback is left."""
     is_own = isinstance(error, PacelineError)
     if isinstance(error, ReplayError) or (is_own and not isinstance(error, ConfigError)):
         return

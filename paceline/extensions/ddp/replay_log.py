@@ -53,8 +53,8 @@ class ReplayLog:
         self.num_steps = 0
         self._num_calls = [0, 0]  # see ``ScriptSnapshot.num_calls``
         self._records, self._archive = _load_history(runtime) if self.is_replaying else ([], StepArchive())
-        self.began_before_0_6 = _has_value(self._records, _OLD_HISTORY_VALUE)
-        self.replays_all_steps = _has_value(self._records, _NO_SKIPS_VALUE)
+        self.began_before_0_6 = _has_record_named(self._records, _OLD_HISTORY_VALUE)
+        self.replays_all_steps = _has_record_named(self._records, _NO_SKIPS_VALUE)
         self._has_skipped = False
         self._checkpoint_steps = self._calls.count_checkpoint_steps() if self.is_replaying else None
         self.is_resumed = self._checkpoint_steps is not None
@@ -387,11 +387,11 @@ def _load_history(runtime: WorkerRuntime) -> tuple[list[HistoryRecord], StepArch
     try:
         records = history.decode_records(runtime.variable_calls.load_variables(runtime.rank))
         archive = StepArchive()
-        if _has_value(records[:1], _ARCHIVE_VALUE):
+        if _has_record_named(records[:1], _ARCHIVE_VALUE):
             archive = msgspec.msgpack.decode(getattr(records.pop(0), "result", b""), type=StepArchive)
         elif records:
             records.insert(0, _value_record(_OLD_HISTORY_VALUE))
-        return archive.fill_gaps(records) if _has_value(records, _NO_SKIPS_VALUE) else records, archive
+        return archive.merge_into_history(records) if _has_record_named(records, _NO_SKIPS_VALUE) else records, archive
     except ValueError as error:
         raise ConfigError(f"the stored history of worker {runtime.rank} is damaged: {error}") from None
 
@@ -400,7 +400,7 @@ def _value_record(name: str, value: bytes = b"") -> CallRecord:
     return CallRecord(False, ~0, 0, name, "", value)
 
 
-def _has_value(records: Sequence[HistoryRecord], name: str) -> bool:
+def _has_record_named(records: Sequence[HistoryRecord], name: str) -> bool:
     return any(isinstance(record, CallRecord) and record.name == name for record in records)
 
 

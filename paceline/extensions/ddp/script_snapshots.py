@@ -228,7 +228,7 @@ class ScriptSnapshotter:
     def _migrate_buffer_counters(self, change: VariableChange) -> VariableChange:
         if _OLD_BUFFER_SYNC_ATTRIBUTE in change.path:
             start = change.path.index(_OLD_BUFFER_SYNC_ATTRIBUTE) + 1
-            owners = _owners(change.path[:start], self._variables.current_view())
+            owners = _parent_objects(change.path[:start], self._variables.current_view())
             for index, broadcaster in enumerate(self._buffer_broadcaster_by_model.values()):
                 if owners and getattr(owners[-1], "_buffer_broadcaster", None) is broadcaster:
                     path = (_TRAINING_SCOPE, f"buffer_sync_{index}", *change.path[start:])
@@ -268,7 +268,7 @@ class ScriptSnapshotter:
         for path, reason in failures.items():
             # The path may lead, through a closure or an attribute, to a library object that was saved only in part.
             inner_path = (*path, "") if reason == NOT_SAVED_REASON and len(path) > 2 else path
-            kinds = _owner_types(path, view)[-1:] + _owner_types(inner_path, view)[-1:]
+            kinds = _parent_types(path, view)[-1:] + _parent_types(inner_path, view)[-1:]
             # Libraries make their loaders and files anew. But a saved value that does not fit is lost state.
             is_lost = reason == MISMATCH_REASON and _OLD_BUFFER_SYNC_ATTRIBUTE not in path
             if is_lost or not _is_library_state(path, kinds):
@@ -312,7 +312,7 @@ class ScriptSnapshotter:
                 format_variable_path(path)
                 for path, old, new in diff_variables(before, view.describe_live_variables())
                 if may_be_wrong(path, old, new)
-                and not _is_library_state(path, (base for kind in _owner_types(path, view) for base in kind.__mro__))
+                and not _is_library_state(path, (base for kind in _parent_types(path, view) for base in kind.__mro__))
                 and _accumulates(path, view)
                 and not _is_recorded_by_metric(path, view, metrics)
             ]
@@ -346,8 +346,8 @@ def _is_machinery(change: VariableChange) -> bool:
     return isinstance(change.value, ValueNode) and is_library_machinery(change.value)
 
 
-def _owners(path: VariablePath, view: VariablesView) -> list[Any]:
-    """Returns the objects along the path to a value, outermost first."""
+def _parent_objects(path: VariablePath, view: VariablesView) -> list[Any]:
+    """For the path of ``trainer.state.step``, returns ``trainer`` and ``trainer.state``. Leaves out containers."""
     children: Any = view.scopes[str(path[0])].read_variables() if path[0] in view.scopes else {}
     owners = list[Any]()
     for key in path[1:-1]:
@@ -360,8 +360,8 @@ def _owners(path: VariablePath, view: VariablesView) -> list[Any]:
     return owners
 
 
-def _owner_types(path: VariablePath, view: VariablesView) -> list[type]:
-    return [*map(type, _owners(path, view))]
+def _parent_types(path: VariablePath, view: VariablesView) -> list[type]:
+    return [*map(type, _parent_objects(path, view))]
 
 
 def _is_library_state(path: VariablePath, kinds: Iterable[type]) -> bool:
@@ -375,7 +375,7 @@ def _is_library_state(path: VariablePath, kinds: Iterable[type]) -> bool:
 
 
 def _is_recorded_by_metric(path: VariablePath, view: VariablesView, metrics: Sequence[nn.Module]) -> bool:
-    owner = next(reversed(_owners(path, view)), None)
+    owner = next(reversed(_parent_objects(path, view)), None)
     value = vars(owner).get(str(path[-1]), ()) if any(owner is metric for metric in metrics) else ()
     return value is None or type(value) is int or is_small_tensor(value)
 

@@ -42,7 +42,7 @@ class StepArchive(msgspec.Struct, array_like=True):
         if len(data) > _MAX_PLAIN_BYTES or sum(map(len, self.chunks)) > MAX_ARCHIVE_BYTES:
             self.chunks = None
 
-    def fill_gaps(self, records: Sequence[HistoryRecord]) -> list[HistoryRecord]:
+    def merge_into_history(self, records: Sequence[HistoryRecord]) -> list[HistoryRecord]:
         """Returns a history that skips no step, and that no compaction shortens. Raises ValueError if the archive is
         damaged."""
         try:

@@ -31,8 +31,10 @@ def point_in_backward(parameter, step):
 
 
 def watch_backward():
-    """Puts the place "backward" before every backward pass, for a loop that has no step counter within reach. The step
-    is paceline's count. Also lifts the time budget. Does nothing without paceline."""
+    """Patches ``torch.autograd.backward`` to trigger the "backward" faults, by paceline's step count.
+
+    For loops inside a library. Also lifts the snapshot time budget. Does nothing unless FAULTS is set.
+    """
     if "FAULTS" in os.environ:
         lift_snapshot_time_budget()
         autograd = sys.modules["torch"].autograd

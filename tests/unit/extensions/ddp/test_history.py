@@ -114,7 +114,7 @@ def test_replay_runs_second_step_before_it_skips() -> None:
 @given(st.lists(SNAPSHOTS, min_size=1, max_size=40))
 def test_archive_gives_back_every_step_and_call(snapshots: list[ScriptSnapshot | None]) -> None:
     archive = StepArchive()
-    records = archive.fill_gaps(record_run(snapshots, archive))
+    records = archive.merge_into_history(record_run(snapshots, archive))
     assert step_numbers(compact(records, len(snapshots))) == [*range(1, len(snapshots) + 1)]
     assert [record.call_id for record in records if isinstance(record, CallRecord)] == [*range(len(snapshots))]
 
