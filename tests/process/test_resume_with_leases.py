@@ -14,6 +14,7 @@ from tests.support.processes.runner import Runner
 pytestmark = pytest.mark.slow
 
 # In each epoch, worker 1 waits in its first batch until worker 0 has taken FAST batches. It stops the third epoch.
+# If there are spare batches, it leaves the resumed epoch while worker 0 replays with a batch that it will give back.
 SCRIPT = """
 import json, os, sys, time
 import torch
@@ -28,8 +29,8 @@ scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 0.98**step
 loaders = DataLoader(torch.ones(2 * LENGTH, 1)), DataLoader(torch.ones(6, 1))
 _, loader, validation, *_ = run.wrap(model, *loaders, optimizer, scheduler)
 
-def meet(name):
-    if not faults.NUM_EARLIER:
+def meet(name, num_earlier_faults=0):
+    if faults.NUM_EARLIER == num_earlier_faults:
         os.symlink("nothing", f"{name}-{run.rank}")
         while not os.path.islink(f"{name}-{1 - run.rank}"):
             time.sleep(0.01)
@@ -51,6 +52,8 @@ for epoch in range(4):
             num_steps += 1
         if run.rank == 0 and index + 1 == FAST:
             meet(f"ahead-{epoch}")
+        if epoch == 2 and LIMIT < LENGTH and index + 1 == (1, LIMIT)[run.rank]:
+            meet("replaying", num_earlier_faults=1)
         if index + 1 == LIMIT:
             break
     with torch.no_grad():

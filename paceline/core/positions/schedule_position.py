@@ -181,13 +181,16 @@ class RunSchedule:
         if not self._counts_own_batches(loader):
             self._request_recount(loader, loop, is_batch_done=True)
             self.recount(loader)
-        run = self._count_started(loader, loop.progress) if loader in self._leases else loop.progress
+        end = loop.progress.end_position(loop.num_batches)
+        if loader in self._leases:
+            # Schedulers may have followed the started batches. A peer may yet give its batch back, so do not round up.
+            end = max(end, self._count_started(loader, loop.progress).position(loop.num_batches, is_batch_done=True))
         bounds = self._run_state.schedule_bounds
         with self._lock:
             if not _is_same_epoch(bounds[_EPOCH_ID], epoch_id := self._loaders[loader].position[0]):
                 bounds[_EPOCH_ID] = epoch_id
                 bounds[_START] = bounds[_END]
-            bounds[_END] = max(bounds[_END], loop.furthest, run.end_position(loop.num_batches))
+            bounds[_END] = max(bounds[_END], loop.furthest, end)
         return loop.progress.num_batches > 0
 
     def after_epoch(self, loader: int, epoch: int) -> None:
