@@ -166,8 +166,9 @@ class ScriptStateRestorer:
         transfer.has_provisional_state = position not in (None, NO_POSITION, self._progress.script_position)
         if state is None or not self._is_at_position_of(state):
             self._warn_of_objects(_other_position_warning)
-        else:  # the numbers in ``run.keep`` are the worker's own
-            self._fast_forward.defer_script_state_restore(partial(transfer.load_state, state, {"values": {}}), state)
+        else:  # the numbers in ``run.keep`` are the worker's own, and a peer's buffers may be from within a step
+            load = partial(transfer.load_state, state, {"values": {}, "buffers": []})
+            self._fast_forward.defer_script_state_restore(load, state)
 
     def _request_or_read_state(self) -> SavedWorkerState | None:
         """Returns a peer's state. Takes the checkpoint's if there is none, or if only that is from this position."""

@@ -49,6 +49,7 @@ class RunSchedule:
         self._run_state = context.run_state
         self._lock = context.lock
         self._job = context.job
+        self._rank = context.rank
         self._loaders = loaders
         self._leases = leases
         self._commit_data_positions = commit_data_positions
@@ -67,10 +68,20 @@ class RunSchedule:
         length = size.initial_length if size.is_by_length and self._job.assign not in ("round_robin", "lease") else None
         progress = EpochProgress(self.epoch_start, workers, workers * num_done, 0, length)
         assignment = self._loaders[loader].shard.assignment
-        is_own_count = self._counts_own_batches(loader) and (
-            not assignment or assignment.num_shards == self._job.workers
+        is_own_count = (
+            self._counts_own_batches(loader)
+            and (not assignment or assignment.num_shards == self._job.workers)
+            and not self._is_replacement_out_of_step(epoch_id, progress.num_batches)
         )
         self._loops[loader] = _Loop(size, progress, recount_at=None if is_own_count else 0)
+
+    def _is_replacement_out_of_step(self, epoch_id: int, num_batches_by_own_count: int) -> bool:
+        """If all workers died during a step that lacked one of them, none was left to call ``recount``."""
+        if not self._run_state.num_deaths[self._rank]:
+            return False
+        with self._lock:
+            self._commit_data_positions()
+            return _count_in_shards(self._run_state, epoch_id & ~_SHARDING_BITS) != num_batches_by_own_count
 
     def _read_epoch_start(self, epoch_id: int, *, if_latest: int, otherwise: int) -> None:
         bounds = self._run_state.schedule_bounds
