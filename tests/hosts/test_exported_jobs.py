@@ -196,11 +196,11 @@ def test_job_preempted_with_grace_time_is_requeued_once(nodes: SlurmNodes) -> No
     assert nodes.logs(0).count("another job needs the nodes") == 1
 
 
-def test_job_trains_if_sbatch_exports_no_variables(nodes: SlurmNodes) -> None:
+def test_job_trains_if_sbatch_and_srun_export_no_variables(nodes: SlurmNodes) -> None:
     if why := slurm.slurm_unavailable_reason():
         pytest.skip(why)
     start_slurm(nodes)
-    activation = f"export PATH={Path(sys.executable).parent}:$PATH\n"
+    activation = f"export PATH={Path(sys.executable).parent}:$PATH SRUN_EXPORT_ENV=NONE\n"
     (nodes.disks[FRONT] / "job").write_text(export_job(nodes, "slurm").replace("set -euo", f"{activation}set -euo"))
     (nodes.shared_directory / "end").touch()
     nodes.command(FRONT, "sbatch", "--export=NONE", "job")

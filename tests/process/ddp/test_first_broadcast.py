@@ -1,0 +1,36 @@
+"""The weights that rank 0 broadcasts at the start are kept for a replay, but not in memory."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.processes.runner import Runner
+
+SCRIPT = """
+import contextlib, json, os, pathlib, torch, torch.distributed as dist
+
+dist.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4096, 2048))  # unseeded, so the ranks differ
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+for step in range(4):
+    optimizer.zero_grad()
+    model(torch.randn(2, 4096)).square().mean().backward()
+    optimizer.step()
+
+(info,) = pathlib.Path("runs").glob("*/run.json")
+(launcher,) = [each["pid"] for each in json.loads(info.read_text())["processes"] if each["role"] == "front"]
+sizes = {}
+for fd in pathlib.Path(f"/proc/{launcher}/fd").iterdir():
+    with contextlib.suppress(OSError):
+        if "memfd:" in os.readlink(fd):
+            sizes[fd.stat().st_ino] = fd.stat().st_blocks * 512
+print(sum(sizes.values()) / model.module.weight.nbytes)
+dist.barrier()
+"""
+
+
+@pytest.mark.slow
+def test_shared_memory_holds_only_weights_and_gradients(runner: Runner) -> None:
+    ended = runner.run(SCRIPT, "--workers", "2")
+    assert ended.code == 0, ended.err
+    assert 2.5 < float(ended.log(0).splitlines()[-1]) < 3.5
