@@ -82,6 +82,8 @@ for epoch in range(2):
                 time.sleep(0.01)
         train(batch)
         schedule.step()
+        while run.rank == 0 and run.step == 5 and not (run.directory / "checkpoints" / "step-00000003").exists():
+            time.sleep(0.01)  # or the next checkpoint could replace this one before it is written
 """
 
 

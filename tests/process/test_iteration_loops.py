@@ -47,7 +47,8 @@ def test_only_worker_ends_with_same_weights_after_kills(loop: str, runner: Runne
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("pace", ["sync", "local:2", "async"])
+# A scheduler that skips a batch keeps its worker's own count, which at async depends on timing.
+@pytest.mark.parametrize("pace", ["sync", "local:2", pytest.param("async", marks=pytest.mark.replicas_may_differ)])
 @pytest.mark.parametrize(
     "loop", [loop for loop in LOOPS if "reading ahead" in loop or "loader" in loop or "two" in loop or "next" in loop]
 )

@@ -67,7 +67,9 @@ def test_replaced_worker_restores_kept_values(workers: str, runner: Runner) -> N
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("limit", "last"), [("256", "0.0333"), ("0", "0.4667")])
+@pytest.mark.parametrize(
+    ("limit", "last"), [("256", "0.0333"), pytest.param("0", "0.4667", marks=pytest.mark.replicas_may_differ)]
+)
 def test_replacement_restores_counter_without_keep_unless_disabled(limit: str, last: str, runner: Runner) -> None:
     ended = runner.run(SCRIPT, "--save-variables", limit, args=["dies"])
     assert ended.code == 0, ended.err
