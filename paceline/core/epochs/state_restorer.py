@@ -166,9 +166,13 @@ class ScriptStateRestorer:
         transfer.has_provisional_state = position not in (None, NO_POSITION, self._progress.script_position)
         if state is None or not self._is_at_position_of(state):
             self._warn_of_objects(_other_position_warning)
-        else:  # the numbers in ``run.keep`` are the worker's own, and a peer's buffers may be from within a step
-            load = partial(transfer.load_state, state, {"values": {}, "buffers": []})
-            self._fast_forward.defer_script_state_restore(load, state)
+        else:
+            self._fast_forward.defer_script_state_restore(partial(self._replace_provisional_state, state), state)
+
+    def _replace_provisional_state(self, state: SavedWorkerState) -> None:
+        self.transfer.load_state(state, {"values": {}})  # the numbers in ``run.keep`` are the worker's own
+        if (gradients := self._components.batch_gradients) is not None:
+            gradients.load_latest_buffers()  # the peer's may be from after a forward pass
 
     def _request_or_read_state(self) -> SavedWorkerState | None:
         """Returns a peer's state. Takes the checkpoint's if there is none, or if only that is from this position."""
