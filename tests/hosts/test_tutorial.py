@@ -28,7 +28,7 @@ def is_printed(line: str, output: str) -> bool:
     return bool(re.search(r"\S+".join(map(re.escape, re.split(r"\d+", line))), output))
 
 
-def test_tutorial_shows_what_its_steps_print(tmp_path: Path) -> None:
+def test_tutorial_matches_output_on_two_machines(tmp_path: Path) -> None:
     if why := namespaces.unavailable_reason():
         pytest.skip(why)
     quick_start, tutorial = (
