@@ -62,6 +62,6 @@ def test_tutorial_matches_output_on_two_machines(tmp_path: Path) -> None:
 
     output = stopped.out + stopped.err + resumed.out + resumed.err
     shown = [line for block in readme.blocks(tutorial, "text") for line in block.splitlines()]
-    # These machines share their Python, so the command that attaches has another path.
+    # Skip the `paceline attach` line: its path differs, since the test's hosts use this Python instead of a copy.
     assert [line for line in shown if not (is_printed(line, output) or "/home/me" in line)] == [], output
     assert "warning" not in output

@@ -14,7 +14,7 @@ from tests.support.processes.runner import Runner
 pytestmark = pytest.mark.slow
 
 # In each epoch, worker 1 waits in its first batch until worker 0 has taken FAST batches. It stops the third epoch.
-# If there are spare batches, it leaves the resumed epoch while worker 0 replays with a batch that it will give back.
+# With LIMIT < LENGTH, worker 1 ends the resumed epoch while worker 0 still holds a lease, which it releases at `break`.
 SCRIPT = """
 import json, os, sys, time
 import torch

@@ -145,10 +145,11 @@ class SchedulerTracker:
         following = [scheduler for scheduler, progress in self._progress.items() if progress.is_per_batch]
         self._patches.enter_context(schedulers.freeze_schedulers(following))
 
-    def end_loop(self, loader: int, *, exited_early: bool, was_continued: bool) -> None:
-        """``was_continued``: an earlier process had trained in this loop, so it is no peek even without a step."""
+    def end_loop(self, loader: int, *, exited_early: bool, was_resumed: bool) -> None:
+        """``was_resumed``: True if a restarted script began this loop in mid-epoch. It then counts as a training loop,
+        even if it ends with ``break`` before its first step."""
         self._num_batches.pop(loader, None)
-        if loader == self._loader and (self._has_trained_in_loop or (exited_early and was_continued)):
+        if loader == self._loader and (self._has_trained_in_loop or (exited_early and was_resumed)):
             if exited_early:
                 self._uncalled_at_break.update(self._uncalled_schedulers())
             else:

@@ -459,7 +459,7 @@ class ScriptLoopTracker:
         record = self.loaders[loader]
         record.end_loop()
         self._open_loaders.discard(loader)
-        self._schedulers.end_loop(loader, exited_early=exited_early, was_continued=record.num_batches_to_skip > 0)
+        self._schedulers.end_loop(loader, exited_early=exited_early, was_resumed=record.num_batches_to_skip > 0)
         had_dummy = self.has_dummy_batch or (not self._last_batch_is_real and self._last_loader is record)
         # If this loop was an evaluation inside a real training batch, keep the gradients and the next step: they belong
         # to that batch.

@@ -167,12 +167,12 @@ class ScriptStateRestorer:
         if state is None or not self._is_at_position_of(state):
             self._warn_of_objects(_other_position_warning)
         else:
-            self._fast_forward.defer_script_state_restore(partial(self._replace_provisional_state, state), state)
+            self._fast_forward.defer_script_state_restore(partial(self._reload_peer_state, state), state)
 
-    def _replace_provisional_state(self, state: SavedWorkerState) -> None:
+    def _reload_peer_state(self, state: SavedWorkerState) -> None:
         self.transfer.load_state(state, {"values": {}})  # the numbers in ``run.keep`` are the worker's own
         if (gradients := self._components.batch_gradients) is not None:
-            gradients.load_latest_buffers()  # the peer's may be from after a forward pass
+            gradients.load_latest_buffers()  # the peer's buffers may already include this step's forward pass
 
     def _request_or_read_state(self) -> SavedWorkerState | None:
         """Returns a peer's state. Takes the checkpoint's if there is none, or if only that is from this position."""

@@ -57,7 +57,7 @@ def probe_custom_state(
     groups: list[ParamGroup],
     make_optimizer: Callable[[list[ParamGroup]], optim.Optimizer],
 ) -> list[list[OptimizerStateItem]]:
-    """Returns the optimizer state entries of each parameter, found by trial steps.
+    """Calls ``step()`` on a trial optimizer, and returns the state entries that it creates for each parameter.
 
     Steps one parameter at a time to save memory. Steps all at once if the state depends on the other parameters, as
     with one momentum buffer for a whole param group.

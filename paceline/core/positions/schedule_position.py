@@ -71,12 +71,15 @@ class RunSchedule:
         is_own_count = (
             self._counts_own_batches(loader)
             and (not assignment or assignment.num_shards == self._job.workers)
-            and not self._is_replacement_out_of_step(epoch_id, progress.num_batches)
+            and not self._needs_recount_after_restart(epoch_id, progress.num_batches)
         )
         self._loops[loader] = _Loop(size, progress, recount_at=None if is_own_count else 0)
 
-    def _is_replacement_out_of_step(self, epoch_id: int, num_batches_by_own_count: int) -> bool:
-        """If all workers died during a step that lacked one of them, none was left to call ``recount``."""
+    def _needs_recount_after_restart(self, epoch_id: int, num_batches_by_own_count: int) -> bool:
+        """True if this worker is a replacement, and its own batch count disagrees with the total of all workers.
+
+        A surviving worker normally calls ``recount`` after a step with a missing worker. There may be no survivor.
+        """
         if not self._run_state.num_deaths[self._rank]:
             return False
         with self._lock:
@@ -194,7 +197,8 @@ class RunSchedule:
             self.recount(loader)
         end = loop.progress.end_position(loop.num_batches)
         if loader in self._leases:
-            # Schedulers may have followed the started batches. A peer may yet give its batch back, so do not round up.
+            # Schedulers may have counted batches that are started but not trained on. Round that count down, since
+            # another worker may still release its batch.
             end = max(end, self._count_started(loader, loop.progress).position(loop.num_batches, is_batch_done=True))
         bounds = self._run_state.schedule_bounds
         with self._lock:

@@ -201,7 +201,9 @@ def _adapt_lightning(hooks: LibraryHooks, package: Any) -> None:
     strategy = import_module(f"{package.__name__}.strategies").DDPStrategy
     strategy_name = f"{package.__name__}.strategies.Strategy"
     _call_before(
-        patch_list.LIGHTNING, f"{package.__name__}.Trainer.__init__", partial(_choose_strategy, hooks.log, strategy)
+        patch_list.LIGHTNING,
+        f"{package.__name__}.Trainer.__init__",
+        partial(_set_lightning_strategy, hooks.log, strategy),
     )
 
     def on_train_start(*_: Any) -> None:
@@ -257,7 +259,9 @@ def _adapt_lightning(hooks: LibraryHooks, package: Any) -> None:
 def _adapt_fabric(hooks: LibraryHooks, package: Any) -> None:
     strategy = import_module(f"{package.__name__}.strategies").DDPStrategy
     _call_before(
-        patch_list.LIGHTNING, f"{package.__name__}.Fabric.__init__", partial(_choose_strategy, hooks.log, strategy)
+        patch_list.LIGHTNING,
+        f"{package.__name__}.Fabric.__init__",
+        partial(_set_lightning_strategy, hooks.log, strategy),
     )
     if hasattr(package.Fabric, "_validate_launched"):  # a script for ``fabric run`` does not call ``launch``
         name = f"{package.__name__}.Fabric._validate_launched"
@@ -265,7 +269,7 @@ def _adapt_fabric(hooks: LibraryHooks, package: Any) -> None:
     _remember_log_versions(hooks, package)
 
 
-def _choose_strategy(log: ReplayLog, strategy_class: type, _: Any, options: dict[str, Any]) -> None:
+def _set_lightning_strategy(log: ReplayLog, strategy_class: type, _: Any, options: dict[str, Any]) -> None:
     """Sets the ``strategy`` and ``devices`` options of a ``Trainer`` or ``Fabric`` to match the run's workers."""
     strategy = options.get("strategy", "auto")
     devices = options.get("devices", "auto")
@@ -273,7 +277,7 @@ def _choose_strategy(log: ReplayLog, strategy_class: type, _: Any, options: dict
     local_size = int(os.environ["LOCAL_WORLD_SIZE"])
     if (strategy, devices) == ("auto", 1) and torch.distributed.is_initialized():
         return  # keep one device: Lightning recommends that for testing after training
-    # One worker keeps Lightning's choice: DDP would add a DistributedSampler, which shuffles in another order.
+    # With one worker, keep the single-device strategy: DDP adds a DistributedSampler, which changes the sample order.
     is_single_device = strategy == "auto" or "SingleDevice" in type(strategy).__name__
     if size > 1 or log.began_before_0_6 or not is_single_device:
         options["strategy"] = _as_ddp_strategy(strategy, strategy_class)

@@ -1,4 +1,4 @@
-"""The weights that rank 0 broadcasts at the start are kept for a replay, but not in memory."""
+"""DDP's initial broadcast of rank 0's weights is stored on disk for restarted ranks, and takes no shared memory."""
 
 from __future__ import annotations
 
