@@ -354,6 +354,7 @@ GRADIENT_READS_BEFORE_STEP = Patch(
 WATCHED_GRADIENTS = Patch(
     "torch.utils._foreach_utils:_foreach_supported_types.append",
     "torch._functorch.config:check_custom_op_aliasing",
+    "torch._dynamo.config:traceable_tensor_subclasses.add",
     when="in an unchanged script on several ranks at sync",
     why="clipping and torch.compile treat averaged gradients, whose class records reads, like plain tensors",
 )

@@ -29,6 +29,9 @@ _UNRECORDED_READS = {"tolist", "__repr__", "__format__", "nonzero", "argwhere", 
 _FREQUENT_OPERATIONS = {"__get__", "detach", "norm"}
 _METADATA_TYPES = (type(None), int, str, torch.dtype, torch.device, torch.layout)
 
+# Set by compiled code, until the next pause. A global, since torch 2.6 cannot compile a write to the watcher.
+_compiled_reads = {"has_occurred": False}
+
 
 class WatchedGradient(Tensor):
     watcher: ClassVar[GradientWatcher]
@@ -36,7 +39,7 @@ class WatchedGradient(Tensor):
     @classmethod
     def __torch_function__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if torch.compiler.is_compiling():  # observing would break the graph
-            WatchedGradient.watcher.has_compiled_read = True
+            _compiled_reads["has_occurred"] = True
             with torch._C.DisableTorchFunctionSubclass():
                 return function(*args, **(kwargs or {}))
         return cls.watcher.call(function, args, kwargs or {})
@@ -56,12 +59,13 @@ class GradientWatcher:
         self.has_computed_tensors = False  # True if a large one was computed since the last average or step
         self._has_edits = False
         self.has_reads = False  # True once the script has read values; the caller resets it
-        self.has_compiled_read = False  # set by compiled code, until the next pause
         self._reuses_copies = False  # True once the script has used a tensor computed from an earlier average
         WatchedGradient.watcher = self
         patch_list.WATCHED_GRADIENTS.register("append", WatchedGradient)
         if hasattr(torch._functorch.config, "check_custom_op_aliasing"):  # in torch 2.13, it refuses all subclasses
             patch_list.WATCHED_GRADIENTS.replace("check_custom_op_aliasing", False)
+        if not hasattr(torch._dynamo.config, "nontraceable_tensor_subclasses"):  # torch 2.6 traces only listed ones
+            patch_list.WATCHED_GRADIENTS.register("add", WatchedGradient)
 
     def watch(self, gradients: list[Tensor], *, is_exact: bool) -> None:
         """Begins with a new average. Call it while paused. Copies of the previous one stay watched until the next."""
@@ -74,8 +78,8 @@ class GradientWatcher:
         self._has_edits = False
 
     def pause(self) -> None:
-        if self.has_compiled_read:
-            self.has_compiled_read = False
+        if _compiled_reads["has_occurred"]:
+            _compiled_reads["has_occurred"] = False
             self._report_unrecorded_read()
         _set_class(self._tensors.values(), Tensor)
 

@@ -26,7 +26,7 @@ class MergedRange(NamedTuple):
 def find_merged_ranges(book: Any, data: bytes, sheet: str, cells: Any) -> list[MergedRange]:
     """Returns a sheet's merged cells that have a value. ``book``: the workbook that calamine has parsed from the file's
     bytes ``data``. ``cells``: the sheet as a data frame."""
-    corners = book.get_sheet_by_name(sheet).merged_cell_ranges  # None unless the format is .xlsx or .xls
+    corners = _read_merged_corners(book, sheet)
     ranges = (
         _find_ods_merged_ranges(data, sheet)
         if corners is None
@@ -85,6 +85,19 @@ def merged_columns_warning(
         if top - header_index - 1 in frame.index:
             return f"{where}. Only column {names[left]!r} gets its value: unmerge such cells, or delete headings"
     return ""
+
+
+def _read_merged_corners(book: Any, sheet: str) -> Any:
+    """Returns the first and last (row, column) of each merged cell, or None if calamine cannot read them in this
+    format."""
+    import python_calamine
+
+    if not hasattr(python_calamine, "MergedCellsNotSupported"):  # before python-calamine 0.12
+        return book.get_sheet_by_name(sheet).merged_cell_ranges
+    try:
+        return book.get_sheet_by_name(sheet, load_merged_cells=True).merged_cell_ranges
+    except python_calamine.MergedCellsNotSupported:
+        return None
 
 
 def _find_ods_merged_ranges(data: bytes, sheet: str) -> Iterator[MergedRange]:

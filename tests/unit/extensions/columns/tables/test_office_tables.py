@@ -259,7 +259,7 @@ def test_workbook_reads_visible_sheet_with_table(tmp_path: Path) -> None:
         ([["shop", "", "n"], ["N", "", 1], ["", "", 2], ["", "", 3], ["S", "", 4]], "A1:B1 A2:B3 A5:B5"),
     ],
 )
-@pytest.mark.filterwarnings("error")
+@pytest.mark.filterwarnings("error", "ignore:The default load_merged_cells")  # pandas 3.1 omits this argument
 def test_merged_cell_fills_each_row(tmp_path: Path, rows: list[list[str | float]], merged: str) -> None:
     table = read(tmp_path, workbook(merged=merged, data=rows))
     assert (table.names, table.shop.tolist(), table.n.tolist()) == (["shop", "n"], ["N", "N", "", "S"], [1, 2, 3, 4])
