@@ -172,6 +172,8 @@ def test_links_and_named_paths_exist(document: Path) -> None:
             continue
         path = document.parent / target
         assert path.exists(), target
+        if document.is_relative_to(ROOT / "docs"):
+            assert path.resolve().is_relative_to(ROOT / "docs"), f"the manual's site lacks {target}"
         if heading:
             assert heading in _headings(path), f"{target}#{heading}"
     for name in PATH.findall(text):
