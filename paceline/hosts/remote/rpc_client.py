@@ -99,6 +99,8 @@ class RpcClient:
                 shardings=old_status.shardings,
                 num_workers=old_status.num_workers,
                 is_main=old_status.is_main,
+                schedule_start=old_status.schedule_start,
+                schedule_progress_by_loader=old_status.schedule_progress_by_loader,
             )
             self.channel.inbox.enqueue_event(
                 PeerMessage(self.channel.link, remote_messages.RpcResponse(status, True), None)

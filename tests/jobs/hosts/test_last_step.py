@@ -54,3 +54,32 @@ def test_checkpoint_has_script_state_of_last_step(reads: str, tmp_path: Path) ->
 
     with local_socket, peer_socket:
         run_job(body, elsewhere=True, hosts=("", "b"))
+
+
+def test_scheduler_counts_unblocked_step_once() -> None:
+    """The coordinator's answer to a step is lost, so the standby's worker unblocks its script. If the scheduler's
+    position in its checkpoint lacked that step, the resumed script would take it again."""
+
+    def body(run: Any) -> None:
+        client = run.worker.runtime.client if run.rank == 1 else None
+        weight = torch.nn.Parameter(torch.zeros(2))
+        optimizer, loader = run.wrap(torch.optim.SGD([weight], lr=0.1), [torch.ones(2) for _ in range(4 * STEPS)])
+        scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1)
+
+        def lose_answer(on_request: Any) -> Any:
+            del client.channel.wait_for_response
+            client.on_status(client.channel.wait_for_response(on_request).status, client.status)
+            client.unblock_pending_step(STEPS + 1)
+            return client.channel.wait_for_response(on_request)
+
+        for step, batch in enumerate(loader):
+            optimizer.zero_grad()
+            (weight * batch).sum().backward()
+            if client and step == STEPS:
+                client.channel.wait_for_response = lose_answer
+            optimizer.step()
+            scheduler.step()
+            (count,) = run.worker.runtime.script_state.count_scheduler_steps([scheduler])
+            assert (count.steps, count.progress.position) == (step + 1, step + 1)
+
+    run_job(body, elsewhere=True, hosts=("", "b"))
