@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import signal
 import time
@@ -55,6 +56,27 @@ def test_wrap_in_dynamic_import_trains_on_two_hosts(runner: Runner, hosts: tuple
     dynamic_import.write_project(runner)
     dynamic_import.assert_trained(start(runner, hosts, ssh_path, "--port", "31000", "train.py").end())
     await_no_processes(hosts)
+
+
+def test_agent_that_starts_after_its_run_has_failed_frees_port(
+    runner: Runner, hosts: tuple[Host, Host], tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    keys = tmp_path_factory.mktemp("keys")
+    os.mkfifo(keys / "gate")
+    (keys / "login.sh").write_text(
+        f'case "$SSH_ORIGINAL_COMMAND" in *ssh.agent*) mkdir {keys}/held 2>/dev/null && cat {keys}/gate;; esac\n'
+        'exec sh -c "$SSH_ORIGINAL_COMMAND"\n'
+    )
+    runner.write("fail.py", f"import os, paceline\nwhile not os.path.exists('{keys}/held'): pass\nraise SystemExit(3)")
+    runner.write("train.py", TRAIN_SCRIPT)
+    with ssh_server(hosts[1], keys, runner.cwd, settings=f"ForceCommand sh {keys}/login.sh") as path:
+        trust(hosts[1], keys)
+        assert start(runner, hosts, path, "--port", "31000", "fail.py").end().code
+        (keys / "gate").write_text("")
+        while not all(each.startswith(("paceline:", "sshd")) for each in processes_on(hosts[1]) if each):
+            pass  # until the agent has started
+        ended = start(runner, hosts, path, "--port", "31000", "train.py", "two.json").end()
+        assert ended.code == 0, ended.err
 
 
 @pytest.mark.slow

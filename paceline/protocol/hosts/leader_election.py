@@ -98,7 +98,7 @@ class LeaderElection:
         self._unresponsive_ticks_by_host: dict[int, int] = {}
         self._leaderless_ticks = 0  # heartbeat intervals since this machine last knew of a live coordinator
         self._leader_silent_ticks = 0  # heartbeat intervals since the last heartbeat of this machine's leader
-        self._has_seen_leader = is_leader
+        self.has_seen_leader = is_leader
 
     @property
     def outgoing_heartbeat(self) -> ElectionHeartbeat:
@@ -167,7 +167,7 @@ class LeaderElection:
     def awaited_ticks_by_host(self) -> dict[int, int]:
         """For each machine on which this machine's training depends, the ticks since its last heartbeat. A lost leader
         is included until a new leader is found."""
-        if self.has_leader or not self._has_seen_leader:
+        if self.has_leader or not self.has_seen_leader:
             return {host: ticks for host, ticks in self._silent_ticks_by_host.items() if host in self.member_hosts}
         return (
             {}
@@ -228,7 +228,7 @@ class LeaderElection:
         if self.has_leader or self.should_exit:
             return
         wait_ticks = (
-            LEADERLESS_TICKS if self._has_seen_leader and self._min_workers is not None else SHORT_LEADERLESS_TICKS
+            LEADERLESS_TICKS if self.has_seen_leader and self._min_workers is not None else SHORT_LEADERLESS_TICKS
         )
         if (self.stop_requested and not is_leader_alive) or self._leaderless_ticks > wait_ticks:
             self._has_given_up = True
@@ -285,7 +285,7 @@ class LeaderElection:
         ):
             self.term = heartbeat.term
             self.trained_samples = heartbeat.trained_samples
-            self._has_seen_leader = True
+            self.has_seen_leader = True
 
     def _should_take_over(self) -> bool:
         local_samples = self._takeover_checkpoint_samples

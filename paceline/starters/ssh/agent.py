@@ -11,6 +11,7 @@ without a coordinator; the kernel then kills its workers.
 from __future__ import annotations
 
 import os
+import select
 import shutil
 import signal
 import socket
@@ -170,6 +171,8 @@ class Agent:
     def _tick_election_and_heartbeat(self) -> None:
         election = self._election
         self._control_socket.serve_pending_requests(self._record_stop_request)
+        if not election.has_seen_leader and _has_ssh_session_ended():
+            election.shut_down()  # the run has ended before this agent started, and the next run needs the port
         election.is_checkpoint_unlocked = not is_locked(self._run_directory)
         late_hosts = [host for host, ticks in election.silent_ticks_by_host.items() if ticks]
         election.tick(self._links.find_unresponsive_hosts(late_hosts, _TICK_INTERVAL_S))
@@ -517,6 +520,13 @@ class Agent:
             self._failover_coordinator_process.wait()
         self._coordinator_channel = None
         self._failover_coordinator_process = None
+
+
+def _has_ssh_session_ended() -> bool:
+    """True if this process's output is a pipe or socket whose other end is closed."""
+    poller = select.poll()
+    poller.register(sys.stdout, select.POLLERR | select.POLLHUP)
+    return bool(poller.poll(0))
 
 
 def _choose_listen_address(config: AgentConfig) -> tuple[str, int]:
