@@ -118,3 +118,29 @@ def test_resume_ignores_part_of_another_step_and_warns(runner: Runner) -> None:
     assert resumed.code == 0, resumed.err
     assert "the checkpoint of step 2 lacks the state of worker 1" in resumed.err
     assert "ended at 4 4" in resumed.log(1)
+
+
+DIES_BEFORE_FIRST_BATCH = f"""{SETUP}
+kept = run.keep(steps=0)
+loader = run.wrap([torch.ones(1, 1)] * 32)
+if run.rank == 0 and os.path.islink("resumed") and not os.path.islink("died"):
+    while not os.path.islink("peer-is-ahead"):
+        pass
+    os.symlink("nothing", "died")
+    os.kill(os.getpid(), signal.SIGKILL)
+for batch in loader:
+    train(batch)
+    kept.steps += 1
+    if run.rank == 1 and kept.steps == 12:
+        os.symlink("nothing", "peer-is-ahead")
+print("ended at", kept.steps)
+"""
+
+
+def test_replacement_gets_checkpoint_state_if_resumed_worker_dies_before_first_batch(runner: Runner) -> None:
+    options = "--pace", "async", "--assign", "round_robin", "--steps", "2"
+    assert runner.run(DIES_BEFORE_FIRST_BATCH, *OPTIONS, "1", *options).code == 0
+    (runner.cwd / "resumed").symlink_to("nothing")
+    resumed = runner.paceline("resume", "--json", "--steps", "100", "--checkpoint-every", "1h")
+    assert resumed.code == 0, resumed.err
+    assert ["ended at 16" in resumed.log(rank) for rank in range(2)] == [True, True], resumed.log(0)

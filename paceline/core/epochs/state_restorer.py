@@ -133,6 +133,7 @@ class ScriptStateRestorer:
         counters = self._components.script_counters
         is_restored = self._script_state.is_saved_in_variable_snapshot or self._context.job.is_ddp_script
         state = self._request_peer_state() if is_restored else self._request_or_read_state()
+        state = self._read_unused_checkpoint() or state
         is_misplaced = state is not None and not self._is_at_position_of(state)
         self.transfer.has_provisional_state = is_misplaced
         # Before any worker has a record, the schedule of another position is better than that of the replay.
@@ -182,6 +183,17 @@ class ScriptStateRestorer:
         saved = self._read_checkpoint()
         return saved if saved is not None and (state is None or self._is_at_position_of(saved)) else state
 
+    def _read_unused_checkpoint(self) -> SavedWorkerState | None:
+        """Returns this worker's state in the checkpoint, if its predecessor died before its first batch. At the
+        asynchronous paces, a peer's state may be from a much later batch."""
+        is_unused = self._run_state.num_deaths[self._rank] and not self._run_state.worker_records.read(self._rank)
+        if self._progress.is_synchronous or not is_unused:
+            return None
+        if (state := self._read_checkpoint(allows_later_steps=True)) is None:
+            return None
+        *_, is_same_rank = state
+        return state if is_same_rank and self._is_at_position_of(state) else None
+
     def _is_at_position_of(self, state: SavedWorkerState) -> bool:
         return read_position(state[0]) in (None, self._progress.script_position)
 
@@ -213,7 +225,7 @@ class ScriptStateRestorer:
             self.transfer.load_state(state)
             self._has_loaded_checkpoint_early = True
 
-    def _read_checkpoint(self) -> SavedWorkerState | None:
+    def _read_checkpoint(self, *, allows_later_steps: bool = False) -> SavedWorkerState | None:
         """Returns this worker's state in the checkpoint that the run has resumed, unless it has taken a step since."""
         checkpoint = self._fast_forward.resume_checkpoint
         if checkpoint is None:
@@ -222,7 +234,7 @@ class ScriptStateRestorer:
                 return None
             checkpoint = ResumeCheckpoint(path, self._context.job.pace)
             steps = [exchange["number"] for exchange in checkpoint.training_state["exchanges"]]
-            if steps != [dist_optimizer.step for dist_optimizer in self._dist_optimizers]:
+            if not allows_later_steps and steps != [dist_optimizer.step for dist_optimizer in self._dist_optimizers]:
                 return None
         if (state := checkpoint.worker_state(self._rank, self._dist_optimizers)) is None:
             return None
