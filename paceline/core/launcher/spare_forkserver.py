@@ -60,6 +60,8 @@ def _run_spare(sock: socket.socket, parent_pid: int) -> NoReturn:
         os.environb.clear()
         os.environb.update(environment)
         forkserver.main(sock.detach(), parent_pid)
+    except ConnectionError:
+        pass  # the launcher has ended without using this process
     except BaseException:  # noqa: BLE001  the outermost line
         traceback.print_exc()
     finally:
