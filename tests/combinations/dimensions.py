@@ -102,7 +102,7 @@ DIMENSIONS: dict[str, dict[str, dict[str, str]]] = {
         "no_accumulation": {},
         "accumulation": {
             "settings": "ACCUMULATION = 2",
-            "after_batches": "if num_pending:\n    $step",
+            "after_batches": "if num_pending:\n    $step\n$after_leftover_step",
             "after_training": "$barrier",
         },
     },
@@ -168,6 +168,7 @@ DIMENSIONS: dict[str, dict[str, dict[str, str]]] = {
             "fault": "faults.add_worker",
             "settings": "FAULTY_RANK = 0",
             "in_main": "if rank == WORKERS:\n    faults.announce_added_worker()",
+            "after_leftover_step": "$barrier",  # only some workers may take that step (guarantees.md, Limits)
         },
         "scale_down": {"fault": "faults.remove_worker", "settings": "FAULTY_RANK = 0"},
     },

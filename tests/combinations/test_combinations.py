@@ -127,6 +127,9 @@ def test_row_keeps_promises_after_fault(row: Row, hosts: tuple[Host, ...], tmp_p
         # The stop came too late to end the script, so its resume promises only the weights (guarantees.md).
         assert all(first_results[key]["weights"] == results[key]["weights"] for key in results)
         results = first_results
+    if "scale_up" in row and not any(event.get("kind") == "join" for event in ended.events):
+        # The new worker came too late, and has only replayed the last epoch.
+        results = {key: result for key, result in results.items() if key[0] < count_workers(row)}
     dead = [event["rank"] for event in ended.events if event.get("kind") == "died"]
     restarted = range(count_last_workers(row))
     if set(list_faults(row)) <= {"kill_first", "kill_last", "then_kill"}:
