@@ -58,7 +58,7 @@ def test_wrap_in_dynamic_import_trains_on_two_hosts(runner: Runner, hosts: tuple
     await_no_processes(hosts)
 
 
-def test_agent_that_starts_after_its_run_has_failed_frees_port(
+def test_late_agent_of_failed_run_frees_port(
     runner: Runner, hosts: tuple[Host, Host], tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     keys = tmp_path_factory.mktemp("keys")

@@ -195,7 +195,9 @@ class Overflows(Script):
         (Script, {"patience": 9}, determinism_errors.loss_stop_rule_warning()),
         (SumsAfterEachBatch, {}, determinism_errors.run_sum_mid_step_warning()),
         (BreaksWithinStep, {}, determinism_errors.break_mid_step_warning()),
-        (SetsRateByCount, {}, determinism_errors.hyperparams_differ_warning(1)),
+        pytest.param(
+            SetsRateByCount, {}, determinism_errors.hyperparams_differ_warning(1), marks=pytest.mark.replicas_may_differ
+        ),
         (MakesScheduleLater, {}, determinism_errors.late_scheduler_warning()),
         (EditsParameters, {}, determinism_errors.parameter_edit_warning()),
         (Overflows, {}, determinism_errors.grad_scaler_skip_warning()),

@@ -130,7 +130,7 @@ def test_cancelled_step_is_repeated_without_failed_all_reduces(capsys: pytest.Ca
 def test_schedules_cover_rare_events() -> None:
     """Kills in all states, several at once, of joining workers; workers given up; rounds without some; all paces."""
     met: Counter[str] = Counter()
-    for seed in range(SEEDS):
+    for seed in range(10_000):  # as many as ``make simulate`` plays
         world = run(WORLDS[seed % len(WORLDS)], seed)
         assert isinstance(world, World)
         met.update(world.met)
