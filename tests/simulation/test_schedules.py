@@ -127,6 +127,7 @@ def test_cancelled_step_is_repeated_without_failed_all_reduces(capsys: pytest.Ca
 
 
 @pytest.mark.long
+@pytest.mark.timeout(600)
 def test_schedules_cover_rare_events() -> None:
     """Kills in all states, several at once, of joining workers; workers given up; rounds without some; all paces."""
     met: Counter[str] = Counter()
