@@ -91,7 +91,8 @@ def _is_called_from(directories: tuple[str, ...], *, unless: tuple[str, ...]) ->
     frame: Any = sys._getframe()
     while frame is not None:
         file = frame.f_code.co_filename
-        if file.startswith(directories + unless) and not file.endswith(_PASS_CALLS_ON):
+        passes_call_on = file.endswith(_PASS_CALLS_ON) or frame.f_code.co_name == "_step_with_scaled_lr"
+        if file.startswith(directories + unless) and not passes_call_on:
             return not file.startswith(unless)
         frame = frame.f_back
     return False
