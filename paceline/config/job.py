@@ -195,7 +195,7 @@ class Job:
         "--pace MODE", ValueType(parse_pace, "a pace", "sync"), HelpGroup.COMMON, position=2,
         help="synchronization mode: sync, quorum:K (first K gradients), bounded:S (at most S steps apart), async, "
         "async:H, local:H (average every H steps), local:H:nesterov (DiLoCo), "
-        "overlap:H (average while computing), auto (the best, measured)",
+        "overlap:H (average while computing), auto (chosen by a short trial run)",
         may_follow_script=True, plan_baseline=Sync(),
         needs_wrap=ALL_RANKS_STEP, works_without_wrap=lambda job: job.pace.averages_parameters,
     ).with_default(Sync())

@@ -95,7 +95,7 @@ def _allow_rounding(result: dict[str, Any]) -> dict[str, Any]:
 def check_counts(row: Row, results: Results) -> Iterator[str]:
     for (rank, fold), result in results.items():
         problems = list(_check_rates(result))
-        if _leaves_last_epoch_alone(row) and "accumulation" not in row:
+        if _skips_last_epoch_barrier(row) and "accumulation" not in row:
             # A scheduler follows the run only until its worker leaves the last epoch, so the last worker's decides.
             counts = (other["schedulers"] for key, other in results.items() if key[1] == fold)
             result = result | {"schedulers": max(counts)}
@@ -113,12 +113,12 @@ def check_counts(row: Row, results: Results) -> Iterator[str]:
 
 def _has_common_schedule(row: Row) -> bool:
     """True if a scheduler that steps after each batch must end at the same count on all workers."""
-    is_left_early = _leaves_last_epoch_alone(row) or ("break" in row and row.isdisjoint(SYNCHRONOUS))
+    is_left_early = _skips_last_epoch_barrier(row) or ("break" in row and row.isdisjoint(SYNCHRONOUS))
     return "accumulation" not in row and not is_left_early
 
 
-def _leaves_last_epoch_alone(row: Row) -> bool:
-    """True if a worker may leave its last loop, without that epoch's barrier, before another has taken its steps."""
+def _skips_last_epoch_barrier(row: Row) -> bool:
+    """True if a worker may finish the last epoch while others still train, because the script skips its barrier."""
     has_late_kill = {"in_eval", "then_kill"} <= row  # the second fault is in the last epoch
     is_counted_alone = {"counted", "scheduler"} <= row and "wrap" in row and (has_late_kill or not row & SYNCHRONOUS)
     return is_counted_alone or (has_leases(row) and "break" in row)

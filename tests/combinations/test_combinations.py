@@ -128,7 +128,7 @@ def test_row_keeps_promises_after_fault(row: Row, hosts: tuple[Host, ...], tmp_p
         assert all(first_results[key]["weights"] == results[key]["weights"] for key in results)
         results = first_results
     if "scale_up" in row and not any(event.get("kind") == "join" for event in ended.events):
-        # The new worker came too late, and has only replayed the last epoch.
+        # Training ended before the added worker joined, so its weights are stale.
         results = {key: result for key, result in results.items() if key[0] < count_workers(row)}
     dead = [event["rank"] for event in ended.events if event.get("kind") == "died"]
     restarted = range(count_last_workers(row))

@@ -133,7 +133,7 @@ class ScriptStateRestorer:
         counters = self._components.script_counters
         is_restored = self._script_state.is_saved_in_variable_snapshot or self._context.job.is_ddp_script
         state = self._request_peer_state() if is_restored else self._request_or_read_state()
-        state = self._read_unused_checkpoint() or state
+        state = self._read_checkpoint_after_early_death() or state
         is_misplaced = state is not None and not self._is_at_position_of(state)
         self.transfer.has_provisional_state = is_misplaced
         # Before any worker has a record, the schedule of another position is better than that of the replay.
@@ -183,11 +183,11 @@ class ScriptStateRestorer:
         saved = self._read_checkpoint()
         return saved if saved is not None and (state is None or self._is_at_position_of(saved)) else state
 
-    def _read_unused_checkpoint(self) -> SavedWorkerState | None:
-        """Returns this worker's state in the checkpoint, if its predecessor died before its first batch. At the
-        asynchronous paces, a peer's state may be from a much later batch."""
-        is_unused = self._run_state.num_deaths[self._rank] and not self._run_state.worker_records.read(self._rank)
-        if self._progress.is_synchronous or not is_unused:
+    def _read_checkpoint_after_early_death(self) -> SavedWorkerState | None:
+        """Returns this worker's state in the checkpoint, if the resumed worker that it replaces died before reading a
+        batch. Only for asynchronous paces, where other workers' counters may be many batches ahead."""
+        died_early = self._run_state.num_deaths[self._rank] and not self._run_state.worker_records.read(self._rank)
+        if self._progress.is_synchronous or not died_early:
             return None
         if (state := self._read_checkpoint(allows_later_steps=True)) is None:
             return None
@@ -226,7 +226,8 @@ class ScriptStateRestorer:
             self._has_loaded_checkpoint_early = True
 
     def _read_checkpoint(self, *, allows_later_steps: bool = False) -> SavedWorkerState | None:
-        """Returns this worker's state in the checkpoint that the run has resumed, unless it has taken a step since."""
+        """Returns this worker's state in the checkpoint that the run has resumed. Returns None if the run has taken a
+        step since, unless ``allows_later_steps``."""
         checkpoint = self._fast_forward.resume_checkpoint
         if checkpoint is None:
             path = self._context.resume_checkpoint

@@ -55,13 +55,14 @@ def _run_spare(sock: socket.socket, parent_pid: int) -> NoReturn:
         die_with_parent(parent_pid)
         os.setsid()
         signal.signal(signal.SIGTERM, signal.SIG_IGN)  # the launcher handles SIGTERM
-        environment = msgspec.msgpack.decode(receive_frame(sock), type=dict[bytes, bytes])
+        try:
+            environment = msgspec.msgpack.decode(receive_frame(sock), type=dict[bytes, bytes])
+        except ConnectionError:  # the launcher has ended without using this process
+            os._exit(1)
         allocator.retain_freed_memory(os.environ)  # glibc reads its environment variables only at startup
         os.environb.clear()
         os.environb.update(environment)
         forkserver.main(sock.detach(), parent_pid)
-    except ConnectionError:
-        pass  # the launcher has ended without using this process
     except BaseException:  # noqa: BLE001  the outermost line
         traceback.print_exc()
     finally:

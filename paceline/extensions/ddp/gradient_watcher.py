@@ -29,7 +29,8 @@ _UNRECORDED_READS = {"tolist", "__repr__", "__format__", "nonzero", "argwhere", 
 _FREQUENT_OPERATIONS = {"__get__", "detach", "norm"}
 _METADATA_TYPES = (type(None), int, str, torch.dtype, torch.device, torch.layout)
 
-# Set by compiled code, until the next pause. A global, since torch 2.6 cannot compile a write to the watcher.
+# True after a function under ``torch.compile`` has read a gradient; ``GradientWatcher.pause`` resets it. This is a
+# global because TorchDynamo in torch 2.6 cannot trace an assignment to an attribute of the watcher.
 _compiled_reads = {"has_occurred": False}
 
 

@@ -5,7 +5,8 @@ copy of the run's directory. If the coordinator's machine is lost, it may start 
     coordinator (agent_manager.py) <--socket--> its machine's agent (leader) <--links--> other agents --start--> workers
 
 An agent does not import torch; its forkserver does (agent_forkserver.py). It ends with the run, or after ten minutes
-without a coordinator; the kernel then kills its workers.
+without a coordinator; the kernel then kills its workers. If it has never reached a coordinator, it ends with its SSH
+session.
 """
 
 from __future__ import annotations
@@ -523,7 +524,7 @@ class Agent:
 
 
 def _has_ssh_session_ended() -> bool:
-    """True if this process's output is a pipe or socket whose other end is closed."""
+    """True if sshd has closed this process's stdout. Always False if stdout is a file, as after ``paceline attach``."""
     poller = select.poll()
     poller.register(sys.stdout, select.POLLERR | select.POLLHUP)
     return bool(poller.poll(0))

@@ -26,7 +26,7 @@ class MergedRange(NamedTuple):
 def find_merged_ranges(book: Any, data: bytes, sheet: str, cells: Any) -> list[MergedRange]:
     """Returns a sheet's merged cells that have a value. ``book``: the workbook that calamine has parsed from the file's
     bytes ``data``. ``cells``: the sheet as a data frame."""
-    corners = _read_merged_corners(book, sheet)
+    corners = _read_merged_cell_ranges(book, sheet)
     ranges = (
         _find_ods_merged_ranges(data, sheet)
         if corners is None
@@ -87,9 +87,9 @@ def merged_columns_warning(
     return ""
 
 
-def _read_merged_corners(book: Any, sheet: str) -> Any:
-    """Returns the first and last (row, column) of each merged cell, or None if calamine cannot read them in this
-    format."""
+def _read_merged_cell_ranges(book: Any, sheet: str) -> Any:
+    """Returns the top-left and bottom-right (row, column) of each merged range. Returns None for file formats whose
+    merged ranges calamine cannot read, such as .ods."""
     import python_calamine
 
     if not hasattr(python_calamine, "MergedCellsNotSupported"):  # before python-calamine 0.12
