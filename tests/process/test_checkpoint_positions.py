@@ -120,27 +120,37 @@ def test_resume_ignores_part_of_another_step_and_warns(runner: Runner) -> None:
     assert "ended at 4 4" in resumed.log(1)
 
 
+# Worker 0 dies before its first batch, and is replaced when worker 1 is some batches ahead.
 DIES_BEFORE_FIRST_BATCH = f"""{SETUP}
-kept = run.keep(steps=0)
+kept = run.keep(steps=0, epochs=0)
 loader = run.wrap([torch.ones(1, 1)] * 32)
-if run.rank == 0 and os.path.islink("resumed") and not os.path.islink("died"):
-    while not os.path.islink("peer-is-ahead"):
-        pass
+if run.rank == 0 and os.path.islink("armed") and not os.path.islink("died"):
     os.symlink("nothing", "died")
     os.kill(os.getpid(), signal.SIGKILL)
-for batch in loader:
-    train(batch)
-    kept.steps += 1
-    if run.rank == 1 and kept.steps == 12:
-        os.symlink("nothing", "peer-is-ahead")
-print("ended at", kept.steps)
+while run.rank == 0 and os.path.islink("died") and not os.path.islink("peer-is-ahead"):
+    pass
+for epoch in range(2):
+    for batch in loader:
+        train(batch)
+        kept.steps += 1
+        if run.rank == 1 and kept.steps % 16 == 12 and os.path.islink("died") and not os.path.islink("peer-is-ahead"):
+            os.symlink("nothing", "peer-is-ahead")
+    kept.epochs += 1
+print("ended at", kept.steps, kept.epochs)
 """
 
 
-def test_replacement_gets_checkpoint_state_if_resumed_worker_dies_before_first_batch(runner: Runner) -> None:
-    options = "--pace", "async", "--assign", "round_robin", "--steps", "2"
-    assert runner.run(DIES_BEFORE_FIRST_BATCH, *OPTIONS, "1", *options).code == 0
-    (runner.cwd / "resumed").symlink_to("nothing")
-    resumed = runner.paceline("resume", "--json", "--steps", "100", "--checkpoint-every", "1h")
-    assert resumed.code == 0, resumed.err
-    assert ["ended at 16" in resumed.log(rank) for rank in range(2)] == [True, True], resumed.log(0)
+@pytest.mark.parametrize("is_resumed", [False, True])
+@pytest.mark.parametrize("pace", ["sync", "local:2", "async"])
+def test_kept_counters_are_exact_if_worker_dies_before_first_batch(runner: Runner, pace: str, is_resumed: bool) -> None:
+    options = "--pace", pace, "--assign", "round_robin"
+    if is_resumed:
+        assert runner.run(DIES_BEFORE_FIRST_BATCH, *OPTIONS, "1", *options, "--steps", "2").code == 0
+    (runner.cwd / "armed").symlink_to("nothing")
+    if is_resumed:
+        ended = runner.paceline("resume", "--json", "--steps", "100", "--checkpoint-every", "1h")
+    else:
+        ended = runner.run(DIES_BEFORE_FIRST_BATCH, *OPTIONS, "1h", *options)
+    assert ended.code == 0, ended.err
+    assert (runner.cwd / "died").is_symlink()
+    assert ["ended at 32 2" in ended.log(rank) for rank in range(2)] == [True, True], ended.log(0)

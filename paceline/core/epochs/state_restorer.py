@@ -10,6 +10,7 @@ import math
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
+from typing import Any
 
 from paceline.core.checkpoint.checkpoint_tensors import ResumeCheckpoint, SavedWorkerState
 from paceline.core.checkpoint.missing_workers import missing_workers_warning
@@ -17,6 +18,7 @@ from paceline.core.checkpoint.script_state import WITHOUT_KEPT_OBJECTS, WITHOUT_
 from paceline.core.epochs.batch_gradients import BatchGradients
 from paceline.core.epochs.worker_components import WorkerComponents
 from paceline.core.memory.spill_files import total_bytes
+from paceline.core.params.packing import unpack
 from paceline.core.restart.state_transfer import ScriptStateTransfer
 from paceline.core.steps import determinism_errors
 from paceline.errors import format_warning
@@ -133,7 +135,9 @@ class ScriptStateRestorer:
         counters = self._components.script_counters
         is_restored = self._script_state.is_saved_in_variable_snapshot or self._context.job.is_ddp_script
         state = self._request_peer_state() if is_restored else self._request_or_read_state()
-        state = self._read_checkpoint_after_early_death() or state
+        own_state = self._read_checkpoint_after_early_death()
+        if own_state is not None and not self._progress.is_synchronous:
+            state = own_state  # a peer's schedulers may be many batches ahead
         is_misplaced = state is not None and not self._is_at_position_of(state)
         self.transfer.has_provisional_state = is_misplaced
         # Before any worker has a record, the schedule of another position is better than that of the replay.
@@ -144,7 +148,8 @@ class ScriptStateRestorer:
             others = ["schedulers"] if state[0]["schedulers"] and not omitted else []
             self._warn_of_objects(_other_position_warning, others)
         load = None if state is None else partial(self.transfer.load_state, state, omitted)
-        restore = partial(counters.restore, load, loads_schedule=not omitted)
+        initial_values = self._kept_values_after_early_death(own_state)
+        restore = partial(counters.restore, load, loads_schedule=not omitted, initial_values=initial_values)
         if not defer:
             restore()
             return
@@ -183,16 +188,32 @@ class ScriptStateRestorer:
         saved = self._read_checkpoint()
         return saved if saved is not None and (state is None or self._is_at_position_of(saved)) else state
 
+    @property
+    def _is_after_early_death(self) -> bool:
+        """True in a training loop, if the worker that this one replaces died before its first batch. There is then no
+        record of its counters."""
+        if self._context.job.batches_per_step or self._context.job.is_ddp_script:  # all workers count alike
+            return False
+        has_died = bool(self._run_state.num_deaths[self._rank])
+        has_record = bool(self._run_state.worker_records.read(self._rank))
+        return self._progress.script_position.is_training and has_died and not has_record
+
     def _read_checkpoint_after_early_death(self) -> SavedWorkerState | None:
-        """Returns this worker's state in the checkpoint, if the resumed worker that it replaces died before reading a
-        batch. Only for asynchronous paces, where other workers' counters may be many batches ahead."""
-        died_early = self._run_state.num_deaths[self._rank] and not self._run_state.worker_records.read(self._rank)
-        if self._progress.is_synchronous or not died_early:
-            return None
-        if (state := self._read_checkpoint(allows_later_steps=True)) is None:
+        """Returns this worker's own state in the resumed checkpoint, if that state is from this loop."""
+        if not self._is_after_early_death or (state := self._read_checkpoint(allows_later_steps=True)) is None:
             return None
         *_, is_same_rank = state
         return state if is_same_rank and self._is_at_position_of(state) else None
+
+    def _kept_values_after_early_death(self, own_state: SavedWorkerState | None) -> dict[str, Any]:
+        """Returns the values of ``run.keep`` with which the dead worker would have begun its first batch."""
+        if own_state is not None:
+            document, tensors, _ = own_state
+            return dict(unpack(document.get("values", {}), tensors))
+        is_run_start = self._context.resume_checkpoint is None and not self._progress.num_finished_epochs
+        is_original_rank = self._rank < self._context.job.workers  # an added worker begins with a peer's values
+        is_own = self._is_after_early_death and is_run_start and is_original_rank
+        return self._script_state.kept_values.state_dict() if is_own else {}
 
     def _is_at_position_of(self, state: SavedWorkerState) -> bool:
         return read_position(state[0]) in (None, self._progress.script_position)
