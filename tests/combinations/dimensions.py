@@ -168,7 +168,7 @@ DIMENSIONS: dict[str, dict[str, dict[str, str]]] = {
             "fault": "faults.add_worker",
             "settings": "FAULTY_RANK = 0",
             "in_main": "if rank == WORKERS:\n    faults.announce_added_worker()",
-            # After a join, only some workers have accumulated gradients left to step on (guarantees.md, Limits).
+            # With an added worker, only some workers call optimizer.step() after the loop (guarantees.md, Limits).
             "after_leftover_step": "$barrier",
         },
         "scale_down": {"fault": "faults.remove_worker", "settings": "FAULTY_RANK = 0"},

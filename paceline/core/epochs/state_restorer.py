@@ -135,7 +135,7 @@ class ScriptStateRestorer:
         counters = self._components.script_counters
         is_restored = self._script_state.is_saved_in_variable_snapshot or self._context.job.is_ddp_script
         state = self._request_peer_state() if is_restored else self._request_or_read_state()
-        own_state = self._read_checkpoint_after_early_death()
+        own_state = self._read_own_checkpoint_state()
         if own_state is not None and not self._progress.is_synchronous:
             state = own_state  # a peer's schedulers may be many batches ahead
         is_misplaced = state is not None and not self._is_at_position_of(state)
@@ -148,8 +148,8 @@ class ScriptStateRestorer:
             others = ["schedulers"] if state[0]["schedulers"] and not omitted else []
             self._warn_of_objects(_other_position_warning, others)
         load = None if state is None else partial(self.transfer.load_state, state, omitted)
-        initial_values = self._kept_values_after_early_death(own_state)
-        restore = partial(counters.restore, load, loads_schedule=not omitted, initial_values=initial_values)
+        fallback_values = self._kept_values_at_first_batch(own_state)
+        restore = partial(counters.restore, load, loads_schedule=not omitted, fallback_values=fallback_values)
         if not defer:
             restore()
             return
@@ -189,30 +189,32 @@ class ScriptStateRestorer:
         return saved if saved is not None and (state is None or self._is_at_position_of(saved)) else state
 
     @property
-    def _is_after_early_death(self) -> bool:
-        """True in a training loop, if the worker that this one replaces died before its first batch. There is then no
-        record of its counters."""
+    def _has_died_before_first_batch(self) -> bool:
+        """True if this rank's previous process died before it recorded its counters, which it does before each batch.
+        Always False outside a training loop over a wrapped loader."""
         if self._context.job.batches_per_step or self._context.job.is_ddp_script:  # all workers count alike
             return False
         has_died = bool(self._run_state.num_deaths[self._rank])
         has_record = bool(self._run_state.worker_records.read(self._rank))
         return self._progress.script_position.is_training and has_died and not has_record
 
-    def _read_checkpoint_after_early_death(self) -> SavedWorkerState | None:
-        """Returns this worker's own state in the resumed checkpoint, if that state is from this loop."""
-        if not self._is_after_early_death or (state := self._read_checkpoint(allows_later_steps=True)) is None:
+    def _read_own_checkpoint_state(self) -> SavedWorkerState | None:
+        """Returns this rank's state in the checkpoint that the run resumed from. Returns None unless the rank died
+        before its first batch, and the checkpoint is from the current epoch's training loop."""
+        if not self._has_died_before_first_batch or (state := self._read_checkpoint(allows_later_steps=True)) is None:
             return None
         *_, is_same_rank = state
         return state if is_same_rank and self._is_at_position_of(state) else None
 
-    def _kept_values_after_early_death(self, own_state: SavedWorkerState | None) -> dict[str, Any]:
-        """Returns the values of ``run.keep`` with which the dead worker would have begun its first batch."""
+    def _kept_values_at_first_batch(self, own_state: SavedWorkerState | None) -> dict[str, Any]:
+        """Returns the ``run.keep`` values for a rank that died before its first batch: the checkpoint's, or in a new
+        run the script's current ones. Returns an empty dict if a peer's values apply."""
         if own_state is not None:
             document, tensors, _ = own_state
             return dict(unpack(document.get("values", {}), tensors))
         is_run_start = self._context.resume_checkpoint is None and not self._progress.num_finished_epochs
         is_original_rank = self._rank < self._context.job.workers  # an added worker begins with a peer's values
-        is_own = self._is_after_early_death and is_run_start and is_original_rank
+        is_own = self._has_died_before_first_batch and is_run_start and is_original_rank
         return self._script_state.kept_values.state_dict() if is_own else {}
 
     def _is_at_position_of(self, state: SavedWorkerState) -> bool:

@@ -193,14 +193,14 @@ class ScriptCounters:
         self._seek_schedulers([record for record in self._find_usable_records() if record.num_finished_epochs == epoch])
 
     def restore(
-        self, load: Callable[[], None] | None, *, loads_schedule: bool, initial_values: Mapping[str, Any]
+        self, load: Callable[[], None] | None, *, loads_schedule: bool, fallback_values: Mapping[str, Any]
     ) -> None:
         """Restores the script's state after a restart.
 
         Calls ``load``, which copies another worker's state. Then resets the per-batch counters to the values of the
         replaced process, because the other worker has trained on more batches since. ``load`` is None if all workers
         died at once. ``loads_schedule``: True if it includes the schedulers and hyper-parameters.
-        ``initial_values``: those of ``run.keep``, for a replaced process that has left no record.
+        ``fallback_values``: the ``run.keep`` values to restore if the replaced process recorded none.
         """
         if self._own_record is not None:
             self._num_epochs_at_first_restore = min(
@@ -216,7 +216,7 @@ class ScriptCounters:
         self._seek_schedulers(records, is_from_snapshot=True, has_old_rate=not loads_schedule)
         values = self._script_state.kept_values
         if (record := self._own_record) is None:
-            values.load_state_dict({name: value for name, value in initial_values.items() if _is_recordable(value)})
+            values.load_state_dict({name: value for name, value in fallback_values.items() if _is_recordable(value)})
             return
         # If the replaced process had finished its epoch, the ``run.keep`` values copied from another worker are newer
         # than its own. In that case, restore only the values that still equal their initial value.
