@@ -40,6 +40,7 @@ SUBDIRECTORIES = {
         *("patches", "params", "data", "memory", "process", "interpreter", "variables", "exchange"),
         *("checkpoint", "steps", "positions", "restart", "epochs", "advice", "worker", "launcher"),
     ],
+    "network": [".", "files"],
     "hosts": ["codecs", "links", "allreduce", "servers", "remote", "proxy"],
     "extensions": ["embeddings columns layouts federated first_step ddp"],
     "starters": [".", "copies", "ssh ray torchrun"],
