@@ -37,6 +37,7 @@ from paceline.config.value_types import (
     LOSS,
     LR_SCALE,
     NEVER,
+    PATHS,
     SERVER_HOSTS,
     SERVER_LIMIT,
     SIZE,
@@ -44,6 +45,7 @@ from paceline.config.value_types import (
     STORE_ADDRESS,
     SWITCH,
     TEXT,
+    VARIABLES,
     ValueType,
     integer,
     number,
@@ -522,6 +524,28 @@ class Job:
         help="each worker's seconds for a step in the trial run of --pace auto, with which --balance begins",
         identifies_job=False, plan_baseline=None,
     ).with_default(None)
+    env: tuple[str, ...] = Option(
+        "--env NAME[=VALUE]", VARIABLES, HelpGroup.MACHINES,
+        help="set this environment variable on all machines; NAME alone forwards this shell's value, and stores it "
+        "nowhere (repeatable)",
+        default_help="none",
+        instead_of_init="paceline run --env NAME SCRIPT",
+    ).with_default(())
+    include_files: tuple[str, ...] = Option(
+        "--include-files PATH", PATHS, HelpGroup.MACHINES,
+        help="copy this file or directory to the other machines, at any size, and use it in place of their own "
+        "(repeatable)",
+        default_help="none",
+        identifies_job=False, needs_several_hosts=True,
+        instead_of_init="paceline run --hosts localhost,ADDRESS --include-files PATH SCRIPT",
+    ).with_default(())
+    exclude_files: tuple[str, ...] = Option(
+        "--exclude-files PATH", PATHS, HelpGroup.MACHINES,
+        help="never copy this file or directory; may be a pattern (repeatable)",
+        default_help="none",
+        identifies_job=False, needs_several_hosts=True,
+        instead_of_init="paceline run --hosts localhost,ADDRESS --exclude-files PATH SCRIPT",
+    ).with_default(())
     # Add a new option here, at the end: programs may pass the others by position.
     # fmt: on
 
@@ -530,6 +554,8 @@ class Job:
         for name, option in OPTIONS.items():
             if option.value_type.may_hold_credentials:
                 option.check(attributes[name], self)
+            if option.value_type.is_list and isinstance(items := attributes[name] or (), list | tuple):
+                attributes[name] = tuple(item for item in items if item != "")  # --env "" empties the list at a resume
         attributes["run_dir"] = Path(self.run_dir)
         if attributes["keep"] is None:
             attributes["keep"] = _DEFAULT_KEEP
@@ -558,7 +584,7 @@ class Job:
     def setting(self, name: str) -> Any:
         """Returns a field's value for use in files and messages, or None if the value is only a filled-in default."""
         value = getattr(self, name)
-        return None if isinstance(value, _DefaultInt) else value
+        return None if isinstance(value, _DefaultInt) or value == () else value
 
     @property
     def is_ddp_script(self) -> bool:

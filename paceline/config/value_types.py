@@ -5,6 +5,7 @@ from __future__ import annotations
 import difflib
 import math
 import re
+import shlex
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any, TypeAlias
@@ -17,6 +18,10 @@ from paceline.store_address import check_local_path, check_store_address, parse_
 ENGINES = ("local", "ray", "ssh", "torchrun")
 LR_SCALING_RULES = ("auto", "sqrt", "linear")
 NEVER = "never"  # value of ``checkpoint_every`` that turns off automatic checkpoints
+_RESERVED_VARIABLES = {  # variable that --env refuses -> the fix, if there is another way
+    **dict.fromkeys(("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"), ""),
+    "OMP_NUM_THREADS": "use --threads N",
+}
 
 JobView: TypeAlias = Any  # a ``Job``, in the modules that job.py imports and that so cannot import it
 # Takes an option's flag without the first dashes, its value, and the ``Job``, whose earlier fields are already checked.
@@ -34,6 +39,7 @@ class ValueType:
     toml: tuple[Any, str, str] = (str, "a string", '"..."')  # in a config file: the type, the type in words, an example
     check: _Check = lambda name, value, job: None
     may_hold_credentials: bool = False  # if True, the value is checked before any other error can quote it
+    is_list: bool = False  # True for a tuple of strings. Each flag gives one; a variable gives all, as a shell's words
 
 
 def integer(low: int | str, high: int | str = MAX_INT_OPTION) -> ValueType:
@@ -112,6 +118,31 @@ def _check_steps_or_duration(name: str, value: object, job: JobView) -> None:
         require_int_in_range(name, value, 1, MAX_INT_OPTION)
 
 
+def _check_strings(name: str, items: object, job: JobView) -> None:
+    if not isinstance(items, tuple) or not all(isinstance(item, str) for item in items):
+        raise UsageError(f"{name} must be a list of strings")
+    if any(re.search("[\0\ud800-\udfff]", item) for item in items):
+        raise UsageError(f"{name} has a NUL character, or bytes that are not UTF-8")
+
+
+def _check_variables(name: str, items: tuple[str, ...], job: JobView) -> None:
+    _check_strings(name, items, job)
+    for variable in (item.partition("=")[0] for item in items):
+        if not re.fullmatch(r"[A-Za-z_][A-Za-z0-9_]*", variable):
+            raise UsageError(  # without the text, which is a secret after ``--env $TOKEN``
+                f"{name} needs NAME or NAME=VALUE",
+                why="a name has only letters, digits and _, and no digit first",
+                fix="give each variable separately, without $: --env HF_TOKEN --env MODE=fast",
+            )
+        if variable.lstrip("_").startswith("PACELINE_"):
+            why = "paceline reads its own variables on this machine, and sends its options to the others"
+            raise UsageError(f"{name} cannot set {variable}", why=why, fix=f"export {variable} in this shell instead")
+        if variable in _RESERVED_VARIABLES:
+            why = "paceline sets this variable for each worker"
+            fix = _RESERVED_VARIABLES[variable] or f"remove --env {variable}"
+            raise UsageError(f"{name} cannot set {variable}", why=why, fix=fix)
+
+
 SWITCH = ValueType(_parse_bool, "1 or 0", True, (bool, "true or false", "true"))
 
 INTEGER = ValueType(int, "an integer", 2, (int, "an integer", "2"))
@@ -156,6 +187,14 @@ ACCELERATE_VARIABLES = ValueType(
         "ACCELERATE_MIXED_PRECISION=bf16",
     )
 )
+PATHS = ValueType(
+    parse=lambda text: tuple(shlex.split(text)),
+    expected="words with spaces between them, quoted as for a shell",
+    toml=(tuple[str, ...], "a list of strings", '["data"]'),
+    check=_check_strings,
+    is_list=True,
+)
+VARIABLES = replace(PATHS, toml=(*PATHS.toml[:2], '["HF_TOKEN", "MODE=fast"]'), check=_check_variables)
 
 FILE = ValueType(check=lambda name, path, job: check_local_path(name, path), may_hold_credentials=True)
 DIRECTORY = replace(FILE, parse=parse_run_dir, expected="a directory", example="runs")

@@ -140,6 +140,8 @@ def format_effective_option_value(job: Job, option: str) -> str:
     value = job.setting(option)
     if value is None or (option == "port" and not value):
         return OPTIONS[option].default_text
+    if isinstance(value, tuple):
+        return shlex.join(value)
     if isinstance(value, bool):
         return "on" if value else "off"
     return f"{value:g}" if isinstance(value, float) else str(value)

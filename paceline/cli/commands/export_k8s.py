@@ -12,7 +12,7 @@ from paceline.cli.commands.export_values import (
     LAUNCHER_OPTIONS,
     cpus_per_node,
     escape_dollars,
-    format_flag,
+    format_flags,
     num_server_only_nodes,
     options_to_env,
     processes_per_server_node,
@@ -172,7 +172,7 @@ def render_kuberay_job_yaml(
     pods = nodes + max(num_server_only_nodes(job) - 1, 0)
     cpus = job.workers // nodes * (job.threads or 1) if pods == nodes else cpus_per_node(job, nodes)
     num_head_servers = len(job.spread(min(job.server_hosts or job.servers, 1 + pods)).servers_on(0))
-    options = [format_flag(option, value) for option, value in user_options.items() if option not in LAUNCHER_OPTIONS]
+    options = format_flags({option: text for option, text in user_options.items() if option not in LAUNCHER_OPTIONS})
     entry = ["paceline", "run", "--engine=ray", f"--workers={job.workers}", *options, "--", *command]
     if job.copy_to is not None:
         entry = ["env", "PACELINE_RESUME=last", *entry]

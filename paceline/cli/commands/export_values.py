@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import json
 import re
+import shlex
 from collections.abc import Mapping, Sequence
 
 from paceline.cli.parsing.options import (
     BOOLEAN_OPTIONS,
+    LIST_OPTIONS,
     env_var_name,
     option_to_flag,
 )
@@ -56,15 +58,22 @@ def options_to_env(user_options: Mapping[str, str]) -> dict[str, str]:
 
 
 def options_to_flags(job: Job, options: Sequence[str]) -> list[str]:
-    return [format_flag(option, format_option_value(job, option)) for option in options]
+    return format_flags({option: format_option_value(job, option) for option in options})
 
 
-def format_flag(option: str, value: str) -> str:
-    return option_to_flag(option) if option in BOOLEAN_OPTIONS else f"{option_to_flag(option)}={value}"
+def format_flags(texts: Mapping[str, str]) -> list[str]:
+    """Returns the flags that set these options. A list gets a flag for each item."""
+    return [
+        option_to_flag(option) if option in BOOLEAN_OPTIONS else f"{option_to_flag(option)}={value}"
+        for option, text in texts.items()
+        for value in (shlex.split(text) if option in LIST_OPTIONS else [text])
+    ]
 
 
 def format_option_value(job: Job, option: str) -> str:
     value = job.server_hosts_text if option == "server_hosts" else getattr(job, option)
+    if option in LIST_OPTIONS:
+        return shlex.join(value)
     return str(int(value)) if option in BOOLEAN_OPTIONS else str(value)
 
 

@@ -19,6 +19,7 @@ from paceline.cli.parsing.launcher_flags import (
     translate_launcher_flags,
 )
 from paceline.cli.parsing.options import (
+    LIST_OPTIONS,
     OPTION_FIELDS,
     Flags,
     example_option_value,
@@ -116,6 +117,9 @@ def parse_command_line(tokens: Sequence[str]) -> tuple[str, list[str], Flags]:
                 value = str(count_processes_like_torchrun(value))
             if option == "workers" and flags.get(option) == value:  # as in --nproc-per-node 2 --workers 2
                 continue
+            if option in LIST_OPTIONS:  # the same text as in the option's variable
+                flags[option] = f"{flags.get(option, '')} {shlex.quote(value)}".lstrip()
+                continue
             if option in flags and option not in _REPEATABLE_OPTIONS:
                 why = "-n, --nproc-per-node and --num-processes also set it" if option == "workers" else ""
                 raise UsageError(f"{typed_flag} is given more than once", why=why, options={option: value})
@@ -183,7 +187,7 @@ def command_with_options(tokens: Sequence[str], options: Mapping[str, object]) -
     the option."""
     launcher_args, script = split_script_args(tokens)
     num_command_words = len(find_command_name(launcher_args).split())
-    values = {option_to_flag(option): _option_to_argv_words(option, value) for option, value in options.items()}
+    values = {option_to_flag(option): option_to_argv_words(option, value) for option, value in options.items()}
     replaced_flags = {*values, option_to_flag(DEPRECATED_OPTION)} if "server_hosts" in options else {*values}
     rest = list[str]()
     for group in group_flags_with_values(launcher_args[num_command_words:]):
@@ -198,9 +202,12 @@ def command_with_options(tokens: Sequence[str], options: Mapping[str, object]) -
     return shlex.join(["paceline", *launcher_args, *([] if is_unambiguous else ["--"]), *script])
 
 
-def _option_to_argv_words(option: str, value: object) -> list[str]:
+def option_to_argv_words(option: str, value: object) -> list[str]:
     if value is None:
         return []
+    if option in LIST_OPTIONS:
+        items = value if isinstance(value, tuple | list) else shlex.split(str(value))
+        return [word for item in items for word in (option_to_flag(option), item)]
     return [option_to_flag(option)] if value is True else [option_to_flag(option), str(value)]
 
 

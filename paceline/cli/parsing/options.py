@@ -93,6 +93,7 @@ def parse_option_label(label: str) -> tuple[str, str]:
 
 OPTION_FIELDS = tuple(OPTIONS_IN_HELP_ORDER)
 BOOLEAN_OPTIONS = [field for field, option in OPTIONS.items() if option.value_type is SWITCH]
+LIST_OPTIONS = [field for field, option in OPTIONS.items() if option.value_type.is_list]
 OUTPUT_SWITCHES = ("dry_run", "quiet", "json")
 # The types of a run's options, and of the flags of single commands. All other flags take an integer.
 _VALUE_TYPES = {

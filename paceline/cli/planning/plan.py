@@ -9,7 +9,7 @@ from functools import partial
 from typing import NamedTuple
 
 from paceline.cli.commands.run import TrainingEngine, require_local_engine
-from paceline.cli.parsing.command_line import command_with_options
+from paceline.cli.parsing.command_line import command_with_options, option_to_argv_words
 from paceline.cli.parsing.options import (
     OUTPUT_SWITCHES,
     Flags,
@@ -234,11 +234,7 @@ def recommended_command(best: CandidateConfig, arguments: Sequence[str], flags: 
     user_flags = {
         name: value for name, value in flags.items() if name not in (*OUTPUT_SWITCHES, *TUNABLE_OPTIONS, "peer")
     }
-    words = [
-        word
-        for name, value in user_flags.items()
-        for word in ([option_to_flag(name)] if value is True else [option_to_flag(name), value])
-    ]
+    words = [word for name, value in user_flags.items() for word in option_to_argv_words(name, value)]
     return command_with_options(["run", *words, "--", *arguments], run_options_for_candidate(best, settings))
 
 

@@ -65,6 +65,7 @@ def identify_settings(values: Mapping[str, Any]) -> JobIdentity:
     values = vars(Job("")) | dict(values)
     settings = {name: values[name] for name, option in OPTIONS.items() if option.identifies_job}
     settings["pace"] = str(values["pace"])
+    settings["env"] = shlex.join(sorted(item for item in values["env"] if "=" in item))
     if values["script_kind"] not in (None, "wrap"):  # a torchrun script cannot resume with a different worker count
         settings["workers"] = values["workers"]
     if values["begin_with"] and values["engine"] == "ssh":  # a run over SSH saves this path as a relative one
