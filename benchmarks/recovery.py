@@ -22,7 +22,7 @@ from tests.support.hosts.namespaces import unavailable_reason
 
 _NUM_WINDOWS, _WINDOW_S = 5, 4.0
 _SCRIPT = """
-import sys, time
+import os, sys, time
 import torch, paceline
 from torch import nn
 
@@ -32,7 +32,7 @@ optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
 pixels, labels = torch.randn(512, 784), torch.randint(10, (512,))
 loader = torch.utils.data.DataLoader(torch.arange(3_000_000) % 512, batch_size=64)
 model, optimizer, loader = run.wrap(model, optimizer, loader)
-steps = open(f"{sys.argv[1].removeprefix('at:')}/steps-{open('machine').read()}", "a", buffering=1)
+steps = open(f"{sys.argv[1].removeprefix('at:')}/steps-{os.uname().nodename[-1]}", "a", buffering=1)
 for rows in loader:
     optimizer.zero_grad()
     nn.functional.cross_entropy(model(pixels[rows]), labels[rows]).backward()

@@ -48,10 +48,10 @@ def test_clean_keeps_run_after_takeover_and_deletes_finished_run(
         machines.paceline(0, "attach").wait_for_output("waiting for")
         machines.await_coordinator(1, 0)
         machines.finish()
-        assert list(tmp_path.glob("keys-2/cache/paceline/*"))
+        assert list(machines.caches[2].glob("paceline/*"))
         ended = machines.paceline(0, *clean).end()
         assert ended.code == 0, ended.err
-        assert [*tmp_path.glob("disk-*/runs/*"), *tmp_path.glob("keys-*/cache/paceline/*")] == [], ended.out
+        assert [*tmp_path.glob("host-*/disk/runs/*"), *tmp_path.glob("host-*/home/cache/paceline/*")] == [], ended.out
         assert all((disk / "train.py").exists() for disk in machines.disks)
 
 

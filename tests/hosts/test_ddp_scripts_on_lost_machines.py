@@ -83,7 +83,7 @@ def test_last_host_finishes_all_ranks_after_takeover(machines: Machines, oracle:
     gate = Gate(machines, script, step=17)
     start_run(machines, script, "--checkpoint-every", "14")
     gate.await_ranks(3)
-    machines.wait(lambda: any(machines.disks[1].glob("runs/*/checkpoints/step-*")), "a copy")
+    machines.wait(lambda: any(machines.working_directories[1].glob("runs/*/checkpoints/step-*")), "a copy")
     machines.lose(0)
     gate.move_to(30)
     gate.await_ranks(3)

@@ -30,7 +30,7 @@ EPOCHS = 20
 # appears.
 _RECORD_STEPS = """
         time.sleep(0.3 * (not os.path.exists(f"{board}/end")))  # stands for the computing of a larger model
-        with open(f"{board}/steps-{open('machine').read()}", "a") as steps:
+        with open(f"{board}/steps-{os.uname().nodename[-1]}", "a") as steps:
             steps.write(f"{time.time()} {run.step}\\n")
         optimizer.step()
 """
@@ -186,7 +186,7 @@ def test_standby_links_row_files_that_it_has(make_hosts: MachineFactory) -> None
 
     def has_file_in_two_checkpoints() -> bool:
         with suppress(FileNotFoundError):
-            for path in machines.disks[1].glob("runs/*/checkpoints/step-*/rows-0*"):
+            for path in machines.working_directories[1].glob("runs/*/checkpoints/step-*/rows-0*"):
                 checkpoints_by_file.setdefault((path.name, path.stat().st_mtime_ns), set()).add(path.parent.name)
         return any(len(checkpoints) > 1 for checkpoints in checkpoints_by_file.values())
 
@@ -197,7 +197,7 @@ def test_standby_links_row_files_that_it_has(make_hosts: MachineFactory) -> None
 def test_standby_resumes_with_rows_of_copied_checkpoint(make_hosts: MachineFactory) -> None:
     machines = make_hosts(3)
     machines.run()
-    assert [*machines.disks[1].glob("runs/*/checkpoints/step-*/rows-heads.safetensors")]
+    assert [*machines.working_directories[1].glob("runs/*/checkpoints/step-*/rows-heads.safetensors")]
     machines.lose(0)
     machines.await_coordinator(1, 2)
     machines.wait(lambda: "continues from the checkpoint of step" in machines.events(1), "the takeover")

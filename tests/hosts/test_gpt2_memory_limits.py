@@ -138,8 +138,7 @@ def test_pipeline_fits_host_limits(scripts: dict[str, str], expected_loss: float
             machines.wait(lambda: any(machines.disks[0].glob("runs/*/checkpoints/step-*")), "a checkpoint")
             machines.kill(1)
 
-        for disk in machines.disks:
-            (disk / "train.py").write_text(scripts["wrap"])
+        machines.write("train.py", scripts["wrap"])
         hosts = ",".join(["localhost", *(host.address for host in machines.hosts[1:])])
         options = "--hosts", hosts, "--layout", f"pipeline:{NUM_HOSTS}"
         ended = run_with_kill_and_resume(paceline, kill_stage, machines.disks[0], *options)

@@ -63,10 +63,12 @@ def test_first_host_is_lost_and_rejoins(three_hosts: Machines) -> None:
     three_hosts.finish()
     assert [(one.code, "done in" in one.out) for one in (watching.end(), again.end())] == [(0, True)] * 2
     assert [status(three_hosts, machine) for machine in range(3)] == ["done"] * 3
-    dashboard = RunFollower(next(three_hosts.disks[1].glob("runs/*"))).read()
+    dashboard = RunFollower(next(three_hosts.working_directories[1].glob("runs/*"))).read()
     assert "takeover" in {notice.kind for notice in dashboard["notices"]}
     assert {times.host for times in dashboard["worker_times"]} == {host.address for host in three_hosts.hosts}
-    assert not [path for disk in three_hosts.disks for path in disk.glob("runs/*/hands/*/order.json")]  # it has the key
+    assert not [
+        path for disk in three_hosts.working_directories for path in disk.glob("runs/*/hands/*/order.json")
+    ]  # it has the key
 
 
 def test_second_host_is_lost_and_rejoins(three_hosts: Machines) -> None:
@@ -307,7 +309,7 @@ def test_first_host_loss_ends_run_without_standby(two_hosts: Machines) -> None:
     two_hosts.lose(0)
     two_hosts.await_all_exited()
     assert two_hosts.coordinator(1) == 0
-    assert not list(two_hosts.disks[1].glob("runs/*/checkpoints/*"))
+    assert not list(two_hosts.working_directories[1].glob("runs/*/checkpoints/*"))
 
 
 def test_stop_works_from_other_host(two_hosts: Machines) -> None:
@@ -344,10 +346,12 @@ def test_new_coordinator_copies_to_store_and_run_outlives_all_disks(two_hosts: M
     machines.wait(lambda: "is copied to" in machines.events(1).partition("is lost")[2], "a copy after the takeover")
     machines.paceline(1, "stop").end()
     machines.await_all_exited()
-    last_step = max(path.name for path in machines.disks[1].glob("runs/*/checkpoints/step-*"))[5:13].lstrip("0")
+    last_step = max(path.name for path in machines.working_directories[1].glob("runs/*/checkpoints/step-*"))[
+        5:13
+    ].lstrip("0")
     (key,) = {json.loads(path.read_text())["key"] for path in machines.disks[0].glob("runs/*/hands/*/order.json")}
     assert not [path for path in store.rglob("*") if path.is_file() and key.encode() in path.read_bytes()]
-    for disk in machines.disks:
+    for disk in machines.working_directories:
         shutil.rmtree(disk / "runs")
     machines.hosts[0].plug()
     machines.paceline(0, "resume", f"file://{store}").wait_for_output(f"continues after step {last_step},")

@@ -33,8 +33,7 @@ def machines(tmp_path: Path) -> Iterator[Machines]:
     if why := unavailable_reason():
         pytest.skip(why)
     with start_machines(2, tmp_path) as machines:
-        for disk in machines.disks:
-            (disk / "train.py").write_text(SAVING_SCRIPT)
+        machines.write("train.py", SAVING_SCRIPT)
         machines.run()
         machines.lose(0)
         machines.await_coordinator(1)

@@ -47,8 +47,7 @@ def machines(tmp_path: Path) -> Iterator[Machines]:
 
 
 def start_script(machines: Machines, script: str, *options: str) -> RunningCommand:
-    for disk in machines.disks:
-        (disk / "small.py").write_text(script)
+    machines.write("small.py", script)
     return machines.paceline(0, "run", "--port", str(OPEN_PORT), *options, "small.py")
 
 
@@ -66,7 +65,7 @@ def start_counting(machines: Machines, *options: str) -> RunningCommand:
 
 
 def assert_matches_single_process(machines: Machines, machine_of_worker_0: int) -> None:
-    disk = machines.disks[machine_of_worker_0]
+    disk = machines.working_directories[machine_of_worker_0]
     actual = json.loads((disk / "parameters.json").read_text())
     subprocess.run([sys.executable, "-c", SCRIPT], cwd=disk, check=True)
     for values, expected in zip(actual, json.loads((disk / "parameters.json").read_text()), strict=True):
@@ -74,7 +73,7 @@ def assert_matches_single_process(machines: Machines, machine_of_worker_0: int) 
 
 
 def machines_that_ran_script(machines: Machines) -> list[int]:
-    return [machine for machine, disk in enumerate(machines.disks) if (disk / "has-run").exists()]
+    return [machine for machine, disk in enumerate(machines.working_directories) if (disk / "has-run").exists()]
 
 
 @pytest.mark.parametrize(

@@ -27,7 +27,7 @@ SCRIPT = f"""
 import hashlib, json, os, sys, time
 import torch, paceline
 
-board, num_steps, machine = sys.argv[1].removeprefix("at:"), int(sys.argv[2]), int(open("machine").read())
+board, num_steps, machine = sys.argv[1].removeprefix("at:"), int(sys.argv[2]), int(os.uname().nodename[-1])
 run = paceline.init()
 model = torch.nn.ParameterDict({{"weights": torch.zeros({MODEL_BYTES // 4})}})
 optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
@@ -55,8 +55,7 @@ def machines(tmp_path):
     if why := unavailable_reason():
         pytest.skip(why)
     with start_machines(3, tmp_path) as started:
-        for disk in started.disks:
-            (disk / "train.py").write_text(SCRIPT)
+        started.write("train.py", SCRIPT)
         yield started
 
 
@@ -119,18 +118,18 @@ def test_stop_leaves_state_on_hosts_and_resume_is_bit_exact(machines, pace, step
     num_averages = 3 + pace.startswith("overlap")  # the last one has the unsent changes
     assert machines.hosts[2].count_received_bytes() - before < (num_averages * 4 / 3 + 0.9) * MODEL_BYTES
     assert (result, "warning" in output, "fetching" in output) == (expected, False, False), output
-    assert not [path for disk in machines.disks for path in disk.glob("runs/*/parts")]
+    assert not [path for disk in machines.working_directories for path in disk.glob("runs/*/parts")]
 
 
 def test_resume_on_other_hosts_fetches_state_and_warns_of_lost_one(machines):
     expected, _ = take_result(machines, start(machines, 16, "--pace", "overlap:4:1"))
     shutil.rmtree(machines.disks[0] / "runs")
     stop_on_slow_link(machines, "overlap:4:1", 6)
-    for disk in machines.disks:
+    for disk in machines.working_directories:
         shutil.copytree(disk / "runs", disk / "stopped")
 
     def restore():
-        for disk in machines.disks:
+        for disk in machines.working_directories:
             shutil.copytree(disk / "stopped", disk / "runs", dirs_exist_ok=True)
 
     result, output = take_result(machines, machines.paceline(0, "resume", "--hosts", names(machines, 2, 1)))
@@ -141,7 +140,7 @@ def test_resume_on_other_hosts_fetches_state_and_warns_of_lost_one(machines):
     assert take_result(machines, machines.paceline(0, "resume", "--engine", "local", "--workers", "3"))[0]
 
     restore()
-    for part in machines.disks[2].glob("runs/*/parts/part-*"):
+    for part in machines.working_directories[2].glob("runs/*/parts/part-*"):
         part.write_bytes(b"damaged")
     _, output = take_result(machines, machines.paceline(0, "resume"))
     assert "lacks the state of worker 2" in output
@@ -164,7 +163,7 @@ def test_parts_are_gathered_in_background_and_rotated(machines):
     assert "stays on" not in ended.err
     assert "warning" not in output_of(ended)
     assert len(checkpoints(machines)) == 2
-    assert len([*machines.disks[2].glob("runs/*/parts/*")]) <= 2 * 8
+    assert len([*machines.working_directories[2].glob("runs/*/parts/*")]) <= 2 * 8
 
 
 @pytest.mark.parametrize("pace", ["overlap:4:1", "local:4"])
@@ -173,7 +172,9 @@ def test_failover_continues_from_last_average_with_each_hosts_optimizer(machines
     hold.touch()
     start(machines, 30, "--pace", pace, "--codec", "int8")
     machines.wait(lambda: all(machines.steps(each)[-1:] == [(22, 22)] for each in range(3)), "step 22")
-    machines.wait(lambda: "metrics.jsonl" in str([*machines.disks[1].glob("runs/*/*")]), "the copy of the run")
+    machines.wait(
+        lambda: "metrics.jsonl" in str([*machines.working_directories[1].glob("runs/*/*")]), "the copy of the run"
+    )
     machines.lose(0)
     machines.wait(lambda: len(machines.steps(2)) > 22, "the failover")
     hold.unlink()
@@ -216,7 +217,7 @@ def test_standby_takes_over_after_resume_before_it_has_a_copy(machines):
     machines.paceline(0, "resume")
     machines.wait(lambda: all(machines.steps(each)[-1:] == [(10, 10)] for each in range(3)), "step 10")
     machines.lose(0)
-    assert not [*machines.disks[1].glob("runs/*/checkpoints/step-*")]
+    assert not [*machines.working_directories[1].glob("runs/*/checkpoints/step-*")]
     machines.wait(lambda: "continues after step 8 with 2 workers" in machines.events(1), "the failover")
     hold.unlink()
     machines.await_all_exited()

@@ -47,8 +47,7 @@ def machines(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Machine
         assert script.count(old) == 1, old
         script = script.replace(old, new)
     with start_machines(getattr(request, "param", 2), tmp_path) as some:
-        for disk in some.disks:
-            (disk / "train.py").write_text(script)
+        some.write("train.py", script)
         yield some
 
 
@@ -56,7 +55,7 @@ def await_second_epoch(machines: Machines) -> None:
     """Waits until the standby has a snapshot that worker 0 took after its first epoch."""
 
     def is_copied() -> bool:
-        copies = map(variable_files.read_snapshot, machines.disks[1].glob("runs/*/variables/worker-0"))
+        copies = map(variable_files.read_snapshot, machines.working_directories[1].glob("runs/*/variables/worker-0"))
         return any(copy and copy[0].step > SAMPLES // 4 // len(machines.hosts) for copy in copies)
 
     machines.wait(is_copied, "a copy of worker 0's variables")
@@ -70,7 +69,7 @@ def finish(machines: Machines, coordinator: int) -> tuple[dict, set[str]]:
     assert (result["history"][0], result["best"], result["wide"]) == (SAMPLES, [1], [result["epochs"]])
     expected = [SAMPLES * epoch for epoch in range(1, result["epochs"] + 1)]
     assert result["history"] == expected or "history" in named, machines.report()
-    assert not [path for disk in machines.disks[coordinator:] for path in disk.glob("runs/*/variables")]
+    assert not [path for disk in machines.working_directories[coordinator:] for path in disk.glob("runs/*/variables")]
     return result, named
 
 

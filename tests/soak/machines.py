@@ -103,8 +103,8 @@ def main(minutes: str, pace: str = "sync", seed: str = "0", epochs: str = "0") -
         if pace == "sync":
             (machines.shared_directory / "large").touch()
         has_periods = parse_pace(pace).averages_parameters
-        for disk in machines.disks if has_periods else ():
-            (disk / "train.py").write_text(period_counts.SCRIPT)
+        if has_periods:
+            machines.write("train.py", period_counts.SCRIPT)
         machines.run("--pace", pace, *("--codec", "int8") * has_periods)
         machines.hurry_through(int(epochs))
         began_s = time.monotonic()

@@ -16,7 +16,7 @@ SCRIPT = f"""
 import itertools, os, sys, time
 import torch, paceline
 
-board, machine = sys.argv[1].removeprefix("at:"), int(open("machine").read())
+board, machine = sys.argv[1].removeprefix("at:"), int(os.uname().nodename[-1])
 run = paceline.init()
 marks, end = torch.zeros(600, 3, dtype=torch.float64), torch.zeros(1, dtype=torch.float64)
 model = torch.nn.ParameterDict({{"marks": marks, "end": end, "large": torch.zeros(300_000)}})

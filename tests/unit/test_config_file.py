@@ -103,7 +103,7 @@ def test_dump_and_load_round_trip(
     expected = {
         field.name: getattr(job, field.name) for field in dataclasses.fields(job) if field.name != "allow_changes"
     }
-    assert loaded == {key: value for key, value in expected.items() if value is not None}
+    assert loaded == {key: value for key, value in expected.items() if value not in (None, ())}
     assert Job(**loaded) == job  # type: ignore[arg-type]
 
 

@@ -1,22 +1,26 @@
-"""Machines for ``paceline run --hosts`` that can be lost: each is a network namespace with an SSH server and a disk of
-its own. Only the first has SSH keys. They train a model that counts how often each sample was trained on."""
+"""Machines for ``paceline run --hosts`` that can be lost: each is a network namespace with an SSH server and a system
+of its own (``host_systems.py``). Only the first has SSH keys, and the last has an old copy of the project. They train a
+model that counts how often each sample was trained on. A script finds its machine's number at the end of the host name.
+"""
 
 from __future__ import annotations
 
+import glob
 import json
 import os
 import shutil
 import signal
 import subprocess
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import pairwise
 from pathlib import Path
 
 from paceline.system.system_calls import pidfd_open
+from tests.support.hosts.host_systems import PYTHON_DIRECTORIES, HostSystem, own_file_system
 from tests.support.hosts.namespaces import Host, some_hosts
-from tests.support.hosts.ssh_server import AS_REMOTE_USER, REMOTE_USER_ID, processes_on, ssh_server, trust, write_passwd
+from tests.support.hosts.ssh_server import AS_REMOTE_USER, REMOTE_USER_ID, processes_on, serve_ssh, trust, write_passwd
 from tests.support.processes.runner import Runner, RunningCommand, await_death
 
 WAIT_S = 150.0
@@ -39,7 +43,7 @@ optimizer = torch.optim.Adam(model.parameters(), lr=1.0, betas=(0.0, 0.0), eps=1
 loader = torch.utils.data.DataLoader(torch.arange(SAMPLES), batch_size=4, shuffle=True)
 model, optimizer, loader = run.wrap(model, optimizer, loader)
 schedule, kept = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1.0), run.keep(steps=0)
-steps = open(f"{board}/steps-{open('machine').read()}", "a", buffering=1)
+steps = open(f"{board}/steps-{os.uname().nodename[-1]}", "a", buffering=1)
 sums = []
 for epoch in itertools.count(1):
     for numbers in loader:
@@ -62,46 +66,77 @@ if run.is_main:
     counts = sorted(set(model["counts"].detach().round().tolist()))
     adam = optimizer.state_dict()["state"][0]["step"]
     own = {"steps": [run.step, int(adam), schedule.last_epoch, kept.steps], "sums": sums}
-    json.dump({"epochs": epoch, "counts": counts} | own, open(f"{board}/result-{open('machine').read()}", "w"))
+    json.dump({"epochs": epoch, "counts": counts} | own, open(f"{board}/result-{os.uname().nodename[-1]}", "w"))
 """
-_ON_DISK = 'mount --bind "$0" "$1" && cd "$1" && shift && if [ -n "$UNREAD" ]; then exec >/dev/null; fi && exec "$@"'
-_WITH_USERS = 'mount --bind "$0/passwd" /etc/passwd && export HOME="$0" XDG_CACHE_HOME="$0/cache" && exec "$@"'
+OLD_TEXT = "raise SystemExit('this file is from last week')\n"
+_IN_DIRECTORY = 'cd "$0" && if [ -n "$UNREAD" ]; then exec >/dev/null; fi && exec "$@"'
 
 
 class Machines:
-    """All machines have their disk at the same path. ``shared_directory``: a directory that all share with the test."""
+    """Each machine has its entry of ``disks`` at ``project_path``, and cannot see the others' disks and homes.
+    ``shared_directory``: a directory that all share with the test."""
 
     def __init__(self, hosts: Sequence[Host], directory: Path, runner: Runner, disks: Sequence[Path]) -> None:
         self.hosts, self.disks, self.shared_directory, self._runner = hosts, disks, directory / "board", runner
+        self.project_path = runner.cwd
         self.path_with_keys = f"{directory / 'bin'}:{os.environ['PATH']}"
         self.port_options: tuple[str, ...] = ()  # what a run needs to pass the machines' firewalls
         self.wait_timeout_s = WAIT_S
-        self.homes: list[Path] = []  # of the user who runs all commands on each machine; none for root
+        self.systems: Sequence[HostSystem] = ()
+        self.old: Collection[int] = ()  # the machines with an old copy of the project
+        self.empty: Collection[int] = ()  # the machines without the project
+        self.shared_variables: Collection[str] = ()  # those that all machines inherit from the test
         self.reads_output = True  # False: the output of commands is dropped, so that it fills no pipe
 
-    def command_prefix(self, machine: int) -> tuple[str, ...]:
-        """Before a command, to have it run on this machine and its disk."""
+    @property
+    def homes(self) -> list[Path]:
+        return [system.home for system in self.systems]
+
+    @property
+    def caches(self) -> list[Path]:
+        return [system.cache for system in self.systems]
+
+    @property
+    def working_directories(self) -> list[Path]:
+        """Where each machine's workers run and write: in paceline's copy if there is one by now, else on the disk."""
+        return [self._project_copy(machine) or disk for machine, disk in enumerate(self.disks)]
+
+    def _project_copy(self, machine: int) -> Path | None:
+        pattern = f"paceline/*/files{glob.escape(str(self.project_path))}"
+        return next(self.caches[machine].glob(pattern), None) if self.systems else None
+
+    def write(self, name: str, text: str, *, old: str = OLD_TEXT) -> None:
+        """Adds a script or data file to the project. In an old copy, the file has the text ``old``."""
+        for machine, disk in enumerate(self.disks):
+            if machine not in self.empty:
+                (disk / name).parent.mkdir(parents=True, exist_ok=True)
+                (disk / name).write_text(old if machine in self.old else text)
+
+    def command_prefix(self, machine: int, inherited: Collection[str] = ()) -> tuple[str, ...]:
+        """Before a command, to have it run in this machine's working directory. ``inherited``: variables for which the
+        command's environment wins over the machine's."""
+        system = self.systems[machine]
         return (
             *self.hosts[machine].exec_prefix,
-            "sh",
-            "-c",
-            _ON_DISK,
-            str(self.disks[machine]),
-            str(self._runner.cwd),
-            *(("sh", "-c", _WITH_USERS, str(self.homes[machine]), *AS_REMOTE_USER) if self.homes else ()),
+            *system.command_prefix([*self.shared_variables, *inherited]),
+            *("sh", "-c", _IN_DIRECTORY, str(self._project_copy(machine) or self.project_path)),
+            *(AS_REMOTE_USER if system.passwd else ()),
         )
 
-    def paceline(self, machine: int, *arguments: str) -> RunningCommand:
+    def paceline(self, machine: int, *arguments: str, **variables: str) -> RunningCommand:
         keys = {"PATH": self.path_with_keys} if machine == 0 else {}
         keys["UNREAD"] = "" if self.reads_output else "1"
-        return self._runner.start_in(self.command_prefix(machine), "-m", "paceline", *arguments, **keys)
+        prefix = self.command_prefix(machine, variables)
+        if copied := next(self.caches[machine].glob("paceline/*/env/bin/paceline"), None):
+            prefix += ("sh", "-c", 'shift 3 && exec "$0" "$@"', str(copied))  # in place of ``python -m paceline``
+        return self._runner.start_in(prefix, "-m", "paceline", *arguments, **keys | variables)
 
-    def run(self, *options: str, every: str = "3s", each: int = 1) -> RunningCommand:
+    def run(self, *options: str, every: str = "3s", each: int = 1, **variables: str) -> RunningCommand:
         """Starts the run on the first machine, with ``each`` workers on every other. Returns when all train, and the
         standby has a checkpoint if one is due ``every`` few seconds."""
         names = ",".join(["localhost", *(host.address for host in self.hosts[1:] for _ in range(each))])
         words = ("--hosts", names, "--checkpoint-every", every, *options, "train.py", f"at:{self.shared_directory}")
-        running = self.paceline(0, "run", *self.port_options, *words)
+        running = self.paceline(0, "run", *self.port_options, *words, **variables)
         self.await_steps(*range(len(self.hosts)))
         if "none" not in options and every.endswith("s"):
             self.await_checkpoint_copy(1)
@@ -176,16 +211,18 @@ class Machines:
         return max(before - after for before, after in pairwise(counted))
 
     def events(self, machine: int) -> str:
-        return "".join(path.read_text() for path in self.disks[machine].glob("runs/*/events.jsonl"))
+        return "".join(path.read_text() for path in self.working_directories[machine].glob("runs/*/events.jsonl"))
 
     def coordinator(self, machine: int) -> int | None:
         """Returns the machine whose coordinator this machine's agent follows."""
-        names = [path.read_text() for path in self.disks[machine].glob(f"runs/*/hands/{machine}/coordinator")]
+        names = [
+            path.read_text() for path in self.working_directories[machine].glob(f"runs/*/hands/{machine}/coordinator")
+        ]
         return next((number for number, host in enumerate(self.hosts) if host.address in names), None)
 
     def silent_ticks(self, machine: int) -> float:
         """Returns for how many of its ticks a machine's agent has missed another's heartbeats; 0 at first."""
-        for path in self.disks[machine].glob(f"runs/*/hands/{machine}/awaited.json"):
+        for path in self.working_directories[machine].glob(f"runs/*/hands/{machine}/awaited.json"):
             with suppress(OSError):
                 return float(json.loads(path.read_text())["seconds"])
         return 0
@@ -220,8 +257,10 @@ class Machines:
 
     def await_checkpoint_copy(self, machine: int) -> None:
         """Waits until a machine has got another checkpoint."""
-        before = set(self.disks[machine].glob("runs/*/checkpoints/step-*"))
-        self.wait(lambda: bool({*self.disks[machine].glob("runs/*/checkpoints/step-*")} - before), "a copy")
+        before = set(self.working_directories[machine].glob("runs/*/checkpoints/step-*"))
+        self.wait(
+            lambda: bool({*self.working_directories[machine].glob("runs/*/checkpoints/step-*")} - before), "a copy"
+        )
 
     def await_all_exited(self) -> None:
         self.wait(lambda: not any(map(self._pids, range(len(self.hosts)))), "the end of all processes")
@@ -245,7 +284,7 @@ class Machines:
         lines = []
         for machine, host in enumerate(self.hosts):
             events = [line for line in self.events(machine).splitlines() if '"notice"' in line and "saved" not in line]
-            logs = [path.read_text()[-1500:] for path in self.disks[machine].glob("runs/*/hands/*/*.log")]
+            logs = [path.read_text()[-1500:] for path in self.working_directories[machine].glob("runs/*/hands/*/*.log")]
             lines += [
                 f"--- machine {machine}",
                 *events[-15:],
@@ -272,35 +311,44 @@ def start_machines(
     firewall: bool = False,
     as_root: bool = True,
     cgroup_prefixes: Sequence[tuple[str, ...]] = (),
+    old: Collection[int] | None = None,
+    empty: Collection[int] = (),
+    bare: Collection[int] = (),
 ) -> Iterator[Machines]:
     """``shares``: the machines have one disk, as with a file server. ``variables``: names of those that SSH passes.
     ``firewall``: each machine lets only SSH and OPEN_PORT in, and ``Machines.run`` uses that port.
     ``as_root``: False for a user without privileges, who must be able to read this Python and ``directory``.
-    ``cgroup_prefixes``: the ``Host.cgroup_prefix`` of each machine."""
+    ``cgroup_prefixes``: the ``Host.cgroup_prefix`` of each machine.
+    ``old``: the machines with an old copy of the project; by default the last. ``empty``: those without the project.
+    ``bare``: those that also lack this Python, its packages and the checkout."""
     for name in ("work", "board", "bin"):
         (directory / name).mkdir()
     runner, settings = Runner(directory / "work", timeout_s), ["IdentitiesOnly yes", "IdentityAgent none"]
     settings += [f"SendEnv {variables}"] if variables else []
-    accepted = f"AcceptEnv {variables}" if variables else ""
     with some_hosts(count, cgroup_prefixes) as hosts, ExitStack() as opened:
+        roots = [directory / f"host-{machine}" for machine in range(count)]
+        for machine, root in enumerate(roots):
+            root.mkdir()
+            if machine:
+                opened.enter_context(own_file_system(root, seed=machine))
         opened.callback(runner.close)
-        disks = [directory / f"disk-{machine}" for machine in range(count)]
-        homes = [] if as_root else [directory / f"home-{machine}" for machine in range(count)]
-        for home in homes:
-            home.mkdir()
-            write_passwd(home / "passwd", home)
-        for machine, (host, disk) in enumerate(zip(hosts, disks, strict=True)):
+        machines = Machines(hosts, directory, runner, [root / "disk" for root in roots])
+        machines.systems = [
+            _create_system(machine, roots, runner.cwd, is_bare=machine in bare, as_root=as_root)
+            for machine in range(count)
+        ]
+        machines.old = old if old is not None else [count - 1] * (count > 1 and not shares)
+        machines.empty = {*empty, *bare}
+        machines.shared_variables = variables.split()
+        machines.write("train.py", COUNTING_SCRIPT)
+        for machine, (host, disk) in enumerate(zip(hosts, machines.disks, strict=True)):
             keys = directory / f"keys-{machine}"
-            disk.mkdir()
             keys.mkdir()
-            (disk / "train.py").write_text(COUNTING_SCRIPT)
-            (disk / "machine").write_text(str(machine))
             if shares:
                 (directory / "runs").mkdir(exist_ok=True)
                 (disk / "runs").symlink_to(directory / "runs")
             if machine:
-                home_or_none = homes[machine] if homes else None
-                opened.enter_context(ssh_server(host, keys, runner.cwd, home_or_none, settings=accepted, disk=disk))
+                opened.enter_context(serve_ssh(host, keys, machines.systems[machine], accepted=variables.split()))
                 trust(host, keys)
                 settings += [f"Host {host.address}", f"IdentityFile {keys}/user"]
                 settings += [f"UserKnownHostsFile {keys}/known_hosts", "GlobalKnownHostsFile none"]
@@ -309,8 +357,6 @@ def start_machines(
             f'#!/bin/sh\nexec {shutil.which("ssh")} -F {directory}/ssh_config "$@"\n'
         )
         (directory / "bin" / "ssh").chmod(0o755)
-        machines = Machines(hosts, directory, runner, disks)
-        machines.homes = homes
         if not as_root:
             subprocess.run(["chown", "-R", f"{REMOTE_USER_ID}:{REMOTE_USER_ID}", directory], check=True)
         if firewall:
@@ -320,3 +366,15 @@ def start_machines(
         for machine in range(count):
             opened.callback(machines.kill, machine)
         yield machines
+
+
+def _create_system(machine: int, roots: Sequence[Path], project: Path, *, is_bare: bool, as_root: bool) -> HostSystem:
+    root = roots[machine]
+    hidden = [*(other for other in roots if other != root), *(PYTHON_DIRECTORIES if is_bare else ())]
+    passwd = None if as_root else root / "passwd"
+    system = HostSystem(f"host{machine}", root, root / "home", project, root / "disk", passwd, hidden)
+    system.create_files()
+    (root / "disk").mkdir()
+    if passwd:
+        write_passwd(passwd, system.home)
+    return system

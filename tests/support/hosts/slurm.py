@@ -101,10 +101,9 @@ def make_slurm_nodes(count: int, directory: Path) -> Iterator[SlurmNodes]:
         opened.callback(nodes.close)
         lines = [f"{host.address} node{node}\n" for node, host in enumerate(hosts)]
         nodes.names.write_text("".join(["127.0.0.1 localhost\n", *lines]))
-        for node, disk in enumerate(nodes.disks):
+        for disk in nodes.disks:
             disk.mkdir()
             (disk / "train.py").write_text(COUNTING_SCRIPT)
-            (disk / "machine").write_text(str(node))
         yield nodes
 
 

@@ -6,20 +6,15 @@ import os
 import shutil
 import subprocess
 import tempfile
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Collection, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 
+from tests.support.hosts.host_systems import HostSystem
 from tests.support.hosts.namespaces import Host
 
 SERVER = shutil.which("sshd", path=f"{os.environ.get('PATH', '')}:/usr/sbin")
 
-# ``ip netns exec`` has given the server mounts of its own. It wants a folder in /run, which may be missing here.
-_START = """
-mount -t tmpfs none /run && mkdir /run/sshd && mkdir -p "$2" &&
-if [ -z "$4" ]; then mount -t tmpfs none "$2"; else mount --bind "$4" "$2"; fi &&
-{ [ -z "$3" ] || mount --bind "$3" /etc/passwd; } && exec "$0" -D -e -f "$1"
-"""
 REMOTE_USER = "friend"  # a user whom only the second host has
 REMOTE_USER_ID = 4242
 AS_REMOTE_USER = ("setpriv", f"--reuid={REMOTE_USER_ID}", f"--regid={REMOTE_USER_ID}", "--clear-groups")
@@ -39,28 +34,31 @@ def write_passwd(path: Path, home: Path) -> None:
     path.write_text(Path("/etc/passwd").read_text() + line)
 
 
-@contextmanager
 def ssh_server(
-    host: Host,
-    directory: Path,
-    private_directory: Path,
-    home: Path | None = None,
-    settings: str = "",
-    disk: Path | None = None,
+    host: Host, directory: Path, private_directory: Path, home: Path | None = None, settings: str = ""
+) -> AbstractContextManager[str]:
+    """Like ``serve_ssh``, for a host without the project. ``private_directory``: a folder that is empty on ``host``.
+    ``home``: the home of REMOTE_USER, who then is the only one to log in; root's home is ``directory``."""
+    if home is not None:
+        write_passwd(directory / "passwd", home)
+    system = HostSystem("host1", directory, home or directory, private_directory, passwd=home and directory / "passwd")
+    system.create_files()
+    return serve_ssh(host, directory, system, settings)
+
+
+@contextmanager
+def serve_ssh(
+    host: Host, directory: Path, system: HostSystem, settings: str = "", accepted: Collection[str] = ()
 ) -> Iterator[str]:
-    """Yields a PATH whose ``ssh`` has a key for ``host``, and knows only the host keys in ``folder/known_hosts``, which
-    is empty at first. ``private_directory``: a folder that ``host`` does not share with this machine, and that is empty
-    there. ``home``: the home of REMOTE_USER, who then is the only one to log in. ``settings``: lines of sshd_config.
-    ``disk``: a folder that ``host`` has in place of ``private_directory``."""
+    """Yields a PATH whose ``ssh`` has a key for ``host``, and knows only the host keys in ``directory/known_hosts``,
+    which is empty at first. ``settings``: lines of sshd_config. ``accepted``: the variables that a client may send."""
     assert SERVER is not None
     for name in ("host", "user"):
         subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", directory / name], check=True)
     (directory / "known_hosts").touch()
-    keys, users = directory / "user.pub", ""
-    if home is not None:
-        keys, users = home / "keys", str(directory / "passwd")
-        shutil.copy(directory / "user.pub", keys)
-        write_passwd(Path(users), home)
+    keys = shutil.copy(directory / "user.pub", system.home / "keys")
+    variables = " ".join(f'"{name}={value}"' for name, value in system.variables(accepted).items())
+    settings += "".join(f"\nAcceptEnv {name}" for name in accepted)
     (directory / "sshd_config").write_text(f"""\
 ListenAddress {host.address}
 HostKey {directory}/host
@@ -70,7 +68,7 @@ StrictModes no
 UsePAM no
 PasswordAuthentication no
 ClientAliveInterval 5
-SetEnv "XDG_CACHE_HOME={directory if home is None else home}/cache"
+SetEnv {variables}
 {settings}
 """)
     (directory / "ssh_config").write_text(f"""\
@@ -84,17 +82,7 @@ GlobalKnownHostsFile none
     client = directory / "bin" / "ssh"
     client.write_text(f'#!/bin/sh\nexec {shutil.which("ssh")} -F {directory}/ssh_config "$@"\n')
     client.chmod(0o755)
-    command = [
-        *host.exec_prefix,
-        "sh",
-        "-c",
-        _START,
-        SERVER,
-        str(directory / "sshd_config"),
-        str(private_directory),
-        users,
-        str(disk or ""),
-    ]
+    command = [*host.exec_prefix, *system.command_prefix(), SERVER, "-D", "-e", "-f", str(directory / "sshd_config")]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as server:
         assert server.stderr is not None
         try:
