@@ -72,7 +72,7 @@ _FLAGS = {
         _ACCELERATE,
         "--config-file= --use-fsdp --use-deepspeed --use-megatron-lm --use-parallelism-config --gradient-clipping= "
         "--enable-cpu-affinity --dynamo-use-regional-compilation --debug --mpirun-hostfile= --tpu --tpu-cluster "
-        "--no-tpu-cluster --tpu-use-sudo --vm= --env= --main-training-function= --downcast-bf16 "
+        "--no-tpu-cluster --tpu-use-sudo --vm= --main-training-function= --downcast-bf16 "
         "--fp8-use-autocast-during-eval",
         (),
     ),

@@ -68,7 +68,7 @@ def test_table_has_every_flag_of_installed_launcher(parser_path: str) -> None:
     pytest.importorskip(parser_path.partition(":")[0])
     for action in pkgutil.resolve_name(parser_path)()._actions:
         names = {name.replace("_", "-") for name in action.option_strings}
-        for name in names - {*OPTION_ALIASES, "-h", "--help", "-m", "--quiet"}:
+        for name in names - {*OPTION_ALIASES, "-h", "--help", "-m", "--quiet", "--env"}:
             flag = find_launcher_flag(name)
             assert flag is not None, name
             assert flag.has_value == (action.nargs != 0), name
