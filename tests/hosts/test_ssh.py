@@ -114,6 +114,19 @@ def test_host_with_different_user_needs_only_python(
         assert f"brought 7 {home}/cache/paceline/" in (directory / "logs" / "worker-1.log").read_text()
 
 
+def test_host_that_lacks_imported_package_gets_copy_of_python(
+    runner: Runner, hosts: tuple[Host, Host], ssh_path: str
+) -> None:
+    packages = runner.cwd / "lib/site-packages"
+    packages.mkdir(parents=True)
+    (packages / "only_here.py").touch()
+    runner.write("train.py", f"import only_here\n{TRAIN_SCRIPT}")
+    command = ("-m", "paceline", "run", "--hosts", f"localhost,{hosts[1].address}", "train.py", "two.json")
+    ended = runner.start_in(hosts[0].exec_prefix, *command, PATH=ssh_path, PYTHONPATH=str(packages)).end()
+    assert ended.code == 0, ended.err
+    assert "lacks only_here" in ended.out
+
+
 def test_remote_traceback_shows_only_script_lines(runner: Runner, hosts: tuple[Host, Host], ssh_path: str) -> None:
     runner.write("train.py", f"import os\nassert os.path.exists('only' + '-here')\n{TRAIN_SCRIPT}")
     runner.write("only-here", "")

@@ -20,11 +20,12 @@ _MIN_CACHED_AGE_NS = 20_000_000
 class FileServer:
     """Answers the requests of any number of receivers. Thread-safe.
 
-    ``hash_by_version``: the cache of hashes, which the server fills. The caller may keep it for a later server.
+    ``known_hashes``: the ``hash_by_version`` of an earlier server, whose unchanged files are then not hashed again.
     """
 
-    def __init__(self, hash_by_version: dict[str, str] | None = None) -> None:
-        self._hash_by_version = {} if hash_by_version is None else hash_by_version
+    def __init__(self, known_hashes: dict[str, str] | None = None) -> None:
+        self._known_hashes = known_hashes or {}
+        self.hash_by_version = dict[str, str]()
         self._lock = threading.Lock()
         self._content_by_hash = dict[str, bytes | _OfferedPaths]()
 
@@ -34,12 +35,13 @@ class FileServer:
         if not stat.S_ISREG(status.st_mode):
             raise FileTransferError(f"{path} is not a regular file")
         version = file_version(status)
-        if (sha256 := self._hash_by_version.get(version)) is None:
-            is_settled = abs(time.time_ns() - status.st_mtime_ns) > _MIN_CACHED_AGE_NS
+        is_settled = abs(time.time_ns() - status.st_mtime_ns) > _MIN_CACHED_AGE_NS
+        sha256 = self.hash_by_version.get(version) or self._known_hashes.get(version)
+        if sha256 is None:
             with open(path, "rb") as file:
                 sha256 = _hash_range(file, 0, status.st_size)
-            if is_settled:
-                self._hash_by_version[version] = sha256
+        if is_settled:
+            self.hash_by_version[version] = sha256
         with self._lock:
             content = self._content_by_hash.setdefault(sha256, _OfferedPaths(status.st_size, {}))
             if isinstance(content, _OfferedPaths):

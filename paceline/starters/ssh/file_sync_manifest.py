@@ -35,22 +35,10 @@ _GLIBC_VERSION_PATTERN = re.compile(rb"GLIBC_2\.(\d+)")
 
 @dataclass(frozen=True)
 class ManifestFile:
-    """A file to copy to another host.
-
-    ``remote_path``: its path in the copy. ``hardlink_target``: the path in the copy of an earlier file with the same
-    content, or None.
-    """
+    """A file to copy to another host. ``remote_path``: its path in the copy."""
 
     local_path: str
     remote_path: str
-    size_bytes: int
-    mtime_ns: int
-    mode: int
-    hardlink_target: str | None = None
-
-    @property
-    def sync_request_tuple(self) -> tuple[object, ...]:
-        return self.remote_path, self.size_bytes, self.mtime_ns, self.mode, self.hardlink_target
 
 
 @dataclass(frozen=True)
@@ -65,11 +53,10 @@ class PythonEnvironment:
 
 
 class FileManifest:
-    """The files to copy to another host. A file with several names (hard or symbolic links) is sent once."""
+    """The files to copy to another host."""
 
     def __init__(self) -> None:
         self._file_by_remote_path: dict[str, ManifestFile] = {}
-        self._remote_path_by_inode: dict[tuple[int, int], str] = {}
 
     def __iter__(self) -> Iterator[ManifestFile]:
         return iter(self._file_by_remote_path.values())
@@ -78,15 +65,9 @@ class FileManifest:
         """Adds a file, or all files in a directory. ``remote_path``: its path in the copy; by default the same as
         here."""
         start = remote_path or relative_path_in_remote_copy(path)
-        for name, status in _walk_files(path):
+        for name, _ in _walk_files(path):
             target = start + name.removeprefix(path)
-            if target not in self._file_by_remote_path:
-                first = self._remote_path_by_inode.setdefault((status.st_dev, status.st_ino), target)
-                hardlink_target = None if first == target else first
-                mode = status.st_mode & 0o755 | 0o600
-                self._file_by_remote_path[target] = ManifestFile(
-                    name, target, status.st_size, status.st_mtime_ns, mode, hardlink_target
-                )
+            self._file_by_remote_path.setdefault(target, ManifestFile(name, target))
 
 
 def relative_path_in_remote_copy(path: str) -> str:

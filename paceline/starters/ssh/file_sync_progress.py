@@ -1,15 +1,18 @@
-"""Shows the progress of copying files to other hosts: bytes, speed and remaining time."""
+"""Shows the progress of copying files to other hosts: a bar, bytes, speed and remaining time."""
 
 from __future__ import annotations
 
+import os
 import sys
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Self
 
 _REDRAW_INTERVAL_S = 0.5
 _PLAIN_LINE_INTERVAL_S = 10.0
+_BAR_COLUMNS = 16
 
 
 class FileSyncProgress:
@@ -20,53 +23,58 @@ class FileSyncProgress:
         self._log = log
         self._lock = threading.Lock()
         self._is_terminal = sys.stderr.isatty()
-        self._hosts: list[str] = []
-        self._total_bytes = 0
+        self._progress_by_host = dict[str, tuple[int, int]]()
         self._sent_bytes = 0
         self._start_time_s = 0.0
         self._last_draw_time_s = 0.0
 
-    def add_host(self, host: str, total_bytes: int) -> None:
+    def update(self, host: str, done_bytes: int, total_bytes: int) -> None:
+        """Records how much of its files a host has received. Thread-safe."""
+        if not total_bytes:
+            return
         with self._lock:
-            if not self._hosts:
-                self._start_time_s = time.monotonic()
-                self._last_draw_time_s = self._start_time_s
-            self._hosts.append(host)
-            self._total_bytes += total_bytes
-
-    def add_sent_bytes(self, sent_bytes: int) -> None:
-        with self._lock:
-            self._sent_bytes += sent_bytes
             now_s = time.monotonic()
-            if now_s < self._last_draw_time_s + (_REDRAW_INTERVAL_S if self._is_terminal else _PLAIN_LINE_INTERVAL_S):
-                return
-            self._last_draw_time_s = now_s
-            speed = self._sent_bytes / (now_s - self._start_time_s)
-            remaining_s = (self._total_bytes - self._sent_bytes) / speed
-            text = (
-                f"copying to {', '.join(self._hosts)}: {_format_megabytes(self._sent_bytes)} of "
-                f"{_format_megabytes(self._total_bytes)} MB"
-            )
-            text += f", {_format_megabytes(speed)} MB/s, {_format_minutes_seconds(remaining_s)} left"
-            if self._is_terminal:
-                sys.stderr.write(f"\r\x1b[2K{text}")
-                sys.stderr.flush()
-            else:
-                self._log(text)
+            if not self._progress_by_host:
+                self._start_time_s = now_s
+                self._last_draw_time_s = now_s
+            self._progress_by_host[host] = done_bytes, total_bytes
+            self._sent_bytes = sum(done for done, _ in self._progress_by_host.values())
+            interval_s = _REDRAW_INTERVAL_S if self._is_terminal else _PLAIN_LINE_INTERVAL_S
+            if self._sent_bytes and now_s > self._last_draw_time_s + interval_s:
+                self._last_draw_time_s = now_s
+                self._draw(self._sent_bytes / (now_s - self._start_time_s))
+
+    def _draw(self, bytes_per_s: float) -> None:
+        total_bytes = sum(total for _, total in self._progress_by_host.values())
+        hosts = sorted(self._progress_by_host)
+        numbers = (
+            f"{_format_megabytes(self._sent_bytes)} of {_format_megabytes(total_bytes)} MB, "
+            f"{_format_megabytes(bytes_per_s)} MB/s, "
+            f"{_format_minutes_seconds((total_bytes - self._sent_bytes) / bytes_per_s)} left"
+        )
+        if not self._is_terminal:
+            self._log(f"copying to {', '.join(hosts)}: {numbers}")
+            return
+        bar = "#" * min(_BAR_COLUMNS * self._sent_bytes // total_bytes, _BAR_COLUMNS)
+        text = f"copying to {hosts[0] if len(hosts) == 1 else f'{len(hosts)} hosts'} [{bar:-<{_BAR_COLUMNS}}] {numbers}"
+        with suppress(OSError):  # a line that wraps could not be redrawn
+            text = text[: (os.get_terminal_size(sys.stderr.fileno()).columns or 80) - 1]
+        sys.stderr.write(f"\r\x1b[2K{text}")
+        sys.stderr.flush()
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, error: type[BaseException] | None, *_: object) -> None:
-        if self._is_terminal and self._hosts:
+        if self._is_terminal and self._progress_by_host:
             sys.stderr.write("\r\x1b[2K")
             sys.stderr.flush()  # clears the progress line before the next message goes to stdout
         if error is None and self._sent_bytes >= 1e6:
             elapsed = _format_minutes_seconds(time.monotonic() - self._start_time_s)
             location = "~/.cache/paceline there, for the next run"
             self._log(
-                f"copied {_format_megabytes(self._sent_bytes)} MB to {', '.join(self._hosts)} in {elapsed}; kept in "
-                f"{location}"
+                f"copied {_format_megabytes(self._sent_bytes)} MB to {', '.join(sorted(self._progress_by_host))} in "
+                f"{elapsed}; kept in {location}"
             )
 
 

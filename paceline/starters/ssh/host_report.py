@@ -13,16 +13,19 @@ import socket
 import sys
 from contextlib import suppress
 from importlib import metadata
+from importlib.util import find_spec
 from typing import Any
 
 _CONNECT_TIMEOUT_S = 10.0
 
 
-def report(root: str, files: list[str], paths: list[str], address: str, port: int) -> dict[str, Any]:
+def report(
+    root: str, files: list[str], paths: list[str], address: str, port: int, packages: list[str]
+) -> dict[str, Any]:
     """Returns this host's versions, file hashes and connectivity: the fields of ``HostReport``.
 
     ``root``: the directory of paceline's source, if it is not installed. ``address``, ``port``: where the asking
-    machine listens; an empty address means the source of the SSH connection.
+    machine listens; an empty address means the source of the SSH connection. ``packages``: the script's imports.
     """
     ssh_connection = [
         field.partition("%")[0] for field in os.environ.get("SSH_CONNECTION", "127.0.0.1 0 127.0.0.1").split()
@@ -45,6 +48,8 @@ def report(root: str, files: list[str], paths: list[str], address: str, port: in
         fields["paceline"] = importlib.import_module("paceline").__version__
         fields["host"] = importlib.import_module("paceline.system.map_via_proc").host_id()
         fields["cores"] = importlib.import_module("paceline.system.host_limits").usable_cores()
+    fields["machine"] = os.uname().machine
+    fields["missing_packages"] = [name for name in packages if find_spec(name) is None]
     return fields
 
 

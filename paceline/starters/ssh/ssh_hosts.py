@@ -63,6 +63,8 @@ class HostReport(msgspec.Struct, frozen=True):
     cores: int = 1
     omp_num_threads: str = ""  # OMP_NUM_THREADS in this host's SSH sessions
     kills_at_logout: bool = False  # True if logind kills the user's processes when their SSH session ends
+    machine: str = ""  # the processor architecture, such as x86_64
+    missing_packages: list[str] = []  # those that the script imports, and this Python lacks
 
 
 def parse_worker_hosts(text: str) -> list[str]:

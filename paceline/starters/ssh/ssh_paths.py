@@ -75,13 +75,14 @@ class HostRequirements:
     launcher_port: int
 
     @property
-    def host_report_call_args(self) -> tuple[str, list[str], list[str], str, int]:
+    def host_report_call_args(self) -> tuple[str, list[str], list[str], str, int, list[str]]:
         return (
             IMPORT_ROOT,
             list(self.source_files),
             [os.getcwd(), *self.data_paths],
             self.launcher_address,
             self.launcher_port,
+            imported_third_party_packages(self.source_files),
         )
 
 
@@ -104,6 +105,9 @@ def probe_and_sync_hosts(
         hosts_to_sync = dict[bool, list[str]]({True: [], False: []})
         for host, report in reports.items():
             if report is None or not ssh_hosts.has_same_paceline_and_torch(local_report, report):
+                hosts_to_sync[True].append(host)
+            elif report.missing_packages and report.machine == local_report.machine:
+                log(f"{host} lacks {', '.join(report.missing_packages)}, so it uses a copy of this machine's Python")
                 hosts_to_sync[True].append(host)
             elif not ssh_hosts.has_same_script(local_report, report, directory):
                 hosts_to_sync[False].append(host)

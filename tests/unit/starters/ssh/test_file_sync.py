@@ -1,34 +1,40 @@
-"""Claims about the copy of this machine's files that a host keeps, with both ends in one process."""
+"""Claims about the copy of this machine's files that a host keeps, with a script in place of ssh."""
 
 from __future__ import annotations
 
+import ast
 import io
-import json
 import os
 import platform
+import sys
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
-from paceline.starters.ssh.file_sync import CompressingSender, iter_file_chunks
+from paceline.errors import HostError
+from paceline.network.files import file_server
+from paceline.starters.ssh.file_sync import FileSyncer, ProjectFilesToSync, copy_name
 from paceline.starters.ssh.file_sync_manifest import (
     FileManifest,
+    ManifestFile,
+    PythonEnvironment,
     imported_third_party_packages,
     iter_importable_paths,
     paths_within_size_limit,
     relative_path_in_remote_copy,
 )
 from paceline.starters.ssh.file_sync_progress import FileSyncProgress
-from paceline.starters.ssh.file_sync_receiver import SyncedTree, create_private_cache
+from paceline.starters.ssh.file_sync_receiver import create_private_cache
 from paceline.starters.ssh.ssh_hosts import has_older_libc, never_connected_error
+from tests.support.paths import ROOT
 
 
 class SyncedHost:
     """A machine with some files, and the copy of them on a host, which sees the same disk."""
 
     def __init__(self, directory: Path) -> None:
-        self.here, self.root = directory / "here", directory / "host"
+        self.here, self.root = directory / "here", directory / "cache/paceline" / copy_name()
         self.here.mkdir()
 
     def write(self, name: str, text: str) -> Path:
@@ -41,31 +47,35 @@ class SyncedHost:
         return self.root / "files" / relative_path_in_remote_copy(str(self.here / name))
 
     def copy(self, *names: str, data: str = "", directory: str = "/no such folder") -> list[str]:
-        """Copies files and folders. Returns the names of those that were sent."""
+        """Copies files and folders. Returns the names of those that were written."""
+        before = self._inodes()
+        project = ProjectFilesToSync(["/no such folder/train.py"], [data] if data else [])
+        project.working_directory = directory
         files = FileManifest()
         for name in names:
             files.add(str(self.here / name))
-        by_path = {file.remote_path: file for file in files}
-        order = {
-            "groups": {"a": [file.sync_request_tuple for file in files]},
-            "data": [relative_path_in_remote_copy(data)] if data else [],
-            "folders": [relative_path_in_remote_copy(directory)],
-            "python": "",
-        }
-        request = json.loads(json.dumps(order))
-        copy, stream = SyncedTree(str(self.root)), io.BytesIO()
-        wanted = [by_path[path] for path in copy.report_files_needed(request)["wanted"]]
-        CompressingSender(stream, FileSyncProgress(lambda text: None)).send(
-            iter_file_chunks(file for file in wanted if file.hardlink_target is None)
-        )
-        stream.seek(0)
-        copy.receive_files(stream)
-        copy.create_symlinks_and_venv(request)
-        return [os.path.relpath(file.local_path, self.here) for file in wanted]
+        self.report = sync(project, list(files))
+        return [name for name, _ in self._inodes() - before]
+
+    def _inodes(self) -> set[tuple[str, int]]:
+        top = self.remote_path("")
+        return {(os.path.relpath(path, top), path.stat().st_ino) for path in top.rglob("*") if path.is_file()}
+
+
+def sync(project: ProjectFilesToSync, files: list[ManifestFile]):
+    environment = PythonEnvironment(files, "", [], "", "2.0")
+    return FileSyncer(project, environment, FileSyncProgress(lambda text: None)).sync_host("node7")
 
 
 @pytest.fixture
-def fake_host(tmp_path: Path) -> SyncedHost:
+def fake_host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> SyncedHost:
+    """The host's Python has no packages, and its login script prints text."""
+    (tmp_path / "python3").write_text(f'#!/bin/sh\nexec {sys.executable} -I -S "$@"\n')
+    (tmp_path / "ssh").write_text('#!/bin/sh\nfor last; do :; done\nprintf Welcome\nexec sh -c "$last"\n')
+    for name in ("python3", "ssh"):
+        (tmp_path / name).chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     return SyncedHost(tmp_path)
 
 
@@ -104,7 +114,7 @@ def test_deleted_module_is_removed_and_other_files_stay(fake_host: SyncedHost) -
 
 
 def test_file_with_two_names_is_sent_once(fake_host: SyncedHost) -> None:
-    fake_host.write("libx.so.1", "x")
+    fake_host.write("libx.so.1", "x" * 2**20)
     (fake_host.here / "libx.so").symlink_to("libx.so.1")
     fake_host.copy("libx.so", "libx.so.1")
     assert fake_host.remote_path("libx.so").samefile(fake_host.remote_path("libx.so.1"))
@@ -118,12 +128,26 @@ def test_script_finds_host_files_in_same_directory(fake_host: SyncedHost) -> Non
     assert not fake_host.remote_path("work/train.py").is_symlink()
 
 
-def test_copied_data_is_not_reported_missing(fake_host: SyncedHost) -> None:
-    data = fake_host.write("data/a.csv", "1").parent
-    fake_host.copy("data")
-    copy = SyncedTree(str(fake_host.root))
-    assert copy.path_exists(relative_path_in_remote_copy(str(data)))
-    assert not copy.path_exists(relative_path_in_remote_copy(str(fake_host.here / "other")))
+def test_unchanged_files_are_neither_hashed_nor_listed_again(fake_host: SyncedHost, monkeypatch) -> None:
+    os.utime(fake_host.write("a.py", "1"), (1, 1))
+    fake_host.copy("a.py")
+    calls = []
+    monkeypatch.setattr(file_server, "_hash_range", lambda *args: calls.append(args))
+    monkeypatch.setattr(file_server.FileServer, "answer", lambda *args: calls.append(args))
+    assert fake_host.copy("a.py") == calls == []
+
+
+def test_data_that_host_lacks_is_reported(fake_host: SyncedHost) -> None:
+    fake_host.copy(data="/no such data")
+    assert fake_host.report.absent == ["no such data"]
+
+
+def test_files_sent_as_text_have_syntax_of_python_3_7() -> None:
+    paths = [*ROOT.glob("paceline/network/files/*.py"), *ROOT.glob("paceline/starters/ssh/*.py")]
+    sources = [source for path in paths if "Python 3.7." in (source := path.read_text())]
+    assert len(sources) >= 5
+    for source in sources:
+        ast.parse(source, feature_version=(3, 7))
 
 
 def test_existing_host_data_is_not_replaced(fake_host: SyncedHost) -> None:
@@ -132,11 +156,12 @@ def test_existing_host_data_is_not_replaced(fake_host: SyncedHost) -> None:
     assert fake_host.remote_path("data").is_symlink()
 
 
-@pytest.mark.parametrize("path", ["../a", "a/../../b", "/etc/a", "a//b", "./a", ""])
-def test_nothing_is_written_outside_copy(tmp_path: Path, path: str) -> None:
-    order = {"groups": {"a": [[path, 0, 0, 0o600, None]]}, "data": [], "folders": [], "python": ""}
-    with pytest.raises(ValueError, match="not a path in the copy"):
-        SyncedTree(str(tmp_path / "host")).report_files_needed(order)
+@pytest.mark.parametrize("path", ["../a", "a/../../b", "{}/b"])
+def test_nothing_is_written_outside_copy(fake_host: SyncedHost, path: str) -> None:
+    file = ManifestFile(str(fake_host.write("a", "")), path.format(fake_host.here))
+    with pytest.raises(HostError, match="node7 cannot store") as caught:
+        sync(ProjectFilesToSync([], []), [file])
+    assert "not a path below" in caught.value.why
 
 
 def test_symlink_does_not_escape_copy(fake_host: SyncedHost, tmp_path: Path) -> None:
@@ -168,9 +193,9 @@ def test_output_after_progress_starts_on_empty_line(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr("paceline.starters.ssh.file_sync_progress._REDRAW_INTERVAL_S", 0)
     for error in ("", "the disk is full"):
         with suppress(OSError), FileSyncProgress(lambda text: None) as progress:
-            progress.add_host("node7", 8_000_000)
-            progress.add_sent_bytes(4_000_000)
-            assert b"copying to node7: 4.0 of 8.0 MB" in terminal.getvalue().rpartition(b"\x1b[2K")[2]
+            progress.update("node7", 0, 8_000_000)
+            progress.update("node7", 4_000_000, 8_000_000)
+            assert b"copying to node7 [########--------] 4.0 of 8.0 MB" in terminal.getvalue().rpartition(b"\x1b[2K")[2]
             if error:
                 raise OSError(error)
         assert terminal.getvalue().endswith(b"\r\x1b[2K")

@@ -155,7 +155,10 @@ def test_shell_arguments_are_quoted() -> None:
 def test_local_host_report_is_complete(tmp_path: Path) -> None:
     script = str(tmp_path / "train.py")
     Path(script).write_text("")
-    found = msgspec.convert(report("", [script, "/a.py"], [str(tmp_path), "/none"], "127.0.0.1", 1), HostReport)
+    found = msgspec.convert(
+        report("", [script, "/a.py"], [str(tmp_path), "/none"], "127.0.0.1", 1, ["torch", "not_installed"]), HostReport
+    )
+    assert found.missing_packages == ["not_installed"]
     assert (found.missing_paths, found.can_reach_launcher) == (["/none"], False)
     assert found.file_hashes[script] > found.file_hashes["/a.py"] == ""
     assert found.host_id
