@@ -11,6 +11,7 @@ import math
 import os
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
+from enum import StrEnum
 from functools import wraps
 from pathlib import Path
 from typing import Any
@@ -90,6 +91,12 @@ DEPRECATED_OPTION = "servers_apart"  # former option, still accepted; users now 
 
 class _DefaultInt(int):
     """Marks an integer setting as a default that the user has not given. The mark survives ``dataclasses.replace``."""
+
+
+class _ImpliedData(StrEnum):
+    """Marks the ``data`` of an unchanged script, which divides its data itself, if the user has not given --data."""
+
+    OWN = "own"
 
 
 _DEFAULT_KEEP = _DefaultInt(2)  # checkpoints kept during a run
@@ -563,13 +570,13 @@ class Job:
             attributes["pace"] = parse_pace(self.pace)
         worker_bounds = ("min_workers", "max_workers")
         # ``dataclasses.replace`` also copies computed defaults. Reset them to None, so that they are computed again.
-        attributes |= {name: self.setting(name) for name in worker_bounds}
+        attributes |= {name: self.setting(name) for name in (*worker_bounds, "data")}
         if self.script_kind in DDP_SCRIPT_LABELS:
             check_ddp_script_settings(self, OPTIONS_IN_HELP_ORDER)
         for name, option in OPTIONS.items():
             option.check(attributes[name], self)
         if self.is_ddp_script:
-            attributes |= {"data": "own", "check_first_step": "off"}
+            attributes |= {"data": "own" if self.data == "own" else _ImpliedData.OWN, "check_first_step": "off"}
             attributes |= dict.fromkeys(worker_bounds, _DefaultInt(self.workers))
         if self.assign is None:
             attributes["assign"] = "lease" if self.pace.applies_on_arrival and self.data != "own" else "round_robin"
@@ -584,12 +591,19 @@ class Job:
     def setting(self, name: str) -> Any:
         """Returns a field's value for use in files and messages, or None if the value is only a filled-in default."""
         value = getattr(self, name)
+        if value is _ImpliedData.OWN:
+            return "shared"
         return None if isinstance(value, _DefaultInt) or value == () else value
 
     @property
     def is_ddp_script(self) -> bool:
         """True if the script is written for torchrun, and so divides its data itself (docs/design/ddp-scripts.md)."""
         return self.script_kind not in (None, "wrap")
+
+    @property
+    def has_data_per_host(self) -> bool:
+        """True if the user has given ``--data own``. For an unchanged script, ``data`` is "own" in any case."""
+        return self.data == "own" and self.data is not _ImpliedData.OWN
 
     @property
     def is_trial(self) -> bool:

@@ -68,6 +68,7 @@ def identify_settings(values: Mapping[str, Any]) -> JobIdentity:
     settings["env"] = shlex.join(sorted(item for item in values["env"] if "=" in item))
     if values["script_kind"] not in (None, "wrap"):  # a torchrun script cannot resume with a different worker count
         settings["workers"] = values["workers"]
+        settings["data"] = "own"  # with or without --data own
     if values["begin_with"] and values["engine"] == "ssh":  # a run over SSH saves this path as a relative one
         settings["begin_with"] = os.path.relpath(values["begin_with"])
     return JobIdentity({"args": shlex.join(values.get("args", ())), **settings})
