@@ -350,6 +350,38 @@ class ReplicaState(Message, frozen=True, tag=64):
     num_workers: int = 0  # how many workers may have trained in the epoch
 
 
+MAX_INPUTS = 512  # of one kind
+
+
+class InputFingerprints(msgspec.Struct, frozen=True, array_like=True):
+    """By name: the checksums of files, the salted hashes of variables (none if unset), and the versions of packages."""
+
+    files: Annotated[dict[str, str], msgspec.Meta(max_length=MAX_INPUTS)] = {}
+    variables: Annotated[dict[str, list[bytes]], msgspec.Meta(max_length=MAX_INPUTS)] = {}
+    packages: Annotated[dict[str, str], msgspec.Meta(max_length=MAX_INPUTS)] = {}
+
+
+class DatasetSamples(msgspec.Struct, frozen=True, array_like=True):
+    """``sketches``: a number for each field of some samples, whose indices depend only on ``length``."""
+
+    length: int
+    sketches: list[dict[int, float]]
+
+
+class InputsRead(Message, frozen=True, tag=65):
+    """Reports what a worker's script has read, so that the launcher can compare machines. It is never stored."""
+
+    host_id: str
+    hostname: str
+    python: str  # the interpreter's path
+    salt: bytes
+    fingerprints: InputFingerprints
+    recent_files: list[str] = []  # changed after the run started, but before this process did
+    edited_files: list[str] = []  # known to differ from the run's snapshot
+    datasets: dict[int, DatasetSamples] = {}  # by loader
+    is_complete: bool = True  # False if another report follows before the first step
+
+
 class WorkerBlocked(Message, frozen=True, tag=46):
     """Reports where the worker's script waits for other workers. ``call_site``: such as ``run.sum at train.py:41``."""
 

@@ -28,6 +28,7 @@ from paceline.extensions.ddp.process_group import RecordedProcessGroup, install_
 from paceline.extensions.ddp.replay_failures import raise_for_fallback
 from paceline.extensions.ddp.spawned_ranks import SpawnRunner
 from paceline.extensions.ddp.torch_hooks import hook_backward, live_optimizers
+from paceline.extensions.first_step.input_reporter import create_input_reporters
 from paceline.network.link import LinkEndedError
 from paceline.protocol.lockstep import RankGoneError
 from paceline.run.wrapping import WrappedOptimizer
@@ -57,6 +58,7 @@ def _torchrun_environment(local_rank: int, host_by_rank: Sequence[str]) -> Itera
     files = script_files.current_tracker or script_files.ScriptFileTracker(runtime.directory)
     worker = DdpWorker(runtime, files, WrappedOptimizer)
     contexts.current_worker = worker
+    worker.extensions += create_input_reporters(runtime)
     if job.is_trial:
         from paceline.run.trial_meter import TrialMeter
 

@@ -18,6 +18,7 @@ from paceline.core.worker.local_runtime import LocalRuntime
 from paceline.core.worker.worker import Worker
 from paceline.extensions.federated.privacy import OpacusSecretSeeder
 from paceline.extensions.first_step.gradient_checks import GradientCheckExtension
+from paceline.extensions.first_step.input_reporter import create_input_reporters
 from paceline.extensions.layouts.hosts.stage_runner import MultiHostPipeline
 
 if TYPE_CHECKING:
@@ -38,6 +39,7 @@ class ExtensionRegistry:
         self._worker = worker
         self._wrapped_loaders = weakref.WeakSet[BatchSharder]()
         self.parties: WorkerPartyClients | None = None
+        worker.extensions += create_input_reporters(worker.runtime)
         worker.extensions += [OpacusSecretSeeder(worker), GradientCheckExtension(worker, models, notify_user)]
         if worker.job.is_trial:
             from paceline.run.trial_meter import TrialMeter

@@ -35,6 +35,8 @@ class RemoteProcessTask(msgspec.Struct, frozen=True):
     # For each rank, the host that a torchrun script is told it runs on. It does not change when the rank moves. If
     # empty, each rank counts as a separate host.
     script_host_by_rank: tuple[str, ...] = ()
+    # The ID of the coordinator's host if all workers are there, so that they need not compare their inputs.
+    only_host_id: str = ""
 
     @property
     def process_index(self) -> int:

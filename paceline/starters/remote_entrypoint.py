@@ -25,6 +25,7 @@ from paceline.core.data.seeds import seed_all
 from paceline.core.process import main_module
 from paceline.core.process import process_context as contexts
 from paceline.core.process.gpu_assignment import assign_gpu
+from paceline.core.process.input_recorder import InputRecorder
 from paceline.core.process.script_children import kill_children_on_death
 from paceline.core.process.snapshot_reads import install_snapshot_reads
 from paceline.core.process.worker_signals import set_up_started_process
@@ -40,6 +41,7 @@ from paceline.starters.actor_task import RemoteProcessTask
 from paceline.starters.coordinator_address import local_address_for_peer
 from paceline.starters.entry_points import ENTRY_POINTS
 from paceline.starters.remote_process import WorkerExitHandler, connect_worker_to_proxy
+from paceline.system.map_via_proc import host_id
 from paceline.system.prctl import die_with_parent, set_process_name
 
 _READ_CHUNK_BYTES = 1 << 15
@@ -120,6 +122,9 @@ def main(
         no_content_reason=skip_reason,
     )
     _init_threads_seed_device(task, worker.job.seed)
+    if task.only_host_id != host_id():
+        run_directory = Path(task.run_directory or worker.directory)
+        InputRecorder(task.file_snapshot, run_directory, shares_data=not worker.job.has_data_per_host).start()
     # Only workers on the coordinator's host warn: a remote worker would send the warning only with its next call.
     if isinstance(worker, AdoptedWorker) and not worker.job.is_ddp_script:
         warn_if_script_never_wraps(task.file_snapshot, worker.notify_user)

@@ -10,6 +10,7 @@ from paceline.network.key_value_store import KeyValueServer
 from paceline.starters.actor_task import RemoteProcessTask
 from paceline.starters.coordinator_address import start_tcp_store_server
 from paceline.starters.starter import Placement, ProcessId
+from paceline.system.map_via_proc import host_id
 
 
 class TaskFactory:
@@ -20,6 +21,8 @@ class TaskFactory:
         self._job = placement.job
         self._endpoints = placement.endpoints
         self._host_id_by_rank = tuple(host_id_by_rank) if placement.job.stages == 1 else ()
+        may_add_hosts = self._job.engine == "ray" and (self._job.max_workers or 0) > self._job.workers
+        self._only_host_id = host_id() if set(host_id_by_rank) == {host_id()} and not may_add_hosts else ""
         self._job_key_hex = job_key_hex
         self._hash_seed = hash_seed
         # The key-value store for the rendezvous of workers on several hosts, and of pipeline stages.
@@ -53,6 +56,7 @@ class TaskFactory:
             seed=job.seed,
             host_by_rank=() if is_server else hosts,
             num_planned_workers=len(self._host_id_by_rank),
+            only_host_id=self._only_host_id,
         )
 
     def _get_store_port(self) -> int:

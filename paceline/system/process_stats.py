@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -30,6 +31,29 @@ class ProcessActivity:
             self.cpu_s - before.cpu_s > _MIN_ACTIVE_CORES * interval_s
             or io_bytes > _MIN_ACTIVE_BYTES_PER_S * interval_s
         )
+
+
+class TimeBudget:
+    """A time limit for a process or thread. Its waits for a core do not count, so a busy machine does the same work."""
+
+    def __init__(self, timeout_s: float, task_id: int) -> None:
+        self._deadline_s = time.monotonic() + timeout_s
+        self._statistics = Path(f"/proc/{task_id}/schedstat")
+
+    @property
+    def remaining_s(self) -> float:
+        waited_s = 0.0
+        with suppress(OSError, IndexError):
+            waited_s = int(self._statistics.read_text().split()[1]) / 1e9
+        return max(self._deadline_s + waited_s - time.monotonic(), 0.0)
+
+
+def process_start_time_ns() -> int:
+    """Returns when this process started, on the clock of ``time.time_ns``, rounded up to a clock tick."""
+    stat = _read_proc_stat(Path("/proc/self"))
+    assert stat is not None
+    boot_ns = time.time_ns() - time.clock_gettime_ns(time.CLOCK_BOOTTIME)
+    return boot_ns + (int(stat[1][19]) + 1) * 10**9 // os.sysconf("SC_CLK_TCK")
 
 
 def process_state(proc: Path, pid: int) -> str:

@@ -316,7 +316,7 @@ def test_restarted_ranks_report_edited_files(runner: Runner) -> None:
     write_project(runner)
     ended = torchrun(runner, "--max-restarts", "1", "train.py").end()
     output = ended.out + ended.err
-    assert output.count("has another version of train.py, src/common.py, settings.json than rank 0 had") == 1, output
+    assert output.count("started with: the files train.py, src/common.py, settings.json") == 1, output
 
 
 @pytest.mark.long

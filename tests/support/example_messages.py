@@ -30,6 +30,10 @@ WIRE: list[tuple[Any, list[Any]]] = [
     (messages.StopForRestart(), [62]),
     (messages.ReplicaState("p", {"weights": {"w": "1"}}), [64, "p", {"weights": {"w": "1"}}, None, None, "", 0, 0]),
     (messages.ScaleResponse(("t",), "K", "w", "y", "f"), [42, ["t"], "K", "w", "y", "f", {}, False]),
+    (
+        messages.InputsRead("i", "h", "p", b"s", messages.InputFingerprints()),
+        [65, "i", "h", "p", b"s", [{}, {}, {}], [], [], {}, True],
+    ),
     (messages.AdoptWorker(b"s"), [44, b"s"]),
 ]
 EXAMPLES = [message for message, _ in WIRE]

@@ -7,7 +7,9 @@ decisions; the ``Coordinator`` only decides. Gradients and parameters do not pas
 
 from __future__ import annotations
 
+import math
 import os
+import platform
 import signal
 import time
 from collections import deque
@@ -24,6 +26,7 @@ from paceline.core.launcher.awaited_hosts import AwaitedHostsReader
 from paceline.core.launcher.control_socket import ControlSocket
 from paceline.core.launcher.embedding_server_monitor import EmbeddingServerMonitor, unsaved_embeddings_warning
 from paceline.core.launcher.emergency_checkpoint import EmergencyCheckpoint
+from paceline.core.launcher.expected_inputs import find_expected_inputs
 from paceline.core.launcher.interrupts import InterruptCounter
 from paceline.core.launcher.pause_monitor import PauseMonitor
 from paceline.core.launcher.reporter import ProcessFailure, RunReporter
@@ -41,6 +44,7 @@ from paceline.core.process.process_config import ProcessConfig, decode_job
 from paceline.core.steps.metric_rows import compute_times_per_step
 from paceline.protocol import effects, messages
 from paceline.protocol.coordinator import Coordinator, describe_exit_status, likely_exit_cause
+from paceline.protocol.input_comparison import InputComparison
 from paceline.protocol.stream_log import READ_BY_SHARD
 from paceline.protocol.sync_steps import EXITED
 from paceline.system import segment
@@ -99,6 +103,8 @@ class Launcher:
         self._checkpoint_writer.before_write = reporter.write_metrics_up_to_checkpoint
         self._checkpoint_writer.launcher_json_documents[SNAPSHOT_DOCUMENT] = config.file_snapshot.without_contents()
         self._cross_worker_checks = CrossWorkerChecks(compares_epochs=not job.is_ddp_script)
+        self._config = config
+        self._input_comparison = InputComparison(platform.node(), job.workers, can_forward=job.engine != "torchrun")
         self._embedding_monitor = EmbeddingServerMonitor(self._checkpoint_writer, config)
         # True until worker 0 has reported whether the run's first step matches that of a single process.
         self._awaits_first_step_check = should_check_first_step(job, job.workers) and not config.resume_checkpoint
@@ -143,6 +149,7 @@ class Launcher:
         try:
             while self._processes.live_pid_by_process or self._processes.num_pending_forks:
                 self._run_event_loop_once()
+            self._warn_of_different_inputs(math.inf)
             self._checkpoint_writer.close(keep_only_last=not self._job.keeps_checkpoints)
             if self._coordinator.was_interrupted:
                 why = "a worker ended before its step was finished" if self._coordinator.has_lost_worker_in_stop else ""
@@ -172,6 +179,10 @@ class Launcher:
             CheckpointStore(self._reporter.directory).protect_from_cleanup()
             self._reporter.warn(text)
 
+    def _warn_of_different_inputs(self, now_s: float) -> None:
+        for text in self._input_comparison.pop_warnings(now_s):
+            self._reporter.warn(text)
+
     # --- the loop ---
 
     def _run_event_loop_once(self) -> None:
@@ -185,6 +196,7 @@ class Launcher:
         self._handle_forkserver_messages()
         for report in self._embedding_monitor:
             self._handle_message("launcher", 0, report)
+        self._warn_of_different_inputs(time.monotonic())
         self._reporter.write_and_show_ready_metrics()
         self._checkpoint_writer.poll(is_diverging=self._reporter.is_latest_loss_nonfinite)
         self._run_state.released_checkpoint_id[0] = self._checkpoint_writer.last_released_id
@@ -235,7 +247,8 @@ class Launcher:
             if not self._run_state.leaving[rank] and (
                 text := self._cross_worker_checks.warning_for_message(rank, message)
             ):
-                self._reporter.warn(text)
+                is_about_data = isinstance(message, messages.DataFingerprint)
+                (self._input_comparison.defer_data_warning if is_about_data else self._reporter.warn)(text)
             if isinstance(message, messages.ProcessJoined):
                 self._checkpoint_writer.expect_parts_from_worker(rank)
         match message:
@@ -252,6 +265,10 @@ class Launcher:
             case messages.ReplicaState():
                 for text in self._reporter.replica_comparison.add_report(rank, message):
                     self._reporter.warn(text)
+            case messages.InputsRead():
+                machine = "".join(self._reporter.worker_hosts[rank : rank + 1]) or f"{message.hostname} (worker {rank})"
+                expected = find_expected_inputs(message, self._job, self._config)
+                self._input_comparison.add_report(rank, machine, message, expected, time.monotonic())
             case messages.CheckpointPart():
                 self._checkpoint_writer.add_worker_part(rank, message, *descriptors)
             case messages.EmbeddingServersStarted(encoded_tables=payload):

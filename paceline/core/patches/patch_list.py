@@ -128,6 +128,12 @@ SNAPSHOT_READS = Patch(
     when="in a process that starts after a file of the script has changed, or on a host where one differs",
     why="settings files are read as they were when the run started",
 )
+RECORDED_INPUTS = Patch(
+    "os:_Environ.__getitem__",
+    "sys:addaudithook",
+    when="in each worker of a run on several machines, until its first step",
+    why="the machines compare the files and environment variables that the script reads",
+)
 ATOMIC_SAVE = Patch(
     "torch:save",
     when="in each worker that the launcher forks, unless the run is limited to one; in all of an unchanged script",

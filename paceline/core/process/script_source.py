@@ -84,17 +84,17 @@ def is_paceline_module(name: str) -> bool:
 @lru_cache(_MAX_CACHED_SOURCES)  # several searches read the same files before a run starts
 def parse_source(content: bytes) -> ParsedSource:
     """Returns the strings, imports and names in a Python file; the result is empty if it has a syntax error."""
-    return _collect_mentions(_parse_statements(content))
+    return _collect_mentions(parse_statements(content))
 
 
 @lru_cache(_MAX_CACHED_SOURCES)
 def _parse_imports(content: bytes) -> ParsedSource:
     """Parses only the import statements at the start of a line. May also match a line inside a multi-line string."""
     texts = dict.fromkeys(_IMPORT_STATEMENT_PATTERN.findall(content))
-    return _collect_mentions(statement for text in texts for statement in _parse_statements(text))
+    return _collect_mentions(statement for text in texts for statement in parse_statements(text))
 
 
-def _parse_statements(content: bytes) -> list[ast.stmt]:
+def parse_statements(content: bytes) -> list[ast.stmt]:
     try:
         with warnings.catch_warnings(action="ignore"):  # Python warns again when it runs the file
             return ast.parse(content).body

@@ -8,6 +8,7 @@
 | changes while the process runs | the file as it is, with a warning: the script may be waiting for that change |
 | differs, and the snapshot lacks its content | the file as it is, with a warning |
 
+On several machines, ``input_recorder.py`` reports the files that differed before the run started.
 Paths stay as they are. ``open`` is patched only if some file differs from the snapshot when the process starts.
 """
 
@@ -29,7 +30,9 @@ from typing import Any
 
 from paceline.core.memory.channel import ChannelClosedError
 from paceline.core.patches import patch_list
+from paceline.core.process import input_recorder
 from paceline.core.process.file_snapshot import PROGRAM_SUFFIXES, WRITTEN_MARKER, FileSnapshot, hash_file
+from paceline.core.process.input_fingerprints import CHECK_THREAD_NAME
 from paceline.core.process.referenced_files import MAX_FILE_BYTES, MAX_TOTAL_BYTES
 from paceline.core.process.user_traceback import is_user_file
 from paceline.errors import format_warning
@@ -253,6 +256,8 @@ class SnapshotFileHooks:
         content = self._snapshot_content_if_changed(file) if {*mode} <= {*"rbt"} else None
         if content is None:
             return original(file, mode, *args, **kwargs)
+        if input_recorder.current_recorder is not None:
+            input_recorder.current_recorder.note_replaced_file(os.fsdecode(file))
         opened = original(_create_memory_file(content), mode, *args, **kwargs)
         buffer: Any = getattr(opened, "buffer", opened)
         getattr(buffer, "raw", buffer).name = os.fspath(file)
@@ -308,7 +313,7 @@ class SnapshotFileHooks:
                     self._record_write(path)
             if event != "open" or args[2] & (os.O_WRONLY | os.O_RDWR):
                 self._record_write(name)
-            elif not name.endswith(".py"):
+            elif not name.endswith(".py") and threading.current_thread().name != CHECK_THREAD_NAME:
                 self._warn_if_changed(name)
 
     def _record_new_directory(self, directory: str) -> None:
@@ -352,6 +357,9 @@ class SnapshotFileHooks:
                 return  # C code in this run may have written the file
             if key in self._rewritten_modules or not self._differs_from_snapshot(path):
                 return
+            recorder = input_recorder.current_recorder
+            if recorder is not None and version[-1] <= self._snapshot.taken_ns and recorder.add_file(file):
+                return  # this machine had another file from the start, which the comparison of inputs reports
         if self._has_marker(WRITTEN_MARKER, key):
             return
         why = self._no_content_reason if Path(key).suffix or key in self._snapshot.data_hashes else _NO_SUFFIX_REASON
@@ -364,6 +372,8 @@ class SnapshotFileHooks:
             f"{self._process_name} reads {self._relative_display_path(key)}, which is not as it was when the run "
             f"started"
         )
+        if input_recorder.current_recorder is not None:
+            input_recorder.current_recorder.note_reported_file(file)
         fix = "if workers must agree on this file, give all the same one, and change only a copy while they train"
         self._notify_user_once_per_file(key, "warning", format_warning(what, why=why, fix=fix))
 

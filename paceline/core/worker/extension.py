@@ -16,7 +16,8 @@ class Extension(StepHooks):
     them in the same order (``run/extension_registry.py``)."""
 
     def before_wrap(self, objects: Sequence[Any]) -> None:
-        """Receives the arguments of each ``run.wrap``."""
+        """Receives the arguments of each ``run.wrap``. For an unchanged script, receives each model of
+        ``DistributedDataParallel``, and at the first step the loaders whose samples the ranks divide."""
 
     def defer_wrap(self, item: nn.Module | optim.Optimizer, wrap: Callable[[], None]) -> bool:
         """Returns True if the extension will call ``wrap`` later."""

@@ -502,6 +502,9 @@ class LocalRuntime:
     def report_row_order_hashes(self, column: str, row_set_hash: int, order_hash: int) -> None:
         self.context.channel.send(messages.DataFingerprint(0, order_hash, column=column, row_set_hash=row_set_hash))
 
+    def report_inputs(self, inputs: messages.InputsRead) -> None:
+        self.context.channel.send(inputs)
+
     def report_replica_state(self, state: messages.ReplicaState) -> None:
         with self.context.lock:  # waits for a load that another worker is writing
             versions = [each.exact_version for each in self.dist_optimizers]

@@ -25,7 +25,7 @@ from paceline.core.worker.embedding_runtime import EmbeddingCalls
 from paceline.core.worker.lockstep_runtime import LockstepCalls
 from paceline.core.worker.scalar_allreduce import ReduceRequest
 from paceline.protocol.batch_claims import BatchClaim
-from paceline.protocol.messages import ReplicaState
+from paceline.protocol.messages import InputsRead, ReplicaState
 
 
 class SharedTensors(Protocol):
@@ -177,6 +177,9 @@ class WorkerRuntime(RunConnection, Protocol):
     def report_row_order_hashes(self, column: str, row_set_hash: int, order_hash: int) -> None:
         """Reports hashes of a column of the data. The launcher warns if two workers differ only in the
         ``order_hash``."""
+
+    def report_inputs(self, inputs: InputsRead) -> None:
+        """Sends the launcher what the script has read. Does not wait for other workers."""
 
     def report_replica_state(self, state: ReplicaState) -> None:
         """Adds the run's counts to ``state``, and sends it to the launcher, which compares the workers' reports. Does

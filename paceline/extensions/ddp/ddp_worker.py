@@ -154,6 +154,8 @@ class DdpWorker(Worker):
 
     def register_model(self, model: nn.Module, *, sync_buffers: bool) -> None:
         """Broadcasts rank 0's values to the model on all ranks, as ``DistributedDataParallel`` does. A collective."""
+        for extension in self.extensions:
+            extension.before_wrap([model])
         with self.frozen_parameters.share_after_broadcast(model):
             self._broadcast_and_add_model(model, sync_buffers=sync_buffers)
 
@@ -328,6 +330,8 @@ class DdpWorker(Worker):
             raise SystemExit(0)  # ``--steps`` or ``--until-loss`` is reached
         if not self.log.num_steps:
             self._compare_start_of_script()
+            for extension in self.extensions:
+                extension.before_wrap(self._loaders.divided_loaders())
         if (averager := self._gradient_averager) is not None:
             self._are_gradients_averaged = averager.is_averaging
             averager.before_step()

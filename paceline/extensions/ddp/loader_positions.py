@@ -241,6 +241,18 @@ class LoaderTracker:
         """Returns the loaders that have never yielded a batch while autograd was enabled."""
         return [loader for loader in self._all_loaders if loader not in self._id_by_loader]
 
+    def divided_loaders(self) -> list[DataLoader[Any]]:
+        """Returns the training loaders whose sampler divides one data set among the ranks, as ``DistributedSampler``
+        and Accelerate's samplers do. Any other loader may have a data set for each rank."""
+        return [
+            loader
+            for loader in list(self._id_by_loader)
+            if any(
+                numbers.get("num_replicas", numbers.get("num_processes", 1)) > 1
+                for numbers in map(_integer_attributes, _sampler_chain(loader))
+            )
+        ]
+
     def record_training_batch(self, batches: TrackedBatches) -> None:
         if self._latest_batches() is batches:
             return

@@ -95,6 +95,7 @@ class RemoteRuntime:
         self.report_batch_norm = notifications.report_batch_norm
         self.report_replica_state = notifications.report_replica_state
         self.average_last_changes = self.proxy.average_last_changes
+        self.report_inputs = self.proxy.report_inputs
         self.barrier = self.proxy.barrier
         self.set_clip_coef = notifications.set_clip_coef
         self.release_batch_claim = notifications.release_batch_claim

@@ -20,7 +20,7 @@ from paceline.protocol.batch_claims import BatchClaim
 from paceline.protocol.gradient_chunks import GradientRange
 from paceline.protocol.hosts.mirror_messages import PRIVATE_COPY
 from paceline.protocol.loop_calls import LoopCalls, LoopNotifications
-from paceline.protocol.messages import NonNegativeInt, ProcessFailed, ReplicaState
+from paceline.protocol.messages import InputsRead, NonNegativeInt, ProcessFailed, ReplicaState
 from paceline.protocol.schedule import SchedulerCount
 
 # --- arguments ---
@@ -113,6 +113,8 @@ class RuntimeCalls(RuntimeNotifications, Protocol):
         """Returns whether this worker's gradients are used: False until a replacement worker has joined the others."""
 
     def barrier(self) -> None: ...
+
+    def report_inputs(self, inputs: InputsRead) -> None: ...
 
     def average_last_changes(self) -> None: ...
 

@@ -33,13 +33,14 @@ import msgspec
 from msgspec.structs import replace
 
 from paceline.core.checkpoint.host_parts import node_parts_directory
-from paceline.core.process.file_snapshot import PROGRAM_SUFFIXES, diff_file_snapshots
+from paceline.core.process.file_snapshot import diff_file_snapshots
 from paceline.core.process.gpu_assignment import assign_gpu_or_warn
+from paceline.core.process.input_recorder import InputRecorder
 from paceline.core.process.process_context import ProcessContext
 from paceline.core.process.script_children import kill_children_on_death
 from paceline.core.process.snapshot_reads import install_snapshot_reads
 from paceline.core.worker.worker import Worker
-from paceline.errors import ConfigError, HostError, PacelineError, format_names, format_warning
+from paceline.errors import ConfigError, HostError, PacelineError
 from paceline.extensions.layouts.hosts.stage_runner import (
     MultiHostPipeline,
     StageConfig,
@@ -211,7 +212,7 @@ def _connect_in_assigned_role(
         topology,
     )
     joined_run = JoinedRun(rank, coordinator, store, worker)
-    _warn_if_files_differ(coordinator, worker)
+    _watch_inputs(coordinator, worker)
     stages = None if stage_config is None else MultiHostPipeline(stage_config)
     sigterm_delay_s = (
         REMOTE_DEATH_DETECTION_S if rank.may_be_restarted and not rank.is_single_host else LOCAL_DEATH_DETECTION_S
@@ -226,25 +227,18 @@ def _connect_in_assigned_role(
     return worker.context if isinstance(worker, AdoptedWorker) else worker.worker, stages
 
 
-def _warn_if_files_differ(coordinator: TorchrunCoordinatorHandle, worker: RemoteWorker | AdoptedWorker) -> None:
-    """Warns if this worker's files differ from rank 0's files at the start of the run, or if they change later."""
+def _watch_inputs(coordinator: TorchrunCoordinatorHandle, worker: RemoteWorker | AdoptedWorker) -> None:
+    """Records this worker's inputs if they may differ from those that the run started with, and watches for edits."""
     local_files = replace(torchrun_coordinator.local_file_snapshot(), taken_ns=coordinator.file_snapshot.taken_ns)
     directory = Path(coordinator.run_directory)
     worker_name = f"worker {worker.rank}"
     edited = diff_file_snapshots(coordinator.file_snapshot, local_files, directory).edited
-    names = [name for name in edited if name.endswith(PROGRAM_SUFFIXES) or worker.job.data != "own"]
-    is_first_local_rank = "TORCHELASTIC_RUN_ID" not in os.environ or os.environ.get("LOCAL_RANK") == "0"
-    # Warn once per machine, since torchrun starts and restarts all ranks of a machine together.
-    if names and is_first_local_rank:
-        what = (
-            f"{worker_name} has another version of {format_names(names, max_names=8)} than rank 0 had when the run "
-            f"started"
-        )
-        fix = "put the same files on all machines, and start again; edit only a copy while a job runs"
-        worker.notify_user(format_warning(what, why=_COMPARE_ONLY_REASON, fix=fix))
     install_snapshot_reads(
         local_files, directory, worker_name, worker.notify_user, no_content_reason=_COMPARE_ONLY_REASON
     )
+    if edited or len(set(coordinator.host_by_rank)) > 1:
+        paths = [os.path.join(os.path.dirname(local_files.script), name) for name in edited]
+        InputRecorder(local_files, directory, shares_data=not worker.job.has_data_per_host, edited_files=paths).start()
 
 
 def _resolve_job_key(rank: TorchrunEnvironment, *, insecure: bool) -> JobKey | None:

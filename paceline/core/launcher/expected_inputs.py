@@ -1,0 +1,41 @@
+"""Looks up a worker's inputs on the coordinator's machine, which may have no worker of its own."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterator
+
+from paceline.config import Job
+from paceline.core.process.input_fingerprints import (
+    MachinePaths,
+    find_package_versions,
+    fingerprint_file,
+    run_with_time_limit,
+)
+from paceline.core.process.process_config import ProcessConfig
+from paceline.protocol.messages import InputFingerprints, InputsRead
+
+_TIMEOUT_S = 0.2
+
+
+def find_expected_inputs(inputs: InputsRead, job: Job, config: ProcessConfig) -> InputFingerprints:
+    """Returns this machine's fingerprints for the names in ``inputs``. A file gets "" if it has changed during the run,
+    or if there was no time for it."""
+    reported = inputs.fingerprints
+    found = InputFingerprints(files=dict.fromkeys(reported.files, ""))
+
+    def collect() -> Iterator[None]:
+        paths = MachinePaths(config.file_snapshot.directory, config.directory)
+        for name in reported.variables.keys() - {item.partition("=")[0] for item in job.env}:
+            found.variables[name] = paths.hash_variable(os.environ.get(name), inputs.salt)
+        found.packages.update(find_package_versions())
+        for name in reported.files:
+            if (fingerprint := fingerprint_file(paths.find_file(name))) is None:
+                del found.files[name]
+            elif not config.file_snapshot.taken_ns < fingerprint[1] <= time.time_ns():
+                found.files[name] = fingerprint[0]
+            yield
+
+    run_with_time_limit(collect, _TIMEOUT_S)
+    return InputFingerprints(dict(found.files), dict(found.variables), dict(found.packages))

@@ -1,0 +1,192 @@
+"""Records the files, environment variables and packages that a worker's script reads before its first step.
+
+Only runs on several machines record them. ``protocol/input_comparison.py`` compares the reports.
+"""
+
+from __future__ import annotations
+
+import os
+import platform
+import re
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from functools import cached_property
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+from paceline.core.patches import patch_list
+from paceline.core.process.file_snapshot import PROGRAM_SUFFIXES, FileSnapshot
+from paceline.core.process.input_fingerprints import (
+    MachinePaths,
+    find_package_versions,
+    fingerprint_file,
+    is_machine_variable,
+    run_with_time_limit,
+)
+from paceline.core.process.source_inputs import SourceInputs
+from paceline.core.process.user_traceback import is_called_by_script, is_user_file
+from paceline.protocol.messages import MAX_INPUTS, InputFingerprints, InputsRead
+from paceline.system.map_via_proc import host_id
+from paceline.system.process_stats import process_start_time_ns
+
+_TIMEOUT_S = 0.25  # for one report; the next one continues from the cached results
+_MAX_FILES_PER_SUFFIX = 64  # so that a folder of images leaves room for the file with their labels
+_MAX_SOURCE_BYTES = 100_000
+# The standard library's functions that read one variable for their caller.
+_LOOKUP_FUNCTIONS = frozenset({"get", "getenv", "getenvb", "__contains__", "setdefault", "pop", "expandvars", "repl"})
+
+current_recorder: InputRecorder | None = None
+
+
+class InputRecorder:
+    """``shares_data``: False if each machine may have its own files and settings. ``edited_files``: None if the script
+    has yet to start; else the paths of the snapshot's files that are not those that the run started with."""
+
+    def __init__(
+        self,
+        snapshot: FileSnapshot,
+        run_directory: Path,
+        *,
+        shares_data: bool,
+        edited_files: Sequence[str] | None = None,
+    ) -> None:
+        self._snapshot = snapshot
+        self._paths = MachinePaths(snapshot.directory, str(run_directory))
+        self._shares_data = shares_data
+        self._edited_files = edited_files
+        self._initial_modules = set(sys.modules if edited_files is None else ())
+        self._initial_variables = dict(os.environ)
+        self._read_variables = set[str]()
+        self.path_by_name = dict[str, str]()  # the files to compare
+        self._num_files_by_suffix = Counter[str]()
+        self._replaced_names = set[str]()
+        self._reported_names = set[str]()
+        self._is_recording = False
+
+    def start(self) -> None:
+        from torch.compiler import is_dynamo_compiling
+
+        global current_recorder
+        current_recorder = self
+        self._is_recording = True
+        get_variable: Callable[[Any, Any], Any] = patch_list.RECORDED_INPUTS.current("__getitem__")
+
+        def record_and_get(environment: Any, name: Any) -> Any:
+            if not is_dynamo_compiling() and _is_read_by_user_code():
+                value = None
+                with suppress(KeyError):
+                    value = os.fsdecode(get_variable(environment, name))
+                if value == self._initial_variables.get(os.fsdecode(name)):  # else the script has set it
+                    self._read_variables.add(os.fsdecode(name))
+            return get_variable(environment, name)
+
+        def on_audit_event(event: str, args: tuple[Any, ...]) -> None:
+            if event == "open" and self._is_recording and not args[2] & os.O_WRONLY and is_called_by_script():
+                self.add_file(args[0])
+
+        patch_list.RECORDED_INPUTS.replace("__getitem__", record_and_get)
+        patch_list.RECORDED_INPUTS.register("addaudithook", on_audit_event)
+
+    def stop(self) -> None:
+        self._is_recording = False
+        patch_list.RECORDED_INPUTS.restore("__getitem__")
+
+    def add_file(self, file: Any) -> bool:
+        """Records that the script reads a file. Returns True if the file is, or was, part of the comparison."""
+        with suppress(OSError, TypeError, ValueError):  # ``file`` may be a descriptor
+            name = self._paths.name_file(file := os.fsdecode(file))
+            suffix = os.path.splitext(name)[1]
+            has_room = self._num_files_by_suffix[suffix] < _MAX_FILES_PER_SUFFIX and len(self.path_by_name) < MAX_INPUTS
+            if name and name not in self.path_by_name and self._is_recording and has_room and os.path.lexists(file):
+                self._num_files_by_suffix[suffix] += 1
+                self.path_by_name[name] = os.path.abspath(file)
+            return name in self.path_by_name
+        return False
+
+    def note_replaced_file(self, file: str) -> None:
+        """Records that ``open`` has given the script the snapshot's content in place of this machine's file."""
+        self._replaced_names.add(self._paths.name_file(file))
+
+    def note_reported_file(self, file: str) -> None:
+        """Records that another warning has named this file."""
+        self._reported_names.add(self._paths.name_file(file))
+
+    def make_report(self) -> InputsRead:
+        """Returns what the script has read so far, or as much of it as there was time for."""
+        salt = os.urandom(16)
+        found = InputFingerprints()
+        recent_files = list[str]()
+
+        def collect() -> Iterator[None]:
+            if self._shares_data:
+                for name in islice(self._iter_variables(), MAX_INPUTS):
+                    found.variables[name] = self._paths.hash_variable(self._initial_variables.get(name), salt)
+            modules = {*sys.modules} - (self._initial_modules - self._source.find_imports())
+            found.packages.update(islice(find_package_versions(modules - {"paceline"}).items(), MAX_INPUTS))
+            start_ns = process_start_time_ns()
+            for name, path in self._list_files() if self._shares_data else ():
+                if (fingerprint := fingerprint_file(path)) and not start_ns < fingerprint[1] <= time.time_ns():
+                    recent_files.extend([name] * (self._snapshot.taken_ns < fingerprint[1] <= start_ns))
+                    found.files[name] = fingerprint[0]
+                yield
+
+        run_with_time_limit(collect, _TIMEOUT_S)
+        copy = InputFingerprints(dict(found.files), dict(found.variables), dict(found.packages))
+        edited = [os.path.relpath(path, self._paths.directory) for path in self._edited_files or ()]
+        # A JSON file that the script only names may be an earlier output.
+        edited = [n for n in edited if n in copy.files or (n.endswith(PROGRAM_SUFFIXES) and not n.endswith(".json"))]
+        return InputsRead(host_id(), platform.node(), sys.executable, salt, copy, [*recent_files], edited[:MAX_INPUTS])
+
+    def _iter_variables(self) -> Iterator[str]:
+        names = set(self._read_variables)
+        unchanged = {name for name, value in self._initial_variables.items() if os.environ.get(name) == value}
+        if names >= unchanged:  # the script has copied the environment, as with ``dict(os.environ)``
+            names = self._source.find_variables()
+        elif self._edited_files is not None:
+            names |= self._source.find_variables()
+        return (name for name in sorted(names) if name.isprintable() and not is_machine_variable(name))
+
+    def _list_files(self) -> list[tuple[str, str]]:
+        """Adds the files that native code may have read, and returns all names and paths, small files first."""
+        mapped = re.findall(r" (/.*)", Path("/proc/self/maps").read_text(errors="replace"))
+        for file in dict.fromkeys((*self._source.find_files(), *mapped)):
+            if self._paths.name_file(file) not in self._replaced_names:
+                self.add_file(file)
+        name_by_path = dict[str, str]()
+        for name, path in [*self.path_by_name.items()]:
+            name_by_path.setdefault(os.path.realpath(path), name)
+        files = [(name, path) for path, name in name_by_path.items() if name not in self._reported_names]
+        return sorted(files, key=lambda file: _size_in_mb(file[1]))
+
+    @cached_property
+    def _source(self) -> SourceInputs:
+        snapshot = self._snapshot
+        sources = dict[str, bytes]()
+        remaining_bytes = _MAX_SOURCE_BYTES
+        for key in snapshot.hashes:  # the script comes first, then its imports
+            if key.endswith(".py") or key == snapshot.script:
+                path = os.path.join(self._paths.directory, os.path.relpath(key, snapshot.directory))
+                with suppress(OSError):
+                    content = snapshot.contents[key] if key in snapshot.contents else Path(path).read_bytes()
+                    if len(content) <= remaining_bytes:
+                        sources[path] = content
+                        remaining_bytes -= len(content)
+        return SourceInputs(sources, sys.argv[1:])
+
+
+def _size_in_mb(path: str) -> int:
+    with suppress(OSError):
+        return os.lstat(path).st_size >> 20
+    return 0
+
+
+def _is_read_by_user_code() -> bool:
+    """True if the user's code, and no library, reads the variable. Call it directly from ``os.environ``'s patch."""
+    frame = sys._getframe(1).f_back
+    while frame and frame.f_code.co_name in _LOOKUP_FUNCTIONS and not is_user_file(frame.f_code.co_filename):
+        frame = frame.f_back
+    return frame is not None and is_user_file(frame.f_code.co_filename)

@@ -1,0 +1,194 @@
+"""Finds the files and environment variables that the user's modules read, from their source. Runs no user code.
+
+This covers reads that no hook sees: those of native libraries, and under torchrun those before ``paceline.init``. A
+path counts if it reaches a call such as ``read_table`` or ``load``, and no call such as ``save``. Scopes are ignored:
+a name stands for all values that any variable, attribute, parameter or option of that name gets.
+"""
+
+from __future__ import annotations
+
+import ast
+import os
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from fnmatch import fnmatchcase
+from itertools import islice, pairwise, product
+
+from paceline.core.process.script_source import parse_statements
+
+RANK_NAME_PATTERN = re.compile(r"rank$|process_index|is_\w*(main|master)|master_process", re.IGNORECASE)
+_READ_CALL_PATTERN = re.compile(r"read|(?<!down)(?<!up)load|open|scan_|parse_|from|connect|map$|File$|[dD]ataset$")
+_WRITE_CALL_PATTERN = re.compile(r"save|[wW]rite|dump|export|^to_|^sink_|remove|unlink|rmtree|Arguments$|Checkpoint$")
+_WRITE_MODE_PATTERN = re.compile(r"[wax][bt+]*")
+_JOIN_CALLS = frozenset({"join", "joinpath", "Path"})
+_IDENTITY_CALLS = frozenset({"str", "fspath", "abspath", "realpath", "resolve", "absolute", "expanduser"})
+_UNKNOWN = "*"
+_MAX_VALUES = 16  # of one expression
+
+
+class SourceInputs:
+    """``sources``: path -> content of each module. ``args``: the script's arguments."""
+
+    def __init__(self, sources: Mapping[str, bytes], args: Sequence[str]) -> None:
+        self._args = args
+        self._expressions_by_name = defaultdict[str, list[ast.expr]](list)
+        words = [part for word in args for part in word.split("=", 1)]
+        self._values_by_name = {_option_name(flag): [value] for flag, value in pairwise(words) if flag[:2] == "--"}
+        self._nodes = list[tuple[ast.AST, bool]]()  # each with True if all ranks run it
+        for path, content in sources.items():
+            for node, is_common in _walk(parse_statements(content)):
+                if isinstance(node, ast.Name) and node.id == "__file__":
+                    node.id = path
+                    self._values_by_name[path] = [path]
+                elif not isinstance(node, ast.Name | ast.Constant | ast.Attribute | ast.expr_context):
+                    self._nodes.append((node, is_common))
+        parameters = {
+            node.name: [arg.arg for arg in each.args.args if arg.arg != "self"]
+            for node, _ in self._nodes
+            if isinstance(node, ast.FunctionDef | ast.ClassDef)
+            for each in (node, *node.body)
+            if isinstance(each, ast.FunctionDef) and (each is node or each.name == "__init__")
+        }
+        for node, _ in self._nodes:
+            for name, expression in self._iter_bindings(node, parameters):
+                self._expressions_by_name[name].append(expression)
+
+    def find_imports(self) -> set[str]:
+        names = {alias.name for node, _ in self._nodes if isinstance(node, ast.Import) for alias in node.names}
+        names |= {node.module or "" for node, _ in self._nodes if isinstance(node, ast.ImportFrom)}
+        return {name.partition(".")[0] for name in names}
+
+    def find_variables(self) -> set[str]:
+        """Returns the variables that all ranks read, and that the script does not assign."""
+        read = set[str]()
+        assigned = {_UNKNOWN}
+        for node, is_common in self._nodes:
+            if (key := _environment_key(node)) is not None:
+                if isinstance(getattr(node, "ctx", None), ast.Store):
+                    assigned.update(self._evaluate(key))
+                elif is_common:
+                    read.update(self._evaluate(key))
+        return read - assigned
+
+    def find_files(self) -> Iterator[str]:
+        """Yields the paths that all ranks read. They may not exist."""
+        read = list[str]()
+        written = set[str]()
+        for node, is_common in self._nodes:
+            if not isinstance(node, ast.Call):
+                continue
+            name = _last_name(node.func)
+            if (is_write := bool(_WRITE_CALL_PATTERN.search(name))) or _READ_CALL_PATTERN.search(name):
+                arguments = [*_receiver(node), *node.args, *(keyword.value for keyword in node.keywords)]
+                paths = [os.path.expanduser(path) for each in arguments for path in self._evaluate(each)]
+                if is_write or any(map(_WRITE_MODE_PATTERN.fullmatch, paths)):
+                    written.update(os.path.abspath(path) for path in paths if re.search(r"\w", path))
+                elif is_common:
+                    read += paths
+                    if name == "from_pretrained":
+                        read += map("/".join, product(paths, ("config.json", "tokenizer.json", "model.safetensors")))
+        for path in dict.fromkeys(read):
+            if not any(fnmatchcase(f"{os.path.abspath(path)}/", f"{pattern}/*") for pattern in written):
+                yield path
+
+    def _iter_bindings(self, node: ast.AST, parameters: dict[str, list[str]]) -> Iterable[tuple[str, ast.expr]]:
+        match node:
+            case (
+                ast.Assign(targets=[target, *_], value=value) | ast.AnnAssign(target=target, value=ast.expr() as value)
+            ):
+                return [(_last_name(target), value)]
+            case ast.For(target=target, iter=value) | ast.comprehension(target=target, iter=value):
+                return [(_last_name(target), value)]
+            case ast.keyword(arg=str(name), value=value):
+                return [(name, value)]
+            case ast.Dict(keys=keys, values=values):
+                return zip(map(_last_name, keys), values, strict=True)
+            case ast.arguments(args=args, defaults=defaults):
+                return zip((arg.arg for arg in reversed(args)), reversed(defaults), strict=False)
+            case ast.Call(func=ast.Attribute(attr="add_argument"), args=flags, keywords=keywords):
+                defaults = [keyword.value for keyword in keywords if keyword.arg == "default"]
+                if flags and not (name := _last_name(flags[0])).startswith("-"):
+                    words = [word for before, word in pairwise(("", *self._args)) if "-" not in (before[:1], word[:1])]
+                    return product([name], [*map(ast.Constant, words)] or defaults)
+                is_given = any(_last_name(flag) in self._args for flag in flags)
+                return () if is_given else product((_option_name(_last_name(flag)) for flag in flags), defaults)
+            case ast.Call(func=function, args=values):
+                return zip(parameters.get(_last_name(function), ()), values, strict=False)
+        return ()
+
+    def _evaluate(self, node: ast.expr) -> list[str]:
+        """Returns the strings that an expression may give, with "*" for unknown parts."""
+        return [*dict.fromkeys(islice(self._iter_values(node), _MAX_VALUES))] or [_UNKNOWN]
+
+    def _iter_values(self, node: ast.expr) -> Iterable[str]:
+        if (key := _environment_key(node)) is not None:
+            values = [os.environ[name] for name in self._evaluate(key) if name in os.environ]
+            return values or self._evaluate(ast.List(getattr(node, "args", [])[1:]))
+        match node:
+            case ast.Constant(value=str(text)):
+                return [text]
+            case ast.Subscript(value=ast.Attribute(attr="argv"), slice=ast.Constant(value=int(index))):
+                return self._args[index - 1 : index]
+            case ast.Attribute(attr="parent", value=path) | ast.Call(func=ast.Attribute(attr="dirname"), args=[path]):
+                return (os.path.dirname(each) for each in self._evaluate(path) if each != _UNKNOWN)
+            case ast.Name() | ast.Attribute() | ast.Subscript() if name := _last_name(node):
+                if name not in self._values_by_name:
+                    self._values_by_name[name] = []  # ends a cycle
+                    self._values_by_name[name] = self._evaluate(ast.List(self._expressions_by_name[name]))
+                return self._values_by_name[name]
+            case ast.List(elts=parts) | ast.Tuple(elts=parts) | ast.Dict(values=parts):
+                return (value for part in parts for value in self._evaluate(part))
+            case ast.FormattedValue(value=part):
+                return self._evaluate(part)
+            case ast.JoinedStr(values=parts):
+                return map("".join, product(*map(self._evaluate, parts)))
+            case ast.BinOp(left=left, op=ast.Add() | ast.Div() as operator, right=right):
+                separator = "/" * isinstance(operator, ast.Div)
+                return map(separator.join, product(self._evaluate(left), self._evaluate(right)))
+            case ast.Call(func=function, args=parts) if (name := _last_name(function)) in _JOIN_CALLS | _IDENTITY_CALLS:
+                parts = [*_receiver(node), *parts] if name == "joinpath" or not parts else parts
+                return (os.path.join("", *values) for values in product(*map(self._evaluate, parts)))
+        return ()
+
+
+def _walk(statements: Iterable[ast.AST]) -> list[tuple[ast.AST, bool]]:
+    """Returns all nodes, each with False if it is within an ``if`` that tests the rank."""
+    nodes = [(statement, True) for statement in statements]
+    for node, is_common in nodes:  # the loop appends to ``nodes``
+        names = map(_last_name, ast.walk(node.test)) if isinstance(node, ast.If) else ()
+        are_children_common = is_common and not any(map(RANK_NAME_PATTERN.search, names))
+        nodes += [(child, are_children_common) for child in ast.iter_child_nodes(node)]
+    return nodes
+
+
+def _environment_key(node: ast.AST) -> ast.expr | None:
+    """Returns the variable's name if the node accesses the environment."""
+    match node:
+        case ast.Call(func=function, args=[key, *_]) if _last_name(function) == "getenv":
+            return key
+        case (
+            ast.Call(func=ast.Attribute(value=mapping, attr="get" | "setdefault"), args=[key, *_])
+            | ast.Subscript(value=mapping, slice=key)
+            | ast.Compare(left=key, comparators=[mapping])
+        ) if _last_name(mapping) == "environ":
+            return key
+    return None
+
+
+def _last_name(node: ast.AST | None) -> str:
+    """Returns "b" for ``b``, ``a.b``, ``a["b"]`` and ``"b"``."""
+    match node:
+        case ast.Name(id=name) | ast.Attribute(attr=name) | ast.Constant(value=str(name)):
+            return name
+        case ast.Subscript(slice=ast.Constant(value=str(name))):
+            return name
+    return ""
+
+
+def _receiver(call: ast.Call) -> list[ast.expr]:
+    return [call.func.value] if isinstance(call.func, ast.Attribute) else []
+
+
+def _option_name(flag: str) -> str:
+    return flag.lstrip("-").replace("-", "_")
