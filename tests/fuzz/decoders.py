@@ -29,7 +29,7 @@ from paceline.network import handshake, wire
 from paceline.network.key_value_store import KeyValueRequest, KeyValueResponse
 from paceline.protocol import frame, messages
 from paceline.protocol.hosts.link_session import Hello, PeerIdentity, Refused, Welcome
-from tests.fuzz import embedding_conversations, run_copy_messages, server_messages, worker_messages
+from tests.fuzz import embedding_conversations, file_service, run_copy_messages, server_messages, worker_messages
 from tests.support.example_messages import EXAMPLES
 
 STUCK_S = 20.0
@@ -123,6 +123,16 @@ def targets() -> dict[str, Target]:
             embedding_conversations.responses(),
             embedding_conversations.feed_client,
             embedding_conversations.REFUSES,
+            twist=worker_messages.mutate_conversation,
+        ),
+        "file listing": Target(file_service.LISTINGS, file_service.feed_listing, file_service.REFUSES),
+        "file request": Target(file_service.REQUESTS, file_service.SERVER.answer, ()),
+        "file answer": Target(file_service.ANSWERS, file_service.feed_answer, file_service.REFUSES),
+        "file pipe": Target(file_service.STREAMS, file_service.feed_stream, (*file_service.REFUSES, EOFError)),
+        "stored run": Target(
+            run_copy_messages.stored_records(),
+            run_copy_messages.feed_stored_records,
+            run_copy_messages.REFUSES,
             twist=worker_messages.mutate_conversation,
         ),
         "run copy": Target(

@@ -3,32 +3,40 @@
 from __future__ import annotations
 
 import tempfile
+from functools import cache, partial
 from pathlib import Path
-from typing import get_args
 
 import msgspec
 
 from paceline.core.checkpoint.checkpoints import CheckpointStore
+from paceline.core.checkpoint.safetensors import RawTensor
 from paceline.core.variables.variable_files import SnapshotHeader, snapshot_path, write_snapshot
 from paceline.errors import ConfigError, HostError
 from paceline.events import RunInfo
 from paceline.network import wire
+from paceline.network.files.file_server import FileServer
 from paceline.protocol.frame import FrameError
 from paceline.protocol.hosts.link_session import InvalidMessageError
 from paceline.protocol.messages import ProcessFailed
-from paceline.starters.copies import model_chunks, run_replication, run_transfer
+from paceline.starters.copies import model_chunks, run_transfer
 from paceline.starters.copies.job_identity import JobIdentity
 from paceline.starters.copies.received_run import LocalRunPaths, RunCopyStarted, store_received_run
+from paceline.starters.copies.run_listing import RunListing, RunSelection
 from paceline.starters.copies.saved_runs import SavedRunDescription
+from paceline.starters.copies.store_records import StoreRecord, install_records, iter_records
 from tests.fuzz.worker_messages import _conversation, _read
+from tests.support.file_channels import DirectChannel
 
 REFUSES = (FrameError, InvalidMessageError, ConfigError, HostError)
 _NAME, _CHECKPOINT = "20260131-0900-train-sync", "step-00000001"
 _decoder = msgspec.msgpack.Decoder(run_transfer.TransferMessage)
+_record_decoder = msgspec.msgpack.Decoder(StoreRecord)
+_STARTED = RunCopyStarted("one", _NAME, 0, 1)
+_server = FileServer()
 
 
-def copy_messages() -> list[run_transfer.TransferMessage]:
-    messages: list[run_transfer.TransferMessage] = [RunCopyStarted("one", _NAME, 0, 1)]
+@cache
+def _listing_and_records() -> tuple[RunListing, list[StoreRecord]]:
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
         info = RunInfo(run=_NAME, status="running", argv=[], seed=0, pace="sync", workers=2, servers=0)
@@ -36,11 +44,21 @@ def copy_messages() -> list[run_transfer.TransferMessage]:
         (directory / "config.toml").write_text('script = "train.py"\nkeep = 2\n')
         (directory / "metrics.jsonl").write_text("{}\n")
         write_snapshot(snapshot_path(directory, 0), SnapshotHeader(4, 1, 2, 3), b"kept")
-        sender = run_replication.RunFileSender(directory, messages.append)
-        sender.send_checkpoint_files(CheckpointStore(directory).write(1, {}, {"state": {"step": 1}}))
-        sender.send_variable_snapshots()
-        sender.send_run_files(with_summary=True)
-    return [*messages, run_replication.CheckpointCopyFinished(1, 0)]
+        with RunSelection(directory) as selection:
+            model = {"weight": RawTensor("uint8", (2,), b"ab")}
+            selection.add_checkpoint(CheckpointStore(directory).write(1, {"model": model}, {"state": {"step": 1}}))
+            selection.add_variables()
+            selection.add_run_files(with_summary=True)
+            for content in (*selection.files.values(), *selection.checkpoint_files.values()):
+                _server.offer_bytes("any", content.read(0, content.size_bytes))
+            listing = selection.offer(FileServer())
+            for entries in (listing.files, listing.checkpoint_files):  # the same sample in every run
+                entries[:] = sorted(entry._replace(mtime_ns=1) for entry in entries)
+            return listing, list(iter_records(selection))
+
+
+def copy_messages() -> list[run_transfer.TransferMessage]:
+    return [_STARTED, _listing_and_records()[0]]
 
 
 OTHER_MESSAGES = [
@@ -50,12 +68,9 @@ OTHER_MESSAGES = [
     run_transfer.ProbeSharedDirectory(_NAME, ".shared-0123456789abcdef"),
     run_transfer.SharedDirectoryResponse(is_shared=False),
     run_transfer.RunStored(),
-    model_chunks.ListModelChunks(),
-    model_chunks.ModelChunksListed({"0" * 32: 8}),
-    model_chunks.ReusedModelChunk(0, 8, 16),
+    run_transfer.FileServiceData(b"\0"),
+    run_transfer.StillHashing(),
     run_transfer.TransferRefused(ProcessFailed.from_error(ConfigError("it is damaged"))),
-    run_replication.ReplicationFailed("the disk is full"),
-    run_replication.RowFilesStored({"rows-000001.safetensors": "0" * 64}),
 ]
 
 
@@ -64,8 +79,23 @@ def conversations() -> list[bytes]:
 
 
 def feed_node(data: bytes) -> None:
-    first, *rest = (wire.decode_body(_decoder, saying.message) for saying in _read(data))
-    if isinstance(first, RunCopyStarted):
-        files = [message for message in rest if isinstance(message, get_args(run_replication.ReplicationMessage))]
-        with tempfile.TemporaryDirectory() as name:
-            store_received_run(first, files, LocalRunPaths(Path(name) / "runs", Path(name) / "train.py"))
+    match [wire.decode_body(_decoder, saying.message) for saying in _read(data)]:
+        case [RunCopyStarted() as started, RunListing() as listing, *_]:
+            _store(
+                started,
+                lambda writer: writer.update(DirectChannel(_server.answer), listing, model_chunks.StoredModel()),
+            )
+
+
+def stored_records() -> list[bytes]:
+    return [_conversation(*((record, b"") for record in _listing_and_records()[1]))]
+
+
+def feed_stored_records(data: bytes) -> None:
+    records = [wire.decode_body(_record_decoder, saying.message) for saying in _read(data)]
+    _store(_STARTED, partial(install_records, records, 1))
+
+
+def _store(started: RunCopyStarted, fill) -> None:
+    with tempfile.TemporaryDirectory() as name:
+        store_received_run(started, fill, LocalRunPaths(Path(name) / "runs", Path(name) / "train.py"))

@@ -13,7 +13,7 @@ from tests.fuzz import decoders, run_copy_messages, server_messages, worker_mess
 
 # Fuzz cases per decoder, where a case has several frames; ``make fuzz`` tries more.
 CONVERSATIONS = {"reducers": 800, "reducers of all": 800, "reducers coded": 600, "remote": 2_000, "ranges": 1_400}
-CONVERSATIONS |= {"row requests": 100, "row answers": 1_000, "run copy": 300, "schedule": 600}
+CONVERSATIONS |= {"row requests": 100, "row answers": 1_000, "run copy": 300, "stored run": 300, "schedule": 600}
 
 
 @pytest.mark.parametrize("name", sorted(decoders.targets()))
@@ -55,7 +55,8 @@ def test_samples_cover_all_run_copy_messages() -> None:
 
 
 @pytest.mark.parametrize(
-    "name", ["reducers", "reducers of all", "reducers coded", "schedule", "remote", "ranges", "spec", "run copy"]
+    "name",
+    ["reducers", "reducers of all", "reducers coded", "schedule", "remote", "ranges", "spec", "run copy", "stored run"],
 )
 def test_undamaged_samples_are_accepted(name: str) -> None:
     for sample in decoders.targets()[name].samples[:1]:

@@ -26,10 +26,14 @@ from paceline.extensions.embeddings.table_spec import TableSpec
 from paceline.protocol.data_changes import DataSummary
 from paceline.run_lock import _Owner
 from paceline.starters.copies.job_identity import JobIdentity
-from paceline.starters.copies.run_replication import CheckpointCopyStarted, ReplicatedFileChunk
 from paceline.starters.copies.saved_runs import SavedRunDescription
 from paceline.starters.copies.store_commits import StoreCommit, StoredBlock
-from paceline.starters.copies.variable_copies import RanksWithVariableSnapshots, VariableSnapshotChunk
+from paceline.starters.copies.store_records import (
+    CheckpointCopyStarted,
+    RanksWithVariableSnapshots,
+    ReplicatedFileChunk,
+    VariableSnapshotChunk,
+)
 from paceline.starters.ssh.agent_messages import AgentConfig, RunHostDescription
 from paceline.starters.ssh.remote_hosts import RemoteHost, RunHosts
 
@@ -60,7 +64,7 @@ KEYS: dict[Any, str] = {
     StoredBlock: "name size_bytes",
     SavedRunDescription: "run_id name start_time_ns final_step checkpoints",
     ReplicatedFileChunk: "name offset data is_checkpoint_file",
-    CheckpointCopyStarted: "size_bytes reused",
+    CheckpointCopyStarted: "size_bytes",
     VariableSnapshotChunk: "rank size_bytes offset data",
     RanksWithVariableSnapshots: "ranks",
     RunHostDescription: "name host cores script args directory attach_command max_threads",

@@ -18,13 +18,17 @@ from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.launcher.control_socket import send_control_request
 from paceline.errors import UsageError
 from paceline.events import Metric, Summary
+from paceline.network.files.file_server import FileServer
+from paceline.network.files.pipe_channel import PipeChannel
 from paceline.protocol import messages
 from paceline.report.run_directories import is_running, read_run_directory
 from paceline.run_lock import COORDINATOR_FILE, agent_directory
-from paceline.starters.copies.model_chunks import ModelChunksListed
-from paceline.starters.copies.result_files import ScriptFilesFinished, iter_script_file_messages
-from paceline.starters.copies.run_replication import CheckpointCopyFinished, RunFileSender
-from paceline.starters.ssh.remote_hosts import RemoteHost, begin_answer, send_answer, session_start_ns, takeover_time_ns
+from paceline.starters.copies.result_files import (
+    ScriptFiles,
+    offer_script_files,
+)
+from paceline.starters.copies.run_listing import RunListing, RunSelection
+from paceline.starters.ssh.remote_hosts import RemoteHost, session_start_ns, takeover_time_ns
 
 _EXIT_TIME_NS = 60 * 10**9  # a script may still write files for this long after the run's summary was written
 
@@ -43,13 +47,16 @@ class DescribeRuns(msgspec.Struct, frozen=True, tag=1):
 
 
 class SendResults(msgspec.Struct, frozen=True, tag=2):
-    """Asks a machine for a run's results. The reply is the messages of ``run_replication.py`` (only if ``with_run``),
-    followed by the messages of ``result_files.py``."""
+    """Asks a machine for a run's results. The reply is ``ResultListing``; then the machine serves the files."""
 
     run: RunReference
     with_run: bool
     with_checkpoint: bool
-    stored_chunks: ModelChunksListed = msgspec.field(default_factory=ModelChunksListed)
+
+
+class ResultListing(msgspec.Struct, frozen=True):
+    run: RunListing
+    script_files: ScriptFiles
 
 
 class RunCopy(msgspec.Struct, frozen=True):
@@ -60,6 +67,7 @@ class RunCopy(msgspec.Struct, frozen=True):
     checkpoint_step: int  # -1 if there is no checkpoint
     summary: Summary | None = None
     last_metric: Metric | None = None
+    has_file_service: bool = False  # False if the machine has paceline 0.6 or older
 
     @property
     def is_done(self) -> bool:
@@ -68,12 +76,14 @@ class RunCopy(msgspec.Struct, frozen=True):
 
 def main() -> None:
     """Answers the request on stdin."""
-    request = msgspec.json.decode(sys.stdin.buffer.read(), type=DescribeRuns | SendResults)
-    begin_answer()
+    request = msgspec.json.decode(sys.stdin.buffer.readline(), type=DescribeRuns | SendResults)
+    channel = PipeChannel(sys.stdin.buffer, sys.stdout.buffer)
+    channel.send_greeting()
     if isinstance(request, SendResults):
-        _send_results(request)
+        _serve_results(request, channel)
     else:
-        send_answer([_describe_run(run, should_stop=request.should_stop) for run in request.runs])
+        copies = [_describe_run(run, should_stop=request.should_stop) for run in request.runs]
+        channel.send(msgspec.msgpack.encode(copies))
 
 
 def _find_copy(run: RunReference) -> tuple[Path, int] | None:
@@ -102,7 +112,14 @@ def _describe_run(run: RunReference, *, should_stop: bool) -> RunCopy | None:
     with suppress(OSError):
         is_coordinator = (agent / COORDINATOR_FILE).read_text() == run.host.name
     summary = contents.summary if has_ended else None
-    return RunCopy(is_active, is_coordinator, newest_checkpoint_step(directory), summary, contents.last_metric)
+    return RunCopy(
+        is_active,
+        is_coordinator,
+        newest_checkpoint_step(directory),
+        summary,
+        contents.last_metric,
+        has_file_service=True,
+    )
 
 
 def _summary_time_ns(directory: Path) -> float:
@@ -117,26 +134,24 @@ def newest_checkpoint_step(directory: Path) -> int:
     return max(map(step_from_checkpoint_path, CheckpointStore(directory).list_checkpoint_paths()), default=-1)
 
 
-def _send_results(request: SendResults) -> None:
+def _serve_results(request: SendResults, channel: PipeChannel) -> None:
     if (found := _find_copy(request.run)) is None:
         sys.exit("the run has been deleted")
     directory, start_ns = found
     end_ns = _summary_time_ns(directory)
-    if request.with_run:
-        sender = RunFileSender(directory, send_answer, lambda timeout_s: request.stored_chunks)
-        step = None
-        for checkpoint in CheckpointStore(directory).list_checkpoint_paths()[-1:] if request.with_checkpoint else ():
-            step = step_from_checkpoint_path(checkpoint)
-            sender.send_checkpoint_files(checkpoint)
-            sender.send_variable_snapshots()
-        sender.send_run_files(with_summary=start_ns <= end_ns)
-        send_answer(CheckpointCopyFinished(step, samples=0))
+    server = FileServer(on_hashing=channel.send_heartbeat)
     host = request.run.host
-    if (takeover_ns := takeover_time_ns(agent_directory(directory, host.host_index))) is None:
-        send_answer(ScriptFilesFinished())
-        return
+    takeover_ns = takeover_time_ns(agent_directory(directory, host.host_index)) or 0
+    roots = {"work": Path(host.working_directory), "run": directory} if takeover_ns else {}
     stop_ns = end_ns + _EXIT_TIME_NS if takeover_ns <= end_ns else math.inf
-    for message in iter_script_file_messages(
-        {"work": Path(host.working_directory), "run": directory}, takeover_ns, stop_ns
-    ):
-        send_answer(message)
+    with RunSelection(directory) as selection:
+        if request.with_run:
+            for checkpoint in (
+                CheckpointStore(directory).list_checkpoint_paths()[-1:] if request.with_checkpoint else ()
+            ):
+                selection.add_checkpoint(checkpoint)
+                selection.add_variables()
+            selection.add_run_files(with_summary=start_ns <= end_ns)
+        listing = ResultListing(selection.offer(server), offer_script_files(server, roots, takeover_ns, stop_ns))
+        channel.send(msgspec.msgpack.encode(listing))
+        channel.serve(server.answer)

@@ -7,12 +7,12 @@ queries.
 from __future__ import annotations
 
 import shlex
-import shutil
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -20,6 +20,7 @@ import msgspec
 from paceline.cli.commands import remote_run_copy
 from paceline.cli.commands.remote_run_copy import (
     DescribeRuns,
+    ResultListing,
     RunCopy,
     RunReference,
     SendResults,
@@ -28,13 +29,18 @@ from paceline.cli.commands.remote_run_copy import (
 from paceline.cli.terminal.formatting import format_path_relative_to_cwd
 from paceline.cli.terminal.output import create_screen
 from paceline.errors import HostError, PacelineError, UsageError, WorkersLost, format_names, format_warning
+from paceline.network.files.file_protocol import FileTransferError
 from paceline.protocol.hosts.link_session import InvalidMessageError
 from paceline.report.run_directories import RunDirectoryContents, is_running, read_run_directory
 from paceline.run_lock import AGENT_CONFIG_FILE, COORDINATOR_FILE, agent_directory
-from paceline.starters.copies.model_chunks import ModelChunksListed, StoredModel
+from paceline.starters.copies.model_chunks import StoredModel
+from paceline.starters.copies.pushed_results import iter_pushed_messages, store_pushed_script_files
 from paceline.starters.copies.received_run import update_original_run
-from paceline.starters.copies.result_files import FetchedFiles, ScriptFileMessage, store_script_files
-from paceline.starters.copies.run_replication import ReplicationMessage
+from paceline.starters.copies.result_files import (
+    FetchedFiles,
+    fetch_script_files,
+)
+from paceline.starters.copies.store_records import install_records
 from paceline.starters.ssh.remote_hosts import (
     RemoteHost,
     RunHosts,
@@ -143,11 +149,12 @@ def read_run_states(
 def _ask(request: DescribeRuns, timeout_s: float) -> Mapping[RunReference, Answer]:
     host = request.runs[0].host
     try:
-        with closing(call_over_ssh(host, remote_run_copy.__name__, request, timeout_s=timeout_s)) as frames:
-            return dict(zip(request.runs, msgspec.msgpack.decode(next(frames), type=list[RunCopy | None]), strict=True))
+        with call_over_ssh(host, remote_run_copy.__name__, request, timeout_s=timeout_s) as channel:
+            copies = msgspec.msgpack.decode(channel.receive(), type=list[RunCopy | None])
+        return dict(zip(request.runs, copies, strict=True))
     except PacelineError as error:
         return dict.fromkeys(request.runs, error)
-    except (ValueError, RecursionError) as error:
+    except (FileTransferError, ValueError, RecursionError) as error:
         invalid = HostError(f"{host.name} has sent an invalid answer", why=str(error), fix=f"ssh {host.name} true")
         return dict.fromkeys(request.runs, invalid)
 
@@ -247,32 +254,27 @@ def _download(directory: Path, hosts: RunHosts, host: RemoteHost, copy: RunCopy,
     is_shared = session_start_ns(agent_directory(directory, host.host_index), hosts.session_id) is not None
     local_step = newest_checkpoint_step(directory)
     with_checkpoint = copy.is_done or copy.checkpoint_step >= local_step
-    stored_chunks = StoredModel().list_chunks(directory) if with_checkpoint and not is_shared else ModelChunksListed()
-    request = SendResults(RunReference(hosts.session_id, host), not is_shared, with_checkpoint, stored_chunks)
+    request = SendResults(RunReference(hosts.session_id, host), not is_shared, with_checkpoint)
     log(f"fetching the results from {host.name}:{host.working_directory} ...")
-    with closing(call_over_ssh(host, remote_run_copy.__name__, request, timeout_s=_TRANSFER_TIMEOUT_S)) as frames:
-        if not is_shared:
-            update_original_run(directory, _decode(frames, ReplicationMessage, directory))
-        if not with_checkpoint:
-            log(f"note: this machine's checkpoint of step {local_step:,} is kept, as {host.name} has no later one")
-        messages = _decode(frames, ScriptFileMessage, directory)
-        files = store_script_files(messages, {"work": Path(hosts.working_directory), "run": directory})
+    roots = {"work": Path(hosts.working_directory), "run": directory}
+    with call_over_ssh(
+        host, remote_run_copy.__name__, request, timeout_s=_TRANSFER_TIMEOUT_S, closes_input=not copy.has_file_service
+    ) as channel:
+        if copy.has_file_service:
+            listing = msgspec.msgpack.decode(channel.receive_after_heartbeats(), type=ResultListing)
+            if not is_shared:
+                update_original_run(directory, lambda writer: writer.update(channel, listing.run, StoredModel()))
+            files = fetch_script_files(channel, listing.script_files, roots)
+        else:
+            step = copy.checkpoint_step if with_checkpoint and copy.checkpoint_step >= 0 else None
+            if not is_shared:
+                update_original_run(directory, partial(install_records, iter_pushed_messages(channel, directory), step))
+            files = store_pushed_script_files(channel, roots)
+    if not with_checkpoint:
+        log(f"note: this machine's checkpoint of step {local_step:,} is kept, as {host.name} has no later one")
     plot_loss(directory)
     for line in _describe_files(files, host):
         log(line)
-
-
-def _decode(frames: Iterator[bytes], message_types: object, directory: Path) -> Iterator[object]:
-    """Decodes the frames of a download. Raises OSError if the disk is about to fill up. This cannot be checked in
-    advance, since the sender does not announce the size of logs and metrics."""
-    decoder = msgspec.msgpack.Decoder(message_types)
-    disk = shutil.disk_usage(directory)
-    received_bytes = 0
-    for frame in frames:
-        received_bytes += len(frame)
-        if disk.total and received_bytes > 0.9 * disk.free:
-            raise OSError(f"they need more than the free {disk.free / 1e6:,.1f} MB")
-        yield decoder.decode(frame)
 
 
 def _describe_files(files: FetchedFiles, host: RemoteHost) -> Iterator[str]:

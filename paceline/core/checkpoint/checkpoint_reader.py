@@ -99,10 +99,13 @@ def map_embedding_files(path: Path) -> dict[str, MappedCheckpointFile]:
 
 
 def embedding_file_hashes(path: Path) -> dict[str, str]:
-    """Returns the SHA-256 of each file with embedding rows, from the manifest of the checkpoint at ``path``. Returns an
-    empty dict if the manifest cannot be read."""
+    return {name: sha256 for name, sha256 in read_file_hashes(path).items() if has_embedding_rows(name)}
+
+
+def read_file_hashes(path: Path) -> dict[str, str]:
+    """Returns the SHA-256 of each file of a checkpoint, from its manifest; none if that cannot be read."""
     with contextlib.suppress(InvalidFileError), _open_checkpoint(path) as (_, manifest):
-        return {name: file.sha256 for name, file in manifest.files.items() if has_embedding_rows(name)}
+        return {name: file.sha256 for name, file in manifest.files.items()}
     return {}
 
 

@@ -5,7 +5,6 @@ Hosts without paceline run this file, so it needs only the standard library of P
 
 from __future__ import annotations
 
-import fcntl
 import hashlib
 import os
 import shutil
@@ -162,6 +161,8 @@ def _lock_partial_directory(root: str) -> Iterator[str]:
 
 @contextmanager
 def _open_and_lock(path: str) -> Iterator[None]:
+    import fcntl  # imported late, since Windows does not have it
+
     while True:  # the previous holder removes the file and its directory
         with suppress(FileExistsError):
             os.mkdir(os.path.dirname(path), 0o700)

@@ -1,4 +1,7 @@
-"""Serves files by the SHA-256 of their contents. A request names no path, so only offered contents can be read."""
+"""Serves files by the SHA-256 of their contents. A request names no path, so only offered contents can be read.
+
+Hosts without paceline run this file, so it needs only the standard library of Python 3.7.
+"""
 
 from __future__ import annotations
 
@@ -7,11 +10,19 @@ import os
 import stat
 import threading
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import BinaryIO
+from typing import BinaryIO, NamedTuple
 
-from paceline.network.files import file_protocol
-from paceline.network.files.file_protocol import CHUNK_BYTES, ContentRange, FileEntry, FileTransferError
+from paceline.network.files.file_protocol import (
+    CHUNK_BYTES,
+    ContentRange,
+    FileEntry,
+    FileTransferError,
+    decode_request,
+    encode_answer,
+    encode_refusal,
+)
 
 # A file that is younger may be written again without getting a new modification time, so its hash is not cached.
 _MIN_CACHED_AGE_NS = 20_000_000
@@ -21,13 +32,17 @@ class FileServer:
     """Answers the requests of any number of receivers. Thread-safe.
 
     ``known_hashes``: the ``hash_by_version`` of an earlier server, whose unchanged files are then not hashed again.
+    ``on_hashing()``: called for each chunk that is hashed, so that a waiting receiver can get a sign of life.
     """
 
-    def __init__(self, known_hashes: dict[str, str] | None = None) -> None:
+    def __init__(
+        self, known_hashes: dict[str, str] | None = None, on_hashing: Callable[[], None] = lambda: None
+    ) -> None:
+        self.on_hashing = on_hashing
         self._known_hashes = known_hashes or {}
-        self.hash_by_version = dict[str, str]()
+        self.hash_by_version: dict[str, str] = {}
         self._lock = threading.Lock()
-        self._content_by_hash = dict[str, bytes | _OfferedPaths]()
+        self._content_by_hash: dict[str, OpenContent | _OfferedPaths] = {}
 
     def offer(self, name: str, path: str | os.PathLike[str]) -> FileEntry:
         """Makes the file's present content fetchable, for as long as the file stays or only grows. Raises OSError."""
@@ -39,7 +54,7 @@ class FileServer:
         sha256 = self.hash_by_version.get(version) or self._known_hashes.get(version)
         if sha256 is None:
             with open(path, "rb") as file:
-                sha256 = _hash_range(file, 0, status.st_size)
+                sha256 = self._hash(OpenContent(file, status.st_size))
         if is_settled:
             self.hash_by_version[version] = sha256
         with self._lock:
@@ -50,27 +65,56 @@ class FileServer:
 
     def offer_bytes(self, name: str, data: bytes) -> FileEntry:
         """Makes ``data`` fetchable as a file, such as a listing that is too long for one message."""
-        sha256 = hashlib.sha256(data).hexdigest()
+        return self.offer_content(name, OpenContent(data, len(data)))
+
+    def offer_content(self, name: str, content: OpenContent, sha256: str = "") -> FileEntry:
+        """``sha256``: the content's hash, if the caller knows it. Raises OSError."""
+        sha256 = sha256 or self._hash(content)
         with self._lock:
-            self._content_by_hash[sha256] = data
-        return FileEntry(name, len(data), time.time_ns(), 0o600, sha256)
+            self._content_by_hash[sha256] = content
+        mode = 0 if isinstance(content.source, bytes) else os.fstat(content.source.fileno()).st_mode
+        return FileEntry(name, content.size_bytes, time.time_ns(), mode & 0o755 | 0o600, sha256)
+
+    def _hash(self, content: OpenContent) -> str:
+        digest = hashlib.sha256()
+        for offset in range(0, content.size_bytes, CHUNK_BYTES):
+            digest.update(content.read(offset, CHUNK_BYTES))
+            self.on_hashing()
+        return digest.hexdigest()
 
     def answer(self, request: bytes) -> bytes:
         """Returns the answer to a request. If that is invalid or a file cannot be read, the answer has the reason."""
         try:
-            ranges, may_compress = file_protocol.decode_request(request)
-            return file_protocol.encode_answer(b"".join(map(self._read, ranges)), may_compress=may_compress)
+            ranges, may_compress = decode_request(request)
+            return encode_answer(b"".join(map(self._read, ranges)), may_compress=may_compress)
         except OSError as error:
-            return file_protocol.encode_refusal(str(error))
+            return encode_refusal(str(error))
 
     def _read(self, wanted: ContentRange) -> bytes:
         content = self._content_by_hash.get(wanted.sha256)
         stop = wanted.offset + wanted.size_bytes
-        if content is None or stop > (len(content) if isinstance(content, bytes) else content.size_bytes):
+        if content is None or stop > content.size_bytes:
             raise FileTransferError(f"no file with the hash {wanted.sha256[:12]} and {stop} bytes was offered")
-        if isinstance(content, bytes):
-            return content[wanted.offset : stop]
         return content.read(wanted.offset, wanted.size_bytes)
+
+
+class OpenContent(NamedTuple):
+    """Bytes in memory, or in an open file, which stays readable if it is deleted. They begin at ``start``."""
+
+    source: bytes | BinaryIO
+    size_bytes: int
+    start: int = 0
+
+    def read(self, offset: int, max_bytes: int) -> bytes:
+        """Raises OSError."""
+        size_bytes = min(max_bytes, self.size_bytes - offset)
+        offset += self.start
+        if isinstance(self.source, bytes):
+            return self.source[offset : offset + size_bytes]
+        data = os.pread(self.source.fileno(), size_bytes, offset)
+        if len(data) < size_bytes:
+            raise FileTransferError(f"{self.source.name} was changed while it was copied")
+        return data
 
 
 @dataclass(frozen=True)
@@ -86,23 +130,9 @@ class _OfferedPaths:
             if os.path.exists(path) and file_version(os.stat(path)) == version:
                 break
         with open(path, "rb") as file:
-            return _read_exactly(file, offset, size_bytes)
+            return OpenContent(file, self.size_bytes).read(offset, size_bytes)
 
 
 def file_version(status: os.stat_result) -> str:
     """Returns the key of a file in the cache of hashes."""
     return f"{status.st_dev}:{status.st_ino}:{status.st_size}:{status.st_mtime_ns}"
-
-
-def _hash_range(file: BinaryIO, start: int, stop: int) -> str:
-    digest = hashlib.sha256()
-    for offset in range(start, stop, CHUNK_BYTES):
-        digest.update(_read_exactly(file, offset, min(CHUNK_BYTES, stop - offset)))
-    return digest.hexdigest()
-
-
-def _read_exactly(file: BinaryIO, offset: int, size_bytes: int) -> bytes:
-    data = os.pread(file.fileno(), size_bytes, offset)
-    if len(data) < size_bytes:
-        raise FileTransferError(f"{file.name} was changed while it was copied")
-    return data

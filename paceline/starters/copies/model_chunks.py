@@ -1,7 +1,6 @@
 """Finds the chunks of a checkpoint's model.safetensors that an earlier checkpoint has too, such as frozen layers.
 
-The receiver of a checkpoint lists the hashes of its newest model's chunks, and the sender refers to those chunks in
-place of their bytes. The file's SHA-256 in the manifest verifies the result.
+The sender lists the hashes of its model's chunks, and the receiver fetches only those that its newest model lacks.
 """
 
 from __future__ import annotations
@@ -10,42 +9,30 @@ import hashlib
 import itertools
 import os
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Annotated, BinaryIO
+from typing import Annotated, BinaryIO, NamedTuple
 
 import msgspec
 
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.checkpoint.safetensors import InvalidFileError, read_tensor_ranges
 from paceline.errors import HostError
-from paceline.protocol.messages import NonNegativeInt
+from paceline.network.files.file_channel import FileChannel
+from paceline.network.files.file_protocol import ContentRange, FileEntry
+from paceline.network.files.range_reader import RangeReader
+from paceline.network.tcp_connection import TransferDetector
 
 MODEL_FILE = "model.safetensors"
 MODEL_CHUNK_BYTES = 1 << 20
 _MIN_TENSOR_BYTES = 1 << 16  # smaller tensors share chunks with their neighbours
 _MAX_LISTED_CHUNKS = 300_000  # their list fits into one message
-_MIN_HASHED_BYTES_PER_S = 10e6
-_RESPONSE_TIMEOUT_S = 120.0
 
 
-class ListModelChunks(msgspec.Struct, frozen=True, tag=17):
-    """Asks the receiver for ``ModelChunksListed``, before a checkpoint is announced."""
-
-
-class ModelChunksListed(msgspec.Struct, frozen=True, tag=18):
-    """Lists the chunks of the receiver's ``StoredModel``."""
-
-    offset_by_hash: dict[str, NonNegativeInt] = {}
-
-
-class ReusedModelChunk(msgspec.Struct, frozen=True, tag=19):
-    """Stands for a chunk of the arriving model, which the receiver's listed model has at ``stored_offset``."""
-
-    offset: NonNegativeInt
-    stored_offset: NonNegativeInt
-    size_bytes: Annotated[int, msgspec.Meta(ge=1, le=MODEL_CHUNK_BYTES)]
+class ModelChunk(NamedTuple):
+    digest: bytes
+    size_bytes: Annotated[int, msgspec.Meta(ge=0, le=MODEL_CHUNK_BYTES)]
 
 
 class StoredModel:
@@ -67,23 +54,35 @@ class StoredModel:
                     self._close_file()
                     self._close_file = weakref.finalize(self, self._file.close)
 
-    def list_chunks(self, run_directory: Path) -> ModelChunksListed:
-        """Calls ``open_newest``, and hashes the model. Lists nothing if it cannot be read."""
-        self.open_newest(run_directory)
-        if self._file is not None:
-            with suppress(OSError):
-                chunks = itertools.islice(iter_model_chunks(self._file), _MAX_LISTED_CHUNKS)
-                return ModelChunksListed({hash_chunk(data): offset for offset, data in chunks})
-        return ModelChunksListed()
+    def assemble(self, channel: FileChannel, model: FileEntry, chunks: Sequence[ModelChunk], path: Path) -> None:
+        """Writes ``model`` to ``path`` from stored and fetched chunks; nothing if none is stored. The caller verifies
+        the file. Raises OSError."""
+        if self._file is None or not chunks:
+            return
+        stored = list[ModelChunk]()
+        with suppress(OSError):
+            stored = list_model_chunks(self._file)
+        stored_offsets = dict(_with_offsets(stored))
+        unlisted_bytes = model.size_bytes - sum(chunk.size_bytes for chunk in chunks)
+        if unlisted_bytes < 0 or stored_offsets.keys().isdisjoint(chunks):
+            return
+        chunks = [*chunks, ModelChunk(b"", unlisted_bytes)]
+        missing = (
+            ContentRange(model.sha256, offset, chunk.size_bytes)
+            for chunk, offset in _with_offsets(chunks)
+            if chunk not in stored_offsets
+        )
+        path.unlink(missing_ok=True)
+        with RangeReader(channel, missing) as reader, path.open("wb") as file:
+            for chunk in chunks:
+                if chunk in stored_offsets:
+                    file.write(os.pread(self._file.fileno(), chunk.size_bytes, stored_offsets[chunk]))
+                else:
+                    file.writelines(reader.iter_chunks(chunk.size_bytes))
 
-    def read(self, chunk: ReusedModelChunk) -> bytes:
-        """Returns the bytes that ``chunk`` stands for. Bytes that cannot be read are zeros, so that the checkpoint is
-        refused like any other damaged one."""
-        data = b""
-        if self._file is not None:
-            with suppress(OSError):
-                data = os.pread(self._file.fileno(), chunk.size_bytes, chunk.stored_offset)
-        return data.ljust(chunk.size_bytes, b"\0")
+
+def _with_offsets(chunks: Sequence[ModelChunk]) -> Iterator[tuple[ModelChunk, int]]:
+    return zip(chunks, itertools.accumulate((chunk.size_bytes for chunk in chunks), initial=0), strict=False)
 
 
 def lacks_frozen_base(size_bytes: int, earlier_size_bytes: int) -> bool:
@@ -92,13 +91,18 @@ def lacks_frozen_base(size_bytes: int, earlier_size_bytes: int) -> bool:
     return 2 * size_bytes < earlier_size_bytes
 
 
-def listing_timeout_s(model_bytes: int) -> float:
-    return _RESPONSE_TIMEOUT_S + model_bytes / _MIN_HASHED_BYTES_PER_S
+def list_model_chunks(file: BinaryIO, on_hashing: Callable[[], None] = lambda: None) -> list[ModelChunk]:
+    """Returns the chunks from the file's start; of a huge file, not all. Raises OSError."""
+    chunks = []
+    for data in itertools.islice(_iter_model_chunks(file), _MAX_LISTED_CHUNKS):
+        chunks.append(ModelChunk(hashlib.sha256(data).digest()[:16], len(data)))
+        TransferDetector.record(len(data))  # a shutdown waits only for a copy that makes progress
+        on_hashing()
+    return chunks
 
 
-def iter_model_chunks(file: BinaryIO) -> Iterator[tuple[int, bytes]]:
-    """Yields a whole file as (offset, bytes). Each large tensor has its own chunks, which stay the same if the tensor
-    moves in the file."""
+def _iter_model_chunks(file: BinaryIO) -> Iterator[bytes]:
+    """Yields a whole file. Each large tensor has its own chunks, which stay the same if it moves in the file."""
     size_bytes = os.fstat(file.fileno()).st_size
     boundaries = {0, size_bytes}
     with suppress(InvalidFileError):
@@ -107,8 +111,4 @@ def iter_model_chunks(file: BinaryIO) -> Iterator[tuple[int, bytes]]:
                 boundaries |= {start, stop}
     for start, stop in itertools.pairwise(sorted(boundaries)):
         for offset in range(start, stop, MODEL_CHUNK_BYTES):
-            yield offset, os.pread(file.fileno(), min(MODEL_CHUNK_BYTES, stop - offset), offset)
-
-
-def hash_chunk(data: bytes) -> str:
-    return hashlib.sha256(data).hexdigest()[:32]
+            yield os.pread(file.fileno(), min(MODEL_CHUNK_BYTES, stop - offset), offset)

@@ -1,6 +1,6 @@
 """Stores a run that another node sends: one checkpoint, and the files that a resumed run needs.
 
-A ``ReplicaReceiver`` writes everything to a hidden directory. The run's directory changes only when all files have
+A ``ReplicaWriter`` writes everything to a hidden directory. The run's directory changes only when all files have
 arrived and the checkpoint has passed its checksums.
 """
 
@@ -9,7 +9,7 @@ from __future__ import annotations
 import itertools
 import os
 import shutil
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -24,8 +24,7 @@ from paceline.errors import ConfigError, HostError
 from paceline.events import RunInfo
 from paceline.protocol.messages import NonNegativeInt
 from paceline.run_lock import is_locked, still_running_error
-from paceline.starters.copies.model_chunks import StoredModel
-from paceline.starters.copies.run_replication import CheckpointCopyFinished, ReplicaReceiver, ReplicationMessage
+from paceline.starters.copies.replica_writer import ReplicaWriter
 from paceline.starters.copies.saved_runs import (
     RUN_ID_FILE,
     TIMESTAMP_LENGTH,
@@ -44,7 +43,7 @@ class LocalRunPaths:
 
 
 class RunCopyStarted(msgspec.Struct, frozen=True, tag=25):
-    """Announces the copy of a run. The run's files follow this message."""
+    """Announces the copy of a run. Its ``RunListing`` follows."""
 
     run_id: RunName
     name: RunName
@@ -53,18 +52,12 @@ class RunCopyStarted(msgspec.Struct, frozen=True, tag=25):
 
 
 def store_received_run(
-    run: RunCopyStarted,
-    messages: Iterable[ReplicationMessage],
-    location: LocalRunPaths,
-    *,
-    may_fill_disk: bool = False,
-    stored_model: StoredModel | None = None,
+    run: RunCopyStarted, fill: Callable[[ReplicaWriter], None], location: LocalRunPaths, *, may_fill_disk: bool = False
 ) -> Path:
-    """Stores a copy of a run, or updates an earlier copy, and returns its directory.
+    """Stores a copy of a run, or updates an earlier copy, and returns its directory. ``fill`` writes the files.
 
     Raises ConfigError if the run is damaged, UsageError if a process trains in its directory here, HostError if it
-    cannot be written to the disk, InvalidMessageError for a wrong name or size, and any error of the iterator
-    ``messages``.
+    cannot be written to the disk, InvalidMessageError for a wrong name or size, and any error of ``fill``.
     """
     try:
         location.runs_directory.mkdir(parents=True, exist_ok=True)
@@ -73,7 +66,7 @@ def store_received_run(
         )
         if is_locked(directory):
             raise still_running_error(directory)
-        with _stage_run(directory, messages, may_fill_disk=may_fill_disk, stored_model=stored_model) as staging:
+        with _stage_run(directory, fill, may_fill_disk=may_fill_disk) as staging:
             _commit_staged_run(run, staging, directory, location.script_path)
     except OSError as error:
         raise HostError(
@@ -83,35 +76,22 @@ def store_received_run(
     return directory
 
 
-def update_original_run(directory: Path, messages: Iterable[object]) -> None:
+def update_original_run(directory: Path, fill: Callable[[ReplicaWriter], None]) -> None:
     """Updates a run that began here with the progress made on another machine. Keeps this machine's settings. The
     caller must have locked ``directory``. Raises OSError, ConfigError, HostError, InvalidMessageError."""
-    with _stage_run(directory, messages, may_fill_disk=True) as staging:
+    with _stage_run(directory, fill, may_fill_disk=True) as staging:
         (staging / "config.toml").unlink(missing_ok=True)
         _move_staged_files(staging, directory)
 
 
 @contextmanager
-def _stage_run(
-    directory: Path, messages: Iterable[object], *, may_fill_disk: bool, stored_model: StoredModel | None = None
-) -> Iterator[Path]:
-    """Stores the messages up to ``CheckpointCopyFinished`` in a temporary directory, and yields it."""
+def _stage_run(directory: Path, fill: Callable[[ReplicaWriter], None], *, may_fill_disk: bool) -> Iterator[Path]:
+    """Lets ``fill`` write a copy to a temporary directory, and yields that."""
     staging = CheckpointStore(directory).incoming_directory
     try:
         shutil.rmtree(staging, ignore_errors=True)  # removes files that a killed process has left
         staging.mkdir(parents=True)
-        receiver = ReplicaReceiver(
-            staging,
-            staging / "incoming",
-            lambda samples: None,
-            may_fill_disk=may_fill_disk,
-            earlier_copy=directory,
-            stored_model=stored_model,
-        )
-        for message in messages:
-            receiver.handle_message(message)
-            if isinstance(message, CheckpointCopyFinished):
-                break
+        fill(ReplicaWriter(staging, staging / "incoming", may_fill_disk=may_fill_disk, earlier_copy=directory))
         yield staging
     finally:
         shutil.rmtree(staging, ignore_errors=True)

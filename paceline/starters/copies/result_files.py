@@ -12,24 +12,28 @@ import itertools
 import os
 import shutil
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Annotated, Literal
 
 import msgspec
 
 from paceline.core.variables.variable_files import VARIABLES_DIRECTORY
+from paceline.network.files.file_channel import FileChannel
+from paceline.network.files.file_fetching import fetch_bytes, fetch_files
+from paceline.network.files.file_protocol import FileEntry, decode_listing, encode_listing
+from paceline.network.files.file_server import FileServer
 from paceline.protocol.hosts.link_session import InvalidMessageError
-from paceline.protocol.messages import NonNegativeInt
 from paceline.run_lock import AGENTS_DIRECTORY, LOCK_FILE
 from paceline.starters.copies.disk_space import check_free_space
-from paceline.starters.copies.run_replication import FRAGMENT_BYTES, is_replicated_file
+from paceline.starters.copies.run_listing import is_replicated_file
 from paceline.starters.copies.saved_runs import RUN_ID_FILE
 
 FETCHED_DIRECTORY = "fetched"
+STAGING_DIRECTORY = ".fetched"  # in the run's directory; it stays after a failure, so that the transfer can continue
 _MAX_FILES = 100_000
+_MAX_LISTING_BYTES = 100_000_000
 _FILES_PER_HEARTBEAT = 1000
 # Entries of a run's directory, other than the replicated files, that belong to paceline.
 _RESERVED_NAMES = {AGENTS_DIRECTORY, VARIABLES_DIRECTORY, FETCHED_DIRECTORY, LOCK_FILE, RUN_ID_FILE}
@@ -37,40 +41,25 @@ _RESERVED_NAMES |= {"checkpoints", "control", "made-folders", "plots/loss.png"}
 # Fetched files with these suffixes stay in ``fetched``, since they could shadow a package that the next run imports.
 _MODULE_SUFFIXES = (".py", ".pyc", ".so")
 
-Root = Literal["work", "run"]  # the working directory, or the run's directory
+Roots = dict[str, Path]  # "work": the working directory; "run": the run's directory
 
 
-class ScriptFileStarted(msgspec.Struct, frozen=True, tag=30):
-    """Announces a file, whose chunks follow."""
+class ScriptFiles(msgspec.Struct, frozen=True):
+    """``listing``: lists the files, whose names begin with their root. ``skipped``: a partial list of the files that
+    were left out because they are unreadable or were modified after the run's end."""
 
-    root: Root
-    path: bytes
-    size_bytes: NonNegativeInt
-
-
-class ScriptFileChunk(msgspec.Struct, frozen=True, tag=31):
-    """A part of the announced file. Between files, an empty chunk shows that the sender is still searching."""
-
-    data: Annotated[bytes, msgspec.Meta(max_length=FRAGMENT_BYTES)] = b""
-
-
-class ScriptFilesFinished(msgspec.Struct, frozen=True, tag=32):
-    """Ends the transfer. ``skipped``: a partial list of the files that were left out because they are unreadable or
-    were modified after the run's end."""
-
+    listing: FileEntry
     skipped: list[bytes] = []
 
 
-ScriptFileMessage = ScriptFileStarted | ScriptFileChunk | ScriptFilesFinished
-
-
-def iter_script_file_messages(roots: dict[Root, Path], start_ns: int, stop_ns: float) -> Iterator[ScriptFileMessage]:
-    """Yields the files that were last modified in ``[start_ns, stop_ns)``."""
+def offer_script_files(server: FileServer, roots: Roots, start_ns: int, stop_ns: float) -> ScriptFiles:
+    """Offers the files that were last modified in ``[start_ns, stop_ns)``."""
+    entries = []
     skipped = list[bytes]()
     for root, directory in roots.items():
         for index, path in enumerate(_walk(directory)):
             if index % _FILES_PER_HEARTBEAT == 0:
-                yield ScriptFileChunk()
+                server.on_hashing()
             name = os.path.relpath(path, directory)
             try:
                 status = os.stat(path)
@@ -81,11 +70,8 @@ def iter_script_file_messages(roots: dict[Root, Path], start_ns: int, stop_ns: f
             if status.st_mtime_ns >= stop_ns or not os.access(path, os.R_OK):
                 skipped.append(os.fsencode(name))
                 continue
-            with open(path, "rb") as file:
-                yield ScriptFileStarted(root, os.fsencode(name), status.st_size)
-                for offset in range(0, status.st_size, FRAGMENT_BYTES):
-                    yield ScriptFileChunk(file.read(min(FRAGMENT_BYTES, status.st_size - offset)))
-    yield ScriptFilesFinished(skipped[:100])
+            entries.append(server.offer(f"{root}/{name}", path))
+    return ScriptFiles(server.offer_bytes("listing", encode_listing(entries)), skipped[:100])
 
 
 def _walk(top: Path) -> Iterator[str]:
@@ -106,7 +92,7 @@ def _is_run_directory(directory: str | Path) -> bool:
     return all(os.path.exists(os.path.join(directory, name)) for name in ("run.json", "config.toml"))
 
 
-def _is_script_file(root: Root, path: str) -> bool:
+def _is_script_file(root: str, path: str) -> bool:
     """True if ``path`` may be copied as an output of the script: it is not hidden, and not one of paceline's files.
     False also for a path that is absolute or contains ``..``."""
     parts = path.split("/")
@@ -122,54 +108,47 @@ class FetchedFiles:
     skipped: list[str] = field(default_factory=list)  # files that the other machine has not sent
 
 
-def store_script_files(messages: Iterator[object], roots: dict[Root, Path]) -> FetchedFiles:
-    """Stores the files that ``iter_script_file_messages`` yields. Raises InvalidMessageError, OSError."""
-    files = FetchedFiles()
-    for _ in range(_MAX_FILES):
-        match next(message for message in messages if message != ScriptFileChunk()):
-            case ScriptFilesFinished(skipped=skipped):
-                files.skipped = [name.decode(errors="replace") for name in skipped]
-                return files
-            case ScriptFileStarted(root, path, size_bytes) if _is_script_file(root, name := os.fsdecode(path)):
-                _store_file(
-                    _iter_chunks(messages, size_bytes), size_bytes, roots[root] / name, name, roots["run"], files
-                )
-            case message:
-                raise InvalidMessageError(f"{repr(message)[:200]} is not a file of the script")
-    raise InvalidMessageError(f"there are more than {_MAX_FILES:,} files")
+def fetch_script_files(channel: FileChannel, offered: ScriptFiles, roots: Roots) -> FetchedFiles:
+    """Raises InvalidMessageError, OSError."""
+    entries = decode_listing(fetch_bytes(channel, offered.listing, _MAX_LISTING_BYTES))
+    if len(entries) > _MAX_FILES:
+        raise InvalidMessageError(f"there are more than {_MAX_FILES:,} files")
+    for entry in entries:
+        check_script_file(entry.name, roots)
+    check_free_space(roots["run"], max((entry.size_bytes for entry in entries), default=0))
+    entries = [entry._replace(mode=entry.mode & 0o666) for entry in entries]  # nothing becomes executable
+    fetch_files(channel, entries, roots["run"] / STAGING_DIRECTORY)
+    return place_staged_files([entry.name for entry in entries], offered.skipped, roots)
 
 
-def _iter_chunks(messages: Iterator[object], size_bytes: int) -> Iterator[bytes]:
-    while size_bytes:
-        chunk = next(messages)
-        if not isinstance(chunk, ScriptFileChunk) or not 0 < len(chunk.data) <= size_bytes:
-            raise InvalidMessageError("a file does not have its announced size")
-        size_bytes -= len(chunk.data)
-        yield chunk.data
+def check_script_file(listed_name: str, roots: Roots) -> None:
+    root, _, name = listed_name.partition("/")
+    if root not in roots or not _is_script_file(root, name):
+        raise InvalidMessageError(f"{listed_name[:200]!r} is not a file of the script")
 
 
-def _store_file(
-    chunks: Iterator[bytes], size_bytes: int, target: Path, name: str, run_directory: Path, files: FetchedFiles
-) -> None:
-    check_free_space(run_directory, size_bytes)
-    temporary = run_directory / ".fetching"
-    try:
-        with temporary.open("wb") as file:
-            file.writelines(chunks)
-        if _has_same_content(temporary, target):
+def place_staged_files(listed_names: Iterable[str], skipped: Iterable[bytes], roots: Roots) -> FetchedFiles:
+    files = FetchedFiles(skipped=[name.decode(errors="replace") for name in skipped])
+    for listed_name in listed_names:
+        root, _, name = listed_name.partition("/")
+        _place_file(roots["run"] / STAGING_DIRECTORY / listed_name, roots[root] / name, name, roots["run"], files)
+    shutil.rmtree(roots["run"] / STAGING_DIRECTORY, ignore_errors=True)
+    return files
+
+
+def _place_file(staged: Path, target: Path, name: str, run_directory: Path, files: FetchedFiles) -> None:
+    if _has_same_content(staged, target):
+        return
+    if _may_create(target, name):
+        with suppress(OSError):
+            _move(staged, target)
+            files.placed.append(target)
             return
-        if _may_create(target, name):
-            with suppress(OSError):
-                _move(temporary, target)
-                files.placed.append(target)
-                return
-        first = run_directory / FETCHED_DIRECTORY / name
-        paths = itertools.chain([first], (Path(f"{first}.{number}") for number in itertools.count(2)))
-        held_back = next(path for path in paths if not os.path.lexists(path) or _has_same_content(temporary, path))
-        _move(temporary, held_back)
-        files.held_back.append(held_back)
-    finally:
-        temporary.unlink(missing_ok=True)
+    first = run_directory / FETCHED_DIRECTORY / name
+    paths = itertools.chain([first], (Path(f"{first}.{number}") for number in itertools.count(2)))
+    held_back = next(path for path in paths if not os.path.lexists(path) or _has_same_content(staged, path))
+    _move(staged, held_back)
+    files.held_back.append(held_back)
 
 
 def _has_same_content(new: Path, existing: Path) -> bool:

@@ -1,18 +1,17 @@
-"""Sends a whole run to another node of a torchrun job, in one pass of the messages of ``run_replication.py``.
+"""Carries copies of a run over a link: updates for the machines of ``--hosts``, and whole runs under torchrun.
 
-    sender:   RunCopyStarted   checkpoint, variables, other files   CheckpointCopyFinished
-    receiver:                                                                               RunStored
+    sender:   [RunCopyStarted]   RunListing               FileServiceData ...
+    receiver:                        FileServiceData ...                       RunStored
 
-Before a large model, the sender also sends ListModelChunks, and waits for the answer.
-
-Either side may send TransferRefused instead of its last message; the receiver may also send it earlier. The link can
-then be used again. Every wait has a time limit.
+Either side may send TransferRefused in place of RunListing or RunStored. The link can then be used again. Every wait
+has a time limit.
 """
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterator
+import time
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from queue import Empty, SimpleQueue
@@ -22,6 +21,7 @@ import msgspec
 
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.errors import ConfigError, HostError, PacelineError
+from paceline.network.files.file_server import FileServer
 from paceline.network.job_key import JobKey
 from paceline.network.link import (
     Disconnected,
@@ -37,15 +37,9 @@ from paceline.network.tls import TlsCredentials
 from paceline.protocol.hosts.link_session import InvalidMessageError, LinkLimits, PeerIdentity
 from paceline.protocol.messages import ProcessFailed
 from paceline.starters.copies.job_identity import JobIdentity
-from paceline.starters.copies.model_chunks import ListModelChunks, ModelChunksListed, StoredModel
-from paceline.starters.copies.received_run import LocalRunPaths, RunCopyStarted, find_existing_copy, store_received_run
-from paceline.starters.copies.run_replication import (
-    CheckpointCopyFinished,
-    CheckpointCopyStarted,
-    ReplicationMessage,
-    RunFileSender,
-    stored_row_files,
-)
+from paceline.starters.copies.model_chunks import StoredModel
+from paceline.starters.copies.received_run import LocalRunPaths, RunCopyStarted, store_received_run
+from paceline.starters.copies.run_listing import RunListing, RunSelection
 from paceline.starters.copies.saved_runs import (
     CheckpointName,
     RunName,
@@ -95,13 +89,24 @@ class SharedDirectoryResponse(msgspec.Struct, frozen=True, tag=24):
 
 
 class RunStored(msgspec.Struct, frozen=True, tag=26):
-    row_files: dict[str, str] = {}  # the SHA-256 of each file of embedding rows that need not be sent again
+    storing_s: float = 0.0  # the receiver's time since its last answer arrived, in which the link was free
+
+
+class FileServiceData(msgspec.Struct, frozen=True, tag=34):
+    """A request or an answer of the file service."""
+
+    data: bytes
+
+
+class StillHashing(msgspec.Struct, frozen=True, tag=35):
+    """Shows that the sender is working on its ``RunListing``."""
 
 
 class TransferRefused(msgspec.Struct, frozen=True, tag=27):
     failure: ProcessFailed
 
 
+ReplicationMessage = RunListing | FileServiceData | RunStored | TransferRefused
 TransferMessage = (
     GetLatestRun
     | LatestRunResponse
@@ -110,8 +115,7 @@ TransferMessage = (
     | SharedDirectoryResponse
     | RunCopyStarted
     | ReplicationMessage
-    | RunStored
-    | TransferRefused
+    | StillHashing
 )
 
 
@@ -124,8 +128,6 @@ class RunTransferLink:
 
     def __init__(self, link: Link) -> None:
         self.link = link
-        # The embedding row files that the peer has, from its last ``RunStored``.
-        self.stored_row_files = dict[str, str]()
         self.stored_model = StoredModel()
         self._inbox = SimpleQueue[PeerMessage | LinkClosed]()
         self._free_inbox_slots = threading.Semaphore(_MAX_QUEUED_MESSAGES)
@@ -135,10 +137,6 @@ class RunTransferLink:
         if isinstance(event, PeerMessage) and not self._free_inbox_slots.acquire(timeout=_RESPONSE_TIMEOUT_S):
             raise InvalidMessageError(f"what {event.link.peer} sends was not stored within {_RESPONSE_TIMEOUT_S:g} s")
         self._inbox.put(event)
-
-    @property
-    def has_queued_event(self) -> bool:
-        return not self._inbox.empty()
 
     def send(self, message: TransferMessage) -> None:
         try:
@@ -167,6 +165,26 @@ class RunTransferLink:
             raise self.abort_and_make_error(f"it sent {type(event.message).__name__} out of turn")
         return event
 
+    def serve_listing(
+        self,
+        listing: RunListing,
+        answer: Callable[[bytes], bytes],
+        after_answer: Callable[[float], None] = lambda start_s: None,
+    ) -> float:
+        """Sends a listing, and answers requests until the peer has stored the files. Returns the seconds that the peer
+        took before its first request and after its last. Raises the error that the peer reports."""
+        timeout_s = _RESPONSE_TIMEOUT_S + listing.size_bytes / _MIN_DISK_BYTES_PER_S
+        self.send(listing)
+        start_s = time.monotonic()
+        message = self.receive_expected_event(FileServiceData | RunStored, timeout_s).message
+        idle_s = time.monotonic() - start_s
+        while not isinstance(message, RunStored):
+            start_s = time.monotonic()
+            self.send(FileServiceData(answer(message.data)))
+            after_answer(start_s)
+            message = self.receive_expected_event(FileServiceData | RunStored, timeout_s).message
+        return idle_s + message.storing_s
+
     def send_error_to_peer(self, error: PacelineError) -> None:
         self.send(TransferRefused(ProcessFailed.from_error(error)))
 
@@ -178,6 +196,27 @@ class RunTransferLink:
             why="the node is lost, or cannot be reached",
             fix="start the job again",
         )
+
+
+class RunFileChannel:
+    """The ``FileChannel`` of a receiver, for one listing. Calls ``on_progress`` for each answer."""
+
+    def __init__(self, link: RunTransferLink, on_progress: Callable[[], None] = lambda: None) -> None:
+        self._link = link
+        self._on_progress = on_progress
+        self._last_answer_time_s = 0.0
+
+    def send(self, request: bytes) -> None:
+        self._link.send(FileServiceData(request))
+
+    def receive(self) -> bytes:
+        answer = self._link.receive(FileServiceData).data
+        self._last_answer_time_s = time.monotonic()
+        self._on_progress()
+        return answer
+
+    def confirm_stored(self) -> None:
+        self._link.send(RunStored(self._last_answer_time_s and time.monotonic() - self._last_answer_time_s))
 
 
 def transfer_link_settings(
@@ -215,39 +254,22 @@ def send_run(link: RunTransferLink, directory: Path, checkpoint: str | None) -> 
     """
     step = parse_checkpoint_step(checkpoint) if checkpoint else None
     start_time_ns = 0
-    timeout_s = _RESPONSE_TIMEOUT_S
-
-    def send_unless_refused(message: ReplicationMessage) -> None:
-        nonlocal timeout_s
-        if isinstance(message, CheckpointCopyStarted):
-            timeout_s += message.size_bytes / _MIN_DISK_BYTES_PER_S
-        if not link.has_queued_event:
-            link.send(message)
-
-    def request_stored_chunks(listing_timeout_s: float) -> ModelChunksListed:
-        link.send(ListModelChunks())
-        try:
-            return link.receive(ModelChunksListed, listing_timeout_s)
-        except PacelineError:
-            with suppress(NodeLostError):  # a receiver that has refused the run discards messages up to this one
-                link.send(CheckpointCopyFinished(step, samples=0))
-            raise
-
     with suppress(OSError):  # if config.toml is missing, the receiver will refuse the run
         start_time_ns = (directory / "config.toml").stat().st_mtime_ns
     link.send(RunCopyStarted(read_run_id(directory), directory.name, start_time_ns, step))
-    sender = RunFileSender(directory, send_unless_refused, request_stored_chunks)
-    stored, link.stored_row_files = link.stored_row_files, {}  # after a failure, all files are sent again
-    try:
-        # Send the checkpoint first: the run may soon delete it, and the other files must not be older than it.
-        if checkpoint:
-            sender.send_checkpoint_files(CheckpointStore(directory).directory / checkpoint, stored)
-        sender.send_variable_snapshots()
-        sender.send_run_files(with_summary=True)
-        link.send(CheckpointCopyFinished(step, samples=0))
-    except OSError as error:  # the receiver echoes the error, so ``receive`` below raises it
-        link.send_error_to_peer(ConfigError(f"{error.filename or directory} cannot be read: {error.strerror}"))
-    link.stored_row_files = link.receive(RunStored, timeout_s).row_files
+    server = FileServer(on_hashing=lambda: link.send(StillHashing()))
+    with RunSelection(directory) as selection:
+        try:
+            if checkpoint:
+                selection.add_checkpoint(CheckpointStore(directory).directory / checkpoint)
+            selection.add_variables()
+            selection.add_run_files(with_summary=True)
+            listing = selection.offer(server)
+        except OSError as error:
+            failure = ConfigError(f"{error.filename or directory} cannot be read: {error.strerror or error}")
+            link.send_error_to_peer(failure)
+            raise failure from None
+        link.serve_listing(listing, server.answer)
 
 
 def receive_run(
@@ -263,33 +285,23 @@ def receive_run(
     Raises NodeLostError, the sender's error, or the errors of ``store_received_run``. The latter are also reported to
     the sender.
     """
-
-    def iter_messages() -> Iterator[ReplicationMessage]:
-        message = None
-        while not isinstance(message, CheckpointCopyFinished):
-            yield (message := link.receive_expected_event(ReplicationMessage, _RESPONSE_TIMEOUT_S).message)
-            on_progress()
-
-    def answer_requests(messages: Iterator[ReplicationMessage]) -> Iterator[ReplicationMessage]:
-        for message in messages:
-            if isinstance(message, ListModelChunks):
-                earlier_copy = find_existing_copy(location.runs_directory, run.run_id, run.name)
-                link.send(link.stored_model.list_chunks(earlier_copy) if earlier_copy else ModelChunksListed())
-            else:
-                yield message
-
-    messages = iter_messages()
+    while (
+        listing := link.receive_expected_event(RunListing | StillHashing, _RESPONSE_TIMEOUT_S).message
+    ) == StillHashing():
+        on_progress()
+    channel = RunFileChannel(link, on_progress)
     try:
         directory = store_received_run(
-            run, answer_requests(messages), location, may_fill_disk=may_fill_disk, stored_model=link.stored_model
+            run,
+            lambda writer: writer.update(channel, listing, link.stored_model),
+            location,
+            may_fill_disk=may_fill_disk,
         )
     except InvalidMessageError as error:
         raise link.abort_and_make_error(str(error)) from None
     except PacelineError as error:
         with suppress(PacelineError):
             link.send_error_to_peer(error)
-            for _ in messages:  # discard the messages that are still in transit
-                pass
         raise
-    link.send(RunStored(stored_row_files(directory)))
+    channel.confirm_stored()
     return directory

@@ -1,7 +1,7 @@
 """Defines what ``--copy-to`` keeps in an object store, and decides what a writer may replace and delete. Does no I/O.
 
     ADDRESS/RUN-1f2e3d4c/
-        blocks/00000007-WRITER-SHA256   messages of run_replication.py with up to 16 MiB of one file, as msgpack
+        blocks/00000007-WRITER-SHA256   records of store_records.py with up to 16 MiB of one file, as msgpack
         commits/00000007.json           names the blocks of one copy; written last, and only if it does not exist
 
 A block's name begins with the number of the commit for which it was uploaded. Later commits may reuse the block.

@@ -7,6 +7,7 @@ import sys
 import tomllib
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -18,9 +19,9 @@ from paceline.starters.copies.disk_space import check_free_space
 from paceline.starters.copies.job_identity import JobIdentity, identify_settings, other_job_warning
 from paceline.starters.copies.object_store import StoreDirectory
 from paceline.starters.copies.received_run import LocalRunPaths, RunCopyStarted, find_existing_copy, store_received_run
-from paceline.starters.copies.run_replication import CheckpointCopyFinished, ReplicatedFileChunk, ReplicationMessage
 from paceline.starters.copies.saved_runs import TIMESTAMP_LENGTH, SavedRunDescription
 from paceline.starters.copies.store_commits import StoreCommit
+from paceline.starters.copies.store_records import ReplicatedFileChunk, StoreRecord, install_records
 
 _StoredRun = tuple[StoreDirectory, StoreCommit]
 
@@ -105,7 +106,7 @@ def _identify_old_copy(directory: StoreDirectory, commit: StoreCommit) -> JobIde
     ConfigError, HostError."""
     with suppress(msgspec.DecodeError, ValueError):
         for block in reversed(commit.file_blocks):
-            match msgspec.msgpack.decode(directory.read_block(block), type=list[ReplicationMessage]):
+            match msgspec.msgpack.decode(directory.read_block(block), type=list[StoreRecord]):
                 case [ReplicatedFileChunk(name="config.toml", data=data)]:
                     return identify_settings(tomllib.loads(data.decode()) | {"args": commit.args})
     raise ConfigError(f"the copy in {directory.address} is damaged: its config.toml cannot be read")
@@ -151,16 +152,17 @@ def _download(
     run = commit.run
     step = commit.checkpoint_step
 
-    def iter_messages() -> Iterator[ReplicationMessage]:
+    def download_records() -> Iterator[StoreRecord]:
         check_free_space(location.runs_directory, sum(block.size_bytes for block in commit.blocks), may_fill_disk=True)
         for block in commit.blocks:
-            yield from msgspec.msgpack.decode(directory.read_block(block), type=list[ReplicationMessage])
+            yield from msgspec.msgpack.decode(directory.read_block(block), type=list[StoreRecord])
             on_progress()
-        yield CheckpointCopyFinished(step, samples=0)
 
     sys.stderr.write(f"note: fetching run {run.name!r} from {directory.address}\n")
     announcement = RunCopyStarted(run.run_id, run.name, run.start_time_ns, step)
     try:
-        return store_received_run(announcement, iter_messages(), location, may_fill_disk=True)
+        return store_received_run(
+            announcement, partial(install_records, download_records(), step), location, may_fill_disk=True
+        )
     except (InvalidMessageError, msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise ConfigError(f"the copy in {directory.address} is damaged: {error}") from None

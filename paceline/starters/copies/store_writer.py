@@ -22,13 +22,7 @@ from paceline.errors import HostError, PacelineError, format_warning
 from paceline.starters.copies.job_identity import identify_saved_run
 from paceline.starters.copies.model_chunks import MODEL_FILE, lacks_frozen_base
 from paceline.starters.copies.object_store import StoreDirectory
-from paceline.starters.copies.run_replication import (
-    FRAGMENT_BYTES,
-    CheckpointCopyStarted,
-    ReplicatedFileChunk,
-    ReplicationMessage,
-    RunFileSender,
-)
+from paceline.starters.copies.run_listing import RunSelection
 from paceline.starters.copies.saved_runs import (
     RUN_ID_FILE,
     STORE_ID_FILE,
@@ -37,6 +31,7 @@ from paceline.starters.copies.saved_runs import (
     read_run_id,
 )
 from paceline.starters.copies.store_commits import BLOCK_BYTES, StoreCommit, StoredBlock, may_replace, unused_blocks
+from paceline.starters.copies.store_records import FRAGMENT_BYTES, ReplicatedFileChunk, StoreRecord, iter_records
 
 
 class StoreConflictError(HostError):
@@ -144,7 +139,10 @@ class StoreWriter:
                 checkpoints = [checkpoint]
                 should_keep_older = bool(read_missing_workers(path))
                 checkpoint_blocks = self._upload_checkpoint(number, path)
-            file_blocks = [block for _, block in self._upload(number, _send_other_files)]
+            with RunSelection(self._directory) as selection:
+                selection.add_variables()
+                selection.add_run_files(with_summary=True)
+                file_blocks = [block for _, block in self._upload(number, iter_records(selection))]
             run = msgspec.structs.replace(run, checkpoints=checkpoints)
             program = self._program
             commit = StoreCommit(
@@ -194,8 +192,9 @@ class StoreWriter:
             for (name, sha256), blocks in self._blocks_by_row_file.items()
             if hashes.get(name) == sha256 and all(self._block_by_sha256.get(block.sha256) == block for block in blocks)
         }
-        stored_bytes = sum((path / name).stat().st_size for name, _ in stored)
-        new = self._upload(number, lambda sender: sender.send_checkpoint_files(path, dict(stored.keys())), stored_bytes)
+        with RunSelection(self._directory) as selection:
+            selection.add_checkpoint(path)
+            new = self._upload(number, iter_records(selection, omitted={name for name, _ in stored}))
         self._blocks_by_row_file = {
             file: [block for name, block in new if name == file[0]] for file in hashes.items()
         } | stored
@@ -204,32 +203,25 @@ class StoreWriter:
             self._model_blocks = model_blocks
         return [*(block for _, block in new), *(block for blocks in stored.values() for block in blocks)]
 
-    def _upload(
-        self, number: int, send_files: Callable[[RunFileSender], None], reused_bytes: int = 0
-    ) -> list[tuple[str, StoredBlock]]:
-        """Uploads the messages of ``send_files`` as blocks. Returns the blocks, each with its file's name or "". Holds
-        one block in memory at a time. ``reused_bytes``: the size of the checkpoint's files that are not sent."""
+    def _upload(self, number: int, records: Iterable[StoreRecord]) -> list[tuple[str, StoredBlock]]:
+        """Uploads records as blocks. Returns the blocks, each with its file's name or "". Holds one block in memory at
+        a time."""
         blocks = list[tuple[str, StoredBlock]]()
-        messages = list[ReplicationMessage]()
+        pending = list[StoreRecord]()
 
         def flush() -> None:
-            if messages:
-                name = messages[0].name if isinstance(messages[0], ReplicatedFileChunk) else ""
-                blocks.append((name, self._upload_block_if_new(number, msgspec.msgpack.encode(messages))))
-                messages.clear()
+            if pending:
+                name = pending[0].name if isinstance(pending[0], ReplicatedFileChunk) else ""
+                blocks.append((name, self._upload_block_if_new(number, msgspec.msgpack.encode(pending))))
+                pending.clear()
 
-        def add(message: ReplicationMessage) -> None:
-            # Count the reused files too, since a download must fetch them.
-            if isinstance(message, CheckpointCopyStarted):
-                message = CheckpointCopyStarted(message.size_bytes + reused_bytes)
+        for record in records:
             # Start a new block for each file, so that a file's blocks stay the same when other files change.
-            if not getattr(message, "offset", 0) % BLOCK_BYTES or len(messages) == BLOCK_BYTES // FRAGMENT_BYTES:
+            if not getattr(record, "offset", 0) % BLOCK_BYTES or len(pending) == BLOCK_BYTES // FRAGMENT_BYTES:
                 flush()
-            if isinstance(message, ReplicatedFileChunk) and message.name == MODEL_FILE and self._track_chunk(message):
+            if isinstance(record, ReplicatedFileChunk) and record.name == MODEL_FILE and self._track_chunk(record):
                 flush()
-            messages.append(message)
-
-        send_files(RunFileSender(self._directory, add))
+            pending.append(record)
         flush()
         return blocks
 
@@ -258,8 +250,3 @@ class StoreWriter:
 
 def _total_bytes(blocks: Iterable[StoredBlock]) -> int:
     return sum(block.size_bytes for block in blocks)
-
-
-def _send_other_files(sender: RunFileSender) -> None:
-    sender.send_variable_snapshots()
-    sender.send_run_files(with_summary=True)

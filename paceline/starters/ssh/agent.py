@@ -39,7 +39,7 @@ from paceline.core.process.process_config import decode_job
 from paceline.core.variables import variable_files
 from paceline.errors import HostError, PacelineError, format_warning
 from paceline.events import Summary, read_records
-from paceline.network.link import Link, LinkEvent, PeerConnected, PeerMessage
+from paceline.network.link import Link, LinkClosed, LinkEvent, PeerConnected, PeerMessage
 from paceline.network.port_acceptor import serve_shared_port
 from paceline.network.shared_port import FIRST_FIXED_NUMBER
 from paceline.network.tcp_connection import TransferDetector
@@ -47,13 +47,11 @@ from paceline.protocol import messages
 from paceline.protocol.hosts.leader_election import NO_CHECKPOINT, ElectionHeartbeat, LeaderElection
 from paceline.run_lock import COORDINATOR_FILE, agent_directory, is_locked, lock_run_directory
 from paceline.starters.coordinator_address import local_address_for_peer
-from paceline.starters.copies.model_chunks import ModelChunksListed
+from paceline.starters.copies.replica_writer import ReplicaWriter
 from paceline.starters.copies.run_replication import (
     ReplicaReceiver,
     ReplicaSender,
     ReplicaSenderGroup,
-    ReplicationFailed,
-    RowFilesStored,
 )
 from paceline.starters.ssh.agent_forkserver import AgentForkserver, ForkedProcess
 from paceline.starters.ssh.agent_links import REPLICATION_LINK_ROLE, AgentHeartbeat, AgentLinks
@@ -320,9 +318,8 @@ class Agent:
     # --- the agents of other machines ---
 
     def _queue_link_event(self, event: LinkEvent) -> None:
-        if isinstance(event, PeerMessage) and isinstance(event.message, ModelChunksListed):
-            # Bypass the main thread, which at its end waits for the sender that needs this answer.
-            self._replica_senders.record_stored_chunks(event.link, event.message)
+        if isinstance(event, PeerMessage | LinkClosed) and event.link.peer.role == REPLICATION_LINK_ROLE:
+            self._replica_senders.queue_event(event)  # bypasses the main thread, which at its end waits for the senders
         else:
             self._callback_queue.put(partial(self._on_link_event, event))
 
@@ -345,13 +342,11 @@ class Agent:
                     self._coordinator_channel is not None and peer_host in self._election.member_hosts
                 ):
                     self._coordinator_channel.send(exited)
-                case RowFilesStored() as stored:
-                    self._replica_senders.record_stored_row_files(event.link, stored)
-                case ReplicationFailed(reason=why) if self._coordinator_channel is not None:
-                    name = self._agent_config.hosts[peer_host].display_name
-                    self._coordinator_channel.send(
-                        AgentNotice(format_warning(f"{name} cannot keep a copy of this run", why=why, fix="free space"))
-                    )
+
+    def _warn_of_failed_copy(self, host: int, why: str) -> None:
+        if self._coordinator_channel is not None:
+            what = f"{self._agent_config.hosts[host].display_name} cannot keep a copy of this run"
+            self._coordinator_channel.send(AgentNotice(format_warning(what, why=why, fix="free space")))
 
     def _on_heartbeat(self, host: int, heartbeat: ElectionHeartbeat) -> None:
         """Passes a heartbeat to the election. If it is a departing leader's last heartbeat, holds it back until that
@@ -408,11 +403,8 @@ class Agent:
                 and self._is_coordinator_alive
             ):
                 self._has_stepped_down = False
-                receiver = ReplicaReceiver(
-                    self._run_directory,
-                    self._agent_directory / "incoming",
-                    self._record_copied_checkpoint,
-                )
+                writer = ReplicaWriter(self._run_directory, self._agent_directory / "incoming")
+                receiver = ReplicaReceiver(writer, self._record_copied_checkpoint)
                 self._replication_link = self._links.connect_to_host(source[0], REPLICATION_LINK_ROLE, receiver)
             time.sleep(_POLL_INTERVAL_S)
 
@@ -478,6 +470,7 @@ class Agent:
             self._run_directory,
             lambda: self._standby_host_index == peer_host,
             self._estimate_samples_at_step,
+            lambda why: self._callback_queue.put(partial(self._warn_of_failed_copy, peer_host, why)),
             is_shared=is_shared,
             yields_link=decode_job(self._agent_config.encoded_job).pace.averages_parameters,
         )

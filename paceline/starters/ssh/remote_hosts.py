@@ -9,19 +9,17 @@ from __future__ import annotations
 import os
 import platform
 import socket
-import struct
 import subprocess
-import sys
 import tempfile
-from collections.abc import Generator
-from contextlib import suppress
-from io import BufferedIOBase
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 
 import msgspec
 
 from paceline.core.launcher.run_files import replace_file_atomically
 from paceline.errors import HostError
+from paceline.network.files.pipe_channel import PipeChannel
 from paceline.run_lock import agent_directory
 from paceline.starters.shell_quoting import quote_command_for_any_shell
 from paceline.starters.ssh import ssh_hosts
@@ -31,10 +29,6 @@ _HOSTS_FILE = "hosts.json"  # stored in the directory of the first machine's age
 _SESSION_FILE = "session"  # in each agent's directory: the session ID, which is new after each resume
 # File in an agent's directory, created when the agent first takes over in the current session.
 _TAKEOVER_FILE = "takeover"
-_ANSWER_MARKER = b"paceline: answer\n"  # separates the answer from the output of login scripts
-_MAX_LOGIN_LINES = 1000
-_FRAME_LENGTH = struct.Struct("!I")
-_MAX_FRAME_BYTES = 1 << 24
 
 
 class RemoteHost(msgspec.Struct, frozen=True):
@@ -99,65 +93,53 @@ def takeover_time_ns(directory: Path) -> int | None:
     return None
 
 
-def call_over_ssh(host: RemoteHost, module: str, request: object, *, timeout_s: float) -> Generator[bytes]:
-    """Calls ``main`` of ``module`` on a machine, with ``request`` as JSON on its stdin. Yields the answer's frames.
-
-    Raises HostError if the connection ends or is silent for ``timeout_s``. Close the generator after the last frame.
-    """
+def call_over_ssh(
+    host: RemoteHost, module: str, request: object, *, timeout_s: float, closes_input: bool = True
+) -> AbstractContextManager[PipeChannel]:
+    """Calls ``main`` of ``module`` on a machine, with ``request`` as a line of JSON on its stdin."""
     command = quote_command_for_any_shell(*python_call_command(module, "main", python=host.python_command))
-    reader, writer = socket.socketpair()  # a socket pair, since a pipe supports no timeout
-    reader.settimeout(timeout_s)
-    with reader, reader.makefile("rb") as stream, tempfile.TemporaryFile() as stdin, tempfile.TemporaryFile() as stderr:
-        stdin.write(msgspec.json.encode(request))
-        stdin.seek(0)
+    first_input = msgspec.json.encode(request) + b"\n"
+    return open_ssh_channel(host.name, command, first_input, timeout_s=timeout_s, closes_input=closes_input)
+
+
+@contextmanager
+def open_ssh_channel(
+    host: str, command: str, first_input: bytes, *, timeout_s: float, closes_input: bool = False
+) -> Iterator[PipeChannel]:
+    """Runs a command on a machine, and yields a channel to it. Raises HostError if the connection ends or is silent for
+    ``timeout_s``, and FileTransferError if the command sends no frames."""
+    local_end, ssh_end = socket.socketpair()  # a socket pair, since a pipe supports no timeout
+    local_end.settimeout(timeout_s)
+    with local_end, local_end.makefile("rb") as reader, tempfile.TemporaryFile() as stderr:
         try:
-            with writer:
+            with ssh_end:
                 ssh = subprocess.Popen(
-                    [*ssh_hosts.SSH_COMMAND, host.name, command],
-                    stdin=stdin,
-                    stdout=writer.fileno(),
+                    [*ssh_hosts.SSH_COMMAND, host, command],
+                    stdin=ssh_end.fileno(),
+                    stdout=ssh_end.fileno(),
                     stderr=stderr,
                     env=os.environ | ssh_hosts.NO_PASSWORD_PROMPT_ENV,
                 )
         except FileNotFoundError:
             raise ssh_hosts.ssh_not_installed_error() from None
-        fix = f"ssh {host.name} true"
+        fix = f"ssh {host} true"
         try:
-            yield from _read_frames(stream)
+            with suppress(EOFError, ConnectionError), local_end.makefile("wb") as writer:
+                local_end.sendall(first_input)
+                if closes_input:
+                    local_end.shutdown(socket.SHUT_WR)
+                channel = PipeChannel(reader, writer)
+                channel.wait_for_greeting()
+                yield channel
+                return
             exit_code = ssh.wait(timeout_s)
-        except (OSError, subprocess.TimeoutExpired):
-            raise HostError(f"{host.name} has not answered within {timeout_s:g} s", fix=fix) from None
-        except ValueError as error:
-            raise HostError(f"{host.name} has sent an invalid answer", why=str(error), fix=fix) from None
+        except (TimeoutError, subprocess.TimeoutExpired):
+            raise HostError(f"{host} has not answered within {timeout_s:g} s", fix=fix) from None
         finally:
             ssh.kill()
             ssh.wait()
         stderr.seek(max(stderr.seek(0, os.SEEK_END) - 4096, 0))
         output = stderr.read().decode(errors="replace")
     if exit_code == ssh_hosts.SSH_ERROR_EXIT_CODE:
-        raise ssh_hosts.ssh_connection_error(host.name, output)
-    raise HostError(f"paceline on {host.name} has ended early", why=output.strip().rpartition("\n")[2], fix=fix)
-
-
-def _read_frames(stream: BufferedIOBase) -> Generator[bytes]:
-    """Yields frames until the stream ends. Raises ValueError, OSError."""
-    if not any(stream.readline(4096) == _ANSWER_MARKER for _ in range(_MAX_LOGIN_LINES)):
-        return
-    while len(header := stream.read(_FRAME_LENGTH.size)) == _FRAME_LENGTH.size:
-        (size_bytes,) = _FRAME_LENGTH.unpack(header)
-        if size_bytes > _MAX_FRAME_BYTES:
-            raise ValueError(f"a message of {size_bytes} bytes was announced")
-        if len(frame := stream.read(size_bytes)) == size_bytes:
-            yield frame
-
-
-def begin_answer() -> None:
-    """Writes the marker that begins the answer. The module on the other machine calls this before ``send_answer``."""
-    sys.stdout.buffer.write(b"\n" + _ANSWER_MARKER)
-
-
-def send_answer(message: object) -> None:
-    """Sends a message as a frame of MessagePack."""
-    frame = msgspec.msgpack.encode(message)
-    sys.stdout.buffer.write(_FRAME_LENGTH.pack(len(frame)) + frame)
-    sys.stdout.buffer.flush()
+        raise ssh_hosts.ssh_connection_error(host, output)
+    raise HostError(f"paceline on {host} has ended early", why=output.strip().rpartition("\n")[2], fix=fix)

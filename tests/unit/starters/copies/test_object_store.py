@@ -31,10 +31,10 @@ from paceline.events import Notice, RunInfo, Started, Summary
 from paceline.starters.copies.job_identity import identify_settings
 from paceline.starters.copies.object_store import require_store_driver
 from paceline.starters.copies.received_run import LocalRunPaths
-from paceline.starters.copies.run_replication import ReplicatedFileChunk
 from paceline.starters.copies.saved_runs import missing_last_step_warning
 from paceline.starters.copies.store_commits import BLOCK_BYTES
 from paceline.starters.copies.store_download import fetch_run, fetch_run_if_newer
+from paceline.starters.copies.store_records import ReplicatedFileChunk
 from paceline.starters.copies.store_uploader import StoreUploader
 from paceline.starters.copies.store_writer import StoreConflictError, StoreWriter
 from paceline.store_address import check_store_address, hide_credentials

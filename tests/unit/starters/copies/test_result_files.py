@@ -8,19 +8,19 @@ from pathlib import Path
 
 import pytest
 
+from paceline.network.files.file_protocol import encode_listing
+from paceline.network.files.file_server import FileServer
 from paceline.protocol.hosts.link_session import InvalidMessageError
 from paceline.starters.copies.result_files import (
     FetchedFiles,
-    Root,
-    ScriptFileChunk,
-    ScriptFilesFinished,
-    ScriptFileStarted,
-    iter_script_file_messages,
-    store_script_files,
+    ScriptFiles,
+    fetch_script_files,
+    offer_script_files,
 )
+from tests.support.file_channels import DirectChannel
 
 
-def make_roots(directory: Path) -> dict[Root, Path]:
+def make_roots(directory: Path) -> dict[str, Path]:
     for name in ("run.json", "config.toml"):
         write(directory / "runs/a" / name, b"")
     return {"work": directory, "run": directory / "runs/a"}
@@ -33,8 +33,9 @@ def write(path: Path, data: bytes, time_s: int = 150) -> None:
 
 
 def fetch(directory: Path, stop_s: float = math.inf) -> FetchedFiles:
-    messages = iter_script_file_messages(make_roots(directory / "there"), 100 * 10**9, stop_s * 10**9)
-    return store_script_files(messages, make_roots(directory / "here"))
+    server = FileServer()
+    offered = offer_script_files(server, make_roots(directory / "there"), 100 * 10**9, stop_s * 10**9)
+    return fetch_script_files(DirectChannel(server.answer), offered, make_roots(directory / "here"))
 
 
 def test_only_files_written_between_takeover_and_end_arrive(tmp_path: Path) -> None:
@@ -64,17 +65,18 @@ def test_no_local_file_is_replaced_and_no_module_added(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "started",
+    ("name", "size_bytes"),
     [
-        *(ScriptFileStarted("work", path, 2) for path in (b"../x", b"a/../../x", b"", b".ssh/config", b"a\0")),
-        *(ScriptFileStarted("run", path, 2) for path in (b"hands/0/hosts.json", b"summary.json", b"checkpoints/x")),
-        *(ScriptFileStarted("work", b"x", size_bytes) for size_bytes in (1, 3, 2**61)),
-        ScriptFileStarted("work", b"/proc/x", 2),
+        *((f"work/{path}", 2) for path in ("../x", "a/../../x", "", ".ssh/config", "a\0", "/proc/x")),
+        *((f"run/{path}", 2) for path in ("hands/0/hosts.json", "summary.json", "checkpoints/x")),
+        *(("work/x", size_bytes) for size_bytes in (1, 3, 2**61)),
+        ("other/x", 2),
     ],
 )
-def test_wrong_path_or_size_stores_nothing(tmp_path: Path, started: ScriptFileStarted) -> None:
-    roots = make_roots(tmp_path / "here")
+def test_wrong_path_or_size_stores_nothing(tmp_path: Path, name: str, size_bytes: int) -> None:
+    roots, server = make_roots(tmp_path / "here"), FileServer()
     before = set(tmp_path.rglob("*"))
-    with pytest.raises((InvalidMessageError, OSError), match=r"not a file of the script|announced size|of the free"):
-        store_script_files(iter([started, ScriptFileChunk(b"xx"), ScriptFilesFinished()]), roots)
-    assert set(tmp_path.rglob("*")) == before
+    listing = encode_listing([server.offer_bytes(name, b"xx")._replace(size_bytes=size_bytes)])
+    with pytest.raises((InvalidMessageError, OSError), match=r"not a (file of|path below)|damaged|offered|of the free"):
+        fetch_script_files(DirectChannel(server.answer), ScriptFiles(server.offer_bytes("listing", listing)), roots)
+    assert {path for path in tmp_path.rglob("*") if ".fetched" not in path.parts} == before

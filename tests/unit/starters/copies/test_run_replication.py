@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 import random
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from functools import partial
 from pathlib import Path
 from queue import SimpleQueue
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from paceline.cli.commands.resume import resume_checkpoint_from_env
 from paceline.config import config_file
@@ -21,25 +24,19 @@ from paceline.core.variables.variable_files import SnapshotHeader, read_snapshot
 from paceline.errors import ConfigError, HostError, UsageError
 from paceline.events import RunInfo, Summary
 from paceline.network.connect import connect
+from paceline.network.files.file_protocol import FileEntry
+from paceline.network.files.file_server import FileServer, OpenContent
 from paceline.network.job_key import JobKey
 from paceline.protocol.hosts.link_session import InvalidMessageError
 from paceline.report.run_directories import list_runs
 from paceline.run_lock import lock_run_directory
 from paceline.starters.copies import received_run, run_transfer
 from paceline.starters.copies.job_identity import identify_settings
-from paceline.starters.copies.model_chunks import MODEL_FILE, ReusedModelChunk, StoredModel
+from paceline.starters.copies.model_chunks import MODEL_FILE, StoredModel
 from paceline.starters.copies.received_run import LocalRunPaths, RunCopyStarted
-from paceline.starters.copies.run_replication import (
-    FRAGMENT_BYTES,
-    CheckpointCopyFinished,
-    CheckpointCopyStarted,
-    ReplicaReceiver,
-    ReplicatedFileChunk,
-    ReplicationMessage,
-    RunFileSender,
-    TransferThrottle,
-    stored_row_files,
-)
+from paceline.starters.copies.replica_writer import ReplicaWriter
+from paceline.starters.copies.run_listing import RunListing, RunSelection
+from paceline.starters.copies.run_replication import ReplicaReceiver, ReplicaSender, TransferThrottle
 from paceline.starters.copies.run_transfer import (
     FetchRun,
     GetLatestRun,
@@ -48,6 +45,7 @@ from paceline.starters.copies.run_transfer import (
     RunTransferLink,
 )
 from paceline.starters.copies.saved_runs import SavedRunDescription
+from paceline.starters.copies.store_records import FRAGMENT_BYTES, install_records, iter_records
 from paceline.starters.torchrun import torchrun_replication
 from paceline.starters.torchrun.torchrun_node import ReplicaNode, local_runs_directory
 from paceline.starters.torchrun.torchrun_replication import (
@@ -55,6 +53,8 @@ from paceline.starters.torchrun.torchrun_replication import (
     ReplicaNodeLinks,
     fetch_latest_run_from_nodes,
 )
+from tests.support.file_channels import DirectChannel
+from tests.support.run_copies import update_copy
 
 KEY = JobKey(bytes(range(32)))
 NAME, LATER = "20260131-0900-train-sync", "20260131-0901-train-sync"
@@ -63,97 +63,86 @@ TRACKER_FILES = ("wandb.id", "mlflow.id", "events.out.tfevents.1.node.2.0")
 COPIED_FILES = (*TRACKER_FILES, "run.json", "config.toml", "metrics.jsonl", "events.jsonl", "logs/party-0.log")
 
 
-# --- the files, and their messages ---
+# --- the files, and their listings ---
 
 
-def checkpoint_messages(directory: Path, step: int) -> list[ReplicationMessage]:
-    """Returns the messages that bring a checkpoint."""
+def select_checkpoint(path: Path) -> RunSelection:
+    selection = RunSelection(path.parent.parent)
+    selection.add_checkpoint(path)
+    return selection
+
+
+def select_new_checkpoint(directory: Path, step: int) -> RunSelection:
     directory.mkdir(exist_ok=True)
-    path = CheckpointStore(directory).write(step, {}, {"state": {"step": step}})
-    files = {file.name: file.read_bytes() for file in path.iterdir()} | {"passes": b"until %d" % step}
-    pieces = [ReplicatedFileChunk(name, 0, data, is_checkpoint_file=True) for name, data in files.items()]
-    return [CheckpointCopyStarted(sum(map(len, files.values()))), *pieces, CheckpointCopyFinished(step, 10 * step)]
+    (directory / "passes").write_text(f"until {step}")
+    return select_checkpoint(CheckpointStore(directory).write(step, {}, {"state": {"step": step}}))
 
 
-def receive(directory: Path, messages: list[ReplicationMessage], saved: list[int]) -> None:
-    (directory / "copy").mkdir(exist_ok=True)
-    receiver = ReplicaReceiver(directory / "copy", directory / "incoming", saved.append)
-    for message in messages:
-        receiver.handle_message(message)
+def select_run_files(directory: Path, earlier: RunSelection | None, *, with_summary: bool = False) -> RunSelection:
+    selection = RunSelection(directory, earlier and earlier.versions)
+    selection.add_run_files(with_summary=with_summary)
+    return selection
+
+
+def copy_checkpoint(path: Path, **options: object) -> int:
+    """Checks the copy, and returns the bytes that have travelled."""
+    size_bytes = update_copy(select_checkpoint(path), path.parent.parent / "copy", **options)
+    assert file_contents(CheckpointStore(path.parent.parent / "copy").load().path) == file_contents(path)
+    return size_bytes
 
 
 def test_checkpoint_replaces_those_of_stepped_down_partition(tmp_path: Path) -> None:
-    saved = list[int]()
-    receive(tmp_path, checkpoint_messages(tmp_path / "a", 9) + checkpoint_messages(tmp_path / "b", 5), saved)
-    assert [path.name for path in CheckpointStore(tmp_path / "copy").list_checkpoint_paths()] == ["step-00000005"]
-    assert ((tmp_path / "copy" / "passes").read_text(), saved) == ("until 5", [90, 50])
+    for name, step in (("a", 9), ("b", 5)):
+        update_copy(select_new_checkpoint(tmp_path / name, step), tmp_path)
+    assert (saved_steps(tmp_path), (tmp_path / "passes").read_text()) == ([5], "until 5")
 
 
 def test_incomplete_copy_keeps_older_one(tmp_path: Path) -> None:
-    saved = list[int]()
-    receive(tmp_path, checkpoint_messages(tmp_path / "a", 1), saved)
-    newer = checkpoint_messages(tmp_path / "a", 2)
-    for count in range(len(newer)):
-        receive(tmp_path, newer[:count], saved)
-    for lacking in (1, 2):
+    update_copy(select_new_checkpoint(tmp_path / "a", 1), tmp_path)
+    with pytest.raises(ConnectionResetError):
+        update_copy(select_new_checkpoint(tmp_path / "a", 2), tmp_path, max_answers=0)
+    for lacking in ("state.json", "manifest.json"):
+        selection = select_new_checkpoint(tmp_path / "a", 2)
+        del selection.checkpoint_files[lacking]
         with pytest.raises(ConfigError):
-            receive(tmp_path, newer[:lacking] + newer[lacking + 1 :], saved)
-    assert CheckpointStore(tmp_path / "copy").load().step == 1
-    assert ((tmp_path / "copy" / "passes").read_text(), saved) == ("until 1", [10])
+            update_copy(selection, tmp_path)
+    assert (saved_steps(tmp_path), (tmp_path / "passes").read_text()) == ([1], "until 1")
+
+
+def test_cut_copy_of_checkpoint_continues(tmp_path: Path) -> None:
+    path = save_with_frozen_base(tmp_path, 1)
+    with pytest.raises(ConnectionResetError):
+        copy_checkpoint(path, max_answers=3)
+    assert copy_checkpoint(path) < 10_000
 
 
 @pytest.mark.parametrize("rewound", [b"", b"1\n", b"1\ntwo\nthree\n"])
 def test_copy_follows_metrics_that_restart_has_replaced(tmp_path: Path, rewound: bytes) -> None:
-    messages, path = list[ReplicationMessage](), tmp_path / "metrics.jsonl"
-    sender = RunFileSender(tmp_path, messages.append)
+    selection, path = None, tmp_path / "metrics.jsonl"
     for content in (b"1\n2\n3\n", rewound):
         replace_file_atomically(path, [content])
-        sender.send_run_files(with_summary=False)
+        update_copy(selection := select_run_files(tmp_path, selection), tmp_path / "copy")
     with path.open("ab") as file:
         file.write(b"next\n")
-    sender.send_run_files(with_summary=False)
-    receive(tmp_path, messages, [])
+    update_copy(select_run_files(tmp_path, selection), tmp_path / "copy")
     assert (tmp_path / "copy" / "metrics.jsonl").read_bytes() == rewound + b"next\n"
 
 
 def save_with_rows(checkpoints: CheckpointStore, step: int) -> Path:
     """Writes a checkpoint with the files of rows of the one before, and a new one."""
     reused = [name for name in checkpoints.reusable_files() if name.startswith("rows-")]
-    rows = {f"rows-{step}": {"0": RawTensor("uint8", (1000,), bytes([step]) * 1000)}}
+    rows = {f"rows-{step}": {"0": RawTensor("uint8", (10_000,), random.randbytes(10_000))}}
     return checkpoints.write(step, rows, {"state": {"step": step}}, reused=reused)
 
 
-def messages_for_second_checkpoint(directory: Path) -> tuple[Path, list[ReplicationMessage]]:
-    """Copies a first checkpoint. Returns a second one, and its messages for that receiver."""
-    checkpoints, messages = CheckpointStore(directory), list[ReplicationMessage]()
-    sender = RunFileSender(directory, messages.append)
-    sender.send_checkpoint_files(save_with_rows(checkpoints, 1))
-    receive(directory, [*messages, CheckpointCopyFinished(1, 0)], [])
-    messages.clear()
-    sender.send_checkpoint_files(second := save_with_rows(checkpoints, 2), stored_row_files(directory / "copy"))
-    return second, [*messages, CheckpointCopyFinished(2, 0)]
-
-
-def test_row_files_that_receiver_has_are_not_sent(tmp_path: Path) -> None:
-    second, messages = messages_for_second_checkpoint(tmp_path)
-    names = {message.name for message in messages if isinstance(message, ReplicatedFileChunk)}
-    assert names == {"rows-2.safetensors", "state.json", "manifest.json"}
-    receive(tmp_path, messages, [])
-    assert file_contents(CheckpointStore(tmp_path / "copy").load().path) == file_contents(second)
-
-
-def test_copy_is_refused_if_reused_file_is_gone(tmp_path: Path) -> None:
-    _, messages = messages_for_second_checkpoint(tmp_path)
-    CheckpointStore(tmp_path / "copy").clear()
-    with pytest.raises(ConfigError, match="no longer has 'rows-1"):
-        receive(tmp_path, messages, [])
-
-
-def test_chunk_cannot_change_reused_file(tmp_path: Path) -> None:
-    _, messages = messages_for_second_checkpoint(tmp_path)
-    with pytest.raises(InvalidMessageError):
-        receive(tmp_path, [messages[0], ReplicatedFileChunk("rows-1.safetensors", 0, b"x", True)], [])
-    assert CheckpointStore(tmp_path / "copy").load().step == 1
+@pytest.mark.parametrize("damage", [None, "cut", "deleted"])
+def test_row_files_that_receiver_has_intact_are_not_sent(tmp_path: Path, damage: str | None) -> None:
+    checkpoints = CheckpointStore(tmp_path)
+    copy_checkpoint(save_with_rows(checkpoints, 1))
+    (stored,) = tmp_path.glob("copy/checkpoints/*/rows-1.safetensors")
+    if damage:
+        stored.unlink() if damage == "deleted" else stored.write_bytes(stored.read_bytes()[20:])
+    assert copy_checkpoint(save_with_rows(checkpoints, 2)) // 10_000 == 1 + bool(damage)
 
 
 def save_with_frozen_base(directory: Path, step: int) -> Path:
@@ -162,13 +151,6 @@ def save_with_frozen_base(directory: Path, step: int) -> Path:
     contents["buffer"] = random.randbytes(8)
     model = {name: RawTensor("uint8", (len(data),), data) for name, data in contents.items()}
     return CheckpointStore(directory).write(step, {"model": model}, {"state": {"step": step}})
-
-
-def messages_with_frozen_base(directory: Path, step: int) -> list[ReplicationMessage]:
-    messages = list[ReplicationMessage]()
-    sender = RunFileSender(directory, messages.append, lambda timeout_s: StoredModel().list_chunks(directory / "copy"))
-    sender.send_checkpoint_files(save_with_frozen_base(directory, step))
-    return [*messages, CheckpointCopyFinished(step, 0)]
 
 
 def flip_byte_of_model(directory: Path, offset: int) -> None:
@@ -182,78 +164,92 @@ def flip_byte_of_model(directory: Path, offset: int) -> None:
 def test_frozen_base_is_sent_again_only_where_damaged(
     tmp_path: Path, damaged_offset: int | None, num_resent_chunks: int
 ) -> None:
-    receive(tmp_path, messages_with_frozen_base(tmp_path, 1), [])
+    copy_checkpoint(save_with_frozen_base(tmp_path, 1))
     if damaged_offset is not None:
         flip_byte_of_model(tmp_path / "copy", damaged_offset)
-    messages = messages_with_frozen_base(tmp_path, 2)
-    assert len(msgspec.msgpack.encode(messages)) < num_resent_chunks * FRAGMENT_BYTES + 10_000
-    receive(tmp_path, messages, [])
-    copied, original = (CheckpointStore(directory).load().path for directory in (tmp_path / "copy", tmp_path))
-    assert file_contents(copied) == file_contents(original)
+    assert copy_checkpoint(save_with_frozen_base(tmp_path, 2)) < num_resent_chunks * FRAGMENT_BYTES + 10_000
 
 
-@pytest.mark.parametrize("is_deleted", [False, True])
-def test_copy_is_refused_if_listed_model_has_changed(tmp_path: Path, is_deleted: bool) -> None:
-    receive(tmp_path, messages_with_frozen_base(tmp_path, 1), [])
-    messages = messages_with_frozen_base(tmp_path, 2)
-    CheckpointStore(tmp_path / "copy").clear() if is_deleted else flip_byte_of_model(tmp_path / "copy", 5000)
-    with pytest.raises(ConfigError, match="SHA-256 differs"):
-        receive(tmp_path, messages, [])
-
-
-def test_resent_file_replaces_old_lines(tmp_path: Path) -> None:
-    receive(tmp_path, [ReplicatedFileChunk("metrics.jsonl", 0, b"1\n2\n3\n")], [])
-    receive(
-        tmp_path, [ReplicatedFileChunk("metrics.jsonl", 0, b"1\n"), ReplicatedFileChunk("metrics.jsonl", 2, b"4\n")], []
-    )
-    assert (tmp_path / "copy" / "metrics.jsonl").read_text() == "1\n4\n"
+@pytest.mark.parametrize("listed", [slice(2), slice(None, None, -1)], ids=["short", "wrong"])
+def test_model_arrives_intact_whatever_chunks_are_listed(tmp_path: Path, listed: slice) -> None:
+    copy_checkpoint(save_with_frozen_base(tmp_path, 1))
+    path = save_with_frozen_base(tmp_path, 2)
+    copy_checkpoint(path, edit=lambda listing: replace(listing, model_chunks=listing.model_chunks[listed]))
 
 
 @pytest.mark.parametrize(
-    "messages",
+    ("group", "name"),
     [
-        [ReplicatedFileChunk("../train.py", 0, b"x")],
-        [ReplicatedFileChunk("logs/../../worker-0.log", 0, b"x")],
-        [ReplicatedFileChunk("/x.log", 0, b"x")],
-        [ReplicatedFileChunk("id", 0, b"x")],
-        [CheckpointCopyStarted(1), ReusedModelChunk(0, 0, 2)],
-        [ReplicatedFileChunk("checkpoints/step-00000002/a", 0, b"x")],
-        [ReplicatedFileChunk("events.out.tfevents./../../x", 0, b"x")],
-        [CheckpointCopyStarted(1), ReplicatedFileChunk("..", 0, b"x", is_checkpoint_file=True)],
-        [ReplicatedFileChunk("hands/0/order.json", 0, b"x")],
-        [ReplicatedFileChunk("metrics.jsonl", 2**40, b"x")],
-        [ReplicatedFileChunk("state.json", 0, b"x", is_checkpoint_file=True)],
-        [CheckpointCopyStarted(1), ReplicatedFileChunk("../state.json", 0, b"x", is_checkpoint_file=True)],
-        [CheckpointCopyStarted(1), ReplicatedFileChunk("state.json", 0, b"xx", is_checkpoint_file=True)],
+        *(("files", name) for name in ("../train.py", "logs/../../worker-0.log", "id", "checkpoints/step-00000002/a")),
+        *(("files", name) for name in ("events.out.tfevents./../../x", "hands/0/order.json")),
+        *(("checkpoint_files", name) for name in ("..", "../state.json", "a/b")),
     ],
 )
-def test_wrong_names_and_sizes_are_refused(tmp_path: Path, messages: list[ReplicationMessage]) -> None:
+def test_wrong_names_are_refused(tmp_path: Path, group: str, name: str) -> None:
+    selection = RunSelection(tmp_path)
+    getattr(selection, group)[name] = OpenContent(b"x", 1)
     with pytest.raises(InvalidMessageError):
-        receive(tmp_path, messages, [])
-    assert not [path for path in tmp_path.rglob("*") if path.is_file()]
+        update_copy(selection, tmp_path / "copy")
+    assert file_contents(tmp_path) == {}
+
+
+def test_lines_after_end_of_file_are_refused(tmp_path: Path) -> None:
+    selection = RunSelection(tmp_path)
+    selection.files["metrics.jsonl"] = OpenContent(b"1\n2\n", 2, start=2)
+    with pytest.raises(InvalidMessageError):
+        update_copy(selection, tmp_path)
+
+
+HUGE = RunListing(checkpoint_files=[FileEntry("state.json", 2**60, 0, 0o600, "0" * 64)], step=1)
 
 
 def test_checkpoint_leaves_half_of_disk_free(tmp_path: Path) -> None:
     with pytest.raises(OSError, match="more than half"):
-        receive(tmp_path, [CheckpointCopyStarted(2**60)], [])
+        update_copy(RunSelection(tmp_path), tmp_path, edit=lambda listing: HUGE)
 
 
 def test_run_files_are_copied_and_each_line_is_sent_once(tmp_path: Path) -> None:
-    source, sent = tmp_path / "source", list[ReplicationMessage]()
-    (source / "logs").mkdir(parents=True)
+    (tmp_path / "logs").mkdir()
     for name in (*COPIED_FILES, "best.pt", "summary.json"):
-        (source / name).write_text(name)
-    sender = RunFileSender(source, sent.append)
-    sender.send_run_files(with_summary=False)
-    receive(tmp_path, sent, [])
+        (tmp_path / name).write_text(name)
+    update_copy(first := select_run_files(tmp_path, None), tmp_path / "copy")
     assert file_contents(tmp_path / "copy") == {name: name.encode() for name in COPIED_FILES}
-    sent.clear()
-    (source / "metrics.jsonl").write_text("metrics.jsonl and more")
-    sender.send_run_files(with_summary=True)
-    assert sent == [
-        ReplicatedFileChunk("metrics.jsonl", len("metrics.jsonl"), b" and more"),
-        ReplicatedFileChunk("summary.json", 0, b"summary.json"),
-    ]
+    (tmp_path / "metrics.jsonl").write_text("metrics.jsonl and more")
+    with select_run_files(tmp_path, first, with_summary=True) as second:
+        assert [content.read(0, 99) for content in second.files.values()] == [b" and more", b"summary.json"]
+
+
+@pytest.mark.parametrize("yields_link", [False, True])
+def test_standby_reports_failure_once_and_gets_all_files_at_handover(tmp_path: Path, yields_link: bool) -> None:
+    source, standby = run(LocalRunPaths(tmp_path, tmp_path / "train.py")), tmp_path / "standby"
+    standby.touch()
+    failures, saved = SimpleQueue[str](), list[int]()
+    receiver = ReplicaReceiver(ReplicaWriter(standby, standby / "incoming"), saved.append)
+    with closing(ReplicaNodeLinks("job", "127.0.0.1", 0, KEY, 1)) as nodes:
+        settings = run_transfer.transfer_link_settings(1, "job", KEY, print)
+        connect(dataclasses.replace(settings, on_event=receiver), address(nodes))
+        assert nodes.wait_until_connected(WAIT_S) == 0
+        (link,) = nodes.connected_links()
+        sender = ReplicaSender(
+            link.link,
+            source,
+            lambda: True,
+            lambda step: 10 * step,
+            failures.put,
+            is_shared=False,
+            yields_link=yields_link,
+        )
+        sender.transfer_link = link
+        sender.start()
+        assert "Not a directory" in failures.get(timeout=WAIT_S)
+        standby.unlink()
+        last = save_with_frozen_base(source, 2)
+        sender.is_failing_over = True
+        sender.finish()
+        sender.join()
+    assert (saved[-1], failures.empty()) == (20, True)
+    assert file_contents(CheckpointStore(standby).load().path) == file_contents(last)
+    assert (standby / "metrics.jsonl").read_text() == (source / "metrics.jsonl").read_text()
 
 
 def file_contents(directory: Path) -> dict[str, bytes]:
@@ -398,45 +394,34 @@ def address(nodes: ReplicaNodeLinks) -> tuple[str, int]:
     return nodes.address.host, nodes.address.port
 
 
-def run_messages(directory: Path, step: int) -> list[ReplicationMessage]:
-    messages = list[ReplicationMessage]()
-    sender = RunFileSender(directory, messages.append)
-    sender.send_checkpoint_files(directory / "checkpoints" / f"step-{step:08d}")
-    sender.send_run_files(with_summary=True)
-    return [*messages, CheckpointCopyFinished(step, 0)]
+def select_run(directory: Path) -> RunSelection:
+    selection = select_checkpoint(CheckpointStore(directory).list_checkpoint_paths()[-1])
+    selection.add_run_files(with_summary=True)
+    return selection
 
 
-@pytest.mark.parametrize(
-    "last",
-    [None, ReplicatedFileChunk("state.json", 0, b"more than announced", True), ReplicatedFileChunk("../x", 0, b"")],
-)
-def test_partial_copy_changes_nothing(places: list[LocalRunPaths], last: ReplicatedFileChunk | None) -> None:
-    """In place of its last message, the sender is lost, or sends what no run has."""
-    directory, links = run(places[0], 10), SimpleQueue[RunTransferLink]()
-    before, unsent = file_contents(directory), [*run_messages(run(places[1], 20), 20)[:-1], last]
-    with closing(ReplicaNodeLinks("job", "127.0.0.1", 0, KEY, 1)) as nodes:
-        connect(run_transfer.transfer_link_settings(1, "job", KEY, links.put), address(nodes))
-        assert nodes.wait_until_connected(WAIT_S) == 0
-        sender, (link,) = links.get(), nodes.connected_links()
-
-        def send_next() -> None:
-            sender.send(message) if (message := unsent.pop(0)) else sender.link.abort("killed")
-
-        send_next()
-        with pytest.raises(NodeLostError):
-            run_transfer.receive_run(link, RunCopyStarted("one", NAME, 0, 20), places[0], on_progress=send_next)
-    assert (unsent, file_contents(directory)) == ([], before)
+def test_partial_copy_changes_nothing(places: list[LocalRunPaths]) -> None:
+    """The sender is lost after the checkpoint, before the other files."""
+    directory, server = run(places[0], 10), FileServer()
+    before, channel = file_contents(directory), DirectChannel(server.answer, max_answers=1)
+    with select_run(run(places[1], 20)) as selection, pytest.raises(HostError):
+        store_run(lambda writer: writer.update(channel, selection.offer(server), StoredModel()), places[0])
+    assert file_contents(directory) == before
     assert [path.name for path in (directory / "checkpoints").iterdir()] == ["step-00000010"]
+
+
+store_run = partial(received_run.store_received_run, RunCopyStarted("one", NAME, 0, 20))
 
 
 @pytest.mark.parametrize("lacking", ["run.json", "config.toml", "state.json", "manifest.json", None])
 def test_copy_without_needed_file_changes_nothing(places: list[LocalRunPaths], lacking: str | None) -> None:
-    """None: only the last message is missing, so the checkpoint was never verified."""
-    directory, messages = run(places[0], 10), run_messages(run(places[1], 20), 20)
+    """None: the checkpoint's step is missing, so it was never verified."""
+    directory = run(places[0], 10)
     before = file_contents(directory)
-    rest = [message for message in messages if getattr(message, "name", "") != lacking] if lacking else messages[:-1]
+    with select_run(run(places[1], 20)) as selection:
+        rest = [record for record in iter_records(selection) if getattr(record, "name", "") != lacking]
     with pytest.raises(ConfigError):
-        received_run.store_received_run(RunCopyStarted("one", NAME, 0, 20), rest, places[0])
+        store_run(partial(install_records, rest, 20 if lacking else None), places[0])
     assert file_contents(directory) == before
 
 
@@ -455,7 +440,6 @@ def test_link_works_after_either_side_has_refused_copy(places: list[LocalRunPath
 
 
 def test_frozen_base_that_node_has_is_not_fetched(places: list[LocalRunPaths], monkeypatch: pytest.MonkeyPatch) -> None:
-    """The first attempt is refused while the sender waits for the list of chunks."""
     directory, source = run(places[0]), run(places[1])
     save_with_frozen_base(directory, 1)
     newest = save_with_frozen_base(source, 2)
@@ -523,9 +507,8 @@ def test_path_as_checkpoint_name_is_not_decoded() -> None:
 
 
 def test_copy_larger_than_disk_is_refused(places: list[LocalRunPaths]) -> None:
-    announced = RunCopyStarted("one", NAME, 0, 1)
     with pytest.raises(HostError, match=r"needs [\d,.]+ MB, more than the free"):
-        received_run.store_received_run(announced, [CheckpointCopyStarted(2**61)], places[0], may_fill_disk=True)
+        store_run(lambda writer: writer.update(DirectChannel(None), HUGE, StoredModel()), places[0], may_fill_disk=True)
 
 
 def test_only_second_node_gets_copies_during_training(places: list[LocalRunPaths]) -> None:
@@ -551,8 +534,6 @@ def test_node_gets_each_row_file_once_and_all_after_losing_them(places: list[Loc
         assert (first / "rows-1.safetensors").samefile(second / "rows-1.safetensors")
         copied.clear()
         third = save_with_rows(checkpoints, 3)
-        with pytest.raises(ConfigError, match="no longer has"):
-            run_transfer.send_run(link, directory, third.name)
         run_transfer.send_run(link, directory, third.name)
     assert file_contents(copied.load().path) == file_contents(third)
 

@@ -132,7 +132,7 @@ def test_unchanged_files_are_neither_hashed_nor_listed_again(fake_host: SyncedHo
     os.utime(fake_host.write("a.py", "1"), (1, 1))
     fake_host.copy("a.py")
     calls = []
-    monkeypatch.setattr(file_server, "_hash_range", lambda *args: calls.append(args))
+    monkeypatch.setattr(file_server, "open", lambda *args: calls.append(args), raising=False)
     monkeypatch.setattr(file_server.FileServer, "answer", lambda *args: calls.append(args))
     assert fake_host.copy("a.py") == calls == []
 
