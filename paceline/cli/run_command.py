@@ -15,7 +15,7 @@ from paceline.cli.commands.resume import (
     resume_checkpoint_from_env,
     train_from_checkpoint,
 )
-from paceline.cli.commands.run import TrainingEngine, run_script
+from paceline.cli.commands.run import TrainingEngine, run_script, set_assigned_variables
 from paceline.cli.parsing.options import Flags, options_set_to_auto, resolve_options, resolve_output_flags
 from paceline.cli.parsing.script import resolve_new_run
 from paceline.core.process.file_snapshot import take_file_snapshot
@@ -44,6 +44,7 @@ def _resume_or_start(arguments: Sequence[str], given_flags: Flags, engine: Train
     if os.environ.get(RESUME_ENV_VAR) == RESUME_LAST and not show.dry_run:
         settings, program = resolve_new_run(arguments, flags, accepts_auto=True)
         job = settings.to_job(program.name)
+        set_assigned_variables(job)
         if job.copy_to is not None and job.engine != "torchrun":
             identity = identify_job(job, program, take_file_snapshot(program), [*measured, *settings.auto])
             require_store_driver(job.copy_to)

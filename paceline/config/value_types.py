@@ -18,10 +18,7 @@ from paceline.store_address import check_local_path, check_store_address, parse_
 ENGINES = ("local", "ray", "ssh", "torchrun")
 LR_SCALING_RULES = ("auto", "sqrt", "linear")
 NEVER = "never"  # value of ``checkpoint_every`` that turns off automatic checkpoints
-_RESERVED_VARIABLES = {  # variable that --env refuses -> the fix, if there is another way
-    **dict.fromkeys(("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"), ""),
-    "OMP_NUM_THREADS": "use --threads N",
-}
+_RANK_VARIABLES = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
 
 JobView: TypeAlias = Any  # a ``Job``, in the modules that job.py imports and that so cannot import it
 # Takes an option's flag without the first dashes, its value, and the ``Job``, whose earlier fields are already checked.
@@ -137,10 +134,9 @@ def _check_variables(name: str, items: tuple[str, ...], job: JobView) -> None:
         if variable.lstrip("_").startswith("PACELINE_"):
             why = "paceline reads its own variables on this machine, and sends its options to the others"
             raise UsageError(f"{name} cannot set {variable}", why=why, fix=f"export {variable} in this shell instead")
-        if variable in _RESERVED_VARIABLES:
+        if variable in _RANK_VARIABLES:
             why = "paceline sets this variable for each worker"
-            fix = _RESERVED_VARIABLES[variable] or f"remove --env {variable}"
-            raise UsageError(f"{name} cannot set {variable}", why=why, fix=fix)
+            raise UsageError(f"{name} cannot set {variable}", why=why, fix=f"remove --env {variable}")
 
 
 SWITCH = ValueType(_parse_bool, "1 or 0", True, (bool, "true or false", "true"))

@@ -24,6 +24,7 @@ from paceline.cli.parsing.options import (
     env_var_name,
 )
 from paceline.config import Job
+from paceline.config.forwarded_variables import assigned_variables, forwarded_names
 from paceline.errors import UsageError
 from paceline.network.job_key import KEY_ENV_VAR
 from paceline.starters.percent_encoded import encode_shell_safe_command
@@ -190,7 +191,7 @@ def render_kuberay_job_yaml(
           containers:
           - name: {role}
             image: {to_json(image)}
-            env: {to_json(_job_key_env_from_k8s_secret(job))}
+            env: {to_json(_env_from_k8s_secrets(job))}
             resources: {to_json(_resources(cpus, gpus))}"""
 
     head = template("ray-head", 2 + num_head_servers)
@@ -232,8 +233,9 @@ def _pod_command(job: Job, command: Sequence[str]) -> list[str]:
 
 def _pod_env(job: Job, values: dict[str, str]) -> list[dict[str, Any]]:
     defaults = {"PACELINE_RESUME": "last", env_var_name("run_dir"): f"{_RUNS}/{safe_job_name(job.name)}"}
+    defaults |= assigned_variables(job.env)
     variables = [{"name": name, "value": escape_dollars(value)} for name, value in (defaults | values).items()]
-    return [*variables, *_job_key_env_from_k8s_secret(job)]
+    return [*variables, *_env_from_k8s_secrets(job)]
 
 
 def _torchrun_header_comment(job: Job, user_options: Mapping[str, str]) -> str:
@@ -249,14 +251,13 @@ def _resources(cpus: int, gpus: int) -> dict[str, Any]:
     return {"requests": {"cpu": str(cpus)}} | ({"limits": {_GPU_RESOURCE_NAME: str(gpus)}} if gpus else {})
 
 
-def _job_key_env_from_k8s_secret(job: Job) -> list[dict[str, Any]]:
-    if job.insecure:
-        return []
+def _env_from_k8s_secrets(job: Job) -> list[dict[str, Any]]:
+    """Returns the entries for the job key, and for the variables that ``--env`` gives by name."""
+    sources = {} if job.insecure else {KEY_ENV_VAR: ("key", _KEY_FILE)}
+    sources |= {name: ("env", name) for name in forwarded_names(job.env)}
     return [
-        {
-            "name": KEY_ENV_VAR,
-            "valueFrom": {"secretKeyRef": {"name": f"{safe_job_name(job.name)}-key", "key": _KEY_FILE}},
-        }
+        {"name": name, "valueFrom": {"secretKeyRef": {"name": f"{safe_job_name(job.name)}-{suffix}", "key": key}}}
+        for name, (suffix, key) in sources.items()
     ]
 
 
@@ -266,4 +267,8 @@ def _header_comment(job: Job, checkpoint_note: str) -> str:
     secret_note = f"""# Before you apply it the first time, create a Secret with the job key in the same namespace:
 #   paceline key {_KEY_FILE} && kubectl create secret generic {safe_job_name(job.name)}-key --from-file={_KEY_FILE}
 """
-    return f"{'' if job.insecure else secret_note}# {checkpoint_note}"
+    sources = " ".join(f'--from-file={name}=<(printf %s "${name}")' for name in forwarded_names(job.env))
+    variables_note = f"""# The values of --env come from a Secret. Create it in bash:
+#   kubectl create secret generic {safe_job_name(job.name)}-env {sources}
+"""
+    return f"{'' if job.insecure else secret_note}{variables_note if sources else ''}# {checkpoint_note}"

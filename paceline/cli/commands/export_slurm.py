@@ -15,6 +15,7 @@ from paceline.cli.commands.export_values import (
     torchrun_script_args,
 )
 from paceline.config import Job
+from paceline.config.forwarded_variables import assigned_variables, forwarded_names
 from paceline.network.job_key import KEY_BYTES, KEY_ENV_VAR, KEY_FILE_ENV_VAR
 from paceline.starters.torchrun.progress_file import DONE, PROGRESS_FILE_ENV_VAR, SAVED
 
@@ -38,6 +39,8 @@ def render_slurm_script(job: Job, command: Sequence[str], user_options: Mapping[
     options = "".join(
         f"export {name}={quote_for_bash(value)}\n" for name, value in options_to_env(user_options).items()
     )
+    options += "".join(f': "${{{name}?is not set: export it before sbatch}}"\n' for name in forwarded_names(job.env))
+    options += "".join(f"export {name}={quote_for_bash(text)}\n" for name, text in assigned_variables(job.env).items())
     words = " ".join(map(quote_for_bash, torchrun_script_args(job, command)))
     gpus = f"\n#SBATCH --gpus-per-node={job.gpus_of(ranks_per_node)}" if job.gpus else ""
     return f"""#!/bin/bash

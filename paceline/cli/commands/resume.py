@@ -14,7 +14,13 @@ import msgspec
 
 from paceline.cli.commands.dry_run import dry_run
 from paceline.cli.commands.remote_runs import fetch_results, hosts_to_ask, print_to_stderr
-from paceline.cli.commands.run import torchrun_command, train_and_report, train_via_ray_or_ssh, with_store_copy
+from paceline.cli.commands.run import (
+    set_assigned_variables,
+    torchrun_command,
+    train_and_report,
+    train_via_ray_or_ssh,
+    with_store_copy,
+)
 from paceline.cli.commands.runs import run_name_for_command_line
 from paceline.cli.parsing.options import (
     Flags,
@@ -70,6 +76,7 @@ def resume_run(arguments: Sequence[str], flags: Flags, engine: Callable[..., Sum
     check_working_directory(run_files, settings.script, ["resume"])
     program = resolve_script((), settings)
     job = settings.to_job(program.name)
+    set_assigned_variables(job)
     check_ddp_script_unchanged(job, run_files)
     if job.engine == "torchrun":
         raise UsageError(

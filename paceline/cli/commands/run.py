@@ -35,6 +35,7 @@ from paceline.cli.terminal.output import build_json_result, create_screen, print
 from paceline.cli.terminal.progress import RunProgress
 from paceline.cli.terminal.slowdown_diagnosis import explain_waiting
 from paceline.config import OPTIONS, Job
+from paceline.config.forwarded_variables import assigned_variables, missing_variable_warnings
 from paceline.core.checkpoint.checkpoint_format import parse_step_and_attempt
 from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
 from paceline.core.checkpoint.checkpoints import CheckpointStore
@@ -127,6 +128,7 @@ def run_script(arguments: Sequence[str], flags: Flags, engine: TrainingEngine = 
     settings, program = resolve_new_run(arguments, flags, accepts_auto=True)
     job = settings.to_job(program.name)
     _reject_flags_unused_by_engine(job, program, settings)
+    set_assigned_variables(job)
     if show.dry_run:
         return dry_run(job, program, settings, show)
     require_store_driver(job.copy_to)
@@ -138,6 +140,11 @@ def run_script(arguments: Sequence[str], flags: Flags, engine: TrainingEngine = 
             job = _resolve_auto_via_ray_or_ssh(job, program, show, settings.auto, correctable)
         return train_via_ray_or_ssh(job, program, show, correctable=correctable, data_paths=data_paths)
     return train_and_report(job, program, show, with_restart_request(with_store_copy(engine), correctable))
+
+
+def set_assigned_variables(job: Job) -> None:
+    """Applies ``--env NAME=VALUE`` to this process too, since variables may name the script's files and caches."""
+    os.environ.update(assigned_variables(job.env))
 
 
 def with_restart_request(engine: TrainingEngine, correctable: Collection[str]) -> TrainingEngine:
@@ -305,6 +312,7 @@ def train_and_report(
         watch = wrap_callback_with_trackers(job, console, sys.argv)
         before_training(console)
         if job.engine != "torchrun":
+            console.log(*missing_variable_warnings(job.env))
             console.log(f"loading PyTorch and starting {formatting.count_with_plural_noun(job.workers, 'worker')} ...")
         engine(job, program, watch=watch, argv=sys.argv)
         extras = after_training(console)

@@ -9,11 +9,12 @@ from paceline import errors
 from paceline.cli.commands.attach import stop_and_fetch_results
 from paceline.cli.commands.remote_runs import hosts_to_ask, read_run_states, was_taken_over
 from paceline.cli.commands.resume import check_working_directory, resume_run
-from paceline.cli.commands.run import create_ssh_runner
+from paceline.cli.commands.run import create_ssh_runner, set_assigned_variables
 from paceline.cli.commands.runs import run_name_for_command_line
 from paceline.cli.parsing.options import Flags, int_option, resolve_options, runs_root_directory
 from paceline.cli.parsing.script import resolve_script
 from paceline.cli.terminal.safe_stdio import ignore_stdio_write_errors
+from paceline.config.forwarded_variables import format_export_command, missing_names
 from paceline.core.launcher.control_socket import send_control_request
 from paceline.errors import HostError, UsageError
 from paceline.protocol.messages import ScaleRequest, ScaleResponse
@@ -58,12 +59,17 @@ def _sync_new_hosts(run: RunDirectoryContents, hosts: str) -> None:
     settings = resolve_options({}, {}, str(run.directory / "config.toml"))
     job = move_job_to_hosts(settings.to_job(run.name), hosts)
     check_working_directory(run, settings.script, ["scale", "--hosts", hosts])
+    set_assigned_variables(job)
     create_ssh_runner(job, resolve_script((), settings)).sync_hosts(print)
 
 
 def _move_run_back(run: RunDirectoryContents, hosts: str) -> int:
     """Stops a run that another machine has taken over, and resumes it in this process. Adding hosts needs SSH access,
     which that machine lacks."""
+    if names := missing_names(resolve_options({}, {}, str(run.directory / "config.toml")).values.get("env", ())):
+        what = f"the run forwards {errors.format_names(names)}: not set in this shell"
+        why = "the run was taken over, so this command would resume it with this shell's variables"
+        raise UsageError(what, why=why, fix=format_export_command(names))
     ignore_stdio_write_errors()
     print(f"{run.name} was taken over. It saves a checkpoint, and this command continues it on {hosts}", flush=True)
     state = stop_and_fetch_results(run)

@@ -24,6 +24,7 @@ import msgspec
 
 from paceline import errors, events
 from paceline.config import NEVER, Job, config_file
+from paceline.config.forwarded_variables import assigned_variables
 from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.checkpoint.saved_scalings import load_initial_feature_scalings
@@ -148,7 +149,7 @@ def run_local(
         if documents is not None:
             resume_progress.restore_run_state(documents["state"], RunState(segment.attach(run_state)), job)
         forkserver, channel = _start_forkserver(
-            config.num_threads, python_hash_seed(job, resume), entry_points.preloaded_modules
+            config.num_threads, python_hash_seed(job, resume), entry_points.preloaded_modules, job.env
         )
         exit_stack.callback(_wait_or_kill, forkserver)
         exit_stack.callback(channel.close)
@@ -223,12 +224,16 @@ def python_hash_seed(job: Job, resume: LoadedCheckpoint | None) -> str:
     return str(job.seed % 2**32) if chosen in (None, "", "random") else str(chosen)
 
 
-def _start_forkserver(threads: int, hash_seed: str, modules: Sequence[str]) -> tuple[ChildProcess, Channel]:
-    """Starts the process that forks workers, in a new session so that the terminal's Ctrl-C does not reach it."""
-    env = {"OMP_NUM_THREADS": str(threads), "OPENBLAS_NUM_THREADS": "1", "PYTHONHASHSEED": hash_seed}
+def _start_forkserver(
+    threads: int, hash_seed: str, modules: Sequence[str], variables: Sequence[str]
+) -> tuple[ChildProcess, Channel]:
+    """Starts the process that forks workers, in a new session so that the terminal's Ctrl-C does not reach it.
+    ``variables``: the items of ``--env``."""
+    env = os.environ | assigned_variables(variables)
+    env |= {"OMP_NUM_THREADS": str(threads), "OPENBLAS_NUM_THREADS": "1", "PYTHONHASHSEED": hash_seed}
     env["OMP_PROC_BIND"] = "false"  # else libgomp ties the forkserver to one core, which all workers would share
-    env |= allocator.malloc_environment(os.environ)
-    if (spare := take_spare_forkserver(os.environ | env)) is not None:
+    env |= allocator.malloc_environment(env)
+    if (spare := take_spare_forkserver(env)) is not None:
         return spare[0], Channel(spare[1])
     launcher_socket, child_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
     with child_socket:
@@ -239,7 +244,7 @@ def _start_forkserver(threads: int, hash_seed: str, modules: Sequence[str]) -> t
             pass_fds=(child_socket.fileno(),),
             stdin=None if sys.__stdin__ is not None else subprocess.DEVNULL,
             start_new_session=True,
-            env=os.environ | env,
+            env=env,
         )
     return process, Channel(launcher_socket)
 

@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 
 from paceline.config import OPTIONS, Job, config_file, option_name
+from paceline.config.forwarded_variables import assigned_variables
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.file_snapshot import FileSnapshot, job_fingerprint
 from paceline.errors import format_names, format_warning
@@ -65,7 +66,7 @@ def identify_settings(values: Mapping[str, Any]) -> JobIdentity:
     values = vars(Job("")) | dict(values)
     settings = {name: values[name] for name, option in OPTIONS.items() if option.identifies_job}
     settings["pace"] = str(values["pace"])
-    settings["env"] = shlex.join(sorted(item for item in values["env"] if "=" in item))
+    settings["env"] = shlex.join(sorted(map("=".join, assigned_variables(values["env"]).items())))
     if values["script_kind"] not in (None, "wrap"):  # a torchrun script cannot resume with a different worker count
         settings["workers"] = values["workers"]
         settings["data"] = "own"  # with or without --data own

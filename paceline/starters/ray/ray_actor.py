@@ -10,6 +10,7 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
+from paceline.config.forwarded_variables import EncodedVariables, environment_with
 from paceline.core.process.entrypoint import MODULE_FLAG
 from paceline.core.process.file_snapshot import FileSnapshot
 from paceline.starters.actor_task import RemoteProcessTask
@@ -23,9 +24,10 @@ class ProcessRunnerActor:
     def get_host_id(self) -> str:
         return host_id()
 
-    def run(self, encoded_task: bytes, directory: str, files: bytes) -> tuple[int, str]:
+    def run(self, encoded_task: bytes, directory: str, files: bytes, variables: EncodedVariables) -> tuple[int, str]:
         """Runs a process to its end. Returns its exit code and its last output. ``directory``: the driver's working
-        directory, where the script may exist on this node too. ``files``: the encoded snapshot of the user's files."""
+        directory, where the script may exist on this node too. ``files``: the encoded snapshot of the user's files.
+        ``variables``: those of ``--env``."""
         task = move_task_to_host(msgspec.json.decode(encoded_task, type=RemoteProcessTask), host_id())
         process = start_module_process(
             "paceline.starters.remote_entrypoint",
@@ -34,7 +36,7 @@ class ProcessRunnerActor:
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             cwd=_find_working_directory(task, directory),
-            env=os.environ | {"PYTHONHASHSEED": task.hash_seed},
+            env=environment_with(variables) | {"PYTHONHASHSEED": task.hash_seed},
         )
         assert process.stdout is not None
         output_tail = b""

@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 
 from paceline.config import Job
+from paceline.config.forwarded_variables import encode_variables
 from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
 from paceline.core.launcher.run_local import python_hash_seed
 from paceline.core.process.entrypoint import Script
@@ -148,10 +149,12 @@ class RayStarter:
             self._stopped_ranks.discard(process.rank)
         actor = self._actor_by_process.get(process) or self._create_actor(process)
         task = self._tasks.make_task(process, self._script, cpus_per_process(self._job))
-        # Ray sends a method's arguments only to the actor's process, so the job key in ``task`` stays secret. A
+        # Ray sends a method's arguments only to the actor's process, so the job key and --env stay secret. A
         # constructor's arguments and environment variables would be stored and shown by Ray's control service. Large
         # arguments go through Ray's object store, so pass the files separately from ``task``.
-        self._result_by_process[process] = actor.run.remote(msgspec.json.encode(task), os.getcwd(), self._encoded_files)
+        self._result_by_process[process] = actor.run.remote(
+            msgspec.json.encode(task), os.getcwd(), self._encoded_files, encode_variables(self._job.env)
+        )
 
     def stop(self, process: ProcessId) -> None:
         self._kill_actor(process)

@@ -65,6 +65,7 @@ from paceline.starters.ssh.agent_messages import (
     FailoverConfig,
     StartWorker,
     TrainingProgress,
+    VariablesShared,
     WorkerExited,
     load_agent_config,
 )
@@ -151,9 +152,7 @@ class Agent:
         signal.signal(signal.SIGTERM, lambda *_: self._callback_queue.put(self._begin_shutdown_on_sigterm))
         signal.signal(signal.SIGHUP, signal.SIG_IGN)  # systemd sends SIGHUP after SIGTERM
         self._write_coordinator_host_file()
-        # A machine that only coordinates needs no forkserver.
-        if self._host_index or 0 in self._agent_config.host_by_rank:
-            self._forkserver.start_if_not_running()
+        self._start_forkserver_if_ready()
         next_tick_s = time.monotonic()
         while not self._election.should_exit:
             if time.monotonic() >= next_tick_s:
@@ -166,6 +165,13 @@ class Agent:
                     self._callback_queue.get(timeout=timeout_s)()
             self._apply_election_state()
         self._close()
+
+    def _start_forkserver_if_ready(self) -> None:
+        """Starts the forkserver once the values of ``--env`` are known: libraries read variables at their import."""
+        if self._agent_config.variables is not None:
+            self._forkserver.variables = self._agent_config.variables
+            if self._host_index or 0 in self._agent_config.host_by_rank:  # a machine that only coordinates needs none
+                self._forkserver.start_if_not_running()
 
     def _tick_election_and_heartbeat(self) -> None:
         election = self._election
@@ -328,6 +334,8 @@ class Agent:
         if isinstance(event, PeerConnected) and event.link.peer.role == REPLICATION_LINK_ROLE:
             self._add_replica_sender(event.link)
         elif isinstance(event, PeerConnected):
+            if self._agent_config.variables:
+                self._links.send(peer_host, VariablesShared(self._agent_config.variables))
             self._links.broadcast_heartbeat(self._election.outgoing_heartbeat)
         elif isinstance(event, PeerMessage):
             match event.message:
@@ -336,6 +344,11 @@ class Agent:
                 ):
                     self._links.learn_addresses_from_heartbeat(heartbeat)
                     self._on_heartbeat(peer_host, election_heartbeat)
+                case VariablesShared(variables=variables) if self._agent_config.variables is None:
+                    self._agent_config = self._agent_config.with_variables(variables)
+                    self._start_forkserver_if_ready()
+                    for host in range(len(self._agent_config.hosts)):  # some may be linked only to this machine
+                        self._links.send(host, event.message)
                 case StartWorker() as start if self._election.accepts_coordinator(start.term):
                     self._start_worker_or_forward_request(start)
                 case WorkerExited() as exited if (
@@ -551,7 +564,7 @@ def _load_or_init_config(config: AgentConfig) -> AgentConfig:
         raise HostError(f"cannot make a directory for this run in {config.run_directory.parent}", fix="--run-dir DIR")
     earlier = load_agent_config(agent_directory(directory, config.host_index))
     if earlier is not None and earlier.session_id == config.session_id:
-        return earlier
+        return earlier.with_variables(config.variables)
     local_host = replace(config.hosts[config.host_index], run_directory=str(directory))
     hosts = (*config.hosts[: config.host_index], local_host, *config.hosts[config.host_index + 1 :])
     return replace(config, hosts=hosts, working_directory=os.getcwd())

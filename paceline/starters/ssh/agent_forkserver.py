@@ -25,6 +25,7 @@ from typing import IO, Any
 
 import msgspec
 
+from paceline.config.forwarded_variables import EncodedVariables, environment_with
 from paceline.core.launcher.forkserver import open_child_exit_pipe, preload_modules
 from paceline.starters.entry_points import ENTRY_POINTS
 from paceline.system import allocator
@@ -47,6 +48,7 @@ class AgentForkserver:
     def __init__(self, modules: Sequence[str], hash_seed: str) -> None:
         self._modules = modules
         self._hash_seed = hash_seed
+        self.variables: EncodedVariables = {}  # of --env; set them before the forkserver starts
         self._process_and_socket: tuple[subprocess.Popen[bytes], socket.socket] | None = None
 
     def start_if_not_running(self) -> tuple[subprocess.Popen[bytes], socket.socket]:
@@ -58,12 +60,12 @@ class AgentForkserver:
         requests, server_socket = socket.socketpair(type=socket.SOCK_SEQPACKET)
         requests.send(" ".join(self._modules).encode() + b"\n")
         # Turn OMP_PROC_BIND off, or libgomp may pin the forkserver, and thus all workers, to one core.
-        variables = {"PYTHONHASHSEED": self._hash_seed, "OMP_PROC_BIND": "false"}
+        variables = environment_with(self.variables) | {"PYTHONHASHSEED": self._hash_seed, "OMP_PROC_BIND": "false"}
         with server_socket:
             process = subprocess.Popen(
                 python_call_command(__name__, "main", os.getpid(), server_socket.fileno()),
                 pass_fds=(server_socket.fileno(),),
-                env=os.environ | variables | allocator.malloc_environment(os.environ),
+                env=variables | allocator.malloc_environment(variables),
                 # Use pipes: forked processes have pipes as their streams, and inherit the forkserver's stream objects.
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,

@@ -25,7 +25,7 @@ from paceline.network.tls import TlsCredentials
 from paceline.protocol.hosts.leader_election import ElectionHeartbeat
 from paceline.protocol.hosts.link_session import LinkLimits, PeerIdentity
 from paceline.starters.copies.run_transfer import ReplicationMessage
-from paceline.starters.ssh.agent_messages import Address, AgentConfig, StartWorker, WorkerExited
+from paceline.starters.ssh.agent_messages import Address, AgentConfig, StartWorker, VariablesShared, WorkerExited
 from paceline.system.tcp_silence import find_unresponsive_addresses
 
 # Kinds of connection. Files use a separate connection, so that they do not delay heartbeats.
@@ -74,7 +74,7 @@ class AgentLinks:
         for peer_host in range(config.host_index):
             threading.Thread(target=self._reconnect_loop, args=(peer_host,), daemon=True).start()
 
-    def send(self, host: int, message: AgentHeartbeat | StartWorker | WorkerExited) -> bool:
+    def send(self, host: int, message: AgentHeartbeat | StartWorker | WorkerExited | VariablesShared) -> bool:
         """Sends a message to a machine's agent, without blocking. Returns False if that fails."""
         with suppress(KeyError, LinkEndedError, TimeoutError):
             self._link_by_host[host].send(message, timeout_s=0)
@@ -131,7 +131,7 @@ class AgentLinks:
             thread.join(max(deadline_s - time.monotonic(), 0.0))
 
     def _link_settings(self, role: str, sink: Callable[[LinkEvent], None]) -> LinkSettings:
-        messages: Any = AgentHeartbeat | StartWorker | WorkerExited | ReplicationMessage
+        messages: Any = AgentHeartbeat | StartWorker | WorkerExited | VariablesShared | ReplicationMessage
         local_peer = PeerIdentity(self._config.host_index, role)
         name = self._config.session_id
         return LinkSettings(

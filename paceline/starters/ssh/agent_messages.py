@@ -12,6 +12,7 @@ from typing import Any
 
 import msgspec
 
+from paceline.config.forwarded_variables import EncodedVariables
 from paceline.core.process.file_snapshot import FileSnapshot
 from paceline.protocol.hosts.leader_election import Term
 from paceline.protocol.messages import NonNegativeInt
@@ -57,17 +58,22 @@ class AgentConfig(msgspec.Struct, frozen=True):
     working_directory: str = msgspec.field(default="", name="folder")
     # The user's files as they were when the run started.
     file_snapshot: FileSnapshot = msgspec.field(default=FileSnapshot(), name="files")
+    # The values of --env, which are never saved. None until another agent has sent them to one that has restarted.
+    variables: EncodedVariables | None = {}
 
     @property
     def run_directory(self) -> Path:
         return Path(self.hosts[self.host_index].run_directory)
+
+    def with_variables(self, variables: EncodedVariables | None) -> AgentConfig:
+        return msgspec.structs.replace(self, variables=variables)
 
     def save(self) -> None:
         """Saves these settings so that the machine can rejoin the run; only the owner can read them. Raises OSError."""
         path = agent_directory(self.run_directory, self.host_index) / AGENT_CONFIG_FILE
         temporary_path = path.with_suffix(".tmp")
         with open(temporary_path, "wb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
-            file.write(msgspec.json.encode(self))
+            file.write(msgspec.json.encode(self.with_variables(None) if self.variables else self))
         temporary_path.replace(path)
 
     def delete_saved_copy(self) -> None:
@@ -108,6 +114,12 @@ class WorkerExited(msgspec.Struct, frozen=True, tag=2):
     attempt: NonNegativeInt  # the ``attempt`` of the StartWorker message that started the process
     exit_code: int
     last_output: str  # the last output of the process
+
+
+class VariablesShared(msgspec.Struct, frozen=True, tag=40):
+    """The values of ``--env``. An agent sends them on each new link, since a reboot loses them."""
+
+    variables: EncodedVariables
 
 
 class TrainingProgress(msgspec.Struct, frozen=True, tag=3):

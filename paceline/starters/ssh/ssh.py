@@ -20,6 +20,7 @@ from typing import Any
 import msgspec
 
 from paceline.config import NEVER, Job
+from paceline.config.forwarded_variables import encode_variables
 from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
 from paceline.core.launcher.recorder import create_run_directory
 from paceline.core.launcher.run_files import write_errors_as_host_error
@@ -260,6 +261,7 @@ class SshClusterRunner:
                 *[None] * (len(hosts) - 1),
             ),
             file_snapshot=self._file_snapshot,
+            variables=encode_variables(job.env),
         )
 
     def _save_hosts(self, config: AgentConfig) -> None:

@@ -32,6 +32,7 @@ from typing import Any, NamedTuple, TypeAlias
 import msgspec
 from msgspec.structs import replace
 
+from paceline.config.forwarded_variables import assigned_variables, format_export_command, missing_names
 from paceline.core.checkpoint.host_parts import node_parts_directory
 from paceline.core.process.file_snapshot import diff_file_snapshots
 from paceline.core.process.gpu_assignment import assign_gpu_or_warn
@@ -213,6 +214,8 @@ def _connect_in_assigned_role(
     )
     joined_run = JoinedRun(rank, coordinator, store, worker)
     _watch_inputs(coordinator, worker)
+    if hosts.index(hosts[rank.rank]) == rank.rank:
+        _warn_of_unset_variables(worker)
     stages = None if stage_config is None else MultiHostPipeline(stage_config)
     sigterm_delay_s = (
         REMOTE_DEATH_DETECTION_S if rank.may_be_restarted and not rank.is_single_host else LOCAL_DEATH_DETECTION_S
@@ -239,6 +242,15 @@ def _watch_inputs(coordinator: TorchrunCoordinatorHandle, worker: RemoteWorker |
     if edited or len(set(coordinator.host_by_rank)) > 1:
         paths = [os.path.join(os.path.dirname(local_files.script), name) for name in edited]
         InputRecorder(local_files, directory, shares_data=not worker.job.has_data_per_host, edited_files=paths).start()
+
+
+def _warn_of_unset_variables(worker: RemoteWorker | AdoptedWorker) -> None:
+    """Warns if this machine lacks variables of ``--env``. Setting them now would be too late for libraries."""
+    differing = [name for name, value in assigned_variables(worker.job.env).items() if os.getenv(name) != value]
+    if names := [*missing_names(worker.job.env), *differing]:
+        what = f"PACELINE_ENV cannot set {format_names(names)} for worker {worker.rank} on {os.uname().nodename}"
+        fix = f"{format_export_command(names)} on every machine, before torchrun"
+        worker.notify_user(format_warning(what, why="torchrun starts the script, with its own environment", fix=fix))
 
 
 def _resolve_job_key(rank: TorchrunEnvironment, *, insecure: bool) -> JobKey | None:

@@ -1,0 +1,55 @@
+"""Reads the environment variables of ``--env``. A ``Job`` holds only the option's items, so the value of a variable
+that is given by name stays out of the run's files."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Mapping
+from typing import TypeAlias
+
+from paceline.errors import format_names, format_warning
+
+EncodedVariables: TypeAlias = dict[str, bytes]  # for another machine; a value need not be UTF-8
+
+
+def parse_variables(items: Iterable[str]) -> dict[str, str | None]:
+    """Maps each name to its value, or to None if it is given by name. The last item of a name wins."""
+    return {name: value if equals else None for name, equals, value in (item.partition("=") for item in items)}
+
+
+def assigned_variables(items: Iterable[str]) -> dict[str, str]:
+    return {name: value for name, value in parse_variables(items).items() if value is not None}
+
+
+def forwarded_names(items: Iterable[str]) -> list[str]:
+    return [name for name, value in parse_variables(items).items() if value is None]
+
+
+def missing_names(items: Iterable[str]) -> list[str]:
+    return [name for name in forwarded_names(items) if name not in os.environ]
+
+
+def encode_variables(items: Iterable[str]) -> EncodedVariables:
+    """Returns all values. Leaves out a variable that is given by name and not set in this process."""
+    values = {name: os.getenv(name) if value is None else value for name, value in parse_variables(items).items()}
+    return {name: os.fsencode(value) for name, value in values.items() if value is not None}
+
+
+def environment_with(variables: Mapping[str, bytes]) -> dict[str, str]:
+    """Returns this process's environment with another machine's variables, for a new process."""
+    environment = os.environ | {name: os.fsdecode(value) for name, value in variables.items()}
+    if (own := os.getenv("LD_LIBRARY_PATH")) and own != (given := environment["LD_LIBRARY_PATH"]):
+        environment["LD_LIBRARY_PATH"] = f"{given}:{own}" if given else own  # a copied Python finds libpython there
+    return environment
+
+
+def missing_variable_warnings(items: Iterable[str]) -> list[str]:
+    if not (names := missing_names(items)):
+        return []
+    what = f"--env cannot forward {format_names(names)}: not set in this shell"
+    why = "such a value is not stored, so each start and each resume reads it from the environment"
+    return [format_warning(what, why=why, fix=f"{format_export_command(names)}, and start again")]
+
+
+def format_export_command(names: Iterable[str]) -> str:
+    return " ".join(["export", *(f"{name}=..." for name in names)])
