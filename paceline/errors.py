@@ -98,9 +98,14 @@ def error_class_by_name(name: str, default: type[PacelineError] = PacelineError)
 
 
 class ScriptError(PacelineError):
-    def __init__(self, what: str, *, traceback: str = "", **fields: Any) -> None:
+    """``remote_host``: the machine on which the script has failed, unless that is the coordinator's."""
+
+    fails_with_any_settings = False  # True if the settings of a trial run cannot have caused the error
+
+    def __init__(self, what: str, *, traceback: str = "", remote_host: str = "", **fields: Any) -> None:
         super().__init__(what, **fields)
         self.traceback = traceback
+        self.remote_host = remote_host
 
 
 class UsageError(PacelineError):

@@ -16,6 +16,7 @@ import msgspec
 
 from paceline.cli.commands.auto_pace import ONE_MACHINE_REASON, format_auto_line, resolve_auto_pace
 from paceline.cli.commands.corrected_options import RestartRequestError
+from paceline.cli.commands.failure_advice import add_failure_advice
 from paceline.cli.commands.resume import (
     RESUME_ENV_VAR,
     RESUME_LAST,
@@ -32,7 +33,7 @@ from paceline.cli.terminal.safe_stdio import ignore_stdio_write_errors
 from paceline.config import MAX_SERVERS, Job, parse_layout, translate_old_options
 from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
 from paceline.core.process.entrypoint import Script
-from paceline.errors import HostError, PacelineError, UsageError
+from paceline.errors import HostError, PacelineError, ScriptError, UsageError
 from paceline.events import Record, Started, Summary
 from paceline.hosts.links.proxy_endpoints import ProxyEndpoints
 from paceline.network.advertised_address import detect_local_address
@@ -56,6 +57,7 @@ from paceline.starters.torchrun.torchrun_coordinator import (
     FETCHING_REPORT,
     REPLICATION_REPORT,
     STARTED_REPORT,
+    TRIAL_FAILED_REPORT,
     CoordinatorConfig,
     TorchrunCoordinatorHandle,
 )
@@ -112,6 +114,11 @@ def _run_coordinator(config: CoordinatorConfig, exit_stack: contextlib.ExitStack
                 job = resolve_auto_pace(job, auto, partial(_run_trial, config, script, host), log)
                 _notify_rank_0(config, FETCHING_REPORT)  # raises if rank 0 has ended during the trial
         reserved_sockets = reserve_proxy_ports(host, job)
+    except ScriptError as error:
+        print_error(add_failure_advice(error, job), sys.stderr)
+        with contextlib.suppress(HostError):
+            _notify_rank_0(config, TRIAL_FAILED_REPORT, error.what.partition("\n")[0][:1000])
+        return error.exit_code
     except PacelineError as error:
         print_error(error, sys.stderr)
         return error.exit_code

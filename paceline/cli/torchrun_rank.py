@@ -25,10 +25,10 @@ from paceline.core.process import process_context as contexts
 from paceline.core.process.entrypoint import MODULE_FLAG, Script
 from paceline.core.process.script_children import keep_children_after_exit
 from paceline.core.process.script_source import find_script_file
-from paceline.errors import PacelineError, ScriptError, UsageError
+from paceline.errors import PacelineError, UsageError
 from paceline.protocol.hosts.remote_messages import STOPPED_EXIT_CODE
+from paceline.starters.torchrun import torchrun
 from paceline.starters.torchrun.kind_agreement import broadcast_uses_wrap, end_run_to_use_wrap
-from paceline.starters.torchrun.torchrun import join_torchrun_job
 
 
 def _exec_script(program: Script, directory: str, environment: Mapping[str, str]) -> NoReturn:
@@ -61,13 +61,12 @@ def main(arguments: Sequence[str]) -> None:
             exec_script()
         os.environ[env_var_name("script_kind")] = kind
         # The option tells the coordinator that the ranks correct a wrong kind.
-        contexts.ray_assigned_role = join_torchrun_job({"script_kind": kind} if is_correctable else {})
+        contexts.ray_assigned_role = torchrun.join_torchrun_job({"script_kind": kind} if is_correctable else {})
     except PacelineError as error:
         print_error(error, sys.stderr)
         sys.exit(error.exit_code)
     ranks_per_node = int(os.environ["LOCAL_WORLD_SIZE"])
     host_by_rank = [str(rank // ranks_per_node) for rank in range(int(os.environ["WORLD_SIZE"]))]
-    rank = os.environ["RANK"]
     try:
         from paceline.run.ddp_script import run_script  # late: a script with ``run.wrap`` does not need it
 
@@ -79,11 +78,10 @@ def main(arguments: Sequence[str]) -> None:
             exec_script()
         sys.exit(STOPPED_EXIT_CODE)
     except SystemExit as request:
-        if request.code in (None, 0, STOPPED_EXIT_CODE):
-            raise
-        # Raise an error, because only exceptions are reported to the coordinator. Without one, it would treat the
-        # script as finished.
-        raise ScriptError(f"worker {rank}: the script exited with {request.code!r}") from None
+        # Without this report, the coordinator would treat the script as finished.
+        if request.code not in (None, 0, STOPPED_EXIT_CODE) and torchrun.joined_run is not None:
+            torchrun.joined_run.exit_handler.report_error_to_coordinator(request)
+        raise
 
 
 if __name__ == "__main__":

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Literal, TypeAlias
 
 import msgspec
 
-from paceline.errors import HostError, PacelineError, error_class_by_name
+from paceline.errors import HostError, PacelineError, ScriptError, error_class_by_name
 from paceline.events import Wrapped
 
 MAX_WIRE_INT = 2**62
@@ -103,7 +103,7 @@ class TrainingEnded(Message, frozen=True, tag=6):
 class ProcessFailed(Message, frozen=True, tag=7):
     """The script has raised an exception, or the process cannot continue. ``error_class``: the name of a class in
     errors.py. ``exit_code``: the exit code that the script has chosen, minus the signal that has stopped the run,
-    or 0. For the other fields, see ``PacelineError``."""
+    or 0. For the other fields, see ``PacelineError`` and ``ScriptError``."""
 
     error_class: str
     what: str
@@ -114,6 +114,8 @@ class ProcessFailed(Message, frozen=True, tag=7):
     exception: str = ""  # the script's exception as Python prints it, such as "KeyError: 3"; "" if it has raised none
     required_options: dict[str, str] = {}
     refused_flag: str = ""
+    remote_host: str = ""
+    fails_with_any_settings: bool = False
 
     @staticmethod
     def from_script_exception(process_name: str, exception: str, traceback: str) -> ProcessFailed:
@@ -130,6 +132,8 @@ class ProcessFailed(Message, frozen=True, tag=7):
             error.fix,
             required_options=error.required_options,
             refused_flag=error.refused_flag,
+            traceback=error.traceback if isinstance(error, ScriptError) else "",
+            remote_host=error.remote_host if isinstance(error, ScriptError) else "",
         )
 
     def as_error(self, default_class: type[PacelineError] = HostError) -> PacelineError:

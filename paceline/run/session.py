@@ -31,6 +31,7 @@ from paceline.core.exchange.average_buffers import BuffersWithCopyMask, ModelBuf
 from paceline.core.memory.reduce_buffer import ReduceValues
 from paceline.core.params.flat_layout import is_active_rows_weight, is_remote
 from paceline.core.params.optimizers import inner_optimizers
+from paceline.core.process import process_context as contexts
 from paceline.core.process.process_context import ProcessContext
 from paceline.core.process.sandboxed_run import is_sandboxed
 from paceline.core.restart.replay_output import StdoutSilencer
@@ -140,11 +141,13 @@ class Run:
 
     @property
     def pace(self) -> Pace:
+        contexts.has_script_read_settings = True
         return self.worker.job.pace if self.worker else Sync()
 
     @property
     def directory(self) -> Path:
         """The run's directory, for plots and other files. If the script runs alone, it is created on first use."""
+        contexts.has_script_read_settings = True
         if self.worker is not None:
             return self.worker.runtime.directory
         if self._standalone_directory is None:

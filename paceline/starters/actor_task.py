@@ -37,6 +37,7 @@ class RemoteProcessTask(msgspec.Struct, frozen=True):
     script_host_by_rank: tuple[str, ...] = ()
     # The ID of the coordinator's host if all workers are there, so that they need not compare their inputs.
     only_host_id: str = ""
+    host_name: str = ""  # the name of this process's machine, for errors
 
     @property
     def process_index(self) -> int:

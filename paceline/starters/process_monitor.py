@@ -84,7 +84,8 @@ class ProcessMonitor(threading.Thread):
         if process.stage and ended.exit_code < 0:
             return WorkersLost(f"{process} was lost", why=why)
         if process.stage and ended.exit_code > 0:
-            return ScriptError(f"the script has failed in {process}", why=why)
+            what = f"the script has failed in {ended.display_name}, with exit code {ended.exit_code}"
+            return ScriptError(what, traceback=ended.last_output, remote_host=ended.host_name)
         if process not in self._awaited:
             return None
         self._num_failed_starts[process] += 1

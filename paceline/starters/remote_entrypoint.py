@@ -28,8 +28,9 @@ from paceline.core.process.gpu_assignment import assign_gpu
 from paceline.core.process.input_recorder import InputRecorder
 from paceline.core.process.script_children import kill_children_on_death
 from paceline.core.process.snapshot_reads import install_snapshot_reads
+from paceline.core.process.user_traceback import format_user_traceback
 from paceline.core.process.worker_signals import set_up_started_process
-from paceline.errors import ConfigError, PacelineError, ScriptError
+from paceline.errors import ConfigError, PacelineError
 from paceline.extensions.layouts.hosts.stage_runner import MultiHostPipeline, StageConfig, StageScriptRunner
 from paceline.hosts.allreduce.topology import Topology
 from paceline.hosts.remote.adopted_worker import AdoptedWorker
@@ -40,11 +41,12 @@ from paceline.network.key_value_store import KeyValueClient
 from paceline.starters.actor_task import RemoteProcessTask
 from paceline.starters.coordinator_address import local_address_for_peer
 from paceline.starters.entry_points import ENTRY_POINTS
-from paceline.starters.remote_process import WorkerExitHandler, connect_worker_to_proxy
+from paceline.starters.remote_process import WorkerExitHandler, WorkerHost, connect_worker_to_proxy
 from paceline.system.map_via_proc import host_id
 from paceline.system.prctl import die_with_parent, set_process_name
 
 _READ_CHUNK_BYTES = 1 << 15
+_TAIL_BYTES = 2000  # of the output that an error shows
 _FINAL_FLUSH_TIMEOUT_S = 2.0  # time limit for sending the last output
 _LOCAL_DATA_REASON = "with --data own, each machine reads its own files, except for modules"
 
@@ -80,8 +82,7 @@ def main(
             contexts.ray_assigned_role = StageScriptRunner(stage_config), None
             install_snapshot_reads(task.file_snapshot, None, f"stage {task.stage} of worker {task.rank}")
             _init_threads_seed_device(task, task.seed)
-            main_module.run_as_main(task.script, task.args)
-            sys.exit(0)
+            _run_stage_script(task)
         store = _connect_tcp_store(task) if task.tcp_store_port else None
         topology = Topology(task.host_by_rank, store, num_planned_workers=task.num_planned_workers)
         worker = connect_worker_to_proxy(
@@ -101,7 +102,8 @@ def main(
             before_failover.append(
                 worker.enable_local_checkpoint_parts(Path(task.run_directory) / PARTS_DIRECTORY).store_last_state
             )
-    exit_handler = WorkerExitHandler(worker, None)
+    is_remote = local_address_for_peer(endpoint.host) != endpoint.host
+    exit_handler = WorkerExitHandler(worker, None, WorkerHost(task.host_name, is_remote))
     try:
         stages = None if stage_config is None else MultiHostPipeline(stage_config)
     except PacelineError as error:
@@ -139,13 +141,24 @@ def main(
     except SystemExit as script_exit:
         if script_exit.code not in (None, 0) and not worker.finished:
             output.stop()  # send the output first, since the coordinator ends the run once it gets the error
-            exit_handler.report_error_to_coordinator(
-                ScriptError(f"worker {task.rank}: the script exited with {script_exit.code!r}")
-            )
+            unseen_output = output.tail.decode(errors="replace") if task.rank else ""
+            exit_handler.report_error_to_coordinator(script_exit, unseen_output)
         raise
     except BaseException:
         output.stop()
         raise
+    sys.exit(0)
+
+
+def _run_stage_script(task: RemoteProcessTask) -> NoReturn:
+    try:
+        main_module.run_as_main(task.script, task.args)
+    except PacelineError:
+        raise
+    except Exception as error:  # noqa: BLE001  the outermost line of the user's script
+        sys.stdout.flush()
+        os.write(2, format_user_traceback(error).encode(errors="replace"))
+        os._exit(1)  # so that the traceback is the last output, and no thread of the script delays the error
     sys.exit(0)
 
 
@@ -191,6 +204,7 @@ def _resolve_job_key(task: RemoteProcessTask) -> JobKey | None:
 class _StdioToCoordinatorForwarder:
     def __init__(self, worker: RemoteWorker | AdoptedWorker) -> None:
         self._worker = worker
+        self.tail = b""
         self._original_stdout_stderr_fds = (os.dup(1), os.dup(2))
         self._pipe_read_fd, writable = os.pipe()
         for fd in (1, 2):
@@ -208,6 +222,7 @@ class _StdioToCoordinatorForwarder:
         while data := os.read(self._pipe_read_fd, _READ_CHUNK_BYTES):
             # also writes to the original stdout, whose tail is shown if the worker never connects
             os.write(self._original_stdout_stderr_fds[0], data)
+            self.tail = (self.tail + data)[-_TAIL_BYTES:]
             self._worker.log_output(data)
 
     def stop(self) -> None:

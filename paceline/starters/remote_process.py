@@ -13,9 +13,10 @@ import signal
 import sys
 import threading
 import time
-import traceback
 from types import FrameType, TracebackType
-from typing import NoReturn, Protocol
+from typing import NamedTuple, NoReturn, Protocol
+
+import msgspec
 
 from paceline.core.data.repeatable_streams import seed_hugging_face_streams
 from paceline.core.launcher.interrupts import InterruptCounter
@@ -24,7 +25,7 @@ from paceline.core.memory.run_state import RunAbortedError
 from paceline.core.patches import patch_list
 from paceline.core.process.loader_processes import shield_loaders_from_sigterm
 from paceline.core.process.script_children import keep_children_after_exit
-from paceline.core.process.user_traceback import format_user_traceback
+from paceline.core.process.user_traceback import format_exception_line
 from paceline.core.process.worker_signals import reserve_signals
 from paceline.errors import HostError, PacelineError
 from paceline.hosts.allreduce.topology import Topology
@@ -39,6 +40,7 @@ from paceline.network.tensor_inbox import TENSOR_LINK_LIMITS, tensor_link_settin
 from paceline.protocol import messages
 from paceline.protocol.hosts import remote_messages
 from paceline.protocol.hosts.link_session import PeerIdentity
+from paceline.starters.script_failure import describe_script_failure, has_script_trained
 from paceline.system import allocator
 from paceline.system.signals import handle_signals
 
@@ -57,6 +59,13 @@ class CoordinatorHandle(Protocol):
 
     def wait_for_exit_code(self) -> int:
         """Waits until the run has ended, and returns its exit code. Returns 0 at once on other hosts."""
+
+
+class WorkerHost(NamedTuple):
+    """A worker's machine, for errors."""
+
+    name: str  # empty if errors need not name it
+    is_remote: bool  # False for the coordinator's machine
 
 
 def connect_worker_to_proxy(
@@ -117,12 +126,18 @@ class WorkerExitHandler:
         self,
         worker: RemoteWorker | AdoptedWorker,
         coordinator: CoordinatorHandle | None,
+        host: WorkerHost,
         *,
+        is_first_start: bool = False,
         sigterm_delay_s: float | None = None,
         may_be_restarted: bool = False,
     ) -> None:
         """``sigterm_delay_s``: seconds from a SIGTERM until the coordinator is asked to stop the run; None: SIGTERM
-        ends only this process. ``may_be_restarted``: a SIGTERM may mean that the launcher restarts the process."""
+        ends only this process. ``may_be_restarted``: a SIGTERM may mean that the launcher restarts the process.
+        ``is_first_start``: an error before the first step ends the run, so the coordinator prints its traceback."""
+        self._name = f"worker {worker.rank} on {host.name}" if host.name else f"worker {worker.rank}"
+        self._remote_host = host.name if host.is_remote else ""
+        self._is_first_start = is_first_start
         self._worker = worker
         self._coordinator = coordinator
         self._may_be_restarted = may_be_restarted
@@ -177,16 +192,21 @@ class WorkerExitHandler:
             self._worker.report_run_stopped(str(error))
             self._exit_code = STOPPED_EXIT_CODE
         elif not isinstance(error, KeyboardInterrupt):
-            self._original_excepthook(kind, error, trace)
+            is_failed_start = self._is_first_start and not has_script_trained() and not self._worker.finished
+            is_scripts_error = not isinstance(error, PacelineError)
+            if is_failed_start and is_scripts_error and self._original_excepthook is sys.__excepthook__:
+                sys.stderr.write(f"paceline: {self._name} raised {format_exception_line(error)}; see rank 0's output\n")
+            else:
+                self._original_excepthook(kind, error, trace)
             self.report_error_to_coordinator(error)
 
-    def report_error_to_coordinator(self, error: BaseException) -> None:
+    def report_error_to_coordinator(self, error: BaseException, last_output: str = "") -> None:
+        """``last_output``: what the script has printed before it exited, to be shown in place of a traceback."""
         if isinstance(error, PacelineError):
             failure = messages.ProcessFailed.from_error(error)
         else:
-            last_line = traceback.format_exception_only(error)[-1].strip()
-            text = format_user_traceback(error)
-            failure = messages.ProcessFailed.from_script_exception(f"worker {self._worker.rank}", last_line, text)
+            failure = describe_script_failure(error, self._name, self._remote_host)
+            failure = msgspec.structs.replace(failure, traceback=failure.traceback or last_output)
         with contextlib.suppress(SystemExit, PacelineError, KeyboardInterrupt):
             self._wait_for_stop_request()
             self._worker.report_exception(failure)

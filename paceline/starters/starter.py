@@ -40,6 +40,11 @@ class ProcessEnded:
     process: ProcessId
     exit_code: int
     last_output: str
+    host_name: str = ""  # empty if unknown
+
+    @property
+    def display_name(self) -> str:
+        return f"{self.process} on {self.host_name}" if self.host_name else str(self.process)
 
 
 @dataclass(frozen=True)

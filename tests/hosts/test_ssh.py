@@ -131,7 +131,7 @@ def test_remote_traceback_shows_only_script_lines(runner: Runner, hosts: tuple[H
     runner.write("train.py", f"import os\nassert os.path.exists('only' + '-here')\n{TRAIN_SCRIPT}")
     runner.write("only-here", "")
     ended = start(runner, hosts, ssh_path, "train.py", "two.json").end()
-    assert "error: worker 1 raised AssertionError" in ended.err
+    assert f"error: worker 1 on {hosts[1].address} raised AssertionError" in ended.err
     frames = [line for line in ended.err.splitlines() if line.startswith("  File ")]
     assert len(frames) == 1, ended.err
     assert frames[0].endswith('train.py", line 2, in <module>')

@@ -90,7 +90,7 @@ def test_script_exit_ends_run_with_message(runner: Runner, cluster: Any) -> None
     options = ("--engine", "ray", "--ray-address", cluster.address, "--workers", "1")
     ended = runner.start_run("refused.py", *options).end()
     assert ended.code == 1
-    assert "worker 0: the script exited with 3" in ended.error
+    assert f"worker 0 on {os.uname().nodename}: the script exited with 3" in ended.error
     assert "I am 0\n" in ended.out
 
 

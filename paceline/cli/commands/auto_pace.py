@@ -21,8 +21,8 @@ import msgspec
 
 from paceline.config import NEVER, Job
 from paceline.config.job import TRIALS_DIRECTORY
-from paceline.errors import ConfigError, HostError, Interrupted, PacelineError, UsageError
-from paceline.events import Metric, Notice, Record, Started, Wrapped
+from paceline.errors import ConfigError, HostError, Interrupted, PacelineError, ScriptError, UsageError
+from paceline.events import Metric, Notice, Output, Record, Started, Wrapped
 from paceline.paces import Local, Overlap, Sync
 from paceline.protocol.hosts.pace_choice import (
     MIN_IMBALANCE,
@@ -47,6 +47,7 @@ TrialRunner: TypeAlias = Callable[[Job, Callable[[Record], None]], object]
 ONE_MACHINE_REASON = "all workers are on one machine"
 _TRIAL_PACE = Local(1000)  # no trial reaches the end of this period
 _MAX_TRIAL_STEPS = 500  # only a script whose steps cannot be timed gets this far
+_MAX_OUTPUT_CHARS = 1 << 16
 _MAX_ALARM_S = 10**6
 _TRIAL_OPTIONS: dict[str, Any] = {
     **dict.fromkeys(("copy_to", "track", "leave", "steps", "epochs", "until_loss", "patience")),
@@ -62,7 +63,7 @@ _TRIAL_OPTIONS: dict[str, Any] = {
 def resolve_auto_pace(job: Job, auto: Collection[str], run_trial: TrialRunner, log: Callable[[str], None]) -> Job:
     """Returns the job with values for the options in ``auto``, and logs them with their reason. Raises Interrupted.
 
-    If the trial fails, the job stays as it is, and its run reports the error.
+    Raises ScriptError if the script would fail in the real run too. After any other failure, the job stays as it is.
     """
     chosen, reason = _choose_job(job, auto, run_trial, log)
     log(format_auto_line(chosen, reason))
@@ -80,6 +81,10 @@ def _choose_job(job: Job, auto: Collection[str], run_trial: TrialRunner, log: Ca
         return job, "--batches-per-step and --audit allow nothing else"
     log("measuring links and steps in a trial run; the script then starts again ...")
     trial, refusal = _run_trials(job, run_trial)
+    if isinstance(trial.error, ScriptError) and trial.error.fails_with_any_settings:
+        if trial.output:
+            print(trial.output.removesuffix("\n"), flush=True)
+        raise trial.error
     if not trial.has_timed_all_workers:
         why = trial.error.what if trial.error else "the script ended or saved before each worker had taken two steps"
         return job, f"not measured: {why}"
@@ -168,6 +173,7 @@ class _TrialRun:
         self._last_progress_s = time.monotonic()
         self._num_workers = job.workers
         self.report_by_rank: dict[int, WorkerTrialReport] = {}
+        self.output = ""  # the end of what worker 0 has printed
         self.error: PacelineError | None = None
 
     @property
@@ -201,6 +207,8 @@ class _TrialRun:
         if isinstance(record, Started):
             self._directory = record.directory
             signal.alarm(math.ceil(min(self._job.hang_timeout, _MAX_ALARM_S)))
+        elif isinstance(record, Output):
+            self.output = (self.output + record.text)[-_MAX_OUTPUT_CHARS:]
         elif isinstance(record, Wrapped):
             signal.alarm(0)  # the initial weights may take any time to cross a slow link
         elif isinstance(record, Metric) and record.step > _MAX_TRIAL_STEPS:

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Protocol
 from paceline.cli.commands.auto_pace import resolve_auto_pace
 from paceline.cli.commands.corrected_options import RestartRequestError, find_correctable_options
 from paceline.cli.commands.dry_run import dry_run
+from paceline.cli.commands.failure_advice import add_failure_advice
 from paceline.cli.commands.run_monitor import follow_run_with_interrupts
 from paceline.cli.commands.runs import resume_command, run_name_for_command_line
 from paceline.cli.parsing.options import (
@@ -44,7 +45,7 @@ from paceline.core.launcher.merge_traces import TRACE_FILE_NAME
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.file_snapshot import take_file_snapshot
 from paceline.core.process.sandboxed_run import BATCH_FACTOR_ENV_VAR
-from paceline.errors import Interrupted, PacelineError, UsageError
+from paceline.errors import Interrupted, PacelineError, ScriptError, UsageError
 from paceline.events import Metric, Notice, Record, Summary, Wrapped
 from paceline.protocol.coordinator import NEVER_WRAPPED_CHECKPOINT_REASON
 from paceline.report.plots import plot_gradient_norms, plot_loss
@@ -235,7 +236,11 @@ def _resolve_auto_via_ray_or_ssh(
             cluster.open(log)
             with_restart_request(cluster.run, correctable)(trial, program, watch=watch, argv=sys.argv)
 
-    return resolve_auto_pace(job, auto, run_trial, log)
+    try:
+        return resolve_auto_pace(job, auto, run_trial, log)
+    except ScriptError as error:
+        log(*missing_variable_warnings(job.env))
+        raise add_failure_advice(add_error_hints(error, program), job) from None
 
 
 def create_ssh_runner(
@@ -317,7 +322,7 @@ def train_and_report(
         engine(job, program, watch=watch, argv=sys.argv)
         extras = after_training(console)
     except PacelineError as error:
-        failure = add_error_hints(error, program)
+        failure = add_failure_advice(add_error_hints(error, program), job)
     finally:
         console.clear_progress_line()
     with handle_signals([signal.SIGINT], signal.SIG_IGN):  # ignore Ctrl-C while the result is printed

@@ -132,6 +132,7 @@ def print_error(error: PacelineError, stderr: TextIO, tokens: Sequence[str] = ()
         error.fix = command_with_options(tokens, error.options)
     elif error.options:
         values = {name: int(value) if value is True else value for name, value in error.options.items()}
+        values |= {name: shlex.join(value) for name, value in values.items() if isinstance(value, tuple)}
         error.fix = " ".join(f"{env_var_name(name)}={shlex.quote(str(value))}" for name, value in values.items())
     SanitizingRichConsole(stderr).print(
         str(error) if isinstance(error, Interrupted) else f"error: {error}", soft_wrap=True

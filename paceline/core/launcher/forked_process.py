@@ -41,7 +41,7 @@ from paceline.core.process.script_children import (
     run_exit_handlers,
 )
 from paceline.core.process.snapshot_reads import install_snapshot_reads
-from paceline.core.process.user_traceback import format_user_traceback
+from paceline.core.process.user_traceback import format_exception_line, format_user_traceback
 from paceline.core.process.worker_signals import set_up_local_worker
 from paceline.core.restart.script_files import install_file_tracker
 from paceline.core.worker.file_write_tracker import install_file_write_guards
@@ -240,9 +240,7 @@ def _run_and_report_errors(forked: ForkArguments) -> int:
         failure = messages.ProcessFailed.from_error(error)
     except BaseException as error:  # noqa: BLE001  the outermost line of the user's script
         text = format_user_traceback(error)
-        # Takes the line with the error's type and message. A SyntaxError has indented source lines before that line.
-        line = next(line for line in "".join(traceback.format_exception_only(error)).splitlines() if line[:1] != " ")
-        failure = messages.ProcessFailed.from_script_exception(context.display_name, line, text)
+        failure = messages.ProcessFailed.from_script_exception(context.display_name, format_exception_line(error), text)
         if (runtime := _get_local_runtime()) is not None:
             failure = explain_failure(failure, runtime)
         _checkpoint_after_error(error)

@@ -263,6 +263,8 @@ def _failure_to_error(failure: messages.ProcessFailed, stopped_by: str) -> error
     error = failure.as_error(errors.PacelineError)
     if isinstance(error, errors.ScriptError):
         error.traceback = failure.traceback
+        error.remote_host = failure.remote_host
+        error.fails_with_any_settings = failure.fails_with_any_settings
         error.exit_code = failure.exit_code or error.exit_code
     elif isinstance(error, errors.WorkersLost | errors.Interrupted):
         error.stopped_by = stopped_by

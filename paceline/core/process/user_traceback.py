@@ -42,6 +42,11 @@ def format_user_traceback(error: BaseException) -> str:
     return "".join(trace.format())
 
 
+def format_exception_line(error: BaseException) -> str:
+    """Returns the line with the error's type and message. A SyntaxError has indented source lines before that line."""
+    return next(line for line in "".join(traceback.format_exception_only(error)).splitlines() if line[:1] != " ")
+
+
 def format_user_error_location(error: BaseException) -> str:
     """Returns the innermost line of the user's own code, as ``line 12 of train.py``."""
     frames = traceback.extract_tb(error.__traceback__)

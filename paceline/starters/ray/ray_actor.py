@@ -24,14 +24,20 @@ class ProcessRunnerActor:
     def get_host_id(self) -> str:
         return host_id()
 
-    def run(self, encoded_task: bytes, directory: str, files: bytes, variables: EncodedVariables) -> tuple[int, str]:
-        """Runs a process to its end. Returns its exit code and its last output. ``directory``: the driver's working
-        directory, where the script may exist on this node too. ``files``: the encoded snapshot of the user's files.
-        ``variables``: those of ``--env``."""
+    def run(
+        self, encoded_task: bytes, directory: str, files: bytes, variables: EncodedVariables
+    ) -> tuple[int, str, str]:
+        """Runs a process to its end. Returns its exit code, its last output and this node's name.
+
+        ``directory``: the driver's working directory, where the script may exist on this node too. ``files``: the
+        encoded snapshot of the user's files. ``variables``: those of ``--env``.
+        """
         task = move_task_to_host(msgspec.json.decode(encoded_task, type=RemoteProcessTask), host_id())
         process = start_module_process(
             "paceline.starters.remote_entrypoint",
-            replace(task, file_snapshot=msgspec.msgpack.decode(files, type=FileSnapshot)),
+            replace(
+                task, file_snapshot=msgspec.msgpack.decode(files, type=FileSnapshot), host_name=socket.gethostname()
+            ),
             os.getpid(),
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -42,7 +48,7 @@ class ProcessRunnerActor:
         output_tail = b""
         while data := os.read(process.stdout.fileno(), 1 << 15):
             output_tail = (output_tail + data)[-_OUTPUT_TAIL_BYTES:]
-        return process.wait(), output_tail.decode(errors="replace").strip()
+        return process.wait(), output_tail.decode(errors="replace").strip(), socket.gethostname()
 
 
 def move_task_to_host(task: RemoteProcessTask, host: str) -> RemoteProcessTask:

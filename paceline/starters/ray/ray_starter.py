@@ -204,7 +204,7 @@ class RayStarter:
 
     def on_start_failure(self, ended: ProcessEnded) -> PacelineError:
         return WorkersLost(
-            f"{ended.process} has ended before it was connected",
+            f"{ended.display_name} has ended before it was connected",
             why=f"exit code {ended.exit_code}; its last output: {ended.last_output}",
             fix="check that its node can reach this machine; --interface chooses another address",
         )

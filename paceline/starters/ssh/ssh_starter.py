@@ -199,7 +199,8 @@ class SshStarter:
             if exited.exit_code == HOST_UNREACHABLE_EXIT_CODE:
                 self._due_time_s_by_process[process] = time.monotonic() + RESTART_DELAY_S
             else:
-                yield ProcessEnded(process, exited.exit_code, exited.last_output)
+                host_name = self._agents.host_name(self._host_of(process))
+                yield ProcessEnded(process, exited.exit_code, exited.last_output, host_name)
         if self._agents.new_coordinator_host is not None:
             return
         self._request_due_starts()
@@ -227,6 +228,7 @@ class SshStarter:
         )
         threads = threads_per_worker(job.threads, host.cores, num_processes, host.max_threads)
         task = self._tasks.make_task(process, Script(Path(host.script), host.args), threads)
+        task = msgspec.structs.replace(task, host_name=host.display_name)
         if process.role == "server" or job.stages > 1:
             return task
         if job.is_ddp_script:

@@ -35,7 +35,7 @@ def end_run_to_use_wrap(error: UsageError) -> bool:
     """Ends the run with the ``error`` of ``paceline.init``, and waits for the coordinator's exit. Returns False if the
     run has ended for another reason, such as a signal. All ranks must call this function; else it raises HostError."""
     assert torchrun.joined_run is not None
-    rank, coordinator, store, worker = torchrun.joined_run
+    rank, coordinator, store, worker, _ = torchrun.joined_run
     # A barrier: the coordinator of a failed run kills the workers that still run their script.
     arrival_keys = [f"coordinator/{coordinator.generation}/init/{other}" for other in range(rank.world_size)]
     store.set(arrival_keys[rank.rank], "")

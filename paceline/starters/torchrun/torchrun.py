@@ -23,7 +23,7 @@ import sys
 import threading
 from collections.abc import Mapping
 from concurrent.futures import Future
-from contextlib import closing, suppress
+from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -41,7 +41,7 @@ from paceline.core.process.process_context import ProcessContext
 from paceline.core.process.script_children import kill_children_on_death
 from paceline.core.process.snapshot_reads import install_snapshot_reads
 from paceline.core.worker.worker import Worker
-from paceline.errors import ConfigError, HostError, PacelineError
+from paceline.errors import ConfigError, HostError, PacelineError, ScriptError, format_names, format_warning
 from paceline.extensions.layouts.hosts.stage_runner import (
     MultiHostPipeline,
     StageConfig,
@@ -58,6 +58,7 @@ from paceline.starters.remote_process import (
     LOCAL_DEATH_DETECTION_S,
     REMOTE_DEATH_DETECTION_S,
     WorkerExitHandler,
+    WorkerHost,
     connect_worker_to_proxy,
     run_idle_rank,
 )
@@ -80,6 +81,7 @@ class JoinedRun(NamedTuple):
     coordinator: TorchrunCoordinatorHandle
     store: Any
     worker: RemoteWorker | AdoptedWorker
+    exit_handler: WorkerExitHandler
 
 
 joined_run: JoinedRun | None = None
@@ -92,6 +94,13 @@ def join_torchrun_job(options: Mapping[str, Any]) -> RankRole:
     ``options``: fields of Job; only those of rank 0 are used. Raises HostError and ConfigError. If this rank is a
     server or has nothing to do, raises SystemExit at the end of the run.
     """
+    try:
+        return _join_job(options)
+    except ScriptError as error:  # in the trial run; the coordinator has printed the traceback
+        sys.exit(f"paceline: {error.what}; see rank 0's output")
+
+
+def _join_job(options: Mapping[str, Any]) -> RankRole:
     rank = TorchrunEnvironment.from_environment(os.environ)
     _buffer_output_by_line()
     # Hash the files now: they may be edited while this rank waits for others.
@@ -120,7 +129,7 @@ def join_torchrun_job(options: Mapping[str, Any]) -> RankRole:
             incarnation = torchrun_coordinator.register_and_count_restarts(store, coordinator.generation, 0)
         else:
             start_replication = partial(torchrun_node.start_replica_node, rank.rank, key=user_key, options=options)
-            with closing(TrialProcess(store)) as trial_process:
+            with TrialProcess(store) as trial_process:
                 coordinator, incarnation = torchrun_coordinator.wait_for_coordinator(
                     store,
                     rank.rank,
@@ -212,7 +221,6 @@ def _connect_in_assigned_role(
         key,
         topology,
     )
-    joined_run = JoinedRun(rank, coordinator, store, worker)
     _watch_inputs(coordinator, worker)
     if hosts.index(hosts[rank.rank]) == rank.rank:
         _warn_of_unset_variables(worker)
@@ -224,9 +232,16 @@ def _connect_in_assigned_role(
     # torchrun starts each rank in a new session. Any other process group may hold the user's shell, or other ranks.
     if os.getsid(0) == os.getpid():
         kill_children_on_death()
-    WorkerExitHandler(
-        worker, owned_coordinator, sigterm_delay_s=sigterm_delay_s, may_be_restarted=rank.may_be_restarted
-    ).install()
+    exit_handler = WorkerExitHandler(
+        worker,
+        owned_coordinator,
+        WorkerHost("" if rank.is_single_host else os.uname().nodename, host_id() != coordinator.host_id),
+        is_first_start=not incarnation,
+        sigterm_delay_s=sigterm_delay_s,
+        may_be_restarted=rank.may_be_restarted,
+    )
+    exit_handler.install()
+    joined_run = JoinedRun(rank, coordinator, store, worker, exit_handler)
     return worker.context if isinstance(worker, AdoptedWorker) else worker.worker, stages
 
 

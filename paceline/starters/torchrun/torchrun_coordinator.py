@@ -28,7 +28,7 @@ import msgspec
 
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.file_snapshot import FileSnapshot, take_file_snapshot
-from paceline.errors import HostError, PacelineError
+from paceline.errors import HostError, PacelineError, ScriptError
 from paceline.events import RunInfo
 from paceline.hosts.links.proxy_endpoints import STATE_WAITING
 from paceline.network.advertised_address import detect_local_address
@@ -49,6 +49,7 @@ _COORDINATOR_MODULE = "paceline.cli.coordinator_process"
 STARTED_REPORT = "started"  # the coordinator prints this word, then the path of the run's directory
 # On several hosts, the coordinator first prints this word, then its address for checkpoint copies.
 REPLICATION_REPORT = "copies"
+TRIAL_FAILED_REPORT = "failed"  # the coordinator prints this word, then the script's error
 FETCHING_REPORT = "fetching"  # the coordinator prints this word while a checkpoint arrives from another host
 
 
@@ -374,6 +375,9 @@ def start_coordinator(
         raise
     try:
         coordinator = _spawn_coordinator_process(rank, hosts, options, store, insecure=insecure, has_key=has_key)
+    except ScriptError as error:
+        publish_startup_failure(store, rank, error)
+        raise
     except PacelineError as error:
         publish_startup_failure(
             store, rank, HostError(f"rank 0 could not start the run: {error.what}", why=_SEE_RANK_0_HINT)
@@ -430,7 +434,7 @@ def _spawn_coordinator_process(
         )
         store.set(_replication_address_store_key(generation), msgspec.json.encode(address))
 
-    with os.fdopen(readable) as lines, contextlib.closing(TrialProcess(store)) as trial_process:
+    with os.fdopen(readable) as lines, TrialProcess(store) as trial_process:
         while True:
             coordinator = msgspec.structs.replace(
                 _read_startup_reports(process, lines, forward_report),
@@ -471,6 +475,9 @@ def _read_startup_reports(
             missing |= {f"s{server}" for server, port in enumerate(coordinator.server_ports) if port}
         elif sender in (REPLICATION_REPORT, FETCHING_REPORT):
             forward_report(sender, status)
+        elif sender == TRIAL_FAILED_REPORT:
+            process.wait()
+            raise ScriptError(status)
         elif sender == STARTED_REPORT:
             directory = status
         elif status == STATE_WAITING:

@@ -10,18 +10,34 @@ import os
 import signal
 import subprocess
 import sys
+import tempfile
 from contextlib import suppress
-from typing import Any
+from typing import Any, Self
+
+from paceline.errors import ScriptError
 
 TRIAL_PARENT_ENV_VAR = "_PACELINE_TRIAL_PARENT"  # set in the child: the pid of its rank
 TRIAL_STORE_KEY = "trial"  # in torch's store: the ``TorchrunCoordinatorHandle`` of the current trial, or nothing
 
 
 class TrialProcess:
+    """Context manager. Prints the process's output only if the script's error ends the job."""
+
     def __init__(self, store: Any) -> None:
         self._store = store
         self._current_trial = b""
         self._process: subprocess.Popen[bytes] | None = None
+
+    def __enter__(self) -> Self:
+        self._output = tempfile.TemporaryFile()
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        self.close()
+        with self._output:
+            if isinstance(error, ScriptError):
+                self._output.seek(0)
+                sys.stdout.write(self._output.read().decode(errors="replace"))
 
     def follow_store(self) -> bool:
         """Ends the process of a trial that is over, and starts one if rank 0 has published a new trial. Returns
@@ -38,8 +54,8 @@ class TrialProcess:
                 [sys.executable, *sys.orig_argv[1:]],
                 env=os.environ | variables,
                 stdin=subprocess.DEVNULL,
-                stdout=subprocess.DEVNULL,
-                stderr=subprocess.DEVNULL,
+                stdout=self._output,
+                stderr=subprocess.STDOUT,
                 start_new_session=True,
             )
         return self.is_running
