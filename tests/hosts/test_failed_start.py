@@ -112,7 +112,7 @@ def test_script_that_fails_only_in_trial_runs(machines: Machines, kind: str, pla
     assert (ended.code, "not measured: worker" in ended.out) == (0, True)
 
 
-def test_exit_on_other_machine_shows_its_output(machines: Machines) -> None:
+def test_exit_on_other_machine_shows_last_output(machines: Machines) -> None:
     ended = run(machines, SCRIPTS["wrap"].replace("# START", "if run.rank: print('no data here'); exit(3)"))
     assert ended.err.count("no data here") == 1
     assert "on 10.77.0.2: the script exited with 3" in ended.error

@@ -104,9 +104,9 @@ def test_added_host_gets_secret_and_resume_reads_it_again(machines: Machines, tm
 @pytest.mark.parametrize("options", ["--layout pipeline:2", "--servers 2 --server-hosts 2", "--auto"])
 def test_stages_servers_and_trial_get_variables(machines: Machines, options: str) -> None:
     # A server imports the module of the optimizer's class.
-    machines.write("checked.py", f"{CHECK}\nimport torch\nclass Adam(torch.optim.Adam): pass")
+    machines.write("checked.py", f"{CHECK}\nimport torch\nclass SGD(torch.optim.SGD): pass")
     assert "torch.optim.Adam" in stage_scripts.SCRIPT
-    machines.write("train.py", "import checked\n" + stage_scripts.SCRIPT.replace("torch.optim.Adam", "checked.Adam"))
+    machines.write("train.py", "import checked\n" + stage_scripts.SCRIPT.replace("torch.optim.Adam", "checked.SGD"))
     words = "run", "--hosts", "localhost,10.77.0.2", *OPTIONS, *options.split(), "train.py"
     ended = machines.paceline(0, *words, TOKEN=SECRET).end()
     assert (ended.code, "raised" in ended.out) == (0, False), ended.out + ended.err
