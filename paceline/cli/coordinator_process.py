@@ -41,6 +41,7 @@ from paceline.network.job_key import job_key_from_env
 from paceline.report.run_directories import find_run
 from paceline.starters.coordinator_address import (
     describe_coordinator_address,
+    reserve_file_port,
     reserve_proxy_ports,
     warn_insecure,
     worker_and_server_ports,
@@ -122,7 +123,7 @@ def _run_coordinator(config: CoordinatorConfig, exit_stack: contextlib.ExitStack
     except PacelineError as error:
         print_error(error, sys.stderr)
         return error.exit_code
-    endpoint = _announce_endpoints(config, job, host, reserved_sockets)
+    endpoint = _announce_endpoints(config, job, host, reserved_sockets, exit_stack)
     if job.insecure:
         warn_insecure()
     consoles: list[Console] = []
@@ -174,7 +175,11 @@ def _run_coordinator(config: CoordinatorConfig, exit_stack: contextlib.ExitStack
 
 
 def _announce_endpoints(
-    config: CoordinatorConfig, job: Job, host: str, reserved_sockets: Sequence[socket.socket]
+    config: CoordinatorConfig,
+    job: Job,
+    host: str,
+    reserved_sockets: Sequence[socket.socket],
+    exit_stack: contextlib.ExitStack,
 ) -> ProxyEndpoints:
     """Tells rank 0 where the run's proxies will listen."""
     ports, server_ports = worker_and_server_ports(job, reserved_sockets)
@@ -191,6 +196,7 @@ def _announce_endpoints(
         host_id=host_id(),
         pid=os.getpid(),
         is_trial=job.is_trial,
+        file_port=reserve_file_port(host, job, exit_stack) if len(config.processes_per_host) > 1 else 0,
     )
     os.write(config.report_fd, msgspec.json.encode(coordinator) + b"\n")
     connect_timeout_s = 0.0
@@ -199,7 +205,16 @@ def _announce_endpoints(
     # Every host is already running torchrun, so all workers should connect soon, and a timeout is safe.
     elif len(config.processes_per_host) > 1:
         connect_timeout_s = job.return_timeout if config.has_restarts else _CONNECT_TIMEOUT_S
-    return ProxyEndpoints(host, ports, config.job_id, config.starter_pid, job.insecure, server_ports, connect_timeout_s)
+    return ProxyEndpoints(
+        host,
+        ports,
+        config.job_id,
+        config.starter_pid,
+        job.insecure,
+        server_ports,
+        connect_timeout_s,
+        file_port=coordinator.file_port,
+    )
 
 
 def _run_trial(config: CoordinatorConfig, script: Script, host: str, job: Job, watch: Callable[[Record], None]) -> None:
@@ -212,7 +227,9 @@ def _run_trial(config: CoordinatorConfig, script: Script, host: str, job: Job, w
 
     with contextlib.ExitStack() as exit_stack:
         reserved_sockets = [exit_stack.enter_context(sock) for sock in reserve_proxy_ports(host, job)]
-        endpoints = _announce_endpoints(replace(config, job_id=os.urandom(8).hex()), job, host, reserved_sockets)
+        endpoints = _announce_endpoints(
+            replace(config, job_id=os.urandom(8).hex()), job, host, reserved_sockets, exit_stack
+        )
         starter = TorchrunStarter(Placement(job, endpoints), config.report_fd)
         Supervisor(starter, job, script, argv=(), files=config.file_snapshot).run(None, on_record)
 

@@ -119,8 +119,12 @@ class Listener:
         for link in list(self._links.values()):
             link.close(timeout_s)
         self.close()
-        for link in self._links.values():  # close the links that were accepted in the meantime
+        for link in list(self._links.values()):  # close the links that were accepted in the meantime
             link.close(timeout_s)
+
+    def forget(self, link: Link) -> None:
+        """Frees an ended link, whose peer will not connect again under the same role."""
+        self._links.pop((link.peer.rank, link.peer.role), None)
 
     def _serve(self) -> None:
         try:

@@ -10,6 +10,7 @@ from typing import TypeVar
 
 from torch import nn, optim
 
+from paceline.core.process import file_sharing
 from paceline.errors import ConfigError, HostError
 from paceline.extensions.embeddings.warm_start import load_saved_model
 from paceline.store_address import check_store_address, is_address, parse_run_dir
@@ -33,7 +34,9 @@ def load_model(
     Raises ConfigError and changes nothing if ``path`` does not match the model. Raises HostError if the store fails.
     """
     optimizers = [optimizer] if isinstance(optimizer, optim.Optimizer) else [*(optimizer or ())]
-    load_saved_model(model, _fetch_run(str(path)) if is_address(path) else Path(path), optimizers)
+    load_saved_model(
+        model, _fetch_run(str(path)) if is_address(path) else file_sharing.current.fetch(Path(path)), optimizers
+    )
     return model
 
 

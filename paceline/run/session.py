@@ -31,6 +31,7 @@ from paceline.core.exchange.average_buffers import BuffersWithCopyMask, ModelBuf
 from paceline.core.memory.reduce_buffer import ReduceValues
 from paceline.core.params.flat_layout import is_active_rows_weight, is_remote
 from paceline.core.params.optimizers import inner_optimizers
+from paceline.core.process import file_sharing
 from paceline.core.process import process_context as contexts
 from paceline.core.process.process_context import ProcessContext
 from paceline.core.process.sandboxed_run import is_sandboxed
@@ -176,7 +177,7 @@ class Run:
         for extension in self.worker.extensions:
             extension.before_wrap(objects)
         optimizers = [item for item in objects if isinstance(item, optim.Optimizer)]
-        with self.worker.master_weights.copy_changes_to_models(optimizers):
+        with self.worker.master_weights.copy_changes_to_models(optimizers), file_sharing.current.around_collective():
             for optimizer in optimizers:
                 self._wrap_or_defer(optimizer, partial(self._wrap_optimizer, optimizer))
             for item in objects:
@@ -236,7 +237,7 @@ class Run:
         """Blocks until every worker has called it. All workers must call ``barrier`` and ``wrap`` in the same order.
         Afterwards each worker has the weights that include all workers' steps, also their local steps."""
         if self.worker is not None:
-            with self.worker.master_weights.copy_changes_to_models():
+            with self.worker.master_weights.copy_changes_to_models(), file_sharing.current.around_collective():
                 self.worker.runtime_for_collective.barrier()
 
     def sum(self, *values: Any) -> Any:
@@ -310,7 +311,8 @@ class Run:
             local_values,
             self._is_train_mode_with_grad(),
         )
-        return reduce_in_chunks(reduce_request, self.worker.all_reduce_sum)
+        with file_sharing.current.around_collective():
+            return reduce_in_chunks(reduce_request, self.worker.all_reduce_sum)
 
     def _object_collectives(self) -> ObjectCollectives:
         return ObjectCollectives(self._rank, None if self.worker is None else self._all_reduce, self._notify_user)
@@ -322,7 +324,8 @@ class Run:
         job = self.worker.job
         for model in models:
             if job.begin_with is not None and self._rank == 0:
-                weight_files.load_initial_weights(Path(job.begin_with), model, len(self._wrapped_models))
+                path = file_sharing.current.fetch(Path(job.begin_with))
+                weight_files.load_initial_weights(path, model, len(self._wrapped_models))
             self._wrapped_models.append(model)
         if job.leave is not None:
             self.worker.runtime.set_final_weights_writer(

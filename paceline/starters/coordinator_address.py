@@ -12,13 +12,13 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator, Mapping, MutableMapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from typing import IO, Any
 
 import msgspec
 
 from paceline.config import Job
-from paceline.errors import ConfigError
+from paceline.errors import ConfigError, HostError
 from paceline.hosts.links.proxy_endpoints import ProxyEndpoints
 from paceline.network.job_key import KEY_BYTES, KEY_ENV_VAR, KEY_FILE_ENV_VAR, job_key_from_env
 from paceline.network.key_value_store import KeyValueServer
@@ -34,6 +34,16 @@ def reserve_proxy_ports(host: str, job: Job) -> list[socket.socket]:
     count = job.worker_limit + len(job.servers_elsewhere)
     first = 0 if job.hosts else job.port
     return [reserve_port(host, first + candidate if first else 0) for candidate in range(count)]
+
+
+def reserve_file_port(host: str, job: Job, exit_stack: ExitStack) -> int:
+    """Reserves the port for the script's files: the second after the proxies' ports, or any if that is in use."""
+    port = job.port + job.worker_limit + len(job.servers_elsewhere) + 1
+    try:
+        sock = reserve_port(host, port if job.port and not job.hosts and port < 2**16 else 0)
+    except HostError:
+        sock = reserve_port(host)
+    return int(exit_stack.enter_context(sock).getsockname()[1])
 
 
 def worker_and_server_ports(

@@ -33,6 +33,7 @@ from paceline.core.process.worker_signals import set_up_started_process
 from paceline.errors import ConfigError, PacelineError
 from paceline.extensions.layouts.hosts.stage_runner import MultiHostPipeline, StageConfig, StageScriptRunner
 from paceline.hosts.allreduce.topology import Topology
+from paceline.hosts.files.sharing_setup import connect_worker_files, share_files
 from paceline.hosts.remote.adopted_worker import AdoptedWorker
 from paceline.hosts.remote.remote_worker import RemoteWorker
 from paceline.hosts.servers.remote_server import run_remote_server
@@ -67,6 +68,7 @@ def main(
     kill_children_on_death()
     task = msgspec.json.decode(sys.stdin.buffer.read(), type=RemoteProcessTask)
     endpoint = task.endpoint
+    file_address = endpoint.host, endpoint.file_port
     try:
         key = _resolve_job_key(task)
         if task.is_server:
@@ -80,6 +82,7 @@ def main(
         stage_config = _pipeline_stage_config(task, key) if task.num_stages > 1 else None
         if stage_config is not None and stage_config.stage_index:
             contexts.ray_assigned_role = StageScriptRunner(stage_config), None
+            share_files(connect_worker_files(file_address, endpoint.job_name, key, None))
             install_snapshot_reads(task.file_snapshot, None, f"stage {task.stage} of worker {task.rank}")
             _init_threads_seed_device(task, task.seed)
             _run_stage_script(task)
@@ -109,12 +112,15 @@ def main(
     except PacelineError as error:
         exit_handler.report_error_to_coordinator(error)
         sys.exit(error.exit_code)
+    host_name = endpoint.worker_host_names[task.rank] if endpoint.worker_host_names else ""
+    files = connect_worker_files(file_address, endpoint.job_name, key, task.rank, host_name, worker.notify_user)
     # Exit handlers run in reverse order: send the last output, report the worker's end, then end its stages.
     exit_handler.install()
     output = _StdioToCoordinatorForwarder(worker)
     output.start()
     contexts.ray_assigned_role = worker.context if isinstance(worker, AdoptedWorker) else worker.worker, stages
     set_process_name(f"paceline:w{task.rank}", [str(task.script), *task.args])
+    share_files(files)
     skip_reason = _LOCAL_DATA_REASON if worker.job.data == "own" else ""
     install_snapshot_reads(
         task.file_snapshot,

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import os
 import signal
+import time
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from pathlib import Path
@@ -23,22 +24,32 @@ from paceline.core.launcher.run_local import run_local
 from paceline.core.launcher.scale_handler import format_count_with_noun
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.file_snapshot import FileSnapshot
+from paceline.core.process.machine_directories import copy_name
 from paceline.core.restart import epoch_hashes, reduce_history
-from paceline.errors import Interrupted, PacelineError, ReplayError, WorkersLost
+from paceline.errors import WARNING_PREFIX, Interrupted, PacelineError, ReplayError, WorkersLost
 from paceline.events import Record, Started, Summary
+from paceline.hosts.files.file_planner import plan_files
+from paceline.hosts.files.file_requests import FileSourceDescription
+from paceline.hosts.files.script_file_server import ScriptFileServer
+from paceline.hosts.links.proxy_endpoints import ProxyEndpoints
+from paceline.network.job_key import job_key_from_env
+from paceline.protocol import messages
 from paceline.protocol.hosts.restart_policy import RestartPolicy
 from paceline.starters.entry_points import ENTRY_POINTS
 from paceline.starters.launcher_client import LauncherClient
 from paceline.starters.process_monitor import ProcessMonitor
 from paceline.starters.starter import Placement, Starter
+from paceline.system.map_via_proc import host_id
 from paceline.system.signals import handle_signals
 
+FILES_NOTICE_KIND = "files"
 NO_CHECKPOINT_TEXT = "from the start, as there is no checkpoint,"
 
 
 class Supervisor:
     """Trains a job, and restarts it from a checkpoint if needed. ``job``: the user's original settings. ``directory``:
-    the run's directory, if the caller has created it."""
+    the run's directory, if the caller has created it. ``first_copy_name``: after a failover, the first machine's
+    ``copy_name()``."""
 
     def __init__(
         self,
@@ -49,6 +60,7 @@ class Supervisor:
         argv: Sequence[str],
         files: FileSnapshot,
         directory: Path | None = None,
+        first_copy_name: str = "",
     ) -> None:
         self._starter = starter
         self._job = job
@@ -56,6 +68,8 @@ class Supervisor:
         self._argv = argv
         self._files = files
         self._run_directory = directory
+        self._first_copy_name = first_copy_name
+        self._start_ns = time.time_ns()
         self._launcher = LauncherClient()
         self._last_summary: Summary | None = None
 
@@ -117,7 +131,10 @@ class Supervisor:
             if isinstance(record, Started):
                 self._run_directory = Path(record.directory)
                 self._launcher.run_directory = self._run_directory
+                if file_server is not None:
+                    file_server.open_run_directory(self._run_directory)
 
+        file_server = self._start_file_server(placement.endpoints) if placement.endpoints.file_port else None
         readable, writable = os.pipe()
         monitor = ProcessMonitor(self._starter, self._launcher, readable, placement.job.stages)
         monitor.start()
@@ -138,7 +155,25 @@ class Supervisor:
                     worker_hosts=placement.endpoints.worker_host_names,
                 )
         finally:
+            if file_server is not None:
+                file_server.close()
             self._launcher.disconnect()
+
+    def _start_file_server(self, endpoints: ProxyEndpoints) -> ScriptFileServer:
+        description = FileSourceDescription(
+            plan_files(self._job, self._files),
+            host_id(),
+            self._first_copy_name or copy_name(),
+            is_after_failover=bool(self._first_copy_name),
+        )
+        key = None if endpoints.insecure else job_key_from_env(os.environ)
+        return ScriptFileServer(description, self._start_ns, endpoints, key, self._show_file_notice)
+
+    def _show_file_notice(self, text: str) -> None:
+        """Sends the notice at once, since the run may end before the next ``flush``."""
+        notice = messages.UserNotice(text, "alarm" if text.startswith(WARNING_PREFIX) else FILES_NOTICE_KIND)
+        if not self._launcher.try_request(notice):
+            self._launcher.enqueue(notice)
 
 
 def describe_restart(resume: LoadedCheckpoint | None, num_workers: int) -> str:

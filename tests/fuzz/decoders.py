@@ -25,15 +25,21 @@ import torch
 
 from paceline.core.checkpoint import checkpoint_format, safetensors
 from paceline.core.memory import batch_serialization
+from paceline.hosts.files import file_requests
 from paceline.network import handshake, wire
 from paceline.network.key_value_store import KeyValueRequest, KeyValueResponse
 from paceline.protocol import frame, messages
-from paceline.protocol.hosts.link_session import Hello, PeerIdentity, Refused, Welcome
+from paceline.protocol.hosts.link_session import Hello, InvalidMessageError, PeerIdentity, Refused, Welcome
 from tests.fuzz import embedding_conversations, file_service, run_copy_messages, server_messages, worker_messages
 from tests.support.example_messages import EXAMPLES
 
 STUCK_S = 20.0
 _STORE_MESSAGES = [KeyValueRequest("peer/1"), KeyValueRequest("peer/1", b"10.0.0.7 70000"), KeyValueResponse(b"yes")]
+_FILE_REQUESTS = [
+    file_requests.ListPaths("/a/\udcdf", 1),
+    file_requests.OfferPaths(["/a/b"]),
+    file_requests.PublishSavedFiles({"/a/best.pt": 7}),
+]
 _CODES = ["<B", "<H", "<I", "<Q", ">H", ">I", ">Q"]
 _EXTREMES = [0, 1, 2**7, 2**15, 2**16 - 1, 2**31, 2**32 - 1, 2**63, 2**64 - 1]
 
@@ -66,6 +72,11 @@ def targets() -> dict[str, Target]:
             [msgspec.msgpack.encode(message) for message in _STORE_MESSAGES],
             msgspec.msgpack.Decoder(KeyValueRequest | KeyValueResponse).decode,
             (msgspec.DecodeError, UnicodeDecodeError, RecursionError),  # ``wire`` turns these into FrameError
+        ),
+        "script files": Target(
+            [*map(file_requests.encode_json, _FILE_REQUESTS)],
+            lambda data: file_requests.decode_json(data, file_requests.FileRequest),
+            (InvalidMessageError,),
         ),
         "batch": Target(
             _batch_samples(), lambda data: batch_serialization.decode_batch(bytearray(data)), (ValueError,)

@@ -84,6 +84,7 @@ def test_doctor_lists_patches_in_their_order(runner: Runner) -> None:
         "ATOMIC_SAVE",
         "WRITE_PROTECTION",
         "TRIAL_END",
+        "REMOTE_FILES",
     ]
     text = " ".join(runner.paceline("doctor", "--patches").out.split())
     assert all(value in text for record in records for value in (record["when"], record["why"], *record["targets"]))

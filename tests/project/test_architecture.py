@@ -41,7 +41,7 @@ SUBDIRECTORIES = {
         *("checkpoint", "steps", "positions", "restart", "epochs", "advice", "worker", "launcher"),
     ],
     "network": [".", "files"],
-    "hosts": ["codecs", "links", "allreduce", "servers", "remote", "proxy"],
+    "hosts": ["codecs", "links", "files", "allreduce", "servers", "remote", "proxy"],
     "extensions": ["embeddings columns layouts federated first_step ddp"],
     "starters": [".", "copies", "ssh ray torchrun"],
     "cli": ["parsing", "terminal", "commands", "planning", "."],

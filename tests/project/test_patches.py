@@ -27,6 +27,7 @@ SLOW_LIBRARIES = (
     "accelerate",
     "datasets",
     "deepspeed",
+    "huggingface_hub",
     "lightning",
     "pytorch_lightning",
     "ray",

@@ -58,7 +58,8 @@ KEYS: dict[Any, str] = {
     ExportedTableMetadata: "spec options steps time_s",
     LookupOptions: "padding_idx mode include_last_offset from_module",
     _Owner: "pid host began_s",
-    AgentConfig: "name key job argv hash_seed machines ranks fewest has_standby addresses me folder files variables",
+    AgentConfig: "name key job argv hash_seed machines ranks fewest has_standby addresses me folder files variables "
+    "copy_name",
     StoreCommit: "format number writer run script args checkpoint_blocks file_blocks job",
     JobIdentity: "settings fingerprint",
     StoredBlock: "name size_bytes",

@@ -18,10 +18,10 @@ from paceline.cli.parsing.options import Flags, int_option, runs_root_directory
 from paceline.cli.terminal import formatting
 from paceline.cli.terminal.output import create_screen, print_error, print_table
 from paceline.core.checkpoint.host_parts import NODE_PARTS_DIRECTORY
+from paceline.core.process.machine_directories import copy_name
 from paceline.errors import HostError, PacelineError, UsageError
 from paceline.report.run_directories import UNFINISHED_STATUSES, RunDirectoryContents, list_runs
 from paceline.starters.ssh import leftovers, ssh_hosts
-from paceline.starters.ssh.file_sync import copy_name
 from paceline.starters.ssh.ssh_paths import run_over_ssh
 
 T = TypeVar("T")

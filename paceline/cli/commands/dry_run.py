@@ -10,6 +10,7 @@ from typing import Any
 
 from rich.console import Console as Screen
 
+from paceline.cli.commands.dry_run_files import format_copies, list_copies
 from paceline.cli.parsing.options import (
     OPTION_FIELDS,
     Flags,
@@ -45,6 +46,8 @@ def dry_run(job: Job, program: Script, settings: RunOptions, show: OutputFlags) 
         "job": _add_legacy_option_names(_option_values(job)),
         "sources": _add_legacy_option_names(settings.sources),
     }
+    copies = list_copies(job, program) if job.engine != "local" else {}
+    json_result |= {"files": copies} if copies else {}
     if not show.json:
         _print_settings(job, settings, screen, show_all=show.all)
         threads = format_effective_option_value(job, "threads")
@@ -63,6 +66,8 @@ def dry_run(job: Job, program: Script, settings: RunOptions, show: OutputFlags) 
             screen.print(f"a step would have {batches}, each with a gradient in shared memory", soft_wrap=True)
         if settings.auto and job.engine != "local":
             screen.print(f"a trial run would first choose: {', '.join(settings.auto)}", soft_wrap=True)
+        for line in format_copies(copies, job):
+            screen.print(line, soft_wrap=True, markup=False)
         screen.print(f"would write {job.run_dir}/<time>-{job.name}-{job.pace}\nnothing was started", soft_wrap=True)
     exit_code = 0
     if job.stages > 1:

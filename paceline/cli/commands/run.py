@@ -47,6 +47,7 @@ from paceline.core.process.file_snapshot import take_file_snapshot
 from paceline.core.process.sandboxed_run import BATCH_FACTOR_ENV_VAR
 from paceline.errors import Interrupted, PacelineError, ScriptError, UsageError
 from paceline.events import Metric, Notice, Record, Summary, Wrapped
+from paceline.hosts.files.file_planner import missing_include_warnings
 from paceline.protocol.coordinator import NEVER_WRAPPED_CHECKPOINT_REASON
 from paceline.report.plots import plot_gradient_norms, plot_loss
 from paceline.report.trackers import wrap_callback_with_trackers
@@ -135,11 +136,9 @@ def run_script(arguments: Sequence[str], flags: Flags, engine: TrainingEngine = 
     require_store_driver(job.copy_to)
     correctable = find_correctable_options(job, settings)
     if job.engine != "local":
-        data_paths = None
         if settings.auto:
-            data_paths = find_data_paths(program)  # what the script creates in the trial run is not its data
             job = _resolve_auto_via_ray_or_ssh(job, program, show, settings.auto, correctable)
-        return train_via_ray_or_ssh(job, program, show, correctable=correctable, data_paths=data_paths)
+        return train_via_ray_or_ssh(job, program, show, correctable=correctable)
     return train_and_report(job, program, show, with_restart_request(with_store_copy(engine), correctable))
 
 
@@ -194,19 +193,17 @@ def train_via_ray_or_ssh(
     *,
     before_training: Callable[[Console], None] = lambda console: None,
     correctable: Collection[str] = (),
-    data_paths: list[str] | None = None,
 ) -> int:
     """Trains with workers that Ray or SSH starts, and returns the exit code. ``resume``: the checkpoint to continue
     from. ``correctable``: as in ``with_restart_request``."""
     from paceline.starters.ray.ray import RayClusterRunner
     from paceline.starters.ssh.ssh_coordinator import CoordinatorSteppedDownError
 
-    cluster = (
-        create_ssh_runner(job, program, resume, data_paths) if job.engine == "ssh" else RayClusterRunner(job, resume)
-    )
+    cluster = create_ssh_runner(job, program, resume) if job.engine == "ssh" else RayClusterRunner(job, resume)
 
     def open_cluster(console: Console) -> None:
         before_training(console)
+        console.log(*missing_include_warnings(job))
         cluster.open(console.log)
 
     def engine(job: Job, program: Script, *, watch: Callable[[Record], None], argv: Sequence[str]) -> Summary:
@@ -243,20 +240,11 @@ def _resolve_auto_via_ray_or_ssh(
         raise add_failure_advice(add_error_hints(error, program), job) from None
 
 
-def create_ssh_runner(
-    job: Job, program: Script, resume: LoadedCheckpoint | None = None, data_paths: list[str] | None = None
-) -> SshClusterRunner:
+def create_ssh_runner(job: Job, program: Script, resume: LoadedCheckpoint | None = None) -> SshClusterRunner:
     from paceline.starters.ssh.ssh import SshClusterRunner
 
     files = [*map(str, literals_and_names_by_file(program))]
-    data = find_data_paths(program) if data_paths is None else data_paths
-    return SshClusterRunner(job, resume, take_file_snapshot(program), files=files, data=data)
-
-
-def find_data_paths(program: Script) -> list[str]:
-    """Returns the existing files and directories that the script's arguments or source name."""
-    words = {word.rpartition("=")[2] for word in program.args}.union(*literals_and_names_by_file(program).values())
-    return [os.path.abspath(word) for word in sorted(words) if os.path.exists(word)]
+    return SshClusterRunner(job, resume, take_file_snapshot(program), files=files)
 
 
 def _reject_flags_unused_by_engine(job: Job, program: Script, settings: RunOptions) -> None:

@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import itertools
 import os
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial, update_wrapper
 from pkgutil import resolve_name
-from types import BuiltinFunctionType, CellType, FrameType, FunctionType
+from types import BuiltinFunctionType, CellType, FrameType, FunctionType, ModuleType
 from typing import Any, ClassVar
 
 _INHERITED = object()  # placeholder for the original value if a class inherits the patched attribute
@@ -82,6 +83,15 @@ class Patch:
             layer.function = _make_patched_function(layer, targets[0])
             layers.insert(position, layer)
             _link(outer, targets, layer.function)
+
+    def wrap_with_imports(self, name: str, wrapper: Callable[..., Any]) -> None:
+        """Like ``wrap``, and also reaches the modules that have imported the function under its own name."""
+        original = self.current(name)
+        self.wrap(name, wrapper)
+        attribute = name.rpartition(".")[2]
+        for module in list(sys.modules.values()):
+            if type(module) is ModuleType and vars(module).get(attribute) is original:
+                setattr(module, attribute, self.current(name))
 
     def wrap_in_place(self, name: str, function: Any, wrapper: Callable[..., Any]) -> Callable[..., Any] | None:
         """Makes calls of a function go to ``wrapper(function, original, *args, **kwargs)``, also through references

@@ -11,6 +11,7 @@ _STEP_POST_HOOK = "torch.optim.optimizer:register_optimizer_step_post_hook"
 _LOADER_ITERATOR = "torch.utils.data.dataloader:_MultiProcessingDataLoaderIter"
 _IN_LOCAL_WORKERS = "in each worker that the launcher forks"
 _IN_UNCHANGED_SCRIPTS = "in each worker of an unchanged script"
+_ON_SEVERAL_MACHINES = "in each worker and pipeline stage of a run on several machines, or on Ray"
 _IN_FIRST_STEP_CHECK = "in the forked copy of a worker that checks the first step"
 
 
@@ -114,6 +115,11 @@ LOADER_PROCESS_INFO = Patch(
 
 # --- files ---
 
+REMOTE_LOOKUPS = Patch(
+    *_in_each("os", "stat lstat listdir scandir"),
+    when=_ON_SEVERAL_MACHINES,
+    why="the script finds the first machine's files, and those that worker 0 has saved",
+)
 SNAPSHOT_IMPORTS = Patch(
     *_in_each("importlib.machinery", "SourceFileLoader.get_data SourceFileLoader.path_stats"),
     "io:open_code",
@@ -173,6 +179,20 @@ HIDDEN_FILES = Patch(
     "sys:addaudithook",
     when=f"{_IN_UNCHANGED_SCRIPTS}, until its first step",
     why="a restarted script does not find its own checkpoints, and so begins as it did the first time",
+)
+REMOTE_FILES = Patch(
+    *_in_each("builtins io", "open"),
+    *_in_each("torch torch.jit", "load save"),
+    *_in_each("safetensors.torch safetensors.numpy safetensors", "safe_open serialize_file"),
+    "torch.distributed:barrier",
+    "sys:addaudithook",
+    when=_ON_SEVERAL_MACHINES,
+    why="a file is copied when the script reads it, and what worker 0 saves reaches the others after a barrier",
+)
+HUB_FALLBACK = Patch(
+    "huggingface_hub.utils._http:get_session",
+    when=_ON_SEVERAL_MACHINES,
+    why="a model or dataset that a machine cannot download comes from the first machine's cache",
 )
 
 # --- steps ---

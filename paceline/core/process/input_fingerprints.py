@@ -14,6 +14,7 @@ from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
 
+from paceline.core.process.machine_directories import cache_home, find_roots, hugging_face_home
 from paceline.system.process_stats import TimeBudget
 
 CHECK_THREAD_NAME = "paceline-inputs"
@@ -47,16 +48,15 @@ class MachinePaths:
         # A host may run in a copy, which has each of the first machine's files at its path below this root.
         is_copy = first_directory and self.directory.endswith(first_directory)
         self._copy_root = self.directory.removesuffix(first_directory) if is_copy else ""
-        cache = _path_from_variable("XDG_CACHE_HOME", "~/.cache")
-        hugging_face = _path_from_variable("HF_HOME", f"{cache}/huggingface")
+        roots = find_roots()
         self._root_by_prefix = {
-            "$HF_HUB_CACHE/": _path_from_variable("HF_HUB_CACHE", f"{hugging_face}/hub"),
-            "$TORCH_HOME/": _path_from_variable("TORCH_HOME", f"{cache}/torch"),
+            "$HF_HUB_CACHE/": roots["hub"],
+            "$TORCH_HOME/": os.path.dirname(roots["torch"]),
             "~/": self._home,
             "/": self._copy_root,
             "": self.directory,
         }
-        ignored = [*_SYSTEM_DIRECTORIES.split(), cache, hugging_face, _path_from_variable("HF_DATASETS_CACHE", cache)]
+        ignored = [*_SYSTEM_DIRECTORIES.split(), cache_home(), hugging_face_home(), roots["datasets"]]
         ignored += [f"{prefix}/{name}" for prefix in (sys.prefix, sys.base_prefix) for name in ("lib", "share", "ssl")]
         ignored.append(os.path.abspath(run_directory))
         prefixes = {"": "/", **dict.fromkeys(ignored)} | {root: key for key, root in self._root_by_prefix.items()}
@@ -82,10 +82,6 @@ class MachinePaths:
             return []
         forms = {value, value.replace(self.directory, "\0."), value.replace(self._home, "\0~")}
         return [hmac.digest(salt, os.fsencode(form), "sha256")[:8] for form in forms]
-
-
-def _path_from_variable(name: str, default: str) -> str:
-    return os.path.abspath(os.path.expanduser(os.environ.get(name) or default))
 
 
 def is_machine_variable(name: str) -> bool:

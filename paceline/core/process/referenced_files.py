@@ -56,7 +56,7 @@ class _FileSearch:
         # Directories to search for imports. sys.path includes those from PYTHONPATH and ``pip install -e``.
         self._import_roots = {
             directory,
-            *(Path(entry).absolute() for entry in sys.path if entry and _is_user_path(Path(entry))),
+            *(Path(entry).absolute() for entry in sys.path if entry and is_user_path(Path(entry))),
         }
         self._imported_module_names = set[str]()
         self._tried_names_by_root = defaultdict[Path, set[str]](set)  # the imports that were looked for in each root
@@ -86,12 +86,12 @@ class _FileSearch:
             for root, name in pairs:
                 self._tried_names_by_root[root].add(name)
                 pending += filter(
-                    _is_user_path, (file for file in files_run_by_import(root, name) if file not in self.file_contents)
+                    is_user_path, (file for file in files_run_by_import(root, name) if file not in self.file_contents)
                 )
                 # A dynamic import, such as import_module(f"models.{name}"), may load any module of the package.
                 if self._has_dynamic_imports and name not in self._imported_module_names:
                     with suppress(OSError):  # any string may be here, also one that is no valid path
-                        pending += filter(_is_user_path, sorted(root.joinpath(*name.split(".")).glob("*.py")))
+                        pending += filter(is_user_path, sorted(root.joinpath(*name.split(".")).glob("*.py")))
 
     def add_paths_from_arguments(self, args: Iterable[str]) -> None:
         self._add_candidate_names({word.rpartition("=")[2] for word in args}, {self._script_directory})
@@ -172,7 +172,7 @@ class _FileSearch:
             for path in {os.path.join(directory, os.path.expanduser(name)), f"{directory}/{name}"}:
                 if os.path.exists(path):
                     paths.append(Path(os.path.abspath(path)))
-        paths = list(filter(_is_user_path, paths))
+        paths = list(filter(is_user_path, paths))
         self._pending_paths += paths
         return paths
 
@@ -205,11 +205,11 @@ def _walk_directory(directory: Path) -> Iterator[Path]:
             continue
         with suppress(OSError), os.scandir(directory) as entries:
             for name in sorted(entry.name for entry in islice(entries, _MAX_DIRECTORY_ENTRIES)):
-                if not name.startswith(".") and _is_user_path(directory / name):
+                if not name.startswith(".") and is_user_path(directory / name):
                     yield directory / name
                     pending.append(directory / name)
 
 
-def _is_user_path(path: Path) -> bool:
+def is_user_path(path: Path) -> bool:
     """False for files that belong to Python, to installed packages or to the host (such as /etc/hostname)."""
     return is_user_file(f"{path}{os.sep}") and not is_system_path(str(path)) and not path.is_relative_to("/etc")

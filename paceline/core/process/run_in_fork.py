@@ -183,6 +183,11 @@ def forked_script_copy() -> Iterator[ScriptFork]:
         shutil.rmtree(directory, ignore_errors=True)
 
 
+def is_script_copy() -> bool:
+    """True in the child of ``forked_script_copy``, and in its children."""
+    return _failure_reason_fd >= 0
+
+
 def exit_fork_with_reason(reason: str, *, has_isolation_failed: bool = False) -> NoReturn:
     """Ends this copy of the worker, and leaves the reason for ``ScriptFork.read_failure_reason``."""
     try:

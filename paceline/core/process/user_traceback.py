@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from functools import cache
 from pathlib import Path
 from traceback import TracebackException
-from types import FunctionType
+from types import FrameType, FunctionType
 from typing import Any, TypeVar
 
 from paceline.core.patches import patch
@@ -59,8 +59,14 @@ def is_called_by_script() -> bool:
 
     Call this directly from the patch's wrapper, or from an audit hook.
     """
-    for frame in patch.iter_callers(sys._getframe(1).f_back):
-        file = frame.f_code.co_filename
+    return is_script_frame(sys._getframe(1).f_back)
+
+
+def is_script_frame(start: FrameType | None, skipped_files: tuple[str, ...] = ()) -> bool:
+    """False if the nearest caller is paceline. Skips the standard library, and files that end in ``skipped_files``."""
+    for frame in patch.iter_callers(start):
+        if (file := frame.f_code.co_filename).endswith(skipped_files):
+            continue
         if not file.startswith(("<frozen", _STDLIB_DIRECTORY)) or f"-packages{os.sep}" in file:
             return not is_paceline_file(file)
     return True

@@ -36,6 +36,7 @@ from paceline.core.memory.reduce_buffer import ReduceValues
 from paceline.core.params.master_weights import MasterWeightCopier
 from paceline.core.params.optimizers import parameter_set
 from paceline.core.positions.stream_logs import cannot_shard_stream_error
+from paceline.core.process import file_sharing
 from paceline.core.process.sandboxed_run import BATCH_FACTOR_ENV_VAR
 from paceline.core.restart.initial_weights import copy_values
 from paceline.core.restart.replay_output import PostTrainingSilencer
@@ -279,6 +280,7 @@ class Worker:
         # This step trains on a real batch, so forget any dummy batch that another loader has yielded.
         self.script_loops.has_dummy_batch = False
         self.resume_setup_checker.before_real_step()
+        file_sharing.current.before_step()
         if self._num_real_steps.bit_count() <= 1:  # before steps 0, 1, 2, 4, 8, ...
             self.changed_parameters.warn_if_inexact()
         if not self._num_real_steps and self.runtime.variable_calls.restart_reason and self.runtime.step_number:

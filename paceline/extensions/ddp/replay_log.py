@@ -14,6 +14,7 @@ from torch import Tensor
 
 from paceline.config.job import Job
 from paceline.core.params.step_collectives import collectives_error, stepping_class_name
+from paceline.core.process import file_sharing
 from paceline.core.steps.call_site import script_call_site
 from paceline.core.variables.checksums import as_byte_array, is_plain_dense
 from paceline.core.worker.runtime import WorkerRuntime
@@ -188,7 +189,8 @@ class ReplayLog:
             return combine([part[len(name) + 2 :] for part in parts])
 
         substitute = (lambda: combine([data] * self._num_ranks)) if is_optional else None
-        return self._call(name, gather, is_collective=True, substitute=substitute)
+        with file_sharing.current.around_collective():
+            return self._call(name, gather, is_collective=True, substitute=substitute)
 
     def remember(self, name: str, compute: Callable[[], bytes]) -> bytes:
         """Calls ``compute`` and records its result. In a restarted script, returns the recorded result instead."""

@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 
 from paceline.core.patches import patch_list
+from paceline.core.process.directory_entries import DirectoryEntries
 from paceline.core.process.user_traceback import is_called_by_script, is_user_file
 from paceline.core.restart.created_directories import is_cache_path
 from paceline.core.restart.log_files import regular_file_size
@@ -166,11 +167,11 @@ class NewFileHider:
         self._stat_and_record(path)
         return self._filter_and_record_listing(path, os.listdir(path))
 
-    def _hiding_scandir(self, path: Any) -> _DirectoryEntries:
+    def _hiding_scandir(self, path: Any) -> DirectoryEntries:
         self._stat_and_record(path)
         with os.scandir(path) as scan:
             entries = {entry.name: entry for entry in scan}
-        return _DirectoryEntries(entries[name] for name in self._filter_and_record_listing(path, list(entries)))
+        return DirectoryEntries(entries[name] for name in self._filter_and_record_listing(path, list(entries)))
 
 
 def _file_times_s(directory: str) -> Iterator[float]:
@@ -186,28 +187,6 @@ def _is_recorded(path: str) -> bool:
 
 def _hidden_file_error(path: Any) -> FileNotFoundError:
     return FileNotFoundError(errno.ENOENT, "written by this run, and hidden from its replay", os.fspath(path))
-
-
-class _DirectoryEntries:
-    """Mimics the iterator that ``os.scandir`` returns."""
-
-    def __init__(self, entries: Iterator[os.DirEntry[str]]) -> None:
-        self._entries = entries
-
-    def __iter__(self) -> _DirectoryEntries:
-        return self
-
-    def __next__(self) -> os.DirEntry[str]:
-        return next(self._entries)
-
-    def __enter__(self) -> _DirectoryEntries:
-        return self
-
-    def __exit__(self, *_: Any) -> None:
-        self.close()
-
-    def close(self) -> None:
-        pass
 
 
 class RepeatedLineRemover:

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 
 from paceline.core.checkpoint import safetensors
 from paceline.core.params.flat_layout import dtype_name, is_remote
+from paceline.core.process import file_sharing
 from paceline.errors import ConfigError
 from paceline.extensions.embeddings.active_rows import ActiveRows
 from paceline.extensions.embeddings.export_file import LookupOptions, contiguous_bytes, write_export
@@ -43,6 +44,7 @@ def export_model(model: nn.Module, path: str | os.PathLike[str]) -> None:
         for name, table in embedding_modules_by_name(model).items()
     }
     dense = {name: _to_safetensors_entry(name, tensor) for name, tensor in dense_tensors(model).items()}
+    file_sharing.current.record_save(Path(path))
     write_export(Path(path), tables, dense)
     for table in embedding_modules_by_name(model).values():
         table.window.save_callback()
@@ -55,7 +57,7 @@ def open_model(model: _Model, path: str | os.PathLike[str]) -> _Model:
     not overwritten in place. Raises ConfigError, without changing the model, if the file does not match the model; this
     includes a table's ``mode`` and ``padding_idx``.
     """
-    export = MappedExport(Path(path))
+    export = MappedExport(file_sharing.current.fetch(Path(path)))
     tables = embedding_modules_by_name(model)
     rare = {id(table.rare) for table in tables.values() if hasattr(table, "rare")}
     dense = {name: tensor for name, tensor in dense_tensors(model).items() if id(tensor) not in rare}

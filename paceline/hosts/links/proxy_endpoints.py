@@ -28,6 +28,7 @@ class ProxyEndpoints(msgspec.Struct, frozen=True):
     connect_timeout_s: float = 0  # time limit in seconds for a worker's first connection; 0: no limit
     # By rank: the user's name for the worker's machine; empty if unknown.
     worker_host_names: tuple[str, ...] = ()
+    file_port: int = 0  # where the coordinator serves the script's files; 0 if the run has one machine
 
     def worker_display_name(self, rank: int) -> str:
         """Returns a worker's name for messages to the user, such as ``worker 1 on desktop``."""

@@ -20,11 +20,13 @@ from paceline.core.process.entrypoint import Script
 from paceline.core.process.file_snapshot import FileSnapshot
 from paceline.errors import ConfigError, HostError, PacelineError, ServerLost, WorkersLost
 from paceline.events import RunInfo
+from paceline.hosts.files.file_planner import plan_files, withhold_private_files
 from paceline.hosts.links.proxy_endpoints import ProxyEndpoints
 from paceline.network.advertised_address import AdvertisedAddress, detect_local_address
 from paceline.protocol import messages
 from paceline.starters.coordinator_address import (
     describe_coordinator_address,
+    reserve_file_port,
     reserve_proxy_ports,
     worker_and_server_ports,
 )
@@ -54,6 +56,7 @@ class RayStarter:
         self._script = program
         self._job_key_hex = job_key_hex
         self._log = log
+        files = withhold_private_files(files, plan_files(job, files))
         self._encoded_files = msgspec.msgpack.encode(files.for_remote_hosts(job))
         self._actor_class = ray.remote(max_restarts=0)(ProcessRunnerActor)
         self._exit_stack = ExitStack()
@@ -81,7 +84,10 @@ class RayStarter:
         except self._ray.exceptions.RayError as error:
             raise HostError(f"Ray reported an error: {str(error).strip().splitlines()[0]}") from None
         ports, server_ports = worker_and_server_ports(job, sockets)
-        endpoints = ProxyEndpoints(address.address, ports, os.urandom(8).hex(), os.getpid(), job.insecure, server_ports)
+        file_port = reserve_file_port(address.address, job, self._exit_stack)
+        endpoints = ProxyEndpoints(
+            address.address, ports, os.urandom(8).hex(), os.getpid(), job.insecure, server_ports, file_port=file_port
+        )
         placement = Placement(job, endpoints)
         self._tasks = TaskFactory(placement, host_ids, self._job_key_hex, python_hash_seed(job, resume))
         self._exit_stack.callback(self._tasks.close)

@@ -60,6 +60,7 @@ class AgentConfig(msgspec.Struct, frozen=True):
     file_snapshot: FileSnapshot = msgspec.field(default=FileSnapshot(), name="files")
     # The values of --env, which are never saved. None until another agent has sent them to one that has restarted.
     variables: EncodedVariables | None = {}
+    copy_name: str = ""  # the first machine's ``copy_name()``
 
     @property
     def run_directory(self) -> Path:

@@ -1,17 +1,15 @@
-"""Copies this machine's Python, packages, script and small data to hosts that lack them. The receiving side is
+"""Copies this machine's Python, packages and script to hosts that lack them. The receiving side is
 ``file_sync_receiver.py``.
 
-A host keeps its copy between runs. It fetches only the files and listings that have changed.
+A host keeps its copy between runs. It fetches only the files and listings that have changed. The workers fetch
+the script's data (``hosts/files/``).
 """
 
 from __future__ import annotations
 
-import getpass
 import hashlib
 import json
 import os
-import re
-import socket
 import subprocess
 import sys
 import sysconfig
@@ -23,6 +21,7 @@ from pathlib import Path
 import msgspec
 
 from paceline.core.launcher.run_files import replace_file_atomically
+from paceline.core.process.machine_directories import copy_name
 from paceline.errors import HostError
 from paceline.network.files import file_fetching, file_protocol, pipe_channel, range_reader
 from paceline.network.files.file_protocol import FileEntry, FileTransferError, encode_listing
@@ -33,7 +32,6 @@ from paceline.starters.ssh.file_sync_manifest import (
     FileManifest,
     ManifestFile,
     PythonEnvironment,
-    paths_within_size_limit,
     relative_path_in_remote_copy,
 )
 from paceline.starters.ssh.file_sync_progress import FileSyncProgress
@@ -52,7 +50,6 @@ class FileSyncReport(msgspec.Struct, frozen=True):
     machine: str  # the host's processor architecture, such as x86_64
     libc: str  # the version of the host's C library
     linked: list[str]  # data paths that the host already has, at the same path as this machine
-    absent: list[str] = []  # data paths that the host still lacks after the copy
 
     def remote_path(self, path: str) -> str:
         """Returns where a file or directory of this machine is on the host."""
@@ -64,21 +61,23 @@ class FileSyncReport(msgspec.Struct, frozen=True):
 
 
 class ProjectFilesToSync:
-    """The user's files to copy to other hosts: the script, its modules and its data."""
+    """The script and its modules, which are copied. ``data``: the paths that the script names; the copy links to those
+    that a host has, except the ``included`` ones."""
 
-    def __init__(self, files: Sequence[str], data: Sequence[str]) -> None:
+    def __init__(self, files: Sequence[str], data: Sequence[str], included: Sequence[str] = ()) -> None:
         self.working_directory = os.getcwd()
         self.data_paths = [
             path
             for path in map(os.path.abspath, data)
             if not _contains_any_path(path, [self.working_directory, *files])
         ]
+        self._included_paths = included
         self._source_files = [os.path.abspath(file) for file in files]
 
     def build_sync_request(self, environment: PythonEnvironment | None, server: FileServer) -> dict[str, object]:
         """Offers all files and their listings on ``server``, and returns the request for ``file_sync_receiver.py``."""
         project = FileManifest()
-        for path in [*self._source_files, *paths_within_size_limit(self.data_paths)]:
+        for path in self._source_files:
             project.add(path)
         groups = {_short_hash(self.working_directory, *self._source_files[:1]): list(project)}
         if environment is not None:
@@ -87,6 +86,7 @@ class ProjectFilesToSync:
             "from": copy_name(),
             "listings": [_offer_with_listing(server, name, files) for name, files in groups.items()],
             "data": [relative_path_in_remote_copy(path) for path in self.data_paths],
+            "included": [relative_path_in_remote_copy(path) for path in self._included_paths],
             "folders": sorted(
                 {
                     relative_path_in_remote_copy(directory)
@@ -111,11 +111,6 @@ def _offer_with_listing(server: FileServer, name: str, files: Iterable[ManifestF
 def _hash_cache_path() -> Path:
     """Returns the file that keeps the hashes of this Python's files between runs. Raises OSError."""
     return Path(file_sync_receiver.create_private_cache(), f".hashes-{_short_hash(copy_name(), sys.prefix)}.json")
-
-
-def copy_name() -> str:
-    """Returns the name of the cache directory in which other machines keep this user's files from this machine."""
-    return re.sub(r"[^\w.@-]", "_", f"{getpass.getuser()}@{socket.gethostname()}")
 
 
 def _contains_any_path(directory: str, paths: Iterable[str]) -> bool:
@@ -198,7 +193,7 @@ class FileSyncer:
             )
         while "progress" in (fields := self._serve_until_report(host, channel)):
             self._progress_display.update(host, *msgspec.convert(fields["progress"], tuple[int, int]))
-        return msgspec.convert(msgspec.structs.asdict(report) | fields, FileSyncReport)
+        return report
 
     def _serve_until_report(self, host: str, channel: PipeChannel) -> dict[str, object]:
         """Answers the host's requests, and returns its next report. Raises HostError if that is an error."""

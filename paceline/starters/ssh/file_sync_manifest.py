@@ -1,4 +1,4 @@
-"""Lists the files that another host needs in order to run the script: Python, packages, script and data."""
+"""Lists the files that another host needs in order to run the script: Python, packages and the script."""
 
 from __future__ import annotations
 
@@ -8,16 +8,13 @@ import os
 import re
 import sys
 import sysconfig
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from importlib.util import find_spec
 from pathlib import Path
 
 from paceline.starters.ssh.ssh_hosts import SYSTEM_PYTHON_PREFIXES
-
-MAX_DATA_BYTES = 100_000_000  # data files and directories above this size are not copied; the user must copy them
-_MAX_DATA_FILES = 10_000
 
 _SITE_DIRECTORY_NAMES = ("site-packages", "dist-packages")  # directories in which every file belongs to a package
 # Paths that are not copied, a tenth of the total: bytecode caches, tests of Python and torch, static libraries.
@@ -195,15 +192,3 @@ def _editable_packages() -> Iterator[tuple[str, str]]:
 def _min_glibc_version(paths: Iterable[str]) -> str:
     minor_versions = {int(minor) for path in paths for minor in _GLIBC_VERSION_PATTERN.findall(Path(path).read_bytes())}
     return f"2.{max(minor_versions, default=0)}"
-
-
-def paths_within_size_limit(paths: Collection[str]) -> Iterator[str]:
-    """Yields the files and directories in ``paths`` whose size is at most MAX_DATA_BYTES."""
-    for path in paths:
-        size = 0
-        for index, (_, status) in enumerate(_walk_files(path)):
-            size += status.st_size
-            if size > MAX_DATA_BYTES or index > _MAX_DATA_FILES:
-                break
-        else:
-            yield path

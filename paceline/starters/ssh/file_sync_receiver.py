@@ -6,7 +6,7 @@ standard library of Python 3.7. It talks with ``file_sync.py`` through standard 
     file_sync.py  -- the hashes of the listings ------------------>  file_sync_receiver.py
                  <-- report: paths, processor, C library ---------
                  <-> file service: changed listings, then files <->
-                 <-- reports: progress, then the missing data ----
+                 <-- reports: progress, then the end -------------
 
 Reports are JSON objects; no request of the file service begins with "{".
 """
@@ -41,7 +41,7 @@ def main() -> None:
         copy.report_host(request)
         copy.fetch_listed_files([FileEntry(*fields) for fields in request["listings"]])
         copy.create_symlinks_and_venv(request)
-        _send_report(channel, absent=[path for path in request["data"] if not copy.path_exists(path)])
+        _send_report(channel)
     except (OSError, ValueError) as error:
         _send_report(channel, error=str(error))
 
@@ -79,11 +79,13 @@ class SyncedTree:
         self._root = root
         self._channel = channel
         self._files = ConfinedDirectory(os.path.join(root, _FILES_DIRECTORY))
-        self._paths_to_symlink: list[str] = []  # data paths that this host already has; they are linked, not copied
+        self._paths_to_symlink: list[str] = []  # data paths that this host already has
+        self._included_paths: list[str] = []  # the other machine's versions of these are used
         self._reported_bytes = 0
 
     def report_host(self, request: dict[str, Any]) -> None:
         self._paths_to_symlink = [path for path in request["data"] if os.path.exists("/" + path)]
+        self._included_paths = request["included"]
         libc, version = platform.libc_ver()  # since Python 3.14, this detects musl too
         _send_report(
             self._channel,
@@ -91,7 +93,7 @@ class SyncedTree:
             python=os.path.join(self._root, _VENV_DIRECTORY, "bin", "python"),
             machine=platform.machine(),
             libc=version if libc == "glibc" else "",
-            linked=self._paths_to_symlink,
+            linked=[path for path in self._paths_to_symlink if not self._overlaps_included_path(path)],
         )
 
     def fetch_listed_files(self, listings: list[FileEntry]) -> None:
@@ -101,11 +103,7 @@ class SyncedTree:
         entry_by_name = {}
         for listing in listings:
             with open(os.path.join(directory, listing.name), "rb") as file:
-                group = {
-                    entry.name: entry
-                    for entry in decode_listing(file.read())
-                    if not any(_is_in_directory(entry.name, path) for path in self._paths_to_symlink)
-                }
+                group = {entry.name: entry for entry in decode_listing(file.read())}
             self._save_list_and_delete_stale(_validate_file_name(listing.name), list(group))
             entry_by_name.update(group)
         fetch_files(
@@ -120,9 +118,6 @@ class SyncedTree:
         if done_bytes in (0, total_bytes) or done_bytes >= self._reported_bytes + CHUNK_BYTES:
             self._reported_bytes = done_bytes
             _send_report(self._channel, progress=[done_bytes, total_bytes])
-
-    def path_exists(self, path: str) -> bool:
-        return os.path.exists(self._path_inside_copy(path))
 
     def _save_list_and_delete_stale(self, group: str, paths: list[str]) -> None:
         """Saves the list of a group's files, and deletes the files that were only in its previous list."""
@@ -146,10 +141,8 @@ class SyncedTree:
             self._files.prepare_path(directory + "/any")
             with suppress(OSError):  # most hosts do not have the script's directory at its original path
                 self._paths_to_symlink += [directory + "/" + name for name in os.listdir("/" + directory)]
-        for path in self._paths_to_symlink:
-            target = self._files.prepare_path(path)
-            if not os.path.lexists(target):
-                os.symlink("/" + path, target)
+        for path in sorted(self._paths_to_symlink):  # a directory before its files
+            self._link_to_own_path(path)
         if not request["python"]:
             return
         python = self._path_inside_copy(request["python"])
@@ -170,6 +163,20 @@ class SyncedTree:
         script = "#!/bin/sh\nexec " + " ".join(map(shlex.quote, command)) + ' "$@"\n'
         _write_text_atomically(os.path.join(environment, "bin", "paceline"), script)
         os.chmod(os.path.join(environment, "bin", "paceline"), 0o755)
+
+    def _link_to_own_path(self, path: str) -> None:
+        if not self._overlaps_included_path(path):
+            if not os.path.lexists(self._path_inside_copy(path)):
+                os.symlink("/" + path, self._files.prepare_path(path))
+            return
+        if os.path.islink(self._files.prepare_path(path)):
+            os.unlink(self._path_inside_copy(path))
+        if os.path.isdir("/" + path) and not any(_is_in_directory(path, each) for each in self._included_paths):
+            for name in os.listdir("/" + path):
+                self._link_to_own_path(path + "/" + name)
+
+    def _overlaps_included_path(self, path: str) -> bool:
+        return any(_is_in_directory(path, each) or _is_in_directory(each, path) for each in self._included_paths)
 
     def _path_inside_copy(self, path: str) -> str:
         """Maps a path of the other machine to its local path. Raises OSError if the result is outside the copy."""

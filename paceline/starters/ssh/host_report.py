@@ -33,6 +33,9 @@ def report(
     address = address or ssh_connection[0]
     fields: dict[str, Any] = {"address": address, "own": ssh_connection[2]}
     fields["missing"] = [path for path in paths if not os.path.exists(path)]
+    fields["file_versions"] = {
+        path: (os.path.getsize(path), os.stat(path).st_mtime_ns) for path in paths if os.path.isfile(path)
+    }
     fields["kills_at_logout"] = logind_kills_at_logout()
     fields["omp_num_threads"] = os.environ.get("OMP_NUM_THREADS", "")
     fields["files"] = dict.fromkeys(files, "")

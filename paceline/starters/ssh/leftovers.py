@@ -36,7 +36,7 @@ def find_leftovers(copy_name: str, run_paths: list[str]) -> list[dict[str, Any]]
         if os.path.isdir(os.path.join(candidate, "hands"))
     }
     found = [inspect_directory(path, run) for path, run in runs.items()]
-    if os.path.isdir(os.path.join(copy, "lists")):
+    if any(os.path.isdir(os.path.join(copy, name)) for name in ("lists", "placed")):
         found.append(inspect_directory(copy))
     return found
 

@@ -27,13 +27,16 @@ from paceline.core.launcher.run_files import write_errors_as_host_error
 from paceline.core.launcher.run_local import python_hash_seed
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.file_snapshot import FileSnapshot
+from paceline.core.process.machine_directories import copy_name
 from paceline.core.process.process_config import encode_job
 from paceline.errors import Interrupted, PacelineError, format_warning
 from paceline.events import Record, Summary
+from paceline.hosts.files.file_planner import plan_files, withhold_private_files
 from paceline.network.advertised_address import AdvertisedAddress, detect_local_address
 from paceline.network.job_key import KEY_BYTES
 from paceline.network.listener import open_listening_socket
 from paceline.network.shared_port import use_shared_port
+from paceline.protocol.hosts.file_plan import PathRole
 from paceline.starters.coordinator_address import (
     describe_coordinator_address,
     reserve_proxy_ports,
@@ -60,13 +63,11 @@ from paceline.starters.ssh.ssh_paths import HostPythonAndPaths, HostRequirements
 class SshClusterRunner:
     """The hosts of one run. Call ``open`` first and ``close`` at the end."""
 
-    def __init__(
-        self, job: Job, resume: LoadedCheckpoint | None, snapshot: FileSnapshot, *, files: list[str], data: list[str]
-    ) -> None:
-        """``files``: the script and its modules. ``data``: other files and directories that the script may read."""
+    def __init__(self, job: Job, resume: LoadedCheckpoint | None, snapshot: FileSnapshot, *, files: list[str]) -> None:
+        """``files``: the script and its modules."""
         self._file_snapshot = snapshot
         self._source_files = files
-        self._data_paths = data
+        self._file_plan = plan_files(job, snapshot)
         self._job = job
         self._resume_checkpoint = resume
         self._run_directory = None if resume is None else resume.path.parent.parent
@@ -85,11 +86,9 @@ class SshClusterRunner:
         return ["localhost", *(name for name in names if name not in self._local_host_names)]
 
     def _describe_requirements(self, address: str, port: int) -> HostRequirements:
-        data_paths = self._data_paths
-        weights = self._job.begin_with
-        if weights is not None and self._host_name_by_rank[0] not in self._local_host_names:
-            data_paths = [*data_paths, os.path.abspath(weights)]  # worker 0 reads the initial weights
-        return HostRequirements(self._source_files, data_paths, address, port)
+        roles = self._file_plan.role_by_path
+        included = [path for path, role in roles.items() if role is PathRole.INCLUDED]
+        return HostRequirements(self._source_files, [*roles], address, port, included)
 
     def sync_hosts(self, log: Callable[[str], None]) -> None:
         """Copies to each host what it lacks, so that a later ``open`` is quick. Raises ConfigError, HostError."""
@@ -262,6 +261,7 @@ class SshClusterRunner:
             ),
             file_snapshot=self._file_snapshot,
             variables=encode_variables(job.env),
+            copy_name=copy_name(),
         )
 
     def _save_hosts(self, config: AgentConfig) -> None:
@@ -287,6 +287,9 @@ class SshClusterRunner:
         """Starts the agent process of another machine over SSH."""
         host = self._host_names[config.host_index]
         setup = self._setup_by_host[host]
+        config = msgspec.structs.replace(
+            config, file_snapshot=withhold_private_files(config.file_snapshot, self._file_plan)
+        )
         ssh_prefix = (*SSH_COMMAND, host, ssh_hosts.cd_and_exec_prefix(setup.remote_path(os.getcwd())))
         output: dict[str, Any] = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "start_new_session": True}
         return start_module_process(

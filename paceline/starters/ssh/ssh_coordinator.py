@@ -89,7 +89,13 @@ class SshCoordinator:
         )
         program = Script(Path(local_host.script), local_host.args)
         supervisor = Supervisor(
-            starter, job, program, argv=config.argv, files=config.file_snapshot, directory=config.run_directory
+            starter,
+            job,
+            program,
+            argv=config.argv,
+            files=config.file_snapshot,
+            directory=config.run_directory,
+            first_copy_name=config.copy_name if config.host_index else "",
         )
 
         def on_record(record: Record) -> None:

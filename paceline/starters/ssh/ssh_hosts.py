@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import platform
 import re
-import shlex
 import socket
 from collections.abc import Collection
 from pathlib import Path
@@ -53,7 +52,9 @@ class HostReport(msgspec.Struct, frozen=True):
     host_address: str = msgspec.field(default="", name="own")
     # The script and its modules, with their hashes; "" if a file does not exist.
     file_hashes: dict[str, str] = msgspec.field(default={}, name="files")
-    # The data paths, and the working directory, that are missing on this host.
+    # The size and time of each file of --include-files that this host has.
+    file_versions: dict[str, tuple[int, int]] = {}
+    # The included paths, and the working directory, that are missing on this host.
     missing_paths: list[str] = msgspec.field(default=[], name="missing")
     # True if this host can connect to the machine of ``paceline run``.
     can_reach_launcher: bool = msgspec.field(default=False, name="is_reached")
@@ -149,17 +150,6 @@ def thread_limit(remote_omp_num_threads: str = "") -> int:
     return min((max(int(text), 1) for text in texts if text.isdecimal()), default=0)
 
 
-def manual_copy_command(host: str, *paths: str, root: str = "/") -> str:
-    """Returns the command that copies files and directories to ``host``, keeping their paths below ``root``."""
-    outermost = [path for path in dict.fromkeys(paths) if not any(_is_strict_subpath(path, other) for other in paths)]
-    tar_command = shlex.join(["tar", "-C", "/", "-cf", "-", "--", *(path.lstrip("/") for path in outermost)])
-    return f"{tar_command} | {shlex.join(['ssh', host, f'tar -C {quote_command_for_any_shell(root)} -xf -'])}"
-
-
-def _is_strict_subpath(path: str, other: str) -> bool:
-    return path != other and Path(path).is_relative_to(other)
-
-
 def ssh_connection_error(host: str, output: str) -> PacelineError:
     """Explains why there is no SSH connection to ``host``. ``output``: what ssh printed."""
     name = host.rpartition("@")[2]
@@ -208,9 +198,10 @@ def has_same_paceline_and_torch(local: HostReport, remote: HostReport) -> bool:
 
 
 def has_same_script(local: HostReport, remote: HostReport, directory: str) -> bool:
-    """True if a host has the same script and modules as this machine, and the workers' working directory exists
-    there."""
-    return directory not in remote.missing_paths and local.file_hashes == remote.file_hashes
+    """True if a host has the working directory, the same script and modules as this machine, and no other version of
+    a file that --include-files names."""
+    has_same_includes = remote.file_versions.items() <= local.file_versions.items()
+    return directory not in remote.missing_paths and local.file_hashes == remote.file_hashes and has_same_includes
 
 
 def launcher_unreachable_error(host: str, remote: HostReport, port: int) -> HostError:

@@ -14,12 +14,11 @@ from pathlib import Path
 
 import msgspec
 
-from paceline.errors import ConfigError, HostError, format_warning
+from paceline.errors import ConfigError, HostError
 from paceline.starters.shell_quoting import quote_command_for_any_shell
 from paceline.starters.ssh import host_report, ssh_hosts
 from paceline.starters.ssh.file_sync import FileSyncer, FileSyncReport, ProjectFilesToSync
 from paceline.starters.ssh.file_sync_manifest import (
-    MAX_DATA_BYTES,
     imported_third_party_packages,
     scan_python_environment,
 )
@@ -73,13 +72,14 @@ class HostRequirements:
     data_paths: Sequence[str]
     launcher_address: str
     launcher_port: int
+    included_paths: Sequence[str] = ()  # those of --include-files
 
     @property
     def host_report_call_args(self) -> tuple[str, list[str], list[str], str, int, list[str]]:
         return (
             IMPORT_ROOT,
             list(self.source_files),
-            [os.getcwd(), *self.data_paths],
+            [os.getcwd(), *self.included_paths],
             self.launcher_address,
             self.launcher_port,
             imported_third_party_packages(self.source_files),
@@ -92,7 +92,6 @@ def probe_and_sync_hosts(
     """Checks each host's software and files, and copies the missing ones to it. Raises ConfigError, HostError."""
     directory = os.getcwd()
     setups = dict[str, HostPythonAndPaths]()
-    warnings = list[str]()
     with ThreadPoolExecutor(max(len(hosts), 1)) as threads, FileSyncProgress(log) as progress:
         reports = dict(
             zip(
@@ -113,13 +112,11 @@ def probe_and_sync_hosts(
                 hosts_to_sync[False].append(host)
             else:
                 setups[host] = HostPythonAndPaths(report)
-                if absent := [path for path in report.missing_paths if path != directory and _has_files(path)]:
-                    log(_missing_data_warning(host, absent))
         for without_packages, host_group in hosts_to_sync.items():
             if not host_group:
                 continue
             syncer = FileSyncer(
-                ProjectFilesToSync(requirements.source_files, requirements.data_paths),
+                ProjectFilesToSync(requirements.source_files, requirements.data_paths, requirements.included_paths),
                 scan_python_environment() if without_packages else None,
                 progress,
             )
@@ -143,17 +140,7 @@ def probe_and_sync_hosts(
                 is_same = without_packages and ssh_hosts.has_same_script(local_report, report, directory)
                 python = syncer.remote_python_command(sync_report) if without_packages else [sys.executable]
                 setups[host] = HostPythonAndPaths(report, python, None if is_same else sync_report)
-                absent = ["/" + path for path in sync_report.absent if _has_files("/" + path)]
-                if absent and not is_same:
-                    warnings.append(_missing_data_warning(host, absent, sync_report.root))
-    for line in warnings:
-        log(line)
     return setups
-
-
-def _has_files(path: str) -> bool:
-    """False for an empty directory, such as one for the script's output."""
-    return not os.path.isdir(path) or any(each.is_symlink() or not each.is_dir() for each in Path(path).rglob("*"))
 
 
 def _check_imports_on_host(host: str, python: Sequence[str], files: Sequence[str]) -> None:
@@ -168,14 +155,6 @@ def _check_imports_on_host(host: str, python: Sequence[str], files: Sequence[str
             else ssh_hosts.import_failure_error
         )
         raise explain(host, process.stderr.decode(errors="replace"))
-
-
-def _missing_data_warning(host: str, paths: Sequence[str], root: str = "/") -> str:
-    """Returns a warning that a host lacks these data paths. ``root``: the directory on the host to copy them into."""
-    why = f"files and directories of more than {MAX_DATA_BYTES / 1e6:.0f} MB are not copied" if root != "/" else ""
-    return format_warning(
-        f"{host} has no {', '.join(paths)}", why=why, fix=ssh_hosts.manual_copy_command(host, *paths, root=root)
-    )
 
 
 def fetch_host_report(host: str, python: Sequence[str], requirements: HostRequirements) -> HostReport | None:

@@ -30,7 +30,7 @@ from paceline.protocol.hosts.restart_policy import (
     order_ranks_by_availability,
 )
 from paceline.starters.actor_task import RemoteProcessTask
-from paceline.starters.coordinator_address import worker_and_server_ports
+from paceline.starters.coordinator_address import reserve_file_port, worker_and_server_ports
 from paceline.starters.launcher_client import LauncherClient
 from paceline.starters.ssh.agent_manager import RESTART_DELAY_S, AgentManager
 from paceline.starters.ssh.agent_messages import (
@@ -104,8 +104,9 @@ class SshStarter:
         ports, server_ports = worker_and_server_ports(
             job, self._reserved_port_sockets[: job.worker_limit + len(job.servers_elsewhere)]
         )
+        address = self._reserved_port_sockets[0].getsockname()[0]
         endpoints = ProxyEndpoints(
-            self._reserved_port_sockets[0].getsockname()[0],
+            address,
             ports,
             os.urandom(8).hex(),
             os.getpid(),
@@ -113,6 +114,7 @@ class SshStarter:
             server_ports,
             _FIRST_CONNECT_TIMEOUT_S,
             tuple(host.display_name for host in hosts),
+            reserve_file_port(address, job, self._exit_stack) if len(config.hosts) > 1 else 0,
         )
         placement = Placement(job, endpoints)
         self._tasks = TaskFactory(placement, [host.host_id for host in hosts], config.job_key_hex, config.hash_seed)

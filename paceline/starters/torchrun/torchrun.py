@@ -49,6 +49,7 @@ from paceline.extensions.layouts.hosts.stage_runner import (
     stage_host_address,
 )
 from paceline.hosts.allreduce.topology import Topology
+from paceline.hosts.files.sharing_setup import connect_worker_files, share_files
 from paceline.hosts.remote.adopted_worker import AdoptedWorker
 from paceline.hosts.remote.remote_worker import RemoteWorker
 from paceline.hosts.servers.remote_server import run_remote_server
@@ -232,6 +233,8 @@ def _connect_in_assigned_role(
     # torchrun starts each rank in a new session. Any other process group may hold the user's shell, or other ranks.
     if os.getsid(0) == os.getpid():
         kill_children_on_death()
+    address = coordinator.listen_address, coordinator.file_port
+    files = connect_worker_files(address, job, key, worker_index, notify_user=worker.notify_user)
     exit_handler = WorkerExitHandler(
         worker,
         owned_coordinator,
@@ -242,6 +245,7 @@ def _connect_in_assigned_role(
     )
     exit_handler.install()
     joined_run = JoinedRun(rank, coordinator, store, worker, exit_handler)
+    share_files(files)
     return worker.context if isinstance(worker, AdoptedWorker) else worker.worker, stages
 
 

@@ -78,6 +78,7 @@ class TorchrunCoordinatorHandle(msgspec.Struct, frozen=True, kw_only=True):
     listen_address: str = ""  # the address where proxies listen
     worker_ports: list[int] = []  # for each worker, the port of its proxy
     server_ports: list[int] = []  # the ports of the servers' proxies; 0 for a server on the coordinator's host
+    file_port: int = 0  # as in ``ProxyEndpoints``
     num_server_only_hosts: int = 0  # how many hosts have only servers; the coordinator's host is the first
     num_stages: int = 1
     num_micro_batches: int = 1

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from paceline.core.checkpoint import safetensors
 from paceline.core.checkpoint.saved_scalings import read_feature_scalings
-from paceline.core.process import table_scalings
+from paceline.core.process import file_sharing, table_scalings
 from paceline.errors import ConfigError
 
 
@@ -46,7 +46,9 @@ class Scaling(dict[str, list[Any]]):
         ConfigError."""
         try:
             saved_scalings = [
-                scaling for scalings in read_feature_scalings(Path(path)).values() for scaling in scalings
+                scaling
+                for scalings in read_feature_scalings(file_sharing.current.fetch(Path(path))).values()
+                for scaling in scalings
             ]
         except (OSError, safetensors.InvalidFileError) as error:
             raise ConfigError(f"{path} cannot be read: {error}") from None

@@ -8,6 +8,7 @@ from os import PathLike
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from paceline.core.process import file_sharing
 from paceline.errors import ConfigError, HostError, PacelineError, UsageError
 
 if TYPE_CHECKING:
@@ -33,7 +34,7 @@ def read_table(path: str | PathLike[str], *, table: str = "", **how: Any) -> Tab
             why=f"its options are table, {', '.join(_SUPPORTED_OPTIONS)}",
             fix=f"paceline.Table(pandas.read_csv(..., {unknown}=...))",
         )
-    path = Path(path)
+    path = file_sharing.current.fetch(Path(path))
     try:
         import pandas
     except ImportError as error:

@@ -12,16 +12,16 @@ from pathlib import Path
 
 import pytest
 
+from paceline.core.process.machine_directories import copy_name
 from paceline.errors import HostError
 from paceline.network.files import file_server
-from paceline.starters.ssh.file_sync import FileSyncer, ProjectFilesToSync, copy_name
+from paceline.starters.ssh.file_sync import FileSyncer, ProjectFilesToSync
 from paceline.starters.ssh.file_sync_manifest import (
     FileManifest,
     ManifestFile,
     PythonEnvironment,
     imported_third_party_packages,
     iter_importable_paths,
-    paths_within_size_limit,
     relative_path_in_remote_copy,
 )
 from paceline.starters.ssh.file_sync_progress import FileSyncProgress
@@ -137,11 +137,6 @@ def test_unchanged_files_are_neither_hashed_nor_listed_again(fake_host: SyncedHo
     assert fake_host.copy("a.py") == calls == []
 
 
-def test_data_that_host_lacks_is_reported(fake_host: SyncedHost) -> None:
-    fake_host.copy(data="/no such data")
-    assert fake_host.report.absent == ["no such data"]
-
-
 def test_files_sent_as_text_have_syntax_of_python_3_7() -> None:
     paths = [*ROOT.glob("paceline/network/files/*.py"), *ROOT.glob("paceline/starters/ssh/*.py")]
     sources = [source for path in paths if "Python 3.7." in (source := path.read_text())]
@@ -152,7 +147,7 @@ def test_files_sent_as_text_have_syntax_of_python_3_7() -> None:
 
 def test_existing_host_data_is_not_replaced(fake_host: SyncedHost) -> None:
     data = fake_host.write("data/a.csv", "its own").parent
-    assert fake_host.copy("data", data=str(data)) == []
+    assert fake_host.copy(data=str(data)) == []
     assert fake_host.remote_path("data").is_symlink()
 
 
@@ -173,13 +168,6 @@ def test_symlink_does_not_escape_copy(fake_host: SyncedHost, tmp_path: Path) -> 
     fake_host.copy("data")
     assert fake_host.remote_path("data/a").read_text() == "1"
     assert not any(outside.iterdir())
-
-
-def test_large_data_is_not_copied(fake_host: SyncedHost) -> None:
-    with (fake_host.here / "large").open("wb") as file:
-        file.truncate(200_000_000)
-    paths = [str(fake_host.here / "large"), str(fake_host.write("small", "1"))]
-    assert list(paths_within_size_limit(paths)) == paths[1:]
 
 
 class Terminal(io.BytesIO):

@@ -25,7 +25,6 @@ from paceline.starters.ssh.ssh_hosts import (
     has_same_paceline_and_torch,
     has_same_script,
     is_ssh_server_overloaded,
-    manual_copy_command,
     parse_worker_hosts,
     ssh_connection_error,
     thread_limit,
@@ -149,7 +148,6 @@ def test_any_directory_name_survives_login_shell(shell: str) -> None:
 
 def test_shell_arguments_are_quoted() -> None:
     assert shlex.split(cd_and_exec_prefix("/a b/$(c)"))[1] == "/a b/$(c)"
-    assert shlex.split(manual_copy_command("me@fd00::7", "/a b", "/a b/c"))[5:9] == ["--", "a b", "|", "ssh"]
 
 
 def test_local_host_report_is_complete(tmp_path: Path) -> None:

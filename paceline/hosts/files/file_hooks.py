@@ -1,0 +1,176 @@
+"""Patches the functions with which a script reads, lists and writes files, so that they go through ``WorkerFiles``."""
+
+from __future__ import annotations
+
+import os
+import stat
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from paceline.core.patches import patch_list
+from paceline.core.process.directory_entries import DirectoryEntries
+from paceline.core.process.user_traceback import is_script_frame
+from paceline.errors import HostError
+from paceline.hosts.files.path_resolver import Access
+from paceline.hosts.files.worker_files import WorkerFiles
+from paceline.protocol.hosts.file_plan import FileStatus
+
+_AUDITED_EVENTS = frozenset(
+    {"open", "os.mkdir", "os.rename", "os.link", "os.symlink", "os.remove", "shutil.rmtree", "sqlite3.connect"}
+)
+# These hooks look at files for the script, without calling the function that they wrap.
+_FORWARDING_FILES = ("replayed_files.py",)
+
+
+class FileHooks:
+    def __init__(self, files: WorkerFiles) -> None:
+        self._files = files
+
+    def install(self) -> None:
+        patch_list.REMOTE_LOOKUPS.wrap("stat", self._stat)
+        patch_list.REMOTE_LOOKUPS.wrap("lstat", self._lstat)
+        patch_list.REMOTE_LOOKUPS.wrap("listdir", self._listdir)
+        patch_list.REMOTE_LOOKUPS.wrap("scandir", self._scandir)
+        patch_list.REMOTE_FILES.wrap("open", self._open)
+        for name, keyword in (("torch.load", "f"), ("jit.load", "f"), ("safe_open", "filename")):
+            patch_list.REMOTE_FILES.wrap_with_imports(name, partial(self._load, keyword))
+        for name, keyword in (("torch.save", "f"), ("jit.save", "f"), ("serialize_file", "filename")):
+            patch_list.REMOTE_FILES.wrap_with_imports(name, partial(self._save, keyword))
+        patch_list.REMOTE_FILES.register("addaudithook", self._on_audit_event)
+
+    def _find_script_path(self, file: object, dir_fd: int | None = None) -> str | None:
+        """Returns the absolute path, if the script and not paceline has called the hook that calls this."""
+        if not isinstance(file, str | os.PathLike) or dir_fd not in (None, -1) or self._files.is_busy:
+            return None
+        try:
+            path = os.path.abspath(os.fsdecode(file))
+        except OSError:  # the working directory is gone
+            return None
+        is_shared = file != "" and "\0" not in path and self._files.is_shared_path(path)
+        return path if is_shared and is_script_frame(sys._getframe(2), (__file__, *_FORWARDING_FILES)) else None
+
+    def _redirect(self, file: Any, access: Access) -> Any:
+        if (path := self._find_script_path(file)) and (location := self._files.resolve(path, access).location) != path:
+            return location
+        return file
+
+    def _open(self, original: Callable[..., Any], file: Any, mode: Any = "r", *args: Any, **kwargs: Any) -> Any:
+        is_read = isinstance(mode, str) and "r" in mode
+        return original(self._redirect(file, Access.READ) if is_read else file, mode, *args, **kwargs)
+
+    def _load(self, keyword: str, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        if keyword in kwargs:
+            kwargs[keyword] = self._redirect(kwargs[keyword], Access.READ)
+        elif args:
+            args = (self._redirect(args[0], Access.READ), *args[1:])
+        return original(*args, **kwargs)
+
+    def _save(self, keyword: str, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        if path := self._find_script_path(args[1] if len(args) > 1 else kwargs.get(keyword)):
+            self._files.record_save(Path(path))
+        result = original(*args, **kwargs)
+        if path:  # again, since another thread may have taken a step meanwhile
+            self._files.record_save(Path(path))
+        return result
+
+    def _stat(self, original: Callable[..., os.stat_result], path: Any, **options: Any) -> os.stat_result:
+        if absolute := self._find_script_path(path, options.get("dir_fd")):
+            location, remote = self._files.resolve(absolute, Access.STAT)
+            if remote is not None:
+                return _make_stat_result(remote)
+            path = path if location == absolute else location
+        return original(path, **options)
+
+    def _lstat(self, original: Callable[..., os.stat_result], path: Any, **options: Any) -> os.stat_result:
+        """Serves ``glob`` and ``lexists``. Fetches nothing for ``realpath``, which scripts also call for outputs."""
+        try:
+            return original(path, **options)
+        except FileNotFoundError:
+            if "realpath" in sys._getframe(2).f_code.co_name:
+                raise
+        return self._stat(original, path, **options)
+
+    def _list_remote_entries(self, directory: Any) -> dict[str, bool]:
+        return self._files.list_remote_entries(path) if (path := self._find_script_path(directory)) else {}
+
+    def _listdir(self, original: Callable[..., list[str]], path: Any = ".") -> list[str]:
+        location = self._redirect(path, Access.READ)
+        return [*dict.fromkeys([*self._list_remote_entries(path), *original(location)])]
+
+    def _scandir(self, original: Callable[..., Any], path: Any = ".") -> Any:
+        location = self._redirect(path, Access.READ)
+        if not (remote := self._list_remote_entries(path)):
+            return original(location)
+        entries: dict[str, Any] = {name: _RemoteEntry(name, os.path.join(path, name), remote[name]) for name in remote}
+        with original(location) as local:
+            entries |= {entry.name: entry for entry in local if location is path}
+        return DirectoryEntries(iter(entries.values()))
+
+    def _on_audit_event(self, event: str, args: tuple[Any, ...]) -> None:
+        """Also sees the calls of modules that have kept a reference to the original ``open``, as numpy has."""
+        if event not in _AUDITED_EVENTS:
+            return
+        match event:
+            case "open" | "sqlite3.connect" if path := self._find_script_path(args[0]):
+                flags = args[2] if event == "open" else os.O_RDWR
+                if not flags & (os.O_CREAT | os.O_WRONLY | os.O_DIRECTORY):
+                    self._fetch_in_place(path)
+                if flags & os.O_ACCMODE and not os.access(f"{path}/", os.F_OK):  # ``tempfile`` opens directories
+                    self._files.record_write(path, is_append=bool(flags & os.O_APPEND))
+            case "os.mkdir" if path := self._find_script_path(args[0], args[2]):
+                self._files.record_new_directory(path)
+            case "os.remove" | "shutil.rmtree" | "os.rename" if path := self._find_script_path(args[0], args[-1]):
+                if not os.access(path, os.F_OK):
+                    self._files.resolve(path, Access.READ)
+                self._files.resolver.record_removal(path)
+        if event in ("os.rename", "os.link", "os.symlink") and (path := self._find_script_path(args[1], args[-1])):
+            self._files.record_write(path)
+
+    def _fetch_in_place(self, path: str) -> None:
+        location = self._files.resolve(path, Access.READ).location
+        if location != path and not os.path.isdir(location):
+            raise HostError(
+                f"the script cannot read the current {path} on {self._files.host_name}",
+                why="that machine has a file of its own there, or no right to write one, and this reader cannot be "
+                "given another path",
+                fix=f"pass the reader open(PATH) in place of the path; or on that machine: cp {location} {path}",
+            )
+
+
+@dataclass(frozen=True)
+class _RemoteEntry:
+    """Mimics ``os.DirEntry`` for a file or directory that this machine has not fetched."""
+
+    name: str
+    path: str
+    is_directory: bool
+
+    def __fspath__(self) -> str:
+        return self.path
+
+    def is_dir(self, *, follow_symlinks: bool = True) -> bool:
+        return self.is_directory
+
+    def is_file(self, *, follow_symlinks: bool = True) -> bool:
+        return not self.is_directory
+
+    def is_symlink(self) -> bool:
+        return False
+
+    is_junction = is_symlink
+
+    def stat(self, *, follow_symlinks: bool = True) -> os.stat_result:
+        return os.stat(self.path)
+
+    def inode(self) -> int:
+        return self.stat().st_ino
+
+
+def _make_stat_result(file: FileStatus) -> os.stat_result:
+    fields = (stat.S_IFREG | 0o644, abs(hash(file.path)), 0, 1, os.getuid(), os.getgid(), file.size_bytes)
+    times = [time for time in (file.mtime_ns // 10**9, file.mtime_ns / 1e9, file.mtime_ns) for _ in range(3)]
+    return os.stat_result((*fields, *times))

@@ -1,0 +1,38 @@
+"""Lists this machine's files."""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+
+from paceline.protocol.hosts.file_plan import FileStatus, is_within
+
+UNLIMITED_DEPTH = 100
+
+
+def walk_files(
+    path: str, depth: int, is_listed: Callable[[str], bool] = lambda path: True, start_ns: float = float("inf")
+) -> Iterator[FileStatus]:
+    """Yields ``path``, and ``depth`` levels below it in the order of the file system. Follows symbolic links, except
+    those to a parent. Files that were changed after ``start_ns`` are new, and so are directories without an old one."""
+    with suppress(OSError):
+        if not is_listed(path):
+            return
+        status = os.stat(path)
+        is_new = status.st_ctime_ns >= start_ns
+        if stat.S_ISREG(status.st_mode):
+            yield FileStatus(path, False, status.st_size, status.st_mtime_ns, is_new)
+        elif stat.S_ISDIR(status.st_mode) and not _is_link_to_parent(path):
+            children = [os.path.join(path, name) for name in os.listdir(path)] if depth or is_new else []
+            is_new = is_new and all(
+                each.is_new for child in children for each in walk_files(child, 0, start_ns=start_ns)
+            )
+            yield FileStatus(path, True, 0, status.st_mtime_ns, is_new)
+            for child in children if depth else ():
+                yield from walk_files(child, depth - 1, is_listed, start_ns)
+
+
+def _is_link_to_parent(path: str) -> bool:
+    return os.path.islink(path) and is_within(os.path.realpath(os.path.dirname(path)), os.path.realpath(path))

@@ -1,0 +1,336 @@
+"""Decides which version of a file the script gets on this machine, and has it copied.
+
+| This machine has | An input of the first machine | A file that worker 0 has saved |
+|---|---|---|
+| nothing, or an older copy | is copied | is copied |
+| a file of the user's | is not used, unless --include-files names it | is read from paceline's cache |
+| a file that the script has written here in this run | is not used | is not used; a warning if the two differ |
+
+Inputs are not added to a directory of the user's, which may hold this machine's own shards, unless the script opens
+them. Saved files count from the worker's first collective call or step on.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import shlex
+from contextlib import suppress
+from enum import Enum, auto
+from typing import NamedTuple
+
+from paceline.core.process.machine_directories import find_roots
+from paceline.errors import format_warning
+from paceline.hosts.files.file_copier import FileCopier
+from paceline.hosts.files.file_listing import UNLIMITED_DEPTH, walk_files
+from paceline.hosts.files.file_requests import Source
+from paceline.hosts.files.local_copies import LocalCopies, Owner
+from paceline.hosts.files.script_file_client import ScriptFileClient
+from paceline.protocol.hosts.file_plan import (
+    WEIGHT_SUFFIXES,
+    FileStatus,
+    PathRole,
+    is_hidden_below,
+    iter_path_and_parents,
+    translate_path,
+)
+from paceline.system.map_via_proc import host_id
+
+_LARGE_INPUT_NOTE = (
+    "{path} is large, so it is copied as the script reads it; native readers such as h5py need --include-files {path}"
+)
+
+
+class Access(Enum):
+    STAT = auto()
+    READ = auto()
+
+
+class ResolvedPath(NamedTuple):
+    """``location``: the path to use. ``remote``: the file's status if it stays on its source until it is read."""
+
+    location: str
+    remote: FileStatus | None = None
+
+
+class PathResolver:
+    """Paths are absolute and this machine's; a *name* is a path on the coordinator's machine. Hold the client's lock.
+    Methods raise HostError."""
+
+    def __init__(self, client: ScriptFileClient, copies: LocalCopies, host_name: str) -> None:
+        self._client = client
+        self._plan = client.source.plan
+        self._copies = copies
+        self._copier = FileCopier(client, copies, host_name)
+        self._host_name = host_name
+        self._roots = find_roots()
+        self._is_on_source = client.source.host_id == host_id() and self._roots == self._plan.roots
+        self._status_by_name: dict[Source, dict[str, FileStatus | None]] = {"inputs": {}, "saved": {}}
+        self._listing_by_name: dict[Source, dict[str, list[FileStatus]]] = {"inputs": {}, "saved": {}}
+        self._removed_paths = set[str]()
+        self.has_synchronized = False
+        self.is_hub_reachable = False  # True while Hugging Face answers this machine, which then downloads for itself
+
+    def prefetch(self) -> None:
+        """Copies the planned files, and deletes outdated copies, which native code could read unseen."""
+        wanted = dict[str, FileStatus]()
+        for name in self._plan.role_by_path:
+            path = translate_path(name, *(_without_home(roots) for roots in (self._plan.roots, self._roots)))[0]
+            owner = self._copies.find_owner(path)
+            is_own = owner is Owner.USER and self._plan.find_role(name) is not PathRole.INCLUDED
+            if self._is_on_source or is_own or not self._find_input_names(path):
+                continue
+            if owner is Owner.NOBODY and self._plan.find_role(name) is PathRole.LARGE_INPUT:
+                text = _LARGE_INPUT_NOTE.format(path=shlex.quote(os.path.relpath(name, self._plan.roots["work"])))
+                self._client.notify_user(text, text)
+            if not (self._plan.is_prefetched(name) or owner is Owner.PACELINE):
+                continue
+            status_by_path = self._list_tree("inputs", name, path, UNLIMITED_DEPTH)
+            for local in () if self._client.source.is_after_failover else [*walk_files(path, UNLIMITED_DEPTH)]:
+                status = status_by_path.get(local.path)
+                if not (status and (status.is_directory or status.is_new or self._copier.locate(local.path, status))):
+                    self._copies.discard(local.path)
+            wanted |= {each: status for each, status in status_by_path.items() if self._plan.is_prefetched(status.path)}
+        self._copy_inputs(wanted)
+
+    def resolve(self, path: str, access: Access) -> ResolvedPath:
+        """Raises FileNotFoundError for a saved file that must not travel."""
+        self._refresh_saved_files()
+        if (name := self._find_saved_name(path)) and self.has_synchronized:
+            return self._resolve_saved(path, name, access)
+        resolved = self._resolve_input(path, access)
+        if name and access is Access.READ and not os.path.exists(resolved.location):
+            return self._resolve_saved(path, name, access)
+        return resolved
+
+    def list_remote_entries(self, path: str) -> dict[str, bool]:
+        """Returns what other machines add to a directory, in their order: entry -> whether it is a directory."""
+        files = {}
+        for name in self._find_input_names(path) if self._may_fill(path) else ():
+            files = self._list_tree("inputs", name, path, 1)
+            if files:
+                files = {each: status for each, status in files.items() if self._is_settled(status)}
+                # The script may pass these names to native code, or to processes that it spawns.
+                self._copy_inputs({each: status for each, status in files.items() if self._is_data(status, name)})
+                break
+        files = {each: status for each, status in files.items() if each not in self._removed_paths}
+        if (saved_name := self._find_saved_name(path)) and self.has_synchronized:
+            saved = self._list_tree("saved", saved_name, path, 1)
+            files = {each: status for each, status in files.items() if not self._find_saved_name(each)} | saved
+        if path in files:
+            self._discard_unlisted(path, files)
+        return {os.path.basename(each): status.is_directory for each, status in files.items() if each != path}
+
+    def list_cached_repositories(self) -> list[str]:
+        """Returns the directories in the first machine's Hugging Face caches."""
+        names = () if self._is_on_source else (self._plan.roots["hub"], self._plan.roots["datasets"])
+        return [entry[1:] for name in names for entry in self._list_tree("inputs", name, "", 1) if entry]
+
+    def record_removal(self, path: str) -> None:
+        """Keeps an input that the script deletes here from coming back."""
+        if self._find_input_names(path):
+            self._removed_paths.add(path)
+
+    def record_new_directory(self, path: str) -> None:
+        if not os.path.lexists(path) and self._find_input_names(path):
+            with suppress(OSError):
+                self._copies.mark_directory(path)
+
+    # --- inputs ---
+
+    def _find_input_names(self, path: str) -> list[str]:
+        if self._is_on_source or not self._removed_paths.isdisjoint(iter_path_and_parents(path)):
+            return []
+        return [name for name in translate_path(path, self._roots, self._plan.roots) if self._wants_input(name)]
+
+    def _wants_input(self, name: str) -> bool:
+        if not self._plan.serves_input(name):
+            return False
+        if self._plan.find_role(name) is PathRole.INCLUDED:
+            return True
+        if cache := self._plan.find_cache(name):
+            return cache == "torch" or not self.is_hub_reachable
+        return self._plan.has_shared_data or self._roots["copy"] != "/"  # else this machine has the project's data
+
+    def _resolve_input(self, path: str, access: Access) -> ResolvedPath:
+        for location in (path, self._copies.fetched_directory + path) if self._client.source.is_after_failover else ():
+            if os.path.exists(location):
+                return ResolvedPath(location)
+        if not (names := self._find_input_names(path)):
+            return ResolvedPath(path)
+        owner = self._copies.find_owner(path)
+        if PathRole.INCLUDED not in map(self._plan.find_role, names):
+            if owner in (Owner.USER, Owner.THIS_RUN):
+                return ResolvedPath(path)
+            if owner is Owner.NOBODY and access is Access.STAT and self._is_in_own_directory(path):
+                return ResolvedPath(path)
+        status = next(filter(None, (self._find_status("inputs", name) for name in names)), None)
+        if status is None and access is Access.READ and self.has_synchronized:  # a subprocess may have made it since
+            status = next(iter(self._list_tree("inputs", names[0], path, 0).values()), None)
+        if status is None:
+            if not self._plan.find_cache(names[0]):
+                self._copies.discard(path)
+            return ResolvedPath(path)
+        is_needed = access is Access.READ and (self.has_synchronized or status.path in self._plan.role_by_path)
+        if not (self._is_settled(status) or is_needed) or not self._may_use_input(path, status):
+            return ResolvedPath(path)
+        if owner is Owner.NOBODY:
+            self._copy_rest_of_cache_entry(path, status)
+        return self._provide("inputs", path, status, access)
+
+    def _is_settled(self, status: FileStatus) -> bool:
+        """False for a file that a script may be writing right now. Libraries fill their caches atomically."""
+        return not status.is_new or bool(self._plan.find_cache(status.path))
+
+    def _is_data(self, status: FileStatus, directory: str) -> bool:
+        is_input = self._plan.find_role(status.path) in (PathRole.INPUT, PathRole.LARGE_INPUT)
+        return is_input and not (status.is_directory or is_hidden_below(status.path, directory))
+
+    def _may_use_input(self, path: str, status: FileStatus) -> bool:
+        owner = self._copies.find_owner(path)
+        if self._plan.find_role(status.path) is PathRole.INCLUDED:
+            return owner is not Owner.THIS_RUN
+        if owner is Owner.EARLIER_RUN:  # such as the results of a worker 0 that ran here
+            return os.stat(path).st_mtime_ns < status.mtime_ns
+        return owner in (Owner.NOBODY, Owner.PACELINE)
+
+    def _may_fill(self, directory: str) -> bool:
+        return self._copies.find_owner(directory) is not Owner.USER or any(
+            self._plan.find_cache(name) or self._plan.find_role(name) is PathRole.INCLUDED
+            for name in self._find_input_names(directory)
+        )
+
+    def _is_in_own_directory(self, path: str) -> bool:
+        directory = next(filter(os.path.isdir, iter_path_and_parents(path)), "/")
+        names = self._find_input_names(directory)
+        return bool(names) and names[0] not in self._plan.directories and not self._may_fill(directory)
+
+    def _copy_inputs(self, status_by_path: dict[str, FileStatus]) -> None:
+        files = {
+            path: status
+            for path, status in status_by_path.items()
+            if not status.is_directory and self._is_settled(status) and self._may_use_input(path, status)
+        }
+        self._copier.copy("inputs", files)
+
+    def _copy_rest_of_cache_entry(self, path: str, status: FileStatus) -> None:
+        """Copies the files that are read unseen: a dataset's tables, and the modules of a repository of torch.hub."""
+        directory, entry = os.path.split(status.path)
+        if self._plan.find_cache(status.path) == "datasets" and entry == "dataset_info.json":
+            files = self._list_tree("inputs", directory, os.path.dirname(path), 1)
+            self._copy_inputs(
+                {each: file for each, file in files.items() if "/cache-" not in file.path[len(directory) :]}
+            )
+        elif directory == self._plan.roots["torch"] and entry != "checkpoints":
+            self._copy_inputs(self._list_tree("inputs", status.path, path, UNLIMITED_DEPTH))
+
+    def _discard_unlisted(self, directory: str, files: dict[str, FileStatus]) -> None:
+        for local in () if self._client.source.is_after_failover else [*walk_files(directory, 1)]:
+            if local.path in files or self._copies.find_owner(local.path) is not Owner.PACELINE:
+                continue
+            if not self._find_saved_name(local.path):
+                self._resolve_input(local.path, Access.STAT)
+            elif self.has_synchronized:
+                self._copies.discard(local.path, keeps_used_directories=False)
+
+    # --- saved files ---
+
+    def _refresh_saved_files(self) -> None:
+        if self._client.refresh_saved_files():
+            self._status_by_name["saved"].clear()
+            self._listing_by_name["saved"].clear()
+            listings = self._listing_by_name["inputs"]
+            # Worker 0 may also have deleted an earlier run's files where it saves.
+            for name in listings.keys() & self._client.saved_files.mtime_ns_by_path.keys():
+                for file in listings.pop(name):
+                    self._status_by_name["inputs"].pop(file.path, None)
+
+    def _find_saved_name(self, path: str) -> str | None:
+        saved = self._client.saved_files
+        names = translate_path(path, self._roots, self._plan.roots) if saved.mtime_ns_by_path else ()
+        return next((name for name in names if name in saved), None)
+
+    def _resolve_saved(self, path: str, name: str, access: Access) -> ResolvedPath:
+        saved_ns = self._client.saved_files.mtime_ns_by_path[name]
+        owner = self._copies.find_owner(path)
+        if (not saved_ns and os.path.isdir(path)) or (
+            owner is Owner.THIS_RUN and (access is Access.STAT or self._is_on_source)
+        ):
+            return ResolvedPath(path)
+        if not self._plan.serves_saved_file(name):
+            if access is Access.READ and owner is not Owner.THIS_RUN:
+                self._report_withheld_file(path, saved_ns)
+            return ResolvedPath(path)
+        status = self._find_status("saved", name)
+        if owner is Owner.THIS_RUN:
+            if status and _is_older(path, status.mtime_ns) and self._copier.differs_from_source("saved", path, status):
+                why = "the script has written it on both machines"
+                self._warn(path, "its own", why, "save it on worker 0 only, or put the rank into its name")
+            return ResolvedPath(path)
+        if status and status.mtime_ns >= saved_ns:
+            return self._provide("saved", path, status, access)
+        if status is None and not self._client.source.is_after_failover:
+            self._copies.discard(path)
+        resolved = ResolvedPath(path) if status is None else self._provide("saved", path, status, access)
+        if access is Access.READ and _is_older(resolved.location, saved_ns):
+            why = "that one was deleted or replaced, or is on a machine that has left the run"
+            self._warn(path, "an older", why, "keep such a state in a variable, which checkpoints include")
+        return resolved
+
+    def _report_withheld_file(self, path: str, saved_ns: int) -> None:
+        why = "--exclude-files names it"
+        fix = "remove it from --exclude-files"
+        if not self._plan.has_shared_data:
+            why = "with --data own, what a script saves stays on its machine"
+            fix = f"--include-files {shlex.quote(os.path.relpath(path))}"
+        if not os.path.exists(path):
+            text = f"worker 0 has saved this file, but {self._host_name} does not get it: {why} (fix: {fix})"
+            raise FileNotFoundError(errno.ENOENT, text, os.path.relpath(path))
+        if _is_older(path, saved_ns):
+            self._warn(path, "an older", why, fix)
+
+    def _warn(self, path: str, version: str, why: str, fix: str) -> None:
+        what = f"{self._host_name} reads {version} {os.path.relpath(path)}, not the one that worker 0 has saved"
+        self._client.notify_user(format_warning(what, why=why, fix=fix), what)
+
+    # --- both ---
+
+    def _provide(self, source: Source, path: str, status: FileStatus, access: Access) -> ResolvedPath:
+        if status.is_directory:
+            return ResolvedPath(self._copies.make_directory(path))
+        if access is Access.STAT and path.endswith(WEIGHT_SUFFIXES) and not self._copier.locate(path, status):
+            self._copies.discard(path)
+            return ResolvedPath(path, status)
+        self._copier.copy(source, {path: status})
+        location = self._copier.locate(path, status) or path
+        if location != path and os.path.exists(path):
+            what = f"{self._host_name} keeps its own {os.path.relpath(path)}, and the script there reads a new copy"
+            why = "native libraries, such as tokenizers and h5py, would still read the old file"
+            text = format_warning(what, why=why, fix=f"on {self._host_name}, rename {path}")
+            self._client.notify_user(what if path.endswith(WEIGHT_SUFFIXES) else text, f"{os.path.dirname(path)} kept")
+        return ResolvedPath(location)
+
+    def _find_status(self, source: Source, name: str) -> FileStatus | None:
+        statuses = self._status_by_name[source]
+        if name not in statuses and os.path.dirname(name) not in self._listing_by_name[source]:
+            statuses[name] = next(iter(self._client.list_paths(source, name, 0)), None)
+        return statuses.get(name)
+
+    def _list_tree(self, source: Source, name: str, path: str, depth: int) -> dict[str, FileStatus]:
+        """Returns the statuses at and below ``name``, by the paths that they have if ``name`` is ``path``."""
+        files = self._listing_by_name[source].get(name) if depth == 1 else None
+        if files is None:
+            files = self._client.list_paths(source, name, depth)
+            self._status_by_name[source].update((file.path, file) for file in files)
+        if depth == 1 and files:
+            self._listing_by_name[source][name] = files
+        return {path + file.path.removeprefix(name): file for file in files}
+
+
+def _without_home(roots: dict[str, str]) -> dict[str, str]:
+    """Returns the roots for the paths that a script gets as arguments, or names relative to its working directory."""
+    return {name: path for name, path in roots.items() if name not in ("home", "temporary")}
+
+
+def _is_older(path: str, time_ns: int) -> bool:
+    return os.path.exists(path) and os.stat(path).st_mtime_ns < time_ns

@@ -1,0 +1,229 @@
+"""Claims about which files reach other machines: the script's inputs, cached models, and what worker 0 saves.
+
+Machine 1 has the current project, machine 2 an old copy, unless a test says otherwise.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from importlib.util import find_spec
+from pathlib import Path
+
+import pytest
+import torch
+
+from tests.support.hosts import cached_models
+from tests.support.hosts.machines import COUNTING_SCRIPT, OPEN_PORT, Machines, start_machines
+from tests.support.hosts.namespaces import firewall_unavailable_reason
+from tests.support.hosts.ssh_server import SERVER
+
+pytestmark = [
+    pytest.mark.timeout(900),
+    pytest.mark.long,
+    pytest.mark.skipif(SERVER is None or not shutil.which("ssh"), reason="sshd is not installed (openssh-server)"),
+]
+needs_transformers = pytest.mark.skipif(not find_spec("transformers"), reason="no Transformers; make ci installs it")
+SECOND, THIRD = "10.77.0.2", "10.77.0.3"
+ALL_HOSTS = f"localhost,{SECOND},{THIRD}"
+Start = Callable[..., Machines]
+
+START_BY_KIND = {
+    "wrap": """
+import torch, paceline
+run = paceline.init()
+rank, barrier = run.rank, run.barrier
+model = torch.nn.Linear(1, 1)
+model, optimizer = run.wrap(model, torch.optim.SGD(model.parameters(), 0.1))
+""",
+    "ddp": """
+import torch, torch.distributed as dist
+dist.init_process_group("gloo")
+rank, barrier = dist.get_rank(), dist.barrier
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+""",
+}
+STEP = "model(torch.full((2, 1), 1.0 + rank)).sum().backward(); optimizer.step(); optimizer.zero_grad()\n"
+SAVES_AND_LOADS = f"""
+import glob, json, os, tempfile
+from safetensors.torch import load_file, save_file
+temporary = os.path.join(tempfile.gettempdir(), "model.checkpoint")
+for epoch in (1, 2, 3):
+    {STEP}
+    if rank == 0:
+        os.makedirs("epochs", exist_ok=True)
+        for path in ("best.pt", temporary, f"epochs/{{epoch}}.pt"):
+            torch.save(torch.tensor(epoch), path)
+        save_file(dict(epoch=torch.tensor(epoch)), "best.safetensors")
+        with open("state.tmp", "w") as file:
+            json.dump(epoch, file)
+        os.replace("state.tmp", "state.json")
+        if epoch > 1:
+            os.remove(f"epochs/{{epoch - 1}}.pt")
+    barrier()
+    (newest,) = glob.glob("epochs/*.pt")
+    loaded = [torch.load("best.pt", mmap=True), torch.load(temporary), torch.load(newest)]
+    loaded += [load_file("best.safetensors")["epoch"], json.load(open("state.json"))]
+    assert loaded == [epoch] * 5, loaded
+    if epoch < 3:
+        barrier()
+print("has loaded all")
+"""
+READS_INPUTS = """
+import os, pathlib, subprocess, numpy
+def login(credentials=None):
+    return {"keys": credentials}["keys"], open(".env"), open(os.environ["KEY_FILE"])
+class Images(torch.utils.data.Dataset):
+    paths = list(pathlib.Path("ima" + "ges").rglob("*.txt"))
+    def __len__(self): return len(self.paths)
+    def __getitem__(self, index): return int(self.paths[index].read_text())
+images = list(torch.utils.data.DataLoader(Images(), batch_size=None, num_workers=1))
+native = subprocess.check_output(["cat", "data/table.h5"]).decode()
+points = numpy.loadtxt("po" + "ints.csv")
+print("has read", images, native, points, open(".settings").read(), os.path.exists("mine.txt"))
+if rank == 0:
+    torch.save(0, os.path.join("final", "new.pt"))
+"""
+
+
+@pytest.fixture
+def start(tmp_path: Path) -> Iterator[Start]:
+    if why := firewall_unavailable_reason():
+        pytest.skip(why)
+    with ExitStack() as opened:
+        yield lambda count, **how: opened.enter_context(start_machines(count, tmp_path, firewall=True, **how))
+
+
+def train(machines: Machines, hosts: str, *options: str, **variables: str) -> str:
+    ended = machines.paceline(
+        0, "run", "--port", str(OPEN_PORT), "--hosts", hosts, *options, "train.py", **variables
+    ).end()
+    assert ended.code == 0, ended.out + ended.err
+    machines.await_all_exited()
+    return ended.out + ended.err
+
+
+def worker_lines(machines: Machines, start: str) -> list[str]:
+    logs = sorted(max(machines.disks[0].glob("runs/2*")).glob("logs/worker-*.log"))
+    return [line for log in logs for line in log.read_text().splitlines() if line.startswith(start)]
+
+
+def write_files(directory: Path, texts: dict[str, str]) -> None:
+    for name, text in texts.items():
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).write_text(text)
+
+
+def files_with(text: str, directory: Path) -> str:
+    return subprocess.run(["grep", "-rlF", text, directory], capture_output=True, text=True).stdout
+
+
+@pytest.mark.parametrize(
+    ("kind", "hosts"),
+    [
+        pytest.param("wrap", ALL_HOSTS, marks=pytest.mark.slow),
+        ("ddp", ALL_HOSTS),
+        ("wrap", f"{SECOND},{THIRD}:2"),
+        ("ddp", f"{THIRD},localhost,{SECOND}"),
+    ],
+)
+def test_saved_files_reach_all_machines_and_overwrite_nothing(start: Start, kind: str, hosts: str) -> None:
+    machines = start(3)
+    machines.write("train.py", START_BY_KIND[kind] + SAVES_AND_LOADS)
+    for disk in machines.disks:
+        write_files(disk, {"best.pt": "old", "best.safetensors": "old"})
+    output = train(machines, hosts)
+    assert worker_lines(machines, "has loaded") == ["has loaded all"] * 3
+    assert "warning" not in output, output
+    for name, disk in zip(ALL_HOSTS.split(","), machines.disks, strict=True):
+        if not hosts.startswith(name):
+            assert [path.read_text() for path in disk.glob("best.*")] == ["old", "old"]
+
+
+@pytest.mark.parametrize("kind", ["wrap", pytest.param("ddp", marks=pytest.mark.slow)])
+def test_read_files_travel_and_no_others(start: Start, kind: str) -> None:
+    machines = start(2, empty=[1])
+    machines.write("train.py", START_BY_KIND[kind] + READS_INPUTS + STEP)
+    private = ("credentials/key", "keys/key", ".env", "key.json", "final/old.pt", "mine.txt", "notes.txt")
+    inputs = {"data/table.h5": "rows", "points.csv": "7", ".settings": "on"}
+    inputs |= {f"images/{number % 2}/{number}.txt": str(number) for number in range(12)}
+    write_files(machines.disks[0], dict.fromkeys(private, "stays-at-home") | inputs)
+    output = train(machines, f"localhost,{SECOND}", "--exclude-files", "m*.txt", KEY_FILE="key.json")
+    first, second = worker_lines(machines, "has read")
+    assert first.endswith("rows 7.0 on True")
+    assert second == first.replace("True", "False")
+    assert files_with("stays-at-home", machines.disks[1].parent) == ""
+    for name in ("data/", "images/", "points.csv", ".settings (hidden)"):
+        assert output.count(f"copying to other machines: {name}\n") == 1, output
+
+
+def test_included_file_replaces_own_version_without_overwriting(start: Start) -> None:
+    machines = start(3)
+    reads = "import numpy; print('has read', numpy.loadtxt('data/points.csv'), numpy.loadtxt('data/own.csv'))\n"
+    machines.write("train.py", START_BY_KIND["wrap"] + reads + STEP)
+    for machine, disk in enumerate(machines.disks):
+        write_files(disk, dict.fromkeys(("data/points.csv", "data/own.csv"), str(machine)))
+    train(machines, ALL_HOSTS, "--include-files", "data/points.csv")
+    assert worker_lines(machines, "has read") == [f"has read 0.0 {machine}.0" for machine in range(3)]
+    assert [(disk / "data/points.csv").read_text() for disk in machines.disks] == ["0", "1", "2"]
+
+
+def test_fetched_inputs_survive_failover(start: Start) -> None:
+    machines = start(3, empty=[1, 2])
+    machines.write("train.py", "assert open('la' + 'bels.txt').read() == 'cat'\n" + COUNTING_SCRIPT)
+    machines.write("labels.txt", "cat")
+    machines.run()
+    machines.lose(0)
+    machines.await_coordinator(1, 2)
+    machines.finish()
+
+
+def test_saved_files_reach_other_node_under_torchrun(start: Start) -> None:
+    machines = start(2, old=[])
+    script = SAVES_AND_LOADS.replace('load_file("best.safetensors")["epoch"]', "read_epoch()")
+    early = "from safetensors import safe_open\n"
+    early += "read_epoch = lambda: safe_open('best.safetensors', 'pt').get_tensor('epoch')"
+    machines.write("train.py", early + START_BY_KIND["wrap"] + script)
+    machines.hosts[0].set_firewall(*range(OPEN_PORT, OPEN_PORT + 5))
+    variables = f"WORLD_SIZE=2 LOCAL_WORLD_SIZE=1 MASTER_ADDR={machines.hosts[0].address} MASTER_PORT={OPEN_PORT}"
+    variables += f" PACELINE_PORT={OPEN_PORT + 1} PACELINE_INSECURE=1"
+    commands = [
+        [*machines.command_prefix(rank), "env", f"RANK={rank}", *variables.split(), sys.executable, "train.py"]
+        for rank in range(2)
+    ]
+    processes = [subprocess.Popen(command, stdout=subprocess.PIPE, text=True) for command in commands]
+    assert ["has loaded all" in process.communicate()[0] for process in processes] == [True, True]
+
+
+@needs_transformers
+def test_cached_repositories_reach_machine_without_access(start: Start) -> None:
+    machines = start(2, empty=[1])
+    cached_models.fill_caches(machines.caches[0])
+    machines.write("train.py", START_BY_KIND["ddp"] + cached_models.READS_CACHES + STEP)
+    train(machines, f"localhost,{SECOND}", "--env", f"HF_ENDPOINT={cached_models.ENDPOINT}", HF_HUB_OFFLINE="1")
+    first, second = worker_lines(machines, "has read")
+    assert second == first
+    assert files_with(cached_models.TOKEN, machines.disks[1].parent) == ""
+
+
+@needs_transformers
+def test_trainer_on_bare_hosts_matches_one_machine_at_first_try(start: Start) -> None:
+    machines = start(3, bare=[1, 2])
+    cached_models.fill_caches(machines.caches[0])
+    machines.write("train.py", cached_models.TRAINER_SCRIPT)
+    machines.write("reviews.csv", cached_models.REVIEWS)
+    variables = {"RATE": "0.05", "HF_HUB_OFFLINE": "1", "HF_ENDPOINT": cached_models.ENDPOINT}
+    output = train(machines, ALL_HOSTS, "--env", "RATE", "--env", "HF_ENDPOINT", **variables)
+    print(output)
+    assert "warning:" not in output
+    on_hosts = worker_lines(machines, "[[")
+    assert on_hosts == on_hosts[:1] * 3
+    ended = machines.paceline(0, "run", "--workers", "3", "train.py", **variables).end()
+    assert ended.code == 0, ended.err
+    actual, expected = (torch.tensor(json.loads(lines[0])) for lines in (on_hosts, worker_lines(machines, "[[")))
+    torch.testing.assert_close(actual, expected)
