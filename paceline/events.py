@@ -177,6 +177,9 @@ class WorkerStatuses(msgspec.Struct, frozen=True, tag="workers"):
     workers: tuple[WorkerStatus, ...]
 
 
+FILES_NOTICE_KIND = "files"  # the script's files are copied to another machine
+
+
 class Notice(msgspec.Struct, frozen=True, tag="notice"):
     """One line of events.jsonl. ``kind`` is a word such as "join", "leave", "died", "stop"; ``text`` is for users."""
 

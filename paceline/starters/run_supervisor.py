@@ -27,7 +27,7 @@ from paceline.core.process.file_snapshot import FileSnapshot
 from paceline.core.process.machine_directories import copy_name
 from paceline.core.restart import epoch_hashes, reduce_history
 from paceline.errors import WARNING_PREFIX, Interrupted, PacelineError, ReplayError, WorkersLost
-from paceline.events import Record, Started, Summary
+from paceline.events import FILES_NOTICE_KIND, Record, Started, Summary
 from paceline.hosts.files.file_planner import plan_files
 from paceline.hosts.files.file_requests import FileSourceDescription
 from paceline.hosts.files.script_file_server import ScriptFileServer
@@ -42,7 +42,6 @@ from paceline.starters.starter import Placement, Starter
 from paceline.system.map_via_proc import host_id
 from paceline.system.signals import handle_signals
 
-FILES_NOTICE_KIND = "files"
 NO_CHECKPOINT_TEXT = "from the start, as there is no checkpoint,"
 
 

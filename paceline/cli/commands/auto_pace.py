@@ -22,7 +22,7 @@ import msgspec
 from paceline.config import NEVER, Job
 from paceline.config.job import TRIALS_DIRECTORY
 from paceline.errors import ConfigError, HostError, Interrupted, PacelineError, ScriptError, UsageError
-from paceline.events import Metric, Notice, Output, Record, Started, Wrapped
+from paceline.events import FILES_NOTICE_KIND, Metric, Notice, Output, Record, Started, Wrapped
 from paceline.paces import Local, Overlap, Sync
 from paceline.protocol.hosts.pace_choice import (
     MIN_IMBALANCE,
@@ -80,7 +80,7 @@ def _choose_job(job: Job, auto: Collection[str], run_trial: TrialRunner, log: Ca
     if job.batches_per_step:
         return job, "--batches-per-step and --audit allow nothing else"
     log("measuring links and steps in a trial run; the script then starts again ...")
-    trial, refusal = _run_trials(job, run_trial)
+    trial, refusal = _run_trials(job, run_trial, log)
     if isinstance(trial.error, ScriptError) and trial.error.fails_with_any_settings:
         if trial.output:
             print(trial.output.removesuffix("\n"), flush=True)
@@ -126,17 +126,17 @@ def _find_conflict(job: Job, **options: Any) -> str:
     return ""
 
 
-def _run_trials(job: Job, run_trial: TrialRunner) -> tuple[_TrialRun, str]:
+def _run_trials(job: Job, run_trial: TrialRunner, log: Callable[[str], None]) -> tuple[_TrialRun, str]:
     """Tries local steps. If the options or the script rule them out, tries the job's pace, and returns the reason."""
     # Without local steps, and at the end of an epoch, the trial exchanges the whole model.
     job = replace(job, run_dir=job.run_dir / TRIALS_DIRECTORY, codec="int4", **_TRIAL_OPTIONS)
     local: dict[str, Any] = {"pace": _TRIAL_PACE, "assign": None if job.assign == "lease" else job.assign}
     if not (refusal := _find_conflict(job, **local)):
-        trial = _TrialRun(replace(job, **local)).measure(run_trial)
+        trial = _TrialRun(replace(job, **local), log).measure(run_trial)
         if not isinstance(trial.error, ConfigError | UsageError) or trial.error.required_options:
             return trial, ""
         refusal = trial.error.what
-    return _TrialRun(job).measure(run_trial), refusal
+    return _TrialRun(job, log).measure(run_trial), refusal
 
 
 def _explain_choice(choice: PaceChoice, cluster: ClusterMeasurement, refusal: str) -> str:
@@ -167,8 +167,10 @@ class _TrialOverError(Exception):
 
 
 class _TrialRun:
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: Job, log: Callable[[str], None]) -> None:
         self._job = job
+        self._log = log
+        self._wrap_timeout_s = math.ceil(min(job.hang_timeout, _MAX_ALARM_S))
         self._directory = ""
         self._last_progress_s = time.monotonic()
         self._num_workers = job.workers
@@ -206,7 +208,11 @@ class _TrialRun:
     def _on_record(self, record: Record) -> None:
         if isinstance(record, Started):
             self._directory = record.directory
-            signal.alarm(math.ceil(min(self._job.hang_timeout, _MAX_ALARM_S)))
+            signal.alarm(self._wrap_timeout_s)
+        elif isinstance(record, Notice) and record.kind == FILES_NOTICE_KIND:
+            self._log(record.text)  # the real run finds these files in place, and does not name them
+            if signal.alarm(0):  # copying does not count against the time limit
+                signal.alarm(self._wrap_timeout_s)
         elif isinstance(record, Output):
             self.output = (self.output + record.text)[-_MAX_OUTPUT_CHARS:]
         elif isinstance(record, Wrapped):

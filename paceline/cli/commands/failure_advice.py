@@ -66,13 +66,14 @@ def _choose_advice(error: ScriptError, job: Job) -> _Advice:
         return _advise_on_refusal(text, place, job)
     if _NO_HUB_PATTERN.search(text):
         why = f"{place} cannot get these files from the Hugging Face Hub, and its cache lacks them"
-        return _Advice(why, f"download them on {place}, or copy them into its ~/.cache/huggingface/hub")
+        where = place if job.engine == "torchrun" or not host else "this machine, whose cache the others then use"
+        return _Advice(why, f"download them on {where}, and start again")
     for pattern in _FILE_PATTERNS:
         if match := re.search(pattern, text, re.MULTILINE):
             return _advise_on_file(_COPY_ROOT_PATTERN.sub("", match[1]), host, job)
     if not host:
         return _Advice("", "correct the script or its arguments; a run on one machine is the quickest test")
-    options = " (--env NAME, --include-files PATH)" if job.engine == "ssh" else ""
+    options = " (--env NAME, --include-files PATH)" if job.engine != "torchrun" else ""
     return _Advice("", f"correct the script; if it works on one machine, give {host} what it lacks{options}")
 
 
@@ -115,7 +116,7 @@ def _advise_on_file(path: str, host: str, job: Job) -> _Advice:
         why = f"neither {host} nor this machine has {path}" if host else f"the script did not find {path}"
         return _Advice(why, f"check the path; a relative one starts at {os.getcwd()}")
     why = f"this machine has {path}, and {host} does not"
-    if job.engine != "ssh" or path in job.include_files:
+    if job.engine == "torchrun" or path in job.include_files:
         return _Advice(why, f"copy {os.path.abspath(path)} to the same path on {host}")
     return _advise_to_add("include_files", path, why, job)
 

@@ -280,8 +280,10 @@ class SnapshotFileHooks:
             return os.fstat(file.fileno())
 
     def _make_audit_hook(self) -> Callable[[str, tuple[Any, ...]], None]:
+        events = _AUDITED_EVENTS  # the hook outlives this module's variables at exit
+
         def audit_hook(event: str, args: tuple[Any, ...]) -> None:
-            if event in _AUDITED_EVENTS and not getattr(self._audit_reentrancy_guard, "is_busy", False):
+            if event in events and not getattr(self._audit_reentrancy_guard, "is_busy", False):
                 self._call_unaudited(self._handle_file_audit_event, event, args)
 
         return audit_hook

@@ -14,7 +14,7 @@ from paceline.cli.main import run_command_line
 from paceline.cli.parsing.options import resolve_options
 from paceline.config import Job
 from paceline.errors import ConfigError, Interrupted, PacelineError, ScriptError
-from paceline.events import Notice, Record
+from paceline.events import FILES_NOTICE_KIND, Notice, Record
 from paceline.protocol.hosts.trial_reports import TRIAL_NOTICE_KIND, LinkSpeed, WorkerTrialReport, is_trial_over
 
 
@@ -68,6 +68,13 @@ def test_choice_respects_options_and_script(arguments: dict, choice: str, reason
     line = choose(**arguments)
     assert line.startswith(f"auto  --pace {choice}: ")
     assert reason in line
+
+
+def test_files_copied_in_trial_are_named() -> None:
+    notice = Notice(0.0, FILES_NOTICE_KIND, "copying to other machines: .env (hidden)")
+    lines: list[str] = []
+    resolve_auto_pace(Job("train", engine="ray"), ["pace"], lambda job, watch: watch(notice), lines.append)
+    assert notice.text in lines
 
 
 def test_interrupted_trial_starts_no_run() -> None:
