@@ -11,6 +11,7 @@ from __future__ import annotations
 import hashlib
 import os
 import re
+import shutil
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -51,11 +52,16 @@ def last_state_name(coordinator_id: str, rank: int) -> str:
     return f"last-{hashlib.sha256(coordinator_id.encode()).hexdigest()[:16]}-{rank}.safetensors"
 
 
-def is_intact(path: Path, name: str = "") -> bool:
-    """True if the file exists, and has the hash that ``name``, by default its own, states."""
+def hash_in_name(name: str) -> str:
+    """Returns the SHA-256 that a part's name states; "" if it states none."""
+    return match[1] if (match := _HASHED_NAME_PATTERN.fullmatch(name)) else ""
+
+
+def is_intact(path: Path) -> bool:
+    """True if the file exists, and has the hash that its name states."""
     with suppress(OSError), path.open("rb") as file:
-        match = _HASHED_NAME_PATTERN.fullmatch(name or path.name)
-        return match is None or hashlib.file_digest(file, "sha256").hexdigest() == match[1]
+        sha256 = hash_in_name(path.name)
+        return not sha256 or hashlib.file_digest(file, "sha256").hexdigest() == sha256
     return False
 
 
@@ -125,6 +131,7 @@ def mark_lost(directory: Path, name: str) -> None:
 def delete_parts(directory: Path, names: Iterable[str]) -> None:
     """Deletes these parts, with their markers and unfinished copies. Ignores errors."""
     for path in [path for name in names for path in directory.glob(f"{name}*")]:
+        shutil.rmtree(path, ignore_errors=True)
         with suppress(OSError):
             path.unlink()
 

@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from queue import SimpleQueue
 from typing import Any, NoReturn, TypeAlias
 
 import torch
@@ -64,6 +65,7 @@ class ProxyChannel:
         # while a thread holds this lock, a lost connection does not end the process
         self.exit_blocking_lock = threading.Lock()
         self._print_once_lock = threading.Lock()
+        self.part_requests = SimpleQueue[bytes]()
         self.start_compute_timer()
         # Tests run workers as threads, which must not kill the process.
         self._may_kill_process = threading.current_thread() is threading.main_thread()
@@ -74,6 +76,9 @@ class ProxyChannel:
         match event:
             case PeerMessage(message=remote_messages.StopRequested()):
                 self.is_stop_requested = True
+                return
+            case PeerMessage(message=remote_messages.ReadPart(request=request)):
+                self.part_requests.put(request)
                 return
             case PeerMessage(message=remote_messages.RpcResponse()) if self.is_script_finished:
                 self.finished = True  # the link is about to close, which is expected

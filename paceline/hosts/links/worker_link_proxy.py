@@ -140,7 +140,7 @@ class WorkerConnection:
         self._has_forwarded_stop = False
         self.worker_pidfd = -1  # descriptor (pidfd) of the worker's process, if it is on this host
         self.worker_uses_shared_memory = False  # True if the worker uses the coordinator's memory
-        self.on_part_chunk: Callable[[remote_messages.PartChunk], None] = lambda _: None
+        self.on_part_message: Callable[[remote_messages.PartOffered | remote_messages.PartChunk], None] = lambda _: None
 
     def open_worker_pidfd(self, pid: int) -> None:
         """Opens a pidfd for the worker's process, which must run on this host."""
@@ -210,8 +210,8 @@ class WorkerConnection:
                         return message
                     case PeerMessage(message=remote_messages.ScriptOutput(data=data)):
                         os.write(1, data)  # the proxy's stdout is the worker's log
-                    case PeerMessage(message=remote_messages.PartChunk() as chunk):
-                        self.on_part_chunk(chunk)
+                    case PeerMessage(message=remote_messages.PartOffered() | remote_messages.PartChunk() as message):
+                        self.on_part_message(message)
                     case PeerMessage(message=remote_messages.IdleReport(idle_s=idle_s)):
                         if idle_s >= self._hang_timeout_s and self._run_state.is_blocking_other_workers(self.rank):
                             why = f"it made no progress for {idle_s:.0f} s while other workers waited for it"

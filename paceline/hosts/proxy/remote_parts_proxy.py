@@ -4,20 +4,23 @@
 from __future__ import annotations
 
 import math
-import os
-import shutil
+import threading
 import time
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
+from queue import Empty, SimpleQueue
 
 from paceline.core.checkpoint import host_parts
-from paceline.core.checkpoint.checkpoints import CheckpointStore, fsync_path
+from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.process.process_context import ProcessContext
 from paceline.errors import HostError
 from paceline.hosts.links.worker_link_proxy import WorkerConnection
+from paceline.network.files.file_protocol import MAX_ANSWER_BYTES, FileEntry
+from paceline.network.files.part_download import download_part
+from paceline.network.link import Link, LinkEndedError
 from paceline.network.tcp_connection import TransferDetector
-from paceline.protocol.hosts.remote_messages import FindPart, PartChunk, UploadParts
+from paceline.protocol.hosts.remote_messages import FindPart, PartChunk, PartOffered, ReadPart, UploadParts
 
 _QUICK_UPLOAD_S = 2.0  # a run that stops or ends waits for a part that takes at most this long
 _POLL_INTERVAL_S = 1.0
@@ -37,7 +40,8 @@ class ProxyParts:
         self._last_names: Sequence[str] = ()  # the parts of the run's last checkpoint
         self._run_state = context.run_state
         self._next_poll_s = 0.0
-        channel.on_part_chunk = self._write_chunk
+        self._part_channel: _PartChannel | None = None  # while a thread fetches a part
+        channel.on_part_message = self._on_part_message
 
     def _list_checkpoints(self) -> list[Path]:
         with suppress(HostError):  # the launcher reports it
@@ -76,35 +80,61 @@ class ProxyParts:
             self._wanted_name = "" if parts is None else parts.names[0]
         return self._wanted_name
 
-    def _write_chunk(self, chunk: PartChunk) -> None:
-        if chunk.name not in (self._wanted_name, *self._last_names):
-            return
-        try:
-            is_lost = not self._try_write_chunk(chunk)
-        except OSError:
-            is_lost = True
-        if is_lost:
-            host_parts.delete_parts(self._directory, [f"{chunk.name}.new"])
-            host_parts.mark_lost(self._directory, chunk.name)
-        if is_lost or (self._directory / chunk.name).exists():
-            self._wanted_name = ""
-            self._next_poll_s = 0.0
+    def _on_part_message(self, message: PartOffered | PartChunk) -> None:
+        channel = self._part_channel
+        if isinstance(message, PartChunk) and channel is not None:
+            channel.chunks.put(message)
+        elif isinstance(message, PartOffered) and channel is None:
+            self._part_channel = _PartChannel(self._channel.link)
+            threading.Thread(
+                target=self._fetch, args=(self._part_channel, message), name="paceline-parts", daemon=True
+            ).start()
 
-    def _try_write_chunk(self, chunk: PartChunk) -> bool:
-        """Returns False if the worker lacks the part, or if it would take over half of the free space."""
-        temporary = self._directory / f"{chunk.name}.new-{self._channel.rank}"
-        self._directory.mkdir(exist_ok=True)
-        if not chunk.offset and not 0 < 2 * chunk.size_bytes <= shutil.disk_usage(self._directory).free:
-            return False
-        if chunk.name in self._last_names:
-            TransferDetector.announce(max(chunk.size_bytes - chunk.offset - len(chunk.data), 0))
-        with temporary.open("ab" if chunk.offset else "wb") as file:
-            if file.tell() != chunk.offset:  # the rest of an upload that was no longer wanted; the worker starts again
-                return True
-            file.write(chunk.data)
-        if chunk.offset + len(chunk.data) >= chunk.size_bytes:
-            if not host_parts.is_intact(temporary, chunk.name):
-                return False
-            fsync_path(temporary)
-            os.rename(temporary, self._directory / chunk.name)
-        return True
+    def _fetch(self, channel: _PartChannel, offer: PartOffered) -> None:
+        """Marks the part as lost if the worker lacks it, or if it would take over half of the free space."""
+        name = offer.name
+
+        def announce(done_bytes: int, total_bytes: int) -> None:
+            if name in self._last_names:
+                TransferDetector.announce(total_bytes - done_bytes)
+
+        try:
+            if name in (self._wanted_name, *self._last_names) and not (self._directory / name).exists():
+                entry = FileEntry(name, offer.size_bytes, time.time_ns(), 0o644, offer.sha256)
+                rank = self._channel.rank
+                download_part(
+                    channel, entry, self._directory, rank, on_progress=announce, min_free_bytes=entry.size_bytes
+                )
+        except (InterruptedError, LinkEndedError):
+            pass  # a later transfer continues this one
+        except OSError:
+            host_parts.delete_parts(self._directory, [f"{name}.new"])
+            host_parts.mark_lost(self._directory, name)
+        finally:
+            self._next_poll_s = 0.0
+            self._part_channel = None
+            with suppress(LinkEndedError):
+                channel.send(b"")
+
+
+class _PartChannel:
+    """The ``FileChannel`` to a worker. Raises InterruptedError if the worker withdraws its offer; LinkEndedError."""
+
+    def __init__(self, link: Link) -> None:
+        self._link = link
+        self.chunks = SimpleQueue[PartChunk]()
+
+    def send(self, request: bytes) -> None:
+        self._link.send(ReadPart(request))
+
+    def receive(self) -> bytes:
+        answer = bytearray()
+        while self._link.end_reason is None:
+            with suppress(Empty):
+                chunk = self.chunks.get(timeout=_POLL_INTERVAL_S)
+                if not chunk.data:
+                    raise InterruptedError
+                answer += chunk.data
+                if chunk.is_last or len(answer) > MAX_ANSWER_BYTES:
+                    return bytes(answer)
+        raise LinkEndedError(self._link.end_reason)

@@ -9,13 +9,14 @@ import shutil
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Collection, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, BinaryIO
+from queue import Empty
+from typing import Any
 
-from paceline.core.checkpoint.host_parts import is_intact, last_state_name
+from paceline.core.checkpoint.host_parts import hash_in_name, is_intact, last_state_name
 from paceline.core.checkpoint.part_files import OWN_PARTS_KEY, PERIOD_PART_KEY, is_own_key, read_part, write_part
 from paceline.core.checkpoint.safetensors import InvalidFileError
 from paceline.core.memory.spill_files import total_bytes
@@ -23,17 +24,20 @@ from paceline.core.params.packing import TensorsByKey, pack, unpack
 from paceline.errors import ConfigError
 from paceline.hosts.remote.remote_parameters import RemoteOptimizer
 from paceline.hosts.remote.rpc_client import RpcClient
+from paceline.network.files.file_protocol import decode_request
+from paceline.network.files.file_server import FileServer, OpenContent
 from paceline.network.link import LinkEndedError
-from paceline.protocol.hosts.remote_messages import PartChunk
+from paceline.protocol.hosts.remote_messages import PartChunk, PartOffered
 
 MIN_PART_BYTES = 1 << 16  # a smaller state travels with the checkpoint
 _MIN_CHUNK_BYTES = 1 << 12
-_MAX_CHUNK_BYTES = 1 << 22
 _CHUNK_S = 0.02  # an average that begins waits this long for the link, or two round trips
 _LINK_SHARE = 0.4  # of the coordinator's free link, which the background uploads of all workers take
 _POLL_INTERVAL_S = 0.05
 _MAX_PAUSE_S = 1.0
 _MIN_MEASURED_S = 0.5
+
+_Answers = Iterator[tuple[bytes, int]]  # each with the number of the part's bytes that follow it
 
 
 class WorkerParts:
@@ -136,7 +140,7 @@ class WorkerParts:
         """Begins to upload a part, unless an upload is under way. Ends the upload of any other part."""
         self._wanted_name = name
         if name and (self._uploader is None or not self._uploader.is_alive()):
-            send = partial(self._send_file, may_send=partial(self._wait_for_turn, name), timeout_s=math.inf)
+            send = partial(self._send_in_chunks, may_send=partial(self._wait_for_turn, name), timeout_s=math.inf)
             upload = partial(self._upload, name, send)
             self._uploader = threading.Thread(target=upload, name="paceline-parts", daemon=True)
             self._uploader.start()
@@ -145,45 +149,65 @@ class WorkerParts:
         """Gives up as soon as it is clear that a part would take longer than ``timeout_s``."""
         for name in names:
             self._wanted_name = ""
-            send_if_quick = partial(self._send_file, may_send=lambda _: True, timeout_s=timeout_s)
-            if not self._upload(name, self._stream_file if math.isinf(timeout_s) else send_if_quick):
+            send_if_quick = partial(self._send_in_chunks, may_send=lambda _: True, timeout_s=timeout_s)
+            if not self._upload(name, self._send_at_full_speed if math.isinf(timeout_s) else send_if_quick):
                 return
 
-    def _upload(self, name: str, send: Callable[[str, BinaryIO], bool]) -> bool:
-        with self._upload_lock, suppress(LinkEndedError):
-            try:
-                with (self.directory / name).open("rb") as file:
-                    return send(name, file)
-            except OSError:
-                self._channel.link.send(PartChunk(name, 0, 0, b""))
+    def _upload(self, name: str, send: Callable[[_Answers], bool]) -> bool:
+        """Offers a part, and serves it until the proxy has stored it. Returns False if the upload was given up."""
+        server = FileServer()
+        with self._upload_lock, suppress(LinkEndedError), ExitStack() as exit_stack:
+            offer = PartOffered(name, 0, "")
+            with suppress(OSError):
+                file = exit_stack.enter_context((self.directory / name).open("rb"))
+                entry = server.offer_content(
+                    name, OpenContent(file, os.fstat(file.fileno()).st_size), hash_in_name(name)
+                )
+                offer = PartOffered(name, entry.size_bytes, entry.sha256)
+            self._channel.link.send(offer)
+            requests = iter(self._receive_request, b"")
+            if send((server.answer(request), offer.size_bytes - _stop_offset(request)) for request in requests):
+                return bool(offer.sha256)
+            self._channel.link.send(PartChunk(b""))
+            for _ in requests:  # discards those that were under way
+                pass
         return False
 
-    def _stream_file(self, name: str, file: BinaryIO) -> bool:
-        size_bytes = os.fstat(file.fileno()).st_size
-        while (offset := file.tell()) < size_bytes:
-            self._channel.link.send(PartChunk(name, offset, size_bytes, file.read(_MAX_CHUNK_BYTES)))
+    def _receive_request(self) -> bytes:
+        while self._channel.link.end_reason is None:
+            with suppress(Empty):
+                return self._channel.part_requests.get(timeout=_MAX_PAUSE_S)
+        raise LinkEndedError(self._channel.link.end_reason)
+
+    def _send_at_full_speed(self, answers: _Answers) -> bool:
+        for answer, _ in answers:
+            self._channel.link.send(PartChunk(answer))
         return True
 
-    def _send_file(self, name: str, file: BinaryIO, may_send: Callable[[float], bool], timeout_s: float) -> bool:
+    def _send_in_chunks(self, answers: _Answers, may_send: Callable[[float], bool], timeout_s: float) -> bool:
         """Sends one chunk at a time, so that no queue builds up before other messages."""
-        size_bytes = os.fstat(file.fileno()).st_size
         chunk_bytes = _MIN_CHUNK_BYTES
         chunk_s = 0.0
         round_trip_s = math.inf
+        sent_bytes = 0
         start_s = time.monotonic()
-        while (offset := file.tell()) < size_bytes:
-            elapsed_s = time.monotonic() - start_s
-            is_too_slow = elapsed_s > _MIN_MEASURED_S and offset and elapsed_s * size_bytes / offset > timeout_s
-            if is_too_slow or not may_send(chunk_s):
-                return False
-            sent_s = time.monotonic()
-            self._channel.link.send(PartChunk(name, offset, size_bytes, file.read(chunk_bytes)))
-            self._channel.link.flush()
-            round_trip_s = min(round_trip_s, chunk_s := time.monotonic() - sent_s)
-            is_quick = chunk_s < max(_CHUNK_S, 2 * round_trip_s)
-            chunk_bytes = (
-                min(2 * chunk_bytes, _MAX_CHUNK_BYTES) if is_quick else max(chunk_bytes // 2, _MIN_CHUNK_BYTES)
-            )
+        for unsent, later_bytes in answers:
+            while unsent:
+                elapsed_s = time.monotonic() - start_s
+                expected_s = sent_bytes and elapsed_s * (sent_bytes + len(unsent) + later_bytes) / sent_bytes
+                if (elapsed_s > _MIN_MEASURED_S and expected_s > timeout_s) or not may_send(chunk_s):
+                    return False
+                sent_s = time.monotonic()
+                chunk = PartChunk(unsent[:chunk_bytes], is_last=len(unsent) <= chunk_bytes)
+                self._channel.link.send(chunk)
+                self._channel.link.flush()
+                sent_bytes += len(chunk.data)
+                unsent = unsent[chunk_bytes:]
+                round_trip_s = min(round_trip_s, chunk_s := time.monotonic() - sent_s)
+                if chunk_s >= max(_CHUNK_S, 2 * round_trip_s):
+                    chunk_bytes = max(chunk_bytes // 2, _MIN_CHUNK_BYTES)
+                elif unsent:  # an answer's short last chunk says nothing about a longer one
+                    chunk_bytes *= 2
         return True
 
     def _wait_for_turn(self, name: str, last_chunk_s: float) -> bool:
@@ -196,6 +220,10 @@ class WorkerParts:
                 return True
             time.sleep(_POLL_INTERVAL_S)
         return False
+
+
+def _stop_offset(request: bytes) -> int:
+    return max((each.offset + each.size_bytes for each in decode_request(request)[0]), default=0)
 
 
 def _weights_cache_name(optimizer_index: int) -> str:

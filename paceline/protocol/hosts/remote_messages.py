@@ -88,13 +88,25 @@ class UploadParts(RemoteMessage, frozen=True, tag=104):
     timeout_s: float
 
 
-class PartChunk(RemoteMessage, frozen=True, tag=105):
-    """A piece of a part, which has ``size_bytes``; 0 if the worker's host lacks it."""
+class PartOffered(RemoteMessage, frozen=True, tag=120):
+    """Lets the proxy fetch a part by the file service. ``sha256``: "" if the worker's host lacks the part."""
 
     name: PartName
-    offset: NonNegativeInt
     size_bytes: NonNegativeInt
+    sha256: str
+
+
+class ReadPart(RemoteMessage, frozen=True, tag=121):
+    """A request of the file service. The proxy ends each offer with an empty one."""
+
+    request: bytes
+
+
+class PartChunk(RemoteMessage, frozen=True, tag=105):
+    """A piece of the answer to ``ReadPart``. An empty piece withdraws the offer."""
+
     data: bytes
+    is_last: bool = True
 
 
 class EndPeriod(RemoteMessage, frozen=True, tag=70):
@@ -305,7 +317,15 @@ class SigtermReceived(RemoteMessage, frozen=True, tag=68):
 
 
 WorkerToProxy: TypeAlias = (
-    RpcRequest | StepApplied | WorkerResponse | ScriptOutput | IdleReport | ActivityReport | SigtermReceived | PartChunk
+    RpcRequest
+    | StepApplied
+    | WorkerResponse
+    | ScriptOutput
+    | IdleReport
+    | ActivityReport
+    | SigtermReceived
+    | PartChunk
+    | PartOffered
 )
 ProxyToWorker: TypeAlias = (
     RpcResponse
@@ -330,5 +350,6 @@ ProxyToWorker: TypeAlias = (
     | GetChecksums
     | FindPart
     | UploadParts
+    | ReadPart
 )
 AnyRemoteMessage: TypeAlias = TensorFragment | CoalescedTensors | WorkerToProxy | ProxyToWorker

@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
-import os
-import subprocess
+import json
 from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 
 from paceline.config import Job
 from paceline.core.checkpoint import host_parts
 from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
-from paceline.core.checkpoint.checkpoints import fsync_path
 from paceline.core.checkpoint.host_parts import HostParts
-from paceline.errors import HostError, format_warning
-from paceline.starters.shell_quoting import quote_command_for_any_shell
-from paceline.starters.ssh import ssh_hosts
+from paceline.errors import HostError, PacelineError, format_warning
+from paceline.network.files import file_protocol, file_server, pipe_channel
+from paceline.network.files.part_download import download_part
+from paceline.starters.ssh import part_server, ssh_hosts
+from paceline.starters.ssh.remote_hosts import open_ssh_channel
+from paceline.starters.ssh.remote_program import build_remote_program
+
+_SILENCE_TIMEOUT_S = 120.0
 
 
 def fetch_parts_for_resume(
@@ -39,37 +42,26 @@ def fetch_parts(
         if parts.host not in host_by_rank[rank : rank + 1]:
             host = parts.host or "its node"
             log(f"fetching the state of worker {rank} from {host} ...")
-            why = _fetch(parts, checkpoint) if parts.host in known_hosts else "it is not in the run's --hosts"
+            why = _fetch(rank, parts, checkpoint) if parts.host in known_hosts else "it is not in the run's --hosts"
             if why:
                 errors.append(HostError(f"the state of worker {rank} cannot be fetched from {host}", why=why))
     return errors
 
 
-def _fetch(parts: HostParts, checkpoint: Path) -> str:
+def _fetch(rank: int, parts: HostParts, checkpoint: Path) -> str:
     """Returns why that has failed; else ""."""
-    directory = host_parts.parts_directory(checkpoint)
-    for name in parts.names:
-        temporary = directory / f"{name}.new"
-        command = quote_command_for_any_shell("cat", "--", f"{parts.directory}/{name}")
-        try:
-            directory.mkdir(exist_ok=True)
-            with temporary.open("w+b") as file:
-                ssh = subprocess.run(
-                    [*ssh_hosts.SSH_COMMAND, parts.host, command],
-                    stdin=subprocess.DEVNULL,
-                    stdout=file,
-                    stderr=subprocess.PIPE,
-                    env=os.environ | ssh_hosts.NO_PASSWORD_PROMPT_ENV,
-                    check=False,
-                )
-            if ssh.returncode:
-                return ssh.stderr.decode(errors="replace").strip().rpartition("\n")[2] or "ssh has failed"
-            if not host_parts.is_intact(temporary, name):
-                return f"{name} is damaged there, or a login script prints text"
-            fsync_path(temporary)
-            temporary.rename(directory / name)
-        except OSError as error:
-            return str(error)
-        finally:
-            temporary.unlink(missing_ok=True)
+    command, program = build_remote_program(file_protocol, file_server, pipe_channel, part_server)
+    try:
+        with open_ssh_channel(parts.host, command, program, timeout_s=_SILENCE_TIMEOUT_S) as channel:
+            names = sorted(set(parts.names))
+            channel.send(json.dumps([parts.directory, names]).encode())
+            entries = file_protocol.decode_listing(channel.receive_after_heartbeats())
+            if [entry.name for entry in entries] != names:
+                return "it has listed other files"
+            for entry in entries:
+                download_part(channel, entry, host_parts.parts_directory(checkpoint), rank)
+    except PacelineError as error:
+        return error.why or error.what
+    except OSError as error:
+        return str(error)
     return ""

@@ -3,8 +3,13 @@
 from __future__ import annotations
 
 import inspect
+import sys
 from types import ModuleType
 
+from paceline.starters.shell_quoting import quote_command_for_any_shell
+
+# A host without python3 may have this machine's Python, which is $0.
+_START_PYTHON = 'exec "$(command -v python3 || echo "$0")" -X utf8 -c "$1"'
 _LOADER = """
 import sys, types
 for name, source in {sources!a}:
@@ -20,4 +25,5 @@ def build_remote_program(*modules: ModuleType) -> tuple[str, bytes]:
     A module may import the standard library of Python 3.7, and names from the modules before it.
     """
     program = _LOADER.format(sources=[(module.__name__, inspect.getsource(module)) for module in modules]).encode()
-    return f"python3 -X utf8 -c 'import sys; exec(sys.stdin.buffer.read({len(program)}))'", program
+    read_program = f"import sys; exec(sys.stdin.buffer.read({len(program)}))"
+    return quote_command_for_any_shell("sh", "-c", _START_PYTHON, sys.executable, read_program), program

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import hashlib
 import io
 import os
 import platform
@@ -12,6 +13,8 @@ from pathlib import Path
 
 import pytest
 
+from paceline.core.checkpoint import host_parts
+from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.process.machine_directories import copy_name
 from paceline.errors import HostError
 from paceline.network.files import file_server
@@ -26,6 +29,7 @@ from paceline.starters.ssh.file_sync_manifest import (
 )
 from paceline.starters.ssh.file_sync_progress import FileSyncProgress
 from paceline.starters.ssh.file_sync_receiver import create_private_cache
+from paceline.starters.ssh.part_fetching import fetch_parts
 from paceline.starters.ssh.ssh_hosts import has_older_libc, never_connected_error
 from tests.support.paths import ROOT
 
@@ -135,6 +139,17 @@ def test_unchanged_files_are_neither_hashed_nor_listed_again(fake_host: SyncedHo
     monkeypatch.setattr(file_server, "open", lambda *args: calls.append(args), raising=False)
     monkeypatch.setattr(file_server.FileServer, "answer", lambda *args: calls.append(args))
     assert fake_host.copy("a.py") == calls == []
+
+
+@pytest.mark.parametrize(("content", "why"), [("state", ""), ("other", "is damaged there"), (None, "No such file")])
+def test_only_intact_part_is_fetched(fake_host: SyncedHost, tmp_path: Path, content: str | None, why: str) -> None:
+    name = host_parts.hashed_part_name(hashlib.sha256(b"state").hexdigest())
+    if content:
+        fake_host.write(name, content)
+    parts = {"host": "node7", "directory": str(fake_host.here), "names": [name]}
+    checkpoint = CheckpointStore(tmp_path).write(1, {}, {"state": {}, "parts-1": parts})
+    assert [why in error.why for error in fetch_parts(checkpoint, ["node7"], print)] == [True] * bool(why)
+    assert [path.read_text() for path in tmp_path.glob("parts/*")] == ["state"] * (not why)
 
 
 def test_files_sent_as_text_have_syntax_of_python_3_7() -> None:

@@ -1,0 +1,21 @@
+"""Serves a checkpoint's parts on standard input and output, for ``part_fetching.py``.
+
+Hosts without paceline run this file, so it needs only the standard library of Python 3.7.
+"""
+
+import json
+import os
+import sys
+
+from paceline.network.files.file_protocol import encode_listing
+from paceline.network.files.file_server import FileServer
+from paceline.network.files.pipe_channel import PipeChannel
+
+
+def main() -> None:
+    channel = PipeChannel(sys.stdin.buffer, sys.stdout.buffer)
+    channel.send_greeting()
+    directory, names = json.loads(channel.receive())
+    server = FileServer(on_hashing=channel.send_heartbeat)
+    channel.send(encode_listing(server.offer(name, os.path.join(directory, name)) for name in names))
+    channel.serve(server.answer)
