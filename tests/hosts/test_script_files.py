@@ -89,6 +89,31 @@ print("has read", images, native, points, open(".settings").read(), os.path.exis
 if rank == 0:
     torch.save(0, os.path.join("final", "new.pt"))
 """
+PREPARES_FILES = """
+import glob, os, pathlib, shutil, sqlite3, subprocess
+assert os.path.exists("out/old.pt") and not os.path.exists("unpacked")
+barrier()
+os.makedirs("shards", exist_ok=True)
+torch.save(rank, f"shards/{rank}.pt")
+if rank == 0:
+    shutil.rmtree("out")
+    os.makedirs("out")
+    torch.save(0, "out/new.pt")
+    subprocess.run("mkdir -p unpacked/a && echo 7 >unpacked/a/b.txt && echo new >rows.h5", shell=True, check=True)
+    sqlite3.connect("own.db").execute("create table first (a)")
+barrier()
+assert subprocess.check_output(["cat", "rows.h5"]) == b"new\\n"
+assert not os.path.exists("out/old.pt") and os.listdir("out") == ["new.pt"]
+assert [int(path.read_text()) for path in pathlib.Path("unpacked").rglob("*.txt")] == [7]
+assert glob.glob("shards/*") == [f"shards/{rank}.pt"]
+sqlite3.connect("own.db").execute(f"create table rank_{rank} (a)")
+barrier()
+if rank:
+    os.remove("out/new.pt")
+    assert os.listdir("out") == []
+os.chdir("emp" + "ty")
+print("has prepared all")
+"""
 
 
 @pytest.fixture
@@ -160,6 +185,16 @@ def test_read_files_travel_and_no_others(start: Start, kind: str) -> None:
     assert files_with("stays-at-home", machines.disks[1].parent) == ""
     for name in ("data/", "images/", "points.csv", ".settings (hidden)"):
         assert output.count(f"copying to other machines: {name}\n") == 1, output
+
+
+@pytest.mark.parametrize("kind", [pytest.param("wrap", marks=pytest.mark.slow), "ddp"])
+def test_files_that_ranks_unpack_write_and_delete_are_current(start: Start, kind: str) -> None:
+    machines = start(3)
+    machines.write("train.py", START_BY_KIND[kind] + PREPARES_FILES + STEP)
+    write_files(machines.disks[0], {"out/old.pt": "old", "rows.h5": "old", "empty/.keep": ""})
+    write_files(machines.disks[1], {"own.db": ""})
+    train(machines, ALL_HOSTS)
+    assert worker_lines(machines, "has prepared") == ["has prepared all"] * 3
 
 
 def test_included_file_replaces_own_version_without_overwriting(start: Start) -> None:

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import glob
 import itertools
 import os
 import sys
@@ -199,6 +200,9 @@ def _link(outer: _Layer | None, targets: list[str], function: Callable[..., Any]
     else:
         for target in targets:
             setattr(*resolve_target(target), function)
+            # In Python 3.13, ``Path.glob`` keeps its own references to ``os.scandir`` and ``os.lstat``.
+            if target in ("os:scandir", "os:lstat") and sys.version_info[:2] == (3, 13):
+                setattr(vars(glob)["_StringGlobber"], target.removeprefix("os:"), staticmethod(function))
 
 
 def _make_patched_function(layer: _Layer, target: str) -> Callable[..., Any]:

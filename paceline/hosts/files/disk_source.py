@@ -38,7 +38,8 @@ class DiskSource:
         def rename(path: str) -> str:
             return f"{request.path}{path.removeprefix(top)}"
 
-        files = walk_files(top, request.depth, lambda path: self._is_served(rename(path)), self._start_ns)
+        start_ns = max(self._start_ns, request.settled_ns)
+        files = walk_files(top, request.depth, lambda path: self._is_served(rename(path)), start_ns)
         return FileFrame(encode_json([replace(file, path=rename(file.path)) for file in files]))
 
     def _offer(self, path: str) -> FileEntry | None:

@@ -19,9 +19,11 @@ from paceline.hosts.files.path_resolver import Access
 from paceline.hosts.files.worker_files import WorkerFiles
 from paceline.protocol.hosts.file_plan import FileStatus
 
-_AUDITED_EVENTS = frozenset(
-    {"open", "os.mkdir", "os.rename", "os.link", "os.symlink", "os.remove", "shutil.rmtree", "sqlite3.connect"}
-)
+_SUBPROCESS_EVENTS = frozenset({"subprocess.Popen", "os.system"})
+_AUDITED_EVENTS = _SUBPROCESS_EVENTS | {
+    *("open", "sqlite3.connect", "os.chdir", "os.mkdir", "os.rename", "os.link", "os.symlink"),
+    *("os.remove", "shutil.rmtree"),
+}
 # These hooks look at files for the script, without calling the function that they wrap.
 _FORWARDING_FILES = ("replayed_files.py",)
 
@@ -118,15 +120,22 @@ class FileHooks:
             case "open" | "sqlite3.connect" if path := self._find_script_path(args[0]):
                 flags = args[2] if event == "open" else os.O_RDWR
                 if not flags & (os.O_CREAT | os.O_WRONLY | os.O_DIRECTORY):
-                    self._fetch_in_place(path)
+                    if flags & os.O_RDWR:  # a machine may keep its own database
+                        self._files.resolve(path, Access.READ)
+                    else:
+                        self._fetch_in_place(path)
                 if flags & os.O_ACCMODE and not os.access(f"{path}/", os.F_OK):  # ``tempfile`` opens directories
                     self._files.record_write(path, is_append=bool(flags & os.O_APPEND))
             case "os.mkdir" if path := self._find_script_path(args[0], args[2]):
                 self._files.record_new_directory(path)
             case "os.remove" | "shutil.rmtree" | "os.rename" if path := self._find_script_path(args[0], args[-1]):
                 if not os.access(path, os.F_OK):
-                    self._files.resolve(path, Access.READ)
-                self._files.resolver.record_removal(path)
+                    self._files.resolve(path, Access.REMOVE if event == "os.remove" else Access.READ)
+                self._files.record_removal(path)
+            case "os.chdir" if path := self._find_script_path(args[0]):
+                self._files.resolve(path, Access.READ)
+            case _ if event in _SUBPROCESS_EVENTS and is_script_frame(sys._getframe(1)):
+                self._files.record_subprocess()
         if event in ("os.rename", "os.link", "os.symlink") and (path := self._find_script_path(args[1], args[-1])):
             self._files.record_write(path)
 

@@ -23,6 +23,7 @@ from paceline.hosts.files.file_listing import UNLIMITED_DEPTH, walk_files
 from paceline.hosts.files.path_literals import find_path_literals
 from paceline.protocol.hosts.file_plan import (
     CACHE_ROOTS,
+    NATIVE_SUFFIXES,
     WEIGHT_SUFFIXES,
     FilePlan,
     FileStatus,
@@ -35,8 +36,6 @@ from paceline.run_lock import AGENTS_DIRECTORY
 _MAX_PREFETCH_BYTES = 100_000_000  # of one named file or directory
 _MAX_PREFETCH_FILES = 10_000
 _MAX_EARLIER_RUNS = 200
-# Data that native code reads unseen. It is prefetched even if an earlier run has downloaded or prepared it.
-_NATIVE_SUFFIXES = (".h5", ".hdf5", ".parquet", ".arrow", ".feather", ".mdb", ".model", ".jpg", ".wav", ".flac")
 
 
 def plan_files(job: Job, snapshot: FileSnapshot) -> FilePlan:
@@ -129,7 +128,8 @@ def _add_by_files(plan: FilePlan, path: str, run_times_ns: Sequence[range], *, i
     def is_output(file: FileStatus) -> bool:
         if is_saved_into and file.path.endswith(WEIGHT_SUFFIXES):
             return True
-        return not file.path.endswith(_NATIVE_SUFFIXES) and any(file.mtime_ns in period for period in run_times_ns)
+        # Native readers also need the data that an earlier run has downloaded or prepared.
+        return not file.path.endswith(NATIVE_SUFFIXES) and any(file.mtime_ns in period for period in run_times_ns)
 
     walk = walk_files(path, UNLIMITED_DEPTH, lambda each: not (plan.is_excluded(each) or is_hidden_below(each, path)))
     files = [*islice((each for each in walk if not each.is_directory), _MAX_PREFETCH_FILES + 1)]

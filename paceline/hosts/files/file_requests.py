@@ -36,13 +36,16 @@ class FileSourceDescription(msgspec.Struct, frozen=True):
     copy_name: Annotated[str, msgspec.Meta(pattern=r"\A[\w.@-]*@[\w.@-]*\Z")]  # of the directory in a machine's cache
     is_after_failover: bool  # True if the coordinator's machine has only the inputs that it has fetched
     run_age_ns: int = 0
+    has_one_worker_host: bool = False
 
 
 class ListPaths(msgspec.Struct, frozen=True, tag=2):
-    """Answer: the ``FileStatus`` of ``path``, and of ``depth`` levels below it."""
+    """Answer: the ``FileStatus`` of ``path``, and of ``depth`` levels below it. Files that were changed before
+    ``settled_ns``, by the coordinator's clock, are not listed as new."""
 
     path: str
     depth: Annotated[int, msgspec.Meta(ge=0, le=100)]
+    settled_ns: int = 0
 
 
 class OfferPaths(msgspec.Struct, frozen=True, tag=3):
@@ -52,13 +55,16 @@ class OfferPaths(msgspec.Struct, frozen=True, tag=3):
 
 
 class PublishSavedFiles(msgspec.Struct, frozen=True, tag=4):
-    """Worker 0 reports files that it has written. The time of a directory is 0."""
+    """Worker 0 reports files that it has written. The time of a directory is 0. ``has_changed_inputs``: it has
+    deleted an input or run a subprocess, so the files on the coordinator's disk are listed again, as they are now."""
 
     mtime_ns_by_path: dict[str, int]
+    has_changed_inputs: bool = False
 
 
 class GetSavedFiles(msgspec.Struct, frozen=True, tag=5):
-    """Answer: the number of publications, and the files of those after the first ``num_known``."""
+    """Answer: the number of publications, the files of those after the first ``num_known``, and the time of the
+    last one with ``has_changed_inputs``."""
 
     num_known: int
 

@@ -14,8 +14,8 @@ import stat
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from enum import Enum, auto
-from pathlib import Path
 
+from paceline.core.process.machine_directories import find_roots, paceline_cache_directory
 from paceline.protocol.hosts.file_plan import FileStatus, is_within, iter_path_and_parents
 
 _DIRECTORY_MARK = "directory"
@@ -69,7 +69,9 @@ class LocalCopies:
         fetched = self.fetched_directory + path
         directory = os.path.dirname(path)
         # In the copy of the project, a link to the user's file may go.
-        may_replace = self.find_owner(path) is Owner.PACELINE or is_within(os.path.realpath(directory), self._directory)
+        is_in_copy = is_within(os.path.realpath(directory), self._directory)
+        owner = self.find_owner(path)
+        may_replace = owner is Owner.PACELINE or (is_in_copy and owner is not Owner.THIS_RUN)
         if (os.path.lexists(path) and not may_replace) or self.make_directory(directory) != directory:
             return fetched
         temporary = f"{directory}/.paceline-{os.urandom(4).hex()}"
@@ -103,6 +105,14 @@ class LocalCopies:
     def mark_directory(self, path: str) -> None:
         self._mark(path, _DIRECTORY_MARK)
 
+    def mark_saved(self, path: str) -> None:
+        """Notes for later runs that worker 0 has saved this version of the file here."""
+        with suppress(OSError):
+            self._mark(os.path.realpath(path), f"saved {_describe_version(os.stat(path))}")
+
+    def is_marked_saved(self, path: str) -> bool:
+        return os.access(self._mark_path(os.path.realpath(path), f"saved {_describe_version(os.stat(path))}"), os.F_OK)
+
     def discard(self, path: str, *, keeps_used_directories: bool = True) -> None:
         """Deletes the copies at or below ``path``. A script may be about to write into a directory that this run has
         used."""
@@ -131,15 +141,31 @@ class LocalCopies:
 
     def _mark(self, path: str, version: str) -> None:
         directory, name = os.path.split(path)
+        mark = self._mark_path(os.path.join(os.path.realpath(directory), name), version)
         self._create_directories()
-        Path(self._mark_path(os.path.join(os.path.realpath(directory), name), version)).touch()
+        os.close(os.open(mark, os.O_CREAT | os.O_WRONLY, 0o600))
 
     def _mark_path(self, real_path: str, version: str) -> str:
         return f"{self._directory}/placed/{hashlib.sha256(os.fsencode(f'{version} {real_path}')).hexdigest()[:32]}"
 
     def _create_directories(self) -> None:
         for directory in (os.path.dirname(self._directory), self._directory, f"{self._directory}/placed"):
-            os.makedirs(directory, 0o700, exist_ok=True)
+            if not os.access(directory, os.F_OK):
+                os.makedirs(directory, 0o700, exist_ok=True)
+
+
+def find_writable_cache() -> str:
+    """Returns paceline's cache; or a private temporary directory, if the home is read-only."""
+    cache = paceline_cache_directory()
+    existing = next(filter(os.path.exists, iter_path_and_parents(cache)), "/")
+    if not os.access(f"{existing}/", os.W_OK):
+        with suppress(OSError):
+            fallback = f"{os.path.realpath(find_roots()['temporary'])}/.paceline-{os.getuid()}"
+            os.makedirs(fallback, 0o700, exist_ok=True)
+            status = os.lstat(fallback)
+            if status.st_uid == os.getuid() and not status.st_mode & 0o077:
+                return fallback
+    return cache
 
 
 def _describe_version(status: os.stat_result) -> str:

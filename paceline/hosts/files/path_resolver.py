@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import shlex
 from contextlib import suppress
 from enum import Enum, auto
@@ -25,8 +26,11 @@ from paceline.hosts.files.file_copier import FileCopier
 from paceline.hosts.files.file_listing import UNLIMITED_DEPTH, walk_files
 from paceline.hosts.files.file_requests import Source
 from paceline.hosts.files.local_copies import LocalCopies, Owner
+from paceline.hosts.files.read_ahead import ReadAhead
+from paceline.hosts.files.remote_listings import RemoteListings
 from paceline.hosts.files.script_file_client import ScriptFileClient
 from paceline.protocol.hosts.file_plan import (
+    NATIVE_SUFFIXES,
     WEIGHT_SUFFIXES,
     FileStatus,
     PathRole,
@@ -36,6 +40,7 @@ from paceline.protocol.hosts.file_plan import (
 )
 from paceline.system.map_via_proc import host_id
 
+_MAX_LISTED_WEIGHTS_BYTES = 1_000_000  # larger files are rather checkpoints than samples
 _LARGE_INPUT_NOTE = (
     "{path} is large, so it is copied as the script reads it; native readers such as h5py need --include-files {path}"
 )
@@ -44,6 +49,7 @@ _LARGE_INPUT_NOTE = (
 class Access(Enum):
     STAT = auto()
     READ = auto()
+    REMOVE = auto()  # of a file that this machine lacks
 
 
 class ResolvedPath(NamedTuple):
@@ -65,9 +71,12 @@ class PathResolver:
         self._host_name = host_name
         self._roots = find_roots()
         self._is_on_source = client.source.host_id == host_id() and self._roots == self._plan.roots
-        self._status_by_name: dict[Source, dict[str, FileStatus | None]] = {"inputs": {}, "saved": {}}
-        self._listing_by_name: dict[Source, dict[str, list[FileStatus]]] = {"inputs": {}, "saved": {}}
+        self._inputs = RemoteListings(client, "inputs")
+        self._saved = RemoteListings(client, "saved")
+        self._read_ahead = ReadAhead(self._plan)
         self._removed_paths = set[str]()
+        self._paths_removed_since_collective = set[str]()
+        self._num_applied_publications = 0
         self.has_synchronized = False
         self.is_hub_reachable = False  # True while Hugging Face answers this machine, which then downloads for itself
 
@@ -85,7 +94,7 @@ class PathResolver:
                 self._client.notify_user(text, text)
             if not (self._plan.is_prefetched(name) or owner is Owner.PACELINE):
                 continue
-            status_by_path = self._list_tree("inputs", name, path, UNLIMITED_DEPTH)
+            status_by_path = self._inputs.list_tree(name, path, UNLIMITED_DEPTH)
             for local in () if self._client.source.is_after_failover else [*walk_files(path, UNLIMITED_DEPTH)]:
                 status = status_by_path.get(local.path)
                 if not (status and (status.is_directory or status.is_new or self._copier.locate(local.path, status))):
@@ -101,22 +110,27 @@ class PathResolver:
         resolved = self._resolve_input(path, access)
         if name and access is Access.READ and not os.path.exists(resolved.location):
             return self._resolve_saved(path, name, access)
+        if not name and access is Access.READ and resolved.location == path and path.endswith(WEIGHT_SUFFIXES):
+            self._warn_if_saved_here_only(path)
         return resolved
 
     def list_remote_entries(self, path: str) -> dict[str, bool]:
         """Returns what other machines add to a directory, in their order: entry -> whether it is a directory."""
+        self._refresh_saved_files()
         files = {}
         for name in self._find_input_names(path) if self._may_fill(path) else ():
-            files = self._list_tree("inputs", name, path, 1)
+            files = self._inputs.list_tree(name, path, 1)
             if files:
                 files = {each: status for each, status in files.items() if self._is_settled(status)}
+                files = self._drop_foreign_shards(path, files, (Owner.THIS_RUN, Owner.USER))
                 # The script may pass these names to native code, or to processes that it spawns.
                 self._copy_inputs({each: status for each, status in files.items() if self._is_data(status, name)})
                 break
         files = {each: status for each, status in files.items() if each not in self._removed_paths}
         if (saved_name := self._find_saved_name(path)) and self.has_synchronized:
-            saved = self._list_tree("saved", saved_name, path, 1)
-            files = {each: status for each, status in files.items() if not self._find_saved_name(each)} | saved
+            saved = self._drop_foreign_shards(path, self._saved.list_tree(saved_name, path, 1), (Owner.THIS_RUN,))
+            saved = {each: status for each, status in saved.items() if each not in self._paths_removed_since_collective}
+            files = saved | {each: status for each, status in files.items() if not self._find_saved_name(each)}
         if path in files:
             self._discard_unlisted(path, files)
         return {os.path.basename(each): status.is_directory for each, status in files.items() if each != path}
@@ -124,12 +138,36 @@ class PathResolver:
     def list_cached_repositories(self) -> list[str]:
         """Returns the directories in the first machine's Hugging Face caches."""
         names = () if self._is_on_source else (self._plan.roots["hub"], self._plan.roots["datasets"])
-        return [entry[1:] for name in names for entry in self._list_tree("inputs", name, "", 1) if entry]
+        return [entry[1:] for name in names for entry in self._inputs.list_tree(name, "", 1) if entry]
 
     def record_removal(self, path: str) -> None:
-        """Keeps an input that the script deletes here from coming back."""
+        """Keeps an input that the script deletes here from coming back, and a saved file until the next collective
+        call."""
+        if self._find_saved_name(path):
+            self._paths_removed_since_collective.add(path)
         if self._find_input_names(path):
             self._removed_paths.add(path)
+
+    def record_collective(self) -> None:
+        self.has_synchronized = True
+        self._paths_removed_since_collective.clear()
+
+    def update_native_copies(self) -> None:
+        """Replaces the copies that worker 0 has saved again, if native code may read them unseen."""
+        if self._is_on_source:
+            return
+        self._refresh_saved_files()
+        names = self._client.saved_files.find_changes(self._num_applied_publications)
+        self._num_applied_publications = self._client.saved_files.num_publications
+        wanted = {}
+        for name in names:
+            if name.endswith(NATIVE_SUFFIXES) or (
+                self._plan.is_prefetched(name) and not name.endswith(WEIGHT_SUFFIXES)
+            ):
+                for path in translate_path(name, self._plan.roots, self._roots):
+                    if self._copies.find_owner(path) is Owner.PACELINE and (status := self._saved.find_status(name)):
+                        wanted[path] = status
+        self._copy_saved(wanted)
 
     def record_new_directory(self, path: str) -> None:
         if not os.path.lexists(path) and self._find_input_names(path):
@@ -158,15 +196,18 @@ class PathResolver:
                 return ResolvedPath(location)
         if not (names := self._find_input_names(path)):
             return ResolvedPath(path)
+        known = self._inputs.find_known_status(names[0])
+        if known and not known.is_directory and self._copies.find_current_copy(path, known) == path:
+            return ResolvedPath(path)  # the usual case for a sample, without the cost of finding its owner
         owner = self._copies.find_owner(path)
         if PathRole.INCLUDED not in map(self._plan.find_role, names):
             if owner in (Owner.USER, Owner.THIS_RUN):
                 return ResolvedPath(path)
             if owner is Owner.NOBODY and access is Access.STAT and self._is_in_own_directory(path):
                 return ResolvedPath(path)
-        status = next(filter(None, (self._find_status("inputs", name) for name in names)), None)
+        status = next(filter(None, (self._inputs.find_status(name) for name in names)), None)
         if status is None and access is Access.READ and self.has_synchronized:  # a subprocess may have made it since
-            status = next(iter(self._list_tree("inputs", names[0], path, 0).values()), None)
+            status = next(iter(self._inputs.list_tree(names[0], path, 0).values()), None)
         if status is None:
             if not self._plan.find_cache(names[0]):
                 self._copies.discard(path)
@@ -174,8 +215,6 @@ class PathResolver:
         is_needed = access is Access.READ and (self.has_synchronized or status.path in self._plan.role_by_path)
         if not (self._is_settled(status) or is_needed) or not self._may_use_input(path, status):
             return ResolvedPath(path)
-        if owner is Owner.NOBODY:
-            self._copy_rest_of_cache_entry(path, status)
         return self._provide("inputs", path, status, access)
 
     def _is_settled(self, status: FileStatus) -> bool:
@@ -183,8 +222,11 @@ class PathResolver:
         return not status.is_new or bool(self._plan.find_cache(status.path))
 
     def _is_data(self, status: FileStatus, directory: str) -> bool:
-        is_input = self._plan.find_role(status.path) in (PathRole.INPUT, PathRole.LARGE_INPUT)
-        return is_input and not (status.is_directory or is_hidden_below(status.path, directory))
+        is_checkpoint = status.path.endswith(WEIGHT_SUFFIXES) and status.size_bytes > _MAX_LISTED_WEIGHTS_BYTES
+        return self._is_named_input(status.path) and not (is_checkpoint or is_hidden_below(status.path, directory))
+
+    def _is_named_input(self, name: str) -> bool:
+        return self._plan.find_role(name) in (PathRole.INPUT, PathRole.LARGE_INPUT)
 
     def _may_use_input(self, path: str, status: FileStatus) -> bool:
         owner = self._copies.find_owner(path)
@@ -213,17 +255,6 @@ class PathResolver:
         }
         self._copier.copy("inputs", files)
 
-    def _copy_rest_of_cache_entry(self, path: str, status: FileStatus) -> None:
-        """Copies the files that are read unseen: a dataset's tables, and the modules of a repository of torch.hub."""
-        directory, entry = os.path.split(status.path)
-        if self._plan.find_cache(status.path) == "datasets" and entry == "dataset_info.json":
-            files = self._list_tree("inputs", directory, os.path.dirname(path), 1)
-            self._copy_inputs(
-                {each: file for each, file in files.items() if "/cache-" not in file.path[len(directory) :]}
-            )
-        elif directory == self._plan.roots["torch"] and entry != "checkpoints":
-            self._copy_inputs(self._list_tree("inputs", status.path, path, UNLIMITED_DEPTH))
-
     def _discard_unlisted(self, directory: str, files: dict[str, FileStatus]) -> None:
         for local in () if self._client.source.is_after_failover else [*walk_files(directory, 1)]:
             if local.path in files or self._copies.find_owner(local.path) is not Owner.PACELINE:
@@ -237,22 +268,23 @@ class PathResolver:
 
     def _refresh_saved_files(self) -> None:
         if self._client.refresh_saved_files():
-            self._status_by_name["saved"].clear()
-            self._listing_by_name["saved"].clear()
-            listings = self._listing_by_name["inputs"]
-            # Worker 0 may also have deleted an earlier run's files where it saves.
-            for name in listings.keys() & self._client.saved_files.mtime_ns_by_path.keys():
-                for file in listings.pop(name):
-                    self._status_by_name["inputs"].pop(file.path, None)
+            self._saved = RemoteListings(self._client, "saved")
+        if self.has_synchronized and self._inputs.settled_ns != self._client.settled_ns:
+            self._inputs = RemoteListings(self._client, "inputs", self._client.settled_ns)
 
     def _find_saved_name(self, path: str) -> str | None:
         saved = self._client.saved_files
-        names = translate_path(path, self._roots, self._plan.roots) if saved.mtime_ns_by_path else ()
-        return next((name for name in names if name in saved), None)
+        if not (
+            saved.mtime_ns_by_path and self._paths_removed_since_collective.isdisjoint(iter_path_and_parents(path))
+        ):
+            return None
+        return next((name for name in translate_path(path, self._roots, self._plan.roots) if name in saved), None)
 
     def _resolve_saved(self, path: str, name: str, access: Access) -> ResolvedPath:
         saved_ns = self._client.saved_files.mtime_ns_by_path[name]
         owner = self._copies.find_owner(path)
+        if not saved_ns and owner is Owner.PACELINE and access is Access.STAT:
+            self._copy_saved(self._read_ahead.select_in_directory(self._saved, path, name))
         if (not saved_ns and os.path.isdir(path)) or (
             owner is Owner.THIS_RUN and (access is Access.STAT or self._is_on_source)
         ):
@@ -261,7 +293,7 @@ class PathResolver:
             if access is Access.READ and owner is not Owner.THIS_RUN:
                 self._report_withheld_file(path, saved_ns)
             return ResolvedPath(path)
-        status = self._find_status("saved", name)
+        status = self._saved.find_status(name)
         if owner is Owner.THIS_RUN:
             if status and _is_older(path, status.mtime_ns) and self._copier.differs_from_source("saved", path, status):
                 why = "the script has written it on both machines"
@@ -276,6 +308,29 @@ class PathResolver:
             why = "that one was deleted or replaced, or is on a machine that has left the run"
             self._warn(path, "an older", why, "keep such a state in a variable, which checkpoints include")
         return resolved
+
+    def _copy_saved(self, status_by_path: dict[str, FileStatus]) -> None:
+        files = {
+            path: status
+            for path, status in status_by_path.items()
+            if not status.is_directory and self._copies.find_owner(path) is not Owner.THIS_RUN
+        }
+        self._copier.copy("saved", files)
+
+    def _warn_if_saved_here_only(self, path: str) -> None:
+        """Warns if the script continues from a checkpoint that an earlier run's worker 0 has left on this machine."""
+        if self._is_on_source or self._client.source.has_one_worker_host or not self._plan.has_shared_data:
+            return
+        if self._copies.find_owner(path) in (Owner.USER, Owner.EARLIER_RUN) and self._copies.is_marked_saved(path):
+            name = translate_path(path, self._roots, self._plan.roots)[0]
+            status = self._inputs.find_status(name)
+            if not self._plan.is_excluded(name) and (
+                not status or status.mtime_ns // 10**9 < int(os.stat(path).st_mtime)
+            ):
+                what = f"{self._host_name} loads {os.path.relpath(path)}, which the other machines do not get"
+                why = "an earlier run has saved it there, and only the first machine's files are copied"
+                fix = f"unless they share that disk: scp {shlex.join([f'{self._host_name}:{path}', name])}"
+                self._client.notify_user(format_warning(what, why=why, fix=fix), what)
 
     def _report_withheld_file(self, path: str, saved_ns: int) -> None:
         why = "--exclude-files names it"
@@ -295,36 +350,47 @@ class PathResolver:
 
     # --- both ---
 
+    def _drop_foreign_shards(
+        self, directory: str, files: dict[str, FileStatus], owners: tuple[Owner, ...]
+    ) -> dict[str, FileStatus]:
+        """Leaves ``shard-0`` out of a listing if this machine has written a ``shard-1`` that the source lacks."""
+        names = os.listdir(directory) if os.path.isdir(directory) else []
+        local = {os.path.join(directory, name) for name in names}
+        own = (each for each in local - files.keys() if self._copies.find_owner(each) in owners)
+        kinds = {re.sub(r"\d+", "0", each) for each in own}
+        return {
+            each: status
+            for each, status in files.items()
+            if each in local
+            or re.sub(r"\d+", "0", each) not in kinds
+            or self._plan.find_role(status.path) is PathRole.INCLUDED
+        }
+
     def _provide(self, source: Source, path: str, status: FileStatus, access: Access) -> ResolvedPath:
+        listings, copy = (self._inputs, self._copy_inputs) if source == "inputs" else (self._saved, self._copy_saved)
         if status.is_directory:
+            is_found = access is Access.STAT and (source == "saved" or self._is_named_input(status.path))
+            if is_found or self._read_ahead.is_hub_repository(status.path):
+                copy(self._read_ahead.select_in_directory(listings, path, status.path))
             return ResolvedPath(self._copies.make_directory(path))
-        if access is Access.STAT and path.endswith(WEIGHT_SUFFIXES) and not self._copier.locate(path, status):
-            self._copies.discard(path)
-            return ResolvedPath(path, status)
-        self._copier.copy(source, {path: status})
-        location = self._copier.locate(path, status) or path
+        if access is Access.REMOVE:  # an empty file serves as well
+            self._copies.make_directory(os.path.dirname(path))
+            os.close(os.open(path, os.O_CREAT | os.O_WRONLY, 0o600))
+            return ResolvedPath(path)
+        if not (location := self._copier.locate(path, status)):
+            if access is Access.STAT and path.endswith(WEIGHT_SUFFIXES):
+                self._copies.discard(path)
+                return ResolvedPath(path, status)
+            if source == "saved" or self._may_fill(os.path.dirname(path)):
+                copy(self._read_ahead.select_siblings(listings, path, status.path))
+            self._copier.copy(source, {path: status})
+            location = self._copier.locate(path, status) or path
         if location != path and os.path.exists(path):
             what = f"{self._host_name} keeps its own {os.path.relpath(path)}, and the script there reads a new copy"
             why = "native libraries, such as tokenizers and h5py, would still read the old file"
             text = format_warning(what, why=why, fix=f"on {self._host_name}, rename {path}")
             self._client.notify_user(what if path.endswith(WEIGHT_SUFFIXES) else text, f"{os.path.dirname(path)} kept")
         return ResolvedPath(location)
-
-    def _find_status(self, source: Source, name: str) -> FileStatus | None:
-        statuses = self._status_by_name[source]
-        if name not in statuses and os.path.dirname(name) not in self._listing_by_name[source]:
-            statuses[name] = next(iter(self._client.list_paths(source, name, 0)), None)
-        return statuses.get(name)
-
-    def _list_tree(self, source: Source, name: str, path: str, depth: int) -> dict[str, FileStatus]:
-        """Returns the statuses at and below ``name``, by the paths that they have if ``name`` is ``path``."""
-        files = self._listing_by_name[source].get(name) if depth == 1 else None
-        if files is None:
-            files = self._client.list_paths(source, name, depth)
-            self._status_by_name[source].update((file.path, file) for file in files)
-        if depth == 1 and files:
-            self._listing_by_name[source][name] = files
-        return {path + file.path.removeprefix(name): file for file in files}
 
 
 def _without_home(roots: dict[str, str]) -> dict[str, str]:

@@ -15,28 +15,32 @@ from paceline.hosts.files import file_requests as requests
 from paceline.hosts.files.disk_source import DiskSource
 from paceline.hosts.files.file_listing import UNLIMITED_DEPTH, walk_files
 from paceline.hosts.files.file_requests import FileConnection, FileFrame
+from paceline.hosts.files.local_copies import LocalCopies
 from paceline.hosts.files.script_file_client import ScriptFileClient
 from paceline.network.link import LinkEndedError
-from paceline.protocol.hosts.file_plan import CACHE_ROOTS, PathRole, is_within, translate_path
+from paceline.protocol.hosts.file_plan import CACHE_ROOTS, WEIGHT_SUFFIXES, PathRole, is_within, translate_path
 from paceline.protocol.hosts.link_session import InvalidMessageError
 from paceline.system.map_via_proc import host_id
 
 _MAX_WATCHED_PATHS = 100
-_LIBRARY_PATH_PATTERN = re.compile(r"/(\.|__pycache__|torchinductor|pymp-)")
+_LIBRARY_PATH_PATTERN = re.compile(r"/(\.|__pycache__|torchinductor|pymp-)|\.lock$")
 
 
 class SavePublisher:
     """``run_start_ns``: by this machine's clock. Hold the client's lock for ``publish``."""
 
-    def __init__(self, client: ScriptFileClient, run_start_ns: int) -> None:
+    def __init__(self, client: ScriptFileClient, copies: LocalCopies, run_start_ns: int) -> None:
         self._client = client
+        self._copies = copies
         self._plan = client.source.plan
         self._run_start_ns = run_start_ns
         self._roots = find_roots()
         self._is_on_source = client.source.host_id == host_id() and self._roots == self._plan.roots
         self._depth_by_pending_path = dict[str, int]()
         self._mtime_ns_by_published_path = dict[str, int]()
-        self._has_scanned_outputs = False
+        watched = [*self._plan.role_by_path][:_MAX_WATCHED_PATHS] if self._is_on_source else []
+        self._ctime_ns_by_watched_path = dict.fromkeys(watched, 0)
+        self._has_changed_inputs = False
         self._server_thread: threading.Thread | None = None
 
     def record_write(self, path: str, *, is_append: bool = False) -> None:
@@ -53,13 +57,25 @@ class SavePublisher:
         """Notes a file of weights, which counts wherever it is."""
         self._depth_by_pending_path[path] = 0
 
-    def record_named_files(self) -> None:
-        """Notes the files that the script names, which native code or a killed worker 0 may have written."""
-        for path in [*self._plan.role_by_path][:_MAX_WATCHED_PATHS] if self._is_on_source else ():
-            is_output = self._plan.role_by_path[path] is PathRole.OUTPUT
-            if os.path.isfile(path) or (is_output and not self._has_scanned_outputs):
-                self.record_write(path, is_append=True)
-        self._has_scanned_outputs = True
+    def record_subprocess(self) -> None:
+        self._has_changed_inputs |= self._is_on_source
+
+    def record_removal(self, path: str) -> None:
+        is_input = self._plan.serves_input(path) and not self._plan.find_cache(path)
+        is_temporary = path in self._depth_by_pending_path and os.path.isfile(path)
+        self._has_changed_inputs |= self._is_on_source and is_input and not is_temporary
+
+    def publish_unseen_changes(self) -> None:
+        """Publishes what native code, a subprocess or a killed worker 0 may have written. Raises HostError."""
+        for path, known_ns in self._ctime_ns_by_watched_path.items():
+            with suppress(OSError):
+                if (ctime_ns := os.stat(path).st_ctime_ns) != known_ns:
+                    self._ctime_ns_by_watched_path[path] = ctime_ns
+                    if os.path.isfile(path) or (not known_ns and self._plan.role_by_path[path] is PathRole.OUTPUT):
+                        self.record_write(path, is_append=True)
+        if self._has_changed_inputs and self._plan.has_shared_data:
+            self._has_changed_inputs = False
+            self._client.call(requests.PublishSavedFiles({}, has_changed_inputs=True), None)
 
     def publish(self) -> None:
         """Raises HostError."""
@@ -67,6 +83,9 @@ class SavePublisher:
             self._mtime_ns_by_published_path |= changes
             names = {translate_path(path, self._roots, self._plan.roots)[0]: changes[path] for path in changes}
             self._client.saved_files.add(names)
+            for path in changes:
+                if path.endswith(WEIGHT_SUFFIXES) and not self._is_on_source:
+                    self._copies.mark_saved(path)
         if self._client.saved_files.mtime_ns_by_path and not (self._is_on_source or self._server_thread):
             self._server_thread = threading.Thread(target=self._serve, args=(self._reverse_connection(),), daemon=True)
             self._server_thread.start()

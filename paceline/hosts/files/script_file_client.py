@@ -23,7 +23,7 @@ from paceline.protocol.hosts.saved_files import SavedFileList
 T = TypeVar("T")
 
 _FIRST_CONNECT_TIMEOUT_S = 10.0  # the server listens before any worker starts, so only a firewall takes longer
-_RECONNECT_TIMEOUT_S = 60.0
+_RECONNECT_TIMEOUT_S = 90.0  # longer than for the worker's own link, which reports a lost coordinator
 _MAX_ATTEMPTS = 5
 _DISK_HEADROOM_BYTES = 200_000_000
 
@@ -38,6 +38,9 @@ class ScriptFileClient:
         self._key = key
         self.lock = threading.RLock()
         self.saved_files = SavedFileList()
+        self.settled_ns = 0  # when worker 0 last changed inputs, by the coordinator's clock
+        self.has_news = False  # set when the coordinator announces a publication
+        self._has_ended_before_fork = False
         self._num_known_publications = 0
         self._num_invalidations = memoryview(mmap.mmap(-1, 8)).cast("Q")  # shared with forked processes
         self._refreshed_at_invalidation = -1
@@ -48,10 +51,10 @@ class ScriptFileClient:
 
     @property
     def has_run_ended(self) -> bool:
-        return self._connection is not None and self._connection.link.closed_by_peer
+        return self._has_ended_before_fork if self._connection is None else self._connection.link.closed_by_peer
 
     def open_connection(self, timeout_s: float = _RECONNECT_TIMEOUT_S) -> FileConnection:
-        connection = FileConnection(self.invalidate)
+        connection = FileConnection(self._on_publication)
         settings = requests.file_link_settings(self._job_name, self._key, connection.on_event)
         connection.link = connect(settings, self._address, timeout_s)
         return connection
@@ -65,13 +68,13 @@ class ScriptFileClient:
         if (num_invalidations := self._num_invalidations[0]) == self._refreshed_at_invalidation:
             return False
         request = requests.GetSavedFiles(self._num_known_publications)
-        self._num_known_publications, changes = self.call(request, tuple[int, dict[str, int]])
+        self._num_known_publications, changes, self.settled_ns = self.call(request, tuple[int, dict[str, int], int])
         self.saved_files.add(changes)
         self._refreshed_at_invalidation = num_invalidations
         return True
 
-    def list_paths(self, source: Source, path: str, depth: int) -> list[FileStatus]:
-        files = self.call(requests.ListPaths(path, depth), list[FileStatus], source)
+    def list_paths(self, source: Source, path: str, depth: int, settled_ns: int = 0) -> list[FileStatus]:
+        files = self.call(requests.ListPaths(path, depth, settled_ns), list[FileStatus], source)
         return [file for file in files if is_normalized(file.path) and is_within(file.path, path)]
 
     def offer_paths(self, source: Source, paths: list[str]) -> list[FileEntry | None]:
@@ -106,7 +109,9 @@ class ScriptFileClient:
 
     def _retry_if_disconnected(self, exchange: Callable[[FileConnection], T]) -> T:
         for _ in range(_MAX_ATTEMPTS):
-            if self._connection is None or (self._connection.link.end_reason and not self.has_run_ended):
+            if self.has_run_ended:
+                raise HostError("the run has ended, so no more files are copied")
+            if self._connection is None or self._connection.link.end_reason:
                 self._connection = self.open_connection()
             connection = self._connection
             try:
@@ -118,7 +123,12 @@ class ScriptFileClient:
                 raise
         raise HostError(f"the connection for files to {self._address[0]} is lost: {connection.link.end_reason}")
 
+    def _on_publication(self) -> None:
+        self.invalidate()
+        self.has_news = True
+
     def _reset_after_fork(self) -> None:
+        self._has_ended_before_fork = self.has_run_ended
         self.lock = threading.RLock()
         self._connection = None
 

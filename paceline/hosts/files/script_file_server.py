@@ -45,8 +45,9 @@ class ScriptFileServer:
         notify_user: Callable[[str], None],
     ) -> None:
         plan = description.plan
-        self._description = description
+        self._description = replace(description, has_one_worker_host=len({*endpoints.worker_host_names}) == 1)
         self._start_ns = start_ns
+        self._settled_ns = 0
         self._notify_user = notify_user
         self._notified_subjects = set[str]()
         self._saved_files = SavedFileList()
@@ -126,7 +127,10 @@ class ScriptFileServer:
             if isinstance(request, requests.GetFilePlan):
                 return replace(self._description, run_age_ns=time.time_ns() - self._start_ns)
             if isinstance(request, requests.GetSavedFiles):
-                return self._saved_files.num_publications, self._saved_files.find_changes(request.num_known)
+                changes = self._saved_files.find_changes(request.num_known)
+                return self._saved_files.num_publications, changes, self._settled_ns
+            if request.has_changed_inputs:
+                self._settled_ns = time.time_ns()
             self._saved_files.add(request.mtime_ns_by_path)
             self._append_to_log(request.mtime_ns_by_path)
         for link in list(self._connections):
@@ -140,6 +144,6 @@ class ScriptFileServer:
             os.path.relpath(path, work) if is_within(path, work) else path: mtime_ns
             for path, mtime_ns in mtime_ns_by_path.items()
         }
-        if self._log_path is not None:
+        if portable and self._log_path is not None:
             with suppress(OSError), self._log_path.open("a") as log:
                 log.write(json.dumps(portable) + "\n")

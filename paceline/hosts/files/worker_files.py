@@ -17,10 +17,9 @@ from pathlib import Path
 from typing import TypeVar
 
 from paceline.core.process import file_sharing, run_in_fork
-from paceline.core.process.machine_directories import paceline_cache_directory
 from paceline.core.process.user_traceback import is_user_file
 from paceline.errors import HostError
-from paceline.hosts.files.local_copies import LocalCopies
+from paceline.hosts.files.local_copies import LocalCopies, find_writable_cache
 from paceline.hosts.files.path_resolver import Access, PathResolver, ResolvedPath
 from paceline.hosts.files.save_publisher import SavePublisher
 from paceline.hosts.files.script_file_client import ScriptFileClient
@@ -36,12 +35,13 @@ class WorkerFiles(file_sharing.FileSharing):
         run_start_ns = time.time_ns() - client.source.run_age_ns
         self._client = client
         self._is_main = is_main
+        self._has_stepped = False
         self._pid = os.getpid()
         self._thread_state = threading.local()
-        self._copies = LocalCopies(f"{paceline_cache_directory()}/{client.source.copy_name}", run_start_ns)
+        self._copies = LocalCopies(f"{find_writable_cache()}/{client.source.copy_name}", run_start_ns)
         self.host_name = host_name or socket.gethostname()
         self.resolver = PathResolver(client, self._copies, self.host_name)
-        self._publisher = SavePublisher(client, run_start_ns)
+        self._publisher = SavePublisher(client, self._copies, run_start_ns)
         atexit.register(self._publisher.wait_until_served)
 
     @property
@@ -96,17 +96,34 @@ class WorkerFiles(file_sharing.FileSharing):
         if self._is_main():
             self._publisher.record_directory(path)
 
+    def record_removal(self, path: str) -> None:
+        """Call this before the script deletes or renames ``path``."""
+        self.resolver.record_removal(path)
+        if self._is_main():
+            self._publisher.record_removal(path)
+
+    def record_subprocess(self) -> None:
+        if self._is_main():
+            self._publisher.record_subprocess()
+
     def before_step(self) -> None:
+        self._has_stepped = True
         self.resolver.has_synchronized = True
         self.publish()
 
     @contextmanager
     def around_collective(self) -> Iterator[None]:
         if self._is_main():
-            self.call_locked(self._publisher.record_named_files, None)
-        self.before_step()
+            with suppress(HostError):
+                self.call_locked(self._publisher.publish_unseen_changes, None)
+        self.publish()
         yield
         self._client.invalidate()
+        self.resolver.record_collective()
+        # During training, a round trip after each collective call would be too slow.
+        if self._client.has_news or not self._has_stepped:
+            self._client.has_news = False
+            self.call_locked(self.resolver.update_native_copies, None)
 
     def publish(self) -> None:
         if self._is_main() and os.getpid() == self._pid:

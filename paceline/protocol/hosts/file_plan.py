@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
+import fnmatch
+import re
 from collections.abc import Iterator, Mapping
 from enum import Enum
-from fnmatch import fnmatchcase
+from functools import cache
 
 import msgspec
 
 # Workers see every usual reader of these formats, so such a file need not travel before it is opened.
 WEIGHT_SUFFIXES = (".pt", ".pth", ".ckpt", ".safetensors")
+# Native code reads these formats unseen.
+NATIVE_SUFFIXES = (
+    *(".h5", ".hdf5", ".parquet", ".arrow", ".feather", ".mdb"),
+    *(".jpg", ".jpeg", ".JPEG", ".wav", ".flac", ".mp3", ".model", "tokenizer.json"),
+)
 CACHE_ROOTS = ("hub", "datasets", "torch")
 _UNSERVED_NAMES = frozenset({".git", "__pycache__"})
 
@@ -53,10 +60,8 @@ class FilePlan(msgspec.Struct, frozen=True):
         return PathRole.INCLUDED if PathRole.INCLUDED in roles else next(iter(roles), None)
 
     def is_excluded(self, path: str) -> bool:
-        return not _UNSERVED_NAMES.isdisjoint(path.split("/")) or any(
-            each == pattern or fnmatchcase(each, pattern)
-            for each in iter_path_and_parents(path)
-            for pattern in self.excluded
+        return not _UNSERVED_NAMES.isdisjoint(path.split("/")) or bool(
+            _compile_patterns(self.excluded).match(f"{path}/")
         )
 
     def serves_input(self, path: str) -> bool:
@@ -124,3 +129,9 @@ def is_hidden_below(path: str, directory: str) -> bool:
 def is_normalized(path: str) -> bool:
     """True for an absolute path without empty parts, ``.`` and ``..``."""
     return path.startswith("/") and "\0" not in path and {"", ".", ".."}.isdisjoint(path.split("/")[1:])
+
+
+@cache
+def _compile_patterns(patterns: tuple[str, ...]) -> re.Pattern[str]:
+    """Matches the paths below those that equal or match a shell pattern."""
+    return re.compile("|".join(f"{re.escape(each)}/|{fnmatch.translate(f'{each}/*')}" for each in patterns) or "(?!)")

@@ -28,7 +28,7 @@ class TwoMachines:
         for path in (self.first, self.second, directory / "logs"):
             path.mkdir(parents=True)
 
-    def start_run(self, source="", *, is_after_failover=False, **options):
+    def start_run(self, source="", *, is_after_failover=False, is_main_second=False, **options):
         self.opened.close()
         self._enter(self.second if is_after_failover else self.first)
         Path("train.py").write_text(source)
@@ -41,10 +41,10 @@ class TwoMachines:
         server = ScriptFileServer(description, time.time_ns(), endpoints, None, self._notices.append)
         self.opened.callback(server.close)
         server.open_run_directory(self._directory)
-        self.main = WorkerFiles(ScriptFileClient(address, "job", None), "first", lambda: True)
+        self.main = WorkerFiles(ScriptFileClient(address, "job", None), "first", lambda: not is_main_second)
         self._enter(self.second)
         self.client = ScriptFileClient(address, "job", None)
-        self.other = WorkerFiles(self.client, "node7", lambda: False)
+        self.other = WorkerFiles(self.client, "node7", lambda: is_main_second)
         self.other.resolver.prefetch()
 
     def _enter(self, work):
@@ -63,6 +63,16 @@ class TwoMachines:
         path = Path(self.other.resolve(str(self.second / name), access).location)
         return path.read_text() if path.exists() else None
 
+    def exists(self, name):
+        location, remote = self.other.resolve(str(self.second / name), Access.STAT)
+        return remote is not None or os.path.exists(location)
+
+    def list_remote(self, name):
+        return [*self.other.list_remote_entries(str(self.second / name))]
+
+    def list_local(self, name):
+        return sorted(path.name for path in (self.second / name).rglob("*") if path.is_file())
+
     @property
     def warnings(self):
         self.client.call(GetFilePlan(), object)  # answered after the notices before it
@@ -71,7 +81,7 @@ class TwoMachines:
 
 def write(path, text):
     """The file's time is later than the call, although the clock of files advances in ticks."""
-    path.parent.mkdir(exist_ok=True)
+    path.parent.mkdir(parents=True, exist_ok=True)
     now_ns = time.time_ns()
     while not path.exists() or path.stat().st_mtime_ns <= now_ns:
         path.write_text(text)
@@ -192,3 +202,123 @@ def test_server_refuses_paths_outside_plan(machines, source):
     paths = [f"{machines.first}/../secret", f"{machines.first.parent}/secret", f"{machines.first}/.secret", ".secret"]
     assert machines.client.offer_paths(source, paths) == [None] * 4
     assert [machines.client.list_paths(source, path, 1) for path in paths] == [[]] * 4
+
+
+def test_files_of_subprocess_are_listed_after_barrier(machines):
+    machines.start_run()
+    machines.main.record_subprocess()
+    write(machines.first / "archive", "")  # so that the directory is made in a later tick than the run's start
+    write(machines.first / "unpacked/a.txt", "a")
+    assert not machines.exists("unpacked")
+    machines.barrier()
+    assert (machines.exists("unpacked"), machines.list_remote("unpacked")) == (True, ["a.txt"])
+
+
+def test_input_that_worker_0_deletes_is_gone_after_barrier(machines):
+    write(machines.first / "last.pt", "old")
+    machines.start_run()
+    assert machines.read("last.pt") == "old"
+    machines.main.record_removal(str(machines.first / "last.pt"))
+    (machines.first / "last.pt").unlink()
+    machines.barrier()
+    assert not machines.exists("last.pt")
+
+
+def test_saved_file_is_deleted_without_travelling_and_stays_so_until_barrier(machines):
+    machines.start_run()
+    machines.save("out/1.pt", "weights")
+    machines.barrier()
+    assert machines.read("out/1.pt", Access.REMOVE) == ""
+    machines.other.record_removal(str(machines.second / "out/1.pt"))
+    (machines.second / "out/1.pt").unlink()
+    assert (machines.exists("out/1.pt"), machines.list_remote("out")) == (False, [])
+    machines.barrier()
+    assert machines.read("out/1.pt") == "weights"
+
+
+def test_machine_that_writes_own_shards_lists_no_others(machines):
+    machines.start_run()
+    machines.other.record_new_directory(str(machines.second / "shards"))
+    write(machines.second / "shards/part-1", "one")
+    machines.save("shards/part-0", "zero")
+    machines.save("shards/index", "")
+    machines.barrier()
+    assert machines.list_remote("shards") == ["index"]
+    machines.start_run()
+    assert machines.list_remote("shards") == ["index"]
+
+
+def test_saved_files_are_listed_first_on_all_machines(machines):
+    write(machines.first / "data/old", "")
+    machines.start_run()
+    machines.save("data/new", "")
+    machines.barrier()
+    assert [*machines.main.list_remote_entries(str(machines.first / "data"))] == ["new"]
+    assert machines.list_remote("data") == ["new", "old"]
+
+
+def test_found_directory_brings_native_files_but_no_checkpoints(machines):
+    for name in ("train/rows.h5", "large.pt"):
+        write(machines.first / "data" / name, "")
+    os.truncate(machines.first / "data/large.pt", 200_000_000)
+    machines.start_run("read('data')")
+    assert machines.exists("data")
+    assert "large.pt" in machines.list_remote("data")
+    assert machines.list_local("data") == ["rows.h5"]
+
+
+def test_saved_dataset_brings_its_tables(machines):
+    machines.start_run()
+    for name in ("dataset_info.json", "data-0.arrow", "cache-0.arrow"):
+        machines.save(f"tokens/{name}", "")
+    machines.barrier()
+    assert machines.exists("tokens/dataset_info.json")
+    assert machines.list_local("tokens") == ["data-0.arrow", "dataset_info.json"]
+
+
+def test_barrier_updates_copy_that_native_code_reads(machines):
+    write(machines.first / "rows.h5", "old")
+    machines.start_run("read('rows.h5')")
+    write(machines.first / "rows.h5", "new")
+    machines.barrier()
+    assert (machines.second / "rows.h5").read_text() == "new"
+
+
+def test_many_small_files_of_one_kind_travel_in_batches(machines):
+    images = [f"{number:02}.png" for number in range(40)]
+    for name in (*images, "notes.txt"):
+        write(machines.first / "images" / name, name)
+    machines.start_run()
+    for count, expected in ((10, images[:10]), (20, images)):
+        assert [machines.read(f"images/{name}") for name in images[:count]] == images[:count]
+        assert machines.list_local("images") == expected
+
+
+def test_checkpoint_that_only_worker_0_has_gives_warning(machines):
+    machines.start_run(is_main_second=True)
+    write(machines.second / "last.pt", "weights")
+    machines.other.record_save(machines.second / "last.pt")
+    machines.barrier()
+    (machines.first / "../../logs/saved-files.log").unlink()
+    machines.start_run()
+    machines.read("last.pt")
+    assert machines.warnings == ["warning: node7 loads last.pt, which the other machines do not get"]
+    write(machines.first / "last.pt", "weights")
+    machines.start_run()
+    assert (machines.read("last.pt"), machines.warnings) == ("weights", [])
+
+
+def test_files_arrive_without_writable_cache(machines, tmp_path, monkeypatch):
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    write(machines.second.parent / "cache", "a file, since root may write into any directory")
+    write(machines.first / "a.csv", "rows")
+    machines.start_run()
+    assert machines.read("a.csv") == "rows"
+
+
+def test_lock_of_worker_0_does_not_travel(machines):
+    machines.start_run()
+    write(machines.first / "data.lock", "")
+    machines.main.record_write(str(machines.first / "data.lock"))
+    machines.barrier()
+    assert not machines.exists("data.lock")
