@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import stat
 import sys
+import threading
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -31,6 +32,7 @@ _FORWARDING_FILES = ("replayed_files.py",)
 class FileHooks:
     def __init__(self, files: WorkerFiles) -> None:
         self._files = files
+        self._thread_state = threading.local()
 
     def install(self) -> None:
         patch_list.REMOTE_LOOKUPS.wrap("stat", self._stat)
@@ -61,8 +63,14 @@ class FileHooks:
         return file
 
     def _open(self, original: Callable[..., Any], file: Any, mode: Any = "r", *args: Any, **kwargs: Any) -> Any:
-        is_read = isinstance(mode, str) and "r" in mode
-        return original(self._redirect(file, Access.READ) if is_read else file, mode, *args, **kwargs)
+        if not (isinstance(mode, str) and "r" in mode):
+            return original(file, mode, *args, **kwargs)
+        location = self._redirect(file, Access.READ)
+        self._thread_state.has_resolved_read = "+" not in mode  # spares the audit hook the same work
+        try:
+            return original(location, mode, *args, **kwargs)
+        finally:
+            self._thread_state.has_resolved_read = False
 
     def _load(self, keyword: str, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         if keyword in kwargs:
@@ -114,7 +122,7 @@ class FileHooks:
 
     def _on_audit_event(self, event: str, args: tuple[Any, ...]) -> None:
         """Also sees the calls of modules that have kept a reference to the original ``open``, as numpy has."""
-        if event not in _AUDITED_EVENTS:
+        if event not in _AUDITED_EVENTS or getattr(self._thread_state, "has_resolved_read", False):
             return
         match event:
             case "open" | "sqlite3.connect" if path := self._find_script_path(args[0]):

@@ -41,6 +41,7 @@ from paceline.protocol.hosts.file_plan import (
 from paceline.system.map_via_proc import host_id
 
 _MAX_LISTED_WEIGHTS_BYTES = 1_000_000  # larger files are rather checkpoints than samples
+_MAX_CHECKED_FILES = 32  # a directory from which the script reads more saved files holds samples
 _LARGE_INPUT_NOTE = (
     "{path} is large, so it is copied as the script reads it; native readers such as h5py need --include-files {path}"
 )
@@ -77,6 +78,7 @@ class PathResolver:
         self._removed_paths = set[str]()
         self._paths_removed_since_collective = set[str]()
         self._num_applied_publications = 0
+        self._checked_paths_by_directory = dict[str, set[str]]()
         self.has_synchronized = False
         self.is_hub_reachable = False  # True while Hugging Face answers this machine, which then downloads for itself
 
@@ -278,7 +280,10 @@ class PathResolver:
             saved.mtime_ns_by_path and self._paths_removed_since_collective.isdisjoint(iter_path_and_parents(path))
         ):
             return None
-        return next((name for name in translate_path(path, self._roots, self._plan.roots) if name in saved), None)
+        # Worker 0 may broadcast a path in its own copy of the project, as Lightning does.
+        in_copy = path.partition(f"/paceline/{self._client.source.copy_name}/files")[2]
+        names = (*translate_path(path, self._roots, self._plan.roots), in_copy)
+        return next((name for name in names if name in saved), None)
 
     def _resolve_saved(self, path: str, name: str, access: Access) -> ResolvedPath:
         saved_ns = self._client.saved_files.mtime_ns_by_path[name]
@@ -293,6 +298,9 @@ class PathResolver:
             if access is Access.READ and owner is not Owner.THIS_RUN:
                 self._report_withheld_file(path, saved_ns)
             return ResolvedPath(path)
+        has_version = owner is Owner.THIS_RUN or (owner is not Owner.NOBODY and os.stat(path).st_mtime_ns == saved_ns)
+        if access is Access.READ and self._is_sample(path) and has_version:
+            return ResolvedPath(path)  # without a round trip
         status = self._saved.find_status(name)
         if owner is Owner.THIS_RUN:
             if status and _is_older(path, status.mtime_ns) and self._copier.differs_from_source("saved", path, status):
@@ -308,6 +316,12 @@ class PathResolver:
             why = "that one was deleted or replaced, or is on a machine that has left the run"
             self._warn(path, "an older", why, "keep such a state in a variable, which checkpoints include")
         return resolved
+
+    def _is_sample(self, path: str) -> bool:
+        checked = self._checked_paths_by_directory.setdefault(os.path.dirname(path), set())
+        if len(checked) < _MAX_CHECKED_FILES:
+            checked.add(path)
+        return path not in checked
 
     def _copy_saved(self, status_by_path: dict[str, FileStatus]) -> None:
         files = {

@@ -30,7 +30,8 @@ class RemoteListings:
         if name not in self._status_by_name and (directory := os.path.dirname(name)) not in self._listing_by_name:
             self._status_by_name[name] = next(iter(self.list_tree(name, name, 0).values()), None)
             self._num_lookups_by_directory[directory] += 1
-            if self._num_lookups_by_directory[directory] == _MAX_SINGLE_LOOKUPS:
+            # The cache of saved files lasts only until the next collective call.
+            if self._source == "inputs" and self._num_lookups_by_directory[directory] == _MAX_SINGLE_LOOKUPS:
                 self.list_tree(directory, directory, 1)
         return self._status_by_name.get(name)
 

@@ -66,7 +66,7 @@ class FilePlan(msgspec.Struct, frozen=True):
 
     def serves_input(self, path: str) -> bool:
         is_planned = self.find_role(path) is not None or any(
-            is_within(path, directory) and (self.find_cache(directory) or not is_hidden_below(path, directory))
+            is_within(path, directory) and (not is_hidden_below(path, directory) or self.find_cache(directory))
             for directory in self.directories
         )
         return is_planned and not self.is_excluded(path)
@@ -106,7 +106,8 @@ class FilePlan(msgspec.Struct, frozen=True):
 def translate_path(path: str, roots: Mapping[str, str], other_roots: Mapping[str, str]) -> list[str]:
     """Returns the paths that ``path`` may have on a machine with ``other_roots``, the most likely first. A path in the
     home directory, for example, may come from ``~`` or be written out."""
-    names = sorted((name for name in roots if is_within(path, roots[name])), key=lambda name: -len(roots[name]))
+    names = [name for name, root in roots.items() if path.startswith(root) and is_within(path, root)]
+    names.sort(key=lambda name: -len(roots[name]))
     nearest = [name for name in names if roots[name] == roots[names[0]]]
     rest = path.removeprefix(roots[names[0]].rstrip("/")).rstrip("/") if names else ""
     return [*dict.fromkeys([*(other_roots[name].rstrip("/") + rest or "/" for name in nearest), path])]

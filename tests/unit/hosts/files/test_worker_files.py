@@ -322,3 +322,20 @@ def test_lock_of_worker_0_does_not_travel(machines):
     machines.main.record_write(str(machines.first / "data.lock"))
     machines.barrier()
     assert not machines.exists("data.lock")
+
+
+def test_saved_file_is_found_by_its_path_in_copy_of_worker_0(machines, tmp_path):
+    machines.start_run()
+    machines.save("best.ckpt", "weights")
+    machines.barrier()
+    assert machines.read(f"{tmp_path}/c/paceline/me@first/files{machines.first}/best.ckpt") == "weights"
+
+
+def test_many_saved_files_are_current_after_each_barrier(machines):
+    names = [f"labels/{number}.txt" for number in range(40)]
+    machines.start_run()
+    for text in ("one", "two"):
+        for name in names:
+            machines.save(name, text)
+        machines.barrier()
+        assert {*map(machines.read, names * 2)} == {text}
