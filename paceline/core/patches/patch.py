@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import glob
 import itertools
 import os
 import sys
@@ -202,7 +201,7 @@ def _link(outer: _Layer | None, targets: list[str], function: Callable[..., Any]
             setattr(*resolve_target(target), function)
             # In Python 3.13, ``Path.glob`` keeps its own references to ``os.scandir`` and ``os.lstat``.
             if target in ("os:scandir", "os:lstat") and sys.version_info[:2] == (3, 13):
-                setattr(vars(glob)["_StringGlobber"], target.removeprefix("os:"), staticmethod(function))
+                setattr(*resolve_target(target.replace("os:", "glob:_StringGlobber.")), staticmethod(function))
 
 
 def _make_patched_function(layer: _Layer, target: str) -> Callable[..., Any]:

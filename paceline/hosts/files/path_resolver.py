@@ -26,7 +26,7 @@ from paceline.hosts.files.file_copier import FileCopier
 from paceline.hosts.files.file_listing import UNLIMITED_DEPTH, walk_files
 from paceline.hosts.files.file_requests import Source
 from paceline.hosts.files.local_copies import LocalCopies, Owner
-from paceline.hosts.files.read_ahead import ReadAhead
+from paceline.hosts.files.related_files import RelatedFiles
 from paceline.hosts.files.remote_listings import RemoteListings
 from paceline.hosts.files.script_file_client import ScriptFileClient
 from paceline.protocol.hosts.file_plan import (
@@ -74,7 +74,7 @@ class PathResolver:
         self._is_on_source = client.source.host_id == host_id() and self._roots == self._plan.roots
         self._inputs = RemoteListings(client, "inputs")
         self._saved = RemoteListings(client, "saved")
-        self._read_ahead = ReadAhead(self._plan)
+        self._related_files = RelatedFiles(self._plan)
         self._removed_paths = set[str]()
         self._paths_removed_since_collective = set[str]()
         self._num_applied_publications = 0
@@ -289,7 +289,7 @@ class PathResolver:
         saved_ns = self._client.saved_files.mtime_ns_by_path[name]
         owner = self._copies.find_owner(path)
         if not saved_ns and owner is Owner.PACELINE and access is Access.STAT:
-            self._copy_saved(self._read_ahead.select_in_directory(self._saved, path, name))
+            self._copy_saved(self._related_files.select_in_directory(self._saved, path, name))
         if (not saved_ns and os.path.isdir(path)) or (
             owner is Owner.THIS_RUN and (access is Access.STAT or self._is_on_source)
         ):
@@ -384,8 +384,8 @@ class PathResolver:
         listings, copy = (self._inputs, self._copy_inputs) if source == "inputs" else (self._saved, self._copy_saved)
         if status.is_directory:
             is_found = access is Access.STAT and (source == "saved" or self._is_named_input(status.path))
-            if is_found or self._read_ahead.is_hub_repository(status.path):
-                copy(self._read_ahead.select_in_directory(listings, path, status.path))
+            if is_found or self._related_files.is_hub_repository(status.path):
+                copy(self._related_files.select_in_directory(listings, path, status.path))
             return ResolvedPath(self._copies.make_directory(path))
         if access is Access.REMOVE:  # an empty file serves as well
             self._copies.make_directory(os.path.dirname(path))
@@ -396,7 +396,7 @@ class PathResolver:
                 self._copies.discard(path)
                 return ResolvedPath(path, status)
             if source == "saved" or self._may_fill(os.path.dirname(path)):
-                copy(self._read_ahead.select_siblings(listings, path, status.path))
+                copy(self._related_files.select_siblings(listings, path, status.path))
             self._copier.copy(source, {path: status})
             location = self._copier.locate(path, status) or path
         if location != path and os.path.exists(path):

@@ -257,7 +257,7 @@ def test_saved_files_are_listed_first_on_all_machines(machines):
     assert machines.list_remote("data") == ["new", "old"]
 
 
-def test_found_directory_brings_native_files_but_no_checkpoints(machines):
+def test_directory_lookup_copies_native_files_but_no_checkpoints(machines):
     for name in ("train/rows.h5", "large.pt"):
         write(machines.first / "data" / name, "")
     os.truncate(machines.first / "data/large.pt", 200_000_000)
@@ -267,7 +267,7 @@ def test_found_directory_brings_native_files_but_no_checkpoints(machines):
     assert machines.list_local("data") == ["rows.h5"]
 
 
-def test_saved_dataset_brings_its_tables(machines):
+def test_saved_dataset_is_copied_with_tables(machines):
     machines.start_run()
     for name in ("dataset_info.json", "data-0.arrow", "cache-0.arrow"):
         machines.save(f"tokens/{name}", "")
@@ -324,7 +324,7 @@ def test_lock_of_worker_0_does_not_travel(machines):
     assert not machines.exists("data.lock")
 
 
-def test_saved_file_is_found_by_its_path_in_copy_of_worker_0(machines, tmp_path):
+def test_saved_file_is_read_by_path_in_copy_of_worker_0(machines, tmp_path):
     machines.start_run()
     machines.save("best.ckpt", "weights")
     machines.barrier()

@@ -24,7 +24,7 @@ _BATCH_FILES = 64
 _MAX_BATCHED_FILE_BYTES = 500_000
 
 
-class ReadAhead:
+class RelatedFiles:
     """Methods return statuses by this machine's paths, and raise HostError."""
 
     def __init__(self, plan: FilePlan) -> None:
