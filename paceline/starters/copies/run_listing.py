@@ -16,9 +16,7 @@ from paceline.core.checkpoint.checkpoint_format import step_from_checkpoint_path
 from paceline.core.checkpoint.checkpoint_reader import read_file_hashes
 from paceline.core.restart import epoch_hashes, reduce_history
 from paceline.core.variables import variable_files
-from paceline.network.files.file_protocol import (
-    FileEntry,
-)
+from paceline.network.files.file_protocol import FileEntry
 from paceline.network.files.file_server import FileServer, OpenContent, file_version
 from paceline.protocol.messages import NonNegativeInt
 from paceline.starters.copies.model_chunks import MODEL_FILE, ModelChunk, list_model_chunks

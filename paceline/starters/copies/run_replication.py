@@ -16,9 +16,7 @@ from paceline.core.checkpoint import host_parts
 from paceline.core.checkpoint.checkpoint_format import step_from_checkpoint_path
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.errors import HostError, PacelineError
-from paceline.network.files.file_protocol import (
-    encode_refusal,
-)
+from paceline.network.files.file_protocol import encode_refusal
 from paceline.network.files.file_server import FileServer
 from paceline.network.files.range_reader import yielding_pause_s
 from paceline.network.link import Link, LinkClosed, LinkEndedError, LinkEvent, PeerConnected, PeerMessage
