@@ -130,7 +130,7 @@ def test_host_that_lacks_imported_package_gets_copy_of_python(
 def test_remote_traceback_shows_only_script_lines(runner: Runner, hosts: tuple[Host, Host], ssh_path: str) -> None:
     runner.write("train.py", f"import os\nassert os.path.exists('only' + '-here')\n{TRAIN_SCRIPT}")
     runner.write("only-here", "")
-    ended = start(runner, hosts, ssh_path, "train.py", "two.json").end()
+    ended = start(runner, hosts, ssh_path, "--exclude-files", "only-here", "train.py", "two.json").end()
     assert f"error: worker 1 on {hosts[1].address} raised AssertionError" in ended.err
     frames = [line for line in ended.err.splitlines() if line.startswith("  File ")]
     assert len(frames) == 1, ended.err

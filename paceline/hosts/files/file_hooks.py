@@ -32,6 +32,7 @@ _FORWARDING_FILES = ("replayed_files.py",)
 class FileHooks:
     def __init__(self, files: WorkerFiles) -> None:
         self._files = files
+        self._audited_events = _AUDITED_EVENTS  # the audit hook outlives this module's variables at exit
         self._thread_state = threading.local()
 
     def install(self) -> None:
@@ -122,7 +123,7 @@ class FileHooks:
 
     def _on_audit_event(self, event: str, args: tuple[Any, ...]) -> None:
         """Also sees the calls of modules that have kept a reference to the original ``open``, as numpy has."""
-        if event not in _AUDITED_EVENTS or getattr(self._thread_state, "has_resolved_read", False):
+        if event not in self._audited_events or getattr(self._thread_state, "has_resolved_read", False):
             return
         match event:
             case "open" | "sqlite3.connect" if path := self._find_script_path(args[0]):
