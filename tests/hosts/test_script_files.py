@@ -6,7 +6,9 @@ Machine 1 has the current project, machine 2 an old copy, unless a test says oth
 from __future__ import annotations
 
 import json
+import os
 import shutil
+import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -216,6 +218,49 @@ def test_fetched_inputs_survive_failover(start: Start) -> None:
     machines.lose(0)
     machines.await_coordinator(1, 2)
     machines.finish()
+
+
+def test_interrupted_copy_of_absolute_argument_continues(start: Start) -> None:
+    machines = start(2, empty=[1])
+    reads = "import subprocess, sys; print('has read', subprocess.check_output(['cksum', sys.argv[1]]).split()[0])\n"
+    machines.write("train.py", START_BY_KIND["wrap"] + reads + STEP)
+    (data := machines.homes[0] / "rows.h5").write_bytes(os.urandom(40_000_000))
+    machines.hosts[0].slow("20mbit")
+    command = "run", "--port", str(OPEN_PORT), "--hosts", f"localhost,{SECOND}", "train.py", str(data)
+    running = machines.paceline(0, *command)
+    running.wait_for_output(" of 40 MB")
+    running.signal(signal.SIGINT)
+    stopped = running.end()
+    assert (stopped.code, "Traceback" in stopped.err) == (130, False), stopped.err
+    assert f"{data} (outside the project)" in stopped.out
+    machines.await_all_exited()
+    before_bytes = machines.hosts[0].count_bytes()
+    ended = machines.paceline(0, *command).end()
+    assert ended.code == 0, ended.err
+    assert machines.hosts[0].count_bytes() - before_bytes < 40_000_000
+    first, second = worker_lines(machines, "has read")
+    assert second == first
+
+
+def test_added_machine_is_compared_and_resume_gives_it_included_file(start: Start) -> None:
+    machines = start(3, empty=[1])
+    reads = "import numpy; print('has read', numpy.loadtxt('labels.csv'))\n"
+    machines.write("train.py", reads + COUNTING_SCRIPT)
+    machines.write("labels.csv", "1", old="0")
+    options = "--port", str(OPEN_PORT), "--hosts", f"localhost,{SECOND}"
+    running = machines.paceline(0, "run", *options, "train.py", f"at:{machines.shared_directory}")
+    machines.await_steps(0, 1)
+    assert machines.paceline(0, "scale", "--hosts", ALL_HOSTS).end().code == 0
+    running.wait_for_output("--include-files labels.csv")
+    machines.await_steps(2)
+    running.signal(signal.SIGINT)
+    assert f"on {THIRD}, the inputs are not" in running.end().out
+    machines.await_all_exited()
+    resumed = machines.paceline(0, "resume", "--include-files", "labels.csv")
+    machines.await_steps(0, 1, 2)
+    machines.finish()
+    assert "the inputs are not" not in resumed.end().out
+    assert worker_lines(machines, "has read")[-2:] == ["has read 0.0", "has read 1.0"]
 
 
 def test_saved_files_reach_other_node_under_torchrun(start: Start) -> None:
