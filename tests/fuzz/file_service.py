@@ -1,4 +1,4 @@
-"""Samples and receivers of the file service's listings, requests, answers and frames."""
+"""Fuzz targets for the file service: valid messages to mutate, and the decoders that read them."""
 
 import io
 

@@ -252,7 +252,7 @@ def _resources(cpus: int, gpus: int) -> dict[str, Any]:
 
 
 def _env_from_k8s_secrets(job: Job) -> list[dict[str, Any]]:
-    """Returns the entries for the job key, and for the variables that ``--env`` gives by name."""
+    """Returns a container's ``env`` entries that read the job key and each ``--env NAME`` from a Secret."""
     sources = {} if job.insecure else {KEY_ENV_VAR: ("key", _KEY_FILE)}
     sources |= {name: ("env", name) for name in forwarded_names(job.env)}
     return [

@@ -38,7 +38,7 @@ _COPY_ROOT_PATTERN = re.compile(r"^/.*?/paceline/[^/]+@[^/]+/files(?=/)")  # a h
 _PACKAGE_BY_MODULE = {"sklearn": "scikit-learn", "cv2": "opencv-python", "PIL": "pillow", "yaml": "pyyaml"}
 
 
-class _Advice(NamedTuple):
+class _CauseAndFix(NamedTuple):
     why: str
     fix: str
     options: dict[str, object] | None = None  # for a corrected command line
@@ -54,7 +54,7 @@ def add_failure_advice(error: PacelineError, job: Job) -> PacelineError:
     return error
 
 
-def _choose_advice(error: ScriptError, job: Job) -> _Advice:
+def _choose_advice(error: ScriptError, job: Job) -> _CauseAndFix:
     host = error.remote_host
     place = host or "this machine"
     text = error.traceback.rpartition(_UNRELATED_ERROR_SEPARATOR)[2]
@@ -67,59 +67,65 @@ def _choose_advice(error: ScriptError, job: Job) -> _Advice:
     if _NO_HUB_PATTERN.search(text):
         why = f"{place} cannot get these files from the Hugging Face Hub, and its cache lacks them"
         where = place if job.engine == "torchrun" or not host else "this machine, whose cache the others then use"
-        return _Advice(why, f"download them on {where}, and start again")
+        return _CauseAndFix(why, f"download them on {where}, and start again")
     for pattern in _FILE_PATTERNS:
         if match := re.search(pattern, text, re.MULTILINE):
             return _advise_on_file(_COPY_ROOT_PATTERN.sub("", match[1]), host, job)
     if not host:
-        return _Advice("", "correct the script or its arguments; a run on one machine is the quickest test")
+        return _CauseAndFix("", "correct the script or its arguments; a run on one machine is the quickest test")
     options = " (--env NAME, --include-files PATH)" if job.engine != "torchrun" else ""
-    return _Advice("", f"correct the script; if it works on one machine, give {host} what it lacks{options}")
+    return _CauseAndFix("", f"correct the script; if it works on one machine, give {host} what it lacks{options}")
 
 
-def _advise_on_module(module: str, why: str, host: str, job: Job) -> _Advice:
+def _advise_on_module(module: str, why: str, host: str, job: Job) -> _CauseAndFix:
     packages = [f"{name}=={metadata.version(name)}" for name in metadata.packages_distributions().get(module, ())]
     if host and packages:
         # A host that has no Python at this path uses a copy of this one, with all packages.
         python = ["ssh", host, sys.executable] if job.engine == "ssh" else ["python"]
         command = shlex.join([*python, "-m", "pip", "install", *dict.fromkeys(packages)])
-        return _Advice(why, command if job.engine == "ssh" else f"on {host}: {command}")
+        return _CauseAndFix(why, command if job.engine == "ssh" else f"on {host}: {command}")
     if host and (spec := PathFinder.find_spec(module, [os.getcwd(), *sys.path])):
         return _advise_on_file(next(iter(spec.submodule_search_locations or [str(spec.origin)])), host, job)
-    return _Advice(why, f"python -m pip install {_PACKAGE_BY_MODULE.get(module, module)}, or the package that has it")
+    return _CauseAndFix(
+        why, f"python -m pip install {_PACKAGE_BY_MODULE.get(module, module)}, or the package that has it"
+    )
 
 
-def _advise_on_variable(name: str, why: str, job: Job) -> _Advice:
+def _advise_on_variable(name: str, why: str, job: Job) -> _CauseAndFix:
     export = format_export_command([name])
     if job.engine == "torchrun":
-        return _Advice(why, f"{export} on every machine, before torchrun")
+        return _CauseAndFix(why, f"{export} on every machine, before torchrun")
     if name in parse_variables(job.env):
-        return _Advice(why, f"{export}, and start again")
+        return _CauseAndFix(why, f"{export}, and start again")
     if name not in os.environ:
-        return _Advice(why, f"{export}, and add --env {name}")
+        return _CauseAndFix(why, f"{export}, and add --env {name}")
     return _advise_to_add("env", name, why, job)
 
 
-def _advise_on_refusal(text: str, place: str, job: Job) -> _Advice:
+def _advise_on_refusal(text: str, place: str, job: Job) -> _CauseAndFix:
     if not re.search("huggingface|on the Hub", text):
         forward = "export it on every machine" if job.engine == "torchrun" else "add --env NAME"
-        return _Advice(f"a server has refused {place} access", f"if its token is in an environment variable, {forward}")
+        return _CauseAndFix(
+            f"a server has refused {place} access", f"if its token is in an environment variable, {forward}"
+        )
     why = f"the Hugging Face Hub has refused {place} access: the name is wrong, or it needs a token"
     if "HF_TOKEN" in parse_variables(job.env) and "HF_TOKEN" in os.environ:
-        return _Advice(why, "check the name, and that the account of HF_TOKEN has access")
+        return _CauseAndFix(why, "check the name, and that the account of HF_TOKEN has access")
     return _advise_on_variable("HF_TOKEN", why, job)
 
 
-def _advise_on_file(path: str, host: str, job: Job) -> _Advice:
+def _advise_on_file(path: str, host: str, job: Job) -> _CauseAndFix:
     path = path.removeprefix(os.getcwd() + os.sep)
     if not host or not os.path.exists(path):
         why = f"neither {host} nor this machine has {path}" if host else f"the script did not find {path}"
-        return _Advice(why, f"check the path; a relative one starts at {os.getcwd()}")
+        return _CauseAndFix(why, f"check the path; a relative one starts at {os.getcwd()}")
     why = f"this machine has {path}, and {host} does not"
     if job.engine == "torchrun" or path in job.include_files:
-        return _Advice(why, f"copy {os.path.abspath(path)} to the same path on {host}")
+        return _CauseAndFix(why, f"copy {os.path.abspath(path)} to the same path on {host}")
     return _advise_to_add("include_files", path, why, job)
 
 
-def _advise_to_add(option: str, item: str, why: str, job: Job) -> _Advice:
-    return _Advice(why, f"add {option_to_flag(option)} {shlex.quote(item)}", {option: (*getattr(job, option), item)})
+def _advise_to_add(option: str, item: str, why: str, job: Job) -> _CauseAndFix:
+    return _CauseAndFix(
+        why, f"add {option_to_flag(option)} {shlex.quote(item)}", {option: (*getattr(job, option), item)}
+    )

@@ -7,7 +7,7 @@ from pathlib import Path
 
 
 class FileSharing:
-    """Does nothing, as befits a run on one machine."""
+    """The no-op default, for a run on one machine."""
 
     def before_step(self) -> None: ...
 

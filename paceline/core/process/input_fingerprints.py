@@ -62,7 +62,7 @@ class MachinePaths:
         prefixes = {"": "/", **dict.fromkeys(ignored)} | {root: key for key, root in self._root_by_prefix.items()}
         self._roots = [(f"{root.rstrip('/')}/", prefixes[root]) for root in sorted(prefixes, key=len, reverse=True)]
 
-    def name_file(self, file: str) -> str:
+    def to_portable_name(self, file: str) -> str:
         """Returns the name for a path that the script uses; "" for a file of the machine, or of a tool."""
         path = os.path.abspath(file)
         root, prefix = next(pair for pair in self._roots if path.startswith(pair[0]))

@@ -98,7 +98,7 @@ class InputRecorder:
     def add_file(self, file: Any) -> bool:
         """Records that the script reads a file. Returns True if the file is, or was, part of the comparison."""
         with suppress(OSError, TypeError, ValueError):  # ``file`` may be a descriptor
-            name = self._paths.name_file(file := os.fsdecode(file))
+            name = self._paths.to_portable_name(file := os.fsdecode(file))
             suffix = os.path.splitext(name)[1]
             has_room = self._num_files_by_suffix[suffix] < _MAX_FILES_PER_SUFFIX and len(self.path_by_name) < MAX_INPUTS
             if name and name not in self.path_by_name and self._is_recording and has_room and os.path.lexists(file):
@@ -109,11 +109,11 @@ class InputRecorder:
 
     def note_replaced_file(self, file: str) -> None:
         """Records that ``open`` has given the script the snapshot's content in place of this machine's file."""
-        self._replaced_names.add(self._paths.name_file(file))
+        self._replaced_names.add(self._paths.to_portable_name(file))
 
     def note_reported_file(self, file: str) -> None:
         """Records that another warning has named this file."""
-        self._reported_names.add(self._paths.name_file(file))
+        self._reported_names.add(self._paths.to_portable_name(file))
 
     def make_report(self) -> InputsRead:
         """Returns what the script has read so far, or as much of it as there was time for."""
@@ -154,7 +154,7 @@ class InputRecorder:
         """Adds the files that native code may have read, and returns all names and paths, small files first."""
         mapped = re.findall(r" (/.*)", Path("/proc/self/maps").read_text(errors="replace"))
         for file in dict.fromkeys((*self._source.find_files(), *mapped)):
-            if self._paths.name_file(file) not in self._replaced_names:
+            if self._paths.to_portable_name(file) not in self._replaced_names:
                 self.add_file(file)
         name_by_path = dict[str, str]()
         for name, path in [*self.path_by_name.items()]:

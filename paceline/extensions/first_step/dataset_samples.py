@@ -32,7 +32,7 @@ _MAX_VALUES = 4096  # of one field
 _GOLDEN_RATIO = 0.6180339887498949
 
 
-class _Reading(msgspec.Struct):
+class _SampleSketchPair(msgspec.Struct):
     """One sample, read twice. ``files``: the files that this has opened."""
 
     length: int
@@ -69,21 +69,23 @@ class SampleReader:
                         break
                     data += chunk
             self._remaining_s = budget.remaining_s
-        readings = [msgspec.json.decode(line, type=_Reading) for line in data.split(b"\n")[:-1]]
+        readings = [msgspec.json.decode(line, type=_SampleSketchPair) for line in data.split(b"\n")[:-1]]
         for file in (file for each in readings for file in each.files):
             self._recorder.add_file(file)
         random_keys = {key for each in readings for key, _ in each.first.items() ^ each.second.items()}
         sketches = [{key: each.first[key] for key in each.first.keys() - random_keys} for each in readings]
         return DatasetSamples(readings[0].length, sketches) if readings else None
 
-    def _iter_readings(self, dataset: Any) -> Iterator[_Reading]:
+    def _iter_readings(self, dataset: Any) -> Iterator[_SampleSketchPair]:
         """The global RNGs get the same seed on all machines. The second reading reveals any other randomness."""
         length = 0 if _uses_rank(dataset) else len(dataset)
         files = self._recorder.path_by_name
         indices = (int(number * _GOLDEN_RATIO % 1 * length) for number in range(_NUM_SAMPLES))
         for index in range(length) if length <= _NUM_SAMPLES else dict.fromkeys(indices):
             files.clear()
-            yield _Reading(length, _sketch_sample(dataset, index), _sketch_sample(dataset, index), [*files.values()])
+            yield _SampleSketchPair(
+                length, _sketch_sample(dataset, index), _sketch_sample(dataset, index), [*files.values()]
+            )
 
 
 def _uses_rank(dataset: Any) -> bool:

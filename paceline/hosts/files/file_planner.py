@@ -53,7 +53,7 @@ def plan_files(job: Job, snapshot: FileSnapshot) -> FilePlan:
         excluded.append(f"{glob.escape(roots['hub'])}/datasets--*")
     plan = FilePlan(roots, {}, tuple(directories), tuple(excluded), has_shared_data)
     if plan.has_shared_data or job.engine == "ssh":
-        _add_named_paths(plan, job, snapshot, project)
+        _add_paths_from_script(plan, job, snapshot, project)
     for path in snapshot.hashes | snapshot.data_hashes if plan.has_shared_data else ():
         if not plan.serves_input(local_path := _local_path(snapshot, path)):
             plan.role_by_path[local_path] = PathRole.INPUT
@@ -100,7 +100,7 @@ def withhold_private_files(snapshot: FileSnapshot, plan: FilePlan) -> FileSnapsh
     )
 
 
-def _add_named_paths(plan: FilePlan, job: Job, snapshot: FileSnapshot, project: Sequence[str]) -> None:
+def _add_paths_from_script(plan: FilePlan, job: Job, snapshot: FileSnapshot, project: Sequence[str]) -> None:
     sources = (text for path, text in snapshot.contents.items() if path.endswith(".py") or path == snapshot.script)
     literals = find_path_literals(sources, snapshot.args)
     arguments = {word.rpartition("=")[2] for word in snapshot.args}

@@ -55,7 +55,7 @@ class OfferPaths(msgspec.Struct, frozen=True, tag=3):
 
 
 class PublishSavedFiles(msgspec.Struct, frozen=True, tag=4):
-    """Worker 0 reports files that it has written. The time of a directory is 0. ``has_changed_inputs``: it has
+    """Worker 0 reports files that it has written. Directories have an mtime of 0. ``has_changed_inputs``: it has
     deleted an input or run a subprocess, so the files on the coordinator's disk are listed again, as they are now."""
 
     mtime_ns_by_path: dict[str, int]

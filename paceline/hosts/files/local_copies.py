@@ -46,7 +46,7 @@ class LocalCopies:
         except OSError:
             return Owner.NOBODY
         real_path = os.path.realpath(path)
-        if os.access(self._mark_path(real_path, _describe_version(status)), os.F_OK):
+        if os.access(self._mark_path(real_path, _stat_signature(status)), os.F_OK):
             return Owner.PACELINE
         is_in_copy = is_within(real_path, self._directory)
         if stat.S_ISDIR(status.st_mode):
@@ -81,7 +81,7 @@ class LocalCopies:
             except OSError:  # another file system
                 shutil.copy2(fetched, temporary)
             # Mark first: another worker would take an unmarked file for one that the script has written.
-            self._mark(path, _describe_version(os.stat(temporary)))
+            self._mark(path, _stat_signature(os.stat(temporary)))
             os.replace(temporary, path)
         except OSError:
             with suppress(OSError):
@@ -108,10 +108,10 @@ class LocalCopies:
     def mark_saved(self, path: str) -> None:
         """Notes for later runs that worker 0 has saved this version of the file here."""
         with suppress(OSError):
-            self._mark(os.path.realpath(path), f"saved {_describe_version(os.stat(path))}")
+            self._mark(os.path.realpath(path), f"saved {_stat_signature(os.stat(path))}")
 
     def is_marked_saved(self, path: str) -> bool:
-        return os.access(self._mark_path(os.path.realpath(path), f"saved {_describe_version(os.stat(path))}"), os.F_OK)
+        return os.access(self._mark_path(os.path.realpath(path), f"saved {_stat_signature(os.stat(path))}"), os.F_OK)
 
     def discard(self, path: str, *, keeps_used_directories: bool = True) -> None:
         """Deletes the copies at or below ``path``. A script may be about to write into a directory that this run has
@@ -168,5 +168,5 @@ def find_writable_cache() -> str:
     return cache
 
 
-def _describe_version(status: os.stat_result) -> str:
+def _stat_signature(status: os.stat_result) -> str:
     return _DIRECTORY_MARK if stat.S_ISDIR(status.st_mode) else f"{status.st_ino} {status.st_size} {status.st_mtime_ns}"

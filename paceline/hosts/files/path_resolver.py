@@ -83,7 +83,7 @@ class PathResolver:
         self.is_hub_reachable = False  # True while Hugging Face answers this machine, which then downloads for itself
 
     def prefetch(self) -> None:
-        """Copies the planned files, and deletes outdated copies, which native code could read unseen."""
+        """Copies the planned files, and deletes outdated copies, which a C library could still open."""
         wanted = dict[str, FileStatus]()
         for name in self._plan.role_by_path:
             path = translate_path(name, *(_without_home(roots) for roots in (self._plan.roots, self._roots)))[0]
@@ -126,7 +126,9 @@ class PathResolver:
                 files = {each: status for each, status in files.items() if self._is_settled(status)}
                 files = self._drop_foreign_shards(path, files, (Owner.THIS_RUN, Owner.USER))
                 # The script may pass these names to native code, or to processes that it spawns.
-                self._copy_inputs({each: status for each, status in files.items() if self._is_data(status, name)})
+                self._copy_inputs(
+                    {each: status for each, status in files.items() if self._is_fetched_when_listed(status, name)}
+                )
                 break
         files = {each: status for each, status in files.items() if each not in self._removed_paths}
         if (saved_name := self._find_saved_name(path)) and self.has_synchronized:
@@ -155,7 +157,7 @@ class PathResolver:
         self._paths_removed_since_collective.clear()
 
     def update_native_copies(self) -> None:
-        """Replaces the copies that worker 0 has saved again, if native code may read them unseen."""
+        """Replaces the copies that worker 0 has saved again, if a C library may open them directly."""
         if self._is_on_source:
             return
         self._refresh_saved_files()
@@ -169,7 +171,7 @@ class PathResolver:
                 for path in translate_path(name, self._plan.roots, self._roots):
                     if self._copies.find_owner(path) is Owner.PACELINE and (status := self._saved.find_status(name)):
                         wanted[path] = status
-        self._copy_saved(wanted)
+        self._copy_saved_files(wanted)
 
     def record_new_directory(self, path: str) -> None:
         if not os.path.lexists(path) and self._find_input_names(path):
@@ -223,7 +225,7 @@ class PathResolver:
         """False for a file that a script may be writing right now. Libraries fill their caches atomically."""
         return not status.is_new or bool(self._plan.find_cache(status.path))
 
-    def _is_data(self, status: FileStatus, directory: str) -> bool:
+    def _is_fetched_when_listed(self, status: FileStatus, directory: str) -> bool:
         is_checkpoint = status.path.endswith(WEIGHT_SUFFIXES) and status.size_bytes > _MAX_LISTED_WEIGHTS_BYTES
         return self._is_named_input(status.path) and not (is_checkpoint or is_hidden_below(status.path, directory))
 
@@ -289,7 +291,7 @@ class PathResolver:
         saved_ns = self._client.saved_files.mtime_ns_by_path[name]
         owner = self._copies.find_owner(path)
         if not saved_ns and owner is Owner.PACELINE and access is Access.STAT:
-            self._copy_saved(self._related_files.select_in_directory(self._saved, path, name))
+            self._copy_saved_files(self._related_files.select_in_directory(self._saved, path, name))
         if (not saved_ns and os.path.isdir(path)) or (
             owner is Owner.THIS_RUN and (access is Access.STAT or self._is_on_source)
         ):
@@ -323,7 +325,7 @@ class PathResolver:
             checked.add(path)
         return path not in checked
 
-    def _copy_saved(self, status_by_path: dict[str, FileStatus]) -> None:
+    def _copy_saved_files(self, status_by_path: dict[str, FileStatus]) -> None:
         files = {
             path: status
             for path, status in status_by_path.items()
@@ -381,7 +383,9 @@ class PathResolver:
         }
 
     def _provide(self, source: Source, path: str, status: FileStatus, access: Access) -> ResolvedPath:
-        listings, copy = (self._inputs, self._copy_inputs) if source == "inputs" else (self._saved, self._copy_saved)
+        listings, copy = (
+            (self._inputs, self._copy_inputs) if source == "inputs" else (self._saved, self._copy_saved_files)
+        )
         if status.is_directory:
             is_found = access is Access.STAT and (source == "saved" or self._is_named_input(status.path))
             if is_found or self._related_files.is_hub_repository(status.path):

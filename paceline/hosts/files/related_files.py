@@ -1,4 +1,4 @@
-"""Chooses the files that travel with one that the script asks for: those that native code is about to read unseen, and
+"""Chooses the files that travel with one that the script asks for: those that a C library will open directly, and
 those that would cost a round trip each."""
 
 from __future__ import annotations

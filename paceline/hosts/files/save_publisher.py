@@ -49,7 +49,7 @@ class SavePublisher:
             self._depth_by_pending_path[path] = UNLIMITED_DEPTH
 
     def record_directory(self, path: str) -> None:
-        """Notes a directory into which native code may write unseen, as that of tokenizers does."""
+        """Notes a directory into which a native library, such as tokenizers, may write without the hooks."""
         if self._is_script_path(path):
             self._depth_by_pending_path.setdefault(path, 1)
 

@@ -12,7 +12,7 @@ import msgspec
 
 # Workers see every usual reader of these formats, so such a file need not travel before it is opened.
 WEIGHT_SUFFIXES = (".pt", ".pth", ".ckpt", ".safetensors")
-# Native code reads these formats unseen.
+# C libraries open files of these formats directly, bypassing the hooks on ``open``.
 NATIVE_SUFFIXES = (
     *(".h5", ".hdf5", ".parquet", ".arrow", ".feather", ".mdb"),
     *(".jpg", ".jpeg", ".JPEG", ".wav", ".flac", ".mp3", ".model", "tokenizer.json"),
@@ -25,7 +25,7 @@ class PathRole(Enum):
     """Why a path is in the plan. Each of them is also copied when a script reads it."""
 
     INCLUDED = "included"  # by --include-files: copied before the script starts, and used in place of a machine's own
-    PREFETCHED = "prefetched"  # a small input: copied before the script starts, since native code may read it unseen
+    PREFETCHED = "prefetched"  # a small input: copied before the script starts, since C libraries bypass the hooks
     INPUT = "input"
     LARGE_INPUT = "large"  # too large to be prefetched
     OUTPUT = "output"  # the script seems to write it
@@ -55,7 +55,7 @@ class FilePlan(msgspec.Struct, frozen=True):
     has_shared_data: bool = True  # False with --data own
 
     def find_role(self, path: str) -> PathRole | None:
-        """Returns the role of the nearest planned path that contains ``path``. An included one comes first."""
+        """Returns INCLUDED if --include-files covers ``path``; else its own role, or that of its nearest parent."""
         roles = [self.role_by_path[each] for each in iter_path_and_parents(path) if each in self.role_by_path]
         return PathRole.INCLUDED if PathRole.INCLUDED in roles else next(iter(roles), None)
 

@@ -8,7 +8,7 @@ from types import ModuleType
 
 from paceline.starters.shell_quoting import quote_command_for_any_shell
 
-# A host without python3 may have this machine's Python, which is $0.
+# Without python3, the host tries the path of this machine's Python, which the shell gets as $0.
 _START_PYTHON = 'exec "$(command -v python3 || echo "$0")" -X utf8 -c "$1"'
 _LOADER = """
 import sys, types

@@ -29,7 +29,7 @@ def test_names_in_copy_are_those_of_first_machine(tmp_path: Path, monkeypatch: p
     names = {f"{root}/me/project/a": "a", f"{root}/data/a": "/data/a", f"{tmp_path}/a": "~/a"}
     names |= {"/hf/hub/a": "$HF_HUB_CACHE/a"} | {name: name for name in ("../../a", "/data/a", ".env")}
     names |= dict.fromkeys(("/hf/token", "/etc/hostname", "a/.paceline-x/b", ".git/HEAD", "runs/1/a", "a\udcff"), "")
-    assert {path: MachinePaths("/me/project", "runs/1").name_file(path) for path in names} == names
+    assert {path: MachinePaths("/me/project", "runs/1").to_portable_name(path) for path in names} == names
 
 
 @pytest.mark.parametrize(("size", "offset"), [(MAX_FULLY_HASHED_BYTES, 1_234_567), (1 << 36, (1 << 36) - 1)])
