@@ -18,6 +18,7 @@ from paceline.core.data.batch_copies import may_reuse_buffers
 from paceline.core.data.data_shard import DataShard
 from paceline.core.data.fingerprint import fingerprint_of_batch
 from paceline.core.data.indexed_batches import CountedBatch, StepBatchReader, StreamStepReader, iter_claimed_batches
+from paceline.core.data.length_uses import LengthCall
 from paceline.core.data.loader_iterator import LeaseSource, LoaderHooks, WorkerLoader, length_or_none
 from paceline.core.data.sample_count import count_samples
 from paceline.core.data.seeds import iter_with_isolated_rng
@@ -42,6 +43,7 @@ class BatchSharder(WorkerLoader):
         # The script's own loader, which yields all workers' batches. None if this worker cannot read it.
         self.original_loader: Any = None
         self.was_len_called = False  # True once the script has called ``len()`` on the wrapped loader
+        self.lengths_read: dict[LengthCall, int] = {}  # the latest result of each such call outside the loader's loop
         # Index of the latest loop over this loader that used ``--batches-per-step``.
         self._last_batches_per_step_loop = -1
         self._evaluation_shard: ShardAssignment | None = None  # the shard that the open evaluation reads now
@@ -95,11 +97,31 @@ class BatchSharder(WorkerLoader):
             else self._num_yielded_across_restarts
         )
 
+    def read_length(self, call: LengthCall) -> int:
+        """Answers the script's ``len(loader)``. A call that only finds the last batch gets the length of this worker's
+        shard, also before training."""
+        self.was_len_called = True
+        length = self.length_for_script()
+        if self._is_before_training and self._data_shard.assign_mode != "round_robin" and call.needs_own_length:
+            length = self.num_batches_in_shard(self._data_shard) or length  # an added worker has no shard yet
+        if not (self._is_iterating or self._data_shard.batches_per_step):
+            self.lengths_read[call] = length
+        return length
+
+    @property
+    def _is_before_training(self) -> bool:
+        return not (self._epoch_tracker.num_steps or self._is_iterating or self._num_yielded > 1)
+
+    @property
+    def num_batches_in_loop(self) -> int:
+        """How many batches the script has received in its latest loop, also before a restart; 0 for dummy batches."""
+        return 0 if self._is_dummy_loop else self._num_yielded_across_restarts
+
     def length_for_script(self) -> int:
         """Returns ``len(self)``. From an evaluation until the next step, includes the batches that this worker has read
         for others, as ``total / len(loader)`` needs. Before training it is the same in all workers, also in those that
         start after others were added or lost."""
-        if not (self._epoch_tracker.num_steps or self._is_iterating or self._num_yielded > 1):
+        if self._is_before_training:
             self._record.is_initial_length_read |= self.was_len_called
             return self.initial_num_batches()
         length = len(self)

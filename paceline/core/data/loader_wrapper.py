@@ -30,6 +30,7 @@ from paceline.core.data.batch_sharder import CountSamplesFn as CountSamplesFn
 from paceline.core.data.data_shard import DataShard
 from paceline.core.data.epoch_plan import ShardedSampler, nested_samplers
 from paceline.core.data.indexed_batches import CountedBatch, LoaderStepReader, RandomAccessLoader, StepBatchReader
+from paceline.core.data.length_uses import LengthCall
 from paceline.core.data.loader_iterator import LeaseSource, LoaderHooks, length_or_none
 from paceline.core.data.sample_count import count_collated_samples, count_samples
 from paceline.core.data.sample_errors import name_samples_in_errors
@@ -316,10 +317,11 @@ class WrappedLoader:
         return iter(self._paceline)
 
     def __len__(self) -> int:
-        caller = sys._getframe(1).f_globals.get("__name__", "")
-        # Record that the script has called ``len()``. Calls by paceline and by progress bars do not count.
-        self._paceline.was_len_called |= caller.partition(".")[0] not in ("paceline", "tqdm", "rich")
-        return self._paceline.length_for_script()
+        caller = sys._getframe(1)
+        # Calls by paceline and by progress bars do not count as the script's.
+        if caller.f_globals.get("__name__", "").partition(".")[0] in ("paceline", "tqdm", "rich"):
+            return self._paceline.length_for_script()
+        return self._paceline.read_length(LengthCall(caller.f_code.co_filename, caller.f_lineno))
 
 
 @cache

@@ -7,13 +7,12 @@ A checkpoint records the counters. If a resumed script has lower counters at its
 from __future__ import annotations
 
 import ast
-import linecache
 from collections.abc import Mapping
-from contextlib import suppress
 from functools import cache
 
 from paceline.core.interpreter.loop_positions import counting_loop_positions
 from paceline.core.interpreter.stack_frames import user_scopes_on_stack
+from paceline.system.source_files import parse_source_file
 
 
 def read_loop_counters(step: int | None = None) -> dict[str, int]:
@@ -104,9 +103,7 @@ def _loops(file: str) -> list[ast.While | ast.For]:
 @cache
 def _nodes(file: str) -> list[ast.AST]:
     """Returns the syntax tree nodes of a source file, outer nodes before inner ones."""
-    with suppress(SyntaxError, ValueError, RecursionError):  # the file was edited, or is a notebook's cell
-        return list(ast.walk(ast.parse("".join(linecache.getlines(file)))))
-    return []
+    return list(ast.walk(parse_source_file(file)))
 
 
 @cache

@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import ast
 import inspect
-import linecache
 import sys
-import warnings
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cache
 from types import CodeType, FrameType
 
 from paceline.core.process.user_traceback import is_user_file
+from paceline.system.source_files import parse_source_file
 
 
 @dataclass(frozen=True)
@@ -46,7 +45,7 @@ def enclosing_user_loops() -> list[RunningLoop]:
 @cache
 def code_statements(code: CodeType) -> tuple[ast.stmt, ...]:
     """Returns all statements of a function or module in the order of its source, without those of inner functions."""
-    module = _parse_file(code.co_filename)
+    module = parse_source_file(code.co_filename)
     if code.co_name == "<module>":
         return tuple(_walk_statements(module))
     for node in ast.walk(module):
@@ -64,15 +63,6 @@ def contains_line(statement: ast.stmt, line: int) -> bool:
 @cache
 def _loop_statements(code: CodeType) -> tuple[ast.For | ast.While, ...]:
     return tuple(statement for statement in code_statements(code) if isinstance(statement, ast.For | ast.While))
-
-
-@cache
-def _parse_file(path: str) -> ast.Module:
-    try:
-        with warnings.catch_warnings(action="ignore"):  # Python already showed these warnings when it compiled the file
-            return ast.parse("".join(linecache.getlines(path)))
-    except (SyntaxError, ValueError, RecursionError):
-        return ast.Module([], [])
 
 
 def _walk_statements(node: ast.AST) -> Iterator[ast.stmt]:

@@ -19,12 +19,14 @@ from torch import Tensor, nn, optim
 from paceline.core.advice.augmentation_check import AugmentationCheck
 from paceline.core.advice.duplicate_gradient_check import DuplicateGradientCheck
 from paceline.core.advice.grad_after_step_check import GradAfterStepCheck
+from paceline.core.advice.last_batch_check import LastBatchCheck
 from paceline.core.advice.local_weights_check import LocalWeightsCheck
 from paceline.core.advice.lost_optimizer_check import find_emptied_optimizers, warn_of_lost_state
 from paceline.core.advice.shuffle_check import ManualShuffleCheck
 from paceline.core.checkpoint.changed_parameters import ChangedParameters
 from paceline.core.checkpoint.script_setup import ResumeSetupChecker
 from paceline.core.data import sharded_stream
+from paceline.core.data.batch_sharder import BatchSharder
 from paceline.core.data.loader_wrapper import CountSamplesFn, enlarge_batches, wrap_loader
 from paceline.core.data.repeatable_streams import make_streams_repeatable
 from paceline.core.data.shard_sources import ShardSource
@@ -86,6 +88,8 @@ class Worker:
         self._stop_points = StopPoints(self.job.pace, self.dist_optimizers, runtime.stop_if_requested)
         self._local_weights_check = LocalWeightsCheck(self.job, self.rank, self.dist_optimizers, runtime.show_notice)
         self._replica_check = ReplicaCheck(runtime)
+        self._sharders = weakref.WeakValueDictionary[int, BatchSharder]()  # by the loader's index
+        self._last_batch_check = LastBatchCheck(self._sharders, runtime.show_notice)
         self.zero_grad_tracker = ZeroGradTracker(
             self.dist_optimizers, runtime.on_zero_grad, self._run_checks_before_zero_grad
         )
@@ -179,6 +183,7 @@ class Worker:
             return wrap_dispatched_loader(self.runtime, loader, index, self.script_loops, count)
         self._replica_check.add_loader(index, loader, is_counted_by_script=count is not None)
         wrapped = wrap_loader(loader, index, self.runtime.data_shard, self.script_loops, count, shards=shards)
+        self._sharders[index] = wrapped._paceline
         if self.runtime.unwrapped_check is not None:
             self.runtime.unwrapped_check.lr_schedule_check.add_loader(loader, wrapped._paceline)
         if self._user_shuffle_check is not None:
@@ -251,10 +256,13 @@ class Worker:
 
     def before_loop(self, loader: int, *, is_nested: bool) -> None:
         self._replica_check.before_loop(loader, is_nested=is_nested)
+        if not is_nested:
+            self._last_batch_check.before_loop(loader)
 
     def after_epoch(self, loader: int, epoch: int) -> None:
         position = f"after epoch {epoch}" + f" of loader {loader}" * (loader > 0)
         self._replica_check.after_epoch(position, epoch + loader, loader)
+        self._last_batch_check.after_epoch(loader)
 
     def _run_checks_before_zero_grad(self) -> None:
         self._grad_after_step_check.warn_if_grads_were_read()
@@ -264,6 +272,7 @@ class Worker:
         """Takes one step of optimizer ``index``, together with other workers as ``--pace`` says. Returns True if this
         worker's gradient was applied. ``skip_gradient``: True to take part without a gradient."""
         self.script_loops.before_step()
+        self._last_batch_check.before_step()
         if self.runtime.finished and not self.runtime.may_finish_batch(index):
             self.runtime.stop_if_requested()
             self.post_training_silencer.on_step()
@@ -389,6 +398,7 @@ class Worker:
             self._grad_after_step_check.warn_if_grads_were_read()
             self._local_weights_check.warn_if_result_is_unaveraged()
             self.script_loops.end_open_loops()
+            self._last_batch_check.check_last_loop()
             self.changed_parameters.warn_if_inexact()
             self._replica_check.after_script()
             if self._step_claims is not None and not self.runtime.finished:

@@ -1,0 +1,65 @@
+"""Warns if a script misses an epoch's last batches, because it has read ``len(loader)`` before the loop."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+
+from paceline.core.data.batch_sharder import BatchSharder
+from paceline.core.data.length_uses import LengthCall, LengthUse
+from paceline.errors import format_warning
+from paceline.protocol.messages import SHOW_ONCE
+
+_WARNING = format_warning(
+    "a worker's last batches of an epoch reached no optimizer step in that epoch",
+    why="the script read len(loader) before the loop, and the worker then had another number of batches",
+    fix="read the length within the loop, where it is this worker's: if i + 1 == len(loader)",
+)
+
+
+@dataclass
+class _CheckedLoop:
+    loader: int
+    lengths: dict[LengthCall, int]  # what the script had read when the loop began
+    shard_length: int
+    num_batches_at_step: int = 0
+    num_batches: int | None = None  # None unless the loop has run to its end
+
+
+class LastBatchCheck:
+    """Checks each outermost loop when the next begins, since the script may step after its loop."""
+
+    def __init__(self, sharders: Mapping[int, BatchSharder], show_notice: Callable[[str, str], None]) -> None:
+        self._sharders = sharders
+        self._show_notice = show_notice
+        self._loop: _CheckedLoop | None = None
+        self._has_warned = False
+
+    def before_loop(self, loader: int) -> None:
+        self.check_last_loop()
+        sharder = self._sharders.get(loader)
+        if sharder is not None and sharder.lengths_read and not self._has_warned:
+            self._loop = _CheckedLoop(loader, dict(sharder.lengths_read), sharder.nominal_num_batches())
+
+    def before_step(self) -> None:
+        if self._loop is not None and (sharder := self._sharders.get(self._loop.loader)) is not None:
+            self._loop.num_batches_at_step = sharder.num_batches_in_loop
+
+    def after_epoch(self, loader: int) -> None:
+        if self._loop is not None and self._loop.loader == loader:
+            self._loop.num_batches = self._sharders[loader].num_batches_in_loop
+
+    def check_last_loop(self) -> None:
+        loop, self._loop = self._loop, None
+        if loop is not None and any(_has_missed_batches(loop, call) for call in loop.lengths):
+            self._has_warned = True
+            self._show_notice(_WARNING, SHOW_ONCE)
+
+
+def _has_missed_batches(loop: _CheckedLoop, call: LengthCall) -> bool:
+    length = loop.lengths[call]
+    if loop.num_batches is None:
+        is_missed = 0 < loop.num_batches_at_step == length < loop.shard_length
+    else:
+        is_missed = loop.num_batches not in (0, length, loop.num_batches_at_step)
+    return is_missed and not call.uses.isdisjoint({LengthUse.LAST_BATCH, LengthUse.UNKNOWN})

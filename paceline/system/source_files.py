@@ -1,0 +1,18 @@
+"""Parses the source files of running code."""
+
+from __future__ import annotations
+
+import ast
+import linecache
+import warnings
+from functools import cache
+
+
+@cache
+def parse_source_file(path: str) -> ast.Module:
+    """Returns an empty module if the file is missing or no valid Python, as after an edit or for a notebook's cell."""
+    try:
+        with warnings.catch_warnings(action="ignore"):  # Python already showed these warnings when it compiled the file
+            return ast.parse("".join(linecache.getlines(path)))
+    except (SyntaxError, ValueError, RecursionError):
+        return ast.Module([], [])
