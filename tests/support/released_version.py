@@ -23,11 +23,11 @@ COMMITS = {"0.3.0": "0da4e716", "0.4.0": "a27f7059", "0.5.0": "de1b762f", "0.6.0
 @pytest.fixture(scope="session")
 def release(tmp_path_factory: pytest.TempPathFactory) -> Release:
     """``release(version)`` returns a directory with that version's package and test scripts. Put it in PYTHONPATH."""
-    return cache(lambda version: _extract_commit(COMMITS[version], tmp_path_factory.mktemp("release")))
+    return cache(lambda version: extract_commit(COMMITS[version], tmp_path_factory.mktemp("release")))
 
 
-def _extract_commit(commit: str, directory: Path) -> Path:
-    command = ["git", "archive", commit, "paceline", "tests/support/ddp/scripts"]
+def extract_commit(commit: str, directory: Path, test_files: str = "tests/support/ddp/scripts") -> Path:
+    command = ["git", "archive", commit, "paceline", test_files]
     archive = subprocess.run(command, cwd=ROOT, capture_output=True)
     if archive.returncode:
         pytest.skip(f"this checkout lacks the commit {commit}; a shallow clone needs git fetch --unshallow")
