@@ -46,8 +46,12 @@ class LastBatchCheck:
             self._loop.num_batches_at_step = sharder.num_batches_in_loop
 
     def after_epoch(self, loader: int) -> None:
-        if self._loop is not None and self._loop.loader == loader:
-            self._loop.num_batches = self._sharders[loader].num_batches_in_loop
+        if (
+            self._loop is not None
+            and self._loop.loader == loader
+            and (sharder := self._sharders.get(loader)) is not None
+        ):
+            self._loop.num_batches = sharder.num_batches_in_loop
 
     def check_last_loop(self) -> None:
         loop, self._loop = self._loop, None
