@@ -12,12 +12,14 @@ from functools import cache
 
 from paceline.protocol.sync_steps import (
     AWAITS_LEASES,
+    AWAITS_LEFTOVER_STEP,
     AWAITS_RESHARD,
     GOT_NO_BATCH,
     RESTARTING,
     UNSYNCED,
     RunStateView,
     epoch_slot,
+    find_leftover_holders,
     is_at_barrier,
     is_barrier_open,
     loader_from_wait_state,
@@ -58,6 +60,8 @@ def _is_blocked_at_barrier(
 ) -> bool:
     """True if a worker at the end of an epoch must still wait for others. ``wait_state``: its value in
     ``RunState.wait_state``."""
+    if wait_state & AWAITS_LEFTOVER_STEP:
+        return bool(find_leftover_holders(wait_state, run_state))
     loader = loader_from_wait_state(wait_state)
     epoch = run_state.finished_epochs(loader)[worker]
     if wait_state & GOT_NO_BATCH and run_state.loader_evaluated[loader]:

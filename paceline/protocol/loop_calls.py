@@ -48,6 +48,9 @@ class LoopNotifications(Protocol):
         """Reports that the script has left an epoch early, as by ``break``. ``grad_version``: a number that changes
         whenever backward adds to a gradient."""
 
+    def report_leftover_gradients(self) -> None:
+        """Reports, before a loop's end or a sum, that the script has gradients that no step has applied."""
+
     def on_script_end(self, grad_version: int) -> None:
         """Reports that the script has ended. ``grad_version``: a number that changes whenever backward adds to a
         gradient."""
@@ -107,8 +110,19 @@ class LoopCalls(LoopNotifications, Protocol):
     def next_evaluation_shard(self, loader: NonNegativeInt) -> ShardAssignment | None:
         """Waits at the end of a shard of an evaluation. Returns a missing worker's shard, or None to end the loop."""
 
-    def end_loop(self, loader: NonNegativeInt, grad_version: int) -> None:
-        """Ends an epoch or evaluation. After an epoch, waits until all workers have reached its end."""
+    def end_loop(self, loader: NonNegativeInt, grad_version: int) -> bool:
+        """Ends an epoch or evaluation. After an epoch, waits until all workers have reached its end. Returns True if
+        some worker may now step on leftover gradients."""
+
+    def wait_for_leftover_step(self) -> tuple[NonNegativeInt, list[NonNegativeInt]]:
+        """Waits until the workers with leftover gradients have stepped or gone on, and copies the new parameters.
+        Returns their first ``call_site_id``, and the optimizers that they have stepped."""
+
+    def begin_leftover_step(self, call_site_id: NonNegativeInt, index: NonNegativeInt | None) -> None:
+        """Announces the first step of optimizer ``index`` after a training loop; with None, a gradient norm for it."""
+
+    def end_leftover_step(self) -> None:
+        """Shares the result of the announced steps with all workers, at every pace."""
 
     def before_first_fetch(self) -> None:
         """In a worker that has just joined, waits until script state, such as schedulers, has been copied from another

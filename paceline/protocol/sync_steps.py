@@ -14,7 +14,8 @@ Words
 Laws
   1. A step is complete when every worker that is not excluded has pushed it. These workers are its *contributors*.
   2. A worker waits at a *barrier* at the end of an epoch, until every worker that is not EXITED has finished the epoch.
-     A waiting worker cannot push, so steps do not wait for it.
+     A waiting worker cannot push, so steps do not wait for it. It then waits in the same way for workers that have
+     accumulated gradients left, until these have stepped or gone on.
   3. No worker pushes the next step before all updaters have updated their shards in this step.
   4. A worker that got no batch in an epoch waits as *empty* if no worker is known to train on the loader. Such a worker
      may continue early once another worker has read the loader without a step: the epoch was an evaluation, which each
@@ -62,6 +63,7 @@ NOT_WAITING = 0
 GOT_NO_BATCH = 1 << 32
 AWAITS_LEASES = 1 << 33
 AWAITS_RESHARD = 1 << 34
+AWAITS_LEFTOVER_STEP = 1 << 61  # see ``leftover_wait_state``
 # Two more values of ``RunState.wait_state``. AWAITS_FINAL_AVERAGE: the worker has no batch left, and waits to average
 # the last local steps (``--pace local``). AWAITS_QUORUM + i: waits until enough workers have a gradient for optimizer i
 # (``--pace quorum``).
@@ -79,6 +81,7 @@ class RunStateView(Protocol):
     wait_state: IntColumn
     # 1: steps do not wait for the worker. ``exclusion.py`` computes this from the rest of the state.
     excluded: IntColumn
+    leftover_holds: IntColumn  # a ``leftover_wait_state`` while the worker may still step after that epoch, else 0
     num_deaths: IntColumn  # how many times the worker's process has died
     reconciled_deaths: IntColumn  # how many of the worker's deaths the other workers have cleaned up after
     leaving: IntColumn  # 1: the launcher has asked the worker to leave the run
@@ -175,6 +178,20 @@ def loader_from_wait_state(wait_state: int) -> int:
 
 def sharding_id_from_wait_state(wait_state: int) -> int:
     return wait_state >> 35
+
+
+def leftover_wait_state(loader: int, epoch: int) -> int:
+    """Returns the ``wait_state`` of a worker that waits for other workers' step after the loop of this epoch."""
+    return AWAITS_LEFTOVER_STEP | epoch % 2**26 << 35 | loader + 1
+
+
+def find_leftover_holders(wait_state: int, run_state: RunStateView) -> list[int]:
+    """Returns the workers that a worker in this ``leftover_wait_state`` waits for."""
+    return [
+        worker
+        for worker in range(run_state.rank_limit)
+        if run_state.leftover_holds[worker] == wait_state and run_state.worker_state[worker] == ALIVE
+    ]
 
 
 def epoch_slot(loader: int, epoch: int) -> int:

@@ -102,8 +102,7 @@ DIMENSIONS: dict[str, dict[str, dict[str, str]]] = {
         "no_accumulation": {},
         "accumulation": {
             "settings": "ACCUMULATION = 2",
-            "after_batches": "if num_pending:\n    $step\n$after_leftover_step",
-            "after_training": "$barrier",
+            "after_batches": "if num_pending:\n    $step",
         },
     },
     "scheduler": {
@@ -168,8 +167,6 @@ DIMENSIONS: dict[str, dict[str, dict[str, str]]] = {
             "fault": "faults.add_worker",
             "settings": "FAULTY_RANK = 0",
             "in_main": "if rank == WORKERS:\n    faults.announce_added_worker()",
-            # With an added worker, only some workers call optimizer.step() after the loop (guarantees.md, Limits).
-            "after_leftover_step": "$barrier",
         },
         "scale_down": {"fault": "faults.remove_worker", "settings": "FAULTY_RANK = 0"},
     },

@@ -13,6 +13,7 @@ from types import SimpleNamespace
 from paceline.core.epochs.batch_tracker import BatchTracker
 from paceline.core.epochs.epoch_barrier import EpochBarrier
 from paceline.core.epochs.epoch_replay import EpochReplay
+from paceline.core.epochs.leftover_barrier import LeftoverBarrier
 from paceline.core.epochs.membership import Membership
 from paceline.core.epochs.shard_end import ShardEndWaiter
 from paceline.core.epochs.shared_evaluations import EvaluationLoop, SharedEvaluations
@@ -45,6 +46,8 @@ class EpochTracker:
         self._progress = components.progress
         self._termination = components.termination
         self.barrier = epoch_barrier
+        self.leftover_barrier = LeftoverBarrier(components)
+        self._is_last_epoch = False
         self._membership = membership
         self._state_restorer = membership.state_restorer
         self.evaluations = SharedEvaluations(self._context, self._progress)
@@ -64,6 +67,10 @@ class EpochTracker:
             end_loop=self.end_loop,
             on_loop_break=self.on_loop_break,
             on_script_end=self.on_script_end,
+            report_leftover_gradients=self.leftover_barrier.report_leftover_gradients,
+            wait_for_leftover_step=self.leftover_barrier.wait_for_leftover_step,
+            begin_leftover_step=self.begin_leftover_step,
+            end_leftover_step=self.leftover_barrier.release,
             before_first_fetch=self.batches.before_first_fetch,
             report_data_fingerprint=self.batches.report_data_fingerprint,
             on_batch_fetched=self.batches.on_batch_fetched,
@@ -111,6 +118,8 @@ class EpochTracker:
         num_remaining_epochs: int | None = None,
         schedule_size: ScheduleSize = ScheduleSize(),  # noqa: B008  immutable
     ) -> tuple[bool, int, bool]:
+        self.leftover_barrier.before_loop()
+        self._is_last_epoch = num_remaining_epochs == 0 if is_training else self._is_last_epoch
         self._components.stored_variables.is_loop_starting = True
         self._grad_version = grad_version
         try:
@@ -327,9 +336,16 @@ class EpochTracker:
         """True after an epoch, until the script iterates over a loader again."""
         return self._progress.finished_epoch_and_samples is not None and not self.loaders.active
 
-    def end_loop(self, loader: int, grad_version: int) -> None:
+    def end_loop(self, loader: int, grad_version: int) -> bool:
         self._end_loop(loader, grad_version)
         self._move_script_out_of_loop()
+        return self.barrier.has_waited_for_peers and self.leftover_barrier.is_step_expected(
+            is_last_epoch=self._is_last_epoch
+        )
+
+    def begin_leftover_step(self, call_site_id: int, index: int | None) -> None:
+        self.finish_loops_left_by_break()
+        self.leftover_barrier.begin_leftover_step(call_site_id, index)
 
     def _end_loop(self, loader: int, grad_version: int) -> None:
         record = self.loaders[loader]
@@ -404,6 +420,7 @@ class EpochTracker:
         self._loops_left_by_break.append((loader, grad_version))
 
     def on_script_end(self, grad_version: int) -> None:
+        self.leftover_barrier.release()
         self._grad_version = grad_version
         self.finish_loops_left_by_break()
         self.count_trained_peeks_as_epochs()
@@ -443,6 +460,8 @@ class EpochTracker:
         for loader in sorted(self.loaders.in_phases(LoopPhase.BARRIER_DUE, LoopPhase.REOPENED)):
             self.loaders.advance(loader, "enter barrier")
             self._wait_at_barrier(loader)
+            if self.leftover_barrier.is_step_expected(is_last_epoch=False):
+                self.leftover_barrier.wait_for_leftover_step()
 
     def _finish_epoch(self, loader: int, grad_version: int) -> bool:
         """Ends a loop over a loader, and counts an epoch if the script has trained. Returns True if the loop ends in a
@@ -498,5 +517,6 @@ class EpochTracker:
             # After a restart, the epoch counts even if no batch of it was left.
             trained |= self._components.schedule.publish_epoch_end(loader)
         self._components.schedule.discard_loop(loader)
+        self.leftover_barrier.before_epoch_end(loader)
         self.barrier.publish_epoch_end(loader, max(steps, int(trained)), samples)
         return True

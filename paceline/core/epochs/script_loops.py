@@ -19,6 +19,7 @@ from torch import nn
 from paceline.core.data.indexed_batches import BatchClaimSource
 from paceline.core.data.loader_iterator import LeaseSource
 from paceline.core.data.prefetch_tracker import PrefetchTracker
+from paceline.core.epochs.leftover_tracker import LeftoverTracker
 from paceline.core.epochs.scheduler_tracker import SchedulerTracker, ScheduleState
 from paceline.core.interpreter.epoch_loop import count_remaining_epochs
 from paceline.core.interpreter.loop_counters import divides_by_loop_index, read_loop_counters
@@ -124,6 +125,7 @@ class ScriptLoopTracker:
         self.loop_calls = runtime.loop_calls
         self._loop_state = loop_state
         self._dist_optimizers = runtime.dist_optimizers
+        self.leftovers = LeftoverTracker(runtime.loop_calls, runtime.dist_optimizers)
         self._step_claims = step_claims
         self._listener = listener
         self.loaders = ScriptLoaders()
@@ -303,6 +305,8 @@ class ScriptLoopTracker:
         self._follow_schedule_to_epoch_start()
         # Joining the run clears a dummy batch's gradients. Do not count that as a gradient change by the script.
         self._ignore_gradient_change()
+        if is_training and not self._open_loaders:
+            self.leftovers.start_loop()
         record.start_loop(is_training=is_training)
         self._open_loaders.add(loader)
         if self._step_claims is not None and record.is_leased:
@@ -355,6 +359,8 @@ class ScriptLoopTracker:
         self._last_batch_is_real = True
         self._has_stepped_on_last_batch = False
         self.num_batches_yielded += 1
+        if self._last_loader.is_training:
+            self.leftovers.start_batch()
         self._schedulers.start_batch(loader, is_prefetched=bool(self.prefetch_tracker.num_prefetched(loader)))
         self.loop_calls.on_batch(loader, samples)
 
@@ -410,10 +416,13 @@ class ScriptLoopTracker:
         self.has_trained |= self.loaders[loader].is_training
         epoch = self.counted_epoch(loader) + 1
         is_whole = not self.finished
-        self._report_loop_end(loader, self.loop_calls.end_loop, exited_early=False)
+        is_step_expected = self._report_loop_end(loader, self.loop_calls.end_loop, exited_early=False)
         self._follow_schedule_to_epoch_start()
         if is_whole and self.counted_epoch(loader) == epoch < UNSYNCED_EPOCH_BASE:
             self._listener.after_epoch(loader, epoch)
+        if is_step_expected:
+            with self._allow_overwriting_weights():
+                self.leftovers.wait_for_peers()
 
     def _follow_schedule_to_epoch_start(self) -> None:
         if not self.finished and self._replay_state is ReplayState.OFF:
@@ -422,7 +431,9 @@ class ScriptLoopTracker:
     def on_loop_break(self, loader: int) -> None:
         self._report_loop_end(loader, self.loop_calls.on_loop_break, exited_early=True)
 
-    def _report_loop_end(self, loader: int, report: Callable[[int, int], None], *, exited_early: bool) -> None:
+    def _report_loop_end(
+        self, loader: int, report: Callable[[int, int], bool | None], *, exited_early: bool
+    ) -> bool | None:
         if self.script_variables.restart is not None:
             # Two cases without a gradient also count as training: a replayed loop, and a loop whose batches the script
             # keeps to train on later.
@@ -434,12 +445,13 @@ class ScriptLoopTracker:
             self.script_variables.end_loop(loader, exited_early=exited_early, had_gradient=had_gradient)
         try:
             with self._allow_overwriting_weights():
-                report(loader, self._close_loop(loader, exited_early=exited_early))
+                result = report(loader, self._close_loop(loader, exited_early=exited_early))
         finally:
             self.loaders.forget_finished_loop(loader)
         if not self._open_loaders:
             self.initial_weights.swap_in()
         self._unprotect_files_if_caught_up()
+        return result
 
     def _has_no_gradient_yet(self, loader: int) -> bool:
         """True if the script is in training mode, but has computed no gradient in its loop over ``loader``."""
@@ -461,6 +473,9 @@ class ScriptLoopTracker:
         self._open_loaders.discard(loader)
         self._schedulers.end_loop(loader, exited_early=exited_early, was_resumed=record.num_batches_to_skip > 0)
         had_dummy = self.has_dummy_batch or (not self._last_batch_is_real and self._last_loader is record)
+        is_peek = exited_early and self._has_same_gradients(loader)
+        if record.is_training and not (self._open_loaders or record.num_prefetched or self._step_claims or is_peek):
+            self.leftovers.end_loop(is_real=not had_dummy)
         # If this loop was an evaluation inside a real training batch, keep the gradients and the next step: they belong
         # to that batch.
         is_within_real_batch = any(
@@ -530,12 +545,14 @@ class ScriptLoopTracker:
         self.script_variables.after_step(is_checkpoint_due=self._loop_state.is_checkpoint_due)
 
     def should_skip_step(self, index: int, *, consume: bool = False) -> bool:
-        """True if the next step of optimizer ``index`` would train on a replayed batch or a prefetched dummy batch."""
+        """True if the next step of optimizer ``index`` would train on a replayed batch or a prefetched dummy batch, or
+        if other workers have taken it already."""
+        was_taken = self.leftovers.was_taken_by_peers(index, consume=consume)
         is_dummy = index in self._optimizers_on_dummy_batch and not self.finished
         if is_dummy and consume:
             self._optimizers_on_dummy_batch.remove(index)
             self._dist_optimizers[index].clear_gradients()
-        return is_dummy or self._replay_state is not ReplayState.OFF
+        return was_taken or is_dummy or self._replay_state is not ReplayState.OFF
 
     def end_open_loops(self) -> None:
         """Ends the loops that are still open. Called when the script has ended."""

@@ -156,6 +156,7 @@ class RunState(TrackedRunState):
     data_positions = _journaled_array_field(lambda workers, _: 2 * workers)
     wait_state = _shared_array_field()
     excluded = _shared_array_field()
+    leftover_holds = _shared_array_field()
     end_status = _shared_array_field()
     state_requests = _shared_array_field()
     state_responses = _journaled_array_field()
@@ -183,6 +184,7 @@ class RunState(TrackedRunState):
 
     # 1 once the launcher no longer expects a checkpoint from the workers that it has asked to stop
     stop_overdue = _shared_array_field(1)
+    leftover_step = _shared_array_field(5)  # the latest step after a loop (``core/epochs/leftover_barrier.py``)
     is_stop_agreed = _shared_array_field(1)
     copied_checkpoint_id = _shared_array_field(1)  # the last checkpoint of which a large part was copied to memory
     released_checkpoint_id = _shared_array_field(1)  # the launcher holds no checkpoint up to this one

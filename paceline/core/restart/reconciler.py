@@ -70,6 +70,7 @@ class DeadWorkerReconciler:
             for leases in self._leases_by_loader.values():
                 leases.return_batches(worker, include_read=True)
             run_state.participant_tracker.leave_barrier(worker)
+            run_state.leftover_holds[worker] = 0
             run_state.state_responses[worker] = run_state.state_requests[worker] + (
                 run_state.state_requests[worker] & 1
             )

@@ -390,6 +390,7 @@ class LocalRuntime:
         if self.components.termination.has_left_run:
             raise WorkerExit
         self.epoch_tracker.finish_loops_left_by_break()
+        self.epoch_tracker.leftover_barrier.release()
         self.epoch_tracker.wait_at_pending_barriers()
         resumed = self._fast_forward.resume_checkpoint
         has_more_to_wrap = resumed is not None and 0 < len(self.dist_optimizers) < len(

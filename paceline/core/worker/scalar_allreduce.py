@@ -96,6 +96,9 @@ class ScalarReducer:
         if self._components.termination.has_left_run:
             raise WorkerExit
         self._epoch_tracker.finish_loops_left_by_break()
+        leftover_barrier = self._epoch_tracker.leftover_barrier
+        leftover_barrier.has_pulled_in_sum = False
+        leftover_barrier.before_sum(memory.num_completed_reductions)
         self._evaluations.before_sum()
         call = self._make_reduce_call(reduce_request)
         local_values = reduce_request.local_values
@@ -116,12 +119,21 @@ class ScalarReducer:
             self._components.context.notify_waiters()
         else:
             self._run_state.notify(self._rank)
+        may_miss_step = not call.is_training and self._components.fast_forward.has_joined
         while memory.is_waiting_for_result(self._rank):
             self._run_state.wait_until(
-                lambda: not memory.is_waiting_for_result(self._rank) or self._find_participants(call)
+                lambda: (
+                    not memory.is_waiting_for_result(self._rank)
+                    or (may_miss_step and leftover_barrier.is_peer_stepping)
+                    or self._find_participants(call)
+                )
             )
+            if may_miss_step:
+                leftover_barrier.wait_for_late_step(lambda: memory.is_waiting_for_result(self._rank))
             if memory.is_waiting_for_result(self._rank) and self._reduce_if_all_arrived(call):
                 self._run_state.wake_all_futex_waiters()
+        if may_miss_step:
+            leftover_barrier.pull_missed_step()
         self._may_replay_saved_results = self._may_replay_saved_results and call.is_training
         return memory.read_result(self._rank)
 

@@ -285,6 +285,7 @@ class Worker:
             self.script_loops.after_step()
             return False
         self._stop_points.before_step(index)
+        self.script_loops.leftovers.before_step(index)
         self._local_weights_check.before_step(index)
         # This step trains on a real batch, so forget any dummy batch that another loader has yielded.
         self.script_loops.has_dummy_batch = False
@@ -314,6 +315,7 @@ class Worker:
             self._step_claims.after_step()
         for extension in self.extensions:
             extension.after_step(index, self.runtime.gradient_weight_by_rank)
+        self.script_loops.leftovers.after_step(index)
         if not skip_gradient:
             self._grad_after_step_check.watch_gradients(self.dist_optimizers[index].parameters)
         self.script_loops.after_step()
@@ -339,6 +341,7 @@ class Worker:
         if self._step_claims is not None:
             return self._step_claims.grad_norm(param_mask, norm_type)
         index = self.dist_optimizers.index(dist_optimizer)
+        self.script_loops.leftovers.before_norm(index)
         for extension in self.extensions:
             extension.before_grad_norm(index)
         norm = self.runtime.averaged_gradient_norm(index, param_mask, norm_type)
@@ -362,9 +365,10 @@ class Worker:
             self._step_claims is not None and not self._step_claims.can_all_reduce()
         ):
             return reduce_request.local_values
-        # The worker may join the run here, which loads the run's parameters.
-        copy_masters = nullcontext() if self._num_real_steps else self.master_weights.copy_changes_to_models()
-        with self.script_loops.initial_weights.swapped_out(), copy_masters:
+        # The worker may load the run's parameters here: when it joins, or after other workers' leftover step.
+        keeps_parameters = self._num_real_steps and not self.script_loops.leftovers.is_after_loop
+        copy_masters = nullcontext() if keeps_parameters else self.master_weights.copy_changes_to_models()
+        with self.script_loops.initial_weights.swapped_out(), copy_masters, self.script_loops.leftovers.around_sum():
             return self.runtime.all_reduce_sum(reduce_request)
 
     # --- what the script loads ---

@@ -27,6 +27,7 @@ from paceline.network.tensor_inbox import FRAGMENT_BYTES, send_nested_dict, send
 from paceline.protocol.hosts import mirror_messages, remote_messages
 from paceline.protocol.hosts.rpc_methods import RpcCall, RpcMethods
 
+_BARRIER_CALLS = (RpcMethods.barrier, RpcMethods.wait_for_leftover_step, RpcMethods.end_leftover_step)
 # After these calls the script may read its parameters, so the answers include the latest values.
 _PARAMETER_SYNC_CALLS = (
     RpcMethods.wait_for_more_batches,
@@ -37,7 +38,6 @@ _PARAMETER_SYNC_CALLS = (
     RpcMethods.average_local_steps,
     RpcMethods.pull_exact_parameters,
     RpcMethods.stop_between_iterations,
-    RpcMethods.barrier,
     RpcMethods.broadcast,
     RpcMethods.wrap_loader,
 )
@@ -140,7 +140,7 @@ class ProxyParameterSender:
     ) -> bool:
         """True if the answer to this call must include new parameters.
 
-        ``has_waited``: the worker has waited for the other workers at the end of its epoch.
+        ``has_waited``: the worker has waited for the other workers at the end of its epoch, or in a sum for their step.
         """
         is_newer = (
             self._dist_optimizer.synchronizer.version != self._worker_param_step
@@ -165,8 +165,9 @@ class ProxyParameterSender:
             or (call.is_call_to(RpcMethods.wait_for_more_batches, RpcMethods.end_loop) and has_waited)
         ):
             return True  # without synchronous steps, the step number does not tell whether parameters differ
-        if self._dist_optimizer.spec.num_async_shards and call.is_call_to(RpcMethods.barrier):
-            return True  # other workers may have changed rows of embedding tables
+        if call.is_call_to(*_BARRIER_CALLS) or (has_waited and call.is_call_to(RpcMethods.all_reduce_sum)):
+            # Asynchronous workers may have changed rows of embedding tables.
+            return is_newer or self._dist_optimizer.spec.num_async_shards > 0
         return is_newer and call.is_call_to(*_PARAMETER_SYNC_CALLS)
 
     def _would_repeat_at_epoch_end(self, call: RpcCall) -> bool:

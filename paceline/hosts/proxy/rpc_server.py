@@ -483,6 +483,9 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
         has_just_joined = runtime.has_joined and not self._had_joined_at_last_reply
         postpones_weights = self._should_postpone_weights(call)
         self._had_joined_at_last_reply = runtime.has_joined and not postpones_weights
+        has_waited = epoch_tracker.barrier.has_waited_for_peers
+        if call.is_call_to(RpcMethods.all_reduce_sum):
+            has_waited = epoch_tracker.leftover_barrier.has_pulled_in_sum
         updated = {}
         mirror_steps = {}
         parameters_sent = {}
@@ -501,7 +504,7 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
                     or dist_optimizer.sender.should_send_parameters(
                         call,
                         has_ended_period=index in ended,
-                        has_waited=epoch_tracker.barrier.has_waited_for_peers,
+                        has_waited=has_waited,
                         has_epochs_to_replay=runtime.components.fast_forward.has_epochs_to_replay,
                     )
                 )
