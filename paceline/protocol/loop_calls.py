@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Protocol
 
 from paceline.protocol.messages import NonNegativeInt
-from paceline.protocol.schedule import ScheduleSize
+from paceline.protocol.run_position import ScheduleSize
 from paceline.protocol.sharding import ShardAssignment
 from paceline.protocol.stream_log import ShardClaimed, StreamLogEntry, StreamOpened
 

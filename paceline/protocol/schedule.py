@@ -1,14 +1,10 @@
-"""Decides how many steps a scheduler should have taken, if the script steps it after each batch.
-
-A script sizes its schedule by ``len(loader)`` or in steps. With N workers, both assume one step for each N batches. So
-the run has one *schedule position*, and all schedulers follow it, whichever worker lacks a batch, is faster, dies or
-joins. docs/design/data.md has the reasons.
-"""
+"""Decides how many steps a scheduler takes to follow the run's position (``run_position.py``)."""
 
 from __future__ import annotations
 
 from typing import NamedTuple
 
+from paceline.protocol.call_pattern import PatternProgress
 from paceline.protocol.messages import NonNegativeInt
 
 # A scheduler counts as per-batch after this many batches in a row with one ``step()`` each. Around the end of an epoch,
@@ -18,79 +14,75 @@ _MIN_STREAK_ACROSS_EPOCHS = 3
 _MIN_STREAK_AFTER_SKIP = 8
 
 
-class ScheduleSize(NamedTuple):
-    initial_length: NonNegativeInt | None = None  # ``len(loader)`` with the run's initial workers
-    # True if the script has read that length, and created its schedulers, before training. N then stays the initial
-    # number of workers. Otherwise it is their current number, so that the schedule follows the steps.
-    is_by_length: bool = False
-
-
-class EpochProgress(NamedTuple):
-    """What a worker knows of the run's progress in an epoch."""
-
-    start: int  # the schedule position at the epoch's start
-    num_workers: int  # N
-    num_batches: int  # of all workers
-    # This worker's batches in its loop when ``num_batches`` was counted; each later one stands for N batches. None if
-    # ``num_batches`` is up to date, and includes the worker's current batch.
-    num_own_batches: int | None
-    length: int | None = None  # the epoch's steps, if they are known
-
-    def position(self, batch: int, *, is_batch_done: bool) -> int:
-        """Returns the schedule position before or after batch number ``batch``, from 1, of this worker's loop."""
-        if self.num_own_batches is None:
-            return self._after_steps((self.num_batches - 1 + is_batch_done) // self.num_workers)
-        num_later = max(batch - 1 + is_batch_done - self.num_own_batches, 0)
-        return self._after_steps(self.num_batches // self.num_workers + num_later)
-
-    def end_position(self, num_own_batches: int) -> int:
-        """Returns the least position at the epoch's end. The epoch ends at the largest result of any worker."""
-        own = self.position(num_own_batches, is_batch_done=True)
-        return max(own, self._after_steps(-(-self.num_batches // self.num_workers)))
-
-    def _after_steps(self, steps: int) -> int:
-        return self.start + (steps if self.length is None else min(steps, self.length))
-
-
 class SchedulerProgress(NamedTuple):
     """How far a scheduler has followed the run, and how the script steps it."""
 
     position: int
     streak: NonNegativeInt = 0  # batches in a row with exactly one ``step()``
     min_streak: NonNegativeInt = _MIN_STREAK
+    # While the rate has only risen: the script's calls minus the scheduler's steps (``core/epochs/warm_up.py``).
+    warm_up_lag: int | None = None
+    periodic: PatternProgress | None = None  # if the schedule is sized by ``len(loader)``, and may not be per-batch
 
     @property
     def is_per_batch(self) -> bool:
-        return self.streak >= self.min_streak
+        return self.streak >= self.min_streak and not self.is_periodic
 
-    def after_call(self, *, is_first_in_batch: bool) -> SchedulerProgress:
-        """Counts a call of ``step()`` by the script."""
-        if is_first_in_batch:
-            return self._replace(streak=self.streak + 1)
-        return SchedulerProgress(self.position, 0, max(self.min_streak, _MIN_STREAK_AFTER_SKIP))
+    @property
+    def is_periodic(self) -> bool:
+        return self.periodic is not None and self.periodic.has_pattern
+
+    @property
+    def follows_run(self) -> bool:
+        return self.is_per_batch or self.is_periodic
+
+    @property
+    def is_stepped_by_run(self) -> bool:
+        """True if the run's position decides on the steps, instead of the script's calls."""
+        return self.is_per_batch or (self.periodic is not None and self.periodic.is_stepped_by_run)
+
+    def after_call(self, *, is_first_in_batch: bool, is_at_first_step: bool) -> SchedulerProgress:
+        """Counts a call of ``step()`` by the script. ``is_at_first_step``: the optimizer has stepped in this batch for
+        the first time in the loop."""
+        if not is_first_in_batch:
+            periodic = self.periodic and self.periodic._replace(is_regular=False)
+            return self._replace(streak=0, min_streak=_MIN_STREAK_AFTER_SKIP, periodic=periodic)
+        periodic = None if self.is_per_batch else self.periodic and self.periodic.after_call(is_at_first_step)
+        return self._replace(streak=self.streak + 1, periodic=periodic)
 
     def after_batch_without_call(self) -> SchedulerProgress:
         min_streak = _MIN_STREAK_AFTER_SKIP if self.streak else _MIN_STREAK_ACROSS_EPOCHS
-        return SchedulerProgress(self.position, 0, max(self.min_streak, min_streak))
+        periodic = self.periodic and self.periodic.after_batch_without_call()
+        return self._replace(streak=0, min_streak=max(self.min_streak, min_streak), periodic=periodic)
+
+    def after_skipped_call(self) -> SchedulerProgress:
+        return self if self.warm_up_lag is None else self._replace(warm_up_lag=self.warm_up_lag + 1)
 
     def after_loop(self) -> SchedulerProgress:
         return self if self.is_per_batch else self._replace(min_streak=max(self.min_streak, _MIN_STREAK_ACROSS_EPOCHS))
 
-    def advance(self, steps: int) -> SchedulerProgress:
-        return self._replace(position=self.position + steps)
+    def after_steps(self, steps: int) -> SchedulerProgress:
+        periodic = self.periodic and self.periodic._replace(num_steps=self.periodic.num_steps + steps)
+        return self._replace(position=self.position + steps, periodic=periodic)
 
-    def follow(self, position: int) -> tuple[SchedulerProgress, int]:
-        """Returns the progress at the run's ``position``, and how often to step the scheduler for that. A scheduler
-        that may yet turn out to be per-batch keeps its lag; one that has skipped the last batch has none."""
-        if not self.streak and self.min_streak > _MIN_STREAK:
-            return self._replace(position=position), 0
-        steps = max(position - self.position, 0) if self.is_per_batch else 0
-        return self.advance(steps), steps
+    def after_break(self) -> SchedulerProgress:
+        """The run counts the batch of a ``break``, so a scheduler that has left it out must not make up for it."""
+        periodic = self.periodic and self.periodic.after_batch_without_call()
+        return self._replace(position=self.position + 1, periodic=periodic)
+
+    def count_due_steps(self, position: int) -> int:
+        if self.periodic is not None and self.periodic.is_stepped_by_run:
+            return self.periodic.count_due_steps(position)
+        return max(position - self.position, 0) if self.is_per_batch else 0
+
+    def at_position(self, position: int) -> SchedulerProgress:
+        """A scheduler that may yet turn out to be per-batch keeps its lag; one that has skipped a batch has none."""
+        return self._replace(position=position) if not self.streak and self.min_streak > _MIN_STREAK else self
 
     def with_streak_of_peer(self, peer: SchedulerProgress) -> SchedulerProgress:
         """A peer has seen later batches than a dead worker. But it cannot undo that worker's skipped batches."""
         is_open = self.is_per_batch or self.min_streak == _MIN_STREAK
-        return peer._replace(position=self.position) if is_open else self
+        return self._replace(streak=peer.streak, min_streak=peer.min_streak) if is_open else self
 
 
 # For a scheduler whose state names no position, as in checkpoints of version 0.5.0: it has no lag.
@@ -104,11 +96,17 @@ class SchedulerCount(NamedTuple):
     def after_batch(self, rate: int, *, is_trained: bool, is_last: bool) -> SchedulerCount:
         """Converts a count from before a dead worker's last batch. ``rate``: the scheduler's steps for each batch.
         ``is_last``: the worker has ended its epoch at this batch, with ``break``."""
-        if self.progress is None:
+        progress = self.progress
+        if progress is None:
             return SchedulerCount(self.steps + rate * is_trained, None)
-        # A per-batch scheduler will follow the run by itself.
-        steps = (is_last if self.progress.is_per_batch else rate) * is_trained
-        return SchedulerCount(self.steps + steps, self.progress.advance(1 if is_last else steps))
+        num_calls = (1 if progress.is_per_batch else rate) * is_trained
+        if (periodic := progress.periodic) is not None and not progress.is_per_batch:
+            num_calls = num_calls or (is_trained and periodic.is_call_due)
+            progress = progress._replace(periodic=periodic.after_call(True) if num_calls else periodic)
+        if num_calls and progress.is_stepped_by_run and not is_last:
+            return SchedulerCount(self.steps, progress.after_skipped_call())  # it will follow the run by itself
+        position = progress.position + (1 if is_last else num_calls)
+        return SchedulerCount(self.steps + num_calls, progress.after_steps(num_calls)._replace(position=position))
 
 
 class SchedulerSeek(NamedTuple):

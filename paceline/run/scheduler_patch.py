@@ -1,26 +1,27 @@
 """Makes fixed-length learning rate schedulers keep their last rate after their last step, instead of raising an error.
 
-Schedulers that step after each batch follow the run (``core/epochs/scheduler_tracker.py``). Others may be stepped more
-often than planned, as by a fast worker with ``--assign lease``.
+Schedulers that step at fixed intervals follow the run (``core/epochs/scheduler_tracker.py``). Others may be stepped
+more often than planned, as by a fast worker with ``--assign lease``.
 """
 
 from __future__ import annotations
 
-from functools import wraps
+from functools import partial, wraps
 from typing import Any
-from weakref import WeakKeyDictionary, WeakSet, ref
+from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary, ref
 
 from torch import nn, optim
 from torch._compile import _disable_dynamo  # this import does not load torch's compiler
 from torch.optim.lr_scheduler import LRScheduler, OneCycleLR
 from torch.optim.swa_utils import AveragedModel
 
+from paceline.core.checkpoint.schedulers import call_step
 from paceline.core.patches import patch_list
 from paceline.core.worker.worker import Worker
 from paceline.run.pickling import hide_patches_from_pickle, without_patched_methods
 
 _wrapped_optimizers: WeakSet[optim.Optimizer] = WeakSet()
-_patched_schedulers: WeakSet[LRScheduler] = WeakSet()
+_patched_schedulers = WeakValueDictionary[int, LRScheduler]()  # by ID, since a dataclass has no hash
 _worker_by_model: WeakKeyDictionary[nn.Module, ref[Worker]] = WeakKeyDictionary()  # wrapped model -> its worker
 _original_update_parameters = AveragedModel.update_parameters
 
@@ -28,16 +29,16 @@ _original_update_parameters = AveragedModel.update_parameters
 def patch_scheduler_step(scheduler: LRScheduler, worker: Worker) -> None:
     """Patches ``scheduler.step()`` to do nothing after the schedule's last step, after the end of training, and after
     an ``optimizer.step()`` that only accumulated a gradient, without updating the parameters."""
-    if scheduler in _patched_schedulers:
+    if id(scheduler) in _patched_schedulers:
         return
-    _patched_schedulers.add(scheduler)
+    _patched_schedulers[id(scheduler)] = scheduler
     original_step = scheduler.step
 
     @wraps(original_step)
     @_disable_dynamo
-    def step(*args: Any, **kwargs: Any) -> None:
-        if not worker.schedulers_frozen and not _is_schedule_exhausted(scheduler):
-            original_step(*args, **kwargs)
+    def step(*args: Any, **kwargs: Any) -> Any:
+        is_skipped = worker.schedulers_frozen or _is_schedule_exhausted(scheduler)
+        return call_step(scheduler, partial(original_step, *args, **kwargs), is_skipped=is_skipped)
 
     def state_dict() -> dict[str, Any]:
         return without_patched_methods(original_state_dict())

@@ -43,7 +43,8 @@ from paceline.protocol.hosts.rpc_methods import (
     RpcMethods,
     make_rpc_stub,
 )
-from paceline.protocol.schedule import EpochProgress, SchedulerCount, SchedulerProgress, SchedulerSeek
+from paceline.protocol.run_position import EpochProgress
+from paceline.protocol.schedule import SchedulerCount, SchedulerProgress, SchedulerSeek
 from paceline.protocol.sharding import ShardAssignment
 from paceline.protocol.stream_log import ReadersStarted, ShardClaimed, ShardEnded, ShardOpened, StreamOpened
 

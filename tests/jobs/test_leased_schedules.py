@@ -153,3 +153,51 @@ def test_epochs_cut_by_break_count_only_their_batches() -> None:
 def test_scheduler_that_skips_batches_steps_when_script_says(should_step: Callable[[int, Any], bool]) -> None:
     for history in train(Async(), should_step=should_step):
         assert history.steps_after_epochs[-1] == history.num_calls
+
+
+def rates_at_end(schedule, should_step, *, interval=1, is_remote=False):
+    """Returns each worker's last rate. ``should_step`` gets the scheduler, and the worker's earlier optimizer steps."""
+    turns = StepScheduler(2, choose_by_indices(TURNS))
+
+    def body(run):
+        model, steps = nn.Linear(1, 1), itertools.count()
+        optimizer = optim.SGD(model.parameters(), lr=0.01)
+        _, _, loader = run.wrap(model, optimizer, DataLoader(torch.ones(2 * LENGTH * interval, 1)))
+        scheduler = schedule(optimizer, EPOCHS * len(loader) // interval)
+        run.barrier()  # workers are threads here, so a slow one's scheduler would count as created during training
+        with scheduled(run, turns):
+            for _ in range(EPOCHS):
+                for index, x in enumerate(loader, 1):
+                    turns.take(run.rank)
+                    model(x).mean().backward()
+                    if index % interval == 0:
+                        assert 0 <= optimizer.param_groups[0]["lr"] <= 0.01 + 1e-9
+                        optimizer.step()
+                        optimizer.zero_grad()
+                        if should_step(scheduler, next(steps)):
+                            scheduler.step()
+        return optimizer.param_groups[0]["lr"]
+
+    return run_job(body, pace=Async(), assign="lease", elsewhere=is_remote)
+
+
+@pytest.mark.replicas_may_differ
+@pytest.mark.parametrize("interval", [1, 2])
+@pytest.mark.parametrize(
+    "should_step",
+    [lambda scheduler, steps: steps < 9, lambda scheduler, steps: scheduler.last_epoch < 9],
+    ids=["counted", "by last_epoch"],
+)
+def test_warm_up_that_script_ends_reaches_its_peak_on_fast_and_slow_worker(should_step, interval):
+    def warm_up(optimizer, _):
+        return lr_scheduler.LambdaLR(optimizer, lambda step: (step + 1) / 10)
+
+    assert rates_at_end(warm_up, should_step, interval=interval) == pytest.approx([0.01, 0.01])
+
+
+@pytest.mark.parametrize("is_remote", [False, True])
+def test_schedule_with_accumulation_ends_with_run_on_fast_and_slow_worker(is_remote):
+    def decay(optimizer, total):
+        return lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / total)
+
+    assert rates_at_end(decay, lambda *_: True, interval=3, is_remote=is_remote) == [0, 0]

@@ -13,6 +13,7 @@ from tests.support.released_loops import loops
 
 pytestmark = [pytest.mark.shared_memory, pytest.mark.replicas_may_differ]
 RESULTS = {path.stem: json.loads(path.read_text()) for path in sorted(Path(loops.__file__).parent.glob("*.json"))}
+ACCUMULATION = r"accumulate_(\w+-hash|(?!with_last)\w+-9|(?!without)\w+-7)"
 # For each release: words of a later release's changelog, and a pattern for the start of the cases that they explain.
 CHANGES = {
     "0.5.0": {
@@ -20,8 +21,12 @@ CHANGES = {
             r"(batch_\w+|warm_up_counted|warm_up_by_last_epoch)-(?!even)|break_in_each_epoch-hash"
         ),
         "Before the first step, `len(loader)` is the same on all workers": r"(warm_up|accumulate|own)\w+-hash",
+        "accumulates gradients with a schedule": ACCUMULATION,
     },
     "0.6.0": {
+        "accumulates gradients with a schedule": ACCUMULATION,
+        "may be a dataclass, or return a value": r"batch_(dataclass|step_with_result)",
+        "steps a scheduler only during a warm-up": r"warm_up_counted-(?!even)|warm_up_by_last_epoch-7",
         "an early `len(loader)` that only finds the last batch": r"early_length\w+-hash",
     },
 }
@@ -30,8 +35,6 @@ ALWAYS_IN_CI = ("even-sync", "7+6-local:2", "hash-sync")
 
 def mark_case(case: str) -> object:
     marks = [pytest.mark.slow if case.endswith(ALWAYS_IN_CI) else pytest.mark.long]
-    if case.startswith(("batch_dataclass", "batch_step_with_result")):
-        marks.append(pytest.mark.xfail(reason="broken since 0.6.0", strict=False))
     return pytest.param(case, marks=marks)
 
 

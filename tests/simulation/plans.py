@@ -61,11 +61,18 @@ class Plan:
     resume_workers: int  # workers
     grouped: bool = False  # each worker steps its own parameters
     mirrored: tuple[int, ...] = ()  # workers whose hosts step by themselves what all share
-    has_scheduler: bool = False  # the script steps a learning-rate scheduler after each batch
+    has_scheduler: bool = False  # the script steps a learning-rate scheduler after each optimizer step
+    steps_at_last_batch: bool = False  # of an epoch, however few batches the gradient has
 
-    def count_steps(self, epoch: int) -> int:
-        """Returns ``len(loader)`` for the initial workers, by which a script sizes its schedule."""
-        return -(-self.batches[min(epoch, len(self.batches) - 1)] // self.workers)
+    @property
+    def initial_length(self) -> int:
+        return -(-self.batches[0] // self.workers)
+
+    @property
+    def steps_per_epoch(self) -> int:
+        """The steps in ``len(loader)`` batches of the initial workers, by which a script sizes its schedule."""
+        steps, rest = divmod(self.initial_length, self.scripts[0].accumulate[0])
+        return steps + (self.steps_at_last_batch and rest > 0)
 
     def script(self, rank: int) -> Script:
         return self.scripts[rank % len(self.scripts)]
@@ -168,12 +175,19 @@ def draw(random_: random.Random, world: str, more: random.Random, rare: random.R
 
 
 def _with_scheduler(plan: Plan, rare: random.Random) -> Plan:
-    """A quarter of the plans without a resume get a scheduler, and scripts that step after every batch of three
-    epochs. The last step of an epoch usually lacks some workers' batches."""
+    """A quarter of the plans without a resume get a scheduler and three whole epochs, and half of those accumulate
+    gradients. The last step of an epoch usually lacks some workers' batches."""
     if rare.random() < 0.75 or plan.checkpoint_every is not None:
         return plan
     epochs, count = 3, rare.randint(2 * plan.workers, 4 * plan.workers)
-    whole = Script((None,) * epochs, (False,) * epochs, (1,) * epochs, ends_in=None, ahead=0)
+    # A quorum may drop a slow worker's only lease again and again, so that its script steps after every batch.
+    may_accumulate = plan.ring == RING_SIZE and not plan.streamed and not (plan.leased and plan.pace.quorum)
+    interval = rare.choice((1, 1, 2, 3)) if may_accumulate else 1
+    if interval > 1:
+        count = rare.randint(2 * interval * plan.places, 3 * interval * plan.places)
+        # A gradient that waits for its step when a worker leaves is gone with it.
+        plan = replace(plan, steps_at_last_batch=bool(plan.worker_scalings) or rare.random() < 0.5)
+    whole = Script((None,) * epochs, (False,) * epochs, (interval,) * epochs, ends_in=None, ahead=0)
     return replace(
         plan,
         has_scheduler=True,

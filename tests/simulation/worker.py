@@ -252,7 +252,8 @@ class SimulatedScript:
                     if self._scheduler is not None:
                         self._claims.trains_at(self._rank, batch, self._scheduler.last_epoch)
                 self._parameter.backward(batch)
-                if seen % script.accumulate[number] == 0:
+                is_last = self._plan.steps_at_last_batch and seen == loader.length()
+                if seen % script.accumulate[number] == 0 or is_last:
                     self._step()
                     if self._scheduler is not None:
                         self._scheduler.step()
@@ -265,6 +266,7 @@ class SimulatedScript:
                     return True
         finally:
             batches.close()
+        self._claims.has_seen_early_step |= seen > script.accumulate[number] and seen % script.accumulate[number] > 0
         assert last or self._worker.runtime.finished, (
             f"worker {self._rank} was told that a batch is not the last of its pass"
         )
@@ -275,7 +277,7 @@ class SimulatedScript:
         runtime = self._worker.runtime
         if self._scheduler is not None and self._num_real_batches and not runtime.finished:
             progress = runtime.script_state.scheduler_progress.get(self._scheduler)
-            if self._num_real_batches >= 3 or (progress is not None and progress.is_per_batch):
+            if self._num_real_batches >= 3 or (progress is not None and progress.follows_run):
                 self._claims.ends_epoch_at(self._rank, epoch, self._scheduler.last_epoch)
 
     def _load(self) -> None:
@@ -375,7 +377,7 @@ class Loader(WorkerLoader):
         return 0
 
     def initial_num_batches(self) -> int:
-        return self._plan.count_steps(0) if self._plan.has_scheduler else 0
+        return self._plan.initial_length if self._plan.has_scheduler else 0
 
     def exact_num_batches(self) -> int:
         return len(self._assigned_batches()[2])

@@ -246,7 +246,7 @@ def apply_edits(
         if scheduler is not None and (edited := _changed_hyperparameters(was, now)):
             scheduler.load_state_dict(scheduler.state_dict() | edited)
     # Scale the base rates of schedulers that were created during training.
-    for scheduler in (scheduler for scheduler in schedulers if scheduler not in initial_schedulers):
+    for scheduler in (scheduler for scheduler in schedulers if id(scheduler) not in map(id, initial_schedulers)):
         for index, lr_ratio in enumerate(lr_ratios[: len(getattr(scheduler, "base_lrs", ()))]):
             scheduler.base_lrs[index] = scheduler.base_lrs[index] * (1.0 if lr_ratio is None else lr_ratio)
     if controlling:

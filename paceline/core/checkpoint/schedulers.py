@@ -6,18 +6,20 @@ scheduler that is created. Importing it before the script runs is enough.
 
 from __future__ import annotations
 
+import dis
 import gc
 import inspect
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from functools import partial, wraps
-from itertools import count
+from functools import cache, partial, wraps
+from itertools import count, pairwise
 from typing import Any, Protocol
 from weakref import WeakValueDictionary
 
 from torch import optim
 from torch._compile import _disable_dynamo  # this import does not load torch's compiler
 from torch.optim.lr_scheduler import LRScheduler
+from torch.utils.weak import WeakIdKeyDictionary
 
 from paceline.core.params.optimizers import get_hyperparameters, inner_optimizers, lists_to_tuples, load_hyperparameters
 from paceline.core.params.packing import TensorsByKey, pack, unpack
@@ -36,6 +38,8 @@ class HasOptimizer(Protocol):
 _creation_counter = count()
 # All live schedulers, in the order of their creation.
 _live_schedulers: WeakValueDictionary[int, LRScheduler] = WeakValueDictionary()
+# What each scheduler's last ``step()`` has returned. Schedulers are known by identity, since a dataclass has no hash.
+_step_results = WeakIdKeyDictionary()
 
 
 def _create_and_register_scheduler(scheduler_class: type[LRScheduler], *_: Any, **__: Any) -> LRScheduler:
@@ -126,10 +130,10 @@ def intercept_step(scheduler: LRScheduler, should_skip: Callable[[bool], bool]) 
     is_active = True
 
     @wraps(original_step)  # keeps the signature, which ``can_step_without_metric`` reads
-    def step(*args: Any, **kwargs: Any) -> None:
+    def step(*args: Any, **kwargs: Any) -> Any:
         # In ``scheduler.step(evaluate())``, the block may end between the lookup of ``step`` and the call.
-        if not (is_active and _call_uncompiled(should_skip, bool(args or kwargs))):
-            original_step(*args, **kwargs)
+        is_skipped = is_active and _call_uncompiled(should_skip, bool(args or kwargs))
+        return call_step(scheduler, partial(original_step, *args, **kwargs), is_skipped=is_skipped)
 
     def hide_patches(get_state: Callable[[], Any]) -> Any:
         state = get_state()
@@ -153,6 +157,50 @@ def intercept_step(scheduler: LRScheduler, should_skip: Callable[[bool], bool]) 
 @_disable_dynamo  # not on the patch itself, where it would make a reference cycle
 def _call_uncompiled(function: Callable[[bool], bool], argument: bool) -> bool:
     return function(argument)
+
+
+@_disable_dynamo
+def call_step(scheduler: LRScheduler, step: Callable[[], Any], *, is_skipped: bool) -> Any:
+    """Returns the result of ``step``. A skipped call returns the last result, since a script may print it. If there is
+    none yet, the step is taken and undone."""
+    if not is_skipped:
+        _step_results[scheduler] = step()
+    elif scheduler not in _step_results and _may_return_value(type(scheduler).step):
+        undo = prepare_undo(scheduler)
+        _step_results[scheduler] = step()
+        undo()
+    return _step_results.get(scheduler)
+
+
+@cache
+def _may_return_value(function: Callable[..., Any]) -> bool:
+    return inspect.isfunction(function) and any(
+        second.opname == "RETURN_VALUE" and (first.opname, first.argval) != ("LOAD_CONST", None)
+        for first, second in pairwise(dis.get_instructions(function))
+    )
+
+
+def prepare_undo(scheduler: LRScheduler) -> Callable[[], None]:
+    """Returns a function that undoes the scheduler's steps from now on, and those of its nested schedulers."""
+    nested = [each for each in vars(scheduler).values() if isinstance(each, LRScheduler)]
+    attributes = [(each, dict(vars(each))) for each in (*_with_nested(scheduler), *nested)]
+    groups = _scheduled_values(scheduler)
+
+    def undo() -> None:
+        for each, values in attributes:
+            vars(each).update(values)
+        load_hyperparameters(scheduler.optimizer, groups)
+
+    return undo
+
+
+def _with_nested(scheduler: LRScheduler) -> list[LRScheduler]:
+    return [scheduler, *(each for nested in getattr(scheduler, "_schedulers", ()) for each in _with_nested(nested))]
+
+
+def _scheduled_values(scheduler: LRScheduler) -> list[dict[str, Any]]:
+    groups = get_hyperparameters(scheduler.optimizer)
+    return [lists_to_tuples({key: each[key] for key in _SCHEDULED_HYPERPARAMETERS if key in each}) for each in groups]
 
 
 @contextmanager
@@ -206,10 +254,7 @@ class SchedulerReplayer:
         self.initial_progress = progress
         self._initial_state = dict(scheduler.state_dict())
         self.initial_step = scheduler.last_epoch
-        groups = get_hyperparameters(scheduler.optimizer)
-        self._initial_param_group_values = [
-            lists_to_tuples({key: group[key] for key in _SCHEDULED_HYPERPARAMETERS if key in group}) for group in groups
-        ]
+        self._initial_param_group_values = _scheduled_values(scheduler)
 
     def seek_to_step(self, steps: int, *, has_old_rate: bool = False) -> None:
         """Rewinds or advances the scheduler to step ``steps``. Cannot rewind past the snapshot taken in ``__init__``.

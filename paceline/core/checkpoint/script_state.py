@@ -7,16 +7,17 @@ parameters that the script has changed. With ``--pace local``, it also covers th
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, MutableMapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any, Protocol
-from weakref import WeakKeyDictionary
 
+import msgspec
 import numpy as np
 import torch
 from torch import nn
 from torch.optim.lr_scheduler import LRScheduler
+from torch.utils.weak import WeakIdKeyDictionary
 
 from paceline.core.checkpoint import schedulers
 from paceline.core.checkpoint.changed_parameters import ChangedParameters
@@ -91,7 +92,7 @@ class ScriptState:
     def __init__(self) -> None:
         self._kept_objects: list[Any] = []
         self._scheduler_replayers: list[schedulers.SchedulerReplayer] | None = None
-        self.scheduler_progress = WeakKeyDictionary[LRScheduler, SchedulerProgress]()
+        self.scheduler_progress: MutableMapping[LRScheduler, SchedulerProgress] = WeakIdKeyDictionary()
         self.kept_values = KeptValues()
         self.model_buffers: list[ModelBuffers] = []
         self.models: list[nn.Module] = []  # the wrapped models
@@ -279,7 +280,7 @@ class ScriptState:
         for scheduler, progress in zip(reversed(found), reversed(saved), strict=False):
             self.scheduler_progress.pop(scheduler, None)
             if progress:
-                self.scheduler_progress[scheduler] = SchedulerProgress(*progress)
+                self.scheduler_progress[scheduler] = msgspec.convert(progress, SchedulerProgress)
 
     @contextmanager
     def restore_state_on_exit(

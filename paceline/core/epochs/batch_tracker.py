@@ -16,9 +16,10 @@ from paceline.core.positions.leases import WorkerLeases
 from paceline.errors import ConfigError
 from paceline.protocol import messages
 from paceline.protocol.batch_claims import BatchClaim
+from paceline.protocol.call_pattern import PatternProgress
 from paceline.protocol.loader_progress import LoopPhase
 from paceline.protocol.position import POSITION_KEY
-from paceline.protocol.schedule import EpochProgress
+from paceline.protocol.run_position import EpochProgress
 from paceline.protocol.sharding import PendingJoin
 from paceline.protocol.sync_steps import UNSYNCED
 
@@ -84,6 +85,10 @@ class BatchTracker:
     @property
     def schedule_start(self) -> int:
         return self._components.schedule.epoch_start
+
+    @property
+    def peer_patterns(self) -> list[PatternProgress | None]:
+        return self._components.script_counters.merge_patterns(self.schedule_start)
 
     def schedule_progress(self, loader: int) -> EpochProgress | None:
         return self._components.schedule.progress(loader)

@@ -28,7 +28,7 @@ from paceline.protocol import messages
 from paceline.protocol.loader_progress import EpochShard, LoaderLoop, LoopOutcome, LoopPhase
 from paceline.protocol.loop_calls import LoopCalls
 from paceline.protocol.position import TRAINING_LOOP, TrainingPosition
-from paceline.protocol.schedule import ScheduleSize
+from paceline.protocol.run_position import ScheduleSize
 from paceline.protocol.sharding import ShardAssignment
 from paceline.protocol.sync_steps import UNSYNCED
 

@@ -1,4 +1,4 @@
-"""Makes the schedulers that a script steps after each batch follow the run's schedule (``protocol/schedule.py``).
+"""Makes the schedulers that a script steps at fixed intervals follow the run (``protocol/schedule.py``).
 
 During a training loop, the script's call of ``scheduler.step()`` takes as many steps as the run has advanced: none, one
 or several. Other schedulers, and calls outside of batches, are left alone.
@@ -7,16 +7,20 @@ or several. Other schedulers, and calls outside of batches, are left alone.
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 from typing import Protocol
-from weakref import WeakSet
+from weakref import WeakValueDictionary
 
 from torch.optim.lr_scheduler import LRScheduler
 
 from paceline.core.checkpoint import schedulers
+from paceline.core.epochs.warm_up import finish_warm_up, take_due_steps
 from paceline.core.restart.script_restart import RunConnection
-from paceline.protocol.schedule import UNKNOWN_PROGRESS, EpochProgress, SchedulerProgress, ScheduleSize
+from paceline.protocol.call_pattern import PatternProgress
+from paceline.protocol.run_position import EpochProgress, ScheduleSize
+from paceline.protocol.schedule import UNKNOWN_PROGRESS, SchedulerProgress
 from paceline.protocol.script_loaders import ScriptLoader
 
 
@@ -24,6 +28,10 @@ class ScheduleState(Protocol):
     @property
     def schedule_start(self) -> int:
         """The schedule position at the start of the current epoch, or between epochs of the next one."""
+
+    @property
+    def peer_patterns(self) -> list[PatternProgress | None]:
+        """What all workers knew of each scheduler's calls at ``schedule_start``, the newest scheduler first."""
 
     def schedule_progress(self, loader: int) -> EpochProgress | None:
         """Returns None if schedulers do not follow the run in the open loop over ``loader``."""
@@ -41,57 +49,79 @@ class SchedulerTracker:
         # False until the script steps in the loop, which may also be a peek or an evaluation in training mode.
         self._has_trained_in_loop = False
         self._first_batch = 0  # of the loop, that this tracker has followed
+        self._num_before_restart = 0
         self._has_followed_loop = False
         self._schedulers: list[LRScheduler] = []
         self._newest_scheduler_id = -1
         self._newest_id_before_training = -1
         self._patches = ExitStack()
-        self._called_in_batch = set[LRScheduler]()
-        self._uncalled_at_break = WeakSet[LRScheduler]()
+        self._sizes: dict[int, ScheduleSize] = {}  # by loader
+        self._batch_of_first_step = 0  # in the loop; 0 before the optimizer has stepped
+        self._is_after_loop = False  # True from the regular end of a loop until the next one begins
+        # Both by ID, since a dataclass has no hash.
+        self._called_in_batch = set[int]()
+        self._uncalled_at_break = WeakValueDictionary[int, LRScheduler]()
         self._is_stepping = False
 
-    def describe_size(self, record: ScriptLoader, *, has_stepped: bool) -> ScheduleSize:
+    def describe_size(self, loader: int, record: ScriptLoader, *, has_stepped: bool) -> ScheduleSize:
         newest_id = schedulers.newest_scheduler_id()
         self._newest_id_before_training = self._newest_id_before_training if has_stepped else newest_id
         is_by_length = record.is_initial_length_read and newest_id <= self._newest_id_before_training
-        return ScheduleSize(record.initial_length, is_by_length)
+        self._sizes[loader] = ScheduleSize(record.initial_length, is_by_length)
+        return self._sizes[loader]
 
-    def start_batch(self, loader: int, *, is_prefetched: bool) -> None:
-        """``is_prefetched``: the script will step its schedulers for an earlier batch than this one."""
+    def start_batch(self, loader: int, num_before_restart: int, *, is_prefetched: bool) -> None:
+        """``num_before_restart``: earlier batches of this loop that the script's variables count. ``is_prefetched``:
+        the script will step its schedulers for an earlier batch than this one."""
         self._num_batches[loader] += 1
+        batch = self._num_batches[loader]
         newest_id = schedulers.newest_scheduler_id()
         if self._loader not in (None, loader) or newest_id < 0:
             return
         if is_prefetched or (run := self._run.schedule_progress(loader)) is None:
             self._stop_following()
             return
-        position = run.position(self._num_batches[loader], is_batch_done=False)
-        if self._loader is None:
-            self._has_trained_in_loop = False
-            self._first_batch = self._num_batches[loader]
-            # The script may switch to another scheduler in this epoch, so wait for its call. A restarted script cannot
-            # wait, since the others may be far ahead.
-            position = run.start if self._has_followed_loop and self._num_batches[loader] == 1 else position
+        position = run.position(batch, is_batch_done=False)
+        is_first = self._loader is None
+        # The script may switch to another scheduler in this epoch, so wait for its call. A restarted script cannot
+        # wait, since the others may be far ahead.
+        target = run.start if is_first and self._has_followed_loop and batch == 1 else position
+        if is_first:
+            self._has_trained_in_loop = run.has_worker_trained
+            self._first_batch = batch
+            self._batch_of_first_step = 0
+            self._num_before_restart = num_before_restart
         elif self._has_trained_in_loop:
             self._end_batch()
-        elif newest_id == self._newest_scheduler_id:
-            return
+        is_due = is_first or self._has_trained_in_loop or newest_id != self._newest_scheduler_id
         if newest_id != self._newest_scheduler_id:
-            self._patch_schedulers(run.start if self._num_batches[loader] == 1 else position)
+            self._patch_schedulers(run.start if batch == 1 else position, self._sizes.get(loader, ScheduleSize()))
         self._loader = loader
         self._has_followed_loop = True
         for scheduler in self._schedulers:
-            self._follow(scheduler, position)
+            progress = self._progress.get(scheduler, UNKNOWN_PROGRESS)
+            if (periodic := progress.periodic) is not None:
+                periodic = periodic.before_batch(self._num_before_restart + batch, position, is_first=is_first)
+                self._progress[scheduler] = progress._replace(periodic=periodic)
+                if periodic.has_pattern and periodic.batch > periodic.last_call + 1:
+                    continue  # the rate stays the same while gradients accumulate
+            if is_due:
+                self._follow(scheduler, target)
 
-    def _patch_schedulers(self, position: int) -> None:
+    def _patch_schedulers(self, position: int, size: ScheduleSize) -> None:
         """``position``: where new schedulers begin."""
         self._stop_following()  # also frees the schedulers that the script has dropped
         self._newest_scheduler_id = schedulers.newest_scheduler_id()
         found = self._runtime.script_state.find_schedulers(self._runtime.dist_optimizers)
         self._schedulers = [*filter(schedulers.can_step_without_metric, schedulers.top_level_schedulers(found))]
         for scheduler in self._schedulers:
-            self._progress.setdefault(scheduler, SchedulerProgress(position))
+            progress = self._progress.setdefault(scheduler, SchedulerProgress(position, warm_up_lag=0))
+            if size.is_by_length and size.initial_length and not (progress.periodic or progress.is_per_batch):
+                steps = int(getattr(scheduler, "last_epoch", 0))
+                periodic = PatternProgress(self._run.schedule_start, steps, steps, size.initial_length)
+                self._progress[scheduler] = progress._replace(periodic=periodic)
             self._patches.enter_context(schedulers.intercept_step(scheduler, partial(self._on_step, scheduler)))
+        self._end_periodic_epochs()
 
     def _on_step(self, scheduler: LRScheduler, has_arguments: bool) -> bool:
         """Returns True if the script's call must have no further effect."""
@@ -100,70 +130,104 @@ class SchedulerTracker:
         if loader is None or run is None or scheduler not in self._progress:
             return False
         self._begin_training(loader, run)
+        batch = self._num_batches[loader]
         progress = self._progress[scheduler].after_call(
-            is_first_in_batch=not has_arguments and scheduler not in self._called_in_batch
+            is_first_in_batch=not has_arguments and id(scheduler) not in self._called_in_batch,
+            is_at_first_step=batch == self._batch_of_first_step,
         )
-        self._called_in_batch.add(scheduler)
-        is_frozen = self._runtime.schedulers_frozen  # a resumed run will train on this batch
-        self._progress[scheduler] = progress.advance(not (progress.is_per_batch or is_frozen))
-        if progress.is_per_batch and not is_frozen:
-            self._follow(scheduler, run.position(self._num_batches[loader], is_batch_done=True))
-        return progress.is_per_batch
+        self._called_in_batch.add(id(scheduler))
+        return self._answer_call(scheduler, progress, run.position(batch, is_batch_done=True))
+
+    def _answer_call(self, scheduler: LRScheduler, progress: SchedulerProgress, position: int) -> bool:
+        if self._runtime.schedulers_frozen:  # a resumed run will train on this batch
+            self._progress[scheduler] = progress._replace(periodic=self._progress[scheduler].periodic)
+        elif progress.is_stepped_by_run:
+            self._progress[scheduler] = progress.after_skipped_call()
+            self._follow(scheduler, position)
+        else:
+            self._progress[scheduler] = progress.after_steps(1)
+        return progress.is_stepped_by_run
 
     def _begin_training(self, loader: int, run: EpochProgress) -> None:
         """Counts the loop's batches so far as skipped by all schedulers."""
         if not self._has_trained_in_loop and (batch := self._num_batches[loader]) > self._first_batch:
-            self._end_batch()
-            for scheduler in self._schedulers:
-                self._follow(scheduler, run.position(batch, is_batch_done=False))
+            for scheduler, progress in list(self._progress.items()):
+                skipped = progress.after_batch_without_call().at_position(run.position(batch, is_batch_done=False))
+                self._progress[scheduler] = skipped._replace(periodic=progress.periodic)
         self._has_trained_in_loop = True
 
     def _follow(self, scheduler: LRScheduler, position: int) -> None:
-        self._progress[scheduler], steps = self._progress.get(scheduler, UNKNOWN_PROGRESS).follow(position)
+        progress = self._progress.get(scheduler, UNKNOWN_PROGRESS).at_position(position)
+        self._step(scheduler, partial(take_due_steps, scheduler, progress, progress.count_due_steps(position)))
+
+    def _step(self, scheduler: LRScheduler, take_steps: Callable[[], SchedulerProgress]) -> None:
         self._is_stepping = True
         try:
-            schedulers.step_scheduler(scheduler, steps)
+            self._progress[scheduler] = take_steps()
         finally:
             self._is_stepping = False
 
     def _end_batch(self) -> None:
         for scheduler in self._uncalled_schedulers():
-            self._progress[scheduler] = self._progress[scheduler].after_batch_without_call()
+            before = self._progress[scheduler]
+            progress = before.after_batch_without_call()
+            self._progress[scheduler] = progress
+            if before.follows_run and not progress.follows_run:
+                self._step(scheduler, partial(finish_warm_up, scheduler, progress))
         self._called_in_batch.clear()
 
     def _uncalled_schedulers(self) -> list[LRScheduler]:
-        return [each for each in self._progress if each not in self._called_in_batch]
+        return [each for each in self._progress if id(each) not in self._called_in_batch]
 
     def before_real_step(self) -> None:
-        if self._loader is None:
+        if self._loader is not None:
+            self._batch_of_first_step = self._batch_of_first_step or self._num_batches[self._loader]
+            if not self._has_trained_in_loop and (run := self._run.schedule_progress(self._loader)) is not None:
+                self._begin_training(self._loader, run)
+        elif not self._is_after_loop:
             self._progress.clear()  # the run's position advances unseen
-        elif not self._has_trained_in_loop and (run := self._run.schedule_progress(self._loader)) is not None:
-            self._begin_training(self._loader, run)
 
     def start_dummy_batch(self) -> None:
         """A worker without a batch will follow the run at the epoch's end."""
-        following = [scheduler for scheduler, progress in self._progress.items() if progress.is_per_batch]
+        following = [scheduler for scheduler, progress in self._progress.items() if progress.follows_run]
         self._patches.enter_context(schedulers.freeze_schedulers(following))
 
-    def end_loop(self, loader: int, *, exited_early: bool, was_resumed: bool) -> None:
-        """``was_resumed``: True if a restarted script began this loop in mid-epoch. It then counts as a training loop,
-        even if it ends with ``break`` before its first step."""
+    def end_loop(self, loader: int, *, exited_early: bool) -> None:
         self._num_batches.pop(loader, None)
-        if loader == self._loader and (self._has_trained_in_loop or (exited_early and was_resumed)):
+        if loader == self._loader and self._has_trained_in_loop:
             if exited_early:
-                self._uncalled_at_break.update(self._uncalled_schedulers())
+                self._uncalled_at_break.update({id(each): each for each in self._uncalled_schedulers()})
             else:
                 self._end_batch()
-            self._progress.update({each: progress.after_loop() for each, progress in self._progress.items()})
+            for scheduler, progress in list(self._progress.items()):
+                self._progress[scheduler] = progress.after_loop()
         if self._loader in (None, loader):
             self._stop_following()
 
-    def confirm_break(self) -> None:
-        """Called when the script continues after a loop, which therefore did not end by an exception. The run counts
-        the batch of a ``break``, so a scheduler that has left it out must not make up for it."""
-        for scheduler in set(self._uncalled_at_break).intersection(self._progress):
-            self._progress[scheduler] = self._progress[scheduler].advance(1)
+    def expect_call_after_loop(self) -> None:
+        """Workers with batches left over from their last interval may now step, and call their schedulers."""
+        self._is_after_loop = not self._num_batches
+        for scheduler, progress in self._progress.items():
+            if self._is_after_loop and progress.is_periodic:
+                on_step = partial(self._on_step_after_loop, scheduler)
+                self._patches.enter_context(schedulers.intercept_step(scheduler, on_step))
+
+    def _on_step_after_loop(self, scheduler: LRScheduler, has_arguments: bool) -> bool:
+        progress = self._progress.get(scheduler, UNKNOWN_PROGRESS)
+        if self._is_stepping or has_arguments or progress.periodic is None:
+            return False
+        periodic = progress.periodic.after_call_behind_loop()
+        return self._answer_call(scheduler, progress._replace(periodic=periodic), periodic.start)
+
+    def before_loop_or_exit(self) -> None:
+        """The script continues, so its last loop did not end by an exception."""
+        for scheduler in self._uncalled_at_break.values():
+            if scheduler in self._progress:
+                self._progress[scheduler] = self._progress[scheduler].after_break()
         self._uncalled_at_break.clear()
+        if self._is_after_loop:
+            self._is_after_loop = False
+            self._stop_following()
 
     def _stop_following(self) -> None:
         self._patches.close()
@@ -175,6 +239,16 @@ class SchedulerTracker:
     def follow_to_epoch_start(self) -> None:
         """Takes the steps of the last epoch for which this worker had no batch."""
         if self._loader is None:
+            self._end_periodic_epochs()
             for scheduler, progress in list(self._progress.items()):
-                if progress.position < self._run.schedule_start:
+                if progress.position < self._run.schedule_start or progress.is_periodic:
                     self._follow(scheduler, self._run.schedule_start)
+
+    def _end_periodic_epochs(self) -> None:
+        start = self._run.schedule_start
+        for scheduler, progress in list(self._progress.items()):
+            if progress.periodic is not None and progress.periodic.start < start:
+                found = self._runtime.script_state.find_schedulers(self._runtime.dist_optimizers)
+                pairs = zip(schedulers.replayable_schedulers(found)[::-1], self._run.peer_patterns, strict=False)
+                peers = next((pattern for each, pattern in pairs if each is scheduler), None)
+                self._progress[scheduler] = progress._replace(periodic=progress.periodic.after_epoch(start, peers))

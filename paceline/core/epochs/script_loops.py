@@ -291,7 +291,7 @@ class ScriptLoopTracker:
         record.grad_version_at_start = self._gradient_change_count()
         self.script_variables.before_loop(loader)
         is_peek = restart and restart.is_peek_in_first_epoch(loader)
-        self._schedulers.confirm_break()
+        self._schedulers.before_loop_or_exit()
         num_remaining_epochs = count_remaining_epochs() if is_training else None
         with self._allow_overwriting_weights():
             is_real, record.num_batches_to_skip, record.is_leased = self.loop_calls.begin_loop(
@@ -300,7 +300,7 @@ class ScriptLoopTracker:
                 is_training and not is_peek,
                 record.grad_version_at_start,
                 num_remaining_epochs,
-                self._schedulers.describe_size(record, has_stepped=self.num_steps > 0),
+                self._schedulers.describe_size(loader, record, has_stepped=self.num_steps > 0),
             )
         self._follow_schedule_to_epoch_start()
         # Joining the run clears a dummy batch's gradients. Do not count that as a gradient change by the script.
@@ -361,7 +361,12 @@ class ScriptLoopTracker:
         self.num_batches_yielded += 1
         if self._last_loader.is_training:
             self.leftovers.start_batch()
-        self._schedulers.start_batch(loader, is_prefetched=bool(self.prefetch_tracker.num_prefetched(loader)))
+        restorer = self.variable_restorer(loader)
+        self._schedulers.start_batch(
+            loader,
+            0 if restorer is None else restorer.num_batches_before_restart,
+            is_prefetched=bool(self.prefetch_tracker.num_prefetched(loader)),
+        )
         self.loop_calls.on_batch(loader, samples)
 
     def on_step_boundary(self, loader: int) -> None:
@@ -418,6 +423,7 @@ class ScriptLoopTracker:
         is_whole = not self.finished
         is_step_expected = self._report_loop_end(loader, self.loop_calls.end_loop, exited_early=False)
         self._follow_schedule_to_epoch_start()
+        self._schedulers.expect_call_after_loop()
         if is_whole and self.counted_epoch(loader) == epoch < UNSYNCED_EPOCH_BASE:
             self._listener.after_epoch(loader, epoch)
         if is_step_expected:
@@ -471,7 +477,7 @@ class ScriptLoopTracker:
         record = self.loaders[loader]
         record.end_loop()
         self._open_loaders.discard(loader)
-        self._schedulers.end_loop(loader, exited_early=exited_early, was_resumed=record.num_batches_to_skip > 0)
+        self._schedulers.end_loop(loader, exited_early=exited_early)
         had_dummy = self.has_dummy_batch or (not self._last_batch_is_real and self._last_loader is record)
         is_peek = exited_early and self._has_same_gradients(loader)
         if record.is_training and not (self._open_loaders or record.num_prefetched or self._step_claims or is_peek):
@@ -558,7 +564,7 @@ class ScriptLoopTracker:
         """Ends the loops that are still open. Called when the script has ended."""
         self.initial_weights.discard()
         self.prefetch_tracker.end_deferred_epochs()
-        self._schedulers.confirm_break()
+        self._schedulers.before_loop_or_exit()
         self.script_variables.finish()
         self.loop_calls.on_script_end(self._gradient_change_count())
 

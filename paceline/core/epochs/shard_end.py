@@ -63,8 +63,8 @@ class ShardEndWaiter:
                 has_more or record.loop.has_yielded_batch or self._components.termination.global_end_status
             ):
                 self._state_restorer.refresh_script_state()  # the epoch has ended without a shard for this worker
+        self._components.schedule.end_shard(loader)
         if has_more:
-            self._components.schedule.recount(loader)
             self._components.progress.refresh_local_step_count()  # the others may have averaged meanwhile
         self._components.progress.record_wait_time(start_s)
         return has_more

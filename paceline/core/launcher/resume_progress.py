@@ -13,13 +13,8 @@ from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.checkpoint.missing_workers import missing_workers_warning, read_missing_workers
 from paceline.core.checkpoint.part_positions import find_misplaced_ranks
 from paceline.core.memory.run_state import RunState
-from paceline.core.positions.data_position import (
-    has_same_sharding,
-    is_saved_mid_epoch,
-    make_epoch_id,
-    saved_batch_counts,
-)
-from paceline.core.positions.schedule_position import restore_schedule
+from paceline.core.positions.data_position import has_same_sharding, make_epoch_id, saved_batch_counts
+from paceline.core.positions.position_record import restore_positions
 from paceline.core.positions.stream_logs import has_epoch_begun
 from paceline.core.variables import variable_files
 from paceline.errors import format_warning
@@ -77,14 +72,12 @@ def restore_run_state(state: dict[str, Any], run_state: RunState, job: Job) -> N
             run_state.sharding_state.assign_epoch_to_workers(loader_id, epoch, range(job.workers))
         run_state.last_stop_check_epoch_by_loader[loader_id] = min(loader_state["decided"], epoch)
         run_state.loader_evaluated[loader_id] = loader_state["evaluated"]
-        # "trained" is false during the first epoch. If no lease of that epoch is left, no step would correct it.
-        has_trained_leases = loader_state["ledger"] is not None and is_saved_mid_epoch(loader_state)
-        run_state.loader_trained[loader_id] = loader_state["trained"] or has_trained_leases
+        run_state.loader_trained[loader_id] = loader_state["trained"]
         run_state.drained_epochs[loader_id] = epoch
         if has_epoch_begun(loader_state):
             by_shard = READ_BY_SHARD if loader_state.get("grouped") else READ_BY_UNGROUPED_SHARD
             run_state.stream_readings[loader_id] = by_shard if loader_state.get("by_shard") else READ_WHOLE
-    restore_schedule(state, run_state, job)
+    restore_positions(state, run_state, job)
     run_state.early_stopping_stats.restore(state["accounts"])
     run_state.early_stopping_stats.total_steps = float(state["step"] * job.workers)
     run_state.journal.commit()

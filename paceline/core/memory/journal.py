@@ -94,6 +94,9 @@ class JournaledArray(FixedLengthWords):
             self._journal.record_old_value(self._base_position + index, old)
             self._memory[index] = value
 
+    def read_range(self, start: int, count: int) -> list[int]:
+        return list(self._memory[start : start + count])
+
     def get_float(self, index: int) -> float:
         value: float = _DOUBLE.unpack(_WORD.pack(self._memory[index]))[0]
         return value

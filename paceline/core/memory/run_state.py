@@ -25,6 +25,7 @@ from paceline.core.memory.secret_log import SECRET_LOG_WORDS
 from paceline.core.memory.sharding_state import NUM_STORED_EPOCHS, ShardingState, num_join_words, num_shard_owner_words
 from paceline.core.memory.stop_stats import STOP_STATS_WORDS, EarlyStoppingStats
 from paceline.core.memory.worker_records import WorkerRecords, words_needed
+from paceline.protocol.run_position import RunPosition
 from paceline.protocol.server_group import server_group_size
 from paceline.protocol.sync_steps import EXITED, NEVER_STEP, NOT_WAITING, RESTARTING, Waiting
 from paceline.system import futex, segment
@@ -208,10 +209,9 @@ class RunState(TrackedRunState):
     last_stop_check_epoch_by_loader = _journaled_array_field(MAX_LOADERS)
     returned_batches = _journaled_array_field(MAX_LOADERS)
     drained_epochs = _journaled_array_field(MAX_LOADERS)
-    # The latest sharding of an epoch in which schedulers follow all workers' batches, and the batches before it.
-    recount_epoch_ids = _journaled_array_field(MAX_LOADERS)
-    earlier_batches = _journaled_array_field(MAX_LOADERS)
-    recount_workers = _journaled_array_field(MAX_LOADERS)  # how many of these batches make a step of the schedule
+    # See ``core/positions/position_record.py``.
+    run_positions = _journaled_array_field(MAX_LOADERS * len(RunPosition._fields))
+    shard_counts = _journaled_array_field(lambda workers, _: MAX_LOADERS * workers)
     sharding_ids = _journaled_array_field(MAX_LOADERS * NUM_STORED_EPOCHS)
     needs_reshard = _journaled_array_field(MAX_LOADERS * NUM_STORED_EPOCHS)
     # each worker's batch size, as adjusted to its speed by ``--balance``

@@ -37,6 +37,10 @@ def epoch_from_epoch_id(epoch_id: int) -> int:
     return epoch_id & 0xFFFFFFFF
 
 
+def sharding_from_epoch_id(epoch_id: int) -> int:
+    return epoch_id >> 32 & 0xFFFF
+
+
 # A special batch count, which means that the whole shard was trained on before the run was resumed.
 _SHARD_FINISHED_BATCH_COUNT = ALL_BATCHES >> 1
 

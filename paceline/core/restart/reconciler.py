@@ -16,6 +16,7 @@ from paceline.core.positions.data_position import (
     num_trained_batches,
 )
 from paceline.core.positions.leases import WorkerLeases
+from paceline.core.positions.position_record import PositionRecord
 from paceline.core.process.process_context import ProcessContext
 from paceline.protocol.sharding import ALL_BATCHES, ShardingHistory, is_at_end_of_shard, needs_reshard
 from paceline.protocol.sync_steps import EXITED, RESTARTING, Waiting, epoch_slot, is_epoch_drained
@@ -35,6 +36,7 @@ class DeadWorkerReconciler:
         self._dist_optimizers = dist_optimizers
         self._store_optimizers = stores
         self._leases_by_loader = leases
+        self._position_record = PositionRecord(context.run_state, leases)
         self._is_synchronous = context.job.pace.is_synchronous
 
     def exclude_dead_workers(self) -> list[int]:
@@ -138,6 +140,7 @@ class DeadWorkerReconciler:
         if leases is not None:
             leases.lease_table.commit(worker, num_batches)
             return
+        self._position_record.add_batches(worker, epoch_id, num_batches)
         if positions[2 * worker] != epoch_id:
             positions[2 * worker] = epoch_id
             positions[2 * worker + 1] = 0

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
+from itertools import zip_longest
 from typing import Any
 from weakref import ref
 
@@ -26,6 +27,7 @@ from paceline.core.positions.leases import WorkerLeases
 from paceline.core.process.process_context import ProcessContext
 from paceline.core.restart.fast_forward import FastForward
 from paceline.core.steps.worker_progress import WorkerProgress
+from paceline.protocol.call_pattern import PatternProgress, merge_progress
 from paceline.protocol.schedule import SchedulerCount, SchedulerProgress, SchedulerSeek
 
 CounterValue = bool | int | float | None  # None: the script has not computed the value yet, such as its best loss
@@ -83,6 +85,7 @@ class ScriptCounters:
         self.remote_scheduler_steps: list[
             SchedulerCount
         ] = []  # in a proxy: the step counts that its worker has reported last
+        self._merged_patterns = 0, list[PatternProgress | None]()
         self._scheduler_refs: list[ref[LRScheduler]] = []
         # (finished epochs, number of optimizers) at the last search for the script's schedulers
         self._scheduler_cache_key: tuple[int, int] | None = None
@@ -139,6 +142,14 @@ class ScriptCounters:
                 candidate for candidate in map(msgspec.msgpack.encode, shorter) if len(candidate) <= MAX_RECORD_BYTES
             )
         self._context.run_state.worker_records.write(self._context.rank, encoded)
+
+    def merge_patterns(self, epoch_start: int) -> list[PatternProgress | None]:
+        """Returns what all workers have recorded of each scheduler's calls, from the newest scheduler backwards."""
+        if self._merged_patterns[0] != epoch_start:
+            by_scheduler = zip_longest(*(record.scheduler_progress[::-1] for record in self._read_all_records()))
+            patterns = [merge_progress([each and each.periodic for each in row], epoch_start) for row in by_scheduler]
+            self._merged_patterns = epoch_start, patterns
+        return self._merged_patterns[1]
 
     def mark_last_batch_unused(self, loader: int) -> None:
         """Records that no step has followed the last leased batch, if that is so. Called before the end of a loop

@@ -566,7 +566,7 @@ class LocalRuntime:
         step_counts = self.components.progress.primary_optimizer.step_counts_for_checkpoint(
             self.components.progress.pushes_per_step
         )
-        data_state["schedule"] = self.components.schedule.state_dict([each["passes"] for each in data_state["loaders"]])
+        data_state["schedule"] = self.components.schedule.record.state_dict(len(data_state["loaders"]))
         if num_undone_averages := self._run_state.num_undone_averages[0]:
             data_state["undone_averages"] = num_undone_averages
         return data_state | {"leading": step_counts, "hash_seed": os.environ.get("PYTHONHASHSEED")}

@@ -244,7 +244,7 @@ class RuntimeSteps:
         is_primary = self._progress.primary_optimizer.is_primary(index)
         if not step_result.is_finished:
             self._epoch_tracker.batches.record_gradient_applied(applied=step_result.is_applied)
-            self._components.schedule.after_sync(step_result.contributors)
+            self._components.schedule.after_sync()
         if not step_result.is_applied and not is_primary:
             self._progress.step_metrics.dropped += not step_result.is_finished
         elif step_result.is_finished:

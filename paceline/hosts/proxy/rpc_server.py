@@ -578,6 +578,7 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
             num_param_edit_discards=runtime.components.fast_forward.num_param_change_discards,
             is_checkpoint_due=runtime.components.checkpointer.is_due,
             schedule_start=runtime.components.schedule.epoch_start,
+            peer_patterns=epoch_tracker.batches.peer_patterns,
             schedule_progress_by_loader={
                 loader: runtime.components.schedule.progress(loader) for loader in epoch_tracker.loaders.active
             },

@@ -9,9 +9,10 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from paceline.core.data.load_balancing import BatchSizeChanges, BatchSizesFn, cache_per_rebalance_interval
 from paceline.hosts.remote.rpc_client import RpcClient
+from paceline.protocol.call_pattern import PatternProgress
 from paceline.protocol.hosts import remote_messages
 from paceline.protocol.hosts.rpc_methods import RpcMethods
-from paceline.protocol.schedule import EpochProgress
+from paceline.protocol.run_position import EpochProgress
 from paceline.protocol.sharding import PendingJoin, ShardAssignment
 
 
@@ -71,6 +72,10 @@ class RemoteLoopState:
     @property
     def schedule_start(self) -> int:
         return self._client.status.schedule_start
+
+    @property
+    def peer_patterns(self) -> list[PatternProgress | None]:
+        return self._client.status.peer_patterns
 
     def schedule_progress(self, loader: int) -> EpochProgress | None:
         return self._client.status.schedule_progress_by_loader.get(loader)

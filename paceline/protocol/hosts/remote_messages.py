@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeAlias
 import msgspec
 
 from paceline.protocol.applied_steps import RecentSteps
+from paceline.protocol.call_pattern import PatternProgress
 from paceline.protocol.hosts.mirror_messages import (
     ApplyAverage,
     ApplyMirrorStep,
@@ -26,7 +27,8 @@ from paceline.protocol.hosts.mirror_messages import (
 )
 from paceline.protocol.hosts.rpc_methods import CALL_TYPES, NOTIFICATION_TYPES, RpcCall
 from paceline.protocol.messages import NonNegativeInt, PartName, ProcessFailed
-from paceline.protocol.schedule import EpochProgress, SchedulerSeek
+from paceline.protocol.run_position import EpochProgress
+from paceline.protocol.schedule import SchedulerSeek
 from paceline.protocol.sharding import PendingJoin, ShardAssignment
 
 if TYPE_CHECKING:
@@ -270,6 +272,7 @@ class RemoteStatus(msgspec.Struct, frozen=True, array_like=True):
     num_param_edit_discards: int = 0
     schedule_start: int = 0
     schedule_progress_by_loader: dict[int, EpochProgress | None] = {}
+    peer_patterns: list[PatternProgress | None] = []
     # Optimizer -> the members of a new all-reduce, which the worker must join or leave before its next step.
     new_group_by_optimizer: dict[int, list[NonNegativeInt]] = {}
     optimizers_with_ended_period: list[int] = []  # those whose local steps were sent during this call

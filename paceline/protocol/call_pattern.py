@@ -1,0 +1,156 @@
+"""Decides the steps of a scheduler that the script calls on every k-th batch, as with gradient accumulation.
+
+The scheduler should take the steps that the script would call for in ``len(loader)`` batches of each epoch. While a
+worker's own batches match the run's position, its calls are these steps. Afterwards the observed pattern gives them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from enum import IntEnum
+from typing import NamedTuple
+
+from paceline.protocol.messages import NonNegativeInt
+
+# A script calls early at its last batch. It may get more batches after that, and so do it several times in one loop.
+_MAX_EARLY_CALLS = 4
+
+
+class Remainder(IntEnum):
+    """What a script does about the batches after an epoch's last whole interval. Only a worker that has such batches
+    can tell, so the highest value that any worker has seen applies."""
+
+    DROPPED = 0
+    CARRIED = 1  # they count towards the next epoch's first interval
+    STEPPED_AFTER_LOOP = 2
+    STEPPED = 3
+
+
+class CallPattern(NamedTuple):
+    interval: NonNegativeInt = 0  # k; 0 if unknown
+    remainder: Remainder = Remainder.DROPPED
+    first_call: NonNegativeInt = 0  # the batch, from 1, in the epoch that begins at position ``origin``
+    origin: int = 0
+
+    def count_calls(self, start: int, num_batches: int) -> tuple[int, bool]:
+        """Returns the regular calls in the first batches of the epoch at ``start``, and whether batches remain."""
+        carried = start - self.origin if self.remainder is Remainder.CARRIED else 0
+        count, rest = divmod(num_batches + (carried - self.first_call) % self.interval, self.interval)
+        return count, bool(rest)
+
+
+class PatternProgress(NamedTuple):
+    start: int  # the run's position at the start of the scheduler's current epoch
+    steps_at_start: int
+    num_steps: int
+    length: NonNegativeInt  # ``len(loader)`` before training
+    pattern: CallPattern = CallPattern()
+    is_regular: bool = True  # False for good once the script has broken its pattern
+    has_drifted: bool = False  # True once a worker's batches have differed from the run's position
+    had_remainder: bool = False  # of the previous epoch, until the next one has a batch
+    # In the current loop, by the script's count of batches:
+    batch: int = 0
+    last_call: int = 0
+    last_gap: int = 0  # 0 if ``last_call`` is only where this process has begun the loop
+    num_early_calls: int = 0
+
+    @property
+    def has_pattern(self) -> bool:
+        return self.is_regular and self.pattern.interval > 0
+
+    @property
+    def is_stepped_by_run(self) -> bool:
+        return self.has_pattern and self.has_drifted
+
+    @property
+    def is_call_due(self) -> bool:
+        return self.has_pattern and self.batch - self.last_call >= self.pattern.interval
+
+    def count_due_steps(self, position: int) -> int:
+        count, has_remainder = self.pattern.count_calls(self.start, max(position - self.start, 0))
+        count += has_remainder and self.pattern.remainder is Remainder.STEPPED and position == self.start + self.length
+        return max(self.steps_at_start + count - self._is_call_after_loop_due - self.num_steps, 0)
+
+    @property
+    def _is_call_after_loop_due(self) -> bool:
+        return self.had_remainder and self.pattern.remainder is Remainder.STEPPED_AFTER_LOOP
+
+    def before_batch(self, batch: int, position: int, *, is_first: bool) -> PatternProgress:
+        """``position``: the run's, before this batch. ``is_first``: it is the loop's first batch in this process."""
+        has_drifted = self.has_drifted or position - self.start != batch - 1 or batch <= self.last_call
+        progress = self._replace(batch=batch, has_drifted=has_drifted, had_remainder=False)
+        if is_first and self.last_call != batch - 1:
+            return progress._replace(last_call=batch - 1, last_gap=0)
+        if not self.pattern.interval and 1 < self.pattern.first_call == self.last_call:
+            return progress._with_interval(self.last_call, num_steps_ahead=0)  # that call was not at the last batch
+        return progress
+
+    def after_call(self, is_at_first_step: bool) -> PatternProgress:
+        """Call it before the step is added to ``num_steps``."""
+        pattern = self.pattern
+        gap = self.batch - self.last_call
+        progress = self._replace(last_call=self.batch, last_gap=gap)
+        if not pattern.interval:
+            if gap > 1 and (gap == self.last_gap or 0 < self.last_gap == self.last_call < gap):
+                return progress._with_interval(gap, num_steps_ahead=1)
+            is_interval = is_at_first_step and not (self.last_call or self.num_steps)
+            return progress._replace(pattern=pattern._replace(first_call=self.batch * is_interval))
+        is_early = self.last_gap > 0 and gap < pattern.interval
+        if (self.batch - pattern.first_call) % pattern.interval:
+            is_last = is_early and (self.last_call - pattern.first_call) % pattern.interval == 0
+            remainder = Remainder.STEPPED if is_last else Remainder.CARRIED
+            pattern = pattern._replace(remainder=max(pattern.remainder, remainder))
+        num_early_calls = self.num_early_calls + (is_early and self.batch < self.length)
+        is_regular = self.is_regular and num_early_calls <= _MAX_EARLY_CALLS
+        return progress._replace(pattern=pattern, num_early_calls=num_early_calls, is_regular=is_regular)
+
+    def _with_interval(self, interval: int, *, num_steps_ahead: int) -> PatternProgress:
+        pattern = CallPattern(interval, Remainder.DROPPED, (self.last_call - 1) % interval + 1, self.start)
+        count, _ = pattern.count_calls(self.start, self.last_call)
+        # The script may have begun to call this scheduler in mid-epoch.
+        steps_at_start = min(self.steps_at_start, self.num_steps + num_steps_ahead - count)
+        return self._replace(pattern=pattern, steps_at_start=steps_at_start)
+
+    def after_batch_without_call(self) -> PatternProgress:
+        return self._replace(is_regular=False) if self.is_call_due else self
+
+    def after_epoch(self, end: int, peers: PatternProgress | None) -> PatternProgress:
+        """Begins the epoch at position ``end``. ``peers``: the result of ``merge_progress`` for all workers."""
+        if peers is not None and self.batch - self.last_call >= peers.pattern.interval:
+            peers = None  # this script does not call the scheduler now
+        has_drifted = self.has_drifted or end - self.start != self.batch
+        known = merge_progress([self._replace(has_drifted=has_drifted), peers], end)
+        fresh = PatternProgress(end, self.num_steps, self.num_steps, self.length, CallPattern(), self.is_regular)
+        if known is None:
+            return fresh._replace(has_drifted=has_drifted)
+        count, has_remainder = known.pattern.count_calls(known.start, end - known.start)
+        if known.start == end:  # a peer has begun the next epoch
+            _, has_remainder = known.pattern.count_calls(self.start, end - self.start)
+        has_drifted |= known.has_drifted
+        fresh = fresh._replace(pattern=known.pattern, has_drifted=has_drifted, had_remainder=has_remainder)
+        if not has_drifted:
+            return fresh._replace(steps_at_start=self.num_steps + fresh._is_call_after_loop_due)
+        if known.start == end:
+            return fresh._replace(steps_at_start=known.steps_at_start)
+        count += has_remainder and known.pattern.remainder >= Remainder.STEPPED_AFTER_LOOP
+        return fresh._replace(steps_at_start=max(known.steps_at_start + count, known.num_steps))
+
+    def after_call_behind_loop(self) -> PatternProgress:
+        is_new = self.pattern.remainder < Remainder.STEPPED_AFTER_LOOP
+        pattern = self.pattern._replace(remainder=Remainder.STEPPED_AFTER_LOOP) if is_new else self.pattern
+        steps = self.steps_at_start + (is_new and self.had_remainder) if self.has_drifted else self.num_steps + 1
+        return self._replace(pattern=pattern, steps_at_start=steps, had_remainder=False)
+
+
+def merge_progress(by_worker: Iterable[PatternProgress | None], max_start: int) -> PatternProgress | None:
+    """Combines what the workers know of the latest epoch up to ``max_start``. Returns None if none has a pattern."""
+    known = [each for each in by_worker if each is not None and each.has_pattern and each.start <= max_start]
+    if not known:
+        return None
+    furthest = max(known)
+    latest = [each for each in known if each.start == furthest.start]
+    return furthest._replace(
+        num_steps=max(each.num_steps for each in latest),
+        pattern=max(each.pattern for each in latest),
+        has_drifted=any(each.has_drifted for each in latest),
+    )
