@@ -13,7 +13,7 @@ from paceline.protocol.messages import SHOW_ONCE
 _WARNING = format_warning(
     "a worker's last batches of an epoch reached no optimizer step in that epoch",
     why="the script read len(loader) before the loop, and the worker then had another number of batches",
-    fix="read the length within the loop, where it is this worker's: if i + 1 == len(loader)",
+    fix="if that length finds the last batch, read it within the loop: if i + 1 == len(loader)",
 )
 
 

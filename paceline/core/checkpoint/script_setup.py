@@ -155,6 +155,11 @@ class ResumeSetupChecker:
         return dict(msgspec.to_builtins(record), loaders=list(self._loader_summaries))
 
     @property
+    def has_other_batches_per_step(self) -> bool:
+        """True if the run was resumed with other workers, so that an epoch has another number of steps."""
+        return self._saved_setup_record.epoch_length_factors[:1] not in ([], self._epoch_length_factors[:1])
+
+    @property
     def is_at_line_of_checkpoint(self) -> bool:
         return self._saved_setup_record.call_site == self._loops.read_call_site()
 

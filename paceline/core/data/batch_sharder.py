@@ -42,7 +42,7 @@ class BatchSharder(WorkerLoader):
         self.sample_counter = sample_counter
         # The script's own loader, which yields all workers' batches. None if this worker cannot read it.
         self.original_loader: Any = None
-        self.was_len_called = False  # True once the script has called ``len()`` on the wrapped loader
+        self.length_calls = set[LengthCall]()  # where the script has called ``len()`` on the wrapped loader
         self.lengths_read: dict[LengthCall, int] = {}  # the latest result of each such call outside the loader's loop
         # Index of the latest loop over this loader that used ``--batches-per-step``.
         self._last_batches_per_step_loop = -1
@@ -84,6 +84,10 @@ class BatchSharder(WorkerLoader):
             return self.nominal_num_batches()
         return self.num_batches_in_shard(replace(self._data_shard, assign_mode="round_robin"))
 
+    def initial_shard_length(self) -> int:
+        """Returns this worker's number of batches with the run's initial workers; for an added worker, their mean."""
+        return self.num_batches_in_shard(self._data_shard) or self.initial_num_batches()
+
     def __len__(self) -> int:
         """Returns the number of batches. With ``--batches-per-step``, the result depends on when it is called. Before
         and during an epoch, it is the number of steps, as LR schedules need. After the epoch, it is the number of
@@ -100,13 +104,22 @@ class BatchSharder(WorkerLoader):
     def read_length(self, call: LengthCall) -> int:
         """Answers the script's ``len(loader)``. A call that only finds the last batch gets the length of this worker's
         shard, also before training."""
-        self.was_len_called = True
+        self.length_calls.add(call)
         length = self.length_for_script()
         if self._is_before_training and self._data_shard.assign_mode != "round_robin" and call.needs_own_length:
-            length = self.num_batches_in_shard(self._data_shard) or length  # an added worker has no shard yet
+            length = self.initial_shard_length()
         if not (self._is_iterating or self._data_shard.batches_per_step):
             self.lengths_read[call] = length
         return length
+
+    @property
+    def has_length(self) -> bool:
+        """Valid once a loop has begun. Unlike ``len``, it reserves no batch."""
+        return self._record.initial_length is not None
+
+    @property
+    def was_len_called(self) -> bool:
+        return bool(self.length_calls)
 
     @property
     def _is_before_training(self) -> bool:
@@ -205,7 +218,7 @@ class BatchSharder(WorkerLoader):
         # Unlike the open epoch, the evaluation includes the samples that are already trained on.
         reader._data_shard = replace(self._data_shard, trained_before_resume=(), balanced_batch_sizes=None)
         reader.make_second_reader = self.make_second_reader
-        reader.was_len_called = self.was_len_called
+        reader.length_calls = self.length_calls
         reader._is_dummy_loop = True
         reader._is_iterating = True
         return reader

@@ -11,20 +11,23 @@ import re
 from collections.abc import Iterator
 from enum import Enum, auto
 from functools import cache
+from itertools import takewhile
 from typing import NamedTuple
 
 from paceline.system.source_files import parse_source_file
 
-_DISPLAY_FUNCTIONS = ("print", "format", "info", "debug", "tqdm", "add_scalar")
+_DISPLAY_FUNCTIONS = ("print", "format", "info", "debug", "tqdm", "log", "add_scalar")
 _ARITHMETIC_FUNCTIONS = ("int", "float", "min", "max", "ceil", "floor", "round")
+_PASSING_NODES = (ast.BinOp, ast.UnaryOp, ast.IfExp, ast.Tuple, ast.keyword)
 _LOOP_FUNCTIONS = ("range", "trange", "islice")
-_SCHEDULER_NAME_PATTERN = re.compile("LR|[Ss]chedul|Anneal")
+_SCHEDULER_NAME_PATTERN = re.compile("lr|learning_rate|schedul|anneal|decay|warm_?up|cosine", re.IGNORECASE)
 
 
 class LengthUse(Enum):
     LAST_BATCH = auto()  # ``i + 1 == length``, ``range(length)``
     DIVISOR = auto()  # ``total / length``
     STEP_COUNT = auto()  # ``epochs * length``, or an argument of a scheduler
+    EPOCH_POSITION = auto()  # ``epoch * length + i``, ``epoch + i / length``
     UNKNOWN = auto()
 
 
@@ -55,7 +58,7 @@ def _find_uses(file: str, line: int) -> frozenset[LengthUse]:
 
 
 class _UseFinder:
-    """Follows a length through arithmetic and assignments, within one file."""
+    """Follows a length through arithmetic, assignments and calls, within one file."""
 
     def __init__(self, tree: ast.Module) -> None:
         self._tree = tree
@@ -69,14 +72,17 @@ class _UseFinder:
         self._visited.add((node, is_scaled))
         parent = self._parents[node]
         function = _function_name(parent)
-        if (reads := self._find_reads_of_assigned_variable(node)) is not None:
+        if reads := self._find_reads_of_assigned_variable(node) or self._find_reads_of_parameter(node):
             for read in reads:
                 yield from self.follow(read, is_scaled=is_scaled)
         elif isinstance(parent, ast.FormattedValue | ast.Expr) or function in _DISPLAY_FUNCTIONS:
             return
+        elif self._is_epoch_position(parent):
+            if any(self.follow(parent, is_scaled=True)):
+                yield LengthUse.EPOCH_POSITION
         elif not is_scaled and self._is_divisor(node):
             yield LengthUse.DIVISOR
-        elif isinstance(parent, ast.BinOp | ast.IfExp | ast.Tuple | ast.keyword) or function in _ARITHMETIC_FUNCTIONS:
+        elif isinstance(parent, _PASSING_NODES) or function in _ARITHMETIC_FUNCTIONS:
             is_product = isinstance(getattr(parent, "op", None), ast.Mult | ast.Div | ast.FloorDiv)
             yield from self.follow(parent, is_scaled=is_scaled or is_product)
         elif is_scaled or _SCHEDULER_NAME_PATTERN.search(function):
@@ -86,17 +92,27 @@ class _UseFinder:
         else:
             yield LengthUse.UNKNOWN
 
-    def _find_reads_of_assigned_variable(self, value: ast.AST) -> list[ast.AST] | None:
-        """Returns None unless ``value`` is assigned to a variable, or to an attribute of ``self``."""
+    def _find_reads_of_assigned_variable(self, value: ast.AST) -> list[ast.AST]:
+        """Returns nothing unless ``value`` is assigned to a variable, or to an attribute of ``self``."""
         match self._find_target(value):
             case ast.Name(id=name) if not self._is_declared_outside(name):
-                nodes = [node for node in ast.walk(self._find_scope(value)) if getattr(node, "id", None) == name]
+                return _find_reads(self._find_scope(value), ast.Name, name)
             case ast.Attribute(value=ast.Name(id="self"), attr=name):
-                nodes = [node for node in ast.walk(self._tree) if getattr(node, "attr", None) == name]
-            case _:
-                return None
-        # A variable that this file never reads may be read by another.
-        return [node for node in nodes if isinstance(getattr(node, "ctx", None), ast.Load)] or None
+                return _find_reads(self._tree, ast.Attribute, name)
+        return []
+
+    def _find_reads_of_parameter(self, argument: ast.AST) -> list[ast.AST]:
+        """Returns nothing unless ``argument`` is passed to one of the file's top-level functions."""
+        functions = {each.name: each for each in self._tree.body if isinstance(each, ast.FunctionDef)}
+        match self._parents[argument]:
+            case ast.Call(func=ast.Name(id=name), args=values) if name in functions:
+                signature = functions[name].args
+                positional = takewhile(lambda value: not isinstance(value, ast.Starred), values)
+                parameters = dict[ast.AST, ast.AST](
+                    zip(positional, signature.posonlyargs + signature.args, strict=False)
+                )
+                return _find_reads(functions[name], ast.Name, getattr(parameters.get(argument, argument), "arg", ""))
+        return []
 
     def _find_target(self, value: ast.AST) -> ast.AST | None:
         match parent := self._parents[value]:
@@ -108,6 +124,15 @@ class _UseFinder:
 
     def _is_declared_outside(self, name: str) -> bool:
         return any(isinstance(node, ast.Global | ast.Nonlocal) and name in node.names for node in ast.walk(self._tree))
+
+    def _is_epoch_position(self, node: ast.AST) -> bool:
+        """True for a product or quotient in a sum that names the current epoch."""
+        match node, self._parents.get(node):
+            case ast.BinOp(op=ast.Mult() | ast.Div()), ast.BinOp(op=ast.Add()) as total:
+                loops = (each for each in self._iter_ancestors(node) if isinstance(each, ast.For))
+                epochs = {"epoch", "current_epoch", *(_name(loop.target) for loop in loops)} - {""}
+                return not epochs.isdisjoint(map(_name, ast.walk(total)))
+        return False
 
     def _is_divisor(self, node: ast.AST) -> bool:
         """False in a function without a loop, such as that of a ``LambdaLR``."""
@@ -140,9 +165,15 @@ class _UseFinder:
             yield node
 
 
+def _find_reads(scope: ast.AST, kind: type[ast.Name | ast.Attribute], name: str) -> list[ast.AST]:
+    nodes = (node for node in ast.walk(scope) if isinstance(node, kind) and isinstance(node.ctx, ast.Load))
+    return [node for node in nodes if _name(node) == name]
+
+
 def _function_name(node: ast.AST) -> str:
     """Returns the name of the function or method that ``node`` calls; "" if it is no such call."""
-    match node:
-        case ast.Call(func=ast.Name(id=name) | ast.Attribute(attr=name)):
-            return name
-    return ""
+    return _name(node.func) if isinstance(node, ast.Call) else ""
+
+
+def _name(node: ast.AST) -> str:
+    return node.id if isinstance(node, ast.Name) else getattr(node, "attr", "")

@@ -22,6 +22,7 @@ from paceline.core.advice.grad_after_step_check import GradAfterStepCheck
 from paceline.core.advice.last_batch_check import LastBatchCheck
 from paceline.core.advice.local_weights_check import LocalWeightsCheck
 from paceline.core.advice.lost_optimizer_check import find_emptied_optimizers, warn_of_lost_state
+from paceline.core.advice.schedule_end_check import ScheduleEndCheck
 from paceline.core.advice.shuffle_check import ManualShuffleCheck
 from paceline.core.checkpoint.changed_parameters import ChangedParameters
 from paceline.core.checkpoint.script_setup import ResumeSetupChecker
@@ -112,6 +113,7 @@ class Worker:
             kept_objects=runtime.script_state.kept_objects,
             loops=self.script_loops,
         )
+        self._schedule_end_check = ScheduleEndCheck(runtime, self._sharders, self.resume_setup_checker)
         runtime.script_state.register_owner(self)
 
     def snapshot_for_checkpoint(self) -> tuple[int, bytes] | None:
@@ -258,11 +260,13 @@ class Worker:
         self._replica_check.before_loop(loader, is_nested=is_nested)
         if not is_nested:
             self._last_batch_check.before_loop(loader)
+            self._schedule_end_check.before_loop(loader)
 
     def after_epoch(self, loader: int, epoch: int) -> None:
         position = f"after epoch {epoch}" + f" of loader {loader}" * (loader > 0)
         self._replica_check.after_epoch(position, epoch + loader, loader)
         self._last_batch_check.after_epoch(loader)
+        self._schedule_end_check.after_epoch(loader)
 
     def _run_checks_before_zero_grad(self) -> None:
         self._grad_after_step_check.warn_if_grads_were_read()
@@ -304,6 +308,7 @@ class Worker:
         for extension in self.extensions:
             extension.send_gradients(index, skip_gradient=skip_gradient)
         self.script_loops.before_real_step()
+        self._schedule_end_check.before_real_step()
         self._num_real_steps += 1
         self._replica_check.before_step(index)
         is_applied = self.runtime.step_optimizer(index, skip_gradient=skip_gradient)

@@ -17,6 +17,8 @@ OWN = [
     "self.last = len(loader) - 1\ndef train(self):\n    for i, x in tqdm(enumerate(loader)): step(i >= self.last)",
     "n = len(loader)\nfor epoch in epochs:\n    count = 0\n    for x in loader: step(count == n)",
     "for i in range(len(loader)): next(batches)",
+    "train(loader, len(loader))\ndef train(loader, n):\n    for i in range(n): step()",
+    "train(n=len(loader))\ndef train(*, n):\n    for i in range(n): step()",
 ]
 COMMON = [
     "print(len(loader))",
