@@ -38,6 +38,12 @@ class CallPattern(NamedTuple):
         count, rest = divmod(num_batches + (carried - self.first_call) % self.interval, self.interval)
         return count, bool(rest)
 
+    def calls_per_epoch(self, length: int) -> float:
+        if self.remainder is Remainder.CARRIED:
+            return length / self.interval
+        count, has_remainder = self.count_calls(0, length)
+        return count + (has_remainder and self.remainder is not Remainder.DROPPED)
+
 
 class PatternProgress(NamedTuple):
     start: int  # the run's position at the start of the scheduler's current epoch
@@ -48,6 +54,7 @@ class PatternProgress(NamedTuple):
     is_regular: bool = True  # False for good once the script has broken its pattern
     has_drifted: bool = False  # True once a worker's batches have differed from the run's position
     had_remainder: bool = False  # of the previous epoch, until the next one has a batch
+    offset: int = 0  # positions of this epoch that do not count, since it began with other workers
     # In the current loop, by the script's count of batches:
     batch: int = 0
     last_call: int = 0
@@ -67,8 +74,9 @@ class PatternProgress(NamedTuple):
         return self.has_pattern and self.batch - self.last_call >= self.pattern.interval
 
     def count_due_steps(self, position: int) -> int:
-        count, has_remainder = self.pattern.count_calls(self.start, max(position - self.start, 0))
-        count += has_remainder and self.pattern.remainder is Remainder.STEPPED and position == self.start + self.length
+        num_batches = max(position - self.start - self.offset, 0)
+        count, has_remainder = self.pattern.count_calls(self.start, num_batches)
+        count += has_remainder and self.pattern.remainder is Remainder.STEPPED and num_batches == self.length
         return max(self.steps_at_start + count - self._is_call_after_loop_due - self.num_steps, 0)
 
     @property
@@ -116,24 +124,31 @@ class PatternProgress(NamedTuple):
 
     def after_epoch(self, end: int, peers: PatternProgress | None) -> PatternProgress:
         """Begins the epoch at position ``end``. ``peers``: the result of ``merge_progress`` for all workers."""
-        if peers is not None and self.batch - self.last_call >= peers.pattern.interval:
-            peers = None  # this script does not call the scheduler now
+        if peers and (self.batch - self.last_call >= peers.pattern.interval or peers.length != self.length):
+            peers = None  # this script does not call the scheduler now, or has yet to resize it
         has_drifted = self.has_drifted or end - self.start != self.batch
         known = merge_progress([self._replace(has_drifted=has_drifted), peers], end)
         fresh = PatternProgress(end, self.num_steps, self.num_steps, self.length, CallPattern(), self.is_regular)
         if known is None:
             return fresh._replace(has_drifted=has_drifted)
-        count, has_remainder = known.pattern.count_calls(known.start, end - known.start)
+        count, has_remainder = known.pattern.count_calls(known.start, end - known.start - known.offset)
         if known.start == end:  # a peer has begun the next epoch
-            _, has_remainder = known.pattern.count_calls(self.start, end - self.start)
+            _, has_remainder = known.pattern.count_calls(self.start, end - self.start - self.offset)
         has_drifted |= known.has_drifted
-        fresh = fresh._replace(pattern=known.pattern, has_drifted=has_drifted, had_remainder=has_remainder)
+        pattern = known.pattern._replace(origin=known.pattern.origin + known.offset * (known.start < end))
+        fresh = fresh._replace(pattern=pattern, has_drifted=has_drifted, had_remainder=has_remainder)
         if not has_drifted:
             return fresh._replace(steps_at_start=self.num_steps + fresh._is_call_after_loop_due)
         if known.start == end:
             return fresh._replace(steps_at_start=known.steps_at_start)
         count += has_remainder and known.pattern.remainder >= Remainder.STEPPED_AFTER_LOOP
         return fresh._replace(steps_at_start=max(known.steps_at_start + count, known.num_steps))
+
+    def resized(self, length: int, offset: int, steps: int) -> PatternProgress:
+        """``steps``: the count at this epoch's start, had all epochs had ``length`` batches."""
+        num_epochs = (self.start - self.pattern.origin) // self.length
+        pattern = self.pattern._replace(origin=self.start - num_epochs * length)
+        return PatternProgress(self.start, steps, steps, length, pattern, self.is_regular, True, offset=offset)
 
     def after_call_behind_loop(self) -> PatternProgress:
         is_new = self.pattern.remainder < Remainder.STEPPED_AFTER_LOOP

@@ -14,6 +14,15 @@ _MIN_STREAK_ACROSS_EPOCHS = 3
 _MIN_STREAK_AFTER_SKIP = 8
 
 
+class SchedulerSize(NamedTuple):
+    """The epochs that a scheduler's step count refers to."""
+
+    length: NonNegativeInt = 0  # ``len(loader)`` before training; 0 if the script has not read it
+    # The epoch in which the run has resumed with that length, and how many more steps it has.
+    epoch_start: int = 0
+    num_extra_steps: int = 0
+
+
 class SchedulerProgress(NamedTuple):
     """How far a scheduler has followed the run, and how the script steps it."""
 
@@ -23,6 +32,7 @@ class SchedulerProgress(NamedTuple):
     # While the rate has only risen: the script's calls minus the scheduler's steps (``core/epochs/warm_up.py``).
     warm_up_lag: int | None = None
     periodic: PatternProgress | None = None  # if the schedule is sized by ``len(loader)``, and may not be per-batch
+    size: SchedulerSize = SchedulerSize()
 
     @property
     def is_per_batch(self) -> bool:
@@ -78,6 +88,21 @@ class SchedulerProgress(NamedTuple):
     def at_position(self, position: int) -> SchedulerProgress:
         """A scheduler that may yet turn out to be per-batch keeps its lag; one that has skipped a batch has none."""
         return self._replace(position=position) if not self.streak and self.min_streak > _MIN_STREAK else self
+
+    def count_steps_in_epoch(self, start: int) -> int:
+        if self.periodic is not None and self.periodic.has_pattern:
+            return self.periodic.num_steps - self.periodic.steps_at_start
+        return self.position - start - self.size.num_extra_steps * (self.size.epoch_start == start)
+
+    def ratio_of_steps(self, length: int) -> float:
+        """Returns the steps in an epoch of ``length`` batches, divided by those in an epoch so far."""
+        count = self.periodic.pattern.calls_per_epoch if self.periodic and self.periodic.has_pattern else float
+        return count(length) / max(count(self.size.length), 1)
+
+    def resized(self, size: SchedulerSize, steps_at_start: int) -> SchedulerProgress:
+        periodic = self.periodic and self.periodic.resized(size.length, size.num_extra_steps, steps_at_start)
+        position = size.epoch_start + size.num_extra_steps
+        return self._replace(position=position, periodic=periodic, size=size)
 
     def with_streak_of_peer(self, peer: SchedulerProgress) -> SchedulerProgress:
         """A peer has seen later batches than a dead worker. But it cannot undo that worker's skipped batches."""

@@ -188,7 +188,7 @@ def rates_at_end(schedule, should_step, *, interval=1, is_remote=False):
     [lambda scheduler, steps: steps < 9, lambda scheduler, steps: scheduler.last_epoch < 9],
     ids=["counted", "by last_epoch"],
 )
-def test_warm_up_that_script_ends_reaches_its_peak_on_fast_and_slow_worker(should_step, interval):
+def test_warm_up_that_script_ends_reaches_peak_on_fast_and_slow_worker(should_step, interval):
     def warm_up(optimizer, _):
         return lr_scheduler.LambdaLR(optimizer, lambda step: (step + 1) / 10)
 

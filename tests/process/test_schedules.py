@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 
 import pytest
@@ -294,3 +295,73 @@ def test_scheduler_of_last_batch_gains_no_step_from_kill_in_first_batch(runner: 
     assert ended.code == 0, ended.err
     assert (runner.cwd / "killed").is_symlink()
     assert [ended.log(rank).split()[-1] for rank in range(2)] == ["0.125"] * 2
+
+
+SIZED = """
+import sys
+
+import torch
+from torch.optim import lr_scheduler as lr
+
+import paceline
+
+kind, interval = sys.argv[1], int(sys.argv[2])
+weight = torch.nn.Parameter(torch.zeros(()))
+optimizer = torch.optim.SGD([weight], lr=1.0)
+run = paceline.init()
+optimizer, loader = run.wrap(optimizer, torch.utils.data.DataLoader(torch.arange(30.0)))
+total = 4 * -(-len(loader) // interval)
+scheduler = {
+    "lambda": lambda: lr.LambdaLR(optimizer, lambda step: 1 - step / total),
+    "flat": lambda: lr.LambdaLR(optimizer, lambda step: min(1, 4 - 4 * step / total)),
+    "cosine": lambda: lr.CosineAnnealingLR(optimizer, total),
+    "sequence": lambda: lr.SequentialLR(
+        optimizer, [lr.LinearLR(optimizer, total_iters=2), lr.PolynomialLR(optimizer, total - 2)], [2]
+    ),
+    "unsized": lambda: lr.LambdaLR(optimizer, lambda step: 0.99**step),
+}[kind]()
+for epoch in range(4):
+    for index, x in enumerate(loader, 1):
+        (weight * x).mean().backward()
+        if index % interval == 0 or index == len(loader):
+            optimizer.step()
+            optimizer.zero_grad()
+            scheduler.step()
+print(scheduler.last_epoch, total, run.step, optimizer.param_groups[0]["lr"])
+"""
+
+
+def resume_with_workers(runner, args, stops, *options):
+    """Trains with 2 workers, and with other ones from each step in ``stops``. Returns each worker's last line."""
+    limits = [*map(str, stops), "999"]
+    ended = runner.run(SIZED, *options, "--checkpoint-every", "1", "--steps", limits[0], args=args)
+    for limit, workers in zip(limits[1:], stops.values(), strict=True):
+        assert ended.code == 0, ended.err
+        ended = runner.paceline("resume", "--json", "--workers", str(workers), "--steps", limit, str(ended.directory))
+    assert ended.code == 0, ended.err
+    assert not re.search("warning.*(schedule|replicas|learning rate)", ended.err)
+    return [[*map(float, ended.log(rank).splitlines()[-1].split())] for rank in range(workers)]
+
+
+@pytest.mark.parametrize(
+    ("kind", "interval", "stops", "options"),
+    [
+        pytest.param("lambda", 1, {19: 3}, (), marks=pytest.mark.slow),
+        pytest.param("cosine", 4, {6: 1}, (), marks=pytest.mark.slow),
+        pytest.param("lambda", 4, {4: 3}, (), marks=pytest.mark.long),
+        pytest.param("flat", 1, {15: 1}, (), marks=pytest.mark.long),
+        pytest.param("sequence", 1, {18: 3, 21: 1}, (), marks=pytest.mark.long),
+        pytest.param("cosine", 1, {20: 3}, ("--pace", "local:2"), marks=pytest.mark.long),
+        pytest.param("lambda", 1, {20: 3}, ("--pace", "async"), marks=pytest.mark.long),
+    ],
+    ids=str,
+)
+def test_sized_schedule_ends_with_run_that_resumes_with_other_workers(runner, kind, interval, stops, options):
+    for count, total, _, rate in resume_with_workers(runner, [kind, str(interval)], stops, *options):
+        assert (count, rate) == (total, pytest.approx(0, abs=1e-12))
+
+
+@pytest.mark.slow
+def test_unsized_schedule_keeps_count_in_resume_with_other_workers(runner):
+    [(count, _, steps, rate)] = resume_with_workers(runner, ["unsized", "1"], {19: 1})
+    assert (count, rate) == (steps, pytest.approx(0.99**steps))

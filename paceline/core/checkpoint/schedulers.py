@@ -183,7 +183,7 @@ def _may_return_value(function: Callable[..., Any]) -> bool:
 def prepare_undo(scheduler: LRScheduler) -> Callable[[], None]:
     """Returns a function that undoes the scheduler's steps from now on, and those of its nested schedulers."""
     nested = [each for each in vars(scheduler).values() if isinstance(each, LRScheduler)]
-    attributes = [(each, dict(vars(each))) for each in (*_with_nested(scheduler), *nested)]
+    attributes = [(each, dict(vars(each))) for each in (*with_nested(scheduler), *nested)]
     groups = _scheduled_values(scheduler)
 
     def undo() -> None:
@@ -194,8 +194,8 @@ def prepare_undo(scheduler: LRScheduler) -> Callable[[], None]:
     return undo
 
 
-def _with_nested(scheduler: LRScheduler) -> list[LRScheduler]:
-    return [scheduler, *(each for nested in getattr(scheduler, "_schedulers", ()) for each in _with_nested(nested))]
+def with_nested(scheduler: LRScheduler) -> list[LRScheduler]:
+    return [scheduler, *(each for nested in getattr(scheduler, "_schedulers", ()) for each in with_nested(nested))]
 
 
 def _scheduled_values(scheduler: LRScheduler) -> list[dict[str, Any]]:

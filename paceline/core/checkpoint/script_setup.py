@@ -10,6 +10,7 @@ import sys
 import zlib
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from copy import deepcopy
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol
@@ -74,6 +75,9 @@ class _TrackedOptimizer:
     settings_before_restore: tuple[list[hyper.PackedHyperparameters], list[int]] | None = None
     # (the groups' restored values, a warning to show unless the script changes these values before its next step)
     deferred_warning: tuple[list[hyper.PackedHyperparameters], str] | None = None
+    # If the schedulers keep a checkpoint's arguments: the script's own, and a warning for the first step.
+    ignored_scheduler_states: list[tuple[str, hyper.PackedHyperparameters]] = field(default_factory=list)
+    schedule_warning: str = ""
 
     def detect_hyperparameter_load(self, optimizer: optim.Optimizer, state_dict: dict[str, Any]) -> None:
         self.has_loaded_hyperparameters = self.has_loaded_hyperparameters or hyper.would_change_on_load(
@@ -237,6 +241,8 @@ class ResumeSetupChecker:
             self._mark_trained_and_check_edits(index)
         assert tracked.initial_hyperparameters is not None
         tracked.initial_hyperparameters.has_finished_training = False
+        if tracked.schedule_warning:
+            self._notify_once(tracked.schedule_warning)
         if tracked.deferred_warning is not None:
             (restored, text), tracked.deferred_warning = tracked.deferred_warning, None
             if restored == hyper.param_group_values(tracked.optimizer):
@@ -372,6 +378,7 @@ class ResumeSetupChecker:
             1
         ] == self._scheduler_step_counts(tracked)
         if saved.epoch_length_factors != self._epoch_length_factors and not steps_by_epoch:
+            tracked.ignored_scheduler_states = tracked.ignored_scheduler_states or deepcopy(new.scheduler_states)
             undone = hyper.revert_scheduler_arguments(old, new)
             self._old_epoch_length_factors = saved.epoch_length_factors if undone else self._old_epoch_length_factors
             if undone and is_edited and not old.has_finished_training:
@@ -379,9 +386,8 @@ class ResumeSetupChecker:
                     f"{self._optimizer_label(index)} keeps the checkpoint's schedule, and ignores: {', '.join(undone)}"
                 )
                 why = "an epoch has another number of steps now, so the schedule's step count would not fit"
-                self._notify_once(
-                    format_warning(what, why=why, fix="resume with the workers and the batch size of the checkpoint")
-                )
+                fix = "resume with the workers and the batch size of the checkpoint"
+                tracked.schedule_warning = format_warning(what, why=why, fix=fix)
         edits = hyper.describe_edits(old, new)
         if (
             edits
@@ -429,6 +435,29 @@ class ResumeSetupChecker:
             initial.has_finished_training = old.has_finished_training
         if pairs and not is_checkpoint:
             self._old_epoch_length_factors = record.epoch_length_factors
+
+    @property
+    def worker_ratio(self) -> float:
+        """The workers that divide an epoch now, divided by those of the checkpoint."""
+        saved = self._saved_setup_record.epoch_length_factors or self._epoch_length_factors
+        return self._epoch_length_factors[0] / max(saved[0], 1)
+
+    def on_schedule_resized(self, scheduler: LRScheduler, old_length: int, new_length: int) -> None:
+        """Called when a scheduler has got the script's new arguments after all (``epochs/schedule_resizer.py``)."""
+        self._old_epoch_length_factors = []
+        for tracked in self._tracked_optimizers:
+            initial = tracked.initial_hyperparameters
+            if (
+                initial
+                and tracked.ignored_scheduler_states
+                and any(each() is scheduler for each in tracked.scheduler_refs)
+            ):
+                initial.scheduler_states = deepcopy(tracked.ignored_scheduler_states)
+                tracked.schedule_warning = ""
+        self._notify_once(
+            f"note: len(loader) has changed from {old_length:,} to {new_length:,}, so {type(scheduler).__name__} "
+            "continues at the same share of its new length"
+        )
 
     def _adopt_peer_hyperparameters(self, index: int, other: hyper.InitialHyperparameters) -> None:
         """Adopts another worker's initial hyper-parameters. Called after this worker has copied that worker's current

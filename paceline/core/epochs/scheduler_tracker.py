@@ -16,11 +16,12 @@ from weakref import WeakValueDictionary
 from torch.optim.lr_scheduler import LRScheduler
 
 from paceline.core.checkpoint import schedulers
+from paceline.core.epochs.schedule_resizer import ScheduleResizer
 from paceline.core.epochs.warm_up import finish_warm_up, take_due_steps
 from paceline.core.restart.script_restart import RunConnection
 from paceline.protocol.call_pattern import PatternProgress
 from paceline.protocol.run_position import EpochProgress, ScheduleSize
-from paceline.protocol.schedule import UNKNOWN_PROGRESS, SchedulerProgress
+from paceline.protocol.schedule import UNKNOWN_PROGRESS, SchedulerProgress, SchedulerSize
 from paceline.protocol.script_loaders import ScriptLoader
 
 
@@ -56,6 +57,8 @@ class SchedulerTracker:
         self._newest_id_before_training = -1
         self._patches = ExitStack()
         self._sizes: dict[int, ScheduleSize] = {}  # by loader
+        self._resizer: ScheduleResizer | None = None  # until the first real step
+        self._size = SchedulerSize()  # by the first loader that the script trains on
         self._batch_of_first_step = 0  # in the loop; 0 before the optimizer has stepped
         self._is_after_loop = False  # True from the regular end of a loop until the next one begins
         # Both by ID, since a dataclass has no hash.
@@ -63,12 +66,18 @@ class SchedulerTracker:
         self._uncalled_at_break = WeakValueDictionary[int, LRScheduler]()
         self._is_stepping = False
 
-    def describe_size(self, loader: int, record: ScriptLoader, *, has_stepped: bool) -> ScheduleSize:
+    def describe_size(self, loader: int, record: ScriptLoader, *, has_stepped: bool, is_training: bool) -> ScheduleSize:
         newest_id = schedulers.newest_scheduler_id()
         self._newest_id_before_training = self._newest_id_before_training if has_stepped else newest_id
         is_by_length = record.is_initial_length_read and newest_id <= self._newest_id_before_training
         self._sizes[loader] = ScheduleSize(record.initial_length, is_by_length)
+        if is_by_length and is_training and not self._size.length and (found := self._find_schedulers()):
+            self._size = SchedulerSize(record.initial_length or 0)
+            self._resizer = ScheduleResizer(found, loader, self._size.length, self._runtime.script_state.setup_checker)
         return self._sizes[loader]
+
+    def _find_schedulers(self) -> list[LRScheduler]:
+        return self._runtime.script_state.find_schedulers(self._runtime.dist_optimizers)
 
     def start_batch(self, loader: int, num_before_restart: int, *, is_prefetched: bool) -> None:
         """``num_before_restart``: earlier batches of this loop that the script's variables count. ``is_prefetched``:
@@ -112,16 +121,16 @@ class SchedulerTracker:
         """``position``: where new schedulers begin."""
         self._stop_following()  # also frees the schedulers that the script has dropped
         self._newest_scheduler_id = schedulers.newest_scheduler_id()
-        found = self._runtime.script_state.find_schedulers(self._runtime.dist_optimizers)
+        found = self._find_schedulers()
         self._schedulers = [*filter(schedulers.can_step_without_metric, schedulers.top_level_schedulers(found))]
         for scheduler in self._schedulers:
-            progress = self._progress.setdefault(scheduler, SchedulerProgress(position, warm_up_lag=0))
+            progress = self._progress.setdefault(scheduler, SchedulerProgress(position, warm_up_lag=0, size=self._size))
             if size.is_by_length and size.initial_length and not (progress.periodic or progress.is_per_batch):
                 steps = int(getattr(scheduler, "last_epoch", 0))
                 periodic = PatternProgress(self._run.schedule_start, steps, steps, size.initial_length)
                 self._progress[scheduler] = progress._replace(periodic=periodic)
             self._patches.enter_context(schedulers.intercept_step(scheduler, partial(self._on_step, scheduler)))
-        self._end_periodic_epochs()
+        self._enter_epoch()
 
     def _on_step(self, scheduler: LRScheduler, has_arguments: bool) -> bool:
         """Returns True if the script's call must have no further effect."""
@@ -180,6 +189,7 @@ class SchedulerTracker:
         return [each for each in self._progress if id(each) not in self._called_in_batch]
 
     def before_real_step(self) -> None:
+        self._resizer = None
         if self._loader is not None:
             self._batch_of_first_step = self._batch_of_first_step or self._num_batches[self._loader]
             if not self._has_trained_in_loop and (run := self._run.schedule_progress(self._loader)) is not None:
@@ -239,16 +249,24 @@ class SchedulerTracker:
     def follow_to_epoch_start(self) -> None:
         """Takes the steps of the last epoch for which this worker had no batch."""
         if self._loader is None:
-            self._end_periodic_epochs()
+            self._enter_epoch()
             for scheduler, progress in list(self._progress.items()):
-                if progress.position < self._run.schedule_start or progress.is_periodic:
+                awaits_resize = self._resizer is not None and progress.size.length != self._size.length
+                if (progress.position < self._run.schedule_start or progress.is_periodic) and not awaits_resize:
                     self._follow(scheduler, self._run.schedule_start)
 
-    def _end_periodic_epochs(self) -> None:
-        start = self._run.schedule_start
+    def _enter_epoch(self) -> None:
+        if (resizer := self._resizer) and (size := resizer.find_size(self._run.schedule_progress(resizer.loader))):
+            self._end_periodic_epochs(size.epoch_start)
+            for scheduler, progress in list(self._progress.items()):
+                if progress.size.length != size.length:
+                    self._step(scheduler, partial(resizer.resize, scheduler, progress, size))
+        self._end_periodic_epochs(self._run.schedule_start)
+
+    def _end_periodic_epochs(self, end: int) -> None:
         for scheduler, progress in list(self._progress.items()):
-            if progress.periodic is not None and progress.periodic.start < start:
-                found = self._runtime.script_state.find_schedulers(self._runtime.dist_optimizers)
-                pairs = zip(schedulers.replayable_schedulers(found)[::-1], self._run.peer_patterns, strict=False)
+            if progress.periodic is not None and progress.periodic.start < end:
+                recorded = schedulers.replayable_schedulers(self._find_schedulers())[::-1]
+                pairs = zip(recorded, self._run.peer_patterns, strict=False)
                 peers = next((pattern for each, pattern in pairs if each is scheduler), None)
-                self._progress[scheduler] = progress._replace(periodic=progress.periodic.after_epoch(start, peers))
+                self._progress[scheduler] = progress._replace(periodic=progress.periodic.after_epoch(end, peers))

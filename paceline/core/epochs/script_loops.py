@@ -300,7 +300,7 @@ class ScriptLoopTracker:
                 is_training and not is_peek,
                 record.grad_version_at_start,
                 num_remaining_epochs,
-                self._schedulers.describe_size(loader, record, has_stepped=self.num_steps > 0),
+                self._schedulers.describe_size(loader, record, has_stepped=self.num_steps > 0, is_training=is_training),
             )
         self._follow_schedule_to_epoch_start()
         # Joining the run clears a dummy batch's gradients. Do not count that as a gradient change by the script.

@@ -1,0 +1,92 @@
+"""Continues a schedule in a run that has resumed with another ``len(loader)``, as with other workers.
+
+The script has then sized its schedule anew, and the checkpoint's step count belongs to the old size. So the new
+schedule continues at the same share of the epochs, if its rate there is nearer to the checkpoint's than at that count.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+from torch.optim.lr_scheduler import LRScheduler
+
+from paceline.core.checkpoint import schedulers
+from paceline.core.checkpoint.script_setup import ResumeSetupChecker
+from paceline.protocol.run_position import EpochProgress
+from paceline.protocol.schedule import SchedulerProgress, SchedulerSize
+
+
+class ScheduleResizer:
+    """Create it before the schedulers step or get a saved state."""
+
+    def __init__(
+        self, found: Sequence[LRScheduler], loader: int, length: int, checker: ResumeSetupChecker | None
+    ) -> None:
+        self.loader = loader
+        self._length = length
+        self._checker = checker
+        self._size: SchedulerSize | None = None
+        optimizer_ids = [id(each.optimizer) for each in schedulers.top_level_schedulers(found)]
+        self._replayers = {
+            id(each): schedulers.SchedulerReplayer(each)
+            for each in schedulers.replayable_schedulers(found)
+            if optimizer_ids.count(id(each.optimizer)) == 1  # otherwise its steps alone do not give the rate
+        }
+
+    def find_size(self, run: EpochProgress | None) -> SchedulerSize | None:
+        """Returns None until the script has begun a real loop, for which there is a ``run``."""
+        if self._size is None and run is not None:
+            self._size = SchedulerSize(self._length, run.start, run.num_extra_steps)
+        return self._size
+
+    def resize(self, scheduler: LRScheduler, progress: SchedulerProgress, size: SchedulerSize) -> SchedulerProgress:
+        """Sets a resized scheduler to the start of the epoch, from where it follows the run."""
+        replayer = self._replayers.get(id(scheduler))
+        if not progress.size.length and self._checker is not None:  # version 0.6.0 has not saved it
+            progress = progress._replace(size=SchedulerSize(round(size.length * self._checker.worker_ratio)))
+        ratio = progress.ratio_of_steps(size.length)
+        if not (
+            replayer
+            and progress.follows_run
+            and progress.size.length not in (0, size.length)
+            and _is_resized(replayer, ratio)
+        ):
+            return progress._replace(size=size)
+        steps = round((scheduler.last_epoch - progress.count_steps_in_epoch(size.epoch_start)) * ratio)
+        replayer.seek_to_step(steps, has_old_rate=True)
+        if self._checker is not None:
+            self._checker.on_schedule_resized(scheduler, progress.size.length, size.length)
+        return progress.resized(size, steps)
+
+
+def _is_resized(replayer: schedulers.SchedulerReplayer, ratio: float) -> bool:
+    scheduler = replayer.scheduler
+    undo = schedulers.prepare_undo(scheduler)
+    count = scheduler.last_epoch
+    saved_rate = _total_rate(scheduler)
+    saved_arguments = _integer_attributes(scheduler)
+
+    def distance_at(steps: int) -> float:
+        try:
+            replayer.seek_to_step(steps, has_old_rate=True)
+            return abs(_total_rate(scheduler) - saved_rate)
+        except (ArithmeticError, AssertionError, LookupError, TypeError, ValueError):  # past the schedule's end
+            return math.inf
+
+    new_distance = distance_at(int(count * ratio))
+    old_distance = distance_at(count)
+    # Where the rate is flat, it tells nothing. A function's length cannot be seen.
+    may_differ = _integer_attributes(scheduler) != saved_arguments or hasattr(scheduler, "lr_lambdas")
+    undo()
+    return new_distance < old_distance or (new_distance == old_distance < math.inf and may_differ)
+
+
+def _total_rate(scheduler: LRScheduler) -> float:
+    return sum(float(group["lr"]) for group in scheduler.optimizer.param_groups)
+
+
+def _integer_attributes(scheduler: LRScheduler) -> list[object]:
+    """Returns the lengths and milestones, also of nested schedulers."""
+    items = [item for each in schedulers.with_nested(scheduler) for item in vars(each).items()]
+    return [value for name, value in items if isinstance(value, int) or name.endswith("milestones")]
