@@ -22,11 +22,13 @@ from paceline.core.params.sparse_gradients import sparse_parameter_ids
 from paceline.core.steps import grad_scaler
 from paceline.core.worker.worker import Worker
 from paceline.errors import format_warning
-from paceline.protocol.messages import SHOW_ONCE
+from paceline.protocol.lr_scaling import OptimizerFamily
+from paceline.protocol.messages import NOTE_ONCE, SHOW_ONCE
 from paceline.run import scheduler_patch
 from paceline.run.pickling import hide_patches_from_pickle, patch_optimizer_getstate
 from paceline.run.step_references import make_direct_step, redirect_references
 
+_OWN_LR_NOTE = "note: {} keeps its learning rate: --scale-lr auto is for optimizers that step like SGD or Adam"
 _NO_LR_WARNING = format_warning(
     "--scale-lr has no effect on a parameter group without a learning rate",
     fix="give the optimizer a value for lr, or use --scale-lr 1",
@@ -108,7 +110,9 @@ class WrappedOptimizer:
         dist_optimizer.before_grad_norm_callback = self._reregister_for_grad_norm
         if dist_optimizer.original_step_caller is not None:
             dist_optimizer.original_step_caller.original_step = self._step_with_scaled_lr
-        if worker.job.scales_lr and not all(map(has_lr, optimizer.param_groups)):
+        if dist_optimizer.has_auto_lr_scale and dist_optimizer.family is OptimizerFamily.OTHER:
+            worker.runtime.show_notice(_OWN_LR_NOTE.format(type(optimizer).__name__), NOTE_ONCE)
+        elif worker.job.scales_lr and not all(map(has_lr, optimizer.param_groups)):
             worker.runtime.show_notice(_NO_LR_WARNING, SHOW_ONCE)
         self._should_detect_state_clear = (
             dist_optimizer.original_step_caller is None and not dist_optimizer.spec.needs_unsharded_step

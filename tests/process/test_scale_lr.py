@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.processes.runner import Runner
+from tests.support.processes.runner import CommandResult, Runner
+from tests.support.processes.two_optimizers import train
 
 pytestmark = pytest.mark.slow
 
@@ -50,3 +51,33 @@ def test_embedding_rows_train_as_with_higher_rate(runner: Runner) -> None:
 def test_unchanged_script_is_measured_before_gradients_are_averaged(read: str, runner: Runner) -> None:
     ended = runner.run(DDP_SCRIPT.replace("READ", read), "--scale-lr", "auto")
     assert [metric["values"]["lr_scale"] for metric in ended.metrics if "values" in metric] == [1, 2, 2]
+
+
+@pytest.mark.parametrize("pace", ["sync", "local:2"])
+def test_other_optimizer_keeps_rate_with_one_note(pace: str, runner: Runner) -> None:
+    script = DDP_SCRIPT.replace("READ", "pass").replace("SGD", "Adadelta")
+    ended = runner.run(script, "--scale-lr", "auto", "--pace", pace)
+    assert {metric["values"]["lr_scale"] for metric in ended.metrics if "values" in metric} == {1}
+    assert (ended.out + ended.err).count("Adadelta keeps its learning rate") == 1
+
+
+@pytest.mark.parametrize("script", ["wrap", pytest.param("ddp", marks=pytest.mark.long)])
+def test_back_off_is_noted_once_despite_kill_and_resume(script: str, runner: Runner) -> None:
+    outputs = []
+
+    def paceline(*arguments: str) -> CommandResult:
+        ended = runner.paceline(*arguments)
+        outputs.append(ended.out + ended.err)
+        return ended
+
+    kill = runner.write("kill-30", "")
+    first, second = train(paceline, runner.cwd, script, "--workers 2 --pace local:4 --scale-lr auto", stops=(14,))
+    assert not kill.exists()
+    assert first["weights"] == second["weights"]
+    assert [output.count("lowers its factor") for output in outputs] == [1, 0]
+
+
+def test_sgd_at_high_rate_keeps_accuracy() -> None:
+    from benchmarks.final_model import CASES, score
+
+    assert score(CASES["sgd-0.5"], 0, "auto") > 85  # about 96 without a factor, and 30 without the back-off

@@ -24,6 +24,7 @@ from paceline.extensions.embeddings.export_file import ExportedTableMetadata, Ex
 from paceline.extensions.embeddings.row_records import OptimizerStateColumn, RecordLayout, TableMetadata
 from paceline.extensions.embeddings.table_spec import TableSpec
 from paceline.protocol.data_changes import DataSummary
+from paceline.protocol.lr_scaling import GainEstimate
 from paceline.run_lock import _Owner
 from paceline.starters.copies.job_identity import JobIdentity
 from paceline.starters.copies.saved_runs import SavedRunDescription
@@ -89,3 +90,8 @@ KEYS: dict[Any, str] = {
 @pytest.mark.parametrize("record", KEYS, ids=lambda record: record.__name__)
 def test_stored_keys_are_unchanged(record: Any) -> None:
     assert [field.encode_name for field in msgspec.structs.fields(record)] == KEYS[record].split()
+
+
+def test_gain_estimate_keeps_field_order() -> None:
+    assert GainEstimate._fields == ("mean_squared_norm", "squared_norm_of_mean", "cap", "direction")
+    assert GainEstimate(3.0, 1.0).gain(4) == 3  # 0.6.0 stored only the sums

@@ -154,7 +154,7 @@ class DistOptimizer(DistOptimizerBase):
                 spec, memory, self._shard_updater, self.pusher, context.run_state, context.lock, context.rank
             )
         if spec.scales_lr:
-            self._lr_scaler = LrScaler(context, memory, self.optimizer)
+            self._lr_scaler = LrScaler(context, memory, lambda: self.family)
         deaths = context.run_state.num_deaths
         if any(deaths):
             with context.lock:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Callable, Collection, Sequence
+from functools import cached_property
 from typing import Any
 
 from torch import nn, optim
@@ -15,7 +17,9 @@ from paceline.core.exchange.replica import ParameterReplica
 from paceline.core.params import optimizers
 from paceline.core.params.count_sketch import count_sketch
 from paceline.core.params.flat_layout import is_active_rows_weight, trainable_parameters
+from paceline.core.params.optimizer_family import detect_family
 from paceline.paces import Pace
+from paceline.protocol.lr_scaling import OptimizerFamily
 
 
 class DistOptimizerBase:
@@ -54,13 +58,18 @@ class DistOptimizerBase:
         self.spec, self.global_optimizer = build_optimizer_spec(
             optimizer, names, sparse_param_ids, job, pace, backend=backend
         )
-        self._measures_gain = self.spec.scales_lr and job.scale_lr == "auto"
+        self.has_auto_lr_scale = self.spec.scales_lr and job.scale_lr == "auto"
         self.period = make_period(self, pace, is_balanced=job.balance)
         # The parameters that a checkpoint saves with the script's own edits since the last step.
         self.indices_with_saved_edits: Collection[int] = range(len(self.parameters))
         self._state_dict_hook_handle: RemovableHandle | None = None
         # Called with the ``id`` of each tensor in a gradient norm. May replace this object by one with more parameters.
         self.before_grad_norm_callback: Callable[[set[int]], None] = lambda _: None
+
+    @cached_property
+    def family(self) -> OptimizerFamily:
+        """``OTHER`` without ``--scale-lr auto``. A proxy sets its worker's, since its optimizer lacks attributes."""
+        return detect_family(self.optimizer) if self.has_auto_lr_scale else OptimizerFamily.OTHER
 
     @property
     def original_step_caller(self) -> Any:
@@ -106,13 +115,19 @@ class DistOptimizerBase:
         """Called when a restarted script has the run's weights for good (``initial_weights.py``)."""
 
     def take_sketch(self) -> bytes:
-        """Returns the sketch of the gradient, or of the ended period's update. Empty without ``--scale-lr auto``."""
+        """Returns the sketch of the gradient, or of the ended period's update, and one more float32: the weights'
+        relative change in SGD's local steps, or 0. Empty unless ``--scale-lr auto`` applies."""
         sketch, self.pending_sketch = self.pending_sketch, None
-        if sketch is not None or not self._measures_gain:
+        if sketch is not None or self.family is OptimizerFamily.OTHER:
             return sketch or b""
+        change = 0.0
         if self.period.takes_local_steps:
-            return count_sketch((len(vector), vector) for vector in self.replica.flat_gradients.values())
-        return count_sketch((parameter.numel(), parameter.grad) for parameter in self.parameters)
+            sketch = count_sketch((len(vector), vector) for vector in self.replica.flat_gradients.values())
+            if self.family is OptimizerFamily.SGD:
+                change = self.replica.measure_outer_gradient()
+        else:
+            sketch = count_sketch((parameter.numel(), parameter.grad) for parameter in self.parameters)
+        return sketch + struct.pack("f", change)
 
     def sketch_gradient_early(self) -> None:
         """Call it before the workers' average replaces this worker's own gradient."""

@@ -8,35 +8,52 @@ No worker overwrites its sketch before then. A worker that joins later finds the
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import numpy as np
-from torch import optim
 
 from paceline.core.memory.optimizer_memory import OptimizerMemory
-from paceline.core.params.count_sketch import SKETCH_BYTES
 from paceline.core.process.process_context import ProcessContext
-from paceline.protocol.lr_scaling import GainEstimate, choose_lr_scale
+from paceline.protocol import messages
+from paceline.protocol.lr_scaling import (
+    GainEstimate,
+    OptimizerFamily,
+    choose_lr_scale,
+    stable_local_scale,
+    stable_sync_scale,
+)
 from paceline.protocol.sync_steps import ALIVE
+
+_BACK_OFF_NOTE = "note: --scale-lr auto lowers its factor while SGD's steps are large enough to become unstable"
 
 
 class LrScaler:
-    def __init__(self, context: ProcessContext, memory: OptimizerMemory, optimizer: optim.Optimizer) -> None:
+    def __init__(
+        self, context: ProcessContext, memory: OptimizerMemory, get_family: Callable[[], OptimizerFamily]
+    ) -> None:
         assert context.job.scale_lr is not None
         self._setting = context.job.scale_lr
         self._context = context
         self._slots = memory.worker_slots
         self._shared = memory.lr_scaling
-        self._is_normalized = context.job.pace.averages_gradients and not isinstance(optimizer, optim.SGD)
+        self._get_family = get_family
+        self._pace = context.job.pace
 
     def scale_after(self, step: int) -> float:
         """Returns the factor for the steps that follow synchronous step ``step``. Takes the run's lock."""
         with self._context.lock:
             estimate = self.estimate_after(step)
             num_workers = int(self._shared["num_workers"])
-        return choose_lr_scale(self._setting, estimate, num_workers, is_normalized=self._is_normalized)
+        if estimate.cap and not self._shared["has_reported_cap"]:
+            self._context.channel.send(messages.UserNotice(_BACK_OFF_NOTE, messages.NOTE_ONCE))
+            self._shared["has_reported_cap"] = True
+        return choose_lr_scale(
+            self._setting, estimate, num_workers, self._get_family(), averages_gradients=self._pace.averages_gradients
+        )
 
     def publish_sketch(self, step: int, sketch: bytes) -> None:
         """Call it before this worker's push of ``step``. An empty sketch leaves the worker out of the measurement."""
-        if len(sketch) == SKETCH_BYTES:
+        if len(sketch) == self._shared["sketches"][0].nbytes:
             self.scale_after(step - 1)
             self._shared["sketches"][self._context.rank] = np.frombuffer(sketch, np.float32)
             self._shared["sketch_steps"][self._context.rank] = step
@@ -44,16 +61,17 @@ class LrScaler:
     def estimate_after(self, step: int) -> GainEstimate:
         """Call it under the run's lock, or after ``scale_after(step)``."""
         shared = self._shared
-        estimate = GainEstimate(*shared["sums"].tolist())
+        estimate = GainEstimate(*shared["estimate"].tolist())
         if shared["next_step"] <= step:
             estimate = self._add_sketches(estimate, step)
             # In one call, since this worker may be killed.
-            shared[["sums", "num_workers", "next_step"]] = estimate, self._count_workers(), step + 1
+            shared[["estimate", "num_workers", "next_step"]] = estimate, self._count_workers(), step + 1
         return estimate
 
     def restore_estimate(self, estimate: GainEstimate) -> None:
         """Call it under the run's lock, before the first step."""
-        self._shared["sums"] = estimate
+        self._shared["estimate"] = estimate
+        self._shared["has_reported_cap"] = estimate.cap > 0
 
     def _add_sketches(self, estimate: GainEstimate, step: int) -> GainEstimate:
         ranks = [
@@ -64,15 +82,41 @@ class LrScaler:
         if len(ranks) < 2:
             return estimate
         weights = [self._slots[rank].averaging_weight(step) for rank in ranks]
-        sketches = self._shared["sketches"][ranks].astype(np.float64)
+        rows = self._shared["sketches"][ranks].astype(np.float64)
+        sketches = rows[:, :-1]
         with np.errstate(all="ignore"):
             mean_squared_norm = np.average(np.square(sketches).sum(axis=1), weights=weights)
-            squared_norm_of_mean = np.square(np.average(sketches, axis=0, weights=weights)).sum()
+            mean = np.average(sketches, axis=0, weights=weights)
+            squared_norm_of_mean = np.square(mean).sum()
+            change = float(np.average(rows[:, -1], weights=weights))
         num_steps = max(self._slots[rank].num_local_steps(step) for rank in ranks)
-        return estimate.add(GainEstimate(float(mean_squared_norm), float(squared_norm_of_mean)), num_steps)
+        updated = estimate.add(float(mean_squared_norm), float(squared_norm_of_mean), num_steps)
+        num_workers = int(self._shared["num_workers"])
+        scale = estimate.gain(num_workers)
+        is_sync_sgd = self._pace.averages_gradients and self._get_family() is OptimizerFamily.SGD
+        if change > 0:
+            stable_scale = stable_local_scale(scale, change, max(num_steps, self._pace.local_steps))
+        elif is_sync_sgd and 0 < squared_norm_of_mean < np.inf:
+            updated = updated._replace(direction=_encode_direction(mean))
+            stable_scale = stable_sync_scale(scale, _cosine(estimate.direction, mean), num_workers)
+        else:
+            return updated
+        return updated.back_off(stable_scale, num_steps, num_workers)
 
     def _count_workers(self) -> int:
         job = self._context.job
         if job.is_ddp_script:  # its steps wait for a dead rank's replacement
             return job.workers
         return max(1, sum(state == ALIVE for state in self._context.run_state.worker_state))
+
+
+def _encode_direction(sketch: np.ndarray) -> str:
+    """Rounds to 8 bits, since a standby machine gets the estimate with each step."""
+    return bytes(np.rint(127 * sketch / np.abs(sketch).max()).astype(np.int8)).hex()
+
+
+def _cosine(direction: str, sketch: np.ndarray) -> float:
+    if not direction:
+        return 0.0
+    previous = np.frombuffer(bytes.fromhex(direction), np.int8)
+    return float(previous @ sketch / np.linalg.norm(previous) / np.linalg.norm(sketch))

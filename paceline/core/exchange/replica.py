@@ -30,6 +30,7 @@ from paceline.core.params import compiled, optimizers, sparse_gradients
 from paceline.core.params.flat_layout import FlatLayout, is_bitwise_equal, vector_dtype
 from paceline.core.params.gradient_writer import FLOAT32_VECTOR_NAME, GradientWriter
 from paceline.core.params.optimizer_state import SharedOptimizerState
+from paceline.core.params.relative_change import relative_change
 from paceline.errors import ConfigError
 from paceline.system.copy_on_write import CopyOnWriteMapping
 
@@ -496,6 +497,10 @@ class ParameterReplica:
             ):
                 torch.sub(shared, local if local.is_cpu else view, out=view)
         self.mark_nonzero_gradients()
+
+    def measure_outer_gradient(self) -> float:
+        """Returns its size relative to the parameters."""
+        return relative_change([*self._dense_grad_views.values()], self.parameters)
 
     def mark_nonzero_gradients(self) -> None:
         """An unchanged parameter, such as a frozen one, gets no outer gradient, so that momentum does not move it."""

@@ -281,6 +281,8 @@ class Launcher:
                 self._dispatch_to_coordinator(effects.MessageReceived(role, rank, message))
             case messages.UserNotice(text=text, kind=messages.SHOW_ONCE):
                 self._reporter.warn_once(text)
+            case messages.UserNotice(text=text, kind=messages.NOTE_ONCE):
+                self._reporter.show_once("note", text)
             case messages.UserNotice(text=text, kind=kind):
                 self._awaits_first_step_check &= kind not in ("compared", "not_compared")
                 self._reporter.show_notice(kind, text)

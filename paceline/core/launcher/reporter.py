@@ -79,7 +79,7 @@ class RunReporter(RunRecorder):
         self._resume_step = steps or 0
         self.worker_hosts: Sequence[str] = ()  # by rank; empty if the workers are local, or their machines unknown
         self._next_worker_times_s = time.monotonic() + _WORKER_TIMES_INTERVAL_S
-        self._shown_warnings = set[str]()
+        self._shown_texts = set[str]()
         self._warned_gradient_problems = set[str]()
         self._utf8_decoder = getincrementaldecoder("utf-8")("replace")
         self.add_process_to_run_info("front", os.getpid())
@@ -111,9 +111,12 @@ class RunReporter(RunRecorder):
         self.show_notice("alarm", text, role, rank)
 
     def warn_once(self, text: str) -> None:
-        if text not in self._shown_warnings:
-            self._shown_warnings.add(text)
-            self.warn(text)
+        self.show_once("alarm", text)
+
+    def show_once(self, kind: str, text: str) -> None:
+        if text not in self._shown_texts:
+            self._shown_texts.add(text)
+            self.show_notice(kind, text)
 
     def add_process_to_run_info(self, role: str, pid: int, rank: int = 0) -> None:
         self.run_info.processes.append(events.Process(role, rank, pid, platform.node()))

@@ -14,7 +14,6 @@ import torch
 
 # A prime, so that the rows do not line up with those of a weight matrix. A squared norm is exact to about 6 %.
 SKETCH_SIZE = 509
-SKETCH_BYTES = 4 * SKETCH_SIZE
 
 
 @torch.no_grad()

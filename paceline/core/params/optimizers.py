@@ -132,7 +132,7 @@ def custom_attribute_names(optimizer: optim.Optimizer) -> list[str]:
 def serializable_custom_attributes(optimizer: optim.Optimizer) -> ParamGroup:
     """Returns the attributes that a custom optimizer class has added, except those that cannot be serialized."""
     custom = {name: getattr(optimizer, name) for name in custom_attribute_names(optimizer)}
-    return {name: to_plain_value(value) for name, value in custom.items() if _is_serializable(value)}
+    return {name: to_plain_value(value) for name, value in custom.items() if is_serializable(value)}
 
 
 def is_additive_update(optimizer: optim.Optimizer, dtype: torch.dtype) -> bool:
@@ -164,7 +164,7 @@ def get_hyperparameters(optimizer: optim.Optimizer) -> list[ParamGroup]:
         {
             key: False if key == "capturable" else to_plain_value(value)
             for key, value in group.items()
-            if key not in _NON_HYPERPARAMETER_KEYS and (not skip_unserializable or _is_serializable(value))
+            if key not in _NON_HYPERPARAMETER_KEYS and (not skip_unserializable or is_serializable(value))
         }
         for group in optimizer.param_groups
     ]
@@ -253,10 +253,10 @@ def to_plain_value(value: Any) -> Any:
     return value
 
 
-def _is_serializable(value: Any) -> bool:
+def is_serializable(value: Any) -> bool:
     """True for plain values. False for tensors, since a custom optimizer may not accept a number instead."""
     if isinstance(value, list | tuple):
-        return all(map(_is_serializable, value))
+        return all(map(is_serializable, value))
     return value is None or isinstance(value, bool | int | float | str | bytes | np.generic)
 
 

@@ -69,6 +69,7 @@ def wrap_remote_optimizer(
         fingerprint=description.fingerprint,
         fetch=fetch,
     )
+    dist_optimizer.family = description.family
     collectives.should_keep_memory_fd_open = False
     if msgspec.msgpack.encode(dist_optimizer.spec) != description.spec:
         raise ConfigError(

@@ -208,6 +208,7 @@ class RemoteRuntime:
         fingerprint = 0 if self.client.status.has_joined else params_fingerprint(dist_optimizer.parameters)
         description = msgspec.structs.replace(
             description,
+            family=dist_optimizer.family,
             param_placement=placement,
             same_host_ranks=host_ranks,
             allreduce_ranks=allreduce_ranks,

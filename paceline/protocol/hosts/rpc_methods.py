@@ -20,6 +20,7 @@ from paceline.protocol.batch_claims import BatchClaim
 from paceline.protocol.gradient_chunks import GradientRange
 from paceline.protocol.hosts.mirror_messages import PRIVATE_COPY
 from paceline.protocol.loop_calls import LoopCalls, LoopNotifications
+from paceline.protocol.lr_scaling import OptimizerFamily
 from paceline.protocol.messages import InputsRead, NonNegativeInt, ProcessFailed, ReplicaState
 from paceline.protocol.schedule import SchedulerCount
 
@@ -63,6 +64,7 @@ class OptimizerDescription(msgspec.Struct, frozen=True, array_like=True):
     # True if the worker's machine can take over as coordinator, and so needs checkpoint metadata with each step
     is_on_standby_host: bool = False
     may_map_memory: bool = False  # True if the worker may map the coordinator's memory when it joins an all-reduce
+    family: OptimizerFamily = OptimizerFamily.OTHER  # for ``--scale-lr auto``
 
 
 class PushedGradientsInfo(msgspec.Struct, frozen=True, array_like=True):

@@ -16,6 +16,7 @@ from paceline.core.exchange.periods.fragments import make_fragments
 from paceline.core.params.flat_layout import build_layout
 from paceline.paces import parse_pace
 from tests.support.jobs.driver import run_job
+from tests.support.jobs.own_optimizers import CustomAdamW, DistanceOverGradients
 
 PLACEMENTS = {"one-host": ("", "", ""), "3": ("", "b", "c"), "2+1": ("", "b", "b"), "2": ("", "b")}
 STEPS = 14
@@ -32,7 +33,9 @@ class DecayingSGD(optim.SGD):
 OPTIMIZERS = {
     "adam": lambda parameters: optim.Adam(parameters, lr=0.02),
     "sgd": lambda parameters: optim.SGD(parameters, lr=0.05, momentum=0.5),
-    "custom": lambda parameters: DecayingSGD(parameters, lr=0.05),
+    "custom": lambda parameters: DecayingSGD(parameters, lr=0.005),  # too low for a back-off
+    "own-adam": CustomAdamW,
+    "self-tuning": DistanceOverGradients,
 }
 
 
@@ -76,6 +79,8 @@ def step_with_factor(optimizer, scheduler, factor):
 def sync_formula(optimizer_name, num_workers, choose_factor):
     model, optimizer, scheduler = make_parts(optimizer_name)
     gain = Gain()
+    cap = num_workers
+    previous = torch.zeros_like(flat(model))
     for step in range(STEPS):
         gradients = []
         for rank in range(num_workers):
@@ -83,7 +88,12 @@ def sync_formula(optimizer_name, num_workers, choose_factor):
             gradients.append(parameters_to_vector(parameter.grad for parameter in model.parameters()))
         vector_to_parameters(torch.stack(gradients).mean(0), [parameter.grad for parameter in model.parameters()])
         step_with_factor(optimizer, scheduler, choose_factor(gain.value))
+        average = torch.stack(gradients).mean(0)
+        oscillates = isinstance(optimizer, optim.SGD) and torch.cosine_similarity(average, previous, 0) < -0.3
+        cap = max(1, gain.value / 2) if oscillates else 1.01 * cap
+        previous = average
         gain.add(torch.stack(gradients), 1)
+        gain.value = min(gain.value, cap)
     return flat(model), optimizer.param_groups[0]["lr"]
 
 
@@ -131,6 +141,10 @@ def train(places, optimizer_name, *, dtype=torch.float64, **options):
         run.barrier()
         return flat(model), optimizer.param_groups[0]["lr"], factors
 
+    return run_on(places, body, **options)
+
+
+def run_on(places, body, **options):
     hosts = {"elsewhere": True, "hosts": places} if any(places) else {"elsewhere": False}
     return run_job(body, workers=len(places), **hosts, **options)
 
@@ -196,3 +210,51 @@ def test_factor_falls_when_workers_leave(setting):
 
     changes = run_job(body, workers=3, scale_lr=setting)[-1]
     assert changes[3::4] == pytest.approx([3, 2, 1])
+
+
+@pytest.mark.parametrize("places", [PLACEMENTS["3"], PLACEMENTS["one-host"]])
+def test_custom_adam_gets_factor(places):
+    assert_follows_formula(places, "own-adam", float, "local:3", scale_lr="auto")
+
+
+@pytest.mark.parametrize("places", [PLACEMENTS["3"], PLACEMENTS["one-host"]])
+@pytest.mark.parametrize("pace", ["local:3", "sync"])
+def test_self_tuning_optimizer_gets_only_explicit_factor(pace, places):
+    plain, auto, doubled = (train(places, "self-tuning", pace=pace, scale_lr=each)[-1][0] for each in (1, "auto", 2))
+    assert torch.equal(auto, plain)
+    assert not torch.equal(doubled, plain)
+
+
+@pytest.mark.parametrize("places", PLACEMENTS.values(), ids=PLACEMENTS)
+@pytest.mark.parametrize("pace", ["local:4", "overlap:4:1"])
+@pytest.mark.parametrize(("setting", "expected"), [("auto", [1, 1.04, 1.04**2]), (3, [3, 3, 3])])
+def test_only_auto_backs_off_on_all_workers_and_recovers_slowly(setting, expected, pace, places):
+    def body(run):
+        weights = nn.Parameter(torch.ones(3, 3))
+        optimizer = run.wrap(optim.SGD([weights], lr=1.0))
+        factors = []
+        for step in range(16):
+            weights.grad = torch.eye(3)[run.rank].repeat(3, 1) * (0.5 if step == 4 else 1e-3)
+            optimizer.step()
+            factors.append(run.worker.dist_optimizers[0].lr_scale)
+        run.barrier()
+        return factors[3::4]
+
+    for first, *later in run_on(places, body, pace=pace, scale_lr=setting):
+        assert first > 1.99
+        assert later == pytest.approx(expected)
+
+
+@pytest.mark.parametrize("places", [PLACEMENTS["3"], PLACEMENTS["one-host"]])
+def test_sgd_at_sync_halves_factor_when_gradient_turns_back(places):
+    def body(run):
+        weights = nn.Parameter(torch.ones(3))
+        optimizer = run.wrap(optim.SGD([weights], lr=1.0))
+        factors = []
+        for sign in 1, 1, -1, -1:
+            weights.grad = sign * torch.eye(3)[run.rank]
+            optimizer.step()
+            factors.append(run.worker.dist_optimizers[0].lr_scale)
+        return factors
+
+    assert run_on(places, body, scale_lr="auto") == [pytest.approx([3, 3, 1.5, 1.515])] * 3

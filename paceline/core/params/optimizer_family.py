@@ -1,0 +1,103 @@
+"""Finds out whether an optimizer steps like SGD or like Adam, for which ``--scale-lr auto`` is measured to help.
+
+Names and base classes say little: libraries have their own AdamW, and a subclass of it may tune its own rate. So a
+clone takes a few trial steps on small tensors, with two learning rates and two sizes of gradients.
+"""
+
+from __future__ import annotations
+
+import inspect
+import math
+from collections.abc import Mapping
+from copy import deepcopy
+from typing import Any
+
+import torch
+from torch import optim
+
+from paceline.core.params import optimizers, step_collectives
+from paceline.protocol.lr_scaling import OptimizerFamily
+
+_FAMILY_BY_CLASS: dict[type, OptimizerFamily] = {
+    optim.SGD: OptimizerFamily.SGD,
+    optim.Adam: OptimizerFamily.ADAM,
+    optim.AdamW: OptimizerFamily.ADAM,
+    optim.SparseAdam: OptimizerFamily.ADAM,
+}
+_NUM_STEPS = 10
+_LR = 1e-3
+_WEIGHT = 0.01
+_VALUES = (-0.02, -0.005, 0.005, 0.02)  # of the gradient: above a usual epsilon, and too small to be clipped
+_MIN_COSINE = 0.95  # that of these values and their signs is 0.86
+# Momentum and bias corrections change a step's length by less than this. Prodigy begins a million times shorter.
+_MAX_LENGTH_RATIO = 30
+
+
+def detect_family(optimizer: optim.Optimizer) -> OptimizerFamily:
+    """Leaves the optimizer unchanged. If its clone cannot step, the base class decides."""
+    optimizer_class = type(optimizer)
+    if optimizer_class in _FAMILY_BY_CLASS:
+        return _FAMILY_BY_CLASS[optimizer_class]
+    # Adagrad would pass the trials, but loses 2 points with the factor in ``benchmarks.final_model``.
+    if isinstance(optimizer, optim.Adagrad) or not any(map(optimizers.has_lr, optimizer.param_groups)):
+        return OptimizerFamily.OTHER
+    try:
+        with step_collectives.refuse_in_trial(optimizer_class.__name__), torch.compiler.set_stance("force_eager"):
+            return _compare_trials(optimizer)
+    except Exception:  # noqa: BLE001  the user's class may raise anything
+        inherited = (family for base, family in _FAMILY_BY_CLASS.items() if isinstance(optimizer, base))
+        return next(inherited, OptimizerFamily.OTHER)
+
+
+def _compare_trials(optimizer: optim.Optimizer) -> OptimizerFamily:
+    """With a constant gradient, SGD steps by the rate times the gradient, and Adam by the rate times its sign."""
+    choices = torch.randint(len(_VALUES), (16, 16), generator=torch.Generator().manual_seed(0), device="cpu")
+    gradient = torch.tensor(_VALUES, dtype=torch.float32, device="cpu")[choices]
+    step, lr = _run_trial(optimizer, gradient)
+    doubled_step, _ = _run_trial(optimizer, gradient, lr_scale=2)
+    steeper_step, steeper_lr = _run_trial(optimizer, 1000 * gradient)
+    # A subclass of SGD may clip the larger gradient.
+    is_normalized = steeper_step.norm() < 500 * step.norm() and not isinstance(optimizer, optim.SGD)
+    expected = _LR * (gradient.sign() if is_normalized else gradient).expand_as(step)
+    if (
+        torch.cosine_similarity(step.flatten(), expected.flatten(), dim=0) > _MIN_COSINE
+        and 1 / _MAX_LENGTH_RATIO < step.norm() / expected.norm() < _MAX_LENGTH_RATIO
+        and math.isclose(doubled_step.norm() / step.norm(), 2, rel_tol=0.1)
+        and steeper_lr == lr  # a step may follow a schedule, but not tune the rate
+    ):
+        return OptimizerFamily.ADAM if is_normalized else OptimizerFamily.SGD
+    return OptimizerFamily.OTHER
+
+
+def _run_trial(
+    optimizer: optim.Optimizer, gradient: torch.Tensor, *, lr_scale: float = 1
+) -> tuple[torch.Tensor, float]:
+    """Returns what the last step has subtracted from each group's weights, and the rate after it. As in a run,
+    ``lr_scale`` applies from the second step on."""
+    device = next(parameter.device for group in optimizer.param_groups for parameter in group["params"])
+    weights = [(_WEIGHT * gradient.sign()).to(device).requires_grad_() for _ in optimizer.param_groups]
+    # The defaults replace what training has changed in a group, so that a restarted worker finds the same family.
+    groups = [
+        _copy_settings(group) | _copy_settings(optimizer.defaults) | {"lr": _LR, "params": [weight]}
+        for group, weight in zip(optimizer.param_groups, weights, strict=True)
+    ]
+    clone = optimizers.clone_optimizer(_copy_settings(vars(optimizer)), type(optimizer), groups)
+    with torch.random.fork_rng(devices=[device] if device.type == "cuda" else []):
+        for step in range(_NUM_STEPS):
+            before = torch.stack(weights).detach()
+            for weight in weights:
+                weight.grad = gradient.to(device, copy=True)
+            with optimizers.lr_scaled(groups, lr_scale if step else 1):
+                clone.step()
+    return (before - torch.stack(weights)).detach().cpu(), float(groups[0]["lr"])
+
+
+def _copy_settings(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Leaves out tensors and other objects, through which a trial could change the script's state."""
+    return {
+        name: deepcopy(value)
+        for name, value in values.items()
+        if optimizers.is_serializable(value)
+        or isinstance(value, torch.dtype)
+        or (inspect.isfunction(value) and not value.__closure__)
+    }
