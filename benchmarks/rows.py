@@ -42,8 +42,8 @@ from benchmarks.harness.row_memory import MemoryCgroup, processes_in
 from benchmarks.harness.teams import Team, TeamError
 from benchmarks.workloads.deepfm import FBGEMM_INSTALL, IDS, SAMPLES, ClickData, fbgemm_difference
 from benchmarks.workloads.row_trainings import WAYS, WORKERS, record_layout
-from paceline.core.memory.disk_tensors import disk_temp_directory
 from paceline.network.job_key import KEY_FILE_ENV_VAR, create_job_key_file
+from paceline.system.offloading import disk_temp_directory
 from tests.support.hosts.namespaces import Host, some_hosts, unavailable_reason
 
 _RIVAL = "torch-sync"  # ratios are to this way, or to the first one if it is not measured

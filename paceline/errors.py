@@ -69,6 +69,14 @@ class PacelineError(Exception):
         return _format_message(self.what, self.why, self.fix, len("error: "))
 
 
+def format_offload_warning(error: OSError) -> str:
+    return format_warning(
+        f"the models that were trained earlier stay in memory: {error.strerror}",
+        why="checkpoints and restarted workers need them, so paceline moves them to temporary files",
+        fix="set TMPDIR to a directory on a disk with more room",
+    )
+
+
 def format_warning(what: str, *, why: str = "", fix: str = "") -> str:
     return _format_message(WARNING_PREFIX + what, why, fix, len(WARNING_PREFIX))
 

@@ -40,6 +40,7 @@ class RequestMemory(Message, frozen=True, tag=1):
     call_site: str = ""  # where the script made the call, such as ``run.wrap at train.py:41``
     wrapped: Wrapped | None = None  # for "exchange": the event to log; the launcher sets its time and size
     is_reserved_by_workers: bool = False  # True if each worker reserves its own areas of ``per_worker_regions``
+    idle_segment_ids: tuple[int, ...] = ()  # the collective calls of optimizers whose memory may move to the disk
 
 
 # Reserved call number with which a worker can request the shared memory for run.sum at any time. Higher
@@ -55,6 +56,7 @@ class MemoryGranted(Message, frozen=True, tag=2):
     kind: str = ""
     spec: bytes = b""
     per_worker_regions: tuple[tuple[int, int, int], ...] = ()
+    idle_segment_ids: tuple[int, ...] = ()  # those of the request that all processes must offload now
 
 
 class StepMetrics(Message, frozen=True, tag=3):

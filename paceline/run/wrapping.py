@@ -105,6 +105,7 @@ class WrappedOptimizer:
         sparse_param_ids = sparse_parameter_ids(models)
         dist_optimizer = worker.register_optimizer(optimizer, names, sparse_param_ids, replaces=replaces)
         trained = {id(parameter) for parameter in dist_optimizer.parameters}
+        dist_optimizer.models = [model for model in models if not trained.isdisjoint(map(id, model.parameters()))]
         self._frozen_parameters = [parameter for parameter in all_parameters if id(parameter) not in trained]
         self._registered_param_ids = [id(parameter) for parameter in all_parameters]
         dist_optimizer.before_grad_norm_callback = self._reregister_for_grad_norm

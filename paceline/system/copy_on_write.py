@@ -51,18 +51,9 @@ class CopyOnWriteMapping:
         return self._dirty_ranges
 
     def _scan_dirty_ranges(self) -> list[ByteRange]:
-        start, stop = self._page_address_range((0, len(self.memory)))
-        fd = os.open("/proc/self/pagemap", os.O_RDONLY)
-        try:
-            entries = os.pread(fd, (stop - start) // _PAGE_BYTES * 8, start // _PAGE_BYTES * 8)
-        finally:
-            os.close(fd)
-        flags = np.frombuffer(entries, np.uint64) >> np.uint64(_FLAGS_SHIFT)
-        is_written = (flags == _PRESENT) | (flags == _SWAPPED)
-        if not is_written.any():
-            return []
-        edges = np.flatnonzero(np.diff(is_written, prepend=False, append=False)) * _PAGE_BYTES + (start - self._address)
-        return [(first, end) for first, end in edges.clip(0, len(self.memory)).reshape(-1, 2).tolist()]
+        size = len(self.memory)
+        pages = find_private_pages(*self._page_address_range((0, size)))
+        return [(max(start - self._address, 0), min(stop - self._address, size)) for start, stop in pages]
 
     def make_all_pages_private(self) -> None:
         """Makes a private copy of every page, so that later changes of the shared memory are no longer visible here."""
@@ -95,6 +86,21 @@ class CopyOnWriteMapping:
         return (self._address + span[0]) // _PAGE_BYTES * _PAGE_BYTES, -(
             -(self._address + span[1]) // _PAGE_BYTES
         ) * _PAGE_BYTES
+
+
+def find_private_pages(start: int, stop: int) -> list[ByteRange]:
+    """Returns the ranges between two page-aligned addresses whose pages exist, and belong to no file."""
+    fd = os.open("/proc/self/pagemap", os.O_RDONLY)
+    try:
+        entries = os.pread(fd, (stop - start) // _PAGE_BYTES * 8, start // _PAGE_BYTES * 8)
+    finally:
+        os.close(fd)
+    flags = np.frombuffer(entries, np.uint64) >> np.uint64(_FLAGS_SHIFT)
+    is_written = (flags == _PRESENT) | (flags == _SWAPPED)
+    if not is_written.any():
+        return []
+    edges = np.flatnonzero(np.diff(is_written, prepend=False, append=False)) * _PAGE_BYTES + start
+    return [(first, end) for first, end in edges.reshape(-1, 2).tolist()]
 
 
 @cache

@@ -8,8 +8,8 @@ from paceline.protocol import messages
 
 # The numbers are the protocol: a message that is renumbered or whose fields move breaks older peers unseen.
 WIRE: list[tuple[Any, list[Any]]] = [
-    (messages.RequestMemory(1, "copy", b"s", 7, "w"), [1, 1, "copy", b"s", 7, "w", [], "", None, False]),
-    (messages.MemoryGranted(1, 7, "copy", b"s"), [2, 1, 7, "copy", b"s", []]),
+    (messages.RequestMemory(1, "copy", b"s", 7, "w"), [1, 1, "copy", b"s", 7, "w", [], "", None, False, []]),
+    (messages.MemoryGranted(1, 7, "copy", b"s"), [2, 1, 7, "copy", b"s", [], []]),
     (messages.StepMetrics(b"r"), [3, b"r"]),
     (messages.ValuesLogged(4, {"a": 0.5}), [4, 4, {"a": 0.5}]),
     (messages.EpochValuesLogged(4, None, 3, {"a": 0.5}), [17, 4, None, 3, {"a": 0.5}]),

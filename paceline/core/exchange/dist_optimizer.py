@@ -491,7 +491,9 @@ class DistOptimizer(DistOptimizerBase):
         """
         self.load_broadcaster.broadcast_pending_load()
         self.replica.wait_for_device()  # a queued GPU copy may still read the memory that is overwritten next
-        self.synchronizer.refresh_parameters()
+        # A needless copy would bring an offloaded optimizer's pages back into memory.
+        if not self.replica.is_offloaded or self._pulled_version != (self.step, self._latest_version[1]):
+            self.synchronizer.refresh_parameters()
         self._pull_if_outdated()
         if self._version_after_step != self.synchronizer.version:
             peer_edits = (self.memory.worker_slots[worker].epoch_end_param_edits for worker in peer_ranks)

@@ -30,6 +30,7 @@ class DistOptimizerBase:
     """
 
     replica: ParameterReplica
+    models: Sequence[nn.Module] = ()  # those with its parameters; their other tensors are offloaded with these
     has_lossy_parameters = False  # True if the last parameters from the coordinator were compressed
     lr_scale = 1.0  # the factor of ``--scale-lr`` for the next step
     # A sketch of the next update that was made in advance, or on another host; None: ``take_sketch`` makes it.

@@ -144,6 +144,9 @@ def run_parameter_server(
                 message, descriptors = channel.receive()
             if not isinstance(message, messages.MemoryGranted):
                 return
+            for shard in shards:
+                if shard.init_collective_id in message.idle_segment_ids:
+                    shard.memory.follow_offload()
             shards.append(attach_shard(message, descriptors))
             for descriptor in descriptors:
                 os.close(descriptor)

@@ -102,6 +102,7 @@ class ParameterReplica:
         ]
         self._layout = spec.param_layout
         self.mapped_parameters: MappedParameters | None = None
+        self.is_offloaded = False
         self.mapped_gradients: MappedGradients | None = None
         # Native code that copies gradients and skips blocks of zeros; None: torch copies them.
         self._native_gradient_writer: GradientWriter | None = None
@@ -246,6 +247,15 @@ class ParameterReplica:
         data_access.count_parameter_data_accesses()
         self.pull_parameters()
 
+    def follow_offload(self) -> None:
+        """Called when the optimizer is idle, and its memory may have moved to the disk. Raises OSError."""
+        self.is_offloaded = True
+        if (mapped := self.mapped_parameters) is not None:
+            mapped.make_pages_private()
+            self._copied_param_indices += [index for index in range(len(self.parameters)) if index in mapped]
+            self.mapped_parameters = None
+        self._memory.follow_offload()
+
     def pull_parameters(self, *, has_stepped: bool = False) -> None:
         """Copies the latest shared parameters to the script's model. ``has_stepped``: this worker has just taken a
         step."""
@@ -253,12 +263,17 @@ class ParameterReplica:
             if not has_stepped:  # else the search for the script's edits has just done it
                 self._copied_param_indices += self.mapped_parameters.untrack_moved_parameters()
             self.mapped_parameters.pull(has_stepped=has_stepped)
-        if self._copied_param_indices:
+        outdated = self._copied_param_indices
+        if self.is_offloaded and not self._accelerator_devices:  # a write would bring the pages back into memory
+            outdated = [
+                i for i in outdated if not is_bitwise_equal(self.parameters[i], self._shared_tensors_to_pull[i])
+            ]
+        if outdated:
             with torch.no_grad():
-                private: list[torch.Tensor] = [self.parameters[index] for index in self._copied_param_indices]
+                private: list[torch.Tensor] = [self.parameters[index] for index in outdated]
                 torch._foreach_copy_(
                     private,
-                    [self._shared_tensors_to_pull[index] for index in self._copied_param_indices],
+                    [self._shared_tensors_to_pull[index] for index in outdated],
                     non_blocking=True,
                 )
             for index in self._copied_param_indices:

@@ -513,6 +513,10 @@ class Launcher:
     def _allocate_shared_memory(self, effect: effects.AllocateSharedMemory) -> None:
         request = effect.request
         try:
+            self._shared_segments.offload_idle_segments(request)
+        except OSError as error:
+            self._reporter.warn_once(errors.format_offload_warning(error))
+        try:
             self._shared_segments.create_segment(request)
         except errors.HostError as error:
             self._dispatch_to_coordinator(

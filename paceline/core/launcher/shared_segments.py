@@ -9,9 +9,10 @@ from pathlib import Path
 from paceline.core.memory.process_lock import InterProcessLock
 from paceline.core.memory.run_state import RunState
 from paceline.protocol import messages
-from paceline.system import segment
+from paceline.system import offloading, segment
 
 _MIN_FILE_BYTES = 16 << 20
+_MIN_OFFLOAD_BYTES = 1 << 20
 
 
 class SharedSegments:
@@ -31,10 +32,24 @@ class SharedSegments:
     def optimizer_segments(self) -> Iterator[tuple[messages.MemoryGranted, int]]:
         return (entry for entry in self._segment_by_collective_id.values() if entry[0].kind == "exchange")
 
+    def offload_idle_segments(self, request: messages.RequestMemory) -> None:
+        """Moves idle optimizers' memory to the disk, while all workers wait for ``request``. Raises OSError."""
+        for collective_id in self._large_idle_segment_ids(request):
+            _, fd = self._segment_by_collective_id[collective_id]
+            offloading.offload_segment(segment.attach(fd), fd)
+
+    def _large_idle_segment_ids(self, request: messages.RequestMemory) -> tuple[int, ...]:
+        return tuple(each for each in request.idle_segment_ids if self.size_bytes(each) >= _MIN_OFFLOAD_BYTES)
+
     def create_segment(self, request: messages.RequestMemory) -> None:
         """Creates the shared memory that a collective call needs. Raises HostError."""
         memory = messages.MemoryGranted(
-            request.collective_id, request.size_bytes, request.kind, request.spec, request.per_worker_regions
+            request.collective_id,
+            request.size_bytes,
+            request.kind,
+            request.spec,
+            request.per_worker_regions,
+            self._large_idle_segment_ids(request),
         )
         if request.kind == "barrier" and self._barrier_segment_fd >= 0:
             self._segment_by_collective_id[memory.collective_id] = memory, self._barrier_segment_fd

@@ -5,7 +5,6 @@ When memory is short, the kernel writes these tensors to the disk.
 
 from __future__ import annotations
 
-import os
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -15,6 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from paceline.core.patches import patch_list
+from paceline.system.offloading import disk_temp_directory
 from paceline.system.segment import reserve_and_map_file
 
 _MIN_FILE_BYTES = 1 << 20  # smaller tensors stay in memory
@@ -32,13 +32,6 @@ def file_backed_zeros(shape: torch.Size, dtype: torch.dtype) -> Tensor:
     with tempfile.TemporaryFile(dir=directory) as file:
         memory = reserve_and_map_file(file.fileno(), size, directory)
         return torch.frombuffer(memory, dtype=dtype).view(shape)
-
-
-def disk_temp_directory() -> str:
-    """Returns the directory for temporary files that may be larger than memory."""
-    # /tmp is in memory on some systems, /var/tmp is not
-    is_usable = os.access("/var/tmp", os.W_OK | os.X_OK)  # a container's root file system may be read-only
-    return "/var/tmp" if is_usable and not os.environ.get("TMPDIR") else tempfile.gettempdir()
 
 
 def move_to_file_if_large(tensor: Tensor) -> Tensor:

@@ -14,6 +14,7 @@ from paceline.core.params.undo_buffer import CHUNK_BYTES, HEADER_WORDS, MAX_BLOC
 from paceline.protocol import batch_claims, update_log
 from paceline.protocol.partition import ALIGN, ParamSlice, group_into_shards, split_into_blocks
 from paceline.protocol.sync_steps import MAX_RENDEZVOUS_BYTES
+from paceline.system.offloading import FORWARDING_WORDS
 from paceline.system.segment import round_up_to_page
 
 _WORD = 8
@@ -85,7 +86,8 @@ class OptimizerMemoryLayout:
         vector_offsets = spec.param_layout.vector_byte_offsets()
         self.state_layout = OptimizerStateLayout(spec.param_layout, spec.state_items, spec.param_blocks)
         num_worker_words = 18 + RENDEZVOUS_WORDS
-        self.undo_headers_word_offset = (num_worker_words * spec.max_workers + 2 * spec.max_servers + 8 + 7) // 8 * 8
+        num_words = FORWARDING_WORDS + num_worker_words * spec.max_workers + 2 * spec.max_servers + 8
+        self.undo_headers_word_offset = (num_words + 7) // 8 * 8
         self.batch_claims_word_offset = self.undo_headers_word_offset + spec.num_updating_processes * HEADER_WORDS
         claims = (
             batch_claims.claim_table_num_words(spec.max_workers, spec.batches_per_step) if spec.batches_per_step else 0

@@ -26,7 +26,7 @@ from __future__ import annotations
 
 import time
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -41,7 +41,7 @@ from paceline.core.params.optimizer_state import SharedOptimizerState
 from paceline.core.params.undo_buffer import HEADER_WORDS, UndoBuffer
 from paceline.protocol import batch_claims, update_log
 from paceline.protocol.sync_steps import NEVER_STEP
-from paceline.system import futex, segment
+from paceline.system import futex, offloading, segment
 from paceline.system.segment import PAGE_BYTES, MappedMemory, mapped_address
 
 _WORD_BYTES = 8
@@ -89,9 +89,10 @@ class OptimizerMemory:
         self._memory = memory
         self._layout = layout
         self._may_pin = not spec.process_group_backend  # with process groups, the worker's slot is not used
+        self._unpin: Callable[[], object] = lambda: None
         raw = memoryview(memory)[: layout.update_log_offset].cast("Q")
         words = atomic_view(raw)
-        offset = 0
+        offset = offloading.FORWARDING_WORDS
 
         def next_array(count: int = spec.max_workers) -> memoryview[int]:
             nonlocal offset
@@ -312,7 +313,20 @@ class OptimizerMemory:
                 except RuntimeError:
                     _clear_cuda_error(device)
         # Unpin at the end. Otherwise CUDA would use the old pages if other memory is mapped at these addresses later.
-        weakref.finalize(self, _unpin, pinned, device).atexit = False
+        unpin = weakref.finalize(self, _unpin, pinned, device)
+        unpin.atexit = False
+        self._unpin = unpin
+
+    def offload(self) -> None:
+        """Moves this shared memory to the disk, if this process has its descriptor. Raises OSError."""
+        self._unpin()
+        for fd in offloading.find_descriptors(self._memory)[:1]:
+            offloading.offload_segment(self._memory, fd)
+
+    def follow_offload(self) -> None:
+        """Maps the file to which another process has moved this memory, if one has. Raises OSError."""
+        self._unpin()
+        offloading.follow_segment(self._memory)
 
 
 def _unpin(starts: Sequence[int], device: torch.device) -> None:

@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import numpy as np
 import torch
 
-from paceline.core.memory.disk_tensors import disk_temp_directory
 from paceline.system.host_limits import page_cache_capacity_bytes
+from paceline.system.offloading import disk_temp_directory
 
 if TYPE_CHECKING:
     from typing_extensions import Buffer

@@ -9,6 +9,7 @@ import hashlib
 import os
 from collections.abc import Callable, Sequence
 from typing import Any, TypeAlias
+from weakref import WeakValueDictionary
 
 import msgspec
 import torch
@@ -33,6 +34,7 @@ from paceline.system.segment import round_up_to_page
 
 # A callback that copies a remote worker's values to this host. It is called only if the values must be broadcast.
 FetchRemoteValuesCallback: TypeAlias = Callable[[], None]
+_PAUSE = "pause"  # the kind of a barrier that continues the previous collective call
 
 
 class _BroadcastHeader(msgspec.Struct):
@@ -64,6 +66,10 @@ class Collectives:
         self.is_own_slot_unused = False
         self.open_memory_fd = -1
         self._reduce_memory: Any = None
+        self._optimizer_by_segment_id = WeakValueDictionary[int, DistOptimizer]()
+        # The optimizers that this worker proposes to offload in its next ``open_optimizer_memory``; after that call,
+        # those that worker 0 has proposed.
+        self.idle_optimizers: list[DistOptimizer] = []
         # False in a restarted worker until it joins the run.
         self.has_joined_run = not context.run_state.num_deaths[context.rank]
 
@@ -85,7 +91,9 @@ class Collectives:
         each as (start, bytes per worker, workers). If ``keep_descriptor`` is True, the memory's file descriptor stays
         open. ``wrapped``: describes the optimizer that the memory is for.
         """
-        self._before_collective_callback()
+        if kind != _PAUSE:
+            self._before_collective_callback()
+        by_segment_id = self._optimizer_by_segment_id if wrapped else dict[int, DistOptimizer]()
         self.last_collective_id += 1
         done = self._run_state.finished_epochs(COLLECTIVES_LOADER_ID)
         done[self._rank] = max(done[self._rank], self.last_collective_id)
@@ -100,6 +108,7 @@ class Collectives:
                 self._get_call_site(),
                 wrapped,
                 is_reserved_by_workers,
+                tuple(key for key, each in by_segment_id.items() if each in self.idle_optimizers),
             )
         )
         # Mark this worker as waiting, so that other workers' steps do not wait for it. A restarted worker that has not
@@ -108,6 +117,10 @@ class Collectives:
             with self._lock:
                 self._run_state.participant_tracker.enter_barrier(self._rank, COLLECTIVES_LOADER_ID + 1)
         message, descriptor = self._receive_memory(self.last_collective_id)
+        if wrapped:
+            self.idle_optimizers = [by_segment_id[key] for key in message.idle_segment_ids]
+            for dist_optimizer in self.idle_optimizers:
+                dist_optimizer.replica.follow_offload()
         if self.has_joined_run:
             with self._lock:
                 self._run_state.participant_tracker.leave_barrier(self._rank)
@@ -151,6 +164,10 @@ class Collectives:
 
     def barrier(self) -> None:
         self.allocate_shared("barrier", b"", 1, "a barrier")
+
+    def wait_until_offloaded(self) -> None:
+        """A barrier within ``run.wrap``, which keeps all workers from using memory that is still moving."""
+        self.allocate_shared(_PAUSE, b"", 1, "a barrier")
 
     def count_distinct_across_workers(self, name: str) -> int:
         """Returns the number of distinct non-empty ``name`` values over all workers. This is a collective call."""
@@ -278,6 +295,7 @@ class Collectives:
         try:
             check_spec_matches(spec, first, self._rank, is_restarted=not self.has_joined_run)
             dist_optimizer.attach_shared_memory(OptimizerMemory(memory, spec), self.last_collective_id, on_log_entry)
+            self._optimizer_by_segment_id[self.last_collective_id] = dist_optimizer
             on_attached()  # from now on, this worker may have to finish a dead worker's update in this memory
             if not self._wait_for_initial_values():
                 num_slots = 0 if is_late else self._run_state.rank_limit

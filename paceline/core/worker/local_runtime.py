@@ -42,6 +42,7 @@ from paceline.core.exchange.process_groups import ReduceBackend
 from paceline.core.exchange.single_worker_optimizer import SingleWorkerOptimizer
 from paceline.core.exchange.store_optimizer import StoreOptimizer
 from paceline.core.memory.reduce_buffer import ReduceValues
+from paceline.core.memory.tensor_offloading import offload_tensors, warn_if_not_offloaded
 from paceline.core.params.flat_layout import build_layout
 from paceline.core.positions import data_position
 from paceline.core.positions.leases import WorkerLeases
@@ -276,6 +277,22 @@ class LocalRuntime:
             # The script reads ``run.step`` before it joins in its first step.
             self.components.progress.refresh_step_count()
         return dist_optimizer
+
+    def propose_offload(self, indices: list[int]) -> None:
+        self.components.collectives.idle_optimizers = [
+            each for index, each in enumerate(self.dist_optimizers) if index in indices
+        ]
+
+    def list_idle_optimizers(self) -> list[int]:
+        return [*map(self.dist_optimizers.index, self.components.collectives.idle_optimizers)]
+
+    def finish_offload(self, owners: Sequence[object] = ()) -> None:
+        """``owners``: in a proxy, the object that holds each optimizer's tensors."""
+        if indices := self.list_idle_optimizers():
+            self.components.collectives.idle_optimizers = []
+            with warn_if_not_offloaded(self.show_notice):
+                offload_tensors(owners or self.dist_optimizers, indices)
+            self.components.collectives.wait_until_offloaded()
 
     def _share_primary_optimizer(self) -> None:
         """Lets all workers agree on whose steps the run counts. Called when a second optimizer is wrapped."""

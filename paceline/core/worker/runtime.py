@@ -74,6 +74,12 @@ class WorkerRuntime(RunConnection, Protocol):
 
     # --- collectives: all workers make these calls in the same order ---
 
+    def propose_offload(self, indices: list[int]) -> None:
+        """Names the idle optimizers before ``register_optimizer``, in which their shared memory moves to the disk."""
+
+    def finish_offload(self) -> None:
+        """After ``register_optimizer``, moves the private memory of the optimizers that worker 0 has named."""
+
     def register_optimizer(
         self,
         optimizer: optim.Optimizer,

@@ -50,6 +50,7 @@ from paceline.core.steps.stop_points import StopPoints
 from paceline.core.variables.checksums import is_plain_dense
 from paceline.core.worker.extension import Extension
 from paceline.core.worker.frozen_parameters import FrozenParameters
+from paceline.core.worker.idle_optimizers import IdleOptimizerTracker
 from paceline.core.worker.replica_check import ReplicaCheck
 from paceline.core.worker.restart_probe import probes_of_paceline_check
 from paceline.core.worker.runtime import WorkerRuntime
@@ -76,6 +77,7 @@ class Worker:
             runtime.show_notice,
             is_restarted=bool(runtime.variable_calls.restart_reason),
         )
+        self._idle_optimizers = IdleOptimizerTracker(self.dist_optimizers)
         self._emptied_optimizers = list[optim.Optimizer]()
         self._step_claims = StepBatchClaims(runtime) if self.job.batches_per_step else None
         self.master_weights = MasterWeightCopier(
@@ -146,9 +148,16 @@ class Worker:
         self.script_loops.script_variables.record_first_wrap()
         initial_values = self._copy_initial_values(optimizer, sparse_param_ids)
         self.script_loops.initial_weights.swap_out()
+        may_offload = (
+            replaces is None and bool(self.dist_optimizers) and not self.job.is_ddp_script and self.job.stages == 1
+        )
+        if may_offload:
+            self.runtime.propose_offload(self._idle_optimizers.before_wrap())
         dist_optimizer = self.runtime_for_collective.register_optimizer(
             optimizer, names, sparse_param_ids, replaces=replaces
         )
+        if may_offload:
+            self.runtime.finish_offload()
         # Skip remote workers: their parameters may be views of memory that all workers on their host share.
         is_trained = isinstance(dist_optimizer, DistOptimizer) and dist_optimizer.step > 0
         self.script_loops.initial_weights.add(initial_values if is_trained else ())
@@ -276,6 +285,7 @@ class Worker:
         """Takes one step of optimizer ``index``, together with other workers as ``--pace`` says. Returns True if this
         worker's gradient was applied. ``skip_gradient``: True to take part without a gradient."""
         self.script_loops.before_step()
+        self._idle_optimizers.record_step(index)
         self._last_batch_check.before_step()
         if self.runtime.finished and not self.runtime.may_finish_batch(index):
             self.runtime.stop_if_requested()

@@ -17,11 +17,11 @@ from pathlib import Path
 
 import numpy as np
 
-from paceline.core.memory.disk_tensors import disk_temp_directory
 from paceline.errors import HostError
 from paceline.extensions.embeddings.table_spec import Array
 from paceline.system import segment
 from paceline.system.host_limits import raise_open_file_limit_if_near
+from paceline.system.offloading import disk_temp_directory
 from paceline.system.socket_frames import receive_frame, send_frame
 from paceline.system.system_calls import allocate_file_range, libc, memfd_create
 

@@ -13,6 +13,7 @@ import stat
 from contextlib import suppress
 from pathlib import Path
 
+from paceline.system import offloading
 from paceline.system.segment import MAP_FIXED, MAP_NORESERVE
 from paceline.system.system_calls import errno_error, libc, memfd_create
 
@@ -60,7 +61,7 @@ def reopen_files_privately() -> None:
         access = flags & os.O_ACCMODE
         if path.startswith("anon_inode:"):
             continue
-        if path.startswith(_PACELINE_MEMFD_PREFIX) and not path.startswith(_STDIN_MEMFD_PREFIX):
+        if _is_paceline_memory(path) and not path.startswith(_STDIN_MEMFD_PREFIX):
             new_fd = os.open(link, access)
         elif access == os.O_WRONLY:
             new_fd = os.open(os.devnull, os.O_WRONLY)
@@ -88,7 +89,7 @@ def unshare_mappings() -> None:
         size_bytes = stop - start
         # ``segment.map_huge_page_aligned`` leaves unused address space, marked "no reserve". Reading it would allocate
         # memory.
-        if path.startswith(_PACELINE_MEMFD_PREFIX) or (path.startswith("/dev/zero") and "nr" in mapping[6].split()):
+        if _is_paceline_memory(path) or (path.startswith("/dev/zero") and "nr" in mapping[6].split()):
             continue
         if (file := _open_mapped_file(f"/proc/self/fd/{opened[path]}" if path in opened else path, inode)) is not None:
             _map_private(start, size_bytes, file, offset)
@@ -100,6 +101,10 @@ def unshare_mappings() -> None:
             content = ctypes.string_at(start, size_bytes)
             _map_private(start, size_bytes, -1, 0)
             ctypes.memmove(start, content, size_bytes)
+
+
+def _is_paceline_memory(path: str) -> bool:
+    return path.startswith(_PACELINE_MEMFD_PREFIX) or offloading.FILE_PREFIX in path
 
 
 def _open_mapped_file(path: str, inode: int) -> int | None:

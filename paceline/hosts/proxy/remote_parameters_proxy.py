@@ -154,6 +154,9 @@ class ProxyParameterSender:
             return is_for_this
         if call.is_call_to(RpcMethods.wrap_optimizer):
             return self._worker_param_step < 0
+        has_seen_loads = self._dist_optimizer.memory.num_checkpoint_loads[0] == self.worker_num_checkpoint_loads
+        if self._dist_optimizer.replica.is_offloaded and has_seen_loads and not is_newer:
+            return False
         if self._would_repeat_at_epoch_end(call):
             return False
         if has_epochs_to_replay:

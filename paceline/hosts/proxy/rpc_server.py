@@ -264,6 +264,9 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
     def is_host_healthy(self, dist_optimizer: int) -> bool:
         return self._get_optimizer(dist_optimizer).route.is_group_intact is True
 
+    def finish_offload(self) -> None:
+        self._runtime.finish_offload([*self._proxy_optimizer_by_index.values()])
+
     def wrap_buffers(self, layout: bytes) -> None:
         self.model_buffers.register_buffers(self._runtime, decode_layout(layout))
 

@@ -10,6 +10,7 @@ next call, so an optimizer step is one round trip.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -28,6 +29,7 @@ from paceline.core.data.fingerprint import fingerprint_of_loader
 from paceline.core.exchange.optimizer_spec import build_optimizer_spec
 from paceline.core.exchange.synchronizer import ACTION_CONTINUE, PushMetadata
 from paceline.core.memory.reduce_buffer import ReduceValues
+from paceline.core.memory.tensor_offloading import offload_tensors, warn_if_not_offloaded
 from paceline.core.params import unsharded_step
 from paceline.core.params.flat_layout import build_layout, checksum, trainable_parameters
 from paceline.core.params.optimizers import parameter_set
@@ -96,6 +98,7 @@ class RemoteRuntime:
         self.report_replica_state = notifications.report_replica_state
         self.average_last_changes = self.proxy.average_last_changes
         self.report_inputs = self.proxy.report_inputs
+        self.propose_offload = notifications.propose_offload
         self.barrier = self.proxy.barrier
         self.set_clip_coef = notifications.set_clip_coef
         self.release_batch_claim = notifications.release_batch_claim
@@ -226,6 +229,25 @@ class RemoteRuntime:
         if self.client.status.has_joined:
             self.state.enable_overlap([dist_optimizer])
         return dist_optimizer
+
+    def finish_offload(self) -> None:
+        indices = self.proxy.list_idle_optimizers()
+        idle = [each for each in self.dist_optimizers if each.index in indices]
+        if not idle:
+            return
+        mirrors = [each.host_mirror for each in idle if each.host_mirror is not None]
+        for dist_optimizer in idle:
+            if dist_optimizer.host_mirror is None:
+                dist_optimizer.replica.follow_offload()
+        with warn_if_not_offloaded(self.show_notice):
+            for mirror in mirrors:
+                if mirror.is_local_root:
+                    mirror.memory.offload()
+            offload_tensors(self.dist_optimizers, [each.index for each in idle])
+        self.proxy.finish_offload()
+        for dist_optimizer in idle:
+            with suppress(FileNotFoundError):  # the host's first worker has died, so its mirror is not used again
+                dist_optimizer.replica.follow_offload()
 
     def add_store(self, optimizer: optim.Optimizer, names: dict[int, str]) -> RemoteStore:
         check_rebuildable(optimizer)

@@ -20,6 +20,7 @@ from contextlib import suppress
 from typing import Any, NoReturn
 
 from paceline.core.launcher.interrupts import InterruptCounter
+from paceline.core.memory.tensor_offloading import offload_tensors, warn_if_not_offloaded
 from paceline.core.params.average import FlatVectors
 from paceline.errors import HostError, PacelineError
 from paceline.hosts.allreduce.mirror import register_param_and_state_buffers
@@ -152,6 +153,10 @@ class RemoteServer:
         if message.dist_optimizer != len(self._server_optimizer_by_index):
             count = len(self._server_optimizer_by_index)
             raise HostError(f"the coordinator sent new optimizer {message.dist_optimizer}; this server has {count}")
+        # Workers send no gradient meanwhile, since they wait for the new optimizer's parameters.
+        if idle := self._server_optimizer_by_index.keys() & message.idle_optimizers:
+            with warn_if_not_offloaded(lambda text, _: logger.warning(text)):
+                offload_tensors([*self._server_optimizer_by_index.values()], idle)
         dist_optimizer = ServerOptimizer(
             message.dist_optimizer, spec_checks.decode_optimizer_spec(message.spec), self._server_index, message.codec
         )

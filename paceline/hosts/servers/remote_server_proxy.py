@@ -161,9 +161,10 @@ class _ServerProxy:
             return local_shard  # this optimizer belongs to a ``run.store``, which remote servers do not update
         assert self._link is not None
         index = len(self._remote_shard_by_optimizer)  # workers use the same index for this optimizer
-        remote_shard = _RemoteServerShard(
-            local_shard, index, message.spec, self._link, self._context, self.raise_if_failed
-        )
+        earlier = self._remote_shard_by_optimizer.items()
+        idle = tuple(key for key, shard in earlier if shard.init_collective_id in message.idle_segment_ids)
+        attach = server_protocol.AttachOptimizer(index, message.spec, self._context.job.codec, idle)
+        remote_shard = _RemoteServerShard(local_shard, index, attach, self._link, self._context, self.raise_if_failed)
         register_param_and_state_buffers(self.inbox, index, local_shard.memory, local_shard.spec.param_layout)
         self._remote_shard_by_optimizer[index] = remote_shard
         return remote_shard
@@ -217,7 +218,7 @@ class _RemoteServerShard(ServerShard):
         self,
         local_shard: ServerShard,
         index: int,
-        spec: bytes,
+        attach: server_protocol.AttachOptimizer,
         link: Link,
         context: ProcessContext,
         raise_if_failed: Callable[[], None],
@@ -245,7 +246,7 @@ class _RemoteServerShard(ServerShard):
         self._num_checkpoint_loads_sent = -1
         self._last_fetch_id = 0
         with self._raise_on_disconnect():
-            link.send(server_protocol.AttachOptimizer(index, spec, context.job.codec))
+            link.send(attach)
 
     @property
     def is_busy(self) -> bool:

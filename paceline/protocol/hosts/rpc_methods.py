@@ -93,6 +93,8 @@ class RuntimeNotifications(Protocol):
 
     def show_notice(self, text: str, kind: str = "alarm") -> None: ...
 
+    def propose_offload(self, indices: list[NonNegativeInt]) -> None: ...
+
     def report_gradient_fingerprint(self, fingerprint: NonNegativeInt) -> None: ...
 
     def report_row_order_hashes(
@@ -113,6 +115,8 @@ class RuntimeCalls(RuntimeNotifications, Protocol):
 
     def join_run_unless_replaying(self) -> bool:
         """Returns whether this worker's gradients are used: False until a replacement worker has joined the others."""
+
+    def list_idle_optimizers(self) -> list[NonNegativeInt]: ...
 
     def barrier(self) -> None: ...
 
@@ -270,6 +274,9 @@ class ProxyCalls(ProxyNotifications, Protocol):
         """Finds the tensors in ``layout`` that differ between workers, broadcasts them from worker 0, and returns their
         indices. ``checksums``: a checksum of each tensor on the calling worker. The last ``num_buffers`` tensors are
         buffers of a model."""
+
+    def finish_offload(self) -> None:
+        """Moves the proxy's memory of idle optimizers to the disk, and waits until all workers have moved theirs."""
 
     def wrap_buffers(self, layout: bytes) -> None:
         """From now on, averages the buffers in ``layout`` over all workers at the end of every epoch. The worker sends

@@ -60,6 +60,7 @@ class AttachOptimizer(OptimizerMessage, frozen=True, tag=80):
 
     spec: bytes
     codec: str = "none"  # name of the compression for tensors between the server and the workers
+    idle_optimizers: tuple[int, ...] = ()  # earlier optimizers, whose memory the server moves to its disk
 
 
 class ParametersLoaded(OptimizerMessage, frozen=True, tag=81):

@@ -18,7 +18,6 @@ from pathlib import Path
 import msgspec
 
 from paceline.config import Job
-from paceline.core.memory.disk_tensors import disk_temp_directory
 from paceline.core.worker.embedding_runtime import PLACEMENT_KEY, EmbeddingCalls, server_addresses_key
 from paceline.errors import HostError
 from paceline.extensions.embeddings.servers import server_sockets, supervisor
@@ -26,6 +25,7 @@ from paceline.extensions.embeddings.servers.embedding_messages import EmbeddingS
 from paceline.network.job_key import KEY_BYTES
 from paceline.paces import MAX_WORKERS
 from paceline.system.map_via_proc import host_id
+from paceline.system.offloading import disk_temp_directory
 from paceline.system.spawn import python_call_command
 
 POLL_INTERVAL_S = 0.02

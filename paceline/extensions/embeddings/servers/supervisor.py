@@ -87,8 +87,8 @@ class ServerSupervisor:
 
     def run(self) -> None:
         """Blocks until the run has ended, and its files are deleted."""
-        from paceline.core.memory.disk_tensors import disk_temp_directory
         from paceline.extensions.embeddings.servers import embedding_server  # noqa: F401  imports torch once, for all servers
+        from paceline.system.offloading import disk_temp_directory
 
         self._launcher_socket = self._accept_launcher_connection()
         if self._launcher_socket is None:
