@@ -49,7 +49,7 @@ class PatternProgress(NamedTuple):
     start: int  # the run's position at the start of the scheduler's current epoch
     steps_at_start: int
     num_steps: int
-    length: NonNegativeInt  # ``len(loader)`` before training
+    length: NonNegativeInt  # ``len(loader)`` with the run's initial workers
     pattern: CallPattern = CallPattern()
     is_regular: bool = True  # False for good once the script has broken its pattern
     has_drifted: bool = False  # True once a worker's batches have differed from the run's position
@@ -118,6 +118,9 @@ class PatternProgress(NamedTuple):
         # The script may have begun to call this scheduler in mid-epoch.
         steps_at_start = min(self.steps_at_start, self.num_steps + num_steps_ahead - count)
         return self._replace(pattern=pattern, steps_at_start=steps_at_start)
+
+    def after_batch(self, position: int) -> PatternProgress:
+        return self if position - self.start == self.batch else self._replace(has_drifted=True)
 
     def after_batch_without_call(self) -> PatternProgress:
         return self._replace(is_regular=False) if self.is_call_due else self

@@ -70,8 +70,7 @@ class Invariants:
         self.kills = 0
         self._versions: dict[Task, int] = {}  # of the parameters of each process
         self.saved: dict[int, list[Batch]] = {}  # what counted when the checkpoint of a step, or version, was made
-        self.has_seen_early_step = False
-        self._num_unknown_steps: dict[int, bool] = {}  # by epoch
+        self.epochs_with_remainder: set[int] = set()  # in which a worker had batches after its last whole interval
         self._counts_after_epoch: dict[int, int] = {}  # of the first scheduler that was reported
         self.met: Counter[str] = Counter()  # what was there to be seen
         host.on_park, host.on_drain, host.on_leave = self._parks, self._drains, self._leaves
@@ -326,10 +325,10 @@ class Invariants:
             self.turn()
         self._computing.discard(rank)
 
-    def trains_at(self, rank: int, batch: Batch, count: int) -> None:
-        """No scheduler is beyond the end of its batch's epoch."""
-        end = self._plan.steps_per_epoch * (batch[0] + 1)
-        assert count <= end, f"worker {rank} trains on batch {batch} at count {count}; the epoch ends at {end}"
+    def trains_at(self, rank: int, epoch: int, count: int) -> None:
+        """No scheduler is beyond the end of its epoch."""
+        end = self._plan.steps_per_epoch * (epoch + 1)
+        assert count <= end, f"worker {rank} trains in epoch {epoch} at count {count}; the epoch ends at {end}"
 
     def ends_epoch_at(self, rank: int, epoch: int, count: int) -> None:
         """Each epoch advances all schedulers by ``len(loader)``. A worker that is given up may take batches with it."""
@@ -337,8 +336,8 @@ class Invariants:
         assert count == first, f"after epoch {epoch}, worker {rank}'s scheduler is at {count}, and another at {first}"
         end = self._plan.steps_per_epoch * (epoch + 1)
         # The run can know of a step at the last batch only once a worker has taken one after a whole interval.
-        self._num_unknown_steps.setdefault(epoch, self._plan.steps_at_last_batch and not self.has_seen_early_step)
-        is_right = count <= end and (bool(self.given_up) or count >= end - sum(self._num_unknown_steps.values()))
+        num_unknown = self._plan.steps_at_last_batch * min(self.epochs_with_remainder, default=epoch + 1)
+        is_right = count <= end and (bool(self.given_up) or count >= end - num_unknown)
         assert is_right, f"after epoch {epoch}, worker {rank}'s scheduler is at {count}, not {end}"
         self.met["a scheduler after an epoch"] += 1
 

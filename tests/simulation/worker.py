@@ -250,7 +250,7 @@ class SimulatedScript:
                     self._claims.compute(self._rank)
                     self._num_real_batches += 1
                     if self._scheduler is not None:
-                        self._claims.trains_at(self._rank, batch, self._scheduler.last_epoch)
+                        self._claims.trains_at(self._rank, number, self._scheduler.last_epoch)
                 self._parameter.backward(batch)
                 is_last = self._plan.steps_at_last_batch and seen == loader.length()
                 if seen % script.accumulate[number] == 0 or is_last:
@@ -266,7 +266,8 @@ class SimulatedScript:
                     return True
         finally:
             batches.close()
-        self._claims.has_seen_early_step |= seen > script.accumulate[number] and seen % script.accumulate[number] > 0
+        if seen > script.accumulate[number] and seen % script.accumulate[number]:
+            self._claims.epochs_with_remainder.add(number)
         assert last or self._worker.runtime.finished, (
             f"worker {self._rank} was told that a batch is not the last of its pass"
         )

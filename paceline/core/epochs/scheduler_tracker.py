@@ -123,14 +123,14 @@ class SchedulerTracker:
         self._newest_scheduler_id = schedulers.newest_scheduler_id()
         found = self._find_schedulers()
         self._schedulers = [*filter(schedulers.can_step_without_metric, schedulers.top_level_schedulers(found))]
+        self._enter_epoch()
         for scheduler in self._schedulers:
             progress = self._progress.setdefault(scheduler, SchedulerProgress(position, warm_up_lag=0, size=self._size))
-            if size.is_by_length and size.initial_length and not (progress.periodic or progress.is_per_batch):
+            if size.is_by_length and size.initial_length and not progress.is_per_batch:
                 steps = int(getattr(scheduler, "last_epoch", 0))
-                periodic = PatternProgress(self._run.schedule_start, steps, steps, size.initial_length)
-                self._progress[scheduler] = progress._replace(periodic=periodic)
+                periodic = progress.periodic or PatternProgress(self._run.schedule_start, steps, steps, 0)
+                self._progress[scheduler] = progress._replace(periodic=periodic._replace(length=size.initial_length))
             self._patches.enter_context(schedulers.intercept_step(scheduler, partial(self._on_step, scheduler)))
-        self._enter_epoch()
 
     def _on_step(self, scheduler: LRScheduler, has_arguments: bool) -> bool:
         """Returns True if the script's call must have no further effect."""
@@ -145,7 +145,9 @@ class SchedulerTracker:
             is_at_first_step=batch == self._batch_of_first_step,
         )
         self._called_in_batch.add(id(scheduler))
-        return self._answer_call(scheduler, progress, run.position(batch, is_batch_done=True))
+        position = run.position(batch, is_batch_done=True)
+        periodic = progress.periodic and progress.periodic.after_batch(position)
+        return self._answer_call(scheduler, progress._replace(periodic=periodic), position)
 
     def _answer_call(self, scheduler: LRScheduler, progress: SchedulerProgress, position: int) -> bool:
         if self._runtime.schedulers_frozen:  # a resumed run will train on this batch

@@ -68,13 +68,18 @@ class PositionRecord:
             return position
         counts = self.shard_counts(loader)[: position.batches_per_step]
         if (steps := max(counts)) > position.num_lockstep_steps:
-            behind = [worker for worker, count in enumerate(counts) if count < steps]
-            is_lost = any(self._run_state.num_deaths[worker] or self._run_state.leaving[worker] for worker in behind)
-            position = (
-                position._replace(is_in_lockstep=False) if is_lost else position._replace(num_lockstep_steps=steps)
+            is_whole = all(count == steps or self._is_present(loader, position, w) for w, count in enumerate(counts))
+            position = position._replace(
+                is_in_lockstep=is_whole, num_lockstep_steps=steps if is_whole else position.num_lockstep_steps
             )
             self.write(loader, position)
         return position
+
+    def _is_present(self, loader: int, position: RunPosition, worker: int) -> bool:
+        """False if the worker may have batches left that it does not train on."""
+        run_state = self._run_state
+        is_resharding = run_state.sharding_state.is_join_pending(loader, position.epoch)
+        return not (run_state.num_deaths[worker] or run_state.leaving[worker] or is_resharding)
 
     def state_dict(self, num_loaders: int) -> dict[str, Any]:
         return {

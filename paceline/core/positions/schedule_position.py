@@ -125,7 +125,7 @@ class RunSchedule:
                 position = position.with_batches_per_step(count, loop.size)
                 self.record.write(loader, position)
         num_included = loop.num_synced
-        if self._job.pace.is_synchronous and loader not in self._leases and is_current and loop.place_in_shard:
+        if self._job.pace.is_synchronous and loader not in self._leases and is_current:
             # By the record, since an overlapped average ends at any time.
             num_counted = position.num_lockstep_steps if position.is_in_lockstep else num_own
             num_included = loop.num_batches - loop.place_in_shard + num_counted
@@ -171,7 +171,7 @@ class RunSchedule:
             self.record.write(loader, position)
             if sharding > position.sharding:
                 self.record.begin_sharding(loader, position._replace(sharding=sharding, is_in_lockstep=False))
-        loop.place_in_shard = 0
+        loop.place_in_shard = self._loaders[loader].position[1]
         loop.num_synced = loop.num_batches
         self._read_progress(loader, loop)
 
