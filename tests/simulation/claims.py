@@ -12,6 +12,7 @@ from paceline.protocol.sharding import ShardAssignment
 from paceline.protocol.step_completion import choose_updaters
 from paceline.protocol.sync_steps import (
     AWAITS_LEASES,
+    AWAITS_LEFTOVER_STEP,
     AWAITS_RESHARD,
     EXITED,
     GOT_NO_BATCH,
@@ -211,6 +212,11 @@ class Invariants:
             return  # a joining worker draws the consequences of the death of its own predecessor
         loader, workers = loader_from_wait_state(before), range(self._plan.places)
         passes, gone, parked = self._passes(loader), run_state.raw("worker_state"), run_state.raw("wait_state")
+        if before & AWAITS_LEFTOVER_STEP:
+            holders = [w for w in workers if run_state.raw("leftover_holds")[w] == before and not gone[w]]
+            # After ``break``, a slower worker may end its loop, and begin to hold, at any time.
+            assert not holders or not self._plan.trains_on_all, f"worker {rank} does not wait for the step of {holders}"
+            return
         if before & (AWAITS_LEASES | AWAITS_RESHARD):
             may = run_state.raw("drained_epochs")[loader] > passes[rank] or (
                 run_state.raw("returned_batches")[loader]

@@ -31,7 +31,7 @@ from paceline.core.data.consumed_batches import TrainedBatches
 from paceline.core.data.data_shard import DataShard
 from paceline.core.data.epoch_plan import EpochOrder
 from paceline.core.data.loader_iterator import LeaseSource, WorkerLoader
-from paceline.core.epochs import membership, state_restorer
+from paceline.core.epochs import leftover_barrier, membership, state_restorer
 from paceline.core.exchange import dist_optimizer as exchange_module
 from paceline.core.exchange import parameter_server, process_group_optimizer
 from paceline.core.exchange.dist_optimizer import DistOptimizer
@@ -834,14 +834,11 @@ def simulated_backend(host: Host, claims: Invariants, ring: int) -> Iterator[Non
         patch.object(run_state_module, "futex", Futexes(host)),
         # A schedule that is paused for a minute would otherwise save an automatic checkpoint.
         patch.object(checkpoint_schedule, "time", SimpleNamespace(monotonic=lambda: 0.0)),
+        patch.object(leftover_barrier, "time", SimpleNamespace(monotonic=lambda: 0.0)),
         patch.object(schedulers, "_live_schedulers", SchedulersByProcess(host)),
         patch.object(state_transfer, "checkpoint_tensors", Snapshots),
         patch.object(part_sender, "checkpoint_tensors", Snapshots),
         patch.object(worker_checkpointer, "checkpoint_tensors", Snapshots),
-        patch.object(fast_forward, "ResumeCheckpoint", lambda *_: Resumed(host.resumed)),
-        patch.object(membership, "ResumeCheckpoint", lambda *_: Resumed(host.resumed)),
-        patch.object(state_restorer, "ResumeCheckpoint", lambda *_: Resumed(host.resumed)),
-        patch.object(local_runtime, "ResumeCheckpoint", lambda *_: Resumed(host.resumed)),
         patch.object(lease_table, "RING_SIZE", ring),
         patch.object(lease_table, "_WORDS_PER_WORKER", lease_table._WORDS_PER_WORKER - lease_table.RING_SIZE + ring),
         patch.object(process_group_optimizer, "DeviceGradients", partial(SimulatedDevice, claims)),
@@ -856,5 +853,8 @@ def simulated_backend(host: Host, claims: Invariants, ring: int) -> Iterator[Non
         ),
         patch.object(exchange_module, "LogApplier", partial(RecordingApplier, claims)),
         patch.object(exchange_module, "ShardUpdater", partial(RecordingStepper, claims)),
+        ExitStack() as stack,
     ):
+        for module in (fast_forward, membership, state_restorer, local_runtime):
+            stack.enter_context(patch.object(module, "ResumeCheckpoint", lambda *_: Resumed(host.resumed)))
         yield

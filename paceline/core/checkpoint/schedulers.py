@@ -9,17 +9,16 @@ from __future__ import annotations
 import dis
 import gc
 import inspect
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, MutableMapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import cache, partial, wraps
 from itertools import count, pairwise
-from typing import Any, Protocol
-from weakref import WeakValueDictionary
+from typing import Any, Protocol, TypeVar
+from weakref import WeakValueDictionary, ref
 
 from torch import optim
 from torch._compile import _disable_dynamo  # this import does not load torch's compiler
 from torch.optim.lr_scheduler import LRScheduler
-from torch.utils.weak import WeakIdKeyDictionary
 
 from paceline.core.params.optimizers import get_hyperparameters, inner_optimizers, lists_to_tuples, load_hyperparameters
 from paceline.core.params.packing import TensorsByKey, pack, unpack
@@ -35,11 +34,36 @@ class HasOptimizer(Protocol):
     def optimizer(self) -> optim.Optimizer: ...
 
 
+T = TypeVar("T")
+
+
+class SchedulerMap(MutableMapping[LRScheduler, T]):
+    """Has weak keys that are compared by identity, since a dataclass has no hash. It is read in every batch, where
+    torch's ``WeakIdKeyDictionary`` would make a tenth of a small step's calls."""
+
+    def __init__(self) -> None:
+        self._entries: dict[int, tuple[ref[LRScheduler], T]] = {}
+
+    def __getitem__(self, scheduler: LRScheduler) -> T:
+        return self._entries[id(scheduler)][1]
+
+    def __setitem__(self, scheduler: LRScheduler, value: T) -> None:
+        self._entries[id(scheduler)] = ref(scheduler, partial(self._entries.pop, id(scheduler))), value
+
+    def __delitem__(self, scheduler: LRScheduler) -> None:
+        del self._entries[id(scheduler)]
+
+    def __iter__(self) -> Iterator[LRScheduler]:
+        return iter([key for reference, _ in list(self._entries.values()) if (key := reference()) is not None])
+
+    def __len__(self) -> int:
+        return len(self._entries)
+
+
 _creation_counter = count()
 # All live schedulers, in the order of their creation.
 _live_schedulers: WeakValueDictionary[int, LRScheduler] = WeakValueDictionary()
-# What each scheduler's last ``step()`` has returned. Schedulers are known by identity, since a dataclass has no hash.
-_step_results = WeakIdKeyDictionary()
+_step_results = SchedulerMap[Any]()  # what the last ``step()`` has returned
 
 
 def _create_and_register_scheduler(scheduler_class: type[LRScheduler], *_: Any, **__: Any) -> LRScheduler:
@@ -163,13 +187,15 @@ def _call_uncompiled(function: Callable[[bool], bool], argument: bool) -> bool:
 def call_step(scheduler: LRScheduler, step: Callable[[], Any], *, is_skipped: bool) -> Any:
     """Returns the result of ``step``. A skipped call returns the last result, since a script may print it. If there is
     none yet, the step is taken and undone."""
+    if not _may_return_value(type(scheduler).step):
+        return None if is_skipped else step()
     if not is_skipped:
         _step_results[scheduler] = step()
-    elif scheduler not in _step_results and _may_return_value(type(scheduler).step):
+    elif scheduler not in _step_results:
         undo = prepare_undo(scheduler)
         _step_results[scheduler] = step()
         undo()
-    return _step_results.get(scheduler)
+    return _step_results[scheduler]
 
 
 @cache

@@ -7,7 +7,7 @@ parameters that the script has changed. With ``--pace local``, it also covers th
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterable, Iterator, MutableMapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any, Protocol
@@ -17,7 +17,6 @@ import numpy as np
 import torch
 from torch import nn
 from torch.optim.lr_scheduler import LRScheduler
-from torch.utils.weak import WeakIdKeyDictionary
 
 from paceline.core.checkpoint import schedulers
 from paceline.core.checkpoint.changed_parameters import ChangedParameters
@@ -92,7 +91,7 @@ class ScriptState:
     def __init__(self) -> None:
         self._kept_objects: list[Any] = []
         self._scheduler_replayers: list[schedulers.SchedulerReplayer] | None = None
-        self.scheduler_progress: MutableMapping[LRScheduler, SchedulerProgress] = WeakIdKeyDictionary()
+        self.scheduler_progress = schedulers.SchedulerMap[SchedulerProgress]()
         self.kept_values = KeptValues()
         self.model_buffers: list[ModelBuffers] = []
         self.models: list[nn.Module] = []  # the wrapped models

@@ -169,7 +169,9 @@ class SchedulerTracker:
 
     def _follow(self, scheduler: LRScheduler, position: int) -> None:
         progress = self._progress.get(scheduler, UNKNOWN_PROGRESS).at_position(position)
-        self._step(scheduler, partial(take_due_steps, scheduler, progress, progress.count_due_steps(position)))
+        self._progress[scheduler] = progress
+        if (num_due := progress.count_due_steps(position)) or progress.warm_up_lag:
+            self._step(scheduler, partial(take_due_steps, scheduler, progress, num_due))
 
     def _step(self, scheduler: LRScheduler, take_steps: Callable[[], SchedulerProgress]) -> None:
         self._is_stepping = True

@@ -97,6 +97,11 @@ class JournaledArray(FixedLengthWords):
     def read_range(self, start: int, count: int) -> list[int]:
         return list(self._memory[start : start + count])
 
+    def write_range(self, start: int, values: list[int]) -> None:
+        for index, value in enumerate(values, start):
+            if self._memory[index] != value:
+                self[index] = value
+
     def get_float(self, index: int) -> float:
         value: float = _DOUBLE.unpack(_WORD.pack(self._memory[index]))[0]
         return value

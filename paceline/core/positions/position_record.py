@@ -30,8 +30,8 @@ class PositionRecord:
         return self._add_leases(loader, position, 1)
 
     def write(self, loader: int, position: RunPosition) -> None:
-        for index, value in enumerate(self._add_leases(loader, position, -1), loader * _NUM_FIELDS):
-            self._run_state.run_positions[index] = value % (2 * _SIGN_BIT)
+        words = [value % (2 * _SIGN_BIT) for value in self._add_leases(loader, position, -1)]
+        self._run_state.run_positions.write_range(loader * _NUM_FIELDS, words)
 
     def _add_leases(self, loader: int, position: RunPosition, sign: int) -> RunPosition:
         """Leased batches are committed in their table, which holds that part of ``num_trained``."""
@@ -44,8 +44,7 @@ class PositionRecord:
         """``counts``: the batches of each worker's shard that ``position`` already includes."""
         self.write(loader, position)
         max_workers = self._run_state.max_workers
-        for worker in range(max_workers):
-            self._run_state.shard_counts[loader * max_workers + worker] = counts[worker] if worker < len(counts) else 0
+        self._run_state.shard_counts.write_range(loader * max_workers, [*counts, *[0] * (max_workers - len(counts))])
 
     def shard_counts(self, loader: int) -> list[int]:
         """Returns each worker's trained batches in the latest sharding."""
