@@ -138,6 +138,7 @@ class ScriptLoader:
     num_batches_to_skip: int = 0  # batches that this worker trained on before it was restarted
     grad_version_at_start: int = 0
     has_stepped_in_loop: bool = False
+    steps_at_batch: int = 0  # the script's calls of ``optimizer.step()`` before its last real batch
     was_open_at_last_step: bool = False  # counts only steps that had an effect
     epoch_override: int | None = None  # the epoch in which a restarted script continues a second loader
 

@@ -84,3 +84,125 @@ def test_value_first_kept_at_resume_continues(runner: Runner) -> None:
     ended = runner.paceline("resume", "--json", "--steps", "30", str(first.directory))
     assert ended.code == 0, ended.err
     assert ended.log(0).splitlines()[-1].startswith("last rate 0.0333")
+
+
+# Worker 1 dies once. Each worker counts in ``run.keep``, and adds up the process's number, which no replay can repeat.
+COUNTING = """
+import os, signal, sys
+import torch, paceline
+
+moment, loop = sys.argv[1:]
+run = paceline.init()
+weight = torch.nn.Parameter(torch.zeros(1))
+optimizer, loader = run.wrap(torch.optim.SGD([weight], lr=0.1), [torch.ones(1)] * 24)
+kept = run.keep(batches=0, epochs=0, rank=None, by_replacement=0.0)
+is_replacement = os.path.islink("died") and run.rank == 1
+
+def die_at(now):
+    if now == moment and run.rank == 1 and not is_replacement:
+        os.symlink("nothing", "died")
+        os.kill(os.getpid(), signal.SIGKILL)
+
+def train(batch, epoch, index):
+    die_at(f"before-{epoch}-{index}")
+    (weight * batch).sum().backward()
+    if loop != "accumulates" or index % 3 == 2:
+        optimizer.step()
+        optimizer.zero_grad()
+    die_at(f"after-{epoch}-{index}")
+    kept.batches += run.stepped if loop == "counts-steps" else 1
+    kept.by_replacement += is_replacement
+
+def read_ahead(batches):
+    held = next(batches)
+    for batch in batches:
+        yield held
+        held = batch
+    yield held
+
+die_at("start")
+if loop == "peeks":
+    next(iter(loader))
+for epoch in range(3):
+    for index, batch in enumerate(read_ahead(iter(loader)) if loop == "reads-ahead" else loader):
+        train(batch, epoch, index)
+        if loop == "breaks" and index == 7:
+            break
+    kept.epochs += 1
+    if epoch == 0:
+        kept.rank = run.rank
+    die_at(f"end-{epoch}")
+print(kept.batches, kept.epochs, kept.rank, kept.by_replacement)
+"""
+MOMENTS = "after-1-5", "before-1-5", "start", "before-0-0", "after-0-0", "end-0", "before-1-0", "after-2-7", "end-2"
+PLACES = {"remote": "--hosts localhost:2 --interface 127.0.0.1", "local": "--workers 2"}
+
+
+def count_with_kill(runner: Runner, options: str, moment: str, loop: str = "plain") -> tuple[list[list[float]], str]:
+    ended = runner.run(COUNTING, *options.split(), args=[moment, loop])
+    assert ended.code == 0, ended.err
+    assert (ended.cwd / "died").is_symlink()
+    return [[*map(float, ended.log(rank).splitlines()[-1].split())] for rank in range(2)], ended.err
+
+
+@pytest.mark.slow
+@pytest.mark.sampled
+@pytest.mark.parametrize("place", PLACES)
+@pytest.mark.parametrize(
+    ("pace", "moment", "loop"),
+    [
+        *(("sync", moment, "plain") for moment in MOMENTS),
+        *((pace, moment, "plain") for pace in ("local:5", "overlap:2", "async") for moment in ("after-1-5", "end-0")),
+        *(("sync", moment, loop) for loop in ("accumulates", "breaks") for moment in ("after-1-7", "end-1")),
+        ("sync", "after-0-5", "peeks"),
+        ("local:3", "after-1-5", "plain"),
+        ("bounded:1", "after-1-11", "plain"),
+    ],
+)
+def test_kept_counters_are_exact_after_kill(runner: Runner, place: str, pace: str, moment: str, loop: str) -> None:
+    numbers, err = count_with_kill(runner, f"{PLACES[place]} --pace {pace} --assign round_robin", moment, loop)
+    assert [each[:3] for each in numbers] == [[24 if loop == "breaks" else 36, 3, rank] for rank in range(2)]
+    assert "values of batches" not in err
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("place", PLACES)
+@pytest.mark.parametrize("moment", ["before-1-2", "after-1-2", "end-1"])
+def test_kept_counters_add_up_to_all_leased_batches(runner: Runner, place: str, moment: str) -> None:
+    (first, second), _ = count_with_kill(runner, f"{PLACES[place]} --assign lease", moment)
+    assert (first[0] + second[0], second[1]) == (72, 3)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("options", [*PLACES.values(), "--save-variables 0"])
+def test_kept_count_of_shared_steps_is_exact(runner: Runner, options: str) -> None:
+    numbers, _ = count_with_kill(runner, f"{options} --batches-per-step 2", "after-1-2", "counts-steps")
+    assert [each[:2] for each in numbers] == [[36, 3]] * 2
+
+
+@pytest.mark.long
+def test_kept_count_is_recorded_if_script_reads_ahead(runner: Runner) -> None:
+    numbers, _ = count_with_kill(runner, "", "before-1-5", "reads-ahead")
+    assert numbers[1] == [36, 3, 1, 19]
+
+
+@pytest.mark.slow
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+    ("options", "moment", "expected", "named"),
+    [
+        (PLACES["local"], "before-1-5", [36, 3, 1, 19], ""),
+        (PLACES["local"], "after-1-5", [36, 3, 1, 19], "by_replacement"),
+        (PLACES["remote"], "after-1-5", [36, 3, 1, 19], "by_replacement"),
+        ("--save-variables 0", "start", [36, 3, 1, 36], ""),
+        ("--save-variables 0", "before-1-5", [36, 3, 1, 19], "batches"),
+        ("--save-variables 0", "end-1", [36, 3, 1, 12], "batches"),
+        (f"{PLACES['remote']} --save-variables 0", "after-1-5", [35, 3, 1, 18], "batches"),
+    ],
+)
+def test_kept_numbers_differ_at_most_in_last_step_and_are_named(
+    runner: Runner, options: str, moment: str, expected: list[int], named: str
+) -> None:
+    numbers, err = count_with_kill(runner, options, moment)
+    assert numbers[1] == expected
+    assert (f"replaced worker may have other values of {named}" in err) == bool(named)

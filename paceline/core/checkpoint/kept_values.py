@@ -6,7 +6,11 @@ from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any
 
+import numpy as np
+
 from paceline.core.params.packing import pack
+
+NumbersByName = dict[str, bool | int | float | None]  # None: not computed yet, such as a best loss
 
 
 class Values(SimpleNamespace):
@@ -20,13 +24,12 @@ class KeptValues:
 
     def __init__(self) -> None:
         self._namespace_by_name: dict[str, Values] = {}
-        self._initial_values: dict[str, Any] = {}
+        self.own_names = set[str]()  # numbers that a replacement has from its predecessor (``kept_numbers.py``)
 
     def add(self, values: Values) -> None:
         """Registers the named values of one ``run.keep`` call. Raises ConfigError if a checkpoint cannot hold one."""
         pack(vars(values), {}, "run.keep")
         self._namespace_by_name |= dict.fromkeys(vars(values), values)
-        self._initial_values |= vars(values)
 
     def state_dict(self) -> dict[str, Any]:
         return {
@@ -35,16 +38,20 @@ class KeptValues:
             if hasattr(namespace, name)
         }
 
-    def has_initial_value(self, name: str) -> bool:
-        """True if the kept number or string ``name`` still has the initial value that the script gave to
-        ``run.keep``.
-        """
-        return (
-            name in self._namespace_by_name
-            and (getattr(self._namespace_by_name[name], name, None) == self._initial_values[name]) is True
+    def read_numbers(self) -> NumbersByName:
+        items = (
+            (name, each.item() if isinstance(each, np.generic) else each) for name, each in self.state_dict().items()
         )
+        return {
+            name: value
+            for name, value in items
+            if value is None or type(value) in (bool, float) or (type(value) is int and abs(value) < 2**63)
+        }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.assign({name: value for name, value in state.items() if name not in self.own_names})
+
+    def assign(self, state: dict[str, Any]) -> None:
         """Restores the kept values from ``state``. Ignores names that the script no longer passes to ``run.keep``."""
         for name in self._namespace_by_name.keys() & state.keys():
             setattr(self._namespace_by_name[name], name, state[name])

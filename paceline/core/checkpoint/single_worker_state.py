@@ -1,8 +1,8 @@
 """Encodes the script's state in a single-worker run, where a replacement worker has no peer to copy it from.
 
 The state consists of the models' buffers, the objects passed to ``run.keep``, and schedulers such as
-``ReduceLROnPlateau``. Numbers in ``run.keep`` and schedulers that only count steps are restored from a more recent
-record (``restart/script_counters.py``).
+``ReduceLROnPlateau``. Numbers in ``run.keep`` and schedulers that only count steps are restored from more recent
+records (``restart/kept_numbers.py``, ``restart/script_counters.py``).
 """
 
 from __future__ import annotations
@@ -88,8 +88,9 @@ class SingleWorkerState:
             for model in script_state.model_buffers
             if model
         ]
+        numbers = script_state.kept_values.read_numbers()
         for name, value in script_state.kept_values.state_dict().items():
-            if not (value is None or type(value) in (bool, int, float)):
+            if name not in numbers:
                 components.append((name, {name: value}, script_state.kept_values.load_state_dict))
         with_history = script_state.stateful_objects(self._dist_optimizers)
         if self.has_all_schedulers:

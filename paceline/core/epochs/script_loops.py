@@ -27,6 +27,7 @@ from paceline.core.interpreter.stack_frames import call_stack_checksum, is_in_ne
 from paceline.core.params.master_weights import MasterWeightCopier
 from paceline.core.process.worker_signals import call_deferred_handlers
 from paceline.core.restart.initial_weights import InitialWeights
+from paceline.core.restart.kept_numbers import KeptNumbers
 from paceline.core.restart.restart_states import ReplayState
 from paceline.core.restart.script_files import ScriptFileTracker
 from paceline.core.restart.script_restart import RunConnection, ScriptFileGuard
@@ -131,6 +132,12 @@ class ScriptLoopTracker:
         self.loaders = ScriptLoaders()
         self.models: list[nn.Module] = []
         self.script_variables = VariableHooks()  # until ``start_restart_support``
+        self.kept_numbers = KeptNumbers(
+            runtime.script_state.kept_values,
+            runtime.variable_calls,
+            runtime.show_notice,
+            are_shared=step_claims is not None,
+        )
         self._file_guard: ScriptFileGuard | None = None
         self.initial_weights = InitialWeights(runtime.dist_optimizers, master_weights)
         self._open_loaders = set[int]()  # an index of the open records, so that a step need not search for them
@@ -288,6 +295,7 @@ class ScriptLoopTracker:
         self.initial_weights.swap_out()
         if is_training:
             self.initial_weights.discard()
+            self.kept_numbers.before_loop()
         record.grad_version_at_start = self._gradient_change_count()
         self.script_variables.before_loop(loader)
         is_peek = restart and restart.is_peek_in_first_epoch(loader)
@@ -314,6 +322,8 @@ class ScriptLoopTracker:
         self._last_loader = record
         self._last_batch_is_real = is_real
         rereads = not (record.is_leased or self._loop_state.may_drop_gradients)
+        if is_training:
+            self.kept_numbers.begin_loop(loader, is_real=is_real)
         self.script_variables.begin_loop(loader, is_real=is_real, rereads=rereads)
         self._unprotect_files_if_caught_up()
         return is_real
@@ -353,11 +363,16 @@ class ScriptLoopTracker:
 
     def on_batch_started(self, loader: int, samples: int) -> None:
         self._listener.before_batch()
+        restart = self.script_variables.restart
+        has_caught_up = restart is None or restart.snapshot_to_restore is None
+        if has_caught_up and self._is_main_loop(loader) and self.kept_numbers.start_batch(loader):
+            self._record_kept_numbers(loader)
         self.script_variables.record_batch_start(loader)
         self._unprotect_files_if_caught_up()
         self._last_loader = self.loaders[loader]
         self._last_batch_is_real = True
         self._has_stepped_on_last_batch = False
+        self.loaders[loader].steps_at_batch = self.num_steps
         self.num_batches_yielded += 1
         if self._last_loader.is_training:
             self.leftovers.start_batch()
@@ -374,6 +389,10 @@ class ScriptLoopTracker:
             return
         call_deferred_handlers()
         if self._step_claims is None or self._step_claims.stepped:
+            if self.loaders[loader].steps_at_batch < self.num_steps and not any(
+                each.period.num_steps for each in self._dist_optimizers
+            ):
+                self._record_kept_numbers(loader)
             self.script_variables.save_snapshot_if_due(loader)
         # Do not save a checkpoint during an evaluation inside a training batch: the saved script variables would be
         # from an earlier batch.
@@ -381,6 +400,15 @@ class ScriptLoopTracker:
         if self.loaders[loader].was_open_at_last_step and not is_within:
             self._listener.after_trained_batch()
         self.loop_calls.on_step_boundary(self._loop_state.is_checkpoint_due and not is_within)
+
+    def _is_main_loop(self, loader: int) -> bool:
+        record = self.loaders[loader]
+        return record.is_training and not record.is_nested and self._replay_state is ReplayState.OFF
+
+    def _record_kept_numbers(self, loader: int) -> None:
+        if self._is_main_loop(loader):
+            loop = None if self.loaders[loader].has_read_ahead else self.loaders.find_outer_loop(loader)
+            self.kept_numbers.record(loader, self.current_epoch(loader), loop.num_batches if loop else 0)
 
     def needs_dummy_batch(self, loader: int) -> bool:
         has_batch = self.loaders[loader].state in (ReadState.READING, ReadState.ENDED)
@@ -440,6 +468,10 @@ class ScriptLoopTracker:
     def _report_loop_end(
         self, loader: int, report: Callable[[int, int], bool | None], *, exited_early: bool
     ) -> bool | None:
+        if self._is_main_loop(loader):
+            self.kept_numbers.undo_dummy_batch(loader)
+        if self.loaders[loader].was_open_at_last_step and not (exited_early or self.is_on_dummy_batch):
+            self._record_kept_numbers(loader)
         if self.script_variables.restart is not None:
             # Two cases without a gradient also count as training: a replayed loop, and a loop whose batches the script
             # keeps to train on later.
@@ -566,6 +598,7 @@ class ScriptLoopTracker:
         self.prefetch_tracker.end_deferred_epochs()
         self._schedulers.before_loop_or_exit()
         self.script_variables.finish()
+        self.kept_numbers.finish_restore()
         self.loop_calls.on_script_end(self._gradient_change_count())
 
     def discard_gradients(self) -> None:

@@ -12,13 +12,14 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
+import msgspec
+
 from paceline.core.checkpoint.checkpoint_tensors import ResumeCheckpoint, SavedWorkerState
 from paceline.core.checkpoint.missing_workers import missing_workers_warning
 from paceline.core.checkpoint.script_state import WITHOUT_KEPT_OBJECTS, WITHOUT_LOCAL_STATE, WITHOUT_SCHEDULE
 from paceline.core.epochs.batch_gradients import BatchGradients
 from paceline.core.epochs.worker_components import WorkerComponents
 from paceline.core.memory.spill_files import total_bytes
-from paceline.core.params.packing import unpack
 from paceline.core.restart.state_transfer import ScriptStateTransfer
 from paceline.core.steps import determinism_errors
 from paceline.errors import format_warning
@@ -135,9 +136,6 @@ class ScriptStateRestorer:
         counters = self._components.script_counters
         is_restored = self._script_state.is_saved_in_variable_snapshot or self._context.job.is_ddp_script
         state = self._request_peer_state() if is_restored else self._request_or_read_state()
-        own_state = self._read_own_checkpoint_state()
-        if own_state is not None and not self._progress.is_synchronous:
-            state = own_state  # a peer's schedulers may be many batches ahead
         is_misplaced = state is not None and not self._is_at_position_of(state)
         self.transfer.has_provisional_state = is_misplaced
         # Before any worker has a record, the schedule of another position is better than that of the replay.
@@ -148,8 +146,7 @@ class ScriptStateRestorer:
             others = ["schedulers"] if state[0]["schedulers"] and not omitted else []
             self._warn_of_objects(_other_position_warning, others)
         load = None if state is None else partial(self.transfer.load_state, state, omitted)
-        fallback_values = self._kept_values_at_first_batch(own_state)
-        restore = partial(counters.restore, load, loads_schedule=not omitted, fallback_values=fallback_values)
+        restore = partial(counters.restore, load, loads_schedule=not omitted)
         if not defer:
             restore()
             return
@@ -188,35 +185,6 @@ class ScriptStateRestorer:
         saved = self._read_checkpoint()
         return saved if saved is not None and (state is None or self._is_at_position_of(saved)) else state
 
-    @property
-    def _has_died_before_first_batch(self) -> bool:
-        """True if this rank's previous process died before it recorded its counters, which it does before each batch.
-        Always False outside a training loop over a wrapped loader."""
-        if self._context.job.batches_per_step or self._context.job.is_ddp_script:  # all workers count alike
-            return False
-        has_died = bool(self._run_state.num_deaths[self._rank])
-        has_record = bool(self._run_state.worker_records.read(self._rank))
-        return self._progress.script_position.is_training and has_died and not has_record
-
-    def _read_own_checkpoint_state(self) -> SavedWorkerState | None:
-        """Returns this rank's state in the checkpoint that the run resumed from. Returns None unless the rank died
-        before its first batch, and the checkpoint is from the current epoch's training loop."""
-        if not self._has_died_before_first_batch or (state := self._read_checkpoint(allows_later_steps=True)) is None:
-            return None
-        *_, is_same_rank = state
-        return state if is_same_rank and self._is_at_position_of(state) else None
-
-    def _kept_values_at_first_batch(self, own_state: SavedWorkerState | None) -> dict[str, Any]:
-        """Returns the ``run.keep`` values for a rank that died before its first batch: the checkpoint's, or in a new
-        run the script's current ones. Returns an empty dict if a peer's values apply."""
-        if own_state is not None:
-            document, tensors, _ = own_state
-            return dict(unpack(document.get("values", {}), tensors))
-        is_run_start = self._context.resume_checkpoint is None and not self._progress.num_finished_epochs
-        is_original_rank = self._rank < self._context.job.workers  # an added worker begins with a peer's values
-        is_own = self._has_died_before_first_batch and is_run_start and is_original_rank
-        return self._script_state.kept_values.state_dict() if is_own else {}
-
     def _is_at_position_of(self, state: SavedWorkerState) -> bool:
         return read_position(state[0]) in (None, self._progress.script_position)
 
@@ -248,9 +216,9 @@ class ScriptStateRestorer:
             self.transfer.load_state(state)
             self._has_loaded_checkpoint_early = True
 
-    def _read_checkpoint(self, *, allows_later_steps: bool = False) -> SavedWorkerState | None:
+    def _read_checkpoint(self) -> SavedWorkerState | None:
         """Returns this worker's state in the checkpoint that the run has resumed. Returns None if the run has taken a
-        step since, unless ``allows_later_steps``."""
+        step since."""
         checkpoint = self._fast_forward.resume_checkpoint
         if checkpoint is None:
             path = self._context.resume_checkpoint
@@ -258,7 +226,7 @@ class ScriptStateRestorer:
                 return None
             checkpoint = ResumeCheckpoint(path, self._context.job.pace)
             steps = [exchange["number"] for exchange in checkpoint.training_state["exchanges"]]
-            if not allows_later_steps and steps != [dist_optimizer.step for dist_optimizer in self._dist_optimizers]:
+            if steps != [dist_optimizer.step for dist_optimizer in self._dist_optimizers]:
                 return None
         if (state := checkpoint.worker_state(self._rank, self._dist_optimizers)) is None:
             return None
@@ -290,7 +258,7 @@ class ScriptStateRestorer:
                 # numbers.
                 self._script_state.load_state(document, tensors, self._dist_optimizers, with_rng=is_same_rank)
                 if is_same_rank and "record" in document:  # only checkpoints of version 0.2.0 have this entry
-                    self._components.script_counters.load_legacy_record(document["record"])
+                    self._script_state.kept_values.load_state_dict(_read_legacy_variables(document["record"]))
                 for loader, samples in document["pass_samples"].items() if is_same_rank else ():
                     self._components.loaders[int(loader)].samples_at_epoch_start = progress.num_samples - samples
 
@@ -323,6 +291,12 @@ class ScriptStateRestorer:
         self.has_stale_script_state = False
         self._may_have_state_requests = True
         self.serve_state_requests()
+
+
+def _read_legacy_variables(record: str) -> dict[str, Any]:
+    """Returns the plain variables in a record of version 0.2.0. The user may have moved them into ``run.keep``."""
+    kept, variables = msgspec.msgpack.decode(bytes.fromhex(record))[4:6]
+    return {name: now for path, (_, now) in variables.items() if (name := path.rpartition(".")[2]) not in kept}
 
 
 def _state_lost_warning(kinds: list[str]) -> str:

@@ -175,6 +175,7 @@ class RunState(TrackedRunState):
     trained_samples = _journaled_array_field()
     # Sequence number and length of the worker's latest record (core/memory/worker_records.py).
     worker_record_headers = _shared_array_field()
+    _kept_number_headers = _shared_array_field()
     # Number of the script's collectives that this rank has entered (``lockstep.py``).
     num_all_gathers = _shared_array_field()
     last_chunk_rounds = _shared_array_field()  # the last round that this rank has finished (``chunked_allreduce.py``)
@@ -249,6 +250,7 @@ class RunState(TrackedRunState):
 
     secret_log_words = _shared_array_field(SECRET_LOG_WORDS)
     _worker_record_words = _shared_array_field(lambda workers, _: words_needed(workers))
+    _kept_number_words = _shared_array_field(lambda workers, _: words_needed(workers))
     _evaluation_words = _shared_array_field(lambda workers, _: EvaluationTable.words_needed(workers))
     _early_stopping_words = _journaled_array_field(STOP_STATS_WORDS)
     _journal_words = _shared_array_field(JOURNAL_WORDS)
@@ -278,6 +280,7 @@ class RunState(TrackedRunState):
         self.participant_tracker = ParticipantTracker(self)
         self.early_stopping_stats = EarlyStoppingStats(self._early_stopping_words)
         self.worker_records = WorkerRecords(self.worker_record_headers, self._worker_record_words)
+        self.kept_numbers = WorkerRecords(self._kept_number_headers, self._kept_number_words)
         self.evaluation_table = EvaluationTable(self._evaluation_words, self.num_deaths, workers)
         self.sharding_state = ShardingState(
             self.sharding_ids,

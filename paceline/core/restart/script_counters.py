@@ -1,8 +1,7 @@
 """Records a script's counters before each training batch, so that a restarted worker can restore them.
 
 A restarted script runs each finished epoch with only one batch, so everything that it counts per batch is too low. The
-record restores the step counts of learning-rate schedulers and the numbers given to ``run.keep``. The script's other
-variables have snapshots of their own (``script_variables.py``).
+record restores the step counts of learning-rate schedulers.
 """
 
 from __future__ import annotations
@@ -30,17 +29,12 @@ from paceline.core.steps.worker_progress import WorkerProgress
 from paceline.protocol.call_pattern import PatternProgress, merge_progress
 from paceline.protocol.schedule import SchedulerCount, SchedulerProgress, SchedulerSeek
 
-CounterValue = bool | int | float | None  # None: the script has not computed the value yet, such as its best loss
-
 
 class CounterRecord(msgspec.Struct, array_like=True):
     num_finished_epochs: int = -1  # number of epochs that the run had finished
     data_position: tuple[int, int] = (0, 0)  # (ID of the epoch, number of batches read, including the upcoming one)
     scheduler_steps: list[int] = []  # number of steps that each learning-rate scheduler has taken
     scheduler_step_rates: list[int] = []  # for each scheduler, how many steps it takes per optimizer step
-    user_values: dict[str, CounterValue] = {}
-    # Only in checkpoints of version 0.2.0: the name of a script's variable -> (its first value, its current value).
-    legacy_variables: dict[str, tuple[CounterValue, CounterValue]] = {}
     period_start: CounterRecord | None = None  # the record from before the local steps that are not sent yet
     # With leases: the batches that the worker has read in all epochs, including the upcoming one. Otherwise 0.
     num_leased_batches: int = 0
@@ -93,24 +87,12 @@ class ScriptCounters:
         # At the last optimizer step: (this worker's steps, finished epochs, step count of each scheduler).
         self._counts_at_last_step = 0, -1, list[int]()
 
-    def load_legacy_record(self, saved: str) -> None:
-        """Loads a record from a checkpoint of version 0.2.0. Restores those of its variables that the user has since
-        moved into ``run.keep``."""
-        record = msgspec.msgpack.decode(bytes.fromhex(saved), type=CounterRecord)
-        new = {name.rpartition(".")[2]: now for name, (_, now) in record.legacy_variables.items()}
-        self._script_state.kept_values.load_state_dict(
-            {name: now for name, now in new.items() if name not in record.user_values}
-        )
-
     # --- while the script trains ---
 
     def write_counter_record(self, position: tuple[int, int] = (0, 0)) -> None:
         """Writes the script's counters to shared memory, before each training batch and when no batch is left.
         ``position``: (ID of the epoch, number of batches read).
         """
-        user_values = {
-            name: value for name, value in self._script_state.kept_values.state_dict().items() if _is_recordable(value)
-        }
         counts = self.remote_scheduler_steps or self._script_state.count_scheduler_steps(self._top_level_schedulers())
         steps = [count.steps for count in counts]
         self._measure_scheduler_rates(steps, is_loop_over=not position[0])
@@ -119,7 +101,6 @@ class ScriptCounters:
             position,
             steps,
             self._scheduler_steps_per_step,
-            user_values,
             scheduler_progress=[count.progress for count in counts],
         )
         if (leases := self._leases_by_loader.get(loader_from_epoch_id(position[0]))) is not None:
@@ -132,15 +113,10 @@ class ScriptCounters:
             self._replaced_process_record = None
         self._num_steps_at_record = self._progress.num_worker_steps
         encoded = msgspec.msgpack.encode(record)
-        if len(encoded) > MAX_RECORD_BYTES:  # only if the script has hundreds of variables or schedulers
-            shorter = (
-                msgspec.structs.replace(record, period_start=None),
-                msgspec.structs.replace(record, period_start=None, user_values={}),
-                CounterRecord(record.num_finished_epochs, position),
-            )
-            encoded = next(
-                candidate for candidate in map(msgspec.msgpack.encode, shorter) if len(candidate) <= MAX_RECORD_BYTES
-            )
+        if len(encoded) > MAX_RECORD_BYTES:  # only if the script has dozens of schedulers
+            encoded = msgspec.msgpack.encode(msgspec.structs.replace(record, period_start=None))
+        if len(encoded) > MAX_RECORD_BYTES:
+            encoded = msgspec.msgpack.encode(CounterRecord(record.num_finished_epochs, position))
         self._context.run_state.worker_records.write(self._context.rank, encoded)
 
     def merge_patterns(self, epoch_start: int) -> list[PatternProgress | None]:
@@ -203,15 +179,12 @@ class ScriptCounters:
         epoch = self._progress.num_finished_epochs - 1
         self._seek_schedulers([record for record in self._find_usable_records() if record.num_finished_epochs == epoch])
 
-    def restore(
-        self, load: Callable[[], None] | None, *, loads_schedule: bool, fallback_values: Mapping[str, Any]
-    ) -> None:
+    def restore(self, load: Callable[[], None] | None, *, loads_schedule: bool) -> None:
         """Restores the script's state after a restart.
 
         Calls ``load``, which copies another worker's state. Then resets the per-batch counters to the values of the
         replaced process, because the other worker has trained on more batches since. ``load`` is None if all workers
         died at once. ``loads_schedule``: True if it includes the schedulers and hyper-parameters.
-        ``fallback_values``: the ``run.keep`` values to restore if the replaced process recorded none.
         """
         if self._own_record is not None:
             self._num_epochs_at_first_restore = min(
@@ -225,16 +198,6 @@ class ScriptCounters:
         if not loads_schedule:
             self._load_last_hyperparameters()
         self._seek_schedulers(records, is_from_snapshot=True, has_old_rate=not loads_schedule)
-        values = self._script_state.kept_values
-        if (record := self._own_record) is None:
-            values.load_state_dict({name: value for name, value in fallback_values.items() if _is_recordable(value)})
-            return
-        # If the replaced process had finished its epoch, the ``run.keep`` values copied from another worker are newer
-        # than its own. In that case, restore only the values that still equal their initial value.
-        is_latest = load is None or record.num_finished_epochs == self._progress.num_finished_epochs
-        values.load_state_dict(
-            {name: value for name, value in record.user_values.items() if is_latest or values.has_initial_value(name)}
-        )
 
     def advance_to_run_step(self, position: tuple[int, int], load: Callable[[], None] | None) -> bool:
         """With ``--batches-per-step``, brings the script's state up to the run's step at data position ``position``.
@@ -242,15 +205,10 @@ class ScriptCounters:
         ``load`` copies the state from another worker. If ``load`` is None, advances the schedulers to the step counts
         that the workers have recorded. Returns False if these records are not enough to restore the schedulers.
         """
-        values = self._script_state.kept_values
         records = self._find_usable_records()
         self._scheduler_steps_per_step = _first_known_rates(records)
         if load is not None:
-            local_values = values.state_dict()
             load()
-            values.load_state_dict(
-                {name: value for name, value in local_values.items() if values.has_initial_value(name)}
-            )
             return True
         has_schedulers = any(record.scheduler_steps for record in records)
         # Skip this at an epoch's start, where the script may have set newer values.
@@ -354,9 +312,3 @@ class ScriptCounters:
 
 def _first_known_rates(records: Sequence[CounterRecord]) -> list[int]:
     return next((record.scheduler_step_rates for record in records if record.scheduler_step_rates), [])
-
-
-def _is_recordable(value: object) -> bool:
-    """True for values that can be recorded: None, a bool, a 64-bit int, or a float other than NaN."""
-    kind = type(value)
-    return value == value if kind is float else value is None or (kind in (bool, int) and abs(value) < 2**63)  # type: ignore[arg-type]

@@ -13,7 +13,8 @@ to a running job (ADDED), or in all workers after ``paceline resume`` or a failo
    come from the checkpoint, or from its own record and another worker (``epochs/state_restorer.py``).
 5. The variables are restored in the loop in which the snapshot was taken (``variable_restorer.py``). This happens
    before stage 4 if the snapshot is from a finished epoch.
-6. The script replays the batches that it had trained on after the snapshot, with steps that have no effect.
+6. The script replays the batches that it had trained on after the snapshot, with steps that have no effect. A
+   replacement's numbers in ``run.keep`` follow these two stages (``kept_numbers.py``).
 7. ``before_first_real_batch``: the script has caught up. Without a snapshot it copies another worker's variables
    (``peer_variables.py``). One message lists what may still differ (``restore_report.py``). At the step, a resume is
    refused if the script's loops are behind (``interpreter/loop_counters.py``, ``checkpoint/resume_refusal.py``).
@@ -38,6 +39,7 @@ from paceline.core.checkpoint.script_state import ScriptState
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.interpreter.stack_frames import call_stack_checksum, is_in_next_without_stop_handler
 from paceline.core.restart.epoch_skipping import EpochSkipper
+from paceline.core.restart.kept_numbers import KeptNumbers
 from paceline.core.restart.log_files import regular_file_size
 from paceline.core.restart.own_checkpoints import count_skipped_epochs, describe_current_loop
 from paceline.core.restart.peer_variables import PeerVariables, load_snapshot
@@ -118,6 +120,7 @@ class ScriptLoops(SecondLoaderLoops, Protocol):
     """The part of ``ScriptLoopTracker`` (``core/epochs/script_loops.py``) that a restart uses."""
 
     has_trained: bool
+    kept_numbers: KeptNumbers
 
     @property
     def is_on_dummy_batch(self) -> bool: ...
@@ -363,6 +366,8 @@ class ScriptRestart:
         # With ``--batches-per-step`` or an outdated snapshot, keep the run's RNG states instead.
         if not (self._runtime.job.batches_per_step or self.states.catch_up is CatchUpState.OUTDATED):
             restorer.initial_rng_states = self._saver.initial_rng_states
+        if self.states.catch_up is not CatchUpState.OUTDATED:
+            restorer.kept_numbers = self._loops.kept_numbers
         if script_state.is_saved_in_variable_snapshot:
             restorer.kept_state = self._saver.kept_state
             restorer.kept_state.has_all_schedulers = saved.step is not None
@@ -419,7 +424,7 @@ class ScriptRestart:
 
     def _enter_muted_replay(self, saved: SavedVariables, *, keeps_random: bool) -> ExitStack:
         """Makes the script's steps have no effect. Closing the returned stack undoes the script's changes to
-        schedulers, buffers and ``run.keep``."""
+        schedulers, buffers and the objects in ``run.keep``."""
         if self._files.write_protection is not None:
             self._files.write_protection.update_and_check_active()
         script_state = self._runtime.script_state

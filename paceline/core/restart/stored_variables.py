@@ -53,6 +53,12 @@ class VariableSnapshotCalls(Protocol):
     def load_variables(self, rank: int) -> bytes:
         """Returns the latest snapshot of worker ``rank``; empty bytes if there is none."""
 
+    def save_kept_numbers(self, record: bytes) -> None: ...
+
+    def load_kept_numbers(self) -> bytes | None:
+        """Returns this rank's last record. Without one: empty bytes if the rank began with the script's own values,
+        None if with a checkpoint's or another worker's."""
+
     def current_epoch(self, loader: int) -> int:
         """Returns how many epochs over ``loader`` the script has finished or replayed."""
 
@@ -105,6 +111,8 @@ class VariableSnapshotStore:
             RESUMED: fast_forward.resume_checkpoint is not None,
         }
         self.restart_reason = next((kind for kind, applies in kinds.items() if applies), REPLACED)
+        if self.restart_reason == ADDED:
+            self.save_kept_numbers(b"")  # drops those of an earlier worker with this rank
         self._snapshot_path = variable_files.snapshot_path(context.directory, context.rank)
         # Header of the snapshot file that the replaced process left.
         self._predecessor_snapshot_header: SnapshotHeader | None = None
@@ -217,6 +225,13 @@ class VariableSnapshotStore:
             if header.epoch_id and self._run_state.loader_trained[loader_from_epoch_id(header.epoch_id)]:
                 self._fast_forward.record_started_epoch(header.epoch_id)
         return bytes(stored[1])
+
+    def save_kept_numbers(self, record: bytes) -> None:
+        self._run_state.kept_numbers.write(self._rank, record)
+
+    def load_kept_numbers(self) -> bytes | None:
+        is_original = self._context.resume_checkpoint is None and not self._run_state.num_joins
+        return self._run_state.kept_numbers.read(self._rank) or (b"" if is_original else None)
 
     def current_epoch(self, loader: int) -> int:
         fast_forward = self._fast_forward

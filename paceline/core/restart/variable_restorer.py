@@ -23,6 +23,7 @@ from paceline.core.interpreter.loop_positions import (
     restore_loop_positions,
 )
 from paceline.core.interpreter.stack_frames import user_scopes_on_stack
+from paceline.core.restart.kept_numbers import KeptNumbers
 from paceline.core.restart.restore_report import RestoreReport, changed_variable_names, format_variable_path
 from paceline.core.variables import value_nodes
 from paceline.core.variables.moved_devices import (
@@ -92,6 +93,8 @@ class VariableRestorer:
         self.initial_rng_states: list[bytes] = []
         # Set if the snapshot also holds the state of the run's only worker.
         self.kept_state: SingleWorkerState | None = None
+        self.kept_numbers: KeptNumbers | None = None  # None if the snapshot is outdated
+        self._counts_at_kept_numbers = saved.num_batches, 0  # (batches, replayed steps) when these were last loaded
         self.num_prefetched = 0
         self.has_trained = False  # True if the script has stepped on a dummy batch
         self.is_resumed = False  # True in a resumed run, which has the weights from the moment of the interruption
@@ -220,6 +223,9 @@ class VariableRestorer:
             self._restore_report.add_unrestored(lost, "not in the snapshot, and no other worker is left to copy from")
         self.num_batches_before_restart = self._snapshot.num_batches
         self._loop.num_batches = self.num_batches_before_restart
+        if self.kept_numbers is not None:
+            self.kept_numbers.load_snapshot(self._snapshot.kept_numbers)
+        self._load_recorded_numbers()
         if can_read_loops:
             scopes = user_scopes_on_stack()
             is_within = self._loop.is_real_training and self.num_batches_before_restart > 0
@@ -269,6 +275,12 @@ class VariableRestorer:
             self._loop.num_batches = self.num_batches_before_restart
             self.num_batches_to_replay -= 1
             yield batch if self.rereads_batches or (copied := try_copy_batch(batch)) is None else copied
+            self._load_recorded_numbers()
+
+    def _load_recorded_numbers(self) -> None:
+        loop = self._loop
+        if self.kept_numbers and self.kept_numbers.load_record_at(loop.loader, loop.epoch, loop.num_batches):
+            self._counts_at_kept_numbers = loop.num_batches, self._num_replayed_steps
 
     def finish_restore_at_loop_end(self, *, exited_early: bool) -> None:
         """Called when the loop ends. ``exited_early``: by ``break`` or an exception."""
@@ -308,6 +320,9 @@ class VariableRestorer:
     def _unmute_and_report_changes(self) -> None:
         if self._mute_context is not None:
             names = self.unmute()
+            if self.kept_numbers is not None:
+                batches, steps = self._counts_at_kept_numbers
+                self.kept_numbers.end_replay(self._loop.num_batches - batches, self._num_replayed_steps - steps)
             self._report_changes(self._variable_tracker.current_view().describe_live_variables(in_body=True), names)
 
     def _report_changes(self, values: DescribedVariables, other_names: list[str]) -> None:

@@ -136,6 +136,7 @@ class VariableSaver:
                 rng_states=[b"" if state in self.initial_rng_states else state for state in global_rng_states()],
                 source_checksum=source_checksum(captured.scopes.values()),
                 kept_names=[*self._script_state.kept_values.state_dict()],
+                kept_numbers=self._script_state.kept_values.read_numbers(),
                 log_sizes=self.log_files.flush_and_get_log_sizes(),
                 training_start_s=self.training_start_s,
                 kept_state=self.kept_state.encode_components() if self.is_only_worker() else None,

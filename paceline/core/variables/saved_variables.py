@@ -68,6 +68,7 @@ class SavedVariables(msgspec.Struct, frozen=True):
     model_devices: tuple[str, ...] = ()  # the model's accelerators
     # See ``checkpoint/changed_parameters.py``; None in snapshots of earlier versions.
     changed_parameters: tuple[int, dict[str, bytes]] | None = None
+    kept_numbers: dict[str, bool | int | float | None] = {}  # see ``restart/kept_numbers.py``
 
 
 class SnapshotTimeBudget:

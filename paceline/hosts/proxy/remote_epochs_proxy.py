@@ -8,6 +8,7 @@ import torch
 
 from paceline.core.data.load_balancing import SizesAndStop
 from paceline.core.data.loader_iterator import LeaseSource
+from paceline.core.memory.worker_records import MAX_RECORD_BYTES
 from paceline.core.params.flat_layout import FlatLayout
 from paceline.core.worker.local_runtime import LocalRuntime
 from paceline.errors import ConfigError
@@ -147,6 +148,12 @@ class ProxyEpochHandler:
 
     def allow_replay(self, loader: int, num_ahead: int) -> None:
         self._runtime.variable_calls.allow_replay(self._validate_loader_index(loader), num_ahead)
+
+    def save_kept_numbers(self, record: bytes) -> None:
+        self._runtime.variable_calls.save_kept_numbers(record[:MAX_RECORD_BYTES])
+
+    def load_kept_numbers(self) -> bytes | None:
+        return self._runtime.variable_calls.load_kept_numbers()
 
     def set_muted(self, is_muted: bool) -> None:
         self._runtime.variable_calls.set_replay_muted(is_muted)

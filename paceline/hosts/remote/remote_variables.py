@@ -19,6 +19,8 @@ class RemoteVariableCalls:
         self.wait_for_peer_snapshot = rpc_client.proxy.wait_for_peer_snapshot
         self.forbid_replay = rpc_client.notification_stub.forbid_replay
         self.allow_replay = rpc_client.notification_stub.allow_replay
+        self.save_kept_numbers = rpc_client.notification_stub.save_kept_numbers
+        self.load_kept_numbers = rpc_client.proxy.load_kept_numbers
         self._rpc_client = rpc_client
 
     def set_replay_muted(self, is_muted: bool) -> None:
