@@ -243,10 +243,7 @@ class WrappedOptimizer:
             states = {
                 dist_optimizer.parameters[index]: dist_optimizer.memory.state.param_state(index) for index in indices
             }
-            # In a replay, the schedulers compute the rate from its initial value, so it must not jump to the run's.
-            unsharded_step.copy_hyperparams_to_groups(
-                self._optimizer.param_groups, states, keeps_lr=self._worker.runtime.is_replaying
-            )
+            unsharded_step.copy_hyperparams_to_groups(self._optimizer.param_groups, states)
 
     def _patch_zero_grad(self, optimizer: optim.Optimizer) -> None:
         """Patches ``optimizer.zero_grad()`` to also reset the worker's count of the samples in the accumulated

@@ -120,10 +120,9 @@ def first_param_index_per_group(items: Sequence[OptimizerStateItem]) -> list[int
     return [item.param_index for item in items if item.key == _ONLY_GROUP_VALUES_KEY]
 
 
-def copy_hyperparams_to_groups(
-    groups: list[ParamGroup], states: Mapping[Any, Mapping[str, Any]], *, keeps_lr: bool = False
-) -> None:
-    """Sets the numbers in the script's ``param_groups`` to their values after the last step."""
+def copy_hyperparams_to_groups(groups: list[ParamGroup], states: Mapping[Any, Mapping[str, Any]]) -> None:
+    """Sets the numbers in the script's ``param_groups`` to their values after the last step. The rate stays the
+    script's unless that step has changed it: schedulers compute the next rate from it, also in a replay."""
     for group in groups:
         for tensor in group["params"]:
             for name, value in states.get(tensor, {}).items():
@@ -131,7 +130,7 @@ def copy_hyperparams_to_groups(
                     name.startswith(_GROUP_PREFIX)
                     and not name.endswith(_USER_VALUE_SUFFIX)
                     and not isinstance(value, torch.Tensor)
-                    and not (keeps_lr and name == _GROUP_PREFIX + "lr")
+                    and (name != _GROUP_PREFIX + "lr" or value != states[tensor].get(name + _USER_VALUE_SUFFIX))
                 ):
                     _set_group_hyperparam(group, name.removeprefix(_GROUP_PREFIX), value)
 
