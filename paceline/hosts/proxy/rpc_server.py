@@ -577,6 +577,7 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
             is_main=runtime.is_main,
             has_joined=runtime.has_joined,
             is_replaying=runtime.is_replaying,
+            script_position=runtime.components.progress.script_position,
             needs_script_state_restore=runtime.components.fast_forward.is_restore_pending,
             num_param_edit_discards=runtime.components.fast_forward.num_param_change_discards,
             is_checkpoint_due=runtime.components.checkpointer.is_due,

@@ -384,10 +384,8 @@ class RemoteRuntime:
 
     def _send_loop_call(self, call: Any) -> Any:
         """Sends the proxy a call about the loop over a data loader. A call that needs no answer is usually queued."""
-        if self.state.standby_checkpointer is not None and call.is_call_to(
-            RpcMethods.on_step_boundary, RpcMethods.begin_loop, RpcMethods.end_loop
-        ):
-            self.state.standby_checkpointer.snapshot_script_state()
+        if self.state.standby_checkpointer is not None:
+            self.state.standby_checkpointer.before_loop_call(call)
         is_due = call.is_call_to(RpcMethods.on_step_boundary) and (
             self.client.status.is_checkpoint_due or self.client.is_notification_queue_full
         )

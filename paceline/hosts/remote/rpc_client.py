@@ -96,6 +96,7 @@ class RpcClient:
             old_status = self.status
             status = remote_messages.RemoteStatus(
                 step=step,
+                script_position=old_status.script_position,
                 shardings=old_status.shardings,
                 num_workers=old_status.num_workers,
                 is_main=old_status.is_main,

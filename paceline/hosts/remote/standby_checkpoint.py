@@ -36,6 +36,8 @@ from paceline.hosts.links.worker_link import STOPPED_EXIT_CODE
 from paceline.hosts.remote.remote_parameters import RemoteOptimizer
 from paceline.hosts.remote.rpc_client import RpcClient
 from paceline.protocol.hosts import mirror_messages
+from paceline.protocol.hosts.rpc_methods import RpcCall, RpcMethods
+from paceline.protocol.position import POSITION_KEY
 
 _STEP_BOUNDARY_TIMEOUT_S = 5.0  # how long to wait for the script to get from ``optimizer.step()`` to the next batch
 _POLL_INTERVAL_S = 0.02
@@ -68,6 +70,8 @@ class StandbyCheckpointer:
         self._last_step_metadata: mirror_messages.CheckpointMetadata | None = None
         # The script's state after the last step.
         self._script_snapshot: tuple[dict[str, Any], TensorsByKey] | None = None
+        # Its state at the end of its training loop, until it trains again. It holds for steps that finish later.
+        self._loop_end_snapshot: tuple[dict[str, Any], TensorsByKey] | None = None
         # Optimizers whose ``step()`` the script has called since its last batch.
         self._optimizers_stepped_this_batch = set[int]()
         self._reduce_history_file_copy = bytearray()  # a copy of the run's file of ``run.sum`` results
@@ -76,14 +80,25 @@ class StandbyCheckpointer:
 
     def record_step_metadata(self, metadata: mirror_messages.CheckpointMetadata) -> None:
         """Records the position in the data. Called when this host's copy of the parameters has applied a step."""
-        self._script_snapshot = None
+        self._script_snapshot = self._loop_end_snapshot
         self._last_step_metadata = metadata
         if metadata.reduce_history_offset <= len(self._reduce_history_file_copy):
             self._reduce_history_file_copy[
                 metadata.reduce_history_offset : metadata.reduce_history_offset + len(metadata.reduce_history_data)
             ] = metadata.reduce_history_data
 
-    def snapshot_script_state(self) -> None:
+    def before_loop_call(self, call: RpcCall) -> None:
+        """Records the script's state in the loop of the last step: a resumed script repeats what follows that loop."""
+        is_end = call.is_call_to(RpcMethods.end_loop, RpcMethods.on_loop_break)
+        if is_end or call.is_call_to(RpcMethods.on_step_boundary, RpcMethods.begin_loop):
+            self._snapshot_script_state()
+        if (
+            is_end or call.is_call_to(RpcMethods.wait_for_more_batches)
+        ) and self._client.status.script_position.is_training:
+            with suppress(ConfigError):
+                self._loop_end_snapshot = self._capture_script_state()
+
+    def _snapshot_script_state(self) -> None:
         """Records the script's state between two steps, without copying tensors. Called after each batch."""
         self._optimizers_stepped_this_batch.clear()
         if self._script_snapshot is None and self._last_step_metadata is not None:
@@ -94,12 +109,14 @@ class StandbyCheckpointer:
         """Called when the script calls ``step()`` of optimizer ``index``. A script may have no wrapped loader, so this
         records the script's state if no batch was yielded since the previous call."""
         if index in self._optimizers_stepped_this_batch:
-            self.snapshot_script_state()
+            self._snapshot_script_state()
+        self._loop_end_snapshot = None
         self._optimizers_stepped_this_batch.add(index)
 
     def _capture_script_state(self) -> tuple[dict[str, Any], TensorsByKey]:
         tensors: TensorsByKey = {}
-        return self._script_state.pack_state(self._dist_optimizers, tensors), tensors
+        document = self._script_state.pack_state(self._dist_optimizers, tensors)
+        return document | {POSITION_KEY: list(self._client.status.script_position)}, tensors
 
     def _serve_checkpoint_request(self) -> None:
         with self._agent_socket.makefile("rb") as lines:

@@ -27,6 +27,7 @@ from paceline.protocol.hosts.mirror_messages import (
 )
 from paceline.protocol.hosts.rpc_methods import CALL_TYPES, NOTIFICATION_TYPES, RpcCall
 from paceline.protocol.messages import NonNegativeInt, PartName, ProcessFailed
+from paceline.protocol.position import TrainingPosition
 from paceline.protocol.run_position import EpochProgress
 from paceline.protocol.schedule import SchedulerSeek
 from paceline.protocol.sharding import PendingJoin, ShardAssignment
@@ -267,6 +268,7 @@ class RemoteStatus(msgspec.Struct, frozen=True, array_like=True):
     gradient_weights: dict[int, float] = {}
     # for each of the optimizer's ``param_groups``: the entries that the last step itself has set
     param_group_scalars: list[dict[str, float]] = []
+    script_position: TrainingPosition = TrainingPosition()
     recent_steps: dict[int, RecentSteps] = {}  # optimizer with embeddings -> its steps since the last answer
     # incremented whenever a restarted script's changes to its parameters must be discarded
     num_param_edit_discards: int = 0

@@ -14,6 +14,8 @@ import torch
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.process.file_snapshot import FileSnapshot
 from paceline.hosts.remote.standby_checkpoint import StandbyCheckpointer
+from paceline.paces import parse_pace
+from paceline.protocol.position import TRAINING_LOOP, TrainingPosition, read_position
 from tests.support.jobs.driver import run_job
 
 STEPS = 3
@@ -54,6 +56,44 @@ def test_checkpoint_has_script_state_of_last_step(reads: str, tmp_path: Path) ->
 
     with local_socket, peer_socket:
         run_job(body, elsewhere=True, hosts=("", "b"))
+
+
+@pytest.mark.parametrize(
+    ("pace", "num_batches", "breaks"),
+    [("sync", 10, True), ("sync", 6, False), ("local:2", 10, True), ("local:2", 6, False)],
+)
+def test_checkpoint_has_script_state_of_last_steps_loop(
+    pace: str, num_batches: int, breaks: bool, tmp_path: Path
+) -> None:
+    """The coordinator is lost before the second epoch's first step. The resumed script counts the first epoch itself."""
+    local_socket, peer_socket = socket.socketpair()
+
+    def body(run: Any) -> None:
+        runtime = run.worker.runtime
+        if run.rank == 1:
+            runtime.state.standby_checkpointer = StandbyCheckpointer(
+                runtime.client, runtime.script_state, runtime.dist_optimizers, peer_socket, FileSnapshot()
+            )
+        weight, kept = torch.nn.Parameter(torch.zeros(2)), run.keep(steps=0, epochs=0)
+        optimizer, loader = run.wrap(torch.optim.SGD([weight], lr=0.1), [torch.ones(2)] * num_batches)
+        for epoch in range(2):
+            for index, batch in enumerate(loader):
+                if (epoch, index, run.rank) == (1, 0, 1):
+                    runtime.state.standby_checkpointer.write(tmp_path)
+                optimizer.zero_grad()
+                (weight * batch).sum().backward()
+                optimizer.step()
+                kept.steps += 1
+                if breaks and index + 1 == STEPS:
+                    break
+            kept.epochs += 1
+
+    with local_socket, peer_socket:
+        run_job(body, elsewhere=True, hosts=("", "b"), pace=parse_pace(pace))
+    documents = CheckpointStore(tmp_path).load().json_documents
+    assert documents["state"]["loaders"][0]["passes"] == 0
+    assert documents["worker-0"]["values"] == {"steps": STEPS, "epochs": 0}
+    assert read_position(documents["worker-0"]) == TrainingPosition(0, TRAINING_LOOP)
 
 
 def test_scheduler_counts_unblocked_step_once() -> None:
