@@ -86,7 +86,7 @@ def test_value_first_kept_at_resume_continues(runner: Runner) -> None:
     assert ended.log(0).splitlines()[-1].startswith("last rate 0.0333")
 
 
-# Worker 1 dies once. Each worker counts in ``run.keep``, and adds up the process's number, which no replay can repeat.
+# Worker 1 dies once. ``by_replacement`` stands for a sum of losses: a replay adds other values than the dead process.
 COUNTING = """
 import os, signal, sys
 import torch, paceline

@@ -41,7 +41,8 @@ class KeptNumbers:
         self._loaders_before_first_batch = set[int]()
         self._is_behind = calls.restart_reason == REPLACED  # until the first real batch
         stored = calls.load_kept_numbers() if self._is_behind else None
-        self._has_initial_numbers = stored == b"" and not are_shared
+        self._has_initial_numbers = stored == b""
+        self._before_join: NumbersByName = {}
         self._record = msgspec.msgpack.decode(stored, type=NumbersRecord) if stored else None
         self._is_before_record = self._record is not None
         self._restored: NumbersByName = {}  # without the changes by dummy or replayed batches
@@ -61,10 +62,16 @@ class KeptNumbers:
 
     def before_loop(self) -> None:
         """Called before the worker may join the run, and so copy another worker's state."""
-        if self._is_behind and self._has_initial_numbers:
-            self._load(self._values.read_numbers())
-        elif self._is_behind and not self._values.own_names:
-            self._uncertain_names = [*self._values.read_numbers()]
+        if self._is_behind and not self._values.own_names:
+            self._before_join = self._values.read_numbers()
+            self._uncertain_names = [*self._before_join]
+            if self._has_initial_numbers:
+                self.begin_from_scratch()
+
+    def begin_from_scratch(self) -> None:
+        """Keeps the script's own numbers, since this rank has never trained."""
+        if self._record is None and not (self._are_shared or self._values.own_names):
+            self.load_snapshot(self._before_join)
 
     def begin_loop(self, loader: int, *, is_real: bool) -> None:
         self._loaders_before_first_batch.add(loader)

@@ -314,6 +314,7 @@ class ScriptRestart:
             self.drop_pending_snapshot()
         if self._reason == REPLACED and is_real and not (has_stepped or loop.epoch or skip):
             self.states.advance(RestartEvent.TRAINING_BEGUN_FROM_SCRATCH)  # the replaced process had not trained
+            self._loops.kept_numbers.begin_from_scratch()
         has_later_batches = will_train and (skip or not is_real)
         if self.states.snapshot is SnapshotState.RESTORED and has_later_batches and not self._runtime.finished:
             self._mark_snapshot_outdated()

@@ -65,7 +65,7 @@ def test_checkpoint_has_script_state_of_last_step(reads: str, tmp_path: Path) ->
 def test_checkpoint_has_script_state_of_last_steps_loop(
     pace: str, num_batches: int, breaks: bool, tmp_path: Path
 ) -> None:
-    """The coordinator is lost before the second epoch's first step. The resumed script counts the first epoch itself."""
+    """The coordinator is lost before the second epoch's first step. The resumed script counts the first epoch."""
     local_socket, peer_socket = socket.socketpair()
 
     def body(run: Any) -> None:
