@@ -45,7 +45,7 @@ KEYS: dict[Any, str] = {
     DataSummary: "samples sampler columns",
     SavedVariables: "loop batches is_loop_over changes positions generators source kept log_sizes training_began_s "
     "kept_state epoch_start first_epoch initial_checksums second_loaders read_ahead step "
-    "stepless_call_sites first_wrap cached_loaders model_devices changed_parameters",
+    "stepless_call_sites first_wrap cached_loaders model_devices changed_parameters kept_numbers",
     PartPosition: "first_step last_step",
     EmbeddingManifest: "tables servers size_bytes files",
     Manifest: "format step time files",
