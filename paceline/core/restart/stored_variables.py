@@ -111,7 +111,7 @@ class VariableSnapshotStore:
             RESUMED: fast_forward.resume_checkpoint is not None,
         }
         self.restart_reason = next((kind for kind, applies in kinds.items() if applies), REPLACED)
-        if self.restart_reason == ADDED:
+        if self.restart_reason == ADDED and self.load_kept_numbers():
             self.save_kept_numbers(b"")  # drops those of an earlier worker with this rank
         self._snapshot_path = variable_files.snapshot_path(context.directory, context.rank)
         # Header of the snapshot file that the replaced process left.
