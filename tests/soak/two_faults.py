@@ -80,6 +80,7 @@ def describe(plan: JobPlan) -> str:
     words = [f"workers={plan.workers}", plan.pace, "batches-per-step" if plan.batches_per_step else plan.assign]
     words += [plan.shards, f"schedule={plan.schedule}", "wrapped" if plan.is_wrapped else "unwrapped"]
     words += ["reads_length"] * plan.reads_length + ["evaluates"] * plan.evaluates + ["scaled"] * plan.is_scaled
+    words += ["accumulates", f"{plan.accumulated}/{plan.steps}", plan.remainder] * (plan.accumulated > 1)
     return " ".join([*words, *(f"{fault.kind} @{fault.place}" for fault in plan.faults)])
 
 

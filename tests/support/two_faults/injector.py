@@ -38,6 +38,11 @@ def reach(run, epoch, place):
         # The chosen worker may have left, or get too few batches.
         if is_due or epoch >= fault["last_epoch"]:
             _cause(run, number, fault, f"worker {run.rank}, epoch {epoch}, step {run.step}, replay: {is_replaying}")
+        elif fault["awaits_join"] and num_visits == fault["num_visits_before"] and run.rank < JOB["workers"]:
+            _link(f"held-{number}", place)
+            _wait_until(Path(f"done-{number}").is_symlink)
+            # If the peer is already in its next step, the new worker needs this worker's state before it can ask.
+            _wait_until(lambda: run.worker.runtime.loop_state.pending_join, timeout_s=1)
         return
 
 
@@ -64,6 +69,9 @@ def _cause(run, number, fault, moment):
         _wait_until(lambda: events.read_text().count('"interrupt"') > num_earlier)
     else:
         _scale(run, fault["workers"], is_growing=kind == "scale_up")
+        if fault["awaits_join"]:
+            _wait_until(Path(f"held-{number}").is_symlink)
+            _wait_until(lambda: "has joined" in (run.directory / "events.jsonl").read_text())
         _link(f"done-{number}", kind)
 
 

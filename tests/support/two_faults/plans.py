@@ -15,9 +15,12 @@ EPOCHS = 6
 BATCH_SIZE = 4
 KILLS = ("kill_one", "kill_all")
 STOPS = ("ctrl_c", "kill_launcher")  # the run is resumed after these
+# What a script does about the batches after an epoch's last whole interval of gradient accumulation.
+REMAINDERS = ("step_at_last_batch", "step_after_loop", "no_step", "global_counter")
+SIZED_SCHEDULES = ("sized_lambda", "sized_argument")  # these fall over a length from ``len(loader)``
 _PACES = ("sync",) * 7 + ("quorum", "bounded:1", "async", "async:3", "local:2", "local:3:nesterov", "overlap:4")
 _SCHEDULES = ("batch", "batch", "batch", "epoch", "epoch", "both", "both", "set_by_hand", "scaled_by_hand")
-_KINDS = (*KILLS, *KILLS, "ctrl_c", *STOPS, "scale_up", "scale_down")
+_KINDS = (*KILLS, *KILLS, "ctrl_c", *STOPS, *("scale_up", "scale_down") * 2)
 _PLACES_IN_LOOP = ("before_step", "after_step", "after_scheduler")
 _PLACES_AFTER_LOOP = ("after_loop", "after_epoch")
 
@@ -36,6 +39,8 @@ class Fault:
     last_epoch: int = EPOCHS - 2
     in_replay: bool = False  # visits count while a restarted script replays, too
     delay_s: float = 0.0
+    # Worker ``rank`` stays at the place until the new worker has joined, and the others until it has asked for a shard.
+    awaits_join: bool = False
 
 
 @dataclass(frozen=True)
@@ -46,7 +51,9 @@ class JobPlan:
     pace: str = "sync"
     assign: str = "round_robin"
     batches_per_step: int = 0
-    steps: int = 5  # in an epoch
+    steps: int = 5  # an initial worker's batches in an epoch
+    accumulated: int = 1  # batches in an optimizer step
+    remainder: str = "no_step"
     shards: str = "even"
     schedule: str = "batch"
     is_wrapped: bool = True  # the schedulers
@@ -72,8 +79,13 @@ class JobPlan:
         return any(fault.workers != self.workers for fault in self.faults)
 
     @property
+    def carries_gradients(self) -> bool:
+        """True if an epoch's last gradients wait for a step in the next epoch. They end with their process."""
+        return self.accumulated > 1 and self.remainder in ("no_step", "global_counter")
+
+    @property
     def has_fixed_length(self) -> bool:
-        """True if each epoch must advance a schedule by ``steps``. If the script has not read ``len(loader)``, the
+        """True if each epoch must advance a schedule as ``steps`` batches do. Without ``len(loader)``, the
         schedule follows the steps of the current workers. A resume has initial workers of its own."""
         if self.batches_per_step:
             return True
@@ -88,6 +100,7 @@ class JobPlan:
         if self.batches_per_step:
             return replace(plain, workers=1, is_wrapped=False, reads_length=True, evaluates=False, checkpoint_every=1)
         is_repeatable = parse_pace(self.pace).is_synchronous and self.assign == "round_robin" and not self.is_scaled
+        is_repeatable &= not self.carries_gradients
         return plain if is_repeatable and all(fault.kind in STOPS for fault in self.faults) else None
 
 
@@ -105,7 +118,7 @@ def draw_plan(seed: int) -> JobPlan:
     second = _draw_fault(rng, first.workers, min_workers=2 if pace == "quorum" else 1)
     if rng.random() < 0.6 and first.kind in ("kill_one", "scale_up"):  # in the process that has just started
         second = replace(second, rank=first.rank if first.kind == "kill_one" else first.workers - 1)
-    return JobPlan(
+    plan = JobPlan(
         workers=workers,
         pace="quorum:2" if pace == "quorum" else pace,
         assign="lease" if has_leases else "round_robin",
@@ -120,12 +133,18 @@ def draw_plan(seed: int) -> JobPlan:
         reads_length=rng.random() < 0.75,
         faults=(first, second),
     )
+    if not batches_per_step and rng.random() < 0.45:
+        accumulated, steps = rng.choice(((2, 6), (2, 7), (3, 8), (3, 9)))
+        plan = replace(plan, accumulated=accumulated, steps=steps, remainder=rng.choice(REMAINDERS), reads_length=True)
+    if plan.reads_length and schedule == "batch":
+        plan = replace(plan, schedule=rng.choice(("batch", *SIZED_SCHEDULES)))
+    return plan
 
 
 def _draw_fault(rng: random.Random, workers: int, *, min_workers: int) -> Fault:
     kind = rng.choice([kind for kind in _KINDS if kind != "scale_down" or workers > min_workers])
     change = {"scale_up": 1, "scale_down": -1}.get(kind, 0)
-    if kind in STOPS and rng.random() < 0.15:
+    if kind in STOPS and rng.random() < 0.25:
         change = rng.choice((1, -1)) if workers > min_workers else 1
     place = rng.choice(_PLACES_IN_LOOP * 2 + _PLACES_AFTER_LOOP)
     return Fault(

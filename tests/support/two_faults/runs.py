@@ -16,7 +16,7 @@ from safetensors.numpy import load_file
 
 from paceline.core.checkpoint.checkpoint_format import DIRECTORY_PATTERN
 from tests.support.processes.runner import Runner
-from tests.support.two_faults.plans import BATCH_SIZE, EPOCHS, STOPS, JobPlan
+from tests.support.two_faults.plans import BATCH_SIZE, EPOCHS, SIZED_SCHEDULES, STOPS, JobPlan
 
 _TIMEOUT_S = 20  # for one start of a run
 _EXIT_CODES = {"ctrl_c": 130, "kill_launcher": -signal.SIGKILL}
@@ -59,7 +59,7 @@ def run_plan(plan: JobPlan, directory: Path) -> Outcome:
             for path in sorted(ended.directory.glob("checkpoints/*"))
             if (match := DIRECTORY_PATTERN.fullmatch(path.name))
         ],
-        [event["text"] for event in ended.events if event.get("kind") == "warning"],
+        [event["text"] for event in ended.events if event.get("text", "").startswith("warning:")],
     )
 
 
@@ -81,6 +81,7 @@ def list_problems(plan: JobPlan, outcome: Outcome, undisturbed: Outcome | None) 
     if outcome.may_differ:
         return problems
     problems += _check_schedules(plan, results)
+    problems += [f"false alarm: {text.splitlines()[0]}" for text in outcome.warnings if "len(loader)" in text]
     if undisturbed is not None:
         if results[0]["weights"] != undisturbed.results[0]["weights"]:
             problems.append("another hash: the weights are not those of the undisturbed run")
@@ -96,7 +97,10 @@ def _check_samples(plan: JobPlan, counts: list[list[int]]) -> Iterator[str]:
     max_missing = 0
     if plan.pace.startswith("overlap:"):
         num_deaths = sum({"kill_one": 1, "kill_all": fault.workers}.get(fault.kind, 0) for fault in plan.faults)
-        max_missing = num_deaths * int(plan.pace.split(":")[1]) * BATCH_SIZE
+        max_missing = num_deaths * int(plan.pace.split(":")[1]) * plan.accumulated * BATCH_SIZE
+    if plan.carries_gradients:
+        max_workers = max([plan.workers, *(fault.workers for fault in plan.faults)])
+        max_missing += (len(plan.faults) + 1) * max_workers * (plan.accumulated - 1) * BATCH_SIZE
     if sum(missing := [epoch.count(0) for epoch in counts]) > max_missing:
         yield f"samples are missing: {missing} by epoch"
     if any(repeated := [sum(count > 1 for count in epoch) for epoch in counts]):
@@ -111,9 +115,13 @@ def _check_schedules(plan: JobPlan, results: dict[int, dict[str, Any]]) -> Itera
         yield f"wrong last rate: {wrong}"
     if (found := {result["epoch_steps"] for result in results.values()}) - {None, EPOCHS}:
         yield f"wrong count of the epoch's scheduler: {found}, not {EPOCHS}"
+    ends = {(result["batch_steps"], result["schedule_length"]) for result in results.values()}
+    if plan.schedule in SIZED_SCHEDULES and any(steps != length for steps, length in ends):
+        yield f"the schedule does not end with the training: (steps, length) are {ends}"
     if plan.has_fixed_length:
-        if (found := {result["batch_steps"] for result in results.values()}) - {None, EPOCHS * plan.steps}:
-            yield f"wrong count of the batch's scheduler: {found}, not {EPOCHS * plan.steps}"
+        expected = results[0]["undisturbed_steps"]
+        if (found := {result["batch_steps"] for result in results.values()}) - {None, expected}:
+            yield f"wrong count of the batch's scheduler: {found}, not {expected}"
         # A scheduler follows the run after three batches, and a slow worker with leases may get one in each epoch.
         if any((num_samples := results[0]["at_wrong_count"])[3 if plan.assign == "lease" else 0 :]):
             yield f"trained at another epoch's count: {num_samples} samples by epoch"

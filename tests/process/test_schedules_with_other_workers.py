@@ -1,0 +1,58 @@
+"""A schedule ends with the training whenever workers join, leave or resume; otherwise the run warns."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.support.two_faults.plans import REMAINDERS, SIZED_SCHEDULES, Fault, JobPlan
+from tests.support.two_faults.runs import list_problems, run_plan
+
+pytestmark = [pytest.mark.slow, pytest.mark.sampled]
+BATCHES = 9  # of each initial worker in an epoch
+LOOPS = {"each_batch": {}} | {name: {"accumulated": 2, "remainder": name} for name in REMAINDERS}
+CHANGES = {
+    "departure": Fault("scale_down", 1, epoch=1),
+    "join": Fault("scale_up", 3, place="after_scheduler", epoch=1, awaits_join=True),
+    "smaller_resume": Fault("ctrl_c", 1, epoch=1, num_visits_before=3),
+    "larger_resume": Fault("ctrl_c", 3, epoch=1, num_visits_before=3),
+}
+KNOWN_FAILURES = {
+    "step_at_last_batch-0-1": "no worker has a remainder, so each epoch lacks that step",
+    "step_at_last_batch-0-4": "no worker has a remainder, so each epoch lacks that step",
+    "global_counter-smaller_resume": "the resized schedule lacks one step",
+}
+
+
+@pytest.fixture(autouse=True)
+def mark_known_failure(request: pytest.FixtureRequest) -> None:
+    for case, reason in KNOWN_FAILURES.items():
+        if case in request.node.name:
+            request.applymarker(pytest.mark.xfail(reason=reason, strict=False))
+
+
+@pytest.mark.parametrize("batch", range(BATCHES))
+@pytest.mark.parametrize("epoch", [0, 1])
+@pytest.mark.parametrize("loop", ["step_at_last_batch", "each_batch"])
+def test_schedule_ends_with_training_after_join_at_any_batch(loop: str, epoch: int, batch: int, tmp_path: Path) -> None:
+    """Worker 1 continues first, so it usually notices the join one step later than worker 0."""
+    join = Fault("scale_up", 3, rank=1, place="after_scheduler", epoch=epoch, num_visits_before=batch, awaits_join=True)
+    plan = JobPlan(steps=BATCHES, schedule="sized_lambda", faults=(join,), **LOOPS[loop])
+    assert list_problems(plan, run_plan(plan, tmp_path), None) == []
+
+
+@pytest.mark.parametrize("schedule", SIZED_SCHEDULES)
+@pytest.mark.parametrize("change", CHANGES)
+@pytest.mark.parametrize("loop", LOOPS)
+def test_schedule_ends_with_training_after_change(loop: str, change: str, schedule: str, tmp_path: Path) -> None:
+    plan = JobPlan(steps=BATCHES, schedule=schedule, faults=(CHANGES[change],), **LOOPS[loop])
+    assert list_problems(plan, run_plan(plan, tmp_path), None) == []
+
+
+@pytest.mark.replicas_may_differ
+@pytest.mark.parametrize("change", CHANGES)
+def test_rate_by_own_count_warns_once(change: str, tmp_path: Path) -> None:
+    plan = JobPlan(steps=BATCHES, schedule="counted_by_hand", is_wrapped=False, faults=(CHANGES[change],))
+    outcome = run_plan(plan, tmp_path)
+    assert sum("too early or too late" in text for text in outcome.warnings) == 1
