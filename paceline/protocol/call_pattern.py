@@ -20,17 +20,19 @@ class Remainder(IntEnum):
     """What a script does about the batches after an epoch's last whole interval. Only a worker that has such batches
     can tell, so the highest value that any worker has seen applies."""
 
-    DROPPED = 0
-    CARRIED = 1  # they count towards the next epoch's first interval
-    STEPPED_AFTER_LOOP = 2
-    STEPPED = 3
+    UNKNOWN = 0
+    DROPPED = 1
+    CARRIED = 2  # they count towards the next epoch's first interval
+    STEPPED_AFTER_LOOP = 3
+    STEPPED = 4
 
 
 class CallPattern(NamedTuple):
     interval: NonNegativeInt = 0  # k; 0 if unknown
-    remainder: Remainder = Remainder.DROPPED
+    remainder: Remainder = Remainder.UNKNOWN
     first_call: NonNegativeInt = 0  # the batch, from 1, in the epoch that begins at position ``origin``
     origin: int = 0
+    steps_at_origin: int = 0
 
     def count_calls(self, start: int, num_batches: int) -> tuple[int, bool]:
         """Returns the regular calls in the first batches of the epoch at ``start``, and whether batches remain."""
@@ -42,7 +44,13 @@ class CallPattern(NamedTuple):
         if self.remainder is Remainder.CARRIED:
             return length / self.interval
         count, has_remainder = self.count_calls(0, length)
-        return count + (has_remainder and self.remainder is not Remainder.DROPPED)
+        return count + (has_remainder and self.remainder > Remainder.CARRIED)
+
+    def count_steps_until(self, end: int, length: int) -> int:
+        """Returns the scheduler's count at ``end``, after whole epochs of ``length`` batches."""
+        if self.remainder is Remainder.CARRIED:
+            return self.steps_at_origin + self.count_calls(self.origin, end - self.origin)[0]
+        return self.steps_at_origin + (end - self.origin) // length * int(self.calls_per_epoch(length))
 
 
 class PatternProgress(NamedTuple):
@@ -72,6 +80,12 @@ class PatternProgress(NamedTuple):
     @property
     def is_call_due(self) -> bool:
         return self.has_pattern and self.batch - self.last_call >= self.pattern.interval
+
+    @property
+    def may_lack_steps(self) -> bool:
+        """True between epochs, if two of them have shown no worker what the script does about a remainder."""
+        is_unknown = self.pattern.remainder is Remainder.UNKNOWN and self.start - self.pattern.origin > self.length
+        return self.is_stepped_by_run and self.had_remainder and is_unknown
 
     def count_due_steps(self, position: int) -> int:
         num_batches = max(position - self.start - self.offset, 0)
@@ -113,11 +127,11 @@ class PatternProgress(NamedTuple):
         return progress._replace(pattern=pattern, num_early_calls=num_early_calls, is_regular=is_regular)
 
     def _with_interval(self, interval: int, *, num_steps_ahead: int) -> PatternProgress:
-        pattern = CallPattern(interval, Remainder.DROPPED, (self.last_call - 1) % interval + 1, self.start)
+        pattern = CallPattern(interval, Remainder.UNKNOWN, (self.last_call - 1) % interval + 1, self.start)
         count, _ = pattern.count_calls(self.start, self.last_call)
         # The script may have begun to call this scheduler in mid-epoch.
         steps_at_start = min(self.steps_at_start, self.num_steps + num_steps_ahead - count)
-        return self._replace(pattern=pattern, steps_at_start=steps_at_start)
+        return self._replace(pattern=pattern._replace(steps_at_origin=steps_at_start), steps_at_start=steps_at_start)
 
     def after_batch(self, position: int) -> PatternProgress:
         return self if position - self.start == self.batch else self._replace(has_drifted=True)
@@ -145,12 +159,18 @@ class PatternProgress(NamedTuple):
         if known.start == end:
             return fresh._replace(steps_at_start=known.steps_at_start)
         count += has_remainder and known.pattern.remainder >= Remainder.STEPPED_AFTER_LOOP
-        return fresh._replace(steps_at_start=max(known.steps_at_start + count, known.num_steps))
+        steps = max(known.steps_at_start + count, known.num_steps)
+        if end - known.start - known.offset == self.length and (end - pattern.origin) % self.length == 0:
+            steps = max(steps, pattern.count_steps_until(end, self.length))  # the remainder may have been unknown
+        return fresh._replace(steps_at_start=steps)
 
     def resized(self, length: int, offset: int, steps: int) -> PatternProgress:
         """``steps``: the count at this epoch's start, had all epochs had ``length`` batches."""
         num_epochs = (self.start - self.pattern.origin) // self.length
-        pattern = self.pattern._replace(origin=self.start - num_epochs * length)
+        pattern = self.pattern._replace(
+            origin=self.start - num_epochs * length,
+            steps_at_origin=self.pattern.steps_at_origin * length // self.length,
+        )
         return PatternProgress(self.start, steps, steps, length, pattern, self.is_regular, True, offset=offset)
 
     def after_call_behind_loop(self) -> PatternProgress:
@@ -167,8 +187,11 @@ def merge_progress(by_worker: Iterable[PatternProgress | None], max_start: int) 
         return None
     furthest = max(known)
     latest = [each for each in known if each.start == furthest.start]
+    pattern = max(each.pattern for each in latest)
+    if furthest.start < max_start and any(each.batch > each.last_call for each in latest):
+        pattern = pattern._replace(remainder=max(pattern.remainder, Remainder.DROPPED))
     return furthest._replace(
         num_steps=max(each.num_steps for each in latest),
-        pattern=max(each.pattern for each in latest),
+        pattern=pattern,
         has_drifted=any(each.has_drifted for each in latest),
     )

@@ -18,18 +18,6 @@ CHANGES = {
     "smaller_resume": Fault("ctrl_c", 1, epoch=1, num_visits_before=3),
     "larger_resume": Fault("ctrl_c", 3, epoch=1, num_visits_before=3),
 }
-KNOWN_FAILURES = {
-    "step_at_last_batch-0-1": "no worker has a remainder, so each epoch lacks that step",
-    "step_at_last_batch-0-4": "no worker has a remainder, so each epoch lacks that step",
-    "global_counter-smaller_resume": "the resized schedule lacks one step",
-}
-
-
-@pytest.fixture(autouse=True)
-def mark_known_failure(request: pytest.FixtureRequest) -> None:
-    for case, reason in KNOWN_FAILURES.items():
-        if case in request.node.name:
-            request.applymarker(pytest.mark.xfail(reason=reason, strict=False))
 
 
 @pytest.mark.parametrize("batch", range(BATCHES))
@@ -56,3 +44,18 @@ def test_rate_by_own_count_warns_once(change: str, tmp_path: Path) -> None:
     plan = JobPlan(steps=BATCHES, schedule="counted_by_hand", is_wrapped=False, faults=(CHANGES[change],))
     outcome = run_plan(plan, tmp_path)
     assert sum("too early or too late" in text for text in outcome.warnings) == 1
+
+
+def test_batches_after_last_local_step_count_for_schedule(tmp_path: Path) -> None:
+    loop = {"accumulated": 4, "remainder": "global_counter"}
+    plan = JobPlan(steps=BATCHES, pace="local:3", schedule="sized_lambda", faults=(CHANGES["departure"],), **loop)
+    assert list_problems(plan, run_plan(plan, tmp_path), None) == []
+
+
+def test_remainder_that_no_worker_has_had_gets_warning(tmp_path: Path) -> None:
+    """Three workers get 6 batches of each epoch, which leave no remainder, unlike the 9 of ``len(loader)``."""
+    join = Fault("scale_up", 3, rank=1, place="after_scheduler", epoch=0, num_visits_before=1, awaits_join=True)
+    plan = JobPlan(steps=BATCHES, schedule="sized_lambda", faults=(join,), **LOOPS["step_at_last_batch"])
+    outcome = run_plan(plan, tmp_path)
+    is_short = outcome.results[0]["batch_steps"] < outcome.results[0]["schedule_length"]
+    assert sum("may lack one step" in text for text in outcome.warnings) == is_short

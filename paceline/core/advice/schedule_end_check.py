@@ -35,6 +35,13 @@ _ZERO_RATE_WARNING = format_warning(
     why="the schedule has fewer steps than the training; for example, an epoch has more steps after a worker has left",
     fix=_FIX,
 )
+_REMAINDER_WARNING = format_warning(
+    "the learning-rate schedule may lack one step in each epoch, and so not reach its end",
+    why="len(loader) is no multiple of the accumulated batches, and no worker has had such a remainder since, so the "
+    "run cannot know whether the script would step on it",
+    fix="size the schedule as epochs * (len(loader) // accumulated_batches)",
+)
+_MAX_STEPS_FOR_REMAINDER_WARNING = 50  # in an epoch; with more, one step is below 2 %
 
 
 class ScheduleEndCheck:
@@ -91,6 +98,9 @@ class ScheduleEndCheck:
             self._warn(_ZERO_RATE_WARNING)
 
     def after_epoch(self, loader: int) -> None:
+        for each in filter(None, (each.periodic for each in self._runtime.script_state.scheduler_progress.values())):
+            if each.may_lack_steps and each.length < _MAX_STEPS_FOR_REMAINDER_WARNING * each.pattern.interval:
+                self._warn(_REMAINDER_WARNING)
         if loader == self._loader and self._rates is not None:
             if self._num_changes_in_loop > 1 and self._num_changes >= _MIN_RATE_CHANGES:
                 self._check_length(loader, has_whole_epoch=not self._is_epoch_partial)

@@ -323,6 +323,7 @@ class BatchTracker:
         self._last_step_loader = loader
         if loader is None:
             return (0, 0)
+        self._components.schedule.on_step(loader)
         record = self._loaders[loader]
         epoch_id, fetched = record.position
         leases = self._components.leases.get(loader)

@@ -53,7 +53,7 @@ class ScheduleResizer:
             and _is_resized(replayer, ratio)
         ):
             return progress._replace(size=size)
-        steps = round((scheduler.last_epoch - progress.count_steps_in_epoch(size.epoch_start)) * ratio)
+        steps = int(round((scheduler.last_epoch - progress.count_steps_in_epoch(size.epoch_start)) * ratio, 3))
         replayer.seek_to_step(steps, has_old_rate=True)
         if self._checker is not None:
             self._checker.on_schedule_resized(scheduler, progress.size.length, size.length)

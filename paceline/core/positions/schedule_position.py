@@ -26,6 +26,7 @@ class _Loop:
     progress: EpochProgress | None = None  # None if the run has stepped since it was read
     num_batches: int = 0
     num_synced: int = 0  # ``num_batches`` at the last synchronization
+    num_leftover: int = 0  # batches of the shard since the last optimizer step
     place_in_shard: int = 0  # of the last batch, from 1
     min_end: int = 0  # local steps may take this worker's schedulers beyond the position that the run will count
 
@@ -88,9 +89,14 @@ class RunSchedule:
     def on_batch(self, loader: int) -> None:
         if (loop := self._loops.get(loader)) is not None:
             loop.num_batches += 1
+            loop.num_leftover += loader not in self._leases
             loop.place_in_shard = self._loaders[loader].position[1]
             if loop.progress is not None and loader not in self._leases:
                 loop.min_end = max(loop.min_end, loop.progress.position(loop.num_batches, is_batch_done=True))
+
+    def on_step(self, loader: int) -> None:
+        if (loop := self._loops.get(loader)) is not None:
+            loop.num_leftover = 0
 
     def after_sync(self) -> None:
         """Called when this worker has sent its gradient, or the result of its local steps."""
@@ -163,7 +169,7 @@ class RunSchedule:
         if (loop := self._loops.get(loader)) is None:
             return
         sharding = sharding_from_epoch_id(self._loaders[loader].position[0])
-        num_leftover = 0 if loader in self._leases else loop.num_batches - loop.num_synced
+        num_leftover, loop.num_leftover = loop.num_leftover, 0
         with self._lock:
             self._commit_steps()
             position = self.record.complete_step(loader)

@@ -30,8 +30,9 @@ class Outcome:
 
     @property
     def may_differ(self) -> bool:
-        """True if the run has warned that all workers were lost before its schedule had shown how it steps."""
-        return any("the result may differ from that of an undisturbed run" in text for text in self.warnings)
+        """True if the run has warned that the workers were lost or changed before its schedule showed how it steps."""
+        phrases = ("the result may differ from that of an undisturbed run", "may lack one step in each epoch")
+        return any(phrase in text for phrase in phrases for text in self.warnings)
 
 
 def run_plan(plan: JobPlan, directory: Path) -> Outcome:
