@@ -132,8 +132,9 @@ class LoaderProgress:
         if not self.is_training:
             self.outcome = outcome
 
-    def classify_loop(self, num_steps: int, grad_version: int) -> LoopOutcome:
-        """Returns the outcome of the latest loop, if it ends at this step count and version of the gradients."""
+    def classify_loop(self, num_steps: int, grad_version: int, *, has_run_trained: bool = False) -> LoopOutcome:
+        """Returns the outcome of the latest loop, if it ends at this step count and version of the gradients.
+        ``has_run_trained``: this process continues a run that has trained on the loader."""
         loop = self.loop
         # With gradient accumulation, an epoch may have no optimizer step. If a gradient has changed, it was training.
         has_accumulated = loop.has_yielded_batch and grad_version != loop.start_grad_version
@@ -142,6 +143,7 @@ class LoaderProgress:
         if (
             num_steps > loop.step_count_at_start
             or (has_accumulated and (self.shard.is_leased or self.is_training))
+            or (has_accumulated and has_run_trained and loop.in_training_mode)
             or (had_empty_shard and self.is_training)
         ):
             return LoopOutcome.TRAINED

@@ -14,7 +14,8 @@ from torch.utils.data import DataLoader
 from paceline.core.epochs import leftover_barrier
 from paceline.errors import ConfigError
 from paceline.paces import parse_pace
-from tests.support.jobs.driver import run_job
+from paceline.protocol.sync_steps import Waiting
+from tests.support.jobs.driver import local_runtime, run_job
 
 # Three workers get 3, 3 and 2 batches of one sample, and step after every second one.
 SAMPLES = torch.linspace(-1, 2, 16, dtype=torch.float64).view(8, 2)
@@ -173,3 +174,27 @@ def test_sum_within_leftover_step_is_still_mismatch() -> None:
 
     with pytest.raises(ConfigError, match=r"waits for all workers in run\.(sum|mean)"):
         run_workers(body)
+
+
+def test_quorum_applies_late_leftover_step() -> None:
+    """No loop may follow in which the worker could repeat its batches."""
+    barrier = threading.Barrier(3, timeout=60)
+
+    def body(run: Any) -> list[bool]:
+        marks = nn.Parameter(torch.zeros(9))
+        optimizer, loader = run.wrap(optim.SGD([marks], lr=1.0), DataLoader(range(9)))
+        for batch in loader:  # makes it a training loader
+            (0 * marks[batch]).sum().backward()
+            optimizer.step()
+        optimizer.zero_grad()
+        for batch in loader:
+            marks[batch].sum().backward()
+        barrier.wait()
+        if run.rank == 2:
+            run_state = local_runtime(run).context.run_state
+            run_state.wait_until(lambda: Waiting(0, "it steps") if run_state.leftover_holds[0] else None)
+        optimizer.step()
+        run.sum(1)
+        return (marks != 0).tolist()
+
+    assert run_workers(body, "quorum:2") == [[True] * 9] * 3

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from tests.support.two_faults.plans import Fault, JobPlan
-from tests.support.two_faults.runs import list_problems, run_plan
+from tests.support.two_faults.runs import check_samples, list_problems, run_plan
 
 
 def test_leased_epoch_has_same_batches_after_larger_resume(tmp_path: Path) -> None:
@@ -36,3 +37,40 @@ SCHEDULE_PLANS = {
 def test_schedule_survives_two_faults(name: str, tmp_path: Path) -> None:
     plan = SCHEDULE_PLANS[name]
     assert list_problems(plan, run_plan(plan, tmp_path), None) == []
+
+
+SHORT_SHARD_FAULTS = {
+    "join": Fault("scale_up", 3, place="after_scheduler", awaits_join=True),
+    "resume": Fault("ctrl_c", 3),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", SHORT_SHARD_FAULTS)
+def test_first_shard_without_step_counts_as_training(name: str, tmp_path: Path) -> None:
+    """After the run's first step, three workers share six batches."""
+    faults = (SHORT_SHARD_FAULTS[name],)
+    plan = JobPlan(steps=6, accumulated=3, remainder="step_after_loop", schedule="epoch", evaluates=True, faults=faults)
+    outcome = run_plan(plan, tmp_path)
+    assert list_problems(plan, outcome, None) == []
+    assert not any("does not train" in text for text in outcome.warnings)
+
+
+# Only worker 0 has a seventh batch, and steps after the loop.
+LEFTOVER_PLAN = JobPlan(steps=7, accumulated=3, remainder="step_after_loop", shards="drop_last", schedule="epoch")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("evaluates", [False, True])
+@pytest.mark.parametrize("pace", ["sync", "local:2", "async"])
+def test_stop_in_step_after_loop_keeps_schedules(pace: str, evaluates: bool, tmp_path: Path) -> None:
+    stop = Fault("ctrl_c", 2, place="before_leftover_step", epoch=1)
+    plan = replace(LEFTOVER_PLAN, pace=pace, evaluates=evaluates, faults=(stop,))
+    assert list_problems(plan, run_plan(plan, tmp_path), None) == []
+
+
+def test_oracle_lets_quorum_move_batch_to_next_epoch() -> None:
+    plan = JobPlan(pace="quorum:2", accumulated=3)
+    assert not list(check_samples(plan, [[0], [2], [1]]))
+    assert list(check_samples(plan, [[1], [2], [0]]))
+    assert list(check_samples(replace(plan, pace="sync"), [[0], [2], [1]]))

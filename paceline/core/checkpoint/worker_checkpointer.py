@@ -87,7 +87,7 @@ class WorkerCheckpointer:
         self._timer = CheckpointTimer(context.job)
         # True once the user was warned that automatic checkpoints cannot be saved.
         self._has_warned_of_failed_save = False
-        self._due_checkpoint_id = 0
+        self.due_checkpoint_id = 0
         self._due_checkpoint_step = 0
         self._last_saved_checkpoint_id = 0
         self._should_save_shared_state = False
@@ -150,9 +150,14 @@ class WorkerCheckpointer:
         the part includes the shared parameters and optimizer state."""
         self._timer.restart()
         if checkpoint_id > self._run_state.requested_checkpoint_step:
-            self._due_checkpoint_id = checkpoint_id
+            self.due_checkpoint_id = checkpoint_id
             self._due_checkpoint_step = step
             self._should_save_shared_state = with_shared_state
+
+    def schedule_part(self, checkpoint_id: int, step: int) -> None:
+        """Makes this worker save its part of a checkpoint that is due after a step without it."""
+        if checkpoint_id > max(self.due_checkpoint_id, self._last_saved_checkpoint_id):
+            self.schedule_checkpoint(checkpoint_id, step, with_shared_state=False)
 
     def assign_backup_writer(self, checkpoint_id: int, step: int, contributors: Sequence[int]) -> None:
         """Lets the second worker of a stopping run's last step save a large model if the first one dies."""
@@ -161,7 +166,7 @@ class WorkerCheckpointer:
         if len(contributors) > 1 and is_large and not self.embedding_step_by_optimizer:
             self._backup_writer = BackupWriter(self._run_state, first_rank=contributors[0], rank=contributors[1])
             # ``schedule_checkpoint`` records neither if the first worker has begun already.
-            self._due_checkpoint_id = checkpoint_id
+            self.due_checkpoint_id = checkpoint_id
             self._due_checkpoint_step = step
 
     @property
@@ -175,7 +180,7 @@ class WorkerCheckpointer:
 
     @property
     def _newest_checkpoint_id(self) -> int:
-        return max(self._due_checkpoint_id, self._run_state.requested_checkpoint_step)
+        return max(self.due_checkpoint_id, self._run_state.requested_checkpoint_step)
 
     def save_if_due(self, next_optimizers: Iterable[int] = ()) -> None:
         """Saves this worker's part of a due checkpoint, but only between two iterations of the script, when all
@@ -205,7 +210,7 @@ class WorkerCheckpointer:
                 send_shared_state()
                 self._send_worker_state()
         except PacelineError as error:
-            self._last_saved_checkpoint_id = max(self._due_checkpoint_id, self._last_saved_checkpoint_id)
+            self._last_saved_checkpoint_id = max(self.due_checkpoint_id, self._last_saved_checkpoint_id)
             if not (self._is_checkpoint_unrequested and self._has_warned_of_failed_save):
                 what = f"the checkpoint of step {self._due_checkpoint_step} was not saved: {error.what}"
                 self._context.channel.send(messages.UserNotice(format_warning(what, why=error.why, fix=error.fix)))
@@ -213,14 +218,14 @@ class WorkerCheckpointer:
         save_s = time.monotonic() - start_s + self._embedding_save_time_s
         self._run_state.last_save_ns[self._context.rank] = int(save_s * 1e9)
         self._timer.restart()
-        self._due_checkpoint_id = 0
+        self.due_checkpoint_id = 0
         self._should_save_shared_state = False
 
     def _save_as_backup(self, backup: BackupWriter) -> None:
         with self._context.lock:
             send_shared_state = self._prepare_shared_state()  # before a death can change the positions in the data
         self._send_worker_state()
-        if backup.wait_and_check_needed(self._due_checkpoint_id):
+        if backup.wait_and_check_needed(self.due_checkpoint_id):
             send_shared_state()
 
     def _send_worker_state(self) -> None:
@@ -274,11 +279,11 @@ class WorkerCheckpointer:
     def _begin_checkpoint(self) -> Callable[[], None]:
         """Returns a function that sends the shared state, or that does nothing if another worker sends it."""
         run_state = self._run_state
-        if self._due_checkpoint_id > run_state.requested_checkpoint_step and self._should_save_shared_state:
+        if self.due_checkpoint_id > run_state.requested_checkpoint_step and self._should_save_shared_state:
             with self._context.lock:
-                if self._due_checkpoint_id > run_state.requested_checkpoint_step:
+                if self.due_checkpoint_id > run_state.requested_checkpoint_step:
                     send = self._prepare_shared_state()
-                    run_state.request_checkpoint(self._due_checkpoint_id)
+                    run_state.request_checkpoint(self.due_checkpoint_id)
                     return send
         return lambda: None
 
@@ -291,7 +296,7 @@ class WorkerCheckpointer:
             "saved_at": self._progress.num_global_updates,
             "pace": str(self._context.job.pace),
         }
-        return partial(self._send_model_and_optimizer, self._due_checkpoint_id, state, entries)
+        return partial(self._send_model_and_optimizer, self.due_checkpoint_id, state, entries)
 
     def _send_model_and_optimizer(
         self, checkpoint_id: int, state: dict[str, Any], entries: Sequence[LogEntry | None]

@@ -154,6 +154,8 @@ class EpochTracker:
             return False, 0, False
         self._return_untrained_leases(loader)
         self.wait_at_pending_barriers()
+        if not is_second:
+            self._termination.raise_if_interrupted()  # the run may have stopped in a step after the last loop
         if is_training and not joins:
             self._state_restorer.copy_state_again_if_provisional()
         if is_training:
@@ -337,11 +339,25 @@ class EpochTracker:
         return self._progress.finished_epoch_and_samples is not None and not self.loaders.active
 
     def end_loop(self, loader: int, grad_version: int) -> bool:
+        was_replayed = self._components.fast_forward.is_replaying_epoch(loader)
         self._end_loop(loader, grad_version)
+        if was_replayed:
+            self._pull_parameters_if_caught_up()
         self._move_script_out_of_loop()
         return self.barrier.has_waited_for_peers and self.leftover_barrier.is_step_expected(
             is_last_epoch=self._is_last_epoch
         )
+
+    def _pull_parameters_if_caught_up(self) -> None:
+        """An added worker never joins if no epoch follows, but its script may still evaluate or save the model."""
+        fast_forward = self._components.fast_forward
+        if not fast_forward.is_added_worker or fast_forward.has_epochs_to_replay:
+            return
+        if self._is_last_epoch:
+            self.leftover_barrier.wait_before_joining()
+        # Behind a slow link, a worker that copies after each epoch might never catch up.
+        if self._is_last_epoch or self._components.checkpointer.script_state.is_script_on_this_host:
+            fast_forward.discard_script_param_changes()
 
     def begin_leftover_step(self, call_site_id: int, index: int | None) -> None:
         self.finish_loops_left_by_break()
@@ -467,7 +483,9 @@ class EpochTracker:
         """Ends a loop over a loader, and counts an epoch if the script has trained. Returns True if the loop ends in a
         barrier (see ``LoopOutcome``)."""
         record = self.loaders[loader]
-        outcome = record.classify_loop(self._progress.num_worker_steps, grad_version)
+        # An initial worker may still be in a loop before training when a faster one takes the first step.
+        has_run_trained = self._components.fast_forward.is_restarted and self.barrier.is_training_loader(loader)
+        outcome = record.classify_loop(self._progress.num_worker_steps, grad_version, has_run_trained=has_run_trained)
         is_leased = record.shard.is_leased
         record.shard = EpochShard()
         self._progress.sample_counter.end_epoch(loader)

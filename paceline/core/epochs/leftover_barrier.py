@@ -18,9 +18,10 @@ from paceline.protocol.sync_steps import Waiting, find_leftover_holders, is_excl
 # see, such as torch.distributed.barrier.
 STEP_START_TIMEOUT_S = 10.0
 # The words of ``RunState.leftover_step``: the latest step's barrier, call site and optimizers; the number of finished
-# steps; the barrier of the last epoch that left gradients.
-_BARRIER, _CALL_SITE, _OPTIMIZER_MASK, _NUM_STEPS, _HELD_BARRIER = range(5)
+# steps; the barrier of the last epoch that left gradients; the checkpoint that is due after the latest step.
+_BARRIER, _CALL_SITE, _OPTIMIZER_MASK, _NUM_STEPS, _HELD_BARRIER, _CHECKPOINT_ID = range(6)
 _MASK_BITS = 64
+_WAIT_REASON = "other workers have gradients left for a step after the loop"
 
 
 class LeftoverBarrier:
@@ -31,7 +32,7 @@ class LeftoverBarrier:
         self._rank = components.context.rank
         self._wait_state = leftover_wait_state(0, 0)  # names the latest barrier
         self._has_gradients = False
-        self._is_stepping = False
+        self.is_stepping = False
         # The run's latest leftover step when this worker last waited in vain, or None.
         self._step_at_vain_wait: int | None = None
         self._num_pulled_steps = 0
@@ -75,17 +76,19 @@ class LeftoverBarrier:
             if index is not None:
                 record[_OPTIMIZER_MASK] |= 1 << index % _MASK_BITS
             self._run_state.leftover_holds[self._rank] = self._wait_state
-        self._is_stepping |= index is not None
+        self.is_stepping |= index is not None
         self._context.notify_waiters()
 
     def release(self) -> None:
         """Lets the waiting workers go on. Call it before this worker waits for them anywhere."""
-        has_stepped, self._is_stepping = self._is_stepping, False
+        has_stepped, self.is_stepping = self.is_stepping, False
         if has_stepped:
             self._components.local_step_flusher.flush_local_steps()
         if self._run_state.leftover_holds[self._rank]:
             with self._context.lock:
                 self._run_state.leftover_step[_NUM_STEPS] += has_stepped
+                if has_stepped and (checkpoint_id := self._components.checkpointer.due_checkpoint_id):
+                    self._run_state.leftover_step[_CHECKPOINT_ID] = checkpoint_id
                 self._run_state.leftover_holds[self._rank] = 0
         if has_stepped and not self._components.progress.is_synchronous:
             self._wait(self._wait_state)  # for the other holders' steps
@@ -118,6 +121,13 @@ class LeftoverBarrier:
             self._wait(self._run_state.leftover_step[_BARRIER])
             self.has_pulled_in_sum = True
 
+    def wait_before_joining(self) -> None:
+        """Waits for the last epoch's step, on a worker that is not in the run."""
+        run_state = self._run_state
+        wait_state = run_state.leftover_step[_HELD_BARRIER]
+        waiting = Waiting(run_state.any_rank, _WAIT_REASON)
+        run_state.wait_until(lambda: waiting if wait_state and find_leftover_holders(wait_state, run_state) else None)
+
     def pull_missed_step(self) -> None:
         """Copies the result of an asynchronous step that had ended before this worker could wait for it."""
         is_missed = self._num_pulled_steps < self._run_state.leftover_step[_NUM_STEPS]
@@ -132,7 +142,10 @@ class LeftoverBarrier:
             dist_optimizer.unblock_peers_while_idle()
         if has_stepped := self._pass_barrier(wait_state):
             self._pull_parameters()
-            self._components.termination.end_if_peers_ended()
+            if self._components.progress.is_synchronous:
+                checkpoint_id = self._run_state.leftover_step[_CHECKPOINT_ID]
+                self._components.checkpointer.schedule_part(checkpoint_id, self._components.progress.step_number)
+            self._components.termination.end_if_peers_ended(defers_interrupt=True)
         self._components.progress.record_wait_time(start_s)
         return has_stepped
 
@@ -157,7 +170,7 @@ class LeftoverBarrier:
             is_overdue = run_state.leftover_step[_BARRIER] != wait_state and time.monotonic() > deadline_s
             if is_overdue or not is_excluded(self._rank, run_state):
                 return None
-            return Waiting(run_state.any_rank, "other workers have gradients left for a step after the loop")
+            return Waiting(run_state.any_rank, _WAIT_REASON)
 
         with self._context.lock:
             run_state.participant_tracker.enter_barrier(self._rank, wait_state)

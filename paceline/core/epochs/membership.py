@@ -17,7 +17,7 @@ from paceline.core.exchange.periods.open_periods import has_open_period, make_em
 from paceline.core.exchange.synchronizer import Synchronizer
 from paceline.core.steps.termination import WorkerExit
 from paceline.protocol import messages
-from paceline.protocol.sync_steps import ALIVE, EXITED, Waiting, is_at_barrier
+from paceline.protocol.sync_steps import ALIVE, AWAITS_LEFTOVER_STEP, EXITED, Waiting, is_at_barrier
 
 
 class Membership:
@@ -47,7 +47,8 @@ class Membership:
         if joined and is_at_barrier(run_state.wait_state[self._rank]):
             for dist_optimizer in self._dist_optimizers:
                 dist_optimizer.unblock_peers_while_idle()
-            self._checkpointer.save_if_due()
+            if not run_state.wait_state[self._rank] & AWAITS_LEFTOVER_STEP:  # a resume can load no state from there
+                self._checkpointer.save_if_due()
         with self._context.lock:
             if not in_run:
                 self._components.reconciler.exclude_dead_workers()

@@ -186,7 +186,7 @@ class RunState(TrackedRunState):
 
     # 1 once the launcher no longer expects a checkpoint from the workers that it has asked to stop
     stop_overdue = _shared_array_field(1)
-    leftover_step = _shared_array_field(5)  # the latest step after a loop (``core/epochs/leftover_barrier.py``)
+    leftover_step = _shared_array_field(6)  # the latest step after a loop (``core/epochs/leftover_barrier.py``)
     is_stop_agreed = _shared_array_field(1)
     copied_checkpoint_id = _shared_array_field(1)  # the last checkpoint of which a large part was copied to memory
     released_checkpoint_id = _shared_array_field(1)  # the launcher holds no checkpoint up to this one

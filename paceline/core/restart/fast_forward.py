@@ -33,8 +33,8 @@ class FastForward:
         self.is_resumed_without_loader = self.resume_checkpoint is not None and not (
             self.resume_checkpoint.training_state["loaders"] or context.job.is_ddp_script
         )
-        # True once this worker takes part in the run's steps.
-        self.has_joined = not is_joiner and self.resume_checkpoint is None
+        self.is_restarted = is_joiner or self.resume_checkpoint is not None
+        self.has_joined = not self.is_restarted  # True once this worker takes part in the run's steps
         # Script state from another worker or a checkpoint, to load with the next batch.
         self.pending_script_state: SavedWorkerState | None = None
         self._epochs_to_replay_by_loader: dict[int, int] = {}  # loader -> number of finished epochs left to replay

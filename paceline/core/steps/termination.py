@@ -298,13 +298,16 @@ class TrainingTermination:
         """The highest end status of any worker: _INTERRUPTED (Ctrl-C), _DONE, or 0 if all still train."""
         return max(self._run_state.end_status)
 
-    def end_if_peers_ended(self, *, is_in_step: bool = False) -> None:
-        """In asynchronous modes, ends training if another worker has ended it. After Ctrl-C, raises
-        KeyboardInterrupt."""
+    def end_if_peers_ended(self, *, is_in_step: bool = False, defers_interrupt: bool = False) -> None:
+        """In asynchronous modes, ends training if another worker has ended it. After Ctrl-C, raises KeyboardInterrupt.
+
+        ``defers_interrupt``: raises it in the script's next loop instead. Between two epochs, a checkpoint could not
+        say how much of the code there has run.
+        """
         status = self.global_end_status
         if status and not self.finished:
             self._was_last_step_after_end = is_in_step and not self._progress.step_metrics.stepped
-            self.stop_if_interrupted(status)
+            self.stop_if_interrupted(status, defers_interrupt=defers_interrupt)
             self.end_training("", status)
             for dist_optimizer in self._dist_optimizers:
                 dist_optimizer.refresh_parameters()  # copies the final parameters
@@ -318,7 +321,7 @@ class TrainingTermination:
         """Stops as on Ctrl-C, but without waiting for another step. Raises KeyboardInterrupt."""
         self.stop_if_interrupted(_INTERRUPTED)
 
-    def stop_if_interrupted(self, status: int) -> None:
+    def stop_if_interrupted(self, status: int, *, defers_interrupt: bool = False) -> None:
         """After Ctrl-C: copies the last parameters, saves this worker's part of a checkpoint, and raises
         KeyboardInterrupt."""
         if status != _INTERRUPTED:
@@ -340,7 +343,8 @@ class TrainingTermination:
             )
         self.end_training(messages.INTERRUPTED, _INTERRUPTED)
         self._is_interrupt_pending = True
-        self.raise_if_interrupted()
+        if not defers_interrupt:
+            self.raise_if_interrupted()
 
     def schedule_last_checkpoint(self, *, with_shared_state: bool) -> None:
         """Requests this worker's part of the final checkpoint, if the run should end with one. The first worker that

@@ -78,6 +78,8 @@ class RuntimeSteps:
         if self._pace.quorum:
             self._run_state.wait_state[self._rank] = AWAITS_QUORUM + index
             push = replace(push, is_batch_applied=self._batch_outcome.look_up(self._progress.num_batches_read, index))
+            if self._epoch_tracker.leftover_barrier.is_stepping:  # no loop may follow that could repeat the batches
+                push = replace(push, is_batch_applied=True)
         # ``dist_optimizer.push_and_pull`` sends the gradient, waits for other workers as ``--pace`` says, and copies
         # the new parameters. Returns None after a local step, which sends nothing.
         step_result = dist_optimizer.push_and_pull(push)

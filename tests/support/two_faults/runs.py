@@ -9,6 +9,7 @@ import signal
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import asdict, dataclass
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -75,7 +76,7 @@ def list_problems(plan: JobPlan, outcome: Outcome, undisturbed: Outcome | None) 
     num_workers = plan.faults[-1].workers if plan.faults else plan.workers
     if not results.keys() >= set(range(num_workers)):
         return [f"missing workers: only {sorted(results)} of {num_workers} have ended the script"]
-    problems = list(_check_samples(plan, results[0]["counts"]))
+    problems = list(check_samples(plan, results[0]["counts"]))
     for name in ("weights", "batch_steps", "epoch_steps"):
         if len(set(values := [results[rank][name] for rank in sorted(results)])) > 1:
             problems.append(f"workers differ in {name}: {values}")
@@ -93,9 +94,11 @@ def list_problems(plan: JobPlan, outcome: Outcome, undisturbed: Outcome | None) 
     return problems
 
 
-def _check_samples(plan: JobPlan, counts: list[list[int]]) -> Iterator[str]:
+def check_samples(plan: JobPlan, counts: list[list[int]]) -> Iterator[str]:
     """Each sample is trained on once per epoch. At overlap:H, a death may cost H batches (guarantees.md)."""
     max_missing = 0
+    if plan.pace.startswith("quorum") and plan.carries_gradients:
+        counts = _move_retries_back(counts)
     if plan.pace.startswith("overlap:"):
         num_deaths = sum({"kill_one": 1, "kill_all": fault.workers}.get(fault.kind, 0) for fault in plan.faults)
         max_missing = num_deaths * int(plan.pace.split(":")[1]) * plan.accumulated * BATCH_SIZE
@@ -106,6 +109,16 @@ def _check_samples(plan: JobPlan, counts: list[list[int]]) -> Iterator[str]:
         yield f"samples are missing: {missing} by epoch"
     if any(repeated := [sum(count > 1 for count in epoch) for epoch in counts]):
         yield f"samples are repeated: {repeated} by epoch"
+
+
+def _move_retries_back(counts: list[list[int]]) -> list[list[int]]:
+    """If a quorum drops the gradient of an epoch's last batches, the script gets and marks them in the next epoch."""
+    counts = [list(epoch) for epoch in counts]
+    for earlier, later in pairwise(counts):
+        for sample, count in enumerate(later):
+            if count and not earlier[sample]:
+                earlier[sample], later[sample] = 1, count - 1
+    return counts
 
 
 def _check_schedules(plan: JobPlan, results: dict[int, dict[str, Any]]) -> Iterator[str]:

@@ -127,6 +127,7 @@ for epoch in range(JOB["epochs"]):
             take_step(epoch)
         injector.reach(run, epoch, "after_scheduler")
     if REMAINDER == "step_after_loop" and number % ACCUMULATED:
+        injector.reach(run, epoch, "before_leftover_step")
         take_step(epoch)
     injector.reach(run, epoch, "after_loop")
     if JOB["evaluates"]:
