@@ -69,6 +69,16 @@ def test_stop_in_step_after_loop_keeps_schedules(pace: str, evaluates: bool, tmp
     assert list_problems(plan, run_plan(plan, tmp_path), None) == []
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("schedule", ["epoch", "both"])
+def test_joiner_without_batch_stops_with_others_after_loop(schedule: str, tmp_path: Path) -> None:
+    """Its dummy batch leads the new worker to the step that the others have just taken."""
+    join = Fault("scale_up", 3, place="after_scheduler", epoch=2, num_visits_before=4, awaits_join=True)
+    faults = join, Fault("ctrl_c", 3, place="before_leftover_step")
+    plan = replace(LEFTOVER_PLAN, shards="even", schedule=schedule, faults=faults)
+    assert list_problems(plan, run_plan(plan, tmp_path), None) == []
+
+
 def test_oracle_lets_quorum_move_batch_to_next_epoch() -> None:
     plan = JobPlan(pace="quorum:2", accumulated=3)
     assert not list(check_samples(plan, [[0], [2], [1]]))

@@ -287,7 +287,8 @@ class Worker:
         self.script_loops.before_step()
         self._idle_optimizers.record_step(index)
         self._last_batch_check.before_step()
-        if self.runtime.finished and not self.runtime.may_finish_batch(index):
+        is_after_end = self.runtime.finished and not self.runtime.may_finish_batch(index)
+        if is_after_end and not self.script_loops.leftovers.was_taken_by_peers(index, consume=False):
             self.runtime.stop_if_requested()
             self.post_training_silencer.on_step()
         self.zero_grad_tracker.forget_zero_grad(index)
