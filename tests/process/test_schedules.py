@@ -318,6 +318,7 @@ scheduler = {
     "sequence": lambda: lr.SequentialLR(
         optimizer, [lr.LinearLR(optimizer, total_iters=2), lr.PolynomialLR(optimizer, total - 2)], [2]
     ),
+    "chained": lambda: lr.ChainedScheduler([lr.LinearLR(optimizer), lr.PolynomialLR(optimizer, total)]),
     "unsized": lambda: lr.LambdaLR(optimizer, lambda step: 0.99**step),
 }[kind]()
 for epoch in range(4):
@@ -327,7 +328,7 @@ for epoch in range(4):
             optimizer.step()
             optimizer.zero_grad()
             scheduler.step()
-print(scheduler.last_epoch, total, run.step, optimizer.param_groups[0]["lr"])
+print(getattr(scheduler, "last_epoch", 0), total, run.step, optimizer.param_groups[0]["lr"])
 """
 
 
@@ -365,3 +366,10 @@ def test_sized_schedule_ends_with_run_that_resumes_with_other_workers(runner, ki
 def test_unsized_schedule_keeps_count_in_resume_with_other_workers(runner):
     [(count, _, steps, rate)] = resume_with_workers(runner, ["unsized", "1"], {19: 1})
     assert (count, rate) == (steps, pytest.approx(0.99**steps))
+
+
+@pytest.mark.long
+def test_chained_schedule_warns_in_resume_with_other_workers(runner):
+    first = runner.run(SIZED, "--checkpoint-every", "19", "--steps", "19", args=["chained", "1"])
+    ended = runner.paceline("resume", "--json", "--workers", "1", "--steps", "20", str(first.directory))
+    assert ended.err.count("len(loader) has changed from 15 to 30, and chained") == 1

@@ -442,6 +442,12 @@ class ResumeSetupChecker:
         saved = self._saved_setup_record.epoch_length_factors or self._epoch_length_factors
         return self._epoch_length_factors[0] / max(saved[0], 1)
 
+    def warn_of_old_step_count(self, old_length: int, new_length: int) -> None:
+        what = "the learning-rate schedule will end too early or too late, if its length comes from len(loader)"
+        why = f"len(loader) has changed from {old_length:,} to {new_length:,}, and chained schedulers keep their counts"
+        fix = "resume with the workers and the batch size of the checkpoint, or combine them in one SequentialLR"
+        self._notify_once(format_warning(what, why=why, fix=fix))
+
     def on_schedule_resized(self, scheduler: LRScheduler, old_length: int, new_length: int) -> None:
         """Called when a scheduler has got the script's new arguments after all (``epochs/schedule_resizer.py``)."""
         self._old_epoch_length_factors = []

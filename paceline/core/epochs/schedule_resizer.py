@@ -46,12 +46,10 @@ class ScheduleResizer:
         if not progress.size.length and self._checker is not None:  # version 0.6.0 has not saved it
             progress = progress._replace(size=SchedulerSize(round(size.length * self._checker.worker_ratio)))
         ratio = progress.ratio_of_steps(size.length)
-        if not (
-            replayer
-            and progress.follows_run
-            and progress.size.length not in (0, size.length)
-            and _is_resized(replayer, ratio)
-        ):
+        has_other_length = progress.follows_run and progress.size.length not in (0, size.length)
+        if has_other_length and replayer is None and self._checker is not None:
+            self._checker.warn_of_old_step_count(progress.size.length, size.length)
+        if not (has_other_length and replayer and _is_resized(replayer, ratio)):
             return progress._replace(size=size)
         steps = int(round((scheduler.last_epoch - progress.count_steps_in_epoch(size.epoch_start)) * ratio, 3))
         replayer.seek_to_step(steps, has_old_rate=True)
