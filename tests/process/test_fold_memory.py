@@ -23,6 +23,7 @@ def train(runner: Runner, options: str, *fault: str, **variables: str) -> dict[s
     ended = runner.start_run(SCRIPT, *words, args=[str(os.getpid()), *fault], **variables).end()
     if "press_ctrl_c" in fault:
         assert ended.info["status"] == "interrupted", ended.err
+        variables.pop("PYTHONPATH", None)  # the run of a release resumes with this version
         ended = runner.start("-m", "paceline", "resume", ended.directory.name, **variables).end()
     assert ended.code == 0, ended.err
     return read_result(ended.log(0))
@@ -40,6 +41,11 @@ def test_folds_keep_memory_flat(runner: Runner, options: str) -> None:
 def test_folds_with_fault_match_release(runner: Runner, release: Release, options: str, fault: str) -> None:
     result = train(runner, options, fault)
     assert result["sums"] == train(runner, options, PYTHONPATH=str(release("0.6.0")))["sums"]
+
+
+def test_folds_that_release_has_begun_resume(runner: Runner, release: Release) -> None:
+    resumed = train(runner, "", "press_ctrl_c", PYTHONPATH=str(release("0.6.0")))
+    assert resumed["sums"] == train(runner, "")["sums"]
 
 
 @pytest.mark.parametrize("fault", ["add_worker", "kill_worker"])
