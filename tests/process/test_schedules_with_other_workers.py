@@ -59,3 +59,11 @@ def test_remainder_that_no_worker_has_had_gets_warning(tmp_path: Path) -> None:
     outcome = run_plan(plan, tmp_path)
     is_short = outcome.results[0]["batch_steps"] < outcome.results[0]["schedule_length"]
     assert sum("may lack one step" in text for text in outcome.warnings) == is_short
+
+
+def test_call_after_replayed_loop_adds_no_step(tmp_path: Path) -> None:
+    """The replay's one batch is a remainder, which the real epochs lack."""
+    kill = Fault("kill_all", 2, rank=1, place="after_step", epoch=2)
+    join = Fault("scale_up", 3, place="after_scheduler", epoch=3, num_visits_before=4, awaits_join=True)
+    plan = JobPlan(steps=6, pace="overlap:4", schedule="sized_lambda", faults=(kill, join), **LOOPS["step_after_loop"])
+    assert list_problems(plan, run_plan(plan, tmp_path), None) == []

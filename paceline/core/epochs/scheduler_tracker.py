@@ -61,6 +61,7 @@ class SchedulerTracker:
         self._size = SchedulerSize()  # by the first loader that the script trains on
         self._batch_of_first_step = 0  # in the loop; 0 before the optimizer has stepped
         self._is_after_loop = False  # True from the regular end of a loop until the next one begins
+        self._had_real_batch = False  # in the last loop
         # Both by ID, since a dataclass has no hash.
         self._called_in_batch = set[int]()
         self._uncalled_at_break = WeakValueDictionary[int, LRScheduler]()
@@ -207,7 +208,7 @@ class SchedulerTracker:
         self._patches.enter_context(schedulers.freeze_schedulers(following))
 
     def end_loop(self, loader: int, *, exited_early: bool) -> None:
-        self._num_batches.pop(loader, None)
+        self._had_real_batch = self._num_batches.pop(loader, 0) > 0
         if loader == self._loader and self._has_trained_in_loop:
             if exited_early:
                 self._uncalled_at_break.update({id(each): each for each in self._uncalled_schedulers()})
@@ -230,7 +231,9 @@ class SchedulerTracker:
         progress = self._progress.get(scheduler, UNKNOWN_PROGRESS)
         if self._is_stepping or has_arguments or progress.periodic is None:
             return False
-        periodic = progress.periodic.after_call_behind_loop()
+        # A dummy batch leaves a remainder that the epoch may not have had.
+        has_drifted = progress.periodic.has_drifted or not self._had_real_batch
+        periodic = progress.periodic._replace(has_drifted=has_drifted).after_call_behind_loop()
         return self._answer_call(scheduler, progress._replace(periodic=periodic), periodic.start)
 
     def before_loop_or_exit(self) -> None:
