@@ -58,9 +58,11 @@ class EpochBarrier:
             wait_state, check_resharded_batches, partial(self._reconciler.reshard_or_end_epoch, loader, epoch, sharding)
         )
 
-    def _mark_optimizers_idle(self) -> None:
+    def _prepare_to_wait(self) -> None:
         for dist_optimizer in self._components.dist_optimizers:
             dist_optimizer.unblock_peers_while_idle()
+        if self._run_state.is_recovery_pending:  # a dead worker's last step may have waited for this worker
+            self._run_state.repeat_wakeup()
 
     def _wait_for_more_batches(
         self, wait_state: int, poll: Callable[[int, RunStateView], bool | Waiting], decide: Callable[[], bool | Waiting]
@@ -70,7 +72,7 @@ class EpochBarrier:
         """
         run_state = self._run_state
         rank = self._rank
-        self._mark_optimizers_idle()
+        self._prepare_to_wait()
         with self._context.lock:
             run_state.participant_tracker.enter_barrier(rank, wait_state)
             has_more = decide()
@@ -141,7 +143,7 @@ class EpochBarrier:
         epoch = run_state.finished_epochs(loader)[self._rank]
         start_s = time.monotonic()
         self._components.checkpointer.save_if_due()
-        self._mark_optimizers_idle()
+        self._prepare_to_wait()
         with self._context.lock:
             run_state.participant_tracker.enter_barrier(self._rank, self.barrier_wait_code(loader))
         self._context.notify_waiters()  # wakes workers without batches, which may now divide a dead worker's batches
