@@ -72,6 +72,7 @@ class Invariants:
         self._versions: dict[Task, int] = {}  # of the parameters of each process
         self.saved: dict[int, list[Batch]] = {}  # what counted when the checkpoint of a step, or version, was made
         self.epochs_with_remainder: set[int] = set()  # in which a worker had batches after its last whole interval
+        self._steps_after_loop: set[tuple[int, int]] = set()  # (entry, worker): a quorum takes these even if stale
         self._counts_after_epoch: dict[int, int] = {}  # of the first scheduler that was reported
         self.met: Counter[str] = Counter()  # what was there to be seen
         host.on_park, host.on_drain, host.on_leave = self._parks, self._drains, self._leaves
@@ -164,6 +165,8 @@ class Invariants:
         if isinstance(pace, Quorum):
             members = set(entry.members)
             assert len(members) <= pace.count, f"a quorum of {pace.count} is closed with {members}"
+            holds = self._host.run_state.raw("leftover_holds")
+            self._steps_after_loop |= {(entry.seq, member) for member in members if holds[member]}
             missed = self._computing - members
             assert len(members) == pace.count or not missed, f"a quorum is closed with {members}, without {missed}"
 
@@ -175,7 +178,8 @@ class Invariants:
         assert entry.param_version == version + 1, f"entry {entry.seq} makes version {entry.param_version} of {version}"
         for member in entry.members:
             stale = version - self._host.slots[member].param_copy.get(part, self._number)
-            assert entry.staleness == stale, f"entry {entry.seq}: worker {member} is stale by {stale}: {entry}"
+            is_right = entry.staleness == stale or (entry.seq, member) in self._steps_after_loop
+            assert is_right, f"entry {entry.seq}: worker {member} is stale by {stale}: {entry}"
 
     def version(self, part: int) -> int:
         """How many STEPs the part has had."""
