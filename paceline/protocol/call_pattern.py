@@ -101,10 +101,10 @@ class PatternProgress(NamedTuple):
         """``position``: the run's, before this batch. ``is_first``: it is the loop's first batch in this process."""
         has_drifted = self.has_drifted or position - self.start != batch - 1 or batch <= self.last_call
         progress = self._replace(batch=batch, has_drifted=has_drifted, had_remainder=False)
+        if not self.pattern.interval and 1 < self.pattern.first_call == self.last_call:
+            progress = progress._with_interval(self.last_call, num_steps_ahead=0)  # the epoch went on after that call
         if is_first and self.last_call != batch - 1:
             return progress._replace(last_call=batch - 1, last_gap=0)
-        if not self.pattern.interval and 1 < self.pattern.first_call == self.last_call:
-            return progress._with_interval(self.last_call, num_steps_ahead=0)  # that call was not at the last batch
         return progress
 
     def after_call(self, is_at_first_step: bool) -> PatternProgress:

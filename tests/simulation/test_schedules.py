@@ -99,6 +99,8 @@ def test_steps_apply_right_batch_gradients_under_any_schedule(first: int) -> Non
         ("rounds", 5251900),
         ("rounds", 2288),
         ("rounds", 1495),
+        ("rounds", 4880),
+        ("log", 3526),
         ("rounds", 27270),
         ("log", 1840),
         ("rounds", 22130),
