@@ -28,6 +28,7 @@ class ScheduleResizer:
         self._checker = checker
         self._size: SchedulerSize | None = None
         optimizer_ids = [id(each.optimizer) for each in schedulers.top_level_schedulers(found)]
+        self._arguments = {id(each): _integer_arguments(each) for each in found}
         self._replayers = {
             id(each): schedulers.SchedulerReplayer(each)
             for each in schedulers.replayable_schedulers(found)
@@ -47,9 +48,12 @@ class ScheduleResizer:
             progress = progress._replace(size=SchedulerSize(round(size.length * self._checker.worker_ratio)))
         ratio = progress.ratio_of_steps(size.length)
         has_other_length = progress.follows_run and progress.size.length not in (0, size.length)
-        if has_other_length and replayer is None and self._checker is not None:
+        # A function's length cannot be seen.
+        has_function = any(hasattr(each, "lr_lambdas") for each in schedulers.with_nested(scheduler))
+        may_be_sized = has_function or _integer_arguments(scheduler) != self._arguments.get(id(scheduler))
+        if has_other_length and may_be_sized and replayer is None and self._checker is not None:
             self._checker.warn_of_old_step_count(progress.size.length, size.length)
-        if not (has_other_length and replayer and _is_resized(replayer, ratio)):
+        if not (has_other_length and replayer and _is_resized(replayer, ratio, if_flat=may_be_sized)):
             return progress._replace(size=size)
         steps = int(round((scheduler.last_epoch - progress.count_steps_in_epoch(size.epoch_start)) * ratio, 3))
         replayer.seek_to_step(steps, has_old_rate=True)
@@ -58,12 +62,12 @@ class ScheduleResizer:
         return progress.resized(size, steps)
 
 
-def _is_resized(replayer: schedulers.SchedulerReplayer, ratio: float) -> bool:
+def _is_resized(replayer: schedulers.SchedulerReplayer, ratio: float, *, if_flat: bool) -> bool:
+    """``if_flat``: the result where the rate is flat, and so tells nothing."""
     scheduler = replayer.scheduler
     undo = schedulers.prepare_undo(scheduler)
     count = scheduler.last_epoch
     saved_rate = _total_rate(scheduler)
-    saved_arguments = _integer_attributes(scheduler)
 
     def distance_at(steps: int) -> float:
         try:
@@ -74,17 +78,16 @@ def _is_resized(replayer: schedulers.SchedulerReplayer, ratio: float) -> bool:
 
     new_distance = distance_at(int(count * ratio))
     old_distance = distance_at(count)
-    # Where the rate is flat, it tells nothing. A function's length cannot be seen.
-    may_differ = _integer_attributes(scheduler) != saved_arguments or hasattr(scheduler, "lr_lambdas")
     undo()
-    return new_distance < old_distance or (new_distance == old_distance < math.inf and may_differ)
+    return new_distance < old_distance or (new_distance == old_distance < math.inf and if_flat)
 
 
 def _total_rate(scheduler: LRScheduler) -> float:
     return sum(float(group["lr"]) for group in scheduler.optimizer.param_groups)
 
 
-def _integer_attributes(scheduler: LRScheduler) -> list[object]:
+def _integer_arguments(scheduler: LRScheduler) -> list[object]:
     """Returns the lengths and milestones, also of nested schedulers."""
     items = [item for each in schedulers.with_nested(scheduler) for item in vars(each).items()]
-    return [value for name, value in items if isinstance(value, int) or name.endswith("milestones")]
+    items = [(name, value) for name, value in items if name not in ("last_epoch", "_step_count", "T_cur", "T_i")]
+    return [value for name, value in items if type(value) is int or name.endswith("milestones")]
