@@ -140,11 +140,11 @@ class PatternProgress(NamedTuple):
         return self._replace(is_regular=False) if self.is_call_due else self
 
     def after_epoch(self, end: int, peers: PatternProgress | None) -> PatternProgress:
-        """Begins the epoch at position ``end``. ``peers``: the result of ``merge_progress`` for all workers."""
+        """Begins the epoch at position ``end``. ``peers``: the result of ``merge_pattern_progress`` for all workers."""
         if peers and (self.batch - self.last_call >= peers.pattern.interval or peers.length != self.length):
             peers = None  # this script does not call the scheduler now, or has yet to resize it
         has_drifted = self.has_drifted or end - self.start != self.batch
-        known = merge_progress([self._replace(has_drifted=has_drifted), peers], end)
+        known = merge_pattern_progress([self._replace(has_drifted=has_drifted), peers], end)
         fresh = PatternProgress(end, self.num_steps, self.num_steps, self.length, CallPattern(), self.is_regular)
         if known is None:
             return fresh._replace(has_drifted=has_drifted)
@@ -180,7 +180,7 @@ class PatternProgress(NamedTuple):
         return self._replace(pattern=pattern, steps_at_start=steps, had_remainder=False)
 
 
-def merge_progress(by_worker: Iterable[PatternProgress | None], max_start: int) -> PatternProgress | None:
+def merge_pattern_progress(by_worker: Iterable[PatternProgress | None], max_start: int) -> PatternProgress | None:
     """Combines what the workers know of the latest epoch up to ``max_start``. Returns None if none has a pattern."""
     known = [each for each in by_worker if each is not None and each.has_pattern and each.start <= max_start]
     if not known:

@@ -64,8 +64,8 @@ def stable_local_scale(scale: float, change: float, period: int) -> float:
 
 
 def stable_sync_scale(scale: float, cosine: float, num_workers: int) -> float:
-    """Returns the highest factor for SGD at ``sync``. ``cosine``: of the last two averaged gradients, which oppose each
-    other after too long a step."""
+    """Returns the highest learning-rate factor for SGD at ``sync``. ``cosine`` is the cosine similarity of the last two
+    averaged gradients, which is negative after a step has overshot."""
     return scale / 2 if cosine < _OSCILLATION_COSINE else float(num_workers)
 
 

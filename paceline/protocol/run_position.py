@@ -42,7 +42,7 @@ class RunPosition(NamedTuple):
         if count == self.batches_per_step:
             return self
         done = self.num_trained + self.num_leftover
-        # An epoch that is sized by its length keeps that length's rounding.
+        # For a schedule sized by ``len(loader)``, the offset is whole steps, so a last partial step counts once.
         offset = -(-self.num_batches // self.batches_per_step) * count - done + done % count * size.is_by_length
         return self._replace(batches_per_step=count, is_in_lockstep=False, batch_offset=offset)
 

@@ -39,7 +39,7 @@ class WritableMapping(NamedTuple):
 
 
 def writable_mappings() -> list[WritableMapping]:
-    """Returns this process's mappings, in the order of their addresses."""
+    """Returns this process's writable memory mappings, sorted by address."""
     maps = Path("/proc/self/maps").read_text(errors="surrogateescape")
     return [
         WritableMapping(range(int(start, 16), int(stop, 16)), kind == "s", int(offset, 16), file_id)

@@ -39,7 +39,7 @@ class LengthCall(NamedTuple):
 
     @property
     def uses(self) -> frozenset[LengthUse]:
-        """What the script does with the result, other than display it."""
+        """How the script uses the result of ``len(loader)``. Printing it does not count."""
         return _find_uses(self.file, self.line)
 
     @property

@@ -88,7 +88,7 @@ class BatchTracker:
 
     @property
     def peer_patterns(self) -> list[PatternProgress | None]:
-        return self._components.script_counters.merge_patterns(self.schedule_start)
+        return self._components.script_counters.merge_scheduler_call_patterns(self.schedule_start)
 
     def schedule_progress(self, loader: int) -> EpochProgress | None:
         return self._components.schedule.progress(loader)

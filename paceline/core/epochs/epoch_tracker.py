@@ -349,7 +349,7 @@ class EpochTracker:
         )
 
     def _pull_parameters_if_caught_up(self) -> None:
-        """An added worker never joins if no epoch follows, but its script may still evaluate or save the model."""
+        """Copies the weights to a worker that was added too late to train, since it may still evaluate or save."""
         fast_forward = self._components.fast_forward
         if not fast_forward.is_added_worker or fast_forward.has_epochs_to_replay:
             return

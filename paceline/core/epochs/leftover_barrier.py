@@ -52,7 +52,7 @@ class LeftoverBarrier:
             self._run_state.leftover_step[_HELD_BARRIER] = self._wait_state
 
     def before_sum(self, num_finished_sums: int) -> None:
-        """The script may step after the sum, so a worker with gradients holds a new barrier there."""
+        """Begins a new barrier at ``run.sum``, since a worker may apply its leftover gradients after that call."""
         self._renew(leftover_wait_state(COLLECTIVES_LOADER_ID, num_finished_sums))
 
     def _renew(self, wait_state: int) -> None:
@@ -62,7 +62,7 @@ class LeftoverBarrier:
             self._has_gradients = False
             self._run_state.leftover_holds[self._rank] = wait_state
 
-    # --- on a worker that steps ---
+    # --- on a worker that has leftover gradients ---
 
     def begin_leftover_step(self, call_site_id: int, index: int | None) -> None:
         if not self._components.fast_forward.has_joined:

@@ -53,7 +53,7 @@ class ScheduleResizer:
         may_be_sized = has_function or _integer_arguments(scheduler) != self._arguments.get(id(scheduler))
         if has_other_length and may_be_sized and replayer is None and self._checker is not None:
             self._checker.warn_of_old_step_count(progress.size.length, size.length)
-        if not (has_other_length and replayer and _is_resized(replayer, ratio, if_flat=may_be_sized)):
+        if not (has_other_length and replayer and _has_new_schedule_length(replayer, ratio, if_flat=may_be_sized)):
             return progress._replace(size=size)
         steps = int(round((scheduler.last_epoch - progress.count_steps_in_epoch(size.epoch_start)) * ratio, 3))
         replayer.seek_to_step(steps, has_old_rate=True)
@@ -62,17 +62,17 @@ class ScheduleResizer:
         return progress.resized(size, steps)
 
 
-def _is_resized(replayer: schedulers.SchedulerReplayer, ratio: float, *, if_flat: bool) -> bool:
+def _has_new_schedule_length(replayer: schedulers.SchedulerReplayer, ratio: float, *, if_flat: bool) -> bool:
     """``if_flat``: the result where the rate is flat, and so tells nothing."""
     scheduler = replayer.scheduler
     undo = schedulers.prepare_undo(scheduler)
     count = scheduler.last_epoch
-    saved_rate = _total_rate(scheduler)
+    saved_rate = _sum_group_lrs(scheduler)
 
     def distance_at(steps: int) -> float:
         try:
             replayer.seek_to_step(steps, has_old_rate=True)
-            return abs(_total_rate(scheduler) - saved_rate)
+            return abs(_sum_group_lrs(scheduler) - saved_rate)
         except (ArithmeticError, AssertionError, LookupError, TypeError, ValueError):  # past the schedule's end
             return math.inf
 
@@ -82,7 +82,7 @@ def _is_resized(replayer: schedulers.SchedulerReplayer, ratio: float, *, if_flat
     return new_distance < old_distance or (new_distance == old_distance < math.inf and if_flat)
 
 
-def _total_rate(scheduler: LRScheduler) -> float:
+def _sum_group_lrs(scheduler: LRScheduler) -> float:
     return sum(float(group["lr"]) for group in scheduler.optimizer.param_groups)
 
 

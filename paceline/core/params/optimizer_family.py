@@ -43,13 +43,13 @@ def detect_family(optimizer: optim.Optimizer) -> OptimizerFamily:
         return OptimizerFamily.OTHER
     try:
         with step_collectives.refuse_in_trial(optimizer_class.__name__), torch.compiler.set_stance("force_eager"):
-            return _compare_trials(optimizer)
+            return _classify_by_trial_steps(optimizer)
     except Exception:  # noqa: BLE001  the user's class may raise anything
         inherited = (family for base, family in _FAMILY_BY_CLASS.items() if isinstance(optimizer, base))
         return next(inherited, OptimizerFamily.OTHER)
 
 
-def _compare_trials(optimizer: optim.Optimizer) -> OptimizerFamily:
+def _classify_by_trial_steps(optimizer: optim.Optimizer) -> OptimizerFamily:
     """With a constant gradient, SGD steps by the rate times the gradient, and Adam by the rate times its sign."""
     choices = torch.randint(len(_VALUES), (16, 16), generator=torch.Generator().manual_seed(0), device="cpu")
     gradient = torch.tensor(_VALUES, dtype=torch.float32, device="cpu")[choices]

@@ -74,9 +74,11 @@ class RunSchedule:
     def _read_epoch_start(self, epoch_id: int, *, if_latest: int, otherwise: int) -> None:
         bounds = self._run_state.schedule_bounds
         with self._lock:
-            self.epoch_start = max(self.epoch_start, bounds[if_latest if self._is_latest(epoch_id) else otherwise])
+            self.epoch_start = max(
+                self.epoch_start, bounds[if_latest if self._is_last_finished_epoch(epoch_id) else otherwise]
+            )
 
-    def _is_latest(self, epoch_id: int) -> bool:
+    def _is_last_finished_epoch(self, epoch_id: int) -> bool:
         latest_id = self._run_state.schedule_bounds[_EPOCH_ID]  # that of version 0.6.0 includes a sharding
         return latest_id == epoch_id | make_epoch_id(-1, 0, sharding_from_epoch_id(latest_id))
 
@@ -197,7 +199,7 @@ class RunSchedule:
         bounds = self._run_state.schedule_bounds
         epoch_id = make_epoch_id(loader, epoch_from_epoch_id(self._loaders[loader].position[0]))
         with self._lock:
-            if not self._is_latest(epoch_id):
+            if not self._is_last_finished_epoch(epoch_id):
                 bounds[_EPOCH_ID] = epoch_id
                 bounds[_START] = bounds[_END]
             bounds[_END] = max(bounds[_END], loop.min_end, run.end)

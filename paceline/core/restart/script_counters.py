@@ -26,7 +26,7 @@ from paceline.core.positions.leases import WorkerLeases
 from paceline.core.process.process_context import ProcessContext
 from paceline.core.restart.fast_forward import FastForward
 from paceline.core.steps.worker_progress import WorkerProgress
-from paceline.protocol.call_pattern import PatternProgress, merge_progress
+from paceline.protocol.call_pattern import PatternProgress, merge_pattern_progress
 from paceline.protocol.schedule import SchedulerCount, SchedulerProgress, SchedulerSeek
 
 
@@ -119,11 +119,13 @@ class ScriptCounters:
             encoded = msgspec.msgpack.encode(CounterRecord(record.num_finished_epochs, position))
         self._context.run_state.worker_records.write(self._context.rank, encoded)
 
-    def merge_patterns(self, epoch_start: int) -> list[PatternProgress | None]:
+    def merge_scheduler_call_patterns(self, epoch_start: int) -> list[PatternProgress | None]:
         """Returns what all workers have recorded of each scheduler's calls, from the newest scheduler backwards."""
         if self._merged_patterns[0] != epoch_start:
             by_scheduler = zip_longest(*(record.scheduler_progress[::-1] for record in self._read_all_records()))
-            patterns = [merge_progress([each and each.periodic for each in row], epoch_start) for row in by_scheduler]
+            patterns = [
+                merge_pattern_progress([each and each.periodic for each in row], epoch_start) for row in by_scheduler
+            ]
             self._merged_patterns = epoch_start, patterns
         return self._merged_patterns[1]
 
