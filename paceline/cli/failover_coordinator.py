@@ -24,11 +24,11 @@ from paceline.errors import HostError
 from paceline.events import Record, Summary
 from paceline.protocol.hosts.restart_policy import move_ranks_to_available_hosts
 from paceline.run_lock import agent_directory
+from paceline.starters.agent.agent_messages import AgentCoordinatorChannel, FailoverConfig
+from paceline.starters.agent.standby_worker import collect_standby_checkpoint
 from paceline.starters.coordinator_address import reserve_proxy_ports
 from paceline.starters.run_supervisor import NO_CHECKPOINT_TEXT, latest_checkpoint_or_reset
-from paceline.starters.ssh.agent_messages import AgentCoordinatorChannel, FailoverConfig
 from paceline.starters.ssh.ssh_coordinator import SshCoordinator
-from paceline.starters.ssh.standby_worker import collect_standby_checkpoint
 from paceline.system.prctl import die_with_parent, set_process_name
 
 

@@ -43,7 +43,7 @@ SUBDIRECTORIES = {
     "network": [".", "files"],
     "hosts": ["codecs", "links", "files", "allreduce", "servers", "remote", "proxy"],
     "extensions": ["embeddings columns layouts federated first_step ddp"],
-    "starters": [".", "copies", "ssh ray torchrun"],
+    "starters": [".", "copies", "agent", "ssh ray torchrun"],
     "cli": ["parsing", "terminal", "commands", "planning", "."],
 }
 SUBLAYER_OF = {
@@ -66,7 +66,7 @@ NAMED_IN_STRINGS = {
     "cli/commands/run.py": ("cli.torchrun_rank",),
     "cli/planning/check_trial.py": ("cli.main",),
     "hosts/links/proxy_endpoints.py": ("hosts.proxy.remote_worker_proxy", "hosts.servers.remote_server_proxy"),
-    "starters/ssh/agent.py": ("cli.failover_coordinator",),
+    "starters/agent/agent.py": ("cli.failover_coordinator",),
     "starters/torchrun/torchrun_coordinator.py": ("cli.coordinator_process",),
     "starters/entry_points.py": ("run.initialization", "run.ddp_script"),
     # loaded when a worker has placed embedding servers on machines without workers
@@ -253,7 +253,7 @@ def test_the_overview_names_each_directory() -> None:
         ("system/segment.py", "paceline.protocol.messages"),
         ("hosts/proxy/rows.py", "paceline.extensions.embeddings"),
         ("extensions/layouts/hosts/stage.py", "paceline.extensions.columns.party"),
-        ("starters/ssh/agent.py", "paceline.starters.ray.ray_starter"),
+        ("starters/agent/agent.py", "paceline.starters.ray.ray_starter"),
         ("starters/remote_process.py", "paceline.starters.torchrun.pod"),
         # rule 3
         ("core/worker/worker.py", "paceline.protocol.hosts.rpc_methods"),
@@ -301,7 +301,7 @@ def test_legal_imports_pass(tmp_path: Path) -> None:
         "config/job.py": "'See paceline.run.session.'\nfrom paceline.errors import ConfigError",
         "protocol/shard.py": "from . import gate\nfrom .gate import allow\nfrom ..events import Step",
         "core/worker/worker.py": "import time, torch\nfrom paceline import __version__, protocol",
-        "starters/ssh/agent.py": "from ..copies import saved_runs\nSUCCESSOR = 'paceline.cli.failover_coordinator'",
+        "starters/agent/agent.py": "from ..copies import saved_runs\nSUCCESSOR = 'paceline.cli.failover_coordinator'",
         "report/plots.py": "import matplotlib\nimport rich\nfrom paceline.events import Step",
         "cli/main.py": "import rich\nfrom paceline.report import plots\nfrom paceline.cli.planning import plan",
     }

@@ -26,6 +26,7 @@ from paceline.extensions.embeddings.table_spec import TableSpec
 from paceline.protocol.data_changes import DataSummary
 from paceline.protocol.lr_scaling import GainEstimate
 from paceline.run_lock import _Owner
+from paceline.starters.agent.agent_messages import AgentConfig, RunHostDescription
 from paceline.starters.copies.job_identity import JobIdentity
 from paceline.starters.copies.saved_runs import SavedRunDescription
 from paceline.starters.copies.store_commits import StoreCommit, StoredBlock
@@ -35,7 +36,6 @@ from paceline.starters.copies.store_records import (
     ReplicatedFileChunk,
     VariableSnapshotChunk,
 )
-from paceline.starters.ssh.agent_messages import AgentConfig, RunHostDescription
 from paceline.starters.ssh.remote_hosts import RemoteHost, RunHosts
 
 KEYS: dict[Any, str] = {

@@ -149,9 +149,9 @@ def _result_and_resume_hint_lines(directory: Path, summary: Summary) -> list[str
 def _restart_agent_to_rejoin(run: RunDirectoryContents) -> bool:
     """Restarts this machine's agent process, so that the machine rejoins an unfinished ``--hosts`` run. Returns False
     if there is nothing to rejoin. Raises HostError if the agent does not start."""
+    from paceline.starters.agent.agent import AGENT_MODULE
+    from paceline.starters.agent.agent_messages import load_agent_config
     from paceline.starters.coordinator_address import start_module_process
-    from paceline.starters.ssh.agent import AGENT_MODULE
-    from paceline.starters.ssh.agent_messages import load_agent_config
 
     directory = run.directory
     for agent_directory in run.agent_dirs_of_unfinished_run if run.summary is None else ():

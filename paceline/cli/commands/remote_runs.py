@@ -33,6 +33,7 @@ from paceline.network.files.file_protocol import FileTransferError
 from paceline.protocol.hosts.link_session import InvalidMessageError
 from paceline.report.run_directories import RunDirectoryContents, is_running, read_run_directory
 from paceline.run_lock import AGENT_CONFIG_FILE, COORDINATOR_FILE, agent_directory
+from paceline.starters.agent.session_files import session_start_ns, takeover_time_ns
 from paceline.starters.copies.model_chunks import StoredModel
 from paceline.starters.copies.pushed_results import iter_pushed_messages, store_pushed_script_files
 from paceline.starters.copies.received_run import update_original_run
@@ -41,14 +42,7 @@ from paceline.starters.copies.result_files import (
     fetch_script_files,
 )
 from paceline.starters.copies.store_records import install_records
-from paceline.starters.ssh.remote_hosts import (
-    RemoteHost,
-    RunHosts,
-    call_over_ssh,
-    load_run_hosts,
-    session_start_ns,
-    takeover_time_ns,
-)
+from paceline.starters.ssh.remote_hosts import RemoteHost, RunHosts, call_over_ssh, load_run_hosts
 
 _ANSWER_TIMEOUT_S = 15.0
 _TRANSFER_TIMEOUT_S = 60.0  # time limit for each message of a transfer

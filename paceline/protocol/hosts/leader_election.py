@@ -1,6 +1,6 @@
 """Decides which machine coordinates a run of ``--hosts``, while machines are lost, cut off and come back.
 
-Each machine runs an agent process (``starters/ssh/agent.py``), which sends a heartbeat (``ElectionHeartbeat``) to all
+Each machine runs an agent process (``starters/agent/agent.py``), which sends a heartbeat (``ElectionHeartbeat``) to all
 other agents once a tick. The *leader* is the agent on the coordinator's machine. A *term* identifies a leader's period
 in office. Time is counted in ticks, so a machine that sleeps sees no time pass.
 

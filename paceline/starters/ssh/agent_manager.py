@@ -18,8 +18,7 @@ from paceline.errors import HostError
 from paceline.protocol import messages
 from paceline.protocol.hosts.leader_election import HOST_TIMEOUT_TICKS
 from paceline.protocol.hosts.remote_messages import STOPPED_EXIT_CODE
-from paceline.starters.launcher_client import LauncherClient
-from paceline.starters.ssh.agent_messages import (
+from paceline.starters.agent.agent_messages import (
     AgentChannelMessage,
     AgentConfig,
     AgentCoordinatorChannel,
@@ -28,8 +27,9 @@ from paceline.starters.ssh.agent_messages import (
     RunHostDescription,
     WorkerExited,
 )
+from paceline.starters.agent.worker_processes import ProcessTracker
+from paceline.starters.launcher_client import LauncherClient
 from paceline.starters.ssh.ssh_hosts import is_ssh_server_overloaded, never_connected_error
-from paceline.starters.ssh.worker_processes import ProcessTracker
 
 # A function that starts a machine's agent process over SSH.
 AgentStarter = Callable[[AgentConfig], subprocess.Popen[bytes]]

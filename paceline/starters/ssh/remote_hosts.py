@@ -26,9 +26,6 @@ from paceline.starters.ssh import ssh_hosts
 from paceline.system.spawn import python_call_command
 
 _HOSTS_FILE = "hosts.json"  # stored in the directory of the first machine's agent
-_SESSION_FILE = "session"  # in each agent's directory: the session ID, which is new after each resume
-# File in an agent's directory, created when the agent first takes over in the current session.
-_TAKEOVER_FILE = "takeover"
 
 
 class RemoteHost(msgspec.Struct, frozen=True):
@@ -62,34 +59,6 @@ def load_run_hosts(run_directory: Path) -> RunHosts | None:
     with suppress(OSError, ValueError):
         hosts = msgspec.json.decode((agent_directory(run_directory, 0) / _HOSTS_FILE).read_bytes(), type=RunHosts)
         return hosts if hosts.hostname == platform.node() else None
-    return None
-
-
-def record_session(directory: Path, session_id: str) -> None:
-    """Saves in an agent's directory which session it belongs to. Ignores errors."""
-    if session_start_ns(directory, session_id) is None:
-        with suppress(OSError):
-            (directory / _TAKEOVER_FILE).unlink(missing_ok=True)
-            (directory / _SESSION_FILE).write_text(session_id)
-
-
-def session_start_ns(directory: Path, session_id: str) -> int | None:
-    """Returns when the agent of ``directory`` joined this session; None if it has not."""
-    path = directory / _SESSION_FILE
-    with suppress(OSError, ValueError):
-        return path.stat().st_mtime_ns if path.read_text() == session_id else None
-    return None
-
-
-def record_takeover(directory: Path) -> None:
-    with suppress(OSError):
-        (directory / _TAKEOVER_FILE).touch(exist_ok=False)
-
-
-def takeover_time_ns(directory: Path) -> int | None:
-    """Returns when the agent of ``directory`` first took over in its session; None if it has not."""
-    with suppress(OSError):
-        return (directory / _TAKEOVER_FILE).stat().st_mtime_ns
     return None
 
 

@@ -37,6 +37,8 @@ from paceline.network.job_key import KEY_BYTES
 from paceline.network.listener import open_listening_socket
 from paceline.network.shared_port import use_shared_port
 from paceline.protocol.hosts.file_plan import PathRole
+from paceline.starters.agent import agent
+from paceline.starters.agent.agent_messages import AgentConfig, AgentCoordinatorChannel, RunHostDescription
 from paceline.starters.coordinator_address import (
     describe_coordinator_address,
     reserve_proxy_ports,
@@ -44,8 +46,7 @@ from paceline.starters.coordinator_address import (
     warn_insecure,
 )
 from paceline.starters.run_supervisor import describe_restart, latest_checkpoint_or_reset
-from paceline.starters.ssh import agent, host_report, ssh_hosts
-from paceline.starters.ssh.agent_messages import AgentConfig, AgentCoordinatorChannel, RunHostDescription
+from paceline.starters.ssh import host_report, ssh_hosts
 from paceline.starters.ssh.part_fetching import fetch_parts_for_resume
 from paceline.starters.ssh.port_check import require_open_ports
 from paceline.starters.ssh.remote_hosts import RemoteHost, RunHosts

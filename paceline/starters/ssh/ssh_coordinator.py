@@ -17,9 +17,9 @@ from paceline.errors import HostError, Interrupted, NotBack, PacelineError, Usag
 from paceline.events import Notice, Record, Summary
 from paceline.network.job_key import KEY_ENV_VAR, KEY_FILE_ENV_VAR
 from paceline.run_lock import agent_directory
+from paceline.starters.agent.agent_messages import AgentConfig, AgentCoordinatorChannel
 from paceline.starters.run_supervisor import Supervisor
 from paceline.starters.ssh.agent_manager import AgentManager, AgentStarter
-from paceline.starters.ssh.agent_messages import AgentConfig, AgentCoordinatorChannel
 from paceline.starters.ssh.scale_hosts import ScaleHostsListener
 from paceline.starters.ssh.ssh_starter import SshStarter
 

@@ -30,16 +30,16 @@ from paceline.protocol.hosts.restart_policy import (
     order_ranks_by_availability,
 )
 from paceline.starters.actor_task import RemoteProcessTask
-from paceline.starters.coordinator_address import reserve_file_port, worker_and_server_ports
-from paceline.starters.launcher_client import LauncherClient
-from paceline.starters.ssh.agent_manager import RESTART_DELAY_S, AgentManager
-from paceline.starters.ssh.agent_messages import (
+from paceline.starters.agent.agent_messages import (
     HOST_UNREACHABLE_EXIT_CODE,
     AgentConfig,
     StartWorker,
     TrainingProgress,
 )
-from paceline.starters.ssh.progress_counter import ProgressCounter
+from paceline.starters.agent.progress_counter import ProgressCounter
+from paceline.starters.coordinator_address import reserve_file_port, worker_and_server_ports
+from paceline.starters.launcher_client import LauncherClient
+from paceline.starters.ssh.agent_manager import RESTART_DELAY_S, AgentManager
 from paceline.starters.ssh.scale_hosts import ScaleHostsListener
 from paceline.starters.ssh.ssh_hosts import never_connected_error, threads_per_worker
 from paceline.starters.starter import Placement, ProcessEnded, ProcessId

@@ -24,9 +24,10 @@ from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.errors import HostError, UsageError
 from paceline.events import RunInfo, Summary
 from paceline.report.run_directories import read_run_directory
+from paceline.starters.agent.agent_messages import RunHostDescription
+from paceline.starters.agent.session_files import record_session, record_takeover
 from paceline.starters.ssh.agent_manager import describe_standby
-from paceline.starters.ssh.agent_messages import RunHostDescription
-from paceline.starters.ssh.remote_hosts import RemoteHost, RunHosts, record_session, record_takeover
+from paceline.starters.ssh.remote_hosts import RemoteHost, RunHosts
 
 NAME = "20260131-0900-train-sync"
 LOCAL_SSH = 'printf "a login message"; for command; do :; done; exec sh -c "$command"'

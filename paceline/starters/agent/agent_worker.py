@@ -12,7 +12,7 @@ import msgspec
 
 from paceline.hosts.links.lost_hosts import report_lost_host
 from paceline.starters import remote_entrypoint
-from paceline.starters.ssh.worker_notices import CoordinatorLost, HostLost, ShutdownStarted, WorkerNotice
+from paceline.starters.agent.worker_notices import CoordinatorLost, HostLost, ShutdownStarted, WorkerNotice
 from paceline.system.socket_frames import receive_frame
 
 

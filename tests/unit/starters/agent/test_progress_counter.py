@@ -8,8 +8,8 @@ import msgspec
 import pytest
 
 from paceline.events import Metric, Started
-from paceline.starters.ssh.agent_messages import TrainingProgress
-from paceline.starters.ssh.progress_counter import ProgressCounter
+from paceline.starters.agent.agent_messages import TrainingProgress
+from paceline.starters.agent.progress_counter import ProgressCounter
 
 
 @pytest.mark.parametrize("resume_step", [0, 7, 20_000, 25_000])

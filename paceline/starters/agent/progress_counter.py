@@ -6,7 +6,7 @@ from itertools import islice, takewhile
 from pathlib import Path
 
 from paceline.events import Metric, Record, Started, read_records
-from paceline.starters.ssh.agent_messages import TrainingProgress
+from paceline.starters.agent.agent_messages import TrainingProgress
 
 _METRICS_PER_POLL = 10_000  # reading this many records takes about 20 ms
 

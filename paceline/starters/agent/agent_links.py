@@ -24,8 +24,8 @@ from paceline.network.listener import Listener
 from paceline.network.tls import TlsCredentials
 from paceline.protocol.hosts.leader_election import ElectionHeartbeat
 from paceline.protocol.hosts.link_session import LinkLimits, PeerIdentity
+from paceline.starters.agent.agent_messages import Address, AgentConfig, StartWorker, VariablesShared, WorkerExited
 from paceline.starters.copies.run_transfer import ReplicationMessage
-from paceline.starters.ssh.agent_messages import Address, AgentConfig, StartWorker, VariablesShared, WorkerExited
 from paceline.system.tcp_silence import find_unresponsive_addresses
 
 # Kinds of connection. Files use a separate connection, so that they do not delay heartbeats.

@@ -46,16 +46,9 @@ from paceline.network.tcp_connection import TransferDetector
 from paceline.protocol import messages
 from paceline.protocol.hosts.leader_election import NO_CHECKPOINT, ElectionHeartbeat, LeaderElection
 from paceline.run_lock import COORDINATOR_FILE, agent_directory, is_locked, lock_run_directory
-from paceline.starters.coordinator_address import local_address_for_peer
-from paceline.starters.copies.replica_writer import ReplicaWriter
-from paceline.starters.copies.run_replication import (
-    ReplicaReceiver,
-    ReplicaSender,
-    ReplicaSenderGroup,
-)
-from paceline.starters.ssh.agent_forkserver import AgentForkserver, ForkedProcess
-from paceline.starters.ssh.agent_links import REPLICATION_LINK_ROLE, AgentHeartbeat, AgentLinks
-from paceline.starters.ssh.agent_messages import (
+from paceline.starters.agent.agent_forkserver import AgentForkserver, ForkedProcess
+from paceline.starters.agent.agent_links import REPLICATION_LINK_ROLE, AgentHeartbeat, AgentLinks
+from paceline.starters.agent.agent_messages import (
     HOST_UNREACHABLE_EXIT_CODE,
     AgentChannelMessage,
     AgentConfig,
@@ -69,13 +62,20 @@ from paceline.starters.ssh.agent_messages import (
     WorkerExited,
     load_agent_config,
 )
-from paceline.starters.ssh.remote_hosts import record_session, record_takeover
-from paceline.starters.ssh.standby_worker import StandbyWorkerHandle
-from paceline.starters.ssh.worker_notices import HostLost, ShutdownStarted
-from paceline.starters.ssh.worker_processes import WORKER_MODULE, ProcessTracker, WorkerStarter
+from paceline.starters.agent.session_files import record_session, record_takeover
+from paceline.starters.agent.standby_worker import StandbyWorkerHandle
+from paceline.starters.agent.worker_notices import HostLost, ShutdownStarted
+from paceline.starters.agent.worker_processes import WORKER_MODULE, ProcessTracker, WorkerStarter
+from paceline.starters.coordinator_address import local_address_for_peer
+from paceline.starters.copies.replica_writer import ReplicaWriter
+from paceline.starters.copies.run_replication import (
+    ReplicaReceiver,
+    ReplicaSender,
+    ReplicaSenderGroup,
+)
 from paceline.system.prctl import set_process_name
 
-AGENT_MODULE = "paceline.starters.ssh.agent"
+AGENT_MODULE = "paceline.starters.agent.agent"
 _FAILOVER_MODULE = "paceline.cli.failover_coordinator"
 # The modules that a new coordinator and its proxies need after a failover.
 _FAILOVER_IMPORTS = (_FAILOVER_MODULE, "paceline.hosts.proxy.remote_worker_proxy")

@@ -17,9 +17,8 @@ from paceline.core.process.process_config import encode_job
 from paceline.errors import ConfigError
 from paceline.hosts.links.proxy_endpoints import ProxyEndpoints
 from paceline.starters.actor_task import RemoteProcessTask
-from paceline.starters.coordinator_address import start_module_process
-from paceline.starters.ssh.agent import AGENT_MODULE
-from paceline.starters.ssh.agent_messages import (
+from paceline.starters.agent.agent import AGENT_MODULE
+from paceline.starters.agent.agent_messages import (
     AgentConfig,
     AgentCoordinatorChannel,
     ClusterView,
@@ -28,6 +27,7 @@ from paceline.starters.ssh.agent_messages import (
     TrainingProgress,
     WorkerExited,
 )
+from paceline.starters.coordinator_address import start_module_process
 
 SHORT_KEY = "ab"  # no worker starts with it
 

@@ -13,13 +13,13 @@ from typing import IO, Protocol
 import msgspec
 
 from paceline.starters.actor_task import RemoteProcessTask
-from paceline.starters.ssh.agent_forkserver import AgentForkserver, ForkedProcess
-from paceline.starters.ssh.agent_messages import WorkerExited
-from paceline.starters.ssh.worker_notices import CoordinatorLost, WorkerNotice
+from paceline.starters.agent.agent_forkserver import AgentForkserver, ForkedProcess
+from paceline.starters.agent.agent_messages import WorkerExited
+from paceline.starters.agent.worker_notices import CoordinatorLost, WorkerNotice
 from paceline.system.socket_frames import send_frame
 from paceline.system.system_calls import wait_readable
 
-WORKER_MODULE = "paceline.starters.ssh.agent_worker"
+WORKER_MODULE = "paceline.starters.agent.agent_worker"
 _LAST_STATE_TIMEOUT_S = 10.0  # the agent sends no heartbeat meanwhile, and counts as lost after 20 s
 _OUTPUT_TAIL_BYTES = 2000  # how many characters of a process's last output an error message shows
 

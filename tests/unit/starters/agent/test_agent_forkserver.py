@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from paceline.starters.ssh.agent_forkserver import AgentForkserver
+from paceline.starters.agent.agent_forkserver import AgentForkserver
 
 PROGRAM = """
 import atexit, json, os, signal, sys

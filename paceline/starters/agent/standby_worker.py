@@ -18,8 +18,8 @@ from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.restart import reduce_history
 from paceline.errors import PacelineError
 from paceline.starters.actor_task import RemoteProcessTask
-from paceline.starters.ssh.agent_forkserver import ForkedProcess
-from paceline.starters.ssh.worker_processes import ProcessTracker, WorkerStarter
+from paceline.starters.agent.agent_forkserver import ForkedProcess
+from paceline.starters.agent.worker_processes import ProcessTracker, WorkerStarter
 
 # The subdirectory of the agent's directory in which the worker writes the checkpoint.
 _LAST_STEP_DIRECTORY = "last-step"

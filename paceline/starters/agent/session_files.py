@@ -1,0 +1,38 @@
+"""Records in an agent's directory when the machine joined the run, and when it took over."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+
+_SESSION_FILE = "session"  # in each agent's directory: the session ID, which is new after each resume
+# File in an agent's directory, created when the agent first takes over in the current session.
+_TAKEOVER_FILE = "takeover"
+
+
+def record_session(directory: Path, session_id: str) -> None:
+    """Saves in an agent's directory which session it belongs to. Ignores errors."""
+    if session_start_ns(directory, session_id) is None:
+        with suppress(OSError):
+            (directory / _TAKEOVER_FILE).unlink(missing_ok=True)
+            (directory / _SESSION_FILE).write_text(session_id)
+
+
+def session_start_ns(directory: Path, session_id: str) -> int | None:
+    """Returns when the agent of ``directory`` joined this session; None if it has not."""
+    path = directory / _SESSION_FILE
+    with suppress(OSError, ValueError):
+        return path.stat().st_mtime_ns if path.read_text() == session_id else None
+    return None
+
+
+def record_takeover(directory: Path) -> None:
+    with suppress(OSError):
+        (directory / _TAKEOVER_FILE).touch(exist_ok=False)
+
+
+def takeover_time_ns(directory: Path) -> int | None:
+    """Returns when the agent of ``directory`` first took over in its session; None if it has not."""
+    with suppress(OSError):
+        return (directory / _TAKEOVER_FILE).stat().st_mtime_ns
+    return None
