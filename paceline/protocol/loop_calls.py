@@ -98,6 +98,13 @@ class LoopCalls(LoopNotifications, Protocol):
         of its shard, since another worker has joined.
         """
 
+    def leave_within_epoch(self, loader: NonNegativeInt, has_stepped: bool, can_reread: bool) -> None:
+        """Called between two batches if the worker was asked to leave. Raises SystemExit, unless the other workers
+        cannot take over its batches now.
+
+        ``has_stepped``: the script has stepped on its last batch. ``can_reread``: the loader can be read again.
+        """
+
     def begin_evaluation(
         self, loader: NonNegativeInt, call_site_id: NonNegativeInt, can_reread: bool, was_len_called: bool
     ) -> ShardAssignment | None:

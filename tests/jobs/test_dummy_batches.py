@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -14,7 +15,7 @@ from tests.support.jobs.driver import local_runtime, run_job
 X = torch.randn(16, 3, dtype=torch.float64, generator=torch.Generator().manual_seed(1))
 
 
-def train(run: Any, evaluates: str, leaving_rank: int | None) -> torch.Tensor:
+def train(run: Any, evaluates: str) -> torch.Tensor:
     """Trains one epoch, and evaluates once within it, in training mode. A leaving worker has no shard of the
     evaluation, so it gets a dummy batch."""
     model = nn.Linear(3, 1, bias=False).double()
@@ -29,20 +30,21 @@ def train(run: Any, evaluates: str, leaving_rank: int | None) -> torch.Tensor:
             for (x,) in validation:
                 model(x)
 
-    for number, (x,) in enumerate(loader):
-        if run.rank == leaving_rank:
-            local_runtime(run).context.run_state.leaving[run.rank] = 1  # as the launcher does for ``paceline scale``
-        evaluate_if_due(number, "before backward")
-        (model(x) - x.sum(1, keepdim=True)).pow(2).mean().backward()
-        evaluate_if_due(number, "before the step")
-        optimizer.step()
-        optimizer.zero_grad()
-        evaluate_if_due(number, "after the step")
+    with suppress(SystemExit):
+        for number, (x,) in enumerate(loader):
+            if run.rank == number == 1:
+                local_runtime(run).context.run_state.leaving[run.rank] = 1  # as the launcher does
+            evaluate_if_due(number, "before backward")
+            (model(x) - x.sum(1, keepdim=True)).pow(2).mean().backward()
+            evaluate_if_due(number, "before the step")
+            optimizer.step()
+            optimizer.zero_grad()
+            evaluate_if_due(number, "after the step")
     return model.weight.detach().clone()
 
 
 @pytest.mark.parametrize("evaluates", ["before backward", "before the step", "after the step"])
 def test_inner_evaluation_does_not_skip_step_of_leaving_worker(evaluates: str) -> None:
-    expected, _ = run_job(lambda run: train(run, evaluates, None))
-    weight, _ = run_job(lambda run: train(run, evaluates, 1))
+    expected, _ = run_job(lambda run: train(run, "never"))
+    weight, _ = run_job(lambda run: train(run, evaluates))
     torch.testing.assert_close(weight, expected, rtol=0, atol=1e-12)

@@ -74,8 +74,9 @@ class LoaderHooks(Protocol):
     def on_batch_started(self, loader: int, samples: int) -> None:
         """Called when the script begins to train on a batch. ``samples``: the number of samples in this batch."""
 
-    def on_step_boundary(self, loader: int) -> None:
-        """Called when the script asks for the next batch, which happens between two optimizer steps."""
+    def on_step_boundary(self, loader: int, *, can_reread: bool) -> None:
+        """Called when the script asks for the next batch, which happens between two optimizer steps. ``can_reread``:
+        the loader can be read again for another shard."""
 
     def needs_dummy_batch(self, loader: int) -> bool:
         """Called when this worker has no batch left. True if the script's loop must still get one dummy batch."""
@@ -328,6 +329,7 @@ class WorkerLoader(ABC):
             items = self._iter_with_retries(items, pending)
         elif training:  # detect prefetching; skipped if batches are kept for retries, which would look like prefetching
             prefetch_tracker.start_prefetch_detection(loader_id, 0 if restorer is None else restorer.num_prefetched)
+        can_reread = self._can_end_shard_early or self.make_second_reader is not None
         on_batch_started = partial(epoch_tracker.on_batch_started, loader_id)
         try:
             for batch, samples in items:
@@ -344,7 +346,7 @@ class WorkerLoader(ABC):
                 yield batch
                 if restorer is not None:
                     restorer.after_batch()
-                epoch_tracker.on_step_boundary(loader_id)
+                epoch_tracker.on_step_boundary(loader_id, can_reread=can_reread)
                 if epoch_tracker.finished and not (was_finished or epoch_tracker.loaders.is_second_loader(loader_id)):
                     break
                 if leases is not None and self._num_loops_started != loop_id:

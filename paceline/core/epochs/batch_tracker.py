@@ -110,6 +110,10 @@ class BatchTracker:
         is_pending = self._context.run_state.sharding_state.is_join_pending(loader, self.num_synced_epochs(loader))
         return PendingJoin(loader, self._context.run_state.rank_limit) if is_pending else None
 
+    @property
+    def is_leaving(self) -> bool:
+        return bool(self._context.run_state.leaving[self._context.rank]) and not self.finished
+
     def _allows_unequal_sizes(self, loader: int) -> bool:
         """True if workers may get batches of unequal size, which requires that the script trains on this loader alone.
         If another loader might also be used for training, returns False until the epoch's first step.

@@ -1,8 +1,8 @@
 """Divides the batches of an epoch among workers, unless workers reserve batches one by one (``--assign lease``).
 
 The first worker that begins the epoch decides which workers take part, so the division does not depend on speed.
-Workers leave only between epochs. If a worker joins, or dies and is not replaced, the batches that are not trained on
-yet are divided again (docs/design/data.md).
+If a worker joins, leaves, or dies and is not replaced, the batches that are not trained on yet are divided again
+(docs/design/data.md).
 """
 
 from __future__ import annotations
@@ -37,11 +37,8 @@ class EpochSharding:
         """Finds this worker's shard of epoch ``epoch``. Returns False if the worker has none. ``is_training``: True for
         training, where workers agree on the shards; in an evaluation, each worker computes its shard alone."""
         self._loaders[loader].shard.sharding = None
-        history = (
-            self._get_or_create_shard_history(loader, epoch)
-            if is_training and self.must_finish_shard_to_leave(loader)
-            else None
-        )
+        is_divided = is_training and self.has_fixed_shards(loader)
+        history = self._get_or_create_shard_history(loader, epoch) if is_divided else None
         if history is None:
             self._loaders[loader].shard.assignment = self._default_assignment()
             return True
@@ -104,8 +101,7 @@ class EpochSharding:
         if self.is_data_shared:
             self._loaders[loader].shard.assignment = ShardAssignment(0, 1)
 
-    def must_finish_shard_to_leave(self, loader: int) -> bool:
-        """True if a worker must finish its shard of an epoch over this loader before it may leave the run."""
+    def has_fixed_shards(self, loader: int) -> bool:
         return self.is_data_shared and loader not in self._leased_loaders and not self._uses_batches_per_step
 
     def _first_sharding_id(self, loader: int, epoch: int, history: ShardingHistory) -> int:

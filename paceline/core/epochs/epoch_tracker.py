@@ -61,6 +61,7 @@ class EpochTracker:
         self.reader_thread_id: int | None = None  # ID of the thread that began the last loop; None before the first
         self.loop_calls: LoopCalls = SimpleNamespace(
             on_step_boundary=self.on_step_boundary,
+            leave_within_epoch=self.leave_within_epoch,
             begin_loop=self.begin_loop,
             continue_second_loader=self.continue_second_loader,
             begin_evaluation=self.begin_evaluation,
@@ -96,13 +97,18 @@ class EpochTracker:
         if should_save:
             self._components.checkpointer.save_if_due()
         self._state_restorer.serve_new_state_requests()
-        # A worker may leave within an epoch only if it has no fixed shard, so that other workers can take its batches.
-        may_leave = (
-            self._components.leases or not self.loaders.num_wrapped or self.batches.batches_per_step_loader is not None
-        )
-        is_leaving = self._context.run_state.leaving[self._context.rank] and not self._termination.finished
-        if is_leaving and may_leave and not any(map(self.streams.is_read_by_shard, self._unfinished_loaders())):
+        if self.batches.is_leaving and not self.loaders.num_wrapped:
             self._membership.leave_run()
+
+    def leave_within_epoch(self, loader: int, has_stepped: bool, can_reread: bool) -> None:
+        if not self.batches.is_leaving:
+            return
+        if self.batches.batches_per_step_loader is not None or (
+            self._components.leases and not any(map(self.streams.is_read_by_shard, self._unfinished_loaders()))
+        ):
+            self._membership.leave_run()
+        elif has_stepped and loader == self.loaders.training_loader:
+            self._membership.leave_shard(loader, can_reread=can_reread)
 
     def _unfinished_loaders(self) -> list[int]:
         return [loader for loader, record in enumerate(self.loaders.wrapped) if record.shard.is_unfinished]
@@ -276,8 +282,8 @@ class EpochTracker:
         ):
             self.batches.sharding.divide_inner_evaluation(loader, outer)
         if record.loop.in_training_mode:
-            must_finish = has_shard and self.batches.sharding.must_finish_shard_to_leave(loader)
-            if self._context.run_state.leaving[self._context.rank] and not (must_finish or self._unfinished_loaders()):
+            must_begin = has_shard and self.batches.sharding.has_fixed_shards(loader)
+            if self._context.run_state.leaving[self._context.rank] and not (must_begin or self._unfinished_loaders()):
                 self._membership.leave_run()
             record.shard.is_unfinished = has_shard
         epoch_id = make_epoch_id(loader, loader_epoch, record.shard.sharding[1] if record.shard.sharding else 0)

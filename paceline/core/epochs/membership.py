@@ -32,6 +32,7 @@ class Membership:
         self._checkpointer = components.checkpointer
         self._epoch_barrier = epoch_barrier
         self.state_restorer = ScriptStateRestorer(components)
+        self._has_explained_late_leave = False
 
     def recover_and_serve_peers(self, poll: Callable[[], object] = lambda: None) -> None:
         """Cleans up after dead workers, and sends this script's state to joining workers. If this worker waits between
@@ -212,14 +213,41 @@ class Membership:
 
     # --- leaving ---
 
+    def leave_shard(self, loader: int, *, can_reread: bool) -> None:
+        """Leaves the run as ``leave_run`` does, if the others can take over the rest of this worker's shard. Call it
+        after a step on a batch of ``loader``. ``can_reread``: the loader can be read again."""
+        run_state = self._run_state
+        sharding = self._components.loaders[loader].shard.sharding
+        reasons = {
+            "its data is not shared with the other workers": sharding is None,
+            "the loader can be read only once": not can_reread,
+            "the script reads batches ahead, or reads several loaders at once": run_state.loader_keeps_shards[loader],
+        }
+        if reason := next((text for text, applies in reasons.items() if applies), ""):
+            if not self._has_explained_late_leave:
+                self._has_explained_late_leave = True
+                text = f"worker {self._rank} leaves only at the end of epoch {self._components.progress.epoch}"
+                self._context.channel.send(messages.UserNotice(f"{text}, since {reason}", "note"))
+            return
+        assert sharding is not None
+        with self._context.lock:
+            history = run_state.sharding_state.sharding_history(loader, sharding[0])
+            has_successor = history is not None and any(
+                self._is_staying(w) and history.has_shard(w) and run_state.finished_epochs(loader)[w] <= sharding[0]
+                for w in range(run_state.rank_limit)
+            )
+        if has_successor:
+            self.leave_run()
+
+    def _is_staying(self, worker: int) -> bool:
+        run_state = self._run_state
+        is_absent = run_state.worker_state[worker] == EXITED or run_state.permanently_lost[worker]
+        return not (is_absent or run_state.leaving[worker])
+
     def leave_run(self) -> None:
         """Makes this worker leave the run, as ``paceline scale`` has asked. Raises WorkerExit if other workers remain;
         otherwise this worker keeps running. Call it between two steps."""
-        run_state = self._run_state
-        staying = (
-            run_state.worker_state[w] != EXITED and not run_state.leaving[w] for w in range(run_state.rank_limit)
-        )
-        if not self._fast_forward.has_joined or not any(staying):
+        if not self._fast_forward.has_joined or not any(map(self._is_staying, range(self._run_state.rank_limit))):
             return
         self._components.local_step_flusher.flush_local_steps()
         self._progress.queue_step_metrics()
@@ -229,6 +257,7 @@ class Membership:
         for dist_optimizer in self._dist_optimizers:
             dist_optimizer.prepare_to_leave()
         with self._context.lock:
+            self._components.reconciler.release_own_shard(self._rank)
             self._components.reconciler.remove_worker(self._rank, include_read=True)
             self._progress.record_own_step()
         self._context.notify_waiters()

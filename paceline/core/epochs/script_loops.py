@@ -71,6 +71,10 @@ class LoopState(ScheduleState, Protocol):
     @property
     def pending_join(self) -> PendingJoin | None: ...
 
+    @property
+    def is_leaving(self) -> bool:
+        """True if the worker was asked to leave the run."""
+
     def epoch(self, loader: int) -> int: ...
 
     def shard_assignment(self, loader: int) -> ShardAssignment | None: ...
@@ -384,7 +388,7 @@ class ScriptLoopTracker:
         )
         self.loop_calls.on_batch(loader, samples)
 
-    def on_step_boundary(self, loader: int) -> None:
+    def on_step_boundary(self, loader: int, *, can_reread: bool) -> None:
         if self.loaders.is_second_loader(loader):
             return
         call_deferred_handlers()
@@ -400,6 +404,10 @@ class ScriptLoopTracker:
         if self.loaders[loader].was_open_at_last_step and not is_within:
             self._listener.after_trained_batch()
         self.loop_calls.on_step_boundary(self._loop_state.is_checkpoint_due and not is_within)
+        # A call of its own: a proxy gets the notification above only after later local steps.
+        if self._loop_state.is_leaving:
+            has_stepped = self._has_stepped_on_last_batch and self._replay_state is ReplayState.OFF
+            self.loop_calls.leave_within_epoch(loader, has_stepped, can_reread)
 
     def _is_main_loop(self, loader: int) -> bool:
         record = self.loaders[loader]

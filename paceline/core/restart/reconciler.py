@@ -108,7 +108,7 @@ class DeadWorkerReconciler:
             else False
         )
         for worker in lost_workers if lost else ():
-            self._release_dead_workers_shard(worker)
+            self._release_shard(worker)
             run_state.participant_tracker.set_worker_state(worker, EXITED)
         if lost:
             self._reassign_or_end_epochs()
@@ -196,8 +196,13 @@ class DeadWorkerReconciler:
 
     # --- epochs that are divided into fixed shards ---
 
-    def _release_dead_workers_shard(self, worker: int) -> None:
-        """Records how many batches of its shard a dead worker has trained on. Called if the worker is not replaced."""
+    def release_own_shard(self, worker: int) -> None:
+        """Lets the others take over the rest of the shard of ``worker`` (this process), which is leaving the run."""
+        self.commit_all_data_positions()
+        self._release_shard(worker)
+
+    def _release_shard(self, worker: int) -> None:
+        """Records how many batches of its shard a worker has trained on. Called if the worker is not replaced."""
         run_state = self._run_state
         for loader, epoch in run_state.sharding_state.stored_epochs():
             history = run_state.sharding_state.sharding_history(loader, epoch)

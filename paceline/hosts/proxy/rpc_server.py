@@ -599,6 +599,7 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
             are_steps_ignored=runtime.components.fast_forward.are_steps_ignored,
             optimizers_finishing_batch=[*filter(runtime.may_finish_batch, self._proxy_optimizer_by_index)],
             pending_join=epoch_tracker.batches.pending_join,
+            is_leaving=epoch_tracker.batches.is_leaving,
             gradient_weights=runtime.gradient_weight_by_rank
             if self._context.job.layout != "none" or runtime.embedding_calls.reported_step_by_optimizer
             else {},

@@ -59,6 +59,10 @@ class RemoteLoopState:
     def pending_join(self) -> PendingJoin | None:
         return self._client.status.pending_join
 
+    @property
+    def is_leaving(self) -> bool:
+        return self._client.status.is_leaving
+
     def epoch(self, loader: int) -> int:
         return self._epoch_by_loader[loader] if loader < len(self._epoch_by_loader) else 0
 

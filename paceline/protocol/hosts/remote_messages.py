@@ -284,6 +284,7 @@ class RemoteStatus(msgspec.Struct, frozen=True, array_like=True):
     step_after_join: int = 0
     lr_scales: list[Annotated[float, msgspec.Meta(gt=0)]] = []  # each optimizer's factor of ``--scale-lr``
     part_to_upload: PartName | None = None
+    is_leaving: bool = False  # the launcher has asked this worker to leave the run
 
 
 class RpcResponse(RemoteMessage, frozen=True, tag=3):
