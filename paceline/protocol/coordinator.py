@@ -21,8 +21,10 @@ from paceline.protocol.effects import (
     CoordinatorEvent,
     DropDeadWorker,
     Effect,
+    KillWorker,
     MessageReceived,
     RemoveWorker,
+    ReplaceProcess,
     SendSharedMemory,
     ShowMessage,
     StopServers,
@@ -37,6 +39,11 @@ NEVER_WRAPPED_WARNING = format_warning(
     "    model, optimizer, loader = run.wrap(model, optimizer, loader)",
 )
 NEVER_WRAPPED_CHECKPOINT_REASON = "the script never called run.wrap, so paceline has no model to save"
+_FAILED_AFTER_MOVE = (
+    "FailedAfterMove"  # replaces the class of a rank's first error on the machine to which it has moved
+)
+_REMOVED = "Removed"  # the error class of a worker that is killed because it must leave before it trains
+_RETRIED_ERRORS = ("WorkersLost", "SkipError", "Poisoned")
 _OUTCOME_BY_ERROR_CLASS = {
     "WorkersLost": "its place is kept",  # a worker on another host was lost; its host may come back
     "SkipError": "it starts again, and this time replays all steps",
@@ -46,6 +53,10 @@ _OUTCOME_BY_ERROR_CLASS = {
 @dataclass
 class _WorkerStatus:
     is_joining: bool = False  # the worker was added to the running job, and does not train yet
+    is_new: bool = False  # the worker was added to the running job, and has not made progress yet
+    host: str = ""  # the machine to which the worker was added or moved; "" for other workers
+    has_moved: bool = False  # the rank is on another machine than that on which it last made progress
+    has_failed_since_move: bool = False
     is_leaving: bool = False  # the launcher has asked the worker to leave the run
     script_finished: bool = False  # the user's script has ended
     process_exited: bool = False  # the worker's process has ended, and will not be replaced
@@ -61,13 +72,18 @@ class _WorkerStatus:
         too."""
         return self.num_step_reports > 1
 
+    @property
+    def has_ended_early(self) -> bool:
+        """True if the script has ended although training continues: the worker has left, or has never joined."""
+        return self.script_finished and (self.is_leaving or self.is_joining)
+
 
 class Coordinator:
     """Keeps the state of all workers and parameter servers, and decides what the launcher does next.
 
     A dead worker is replaced, up to ``restarts`` times in a row without a finished step. After that the other workers
     continue without it if at least ``min_workers`` are left (None: all workers are needed); otherwise the run fails.
-    The run never fails because an added worker dies before it trains.
+    The run never fails because of an added worker that has not trained yet, or a worker that is leaving.
     """
 
     def __init__(
@@ -78,9 +94,12 @@ class Coordinator:
         restarts: int = 0,
         min_workers: int | None = None,
         log_directory: str = "logs",
+        has_fixed_ranks: bool = False,
     ) -> None:
+        """``has_fixed_ranks``: True for a torchrun script, whose ranks can move, but not join or leave."""
+        self._has_fixed_ranks = has_fixed_ranks
         self._log_directory = log_directory
-        self.desired_num_workers = workers
+        self._desired_ranks = set(range(workers))  # may have gaps; includes the workers of lost hosts
         self._server_scaler = ServerScaler(servers, restarts)
         self._max_restarts = restarts
         self._min_workers = min_workers
@@ -102,6 +121,10 @@ class Coordinator:
         self._num_memory_requests = 0
         # False once NEVER_WRAPPED_WARNING has been shown, or if the script is not expected to train.
         self.should_warn_unwrapped = True
+
+    @property
+    def desired_num_workers(self) -> int:
+        return len(self._desired_ranks)
 
     @property
     def latest_collective_id(self) -> int:
@@ -126,8 +149,8 @@ class Coordinator:
 
     @property
     def _finished_workers(self) -> list[int]:
-        """The workers whose scripts have ended by themselves, not because the launcher asked them to leave."""
-        return [rank for rank, worker in self._workers.items() if worker.script_finished and not worker.is_leaving]
+        """The workers that have trained until their scripts ended."""
+        return [rank for rank, worker in self._workers.items() if worker.script_finished and not worker.has_ended_early]
 
     def has_worker(self, rank: int) -> bool:
         """True if this worker belongs to the run. A worker that has died and will not be replaced does not."""
@@ -150,11 +173,8 @@ class Coordinator:
             case messages.ScaleRequest(workers=workers, servers=servers):
                 effects = [] if workers is None else self._scale_workers(workers)
                 return effects if servers is None else [*effects, *self._server_scaler.scale(servers)]
-            case messages.HostStatusChanged(rank=rank, is_reconnected=True) if (
-                not self.has_worker(rank) and not self.is_ending
-            ):
-                self.desired_num_workers = max(self.desired_num_workers, rank + 1)
-                return self._add_worker(rank)
+            case messages.HostStatusChanged():
+                return self._on_host_change(event)
             case messages.Interrupt() if not self._is_interrupt_requested:
                 self._is_interrupt_requested = True
                 self.was_interrupted = self.stop_reason == messages.INTERRUPTED or not all(
@@ -176,6 +196,9 @@ class Coordinator:
                 if worker.has_made_progress:
                     was_replaced = worker.consecutive_deaths > 0
                     worker.consecutive_deaths = 0
+                    worker.is_new = False
+                    worker.has_moved = False
+                    worker.has_failed_since_move = False
                     self._server_scaler.consecutive_deaths_by_server.clear()
                     self._consecutive_deaths_by_party.clear()
                     return [ShowMessage("back", f"worker {rank} trains again", "worker", rank)] if was_replaced else []
@@ -186,7 +209,7 @@ class Coordinator:
                 return self._on_worker_failure(rank, worker, message)
             case messages.ScriptFinished() if not worker.script_finished:
                 worker.script_finished = True
-                if worker.is_leaving:
+                if worker.has_ended_early:
                     return self._allocate_pending_collectives()
                 return [
                     ShowMessage("leave", f"worker {rank} has finished", "worker", rank),
@@ -210,7 +233,7 @@ class Coordinator:
         allocated = self._allocated_collectives.get(request.collective_id)
         if allocated is not None:
             if request.kind != allocated.kind:
-                return self._fail_run("worker", rank, _collective_kind_failure(rank, request, allocated))
+                return self._refuse_collective(rank, request, allocated)
             return [SendSharedMemory(rank, request.collective_id)]
         if request.collective_id >= messages.REDUCE_COLLECTIVE_ID:
             self._allocated_collectives[request.collective_id] = request
@@ -221,20 +244,25 @@ class Coordinator:
     def _allocate_if_ready(self, collective_id: int) -> list[Effect]:
         requests = self._pending_collectives[collective_id]
         for rank, worker in self._workers.items():
-            if (
-                rank not in requests
-                and not worker.is_permanently_lost
-                and not (worker.script_finished and worker.is_leaving)
-            ):
+            if rank not in requests and not worker.is_permanently_lost and not worker.has_ended_early:
                 return self._fail_if_collective_deadlocked()
         del self._pending_collectives[collective_id]
-        first = requests[min(requests)]
+        first = requests[min(requests, key=lambda rank: (self._workers[rank].is_joining, rank))]
         self._allocated_collectives[collective_id] = first
-        for other, request in sorted(requests.items()):
-            if request.kind != first.kind:
-                return self._fail_run("worker", other, _collective_kind_failure(other, request, first))
+        ranks = tuple(rank for rank in sorted(requests) if requests[rank].kind == first.kind)
+        effects: list[Effect] = []
+        for other in sorted(requests.keys() - ranks):
+            effects += self._refuse_collective(other, requests[other], first)
+            if self._has_failed:
+                return effects
         servers = first.kind == "exchange" and self._server_scaler.desired_count > 0
-        return [AllocateSharedMemory(first, include_servers=servers, workers=tuple(sorted(requests)))]
+        return [*effects, AllocateSharedMemory(first, include_servers=servers, workers=ranks)]
+
+    def _refuse_collective(
+        self, rank: int, request: messages.RequestMemory, first: messages.RequestMemory
+    ) -> list[Effect]:
+        failure = _collective_kind_failure(rank, request, first)
+        return self._on_worker_failure(rank, self._workers[rank], failure) or [KillWorker(rank)]
 
     def _allocate_pending_collectives(self) -> list[Effect]:
         """Called when a worker has left: allocates memory for the collective calls that waited only for this worker."""
@@ -270,10 +298,14 @@ class Coordinator:
 
         A proxy reports its worker's error, and then that the script has exited. The user is shown the first report.
         """
-        if worker.failure is not None and worker.failure.error_class == "SkipError":
+        if worker.failure is not None and worker.failure.error_class in ("SkipError", _FAILED_AFTER_MOVE):
             return []
-        if worker.is_joining or failure.error_class == "NotBack":
+        if self._is_expendable(rank) or failure.error_class == "NotBack":
             worker.consecutive_deaths = self._max_restarts  # prevents a restart, since a new process would fail too
+        elif worker.has_moved and not worker.has_failed_since_move and failure.error_class not in _RETRIED_ERRORS:
+            worker.has_failed_since_move = True
+            worker.consecutive_deaths -= 1  # the move has already counted as a death
+            failure = msgspec.structs.replace(failure, error_class=_FAILED_AFTER_MOVE)
         elif failure.error_class == "ScriptError":
             # Restart the worker only if it has trained before and no worker has raised this exception yet, since the
             # host may then be at fault rather than the script.
@@ -292,10 +324,19 @@ class Coordinator:
         elif failure.error_class == "Poisoned":
             worker.num_nonfinite_restarts += 1
         # WorkersLost: a worker on another host has died, and may be replaced.
-        elif failure.error_class not in ("WorkersLost", "SkipError"):
+        elif failure.error_class not in _RETRIED_ERRORS:
             return self._fail_run("worker", rank, failure)
         worker.failure = worker.failure or failure
         return []
+
+    def _is_expendable(self, rank: int) -> bool:
+        """True if the run drops this worker after any failure, whatever ``min_workers`` is."""
+        worker = self._workers[rank]
+        has_peer = any(
+            other is not worker and not (other.is_permanently_lost or other.is_leaving or other.is_joining)
+            for other in self._workers.values()
+        )
+        return worker.is_joining or (has_peer and (worker.is_new or rank not in self._desired_ranks))
 
     def _on_worker_exit(self, rank: int, worker: _WorkerStatus, exit_event: messages.ProcessExited) -> list[Effect]:
         death = _death_failure(f"worker {rank}", exit_event, self._log_directory)
@@ -304,18 +345,15 @@ class Coordinator:
             outcome = _OUTCOME_BY_ERROR_CLASS.get(error_class, "another takes its place")
             failure = worker.failure or death
             worker.failure = None
-            is_reported = failure.exception in self._seen_exception_texts
-            return self._replace_or_drop_worker(
-                rank, worker, f"worker {rank} has ended" if is_reported else failure.what, failure, outcome
-            )
-        worker.is_joining = False
+            what = f"worker {rank} has ended" if failure.exception in self._seen_exception_texts else failure.what
+            return self._replace_or_drop_worker(rank, worker, what, failure, outcome)
         worker.process_exited = True
         if self._has_failed:
             return []
+        if worker.has_ended_early:
+            return self._forget_departed_worker(rank)
         if exit_event.status not in (0, -9):  # SIGKILL (-9) is not an error here: the script had already ended
             return self._fail_by_death("worker", rank, death)
-        if worker.is_leaving:
-            return self._forget_departed_worker(rank)
         if not self._have_all_workers_exited:
             return []
         return [*self._warn_if_never_wrapped(), StopServers()]
@@ -340,17 +378,20 @@ class Coordinator:
         }
         worker.num_step_reports = 0
         worker.consecutive_deaths += 1
-        if (
-            max(worker.consecutive_deaths, worker.num_nonfinite_restarts) <= self._max_restarts
-            and not self._is_interrupt_requested
-        ):
+        is_expendable = self._is_expendable(rank)
+        was_removed = is_expendable and rank not in self._desired_ranks
+        may_restart = max(worker.consecutive_deaths, worker.num_nonfinite_restarts) <= self._max_restarts
+        if may_restart and not (was_removed or self._is_interrupt_requested):
+            if failure.error_class == _FAILED_AFTER_MOVE:
+                warning = self._format_failed_start(rank, "its place is kept", failure)
+                return [ShowMessage("died", warning, "worker", rank), ReplaceProcess(rank)]
             return replacement_effects("worker", rank, what, outcome)
         worker.is_permanently_lost = True
         self.has_lost_worker_in_stop = self._is_interrupt_requested
         num_remaining = sum(not (other.is_permanently_lost or other.is_leaving) for other in self._workers.values())
-        if worker.is_joining:
+        if is_expendable:
             worker.is_joining = False
-            self.desired_num_workers -= 1
+            self._desired_ranks.discard(rank)
         elif (
             num_remaining < (self.desired_num_workers if self._min_workers is None else self._min_workers)
             and not self._is_interrupt_requested
@@ -360,14 +401,22 @@ class Coordinator:
             return [ShowMessage("died", what, "worker", rank, ends_run=True), *self._fail_run("worker", rank, failure)]
         worker.process_exited = True
         ends_run = not num_remaining or self._is_interrupt_requested
-        if not ends_run:
-            what += f"; the other{f' {num_remaining} go' if num_remaining > 1 else ' goes'} on without it"
-        effects: list[Effect] = [
-            ShowMessage("died", what, "worker", rank, ends_run),
-            DropDeadWorker(rank),
-            *self._allocate_pending_collectives(),
-        ]
+        outcome = f"the other{f' {num_remaining} go' if num_remaining > 1 else ' goes'} on without it"
+        if failure.error_class == _REMOVED:
+            notice = self._make_departure_notice(rank)
+        elif is_expendable and not (was_removed or ends_run):
+            notice = ShowMessage("died", self._format_failed_start(rank, outcome, failure), "worker", rank)
+        else:
+            notice = ShowMessage("died", what if ends_run else f"{what}; {outcome}", "worker", rank, ends_run)
+        effects: list[Effect] = [notice, DropDeadWorker(rank), *self._allocate_pending_collectives()]
         return [*effects, StopServers()] if self._have_all_workers_exited else effects
+
+    def _format_failed_start(self, rank: int, outcome: str, failure: messages.ProcessFailed) -> str:
+        return format_warning(
+            f"{format_worker_name(rank, self._workers[rank].host)} could not begin to train; {outcome}",
+            why=f"{failure.what}: {failure.why}" if failure.why else failure.what,
+            fix=failure.fix or f"tail {shlex.quote(self._log_directory)}/worker-{rank}.log",
+        )
 
     def _on_server_exit(self, exit_event: messages.ProcessExited) -> list[Effect]:
         if self._has_failed or (self._have_all_workers_exited and exit_event.status == 0):
@@ -408,33 +457,79 @@ class Coordinator:
 
     def _scale_workers(self, workers: int) -> list[Effect]:
         """Starts and stops workers. The highest ranks leave first; worker 0 stays."""
-        self.desired_num_workers = workers
         effects: list[Effect] = []
         for rank in range(workers):
-            if rank not in self._workers or self._workers[rank].is_permanently_lost:
+            self._desired_ranks.add(rank)
+            if not self.has_worker(rank):
                 effects += self._add_worker(rank)
-        for rank, worker in sorted(self._workers.items(), reverse=True):
-            if rank >= workers and not worker.is_permanently_lost and not worker.is_leaving:
-                worker.is_leaving = True
-                effects.append(RemoveWorker(rank))
+        for rank in sorted(self._desired_ranks - set(range(workers)), reverse=True):
+            effects += self._remove_worker(rank)
         return effects
 
-    def _add_worker(self, rank: int) -> list[Effect]:
-        self._workers[rank] = _WorkerStatus(is_joining=True)
+    def is_change_complete(self, change: messages.HostStatusChanged) -> bool:
+        """True if the run has the worker that ``change`` adds, or no longer has the worker that it removes."""
+        worker = self._workers.get(change.rank)
+        if worker is None or worker.is_permanently_lost:
+            return not change.is_reconnected
+        return not worker.is_leaving if change.is_reconnected else worker.process_exited
+
+    def _on_host_change(self, change: messages.HostStatusChanged) -> list[Effect]:
+        rank = change.rank
+        if change.is_reconnected and self._has_fixed_ranks:
+            self._workers[rank].host = change.host
+            self._workers[rank].has_moved = True
+            return []
+        if change.is_reconnected:
+            return [] if self.has_worker(rank) or self.is_ending else self._add_worker(rank, change.host)
+        if change.is_leaving and not self._has_fixed_ranks:
+            return self._remove_worker(rank)
+        if self.is_change_complete(change):
+            return []
+        what = change.reason or f"{format_worker_name(rank, change.host)} is lost"
+        failure = messages.ProcessFailed("WorkersLost" if self._has_fixed_ranks else "NotBack", what)
+        return [*self._on_worker_failure(rank, self._workers[rank], failure), KillWorker(rank)]
+
+    def _add_worker(self, rank: int, host: str = "") -> list[Effect]:
+        self._desired_ranks.add(rank)
+        self._workers[rank] = _WorkerStatus(is_joining=True, is_new=True, host=host)
         return [AddProcess(rank)]
 
+    def _remove_worker(self, rank: int) -> list[Effect]:
+        """Asks a worker to leave. Kills a joining worker or a replacement, which may take long to reach a step."""
+        self._desired_ranks.discard(rank)
+        worker = self._workers.get(rank)
+        if worker is None or worker.is_leaving or worker.script_finished or worker.process_exited:
+            return [RemoveWorker(rank)]
+        worker.is_leaving = True
+        if not ((worker.is_joining or worker.consecutive_deaths) and self._is_expendable(rank)):
+            return [RemoveWorker(rank)]
+        worker.failure = worker.failure or messages.ProcessFailed(_REMOVED, f"worker {rank} was removed")
+        return [RemoveWorker(rank), KillWorker(rank)]
+
     def _forget_departed_worker(self, rank: int) -> list[Effect]:
-        """Removes a worker that has left the run. Starts it again if the user has asked for more workers meanwhile."""
-        del self._workers[rank]
-        num_remaining = sum(not worker.is_permanently_lost for worker in self._workers.values())
-        text = f"worker {rank} has left; {num_remaining} {'goes' if num_remaining == 1 else 'go'} on"
-        effects: list[Effect] = [ShowMessage("leave", text, "worker", rank)]
+        """Removes a worker whose script has ended early. Starts it again if the user has asked for that meanwhile."""
+        worker = self._workers.pop(rank)
+        effects: list[Effect] = [self._make_departure_notice(rank)]
+        if not worker.is_leaving:
+            self._desired_ranks.discard(rank)
+            text = f"the script of {format_worker_name(rank, worker.host)} has ended before it could join the others"
+            effects += [RemoveWorker(rank), ShowMessage("note", text, "worker", rank)]
         effects += (
             self._add_worker(rank)
-            if rank < self.desired_num_workers and not self.is_ending
+            if rank in self._desired_ranks and not self.is_ending
             else self._allocate_pending_collectives()
         )
         return [*effects, StopServers()] if self._have_all_workers_exited else effects
+
+    def _make_departure_notice(self, rank: int) -> ShowMessage:
+        num_remaining = sum(not worker.is_permanently_lost for worker in self._workers.values())
+        text = f"worker {rank} has left; {num_remaining} {'goes' if num_remaining == 1 else 'go'} on"
+        return ShowMessage("leave", text, "worker", rank)
+
+
+def format_worker_name(rank: int, host: str) -> str:
+    """Returns a worker's name for messages to the user, such as ``worker 1 on desktop``. ``host`` may be empty."""
+    return f"worker {rank} on {host}" if host else f"worker {rank}"
 
 
 def _collective_kind_failure(

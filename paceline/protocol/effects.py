@@ -53,7 +53,13 @@ class AddProcess(msgspec.Struct, frozen=True):
 
 
 class RemoveWorker(msgspec.Struct, frozen=True):
-    """Ask this worker to leave the run: after its next step with ``--assign lease``, else at the end of the epoch."""
+    """Ask this worker, if it exists, to leave the run between two steps. The run no longer counts its rank."""
+
+    rank: int
+
+
+class KillWorker(msgspec.Struct, frozen=True):
+    """Kill this worker's process, or its proxy."""
 
     rank: int
 
@@ -98,6 +104,7 @@ Effect = (
     | ReplaceProcess
     | AddProcess
     | RemoveWorker
+    | KillWorker
     | SetServerGroup
     | DropDeadWorker
     | AbortRun

@@ -229,13 +229,20 @@ class ScaleRequest(Message, frozen=True, tag=41):
 
 
 class HostStatusChanged(Message, frozen=True, tag=60):
-    """Reports that the host of worker ``rank`` is lost or is back (``--hosts``). The launcher answers with
-    ScaleResponse, which is pending until the run has re-added the worker or has stopped waiting for it.
-    If a rank of a torchrun script has moved to another machine, ``host`` names the new machine."""
+    """Adds, moves or removes worker ``rank`` of a ``--hosts`` run. The launcher answers with ScaleResponse, which is
+    pending until the change is complete.
+
+    ``is_reconnected``: True if the rank runs on ``host`` from now on. That may be any rank below ``job.worker_limit``.
+    False drops the worker at once, as its host is lost; a rank of a torchrun script then waits for a replacement.
+    ``is_leaving``: the worker leaves between two steps instead, and the run no longer counts its rank.
+    ``reason``: tells the user why the worker is dropped, if its host is not lost.
+    """
 
     rank: NonNegativeInt
     host: str
     is_reconnected: bool
+    is_leaving: bool = False
+    reason: str = ""
 
 
 class StopForRestart(Message, frozen=True, tag=62):

@@ -112,7 +112,7 @@ def main(
     except PacelineError as error:
         exit_handler.report_error_to_coordinator(error)
         sys.exit(error.exit_code)
-    host_name = endpoint.worker_host_names[task.rank] if endpoint.worker_host_names else ""
+    host_name = task.host_name if endpoint.worker_host_names else ""
     files = connect_worker_files(file_address, endpoint.job_name, key, task.rank, host_name, worker.notify_user)
     # Exit handlers run in reverse order: send the last output, report the worker's end, then end its stages.
     exit_handler.install()

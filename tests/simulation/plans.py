@@ -63,6 +63,8 @@ class Plan:
     mirrored: tuple[int, ...] = ()  # workers whose hosts step by themselves what all share
     has_scheduler: bool = False  # the script steps a learning-rate scheduler after each optimizer step
     steps_at_last_batch: bool = False  # of an epoch, however few batches the gradient has
+    # If set, each of ``worker_scalings`` adds (True) or removes one rank instead, as ``paceline scale --hosts`` does.
+    rank_changes: tuple[tuple[int, bool], ...] = ()
 
     @property
     def initial_length(self) -> int:
@@ -171,7 +173,19 @@ def draw(random_: random.Random, world: str, more: random.Random, rare: random.R
             plan, grouped=True, pace=Sync(), servers=0, server_places=0, server_scalings=(), mirrored=(), loads=loads
         )
         plan = replace(plan, kills_servers=False, clips=plan.clips or _norms(rare))
-    return _without_known_failures(_with_scheduler(plan, rare))
+    return _without_known_failures(_with_rank_changes(_with_scheduler(plan, rare), rare))
+
+
+def _with_rank_changes(plan: Plan, rare: random.Random) -> Plan:
+    if not plan.worker_scalings or plan.places == 1 or rare.random() < 0.5:
+        return plan
+    ranks = set(range(plan.workers))
+    changes = []
+    for _ in plan.worker_scalings:
+        rank = rare.randrange(1, plan.places)
+        ranks ^= {rank}
+        changes.append((rank, rank in ranks))
+    return replace(plan, rank_changes=tuple(changes))
 
 
 def _with_scheduler(plan: Plan, rare: random.Random) -> Plan:

@@ -25,6 +25,8 @@ EXPECTED_EVENTS = (
     "given up",
     "another deal",
     "a shard for a worker that has joined",
+    "added above a gap",
+    "removed before it trained",
     "a round without some",
     "stepped by some of its contributors",
     "a share stepped for another",

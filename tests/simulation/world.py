@@ -24,6 +24,7 @@ from paceline.protocol.effects import (
     AllocateSharedMemory,
     CoordinatorEvent,
     DropDeadWorker,
+    KillWorker,
     MessageReceived,
     RemoveWorker,
     ReplaceProcess,
@@ -117,7 +118,7 @@ class World:
                     self._start(server_end)
                 scheduler.start("launcher", lambda: self._launch(launcher_end, server_end))
                 if plan.worker_scalings:
-                    scheduler.start("user", lambda: self._request_scalings(plan.worker_scalings, messages.ScaleRequest))
+                    scheduler.start("user", self._change_workers)
                 if plan.server_scalings:
                     scheduler.start(
                         "another",
@@ -168,8 +169,14 @@ class World:
         weight = self.plan.weights[rank % len(self.plan.weights)]
         self._lives[rank], self._tasks[rank] = life, self.scheduler.start(f"worker {rank}", live, weight)
 
+    def _change_workers(self) -> None:
+        changes = (messages.HostStatusChanged(rank, "host", adds, not adds) for rank, adds in self.plan.rank_changes)
+        self._request_scalings(
+            self.plan.worker_scalings, lambda workers: next(changes, None) or messages.ScaleRequest(workers)
+        )
+
     def _request_scalings(
-        self, scalings: Sequence[tuple[int, int]], make_request: Callable[[int], messages.ScaleRequest]
+        self, scalings: Sequence[tuple[int, int]], make_request: Callable[[int], CoordinatorEvent]
     ) -> None:
         for turns, number in scalings:
             for _ in range(turns):
@@ -210,11 +217,8 @@ class World:
                 coordinator._max_restarts = 0 if self._gives_up(event.rank) else _RESTARTS
             if isinstance(event, messages.ProcessExited):
                 lock.try_recover()  # it may have been killed while it was leaving
-            if isinstance(event, messages.ScaleRequest):
-                if coordinator.is_ending:
-                    continue
-                if event.workers is not None:
-                    run_state.desired_workers = event.workers
+            if isinstance(event, messages.ScaleRequest) and coordinator.is_ending:
+                continue
             died = (
                 isinstance(event, messages.ProcessExited)
                 and event.role == "worker"
@@ -226,7 +230,11 @@ class World:
             finish_effects = (
                 coordinator.handle(MessageReceived("worker", event.rank, messages.ScriptFinished())) if left else []
             )
-            for effect in (*finish_effects, *coordinator.handle(event)):
+            num_workers = coordinator.desired_num_workers
+            effects = (*finish_effects, *coordinator.handle(event))
+            if coordinator.desired_num_workers != num_workers:
+                run_state.desired_workers = coordinator.desired_num_workers
+            for effect in effects:
                 match effect:
                     case AllocateSharedMemory(request=request, workers=workers):
                         given = request.collective_id
@@ -242,10 +250,14 @@ class World:
                     case AddProcess(rank=rank):
                         self._opened += 1
                         self.claims.met["added"] += 1
+                        self.claims.met["added above a gap"] += rank > 0 and not coordinator.has_worker(rank - 1)
                         run_state.mark_joining(rank, given)
                         self._start_worker(rank)
                     case RemoveWorker(rank=rank):
                         run_state.leaving[rank] = 1
+                    case KillWorker(rank=rank) if not (self._tasks[rank].killed or self._tasks[rank].ended):
+                        self.claims.met["removed before it trained"] += 1
+                        self._kill_worker(rank)
                     case SendSharedMemory(rank=rank, collective_id=number):
                         self._give(rank, number)
                     case ReplaceProcess(rank=rank):
@@ -310,19 +322,22 @@ class World:
             if current and self._random.random() < 0.6 and current[0] not in chosen:
                 chosen[0] = current[0]
             for rank in chosen:
-                if self._trace:
-                    self._trace(f"{self.scheduler.turns:6} --- worker {rank} is killed ---")
                 self.claims.met["killed under the lock"] += self.scheduler.holds_lock(self._tasks[rank])
                 self.claims.met["killed asleep"] += self._tasks[rank].asleep_on is not None
                 self.claims.met["killed with others"] += number > 1
-                self.scheduler.kill(self._tasks[rank])
-                self.claims.dies(rank)
-                self.host.break_groups()
-                self._tell(messages.ProcessExited("worker", rank, 0, -signal.SIGKILL))
+                self._kill_worker(rank)
         serving = [rank for rank, task in sorted(self._serving.items()) if not (task.killed or task.ended)]
         if self.plan.kills_servers and serving and self._random.random() < 0.5:
             self._kill_server(self._random.choice(serving))
         self._plan_kill()
+
+    def _kill_worker(self, rank: int) -> None:
+        if self._trace:
+            self._trace(f"{self.scheduler.turns:6} --- worker {rank} is killed ---")
+        self.scheduler.kill(self._tasks[rank])
+        self.claims.dies(rank)
+        self.host.break_groups()
+        self._tell(messages.ProcessExited("worker", rank, 0, -signal.SIGKILL))
 
     def _aim(self) -> None:
         """A server that has just begun to step may be killed before it is done, or soon after."""

@@ -45,7 +45,6 @@ from paceline.core.steps.metric_rows import compute_times_per_step
 from paceline.protocol import effects, messages
 from paceline.protocol.coordinator import Coordinator, describe_exit_status, likely_exit_cause
 from paceline.protocol.input_comparison import InputComparison
-from paceline.protocol.stream_log import READ_BY_SHARD
 from paceline.protocol.sync_steps import EXITED
 from paceline.system import segment
 from paceline.system.child_process import ChildProcess
@@ -88,6 +87,7 @@ class Launcher:
             restarts=restarts,
             min_workers=min_workers,
             log_directory=str(reporter.directory / "logs"),
+            has_fixed_ranks=job.is_ddp_script,
         )
         coordinator.party_names = tuple(job.parties)
         needs_wrap = job.script_kind in (None, "wrap") or (job.script_kind == "plain" and job.workers > 1)
@@ -119,6 +119,8 @@ class Launcher:
         )  # unhandled messages from the process that forks workers
         run_state = RunState(segment.attach(descriptors[0]))
         self._run_state = run_state
+        for rank, host in reporter.host_by_rank.items():
+            run_state.set_host_name(rank, host)
         lock = InterProcessLock(descriptors[0], run_state.journal)
         self._shared_segments = SharedSegments(
             run_state, lock, reporter.directory if job.is_ddp_script and job.workers > 1 else None
@@ -128,7 +130,6 @@ class Launcher:
         self._pause_monitor = PauseMonitor(run_state, is_resumed=bool(config.resume_checkpoint))
         self._worker_monitor = WorkerMonitor(run_state, is_resumed=bool(config.resume_checkpoint))
         self._next_worker_status_time_s = 0.0
-        self._ranks_being_freed = set[int]()  # workers whose host is lost and whose proxy has been killed
         self._awaited_hosts = AwaitedHostsReader(reporter.directory) if job.engine == "ssh" else None
         self._hang_detector = HangDetector(run_state, job.hang_timeout, reporter.warn)
         self._stop_monitor = StopMonitor(run_state, job.hang_timeout)
@@ -266,7 +267,7 @@ class Launcher:
                 for text in self._reporter.replica_comparison.add_report(rank, message):
                     self._reporter.warn(text)
             case messages.InputsRead():
-                machine = "".join(self._reporter.worker_hosts[rank : rank + 1]) or f"{message.hostname} (worker {rank})"
+                machine = self._reporter.host_by_rank.get(rank) or f"{message.hostname} (worker {rank})"
                 expected = find_expected_inputs(message, self._job, self._config)
                 self._input_comparison.add_report(rank, machine, message, expected, time.monotonic())
             case messages.CheckpointPart():
@@ -301,11 +302,13 @@ class Launcher:
                 self._reporter.metrics_merger.add_logged_values(step, values)
             case messages.EpochValuesLogged(epoch=epoch, loss=loss, num_samples=samples, values=values):
                 self._reporter.metrics_merger.add_epoch_end_values(epoch, rank, loss, samples, values)
+            case messages.ProcessFailed(traceback=text):
+                self._dispatch_to_coordinator(effects.MessageReceived(role, rank, message))
+                if text and rank and self._first_failure is None:  # worker 0's log goes to the terminal
+                    self._reporter.append_to_log(role, rank, text)
             case messages.ScaleRequest():
                 self._apply_scale_request(message)
             case messages.EpochStarted(epoch=epoch_index, num_batches=steps, num_remaining_epochs=remaining):
-                self._scale_handler.current_epoch = epoch_index + 1
-                self._scale_handler.has_sharded_stream = max(self._run_state.stream_readings) >= READ_BY_SHARD
                 last_epoch = None if remaining is None else epoch_index + 1 + remaining
                 shards = 0 if self._job.batches_per_step else self._worker_monitor.num_training_workers
                 time_s = self._reporter.elapsed_s()
@@ -380,12 +383,7 @@ class Launcher:
                 self._interrupt_counter.record_stop_signal(signal.SIGINT)
             return messages.ScaleResponse()
         if isinstance(request, messages.HostStatusChanged):
-            if self._job.is_ddp_script and request.is_reconnected:
-                self._reporter.move_worker(request.rank, request.host)
-                return messages.ScaleResponse()
-            if self._job.is_ddp_script:
-                return self._free_rank_of_lost_host(request)
-            return self._add_or_drop_remote_worker(request)
+            return self._handle_host_change(request)
         if not isinstance(request, messages.ScaleRequest):
             return messages.ScaleResponse(
                 error_class="UsageError", what=f"a run does not answer {type(request).__name__}"
@@ -405,41 +403,58 @@ class Launcher:
         self._handle_message("launcher", 0, request)
         return response
 
-    def _free_rank_of_lost_host(self, change: messages.HostStatusChanged) -> messages.ScaleResponse:
-        """Kills the proxy of a worker whose host is lost, without waiting for its connection to time out. The answer
-        is pending until a new proxy is ready for the worker's replacement."""
+    def _handle_host_change(self, change: messages.HostStatusChanged) -> messages.ScaleResponse:
+        job = self._job
+        if change.rank >= (job.workers if job.is_ddp_script else job.worker_limit):
+            return messages.ScaleResponse(error_class="UsageError", what=f"the run has no room for rank {change.rank}")
+        if not job.is_ddp_script:
+            return self._add_or_drop_remote_worker(change)
+        if not change.is_reconnected:
+            return self._free_rank(change)
+        self._set_worker_host(change)
+        self._dispatch_to_coordinator(change)
+        return messages.ScaleResponse()
+
+    def _set_worker_host(self, change: messages.HostStatusChanged) -> None:
+        self._reporter.set_worker_host(change.rank, change.host)
+        self._run_state.set_host_name(change.rank, change.host)
+
+    def _free_rank(self, change: messages.HostStatusChanged) -> messages.ScaleResponse:
+        """Kills the proxy of a torchrun script's rank, without waiting for its connection to time out. The answer is
+        pending until a new proxy is ready for the worker's replacement."""
         rank = change.rank
-        if self._run_state.num_deaths[rank] and self._run_state.wait_reasons[rank] == AWAITS_CONNECTION:
-            self._ranks_being_freed.discard(rank)
-            return messages.ScaleResponse()
-        if rank not in self._ranks_being_freed and ("worker", rank) in self._processes.live_pid_by_process:
-            self._ranks_being_freed.add(rank)
-            failure = messages.ProcessFailed("WorkersLost", f"worker {rank} on {change.host} is lost")
-            self._handle_message("worker", rank, failure)
-            self._processes.kill("worker", rank)
+        run_state = self._run_state
+        if run_state.num_deaths[rank] > run_state.deaths_at_connection[rank]:  # the proxy has no worker yet
+            return messages.ScaleResponse(is_pending=run_state.wait_reasons[rank] != AWAITS_CONNECTION)
+        if ("worker", rank) in self._processes.live_pid_by_process:
+            self._dispatch_to_coordinator(change)
         return messages.ScaleResponse(is_pending=True)
 
     def _add_or_drop_remote_worker(self, change: messages.HostStatusChanged) -> messages.ScaleResponse:
-        """Adds a remote host's worker when the host reconnects, or drops it at once when the host is lost."""
+        """Adds a worker on a new or returning host, asks a worker to leave, or drops a lost host's worker at once."""
         rank = change.rank
-        process_key = ("worker", change.rank)
-        if self._coordinator.has_worker(rank) == change.is_reconnected:
-            return messages.ScaleResponse()
-        if self._reporter.run_info.status != "running" or self._first_failure is not None:
+        coordinator = self._coordinator
+        if change.is_leaving and not rank:
+            return messages.ScaleResponse(error_class="UsageError", what="worker 0 cannot leave the run")
+        is_running = self._reporter.run_info.status == "running" and self._first_failure is None
+        if not coordinator.is_change_complete(change) and (
+            not is_running or (change.is_reconnected and coordinator.is_ending)
+        ):
             return messages.ScaleResponse(error_class="UsageError", what="the run is starting or ending")
-        if change.is_reconnected:
+        if change.is_reconnected and not coordinator.has_worker(rank):
             try:
                 self._shared_segments.reserve_memory_for_worker(rank)
             except errors.HostError as error:
                 return messages.ScaleResponse.from_error(error)
-            self._dispatch_to_coordinator(change)
-            self._run_state.desired_workers = self._coordinator.desired_num_workers
-        elif process_key in self._processes.live_pid_by_process:
-            self._handle_message(
-                *process_key, messages.ProcessFailed("NotBack", f"worker {rank} on {change.host} is lost")
-            )
-            self._processes.kill(*process_key)
-        return messages.ScaleResponse(is_pending=True)
+            self._set_worker_host(change)
+        self._dispatch_to_coordinator(change)
+        if not coordinator.is_change_complete(change):
+            return messages.ScaleResponse(is_pending=True)
+        if change.is_leaving:
+            self._reporter.remove_worker_row(rank)
+        if change.is_leaving or change.is_reconnected:
+            self._reporter.run_info.workers = coordinator.desired_num_workers
+        return messages.ScaleResponse()
 
     def _apply_scale_request(self, request: messages.ScaleRequest) -> None:
         """Changes the number of workers or servers, as ``paceline scale`` has requested."""
@@ -451,7 +466,6 @@ class Launcher:
             self._processes.encoded_process_config = msgspec.msgpack.encode(
                 msgspec.structs.replace(config, num_threads=threads)
             )
-            self._run_state.desired_workers = request.workers
         self._dispatch_to_coordinator(request)
         self._reporter.save_worker_and_server_counts(
             self._coordinator.desired_num_workers, self._coordinator.desired_num_servers
@@ -462,7 +476,10 @@ class Launcher:
     def _dispatch_to_coordinator(self, event: effects.CoordinatorEvent) -> None:
         """Passes a message or the end of a process to the coordinator, and carries out the coordinator's decisions."""
         run_state = self._run_state
-        for effect in self._coordinator.handle(event):
+        decided = self._coordinator.handle(event)
+        if run_state.desired_workers != self._coordinator.desired_num_workers:
+            run_state.desired_workers = self._coordinator.desired_num_workers
+        for effect in decided:
             match effect:
                 case effects.AllocateSharedMemory():
                     self._allocate_shared_memory(effect)
@@ -487,9 +504,10 @@ class Launcher:
                         )
                 case effects.RemoveWorker(rank=rank):
                     run_state.leaving[rank] = 1
+                case effects.KillWorker(rank=rank):
+                    self._processes.kill("worker", rank)
                 case effects.DropDeadWorker(rank=rank):
                     self._drop_worker_permanently(rank)
-                    run_state.desired_workers = self._coordinator.desired_num_workers
                 case effects.ShowMessage(kind="interrupt", text=text) if self._interrupt_counter.has_received_ctrl_c:
                     self._reporter.show_notice("interrupt", f"{text}; press Ctrl-C again to quit immediately")
                 case effects.ShowMessage(kind=kind, text=text, role=role, rank=subject_rank, ends_run=ends_run):

@@ -77,7 +77,8 @@ class RunReporter(RunRecorder):
         self._has_warned_of_full_disk = False
         self._has_checkpoint = documents is not None
         self._resume_step = steps or 0
-        self.worker_hosts: Sequence[str] = ()  # by rank; empty if the workers are local, or their machines unknown
+        self.host_by_rank: dict[int, str] = {}  # empty if the workers are local, or their machines unknown
+        self._removed_ranks = set[int]()
         self._next_worker_times_s = time.monotonic() + _WORKER_TIMES_INTERVAL_S
         self._shown_texts = set[str]()
         self._warned_gradient_problems = set[str]()
@@ -117,6 +118,10 @@ class RunReporter(RunRecorder):
         if text not in self._shown_texts:
             self._shown_texts.add(text)
             self.show_notice(kind, text)
+
+    def append_to_log(self, role: str, rank: int, text: str) -> None:
+        with suppress(OSError), (self.directory / "logs" / f"{role}-{rank}.log").open("a") as file:
+            file.write(text)
 
     def add_process_to_run_info(self, role: str, pid: int, rank: int = 0) -> None:
         self.run_info.processes.append(events.Process(role, rank, pid, platform.node()))
@@ -203,9 +208,10 @@ class RunReporter(RunRecorder):
             self.write_run_info()
         if self._print_queue.qsize() < _MAX_QUEUED_RECORDS:
             # Workers without a status are shown as lost: their machines were lost before this launcher started.
-            by_rank = {rank: events.WorkerStatus(rank, "", "lost") for rank in range(len(self.worker_hosts))}
+            by_rank = {rank: events.WorkerStatus(rank, "", "lost") for rank in self.host_by_rank}
             by_rank |= {status.rank: status for status in statuses}
-            named = (msgspec.structs.replace(status, host=self._worker_host(rank)) for rank, status in by_rank.items())
+            ranks = sorted(by_rank.keys() - self._removed_ranks)
+            named = (msgspec.structs.replace(by_rank[rank], host=self._worker_host(rank)) for rank in ranks)
             self.write(events.WorkerStatuses(tuple(named)))
 
     def _update_worker_times(self) -> None:
@@ -222,13 +228,17 @@ class RunReporter(RunRecorder):
             for rank, total in sorted(self.metrics_merger.time_breakdown_by_worker.items())
         ]
 
-    def move_worker(self, rank: int, host: str) -> None:
-        self.worker_hosts = [*self.worker_hosts[:rank], host, *self.worker_hosts[rank + 1 :]]
+    def set_worker_host(self, rank: int, host: str) -> None:
+        self.host_by_rank[rank] = host
+        self._removed_ranks.discard(rank)
+
+    def remove_worker_row(self, rank: int) -> None:
+        self._removed_ranks.add(rank)
 
     def _worker_host(self, rank: int) -> str:
         if self._job.engine == "local":
             return "localhost"
-        return self.worker_hosts[rank] if rank < len(self.worker_hosts) else ""
+        return self.host_by_rank.get(rank, "")
 
     @property
     def trained_s(self) -> float:
@@ -275,9 +285,7 @@ class RunReporter(RunRecorder):
             return
         role, rank, failed = failure
         if failed.traceback:
-            log = self.directory / "logs" / f"{role}-{rank}.log"
-            with suppress(OSError), log.open("a") as file:
-                file.write(failed.traceback)
+            self.append_to_log(role, rank, failed.traceback)
         status = "interrupted" if failed.error_class == "Interrupted" else "failed"
         exit_code = failed.exit_code or errors.error_class_by_name(failed.error_class).exit_code
         self.close(status, failed.what, exit_code, first_batch_s)

@@ -89,7 +89,7 @@ def run_local(
     the user specified it, if ``job`` was adapted to the host. ``watch``: called in this thread with each progress
     record. ``report_fd``: a pipe that tells the caller which remote processes connect. ``directory``: the run's
     directory, if the caller has created it. ``files``: the snapshot of the user's files, if the caller has taken it.
-    ``worker_hosts``: the user's name for each remote worker's machine, by rank.
+    ``worker_hosts``: the user's name for each remote worker's machine, by rank; "" for a free rank.
 
     If the run fails, raises a PacelineError after all processes have ended, such as ScriptError with the user's
     traceback.
@@ -157,7 +157,7 @@ def run_local(
         with write_errors_as_host_error(directory):
             # Set up the run's files now, while the process that forks workers is still importing torch.
             reporter = RunReporter(job, config, directory, argv, records, documents)
-        reporter.worker_hosts = worker_hosts
+        reporter.host_by_rank = {rank: host for rank, host in enumerate(worker_hosts[: job.worker_limit]) if host}
         descriptors = (run_state,) if payload is None else (run_state, payload)
         launcher = Launcher(config, reporter, forkserver, channel, descriptors, interrupts)
         failure = _run_launcher_thread(launcher, records, watch)

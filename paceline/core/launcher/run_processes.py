@@ -37,6 +37,7 @@ class RunProcesses:
         self.num_pending_forks = num_pending_forks
         self.live_pid_by_process: dict[ProcessKey, int] = {}  # (role, rank) -> process ID
         self._kill_deadline_s: float | None = None
+        self._processes_to_kill = set[ProcessKey]()  # killed as soon as they are forked
         self._channel_by_process: dict[ProcessKey, Channel] = {}
         self._selector = selectors.DefaultSelector()
         self._register_channel(FORKSERVER_KEY, forkserver)
@@ -64,6 +65,9 @@ class RunProcesses:
         self._register_channel((role, rank), Channel(socket.socket(fileno=fd)))
         self.live_pid_by_process[role, rank] = pid
         self.num_pending_forks -= 1
+        if (role, rank) in self._processes_to_kill:
+            self._processes_to_kill.remove((role, rank))
+            self.kill(role, rank)
 
     def unregister_exited_process(self, role: str, rank: int) -> None:
         self._close_channel((role, rank))
@@ -155,5 +159,9 @@ class RunProcesses:
             self.kill(role, rank)
 
     def kill(self, role: str, rank: int) -> None:
+        """Kills a process that is alive, or is being forked."""
+        if (role, rank) not in self.live_pid_by_process:
+            self._processes_to_kill.add((role, rank))
+            return
         with contextlib.suppress(ProcessLookupError):
             os.kill(self.live_pid_by_process[role, rank], signal.SIGKILL)

@@ -10,13 +10,11 @@ from paceline.system.host_load import count_gpus
 
 
 class ScaleRequestValidator:
-    """Decides on requests to change the number of workers or servers. ``current_epoch``: worker 0's current epoch."""
+    """Decides on requests to change the number of workers or servers."""
 
     def __init__(self, job: Job, coordinator: Coordinator) -> None:
         self._job = job
         self._coordinator = coordinator
-        self.current_epoch = 0
-        self.has_sharded_stream = False
         # Backend of the process groups that average gradients on the workers' devices, or "".
         self.process_group_backend = ""
 
@@ -37,8 +35,9 @@ class ScaleRequestValidator:
             )
         if refused := self._find_refusal_reason(request):
             return refused
+        when = "at the end of the epoch" if self._job.data == "own" else "after the step in progress"
         workers = _describe_count_change(
-            "worker", coordinator.desired_num_workers, request.workers, *self._join_and_leave_timing_texts()
+            "worker", coordinator.desired_num_workers, request.workers, "after catching up with the others", when
         )
         if (batches := self._job.batches_per_step) and request.workers not in (None, coordinator.desired_num_workers):
             idle = f"; more than {format_count_with_noun(batches, 'worker')} gain nothing" * (
@@ -148,12 +147,6 @@ class ScaleRequestValidator:
         if workers < pace.quorum:
             return _refusal(f"workers is {workers}; pace {pace} needs {pace.quorum}", workers=pace.quorum)
         return None
-
-    def _join_and_leave_timing_texts(self) -> tuple[str, str]:
-        """Returns two phrases for the answer: when new workers join the run, and when workers leave the run."""
-        if (self._job.assign == "lease" and not self.has_sharded_stream) or self._job.batches_per_step:
-            return "after catching up with the others", "after the step in progress"
-        return "after catching up with the others", f"at the end of epoch {self.current_epoch}"
 
 
 def _refusal(what: str, *, why: str = "", fix: str = "", **options: int) -> ScaleResponse:

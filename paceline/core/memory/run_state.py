@@ -24,7 +24,7 @@ from paceline.core.memory.participants import ParticipantTracker, TrackedRunStat
 from paceline.core.memory.secret_log import SECRET_LOG_WORDS
 from paceline.core.memory.sharding_state import NUM_STORED_EPOCHS, ShardingState, num_join_words, num_shard_owner_words
 from paceline.core.memory.stop_stats import STOP_STATS_WORDS, EarlyStoppingStats
-from paceline.core.memory.worker_records import WorkerRecords, words_needed
+from paceline.core.memory.worker_records import MAX_RECORD_BYTES, WorkerRecords, words_needed
 from paceline.protocol.run_position import RunPosition
 from paceline.protocol.server_group import server_group_size
 from paceline.protocol.sync_steps import EXITED, NEVER_STEP, NOT_WAITING, RESTARTING, Waiting
@@ -176,6 +176,8 @@ class RunState(TrackedRunState):
     # Sequence number and length of the worker's latest record (core/memory/worker_records.py).
     worker_record_headers = _shared_array_field()
     _kept_number_headers = _shared_array_field()
+    _host_name_headers = _shared_array_field()
+    deaths_at_connection = _shared_array_field()  # ``num_deaths`` when a worker last connected to this rank's proxy
     # Number of the script's collectives that this rank has entered (``lockstep.py``).
     num_all_gathers = _shared_array_field()
     last_chunk_rounds = _shared_array_field()  # the last round that this rank has finished (``chunked_allreduce.py``)
@@ -251,6 +253,7 @@ class RunState(TrackedRunState):
     secret_log_words = _shared_array_field(SECRET_LOG_WORDS)
     _worker_record_words = _shared_array_field(lambda workers, _: words_needed(workers))
     _kept_number_words = _shared_array_field(lambda workers, _: words_needed(workers))
+    _host_name_words = _shared_array_field(lambda workers, _: words_needed(workers))
     _evaluation_words = _shared_array_field(lambda workers, _: EvaluationTable.words_needed(workers))
     _early_stopping_words = _journaled_array_field(STOP_STATS_WORDS)
     _journal_words = _shared_array_field(JOURNAL_WORDS)
@@ -281,6 +284,7 @@ class RunState(TrackedRunState):
         self.early_stopping_stats = EarlyStoppingStats(self._early_stopping_words)
         self.worker_records = WorkerRecords(self.worker_record_headers, self._worker_record_words)
         self.kept_numbers = WorkerRecords(self._kept_number_headers, self._kept_number_words)
+        self._host_names = WorkerRecords(self._host_name_headers, self._host_name_words)
         self.evaluation_table = EvaluationTable(self._evaluation_words, self.num_deaths, workers)
         self.sharding_state = ShardingState(
             self.sharding_ids,
@@ -330,6 +334,14 @@ class RunState(TrackedRunState):
     def is_interrupted(self) -> bool:
         """True after Ctrl-C or SIGTERM. All workers then stop after the same step."""
         return self.interrupt_signal != 0
+
+    def host_name(self, worker: int) -> str:
+        """Returns the user's name for the machine on which the worker runs now; "" if it is unknown."""
+        return self._host_names.read(worker).decode(errors="replace")
+
+    def set_host_name(self, worker: int, name: str) -> None:
+        """Only the launcher calls this."""
+        self._host_names.write(worker, name.encode()[:MAX_RECORD_BYTES])
 
     def request_checkpoint(self, step: int) -> None:
         """Asks all workers for a checkpoint at step ``step``. Call this method under the run's lock."""
@@ -449,6 +461,8 @@ class RunState(TrackedRunState):
         self.leaving[worker] = 0
         self.permanently_lost[worker] = 0
         self.num_deaths[worker] += 1
+        for unused in range(self.rank_limit, worker):
+            self.leaving[unused] = 1  # as if a worker had left; otherwise its script would count as finished
         self.rank_limit = max(self.rank_limit, worker + 1)
         self.num_wakeups_by_launcher += 1
         self.wake_all_futex_waiters()

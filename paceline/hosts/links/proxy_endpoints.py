@@ -26,13 +26,9 @@ class ProxyEndpoints(msgspec.Struct, frozen=True):
     insecure: bool = False
     server_ports: tuple[int, ...] = ()  # by server: its proxy's port; 0 if the server is on the coordinator's host
     connect_timeout_s: float = 0  # time limit in seconds for a worker's first connection; 0: no limit
-    # By rank: the user's name for the worker's machine; empty if unknown.
+    # By rank: the user's name for the worker's machine at the start; empty if unknown. See ``RunState.host_name``.
     worker_host_names: tuple[str, ...] = ()
     file_port: int = 0  # where the coordinator serves the script's files; 0 if the run has one machine
-
-    def worker_display_name(self, rank: int) -> str:
-        """Returns a worker's name for messages to the user, such as ``worker 1 on desktop``."""
-        return f"worker {rank} on {self.worker_host_names[rank]}" if self.worker_host_names else f"worker {rank}"
 
     def proxy_role_overrides(self) -> dict[str, RoleOverride]:
         """Returns the proxy functions that the launcher runs in place of workers and servers."""

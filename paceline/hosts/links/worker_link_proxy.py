@@ -34,6 +34,7 @@ from paceline.network.tcp_connection import TransferDetector
 from paceline.network.tensor_inbox import FRAGMENT_BYTES, TENSOR_LINK_LIMITS, TensorInbox
 from paceline.network.tls import TlsCredentials
 from paceline.protocol import messages
+from paceline.protocol.coordinator import format_worker_name
 from paceline.protocol.hosts import remote_messages
 from paceline.protocol.hosts.link_session import PeerIdentity
 from paceline.system.system_calls import pidfd_kill, pidfd_open, wait_readable
@@ -124,17 +125,16 @@ def send_run_end_on_error(context: ProcessContext, link: Link) -> Iterator[None]
 
 
 class WorkerConnection:
-    """Exchanges messages with remote worker ``context.rank``. Its methods raise WorkersLost when the worker is lost.
-    ``name``: the worker's name in messages to the user."""
+    """Exchanges messages with remote worker ``context.rank``. Its methods raise WorkersLost when the worker is lost."""
 
-    def __init__(self, context: ProcessContext, link: Link, inbox: TensorInbox, name: str) -> None:
+    def __init__(self, context: ProcessContext, link: Link, inbox: TensorInbox) -> None:
         self.link = link
         self.inbox = inbox
         self.rank = context.rank
-        self._display_name = name
         self._disconnect_reason = ""  # why there is no connection at the moment; empty if there is one
         self._run_state = context.run_state
         self._run_state.is_on_this_host[self.rank] = 0
+        self._run_state.deaths_at_connection[self.rank] = self._run_state.num_deaths[self.rank]
         self._launcher_channel = context.channel
         self._hang_timeout_s = context.job.hang_timeout
         self._has_forwarded_stop = False
@@ -240,6 +240,6 @@ class WorkerConnection:
                 pidfd_kill(self.worker_pidfd)
             wait_readable([self.worker_pidfd], _KILL_TIMEOUT_S)
         return WorkersLost(
-            f"{self._display_name} is lost: {reason}",
+            f"{format_worker_name(self.rank, self._run_state.host_name(self.rank))} is lost: {reason}",
             why="the worker's process has ended, its machine is down, or the network is interrupted",
         )

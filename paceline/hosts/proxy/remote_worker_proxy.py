@@ -54,6 +54,7 @@ from paceline.network.job_key import JobKey, job_key_from_env
 from paceline.network.link import Link, PeerConnected
 from paceline.network.tensor_inbox import TensorInbox, send_packed
 from paceline.protocol import messages
+from paceline.protocol.coordinator import format_worker_name
 from paceline.protocol.hosts import remote_messages
 from paceline.protocol.hosts.rpc_methods import RemoteProcessInfo, RpcMethods
 from paceline.protocol.schedule import SchedulerSeek
@@ -115,10 +116,10 @@ def serve_remote_worker(
             report_state_to_starter(report_fd, str(rank), STATE_LOST)
             raise
         report_state_to_starter(report_fd, str(rank), STATE_CONNECTED)
-        channel = WorkerConnection(context, link, inbox, endpoints.worker_display_name(rank))
+        channel = WorkerConnection(context, link, inbox)
         with send_run_end_on_error(context, link):
             if not _try_adopt_worker(context, channel, send_descriptors):
-                parts = ProxyParts(context, channel, "".join(endpoints.worker_host_names[rank : rank + 1]))
+                parts = ProxyParts(context, channel, context.run_state.host_name(rank))
                 _serve_calls(context, channel, parts, on_runtime_created)
 
 
@@ -168,13 +169,15 @@ def _serve_calls(
 def _wait_for_worker(context: ProcessContext, inbox: TensorInbox, endpoints: ProxyEndpoints) -> Link:
     rank = context.rank
     timeout_s = context.job.return_timeout
-    is_restart = context.run_state.num_deaths[rank] > 0
+    is_added = bool(context.run_state.joining[rank])
+    is_restart = context.run_state.num_deaths[rank] > 0 and not is_added
+    connect_timeout_s = endpoints.connect_timeout_s or (timeout_s if is_added else 0)
     start_s = time.monotonic()
-    name = endpoints.worker_display_name(rank)
     has_notified = False
     with context.run_state.report_waiting(AWAITS_CONNECTION):
         while True:
             event = poll_link_event(inbox, context.run_state)
+            name = format_worker_name(rank, context.run_state.host_name(rank))
             if isinstance(event, PeerConnected):
                 if event.link.peer.rank == rank and event.link.peer.role == "worker":
                     return event.link
@@ -192,13 +195,9 @@ def _wait_for_worker(context: ProcessContext, inbox: TensorInbox, endpoints: Pro
                 text = f"waiting for {name} to start again, until {until} (--reconnect-timeout {timeout_s:g})"
                 context.channel.send(messages.UserNotice(text))
                 has_notified = True
-            elif (
-                not is_restart
-                and endpoints.connect_timeout_s
-                and time.monotonic() > start_s + endpoints.connect_timeout_s
-            ):
-                raise HostError(
-                    f"{name} did not connect within {endpoints.connect_timeout_s:g} s",
+            elif not is_restart and connect_timeout_s and time.monotonic() > start_s + connect_timeout_s:
+                raise (NotBack if is_added else HostError)(
+                    f"{name} did not connect within {connect_timeout_s:g} s",
                     why=f"its process has ended, or cannot reach {endpoints.host}; its output has the reason",
                     fix=f"test it: paceline doctor --listen here, then there: paceline doctor --peer {endpoints.host}",
                 )

@@ -15,6 +15,7 @@ from paceline.protocol.effects import (
     CoordinatorEvent,
     DropDeadWorker,
     Effect,
+    KillWorker,
     MessageReceived,
     RemoveWorker,
     ReplaceProcess,
@@ -355,7 +356,7 @@ def test_script_error_of_joining_worker_is_not_hidden_by_exit_report_of_proxy() 
     reports = [MessageReceived("worker", 1, failure) for failure in (SCRIPT_FAILURE, EXIT_FAILURE)]
     notice, *_ = effects(coordinator, *reports, died(1, 1))
     assert isinstance(notice, ShowMessage)
-    assert notice.text.startswith(SCRIPT_FAILURE.what)
+    assert SCRIPT_FAILURE.what in notice.text
 
 
 def test_script_error_at_startup_is_reported_at_once() -> None:
@@ -464,14 +465,85 @@ def test_removed_worker_is_not_lost_and_may_rejoin() -> None:
     effects(coordinator, wrap(0), wrap(1), messages.ScaleRequest(1), finished(1))
     assert coordinator.handle(died(1)) == [ShowMessage("leave", "worker 1 has left; 1 goes on", "worker", 1)]
     assert coordinator.handle(messages.ScaleRequest(2)) == [AddProcess(1)]
-    effects(coordinator, messages.ScaleRequest(1), messages.ScaleRequest(2), finished(1))
+    effects(coordinator, joined(1), messages.ScaleRequest(1), messages.ScaleRequest(2), finished(1))
     assert coordinator.handle(died(1))[-1] == AddProcess(1)
 
 
-def test_worker_dying_while_leaving_is_replaced() -> None:
-    coordinator = Coordinator(2, 0, restarts=1)
-    effects(coordinator, wrap(0), wrap(1), messages.ScaleRequest(1))
-    assert coordinator.handle(died(1, -9))[-1] == ReplaceProcess(1)
+def added(rank: int) -> messages.HostStatusChanged:
+    return messages.HostStatusChanged(rank, "desk", is_reconnected=True)
+
+
+def removed(rank: int) -> messages.HostStatusChanged:
+    return messages.HostStatusChanged(rank, "desk", is_reconnected=False, is_leaving=True)
+
+
+def failed(rank: int, failure: messages.ProcessFailed = SCRIPT_FAILURE) -> list[CoordinatorEvent]:
+    """A proxy reports the error, and then the script's exit."""
+    return [MessageReceived("worker", rank, failure), MessageReceived("worker", rank, EXIT_FAILURE), died(rank, 1)]
+
+
+@pytest.mark.parametrize("events", [[died(1, -9)], failed(1), [finished(1), *failed(1)]])
+def test_leaving_worker_is_dropped_after_any_failure(events: list[CoordinatorEvent]) -> None:
+    coordinator = Coordinator(3, 0, restarts=1)
+    assert coordinator.handle(removed(1)) == [RemoveWorker(1)]
+    assert not coordinator.is_change_complete(removed(1))
+    found = effects(coordinator, *events)
+    assert not [effect for effect in found if isinstance(effect, AbortRun | ReplaceProcess | AddProcess)]
+    assert coordinator.is_change_complete(removed(1))
+    assert coordinator.desired_num_workers == 2
+
+
+def test_joining_worker_is_killed_when_removed() -> None:
+    coordinator = Coordinator(1, 0, restarts=3)
+    assert effects(coordinator, added(3), removed(3)) == [AddProcess(3), RemoveWorker(3), KillWorker(3)]
+    notice = ShowMessage("leave", "worker 3 has left; 1 goes on", "worker", 3)
+    assert coordinator.handle(died(3, -9)) == [notice, DropDeadWorker(3)]
+
+
+def test_rank_is_added_again_only_after_its_worker_has_left() -> None:
+    coordinator = Coordinator(2, 0)
+    assert effects(coordinator, removed(1), added(1)) == [RemoveWorker(1)]
+    assert not coordinator.is_change_complete(added(1))
+    assert effects(coordinator, finished(1), died(1), added(1))[1:] == [AddProcess(1)]
+
+
+@pytest.mark.parametrize("has_joined", [False, True])
+@pytest.mark.parametrize("error_class", ["ScriptError", "ConfigError", "WorkersLost", "NotBack"])
+def test_new_worker_failure_gives_one_warning(error_class: str, has_joined: bool) -> None:
+    coordinator = Coordinator(2, 0, restarts=3)
+    effects(coordinator, added(4), *[joined(4)] * has_joined)
+    assert coordinator.desired_num_workers == 3
+    warning, dropped = effects(coordinator, *failed(4, messages.ProcessFailed(error_class, "it has no disk")))
+    assert warning.text.startswith("warning: worker 4 on desk could not begin to train; the other 2 go on without it")
+    assert "it has no disk" in warning.text
+    assert dropped == DropDeadWorker(4)
+    assert coordinator.desired_num_workers == 2
+
+
+def test_new_worker_with_other_collective_call_is_killed() -> None:
+    coordinator = Coordinator(1, 0)
+    effects(coordinator, wrap(0), added(1))
+    assert coordinator.handle(wrap(1, kind="barrier")) == [KillWorker(1)]
+    assert coordinator.handle(died(1, -9))[-1] == DropDeadWorker(1)
+
+
+def test_script_that_ends_before_joining_does_not_end_run() -> None:
+    coordinator = Coordinator(1, 0)
+    found = effects(coordinator, added(1), wrap(0), finished(1), died(1))
+    assert AllocateSharedMemory(wrap(0).message, False, (0,)) in found
+    assert "worker 1 on desk has ended before it could join" in found[-1].text
+    assert not coordinator.is_ending
+
+
+def test_moved_rank_may_fail_once_before_it_trains() -> None:
+    coordinator = Coordinator(2, 0, restarts=1, has_fixed_ranks=True)
+    move = [messages.HostStatusChanged(1, "laptop", is_reconnected=False), died(1, -9), added(1)]
+    for _ in range(2):
+        effects(coordinator, steps(1), steps(1), *move)
+        warning, replaced = effects(coordinator, *failed(1))
+        assert warning.text.startswith("warning: worker 1 on desk could not begin to train")
+        assert replaced == ReplaceProcess(1)
+    assert single_abort(effects(coordinator, added(1), *failed(1))).failure == SCRIPT_FAILURE
 
 
 def test_added_worker_start_failure_does_not_end_run() -> None:
