@@ -97,7 +97,7 @@ def test_leaving_worker_loses_and_repeats_no_sample(pace: str, assign: str, host
     assert first.share_of_schedule == last.share_of_schedule == 1.0
 
 
-def test_leaving_worker_hands_over_stream() -> None:
+def test_leaving_worker_loses_no_sample_of_stream() -> None:
     results = run_job(partial(train, make_loader=lambda: DataLoader(Stream(), batch_size=BATCH_SIZE)), workers=3)
     assert len(results[LEAVING_RANK].samples) == (ASKED_AT_BATCH + 1) * BATCH_SIZE
     assert count_samples(results) == dict.fromkeys(range(SAMPLES), EPOCHS)

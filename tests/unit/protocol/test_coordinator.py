@@ -500,7 +500,7 @@ def test_joining_worker_is_killed_when_removed() -> None:
     assert coordinator.handle(died(3, -9)) == [notice, DropDeadWorker(3)]
 
 
-def test_rank_is_added_again_only_after_its_worker_has_left() -> None:
+def test_rank_is_added_again_only_after_departure() -> None:
     coordinator = Coordinator(2, 0)
     assert effects(coordinator, removed(1), added(1)) == [RemoveWorker(1)]
     assert not coordinator.is_change_complete(added(1))
