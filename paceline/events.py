@@ -57,6 +57,7 @@ class RunInfo(msgspec.Struct, kw_only=True):
     exit_code: int | None = None
     worker_times: list[WorkerTotals] = []
     fingerprint: dict[str, str] = {}  # tells jobs with the same command apart, for PACELINE_RESUME=last
+    has_embedding_servers: bool = False
 
 
 class Started(msgspec.Struct, frozen=True, tag="started"):

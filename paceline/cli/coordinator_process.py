@@ -164,7 +164,7 @@ def _run_coordinator(config: CoordinatorConfig, exit_stack: contextlib.ExitStack
             describe_coordinator_address(
                 host,
                 "from MASTER_ADDR" if interface is None else interface.reason,
-                reserved_sockets,
+                [sock.getsockname()[1] for sock in reserved_sockets],
                 insecure=job.insecure,
             )
         )

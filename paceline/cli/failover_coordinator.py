@@ -19,16 +19,16 @@ from paceline.config import Job
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.launcher.spare_forkserver import fork_spare_forkserver
 from paceline.core.process.entrypoint import Script
-from paceline.core.process.process_config import decode_job
+from paceline.core.process.process_config import decode_job, encode_job
 from paceline.errors import HostError
 from paceline.events import Record, Summary
-from paceline.protocol.hosts.restart_policy import move_ranks_to_available_hosts
-from paceline.run_lock import agent_directory
-from paceline.starters.agent.agent_messages import AgentCoordinatorChannel, FailoverConfig
+from paceline.starters.agent.agent_config import FailoverConfig
+from paceline.starters.agent.agent_coordinator import AgentCoordinator
+from paceline.starters.agent.agent_messages import AgentCoordinatorChannel
+from paceline.starters.agent.cluster_monitor import ClusterMonitor
 from paceline.starters.agent.standby_worker import collect_standby_checkpoint
 from paceline.starters.coordinator_address import reserve_proxy_ports
 from paceline.starters.run_supervisor import NO_CHECKPOINT_TEXT, latest_checkpoint_or_reset
-from paceline.starters.ssh.ssh_coordinator import SshCoordinator
 from paceline.system.prctl import die_with_parent, set_process_name
 
 
@@ -44,25 +44,16 @@ def main(parent_pid: int, agent_fd: int, worker_fd: int) -> NoReturn:
     fork_spare_forkserver((agent_fd, worker_fd))
     set_process_name("paceline:coord", [takeover.agent_config.run_directory.name])
     config = takeover.agent_config
-    to_agent = AgentCoordinatorChannel(socket.socket(fileno=agent_fd))
-    local_host = config.hosts[config.host_index]
-    address = config.agent_addresses[config.host_index]
-    requested_job = decode_job(config.encoded_job)
-    surviving_ranks = [host for host in takeover.surviving_hosts for _ in range(config.host_by_rank.count(host))]
-    ranks = [*surviving_ranks, *(host for host in config.host_by_rank if host not in takeover.surviving_hosts)]
-    if requested_job.is_ddp_script:  # all ranks keep their numbers
-        ranks = move_ranks_to_available_hosts(config.host_by_rank, takeover.surviving_hosts, config.host_index)
-        surviving_ranks = ranks
+    config = msgspec.structs.replace(config, encoded_job=encode_job(config.current_job(config.table)))
+    cluster = ClusterMonitor(config.table, AgentCoordinatorChannel(socket.socket(fileno=agent_fd)))
+    num_workers = len(config.table.starting_ranks(config.table.available_hosts))
 
     def engine(job: Job, program: Script, *, watch: Callable[[Record], None], argv: Sequence[str]) -> Summary:
-        assert address is not None
         checkpoints = CheckpointStore(config.run_directory, job.keep)
-        why = collect_standby_checkpoint(
-            socket.socket(fileno=worker_fd), agent_directory(config.run_directory, config.host_index), checkpoints
-        )
+        why = collect_standby_checkpoint(socket.socket(fileno=worker_fd), config.agent_directory, checkpoints)
         if why is not None and takeover.needs_last_average:
             raise HostError(
-                f"{local_host.display_name} cannot continue the run: it has no copy of a checkpoint yet",
+                f"{config.member.name} cannot continue the run: it has no copy of a checkpoint yet",
                 why=why,
                 fix="paceline resume, on the lost machine once it is back",
             )
@@ -72,17 +63,14 @@ def main(parent_pid: int, agent_fd: int, worker_fd: int) -> NoReturn:
             resume_text = (
                 f"after step {resume.step:,}" if why is None else f"from the checkpoint of step {resume.step:,}"
             )
-        lost_host = config.hosts[takeover.lost_host].display_name
-        workers = count_with_plural_noun(len(surviving_ranks), "worker")
-        coordination = SshCoordinator(
-            config, to_agent, ranks, takeover.surviving_hosts, reserve_proxy_ports(address[0], job)
-        )
-        notice = f"{lost_host} is lost; {local_host.display_name} continues {resume_text} with {workers}"
+        workers = count_with_plural_noun(num_workers, "worker")
+        coordination = AgentCoordinator(config, cluster, reserve_proxy_ports(config.listen_host, job))
+        notice = f"{takeover.lost_host_name} is lost; {config.member.name} continues {resume_text} with {workers}"
         return coordination.run(
             resume, watch, f"{notice}: {why}" if why and job.pace.is_synchronous else notice, "takeover"
         )
 
     # Use no experiment tracker, since this machine may not be logged in to the tracking service.
-    initial_job = replace(requested_job, workers=len(surviving_ranks), track=None)
-    program = Script(Path(local_host.script), local_host.args)
+    initial_job = replace(decode_job(config.encoded_job), workers=num_workers, track=None)
+    program = Script(Path(config.machine.script), config.machine.args)
     sys.exit(train_and_report(initial_job, program, OutputFlags(), with_store_copy(engine)))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 from paceline.config.value_types import JobView
 from paceline.errors import UsageError
 from paceline.paces import Sync
@@ -13,6 +15,7 @@ def check_conflicts(job: JobView) -> None:
     _check_pace(job)
     _check_data(job)
     _check_servers(job)
+    _check_advertised_address(job)
     _check_layout(job)
     _check_parties(job)
     _check_speed_options(job)
@@ -99,6 +102,19 @@ def server_sharding_conflict(job: JobView) -> UsageError | None:
             options={"server_hosts": "own" if job.servers_apart else 1},
         )
     return None
+
+
+def _check_advertised_address(job: JobView) -> None:
+    if job.advertise is None or job.engine == "local":
+        return
+    match = re.fullmatch(r"(?:[\w.-]+|\[[\da-fA-F:]+\])(?::([1-9]\d{0,4}))?", job.advertise)
+    if match is None or int(match[1] or 1) >= 2**16:
+        what = f"advertise is {job.advertise!r}; it must be HOST or HOST:PORT"
+        raise UsageError(what, options={"advertise": "example.org:29500"})
+    if job.engine != "ssh":
+        raise UsageError("advertise works only with --hosts", options={"advertise": None})
+    if not job.port:
+        raise UsageError("advertise needs the port to which that address is forwarded", options={"port": 29500})
 
 
 def _check_layout(job: JobView) -> None:

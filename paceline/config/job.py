@@ -188,7 +188,7 @@ class Job:
     ).with_default(0)
     max_workers: int | None = Option(
         "--max-workers N", integer("workers", MAX_WORKERS), HelpGroup.SCALING,
-        help="limit for `paceline scale --workers`",
+        help="limit for `paceline scale`",
         default_help="2 x workers, at least 8",
         may_follow_script=True, identifies_job=False, plan_baseline=None,
         needs_wrap=FIXED_WORLD_SIZE_REASON, works_without_wrap=lambda job: job.max_workers == job.workers,
@@ -553,6 +553,13 @@ class Job:
         identifies_job=False, needs_several_hosts=True,
         instead_of_init="paceline run --hosts localhost,ADDRESS --exclude-files PATH SCRIPT",
     ).with_default(())
+    advertise: str | None = Option(
+        "--advertise HOST:PORT", TEXT, HelpGroup.MACHINES,
+        help="with --hosts, the address and port that are forwarded to --port of this machine",
+        default_help="this machine's, as SSH sees it",
+        identifies_job=False, needs_several_hosts=True,
+        instead_of_init="paceline run --hosts localhost,ADDRESS --port N --advertise HOST:PORT SCRIPT",
+    ).with_default(None)
     # Add a new option here, at the end: programs may pass the others by position.
     # fmt: on
 

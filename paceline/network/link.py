@@ -271,6 +271,12 @@ class Link:
             raise LinkEndedError(self.end_reason or f"no connection to {self.peer}")
         return str(connection.send_socket.sock.getsockname()[0])
 
+    @property
+    def send_socket(self) -> socket.socket | None:
+        """The socket that carries this end's messages now, for questions to the kernel."""
+        connection = self._connection
+        return None if connection is None else connection.send_socket.sock
+
     def flush(self, timeout_s: float | None = None) -> None:
         """Waits until the peer has acknowledged all messages sent so far. Raises LinkEndedError, TimeoutError."""
         with self._state_changed_condition:

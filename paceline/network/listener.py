@@ -94,7 +94,7 @@ class Listener:
             self._sock = open_listening_socket(host, port, reuse_port=reuse_port)
             port = self._sock.getsockname()[1]
         else:
-            host = shared.address
+            host = shared.advertised_host
             self._sock, port = shared.listen(port)
         # Peers pass this host and port to ``connect``.
         self.host = host

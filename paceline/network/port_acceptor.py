@@ -23,16 +23,27 @@ from paceline.network.listener import MAX_HALF_OPEN, open_listening_socket
 from paceline.network.shared_port import REQUEST, SharedPort
 
 _POLL_INTERVAL_S = 0.5
+_IN_USE_TIMEOUT_S = 5.0
 
 
 @contextmanager
-def serve_shared_port(address: str, port: int, run_id: str) -> Iterator[None]:
+def serve_shared_port(address: str, port: int, run_id: str, forwarded: str = "") -> Iterator[None]:
     """Like ``use_shared_port``, but also accepts this machine's connections in a thread. Raises HostError."""
     with ExitStack() as stack:
-        stack.enter_context(shared_port.use_shared_port(address, port, run_id))
+        stack.enter_context(shared_port.use_shared_port(address, port, run_id, forwarded))
         if port:
             stack.enter_context(closing(PortAcceptor(SharedPort(address, port, run_id))))
         yield
+
+
+def listen_when_free(address: str, port: int) -> socket.socket:
+    """Returns a listening socket. Waits a moment for a port that the last run still holds. Raises HostError."""
+    deadline_s = time.monotonic() + _IN_USE_TIMEOUT_S
+    while port and time.monotonic() < deadline_s:
+        with suppress(HostError):
+            return open_listening_socket(address, port)
+        time.sleep(_POLL_INTERVAL_S / 5)
+    return open_listening_socket(address, port)
 
 
 @dataclass
@@ -79,7 +90,7 @@ class PortAcceptor:
                 opened.enter_context(socket.socket(socket.AF_UNIX)).bind(shared.socket_name(f"at-{shared.address}"))
             except OSError:
                 return None
-            sock = opened.enter_context(open_listening_socket(shared.address, shared.port))
+            sock = opened.enter_context(listen_when_free(shared.address, shared.port))
             sock.setblocking(False)
             self._selector.register(sock, selectors.EVENT_READ)
             self._opened.enter_context(opened.pop_all())

@@ -4,14 +4,15 @@
            <--one byte: accepted, or why not-----------------------
 
 A listener then has a Unix socket in place of a TCP port, and the "port" of its address is only a number. The port is
-the same on all machines. A process uses the shared port within a ``with use_shared_port`` block, and so do the child
-processes that it starts in that block.
+the same on all machines, unless a host has the form ``HOST:PORT``, as behind a forwarded port. A process uses the
+shared port within a ``with use_shared_port`` block, and so do the child processes that it starts in that block.
 """
 
 from __future__ import annotations
 
 import errno
 import os
+import re
 import secrets
 import socket
 import struct
@@ -27,9 +28,7 @@ REQUEST = struct.Struct("<4s16sI")
 ACCEPTED = b"+"
 NO_LISTENER = b"-"
 OTHER_RUN = b"?"
-# A listener behind the shared port is identified by a number. The number is a port from ``reserve_port``, a fixed
-# number from FIRST_FIXED_NUMBER up, or a random number.
-FIRST_FIXED_NUMBER = 2**16
+# A listener behind the shared port is identified by a number: a port from ``reserve_port``, or one of these.
 _RANDOM_NUMBERS = range(2**17, 2**31)
 _ENV_VAR = "_PACELINE_SHARED_PORT"
 _SOCKET_NAME_PREFIX = b"\0paceline-port-"
@@ -42,11 +41,21 @@ _PEER_CREDENTIALS = struct.Struct("3i")
 @dataclass(frozen=True)
 class SharedPort:
     """The TCP port that all listeners of this machine share. ``address``: where the acceptor listens. ``run_id``: up to
-    16 letters or digits that identify the run; it is no secret."""
+    16 letters or digits that identify the run; it is no secret. ``forwarded``: the ``HOST:PORT`` at which other
+    machines connect, if that is not this machine's own."""
 
     address: str
     port: int
     run_id: str
+    forwarded: str = ""
+
+    @property
+    def advertised_host(self) -> str:
+        return self.forwarded or self.address
+
+    def resolve(self, host: str) -> tuple[str, int]:
+        """Returns where to connect for a listener's host. Many routers do not forward connections from inside."""
+        return (self.address, self.port) if host == self.forwarded else split_host_and_port(host, self.port)
 
     def socket_name(self, listener: int | str) -> bytes:
         """Returns the name of a listener's abstract Unix socket."""
@@ -72,11 +81,11 @@ class SharedPort:
 
 
 @contextmanager
-def use_shared_port(address: str, port: int, run_id: str) -> Iterator[None]:
+def use_shared_port(address: str, port: int, run_id: str, forwarded: str = "") -> Iterator[None]:
     """Makes this process, and the children that it starts from now on, listen and connect through ``port``. With port
     0, each listener has its own TCP port."""
     previous = os.environ.get(_ENV_VAR, "")
-    os.environ[_ENV_VAR] = f"{address} {port} {run_id}" if port else ""
+    os.environ[_ENV_VAR] = f"{address} {port} {run_id} {forwarded}" if port else ""
     try:
         yield
     finally:
@@ -89,8 +98,18 @@ def current_shared_port() -> SharedPort | None:
     """Returns the shared port of this process, or None if each listener has a TCP port of its own."""
     if not (text := os.environ.get(_ENV_VAR)):
         return None
-    address, port, run_id = text.split()
-    return SharedPort(address, int(port), run_id)
+    address, port, *names = text.split()
+    return SharedPort(address, int(port), *names)
+
+
+def split_host_and_port(text: str, default_port: int) -> tuple[str, int]:
+    """Splits ``HOST:PORT`` or ``[IPV6]:PORT``. The port may be missing."""
+    match = re.fullmatch(r"(\[.+\]|[^:]+):(\d+)", text)
+    return (match[1].strip("[]"), int(match[2])) if match else (text.strip("[]"), default_port)
+
+
+def join_host_and_port(host: str, port: int) -> str:
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def open_connection(address: tuple[str, int], timeout_s: float) -> socket.socket:
@@ -99,7 +118,7 @@ def open_connection(address: tuple[str, int], timeout_s: float) -> socket.socket
     if (shared := current_shared_port()) is None:
         return socket.create_connection(address, timeout_s)
     with ExitStack() as opened:
-        sock = opened.enter_context(socket.create_connection((address[0], shared.port), timeout_s))
+        sock = opened.enter_context(socket.create_connection(shared.resolve(address[0]), timeout_s))
         sock.sendall(REQUEST.pack(MAGIC, shared.run_id.encode(), address[1]))
         answer = sock.recv(1)
         if answer == NO_LISTENER:
@@ -140,7 +159,8 @@ def check_peer_uid(sock: socket.socket) -> None:
 def format_address(address: tuple[str, int]) -> str:
     """Returns a listener's address for messages, with the port that a firewall sees."""
     shared = current_shared_port()
-    return f"{address[0]}:{address[1] if shared is None else shared.port}"
+    host, port = address if shared is None else shared.resolve(address[0])
+    return f"{host}:{port}"
 
 
 def firewall_advice() -> str:

@@ -5,6 +5,7 @@ Does not import torch, since processes that only start a run do not need it.
 
 from __future__ import annotations
 
+import errno
 import os
 import secrets
 import socket
@@ -23,6 +24,7 @@ from paceline.hosts.links.proxy_endpoints import ProxyEndpoints
 from paceline.network.job_key import KEY_BYTES, KEY_ENV_VAR, KEY_FILE_ENV_VAR, job_key_from_env
 from paceline.network.key_value_store import KeyValueServer
 from paceline.network.listener import reserve_port
+from paceline.network.shared_port import split_host_and_port
 from paceline.starters.shell_quoting import quote_command_for_any_shell
 from paceline.system.spawn import python_call_command
 
@@ -55,12 +57,9 @@ def worker_and_server_ports(
     return tuple(ports[: job.worker_limit]), tuple(port_by_server.get(server, 0) for server in range(job.servers))
 
 
-def describe_coordinator_address(
-    host: str, reason: str, reserved_sockets: list[socket.socket], *, insecure: bool
-) -> str:
+def describe_coordinator_address(host: str, reason: str, ports: Sequence[int], *, insecure: bool) -> str:
     """Returns a line that tells the user at which address and ports workers connect."""
-    ports = [sock.getsockname()[1] for sock in reserved_sockets]
-    is_consecutive = ports == list(range(ports[0], ports[0] + len(ports)))
+    is_consecutive = list(ports) == list(range(ports[0], ports[0] + len(ports)))
     ports_text = f"ports {ports[0]} to {ports[-1]}" if is_consecutive else "free ports"
     ports_text = f"port {ports[0]}" if len(ports) == 1 else ports_text
     return f"coordinator at {host} ({reason}), {ports_text}, {'not encrypted' if insecure else 'TLS 1.3'}"
@@ -68,10 +67,19 @@ def describe_coordinator_address(
 
 def local_address_for_peer(host: str) -> str:
     """Returns the address that this machine uses to reach ``host``. Sends nothing."""
-    family, kind, _, _, candidates = socket.getaddrinfo(host, 1, type=socket.SOCK_DGRAM)[0]
+    family, kind, _, _, candidates = socket.getaddrinfo(split_host_and_port(host, 1)[0], 1, type=socket.SOCK_DGRAM)[0]
     with socket.socket(family, kind) as sock:
         sock.connect(candidates)
         return str(sock.getsockname()[0])
+
+
+def is_local_address(address: str) -> bool:
+    try:
+        with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_DGRAM) as sock:
+            sock.bind((address, 0))
+    except OSError as error:
+        return error.errno != errno.EADDRNOTAVAIL
+    return True
 
 
 def warn_insecure() -> None:

@@ -39,6 +39,7 @@ from paceline.hosts.remote.remote_worker import RemoteWorker
 from paceline.hosts.servers.remote_server import run_remote_server
 from paceline.network.job_key import JobKey, job_key_from_env
 from paceline.network.key_value_store import KeyValueClient
+from paceline.network.shared_port import current_shared_port
 from paceline.starters.actor_task import RemoteProcessTask
 from paceline.starters.coordinator_address import local_address_for_peer
 from paceline.starters.entry_points import ENTRY_POINTS
@@ -105,7 +106,8 @@ def main(
             before_failover.append(
                 worker.enable_local_checkpoint_parts(Path(task.run_directory) / PARTS_DIRECTORY).store_last_state
             )
-    is_remote = local_address_for_peer(endpoint.host) != endpoint.host
+    shared_port = current_shared_port()
+    is_remote = endpoint.host != (shared_port.advertised_host if shared_port else local_address_for_peer(endpoint.host))
     exit_handler = WorkerExitHandler(worker, None, WorkerHost(task.host_name, is_remote))
     try:
         stages = None if stage_config is None else MultiHostPipeline(stage_config)

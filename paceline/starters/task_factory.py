@@ -17,16 +17,28 @@ class TaskFactory:
     """Creates the tasks for one assignment of processes to machines. ``host_id_by_rank`` may include ranks that join
     later; it is empty if the hosts are unknown. ``job_key_hex``, ``hash_seed``: see ``RemoteProcessTask``."""
 
-    def __init__(self, placement: Placement, host_id_by_rank: Sequence[str], job_key_hex: str, hash_seed: str) -> None:
+    def __init__(
+        self,
+        placement: Placement,
+        host_id_by_rank: Sequence[str],
+        job_key_hex: str,
+        hash_seed: str,
+        *,
+        may_add_hosts: bool = False,
+    ) -> None:
         self._job = placement.job
         self._endpoints = placement.endpoints
-        self._host_id_by_rank = tuple(host_id_by_rank) if placement.job.stages == 1 else ()
-        may_add_hosts = self._job.engine == "ray" and (self._job.max_workers or 0) > self._job.workers
+        self.set_hosts(host_id_by_rank)
+        self._min_planned_workers = self._job.worker_limit if may_add_hosts else 0
+        may_add_hosts |= self._job.engine == "ray" and (self._job.max_workers or 0) > self._job.workers
         self._only_host_id = host_id() if set(host_id_by_rank) == {host_id()} and not may_add_hosts else ""
         self._job_key_hex = job_key_hex
         self._hash_seed = hash_seed
         # The key-value store for the rendezvous of workers on several hosts, and of pipeline stages.
         self._store: KeyValueServer | None = None
+
+    def set_hosts(self, host_id_by_rank: Sequence[str]) -> None:
+        self._host_id_by_rank = tuple(host_id_by_rank) if self._job.stages == 1 else ()
 
     def make_task(self, process: ProcessId, script: Script, threads: int) -> RemoteProcessTask:
         job = self._job
@@ -55,7 +67,7 @@ class TaskFactory:
             tcp_store_port=self._get_store_port() if may_allreduce or job.stages > 1 else 0,
             seed=job.seed,
             host_by_rank=() if is_server else hosts,
-            num_planned_workers=len(self._host_id_by_rank),
+            num_planned_workers=max(len(self._host_id_by_rank), self._min_planned_workers),
             only_host_id=self._only_host_id,
         )
 

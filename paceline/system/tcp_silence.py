@@ -42,6 +42,16 @@ def find_unresponsive_addresses(silence_s: float) -> set[str]:
     return awaited - responsive
 
 
+def is_connection_unresponsive(sock: socket.socket, silence_s: float) -> bool:
+    """Like ``find_unresponsive_addresses`` for one connection, as for a host that shares its address behind NAT."""
+    try:
+        info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+        num_unacked, *ages_ms = _TCP_INFO.unpack_from(info)
+    except (OSError, struct.error):
+        return False
+    return bool(num_unacked and min(ages_ms) >= 1000 * silence_s)
+
+
 def _established_connections(family: int) -> Iterator[tuple[str, bytes]]:
     """Yields the peer's address and the ``struct tcp_info`` of each connection in this network namespace."""
     request = _REQUEST.pack(family, socket.IPPROTO_TCP, 1 << (_INET_DIAG_INFO - 1), 1 << _TCP_ESTABLISHED)

@@ -61,7 +61,7 @@ def test_rank_of_lost_host_moves(machines: Machines, oracle: Oracle, script: str
     assert local_ranks(machines) == {(rank, "0", "1", rank) for rank in "012"}
 
 
-def test_moved_rank_stays_when_former_host_returns(machines: Machines, oracle: Oracle) -> None:
+def test_moved_rank_goes_back_to_returning_host(machines: Machines, oracle: Oracle) -> None:
     expected = oracle("ddp_loop.py", 3)
     gate = Gate(machines, "ddp_loop.py", step=17)
     running = start_run(machines, "ddp_loop.py")
@@ -70,11 +70,33 @@ def test_moved_rank_stays_when_former_host_returns(machines: Machines, oracle: O
     gate.move_to(30)
     gate.await_ranks(3)
     machines.hosts[2].plug()
-    running.wait_for_output("10.77.0.3 has reconnected")
+    running.wait_for_output("worker 2 moves from 10.77.0.1 to 10.77.0.3")
     gate.open()
     assert running.end().code == 0
-    assert_ranks_match(machines, [0, 1, 0], expected)
+    assert_ranks_match(machines, [0, 1, 2], expected)
     machines.await_all_exited()
+
+
+@pytest.mark.parametrize("is_broken", [False, True])
+def test_added_host_takes_over_moved_rank_unless_script_fails_there(
+    machines: Machines, oracle: Oracle, is_broken: bool
+) -> None:
+    expected = oracle("ddp_loop.py", 2)
+    gate = Gate(machines, "ddp_loop.py", step=17)
+    for path in (disk / "faults.py" for disk in machines.disks if is_broken):
+        path.write_text(path.read_text() + "assert os.uname().nodename != 'host2', 'no such GPU'\n")
+    running = machines.paceline(0, "run", "--hosts", "localhost,10.77.0.2", "ddp_loop.py")
+    gate.await_ranks(2)
+    machines.lose(1)
+    gate.move_to(30)
+    gate.await_ranks(2)
+    scaled = machines.paceline(0, "scale", "--hosts", "localhost,10.77.0.3")
+    running.wait_for_output("worker 1 moves from 10.77.0.1 to 10.77.0.3")
+    gate.open()
+    ended = running.end()
+    assert ended.code == 0, ended.out + ended.err
+    assert ("no such GPU" in ended.out, scaled.end().code != 0) == (is_broken, is_broken)
+    assert_ranks_match(machines, [0, 0 if is_broken else 2], expected)
 
 
 def test_last_host_finishes_all_ranks_after_takeover(machines: Machines, oracle: Oracle) -> None:

@@ -99,14 +99,14 @@ def test_closed_port_of_first_machine_is_error_before_training(machines: Machine
     machines.await_all_exited()
 
 
-def test_closed_port_of_standby_is_warning_and_run_trains(machines: Machines) -> None:
-    machines.hosts[1].set_firewall()
-    (machines.shared_directory / "end").touch()
-    words = ("--hosts", "localhost,10.77.0.2", *PORT, "train.py", f"at:{machines.shared_directory}")
-    ended = machines.paceline(0, "run", *words).end()
-    assert ended.code == 0, output(ended)
-    assert f"warning: this machine cannot connect to 10.77.0.2 at port {OPEN_PORT}" in output(ended)
+def test_closed_ports_of_all_other_machines_are_warning_and_run_trains(machines: Machines) -> None:
+    for host in machines.hosts[1:]:
+        host.set_firewall()
+    running = machines.run(every="1h")
+    running.wait_for_output("warning: 10.77.0.3 cannot connect to 10.77.0.2")
     machines.finish()
+    ended = running.end()
+    assert (ended.code, f"on 10.77.0.2: sudo ufw allow {OPEN_PORT}/tcp" in output(ended)) == (0, True), output(ended)
 
 
 def test_doctor_names_each_closed_direction(machines: Machines) -> None:

@@ -57,15 +57,15 @@ def test_run_that_standby_has_finished_is_fetched(machines: Machines) -> None:
     assert status(machines) == "done"
 
 
-def test_scale_moves_run_back_without_losing_a_step(machines: Machines) -> None:
+def test_scale_without_worker_0_moves_run_back_without_losing_a_step(machines: Machines) -> None:
     machines.hosts[0].plug()
     machines.wait(lambda: status(machines) == "running", "an answer")
     assert "it continues on 10.77.0.2" in machines.paceline(0, "resume").end().err
     attached = machines.paceline(0, "attach")
     machines.await_coordinator(1, 0)
-    scaled = machines.paceline(0, "scale", "--hosts", "localhost,10.77.0.2")
+    scaled = machines.paceline(0, "scale", "--hosts", "localhost")
     scaled.wait_for_output("continues after step")
-    machines.await_coordinator(0, 1)
+    machines.await_coordinator(0)
     machines.finish()
     assert (scaled.end().code, attached.end().code, machines.max_rollback(1) <= 0) == (0, 130, True)
 

@@ -66,7 +66,7 @@ NAMED_IN_STRINGS = {
     "cli/commands/run.py": ("cli.torchrun_rank",),
     "cli/planning/check_trial.py": ("cli.main",),
     "hosts/links/proxy_endpoints.py": ("hosts.proxy.remote_worker_proxy", "hosts.servers.remote_server_proxy"),
-    "starters/agent/agent.py": ("cli.failover_coordinator",),
+    "starters/agent/local_workers.py": ("cli.failover_coordinator",),
     "starters/torchrun/torchrun_coordinator.py": ("cli.coordinator_process",),
     "starters/entry_points.py": ("run.initialization", "run.ddp_script"),
     # loaded when a worker has placed embedding servers on machines without workers

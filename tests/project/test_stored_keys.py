@@ -26,7 +26,6 @@ from paceline.extensions.embeddings.table_spec import TableSpec
 from paceline.protocol.data_changes import DataSummary
 from paceline.protocol.lr_scaling import GainEstimate
 from paceline.run_lock import _Owner
-from paceline.starters.agent.agent_messages import AgentConfig, RunHostDescription
 from paceline.starters.copies.job_identity import JobIdentity
 from paceline.starters.copies.saved_runs import SavedRunDescription
 from paceline.starters.copies.store_commits import StoreCommit, StoredBlock
@@ -59,8 +58,6 @@ KEYS: dict[Any, str] = {
     ExportedTableMetadata: "spec options steps time_s",
     LookupOptions: "padding_idx mode include_last_offset from_module",
     _Owner: "pid host began_s",
-    AgentConfig: "name key job argv hash_seed machines ranks fewest has_standby addresses me folder files variables "
-    "copy_name",
     StoreCommit: "format number writer run script args checkpoint_blocks file_blocks job",
     JobIdentity: "settings fingerprint",
     StoredBlock: "name size_bytes",
@@ -69,12 +66,11 @@ KEYS: dict[Any, str] = {
     CheckpointCopyStarted: "size_bytes",
     VariableSnapshotChunk: "rank size_bytes offset data",
     RanksWithVariableSnapshots: "ranks",
-    RunHostDescription: "name host cores script args directory attach_command max_threads",
     RunHosts: "session_id hostname display_name working_directory others",
     RemoteHost: "name host_index python_command working_directory run_directory",
     CachedAutoConfig: "asked options why measured",
     RunInfo: "run status argv seed pace workers servers engine git versions machines processes started exit_code "
-    "worker_times fingerprint",
+    "worker_times fingerprint has_embedding_servers",
     Process: "role rank pid host",
     Summary: "run status pace workers servers steps samples seconds samples_per_s loss waiting bytes_sent epochs "
     "reason exit_code staleness dropped values cpu_s cpu_s_per_1000 energy_j energy_j_per_1000 energy_from slow_worker "

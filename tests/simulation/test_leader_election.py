@@ -99,7 +99,7 @@ def short_outages_of_busy_host_do_not_add_up(kind: Kind) -> None:
 
 def single_cut_link_keeps_coordinator(kind: Kind) -> None:
     for world in at_every_heartbeat(kind, lambda world: world.cut(0, 1)):
-        assert (world.leaders, world.takeovers, world.agents[0].standby_host) == ([0], 0, 2)
+        assert (world.leaders, world.takeovers, world.memberships[0].table.standby) == ([0], 0, 2)
         world.lose(0)
         world.run(2 * HOST_TIMEOUT_TICKS)
         assert (world.leaders, world.takeovers) == ([2], 1)  # it has the newer copy

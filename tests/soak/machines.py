@@ -1,5 +1,5 @@
-"""Loses, shuts down and cuts off random machines of a run for some minutes, then counts each sample. Needs root, sshd
-and nft: the machines are behind firewalls.
+"""Loses, shuts down, cuts off, suspends and readdresses random machines of a run for some minutes, and adds and removes
+one behind NAT. Then counts each sample, and the schedule's steps. Needs root, sshd and nft: all have firewalls.
 
 python -m tests.soak.machines MINUTES [PACE [SEED [EPOCHS]]]
 
@@ -10,22 +10,36 @@ At the end it prints how long the other machines have paused, and how long a mac
 
 from __future__ import annotations
 
+import json
 import random
 import subprocess
 import sys
 import tempfile
 import time
 from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from statistics import median
 
 from paceline.paces import parse_pace
 from tests.soak import period_counts
-from tests.support.hosts.machines import Machines, start_machines
+from tests.support.hosts.machines import COUNTING_SCRIPT, Machines, start_machines
 from tests.support.hosts.ssh_server import AS_REMOTE_USER
 from tests.support.timeouts import scaled_timeout
 
 _ALL = (0, 1, 2)
+_GUEST = 3  # behind NAT
+_FAULTS = ("lost", "shut down", "cut off", "cut off", "asleep", "readdressed", "visit")
+# The schedule is sized by ``len(loader)``, so each epoch must advance it by that length.
+_SCHEDULE_CHECK = """
+if run.is_main:
+    json.dump([schedule.last_epoch, epoch * length], open(f"{board}/schedule", "w"))
+"""
+
+
+def with_sized_schedule(script: str) -> str:
+    return script.replace("\nschedule", "\nlength = len(loader)\nschedule", 1) + _SCHEDULE_CHECK
 
 
 def wait_for_common_leader(machines: Machines) -> int:
@@ -37,7 +51,9 @@ def wait_for_common_leader(machines: Machines) -> int:
     assert leader is not None
     if (machines.shared_directory / "large").exists():
         machines.await_allreduce(leader, *(set(_ALL) - {leader}))
-    machines.await_checkpoint_copy(min(set(_ALL) - {leader}))
+    standby = machines.saved_table(leader).standby
+    assert standby is not None
+    machines.await_checkpoint_copy(standby)
     return leader
 
 
@@ -46,37 +62,72 @@ def longest_pause_s(machines: Machines, others: list[int], since_s: float) -> fl
     return max(later - earlier for earlier, later in zip([since_s, *times], times, strict=False))
 
 
-def inject_fault(machines: Machines, chance: random.Random) -> tuple[str, float, float]:
+def visit(machines: Machines, chance: random.Random) -> tuple[str, float]:
+    """Adds the machine behind NAT, perhaps lets it sleep, and removes it."""
+    hosts = ["localhost", *(host.address for host in machines.hosts[1:])]
+    began_s = time.time()
+    assert machines.paceline(0, "scale", "--hosts", ",".join(hosts)).end().code == 0, machines.report()
+    machines.await_steps(_GUEST, count=chance.randrange(10, 100))
+    if sleeps := chance.random() < 0.5:
+        with machines.sleep(_GUEST):
+            machines.await_steps(*_ALL, count=100)
+        machines.await_steps(_GUEST)
+    assert machines.paceline(0, "scale", "--hosts", ",".join(hosts[:_GUEST])).end().code == 0, machines.report()
+    machines.wait(lambda: not any(machines.working_directories[_GUEST].glob("runs/*/hands/*/order.json")), "its end")
+    machines.await_steps(*_ALL, count=30)
+    return f"a machine behind NAT comes{', sleeps' * sleeps} and goes", longest_pause_s(machines, [*_ALL], began_s)
+
+
+@contextmanager
+def outage(machines: Machines, victim: int, how: str) -> Iterator[None]:
+    host = machines.hosts[victim]
+    if how == "asleep":
+        with machines.sleep(victim):
+            yield
+    elif how == "readdressed":
+        host.change_address("10.77.0.77")
+        yield
+        host.change_address(host.address)
+    else:
+        {"lost": machines.lose, "shut down": machines.shut_down}.get(how, lambda _: host.unplug())(victim)
+        yield
+        host.plug()
+
+
+def inject_fault(machines: Machines, chance: random.Random) -> tuple[str, float, float | None]:
     """Makes one fault, waits until the others train without that machine, and mends it. Returns the kind of the fault,
-    the others' longest pause, and the time from the machine's return to its first step."""
+    the others' longest pause, and the time from a reboot to the machine's first step."""
     leader = wait_for_common_leader(machines)
-    victim, how = chance.choice((leader, *_ALL)), chance.choice(("lost", "shut down", "cut off", "cut off"))
+    victim, how = chance.choice((leader, *_ALL)), chance.choice(_FAULTS)
     others = [host for host in _ALL if host != victim]
     time.sleep(chance.uniform(0, 3))  # any moment of an epoch, and of a checkpoint
+    if how == "visit":
+        kind, pause_s = visit(machines, chance)
+        print(f"{kind}: the others paused for {pause_s:.1f} s", flush=True)
+        return kind, pause_s, None
+    successor = machines.saved_table(leader).standby if victim == leader else leader
+    assert successor is not None
     began_s = time.time()
-    {"lost": machines.lose, "shut down": machines.shut_down}.get(how, lambda host: machines.hosts[host].unplug())(
-        victim
-    )
-    machines.await_coordinator(others[0] if victim == leader else leader, *others)
-    machines.await_steps(*others, count=100)
-    pause_s = longest_pause_s(machines, others, began_s)
-    assert pause_s < scaled_timeout(60.0), machines.report()
-    machines.hosts[victim].plug()
+    with outage(machines, victim, how):
+        machines.await_coordinator(successor, *others)
+        machines.await_steps(*others, count=100)
+        pause_s = longest_pause_s(machines, others, began_s)
+        assert pause_s < scaled_timeout(60.0), machines.report()
     returned_s = time.time()
-    if how != "cut off":
+    if has_rebooted := how in ("lost", "shut down"):
         machines.paceline(victim, "attach")
     machines.await_steps(victim)
     return_s = min(at for at, _ in machines.steps(victim) if at > returned_s) - returned_s
     role = "the coordinator's" if victim == leader else "another"
     times = f"the others paused for {pause_s:.1f} s; it trained {return_s:.1f} s after its return"
     print(f"machine {victim} ({role}) {how}: {times}", flush=True)
-    return f"{role} machine {how}", pause_s, return_s
+    return f"{role} machine {how}", pause_s, return_s if has_rebooted else None
 
 
 def print_pauses(pauses_by_kind: dict[str, list[float]]) -> None:
-    print(f"{'fault':<36}{'times':>6}{'median':>9}{'worst':>9}")
+    print(f"{'fault':<46}{'times':>6}{'median':>9}{'worst':>9}")
     for kind, pauses_s in sorted(pauses_by_kind.items(), reverse=True):
-        print(f"{kind:<36}{len(pauses_s):>6}{median(pauses_s):>7.1f} s{max(pauses_s):>7.1f} s")
+        print(f"{kind:<46}{len(pauses_s):>6}{median(pauses_s):>7.1f} s{max(pauses_s):>7.1f} s")
 
 
 def finish_with_periods(machines: Machines, max_lost_batches: int) -> str:
@@ -97,21 +148,20 @@ def main(minutes: str, pace: str = "sync", seed: str = "0", epochs: str = "0") -
     print(f"paceline runs as {'root: other users cannot start this Python' if as_root else 'a user'}", flush=True)
     with (
         tempfile.TemporaryDirectory() as directory,
-        start_machines(3, Path(directory), firewall=True, as_root=as_root) as machines,
+        start_machines(4, Path(directory), firewall=True, as_root=as_root, nat={_GUEST: {}}) as machines,
     ):
         machines.reads_output = False
         if pace == "sync":
             (machines.shared_directory / "large").touch()
         has_periods = parse_pace(pace).averages_parameters
-        if has_periods:
-            machines.write("train.py", period_counts.SCRIPT)
-        machines.run("--pace", pace, *("--codec", "int8") * has_periods)
+        machines.write("train.py", period_counts.SCRIPT if has_periods else with_sized_schedule(COUNTING_SCRIPT))
+        machines.run("--pace", pace, *("--codec", "int8") * has_periods, count=len(_ALL))
         machines.hurry_through(int(epochs))
         began_s = time.monotonic()
         while time.monotonic() < began_s + 60 * float(minutes):
             kind, pause_s, return_s = inject_fault(machines, chance)
             pauses_by_kind[kind].append(pause_s)
-            if not kind.endswith("cut off"):
+            if return_s is not None:
                 returns_s.append(return_s)
         wait_for_common_leader(machines)
         faults = sum(map(len, pauses_by_kind.values()))
@@ -119,7 +169,9 @@ def main(minutes: str, pace: str = "sync", seed: str = "0", epochs: str = "0") -
             outcome = finish_with_periods(machines, faults * parse_pace(pace).local_steps * len(_ALL))
         else:
             machines.finish()
-            outcome = "each sample counted once per epoch"
+            steps, expected = json.loads((machines.shared_directory / "schedule").read_text())
+            assert steps == expected, f"the schedule has taken {steps} steps, not {expected}"
+            outcome = "each sample counted once per epoch, and the schedule has its length"
     print_pauses(pauses_by_kind)
     if returns_s:
         print(f"from a reboot to the first step: median {median(returns_s):.1f} s, worst {max(returns_s):.1f} s")

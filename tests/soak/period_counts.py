@@ -18,7 +18,7 @@ import torch, paceline
 
 board, machine = sys.argv[1].removeprefix("at:"), int(os.uname().nodename[-1])
 run = paceline.init()
-marks, end = torch.zeros(600, 3, dtype=torch.float64), torch.zeros(1, dtype=torch.float64)
+marks, end = torch.zeros(600, 4, dtype=torch.float64), torch.zeros(1, dtype=torch.float64)
 model = torch.nn.ParameterDict({{"marks": marks, "end": end, "large": torch.zeros(300_000)}})
 optimizer = torch.optim.Adam(model.parameters(), lr=1.0, betas=(0.0, 0.0), eps=1e-20)
 loader = torch.utils.data.DataLoader(torch.arange(600), batch_size={BATCH_SIZE}, shuffle=True)
@@ -47,7 +47,7 @@ for epoch in itertools.count(1):
 def count_errors(directory: Path) -> tuple[int, int, int]:
     """Returns the number of compared epochs, and how many of their samples no machine, or several, have trained on."""
     paths = [path for path in sorted(directory.glob("marks-*"), reverse=True) if path.stat().st_size]
-    snapshots = [(int(path.name.split("-")[1]), np.fromfile(path).reshape(-1, 3)) for path in paths]
+    snapshots = [(int(path.name.split("-")[1]), np.fromfile(path).reshape(-1, 4)) for path in paths]
     later_epoch, later = snapshots[0]
     counts = []
     for epoch, marks in snapshots:

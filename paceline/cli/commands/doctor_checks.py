@@ -19,6 +19,7 @@ from typing import Any
 import msgspec
 
 from paceline import __version__
+from paceline.cli.commands import port_check
 from paceline.cli.terminal.formatting import count_with_plural_noun
 from paceline.core.memory.atomics import atomic_view
 from paceline.errors import HostError, PacelineError
@@ -29,7 +30,7 @@ from paceline.network.link import Link, LinkClosed, LinkEndedError, LinkSettings
 from paceline.network.listener import open_listening_socket
 from paceline.network.tls import TlsCredentials
 from paceline.protocol.hosts.link_session import PeerIdentity
-from paceline.starters.ssh import port_check, ssh_hosts
+from paceline.starters.ssh import ssh_hosts
 from paceline.system import host_limits, segment
 
 OK = "ok"

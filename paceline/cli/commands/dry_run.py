@@ -26,12 +26,8 @@ from paceline.config import DEPRECATED_OPTION, FIELD_ALIASES, OPTIONS, Job, opti
 from paceline.config.config_file import OPTIONS_WITH_AUTO
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.sandboxed_run import describe_sandbox
-from paceline.starters.ssh.ssh_hosts import (
-    hosts_of_worker_processes,
-    local_names_and_addresses,
-    thread_limit,
-    threads_per_worker,
-)
+from paceline.starters.agent.thread_counts import thread_limit, threads_per_worker
+from paceline.starters.ssh.ssh_hosts import hosts_of_worker_processes, local_names_and_addresses
 from paceline.system.host_limits import usable_cores
 
 ALWAYS_SHOWN_OPTIONS = ("workers", "pace", "threads")  # options that are shown even if they have their default value

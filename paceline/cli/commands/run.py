@@ -196,8 +196,8 @@ def train_via_ray_or_ssh(
 ) -> int:
     """Trains with workers that Ray or SSH starts, and returns the exit code. ``resume``: the checkpoint to continue
     from. ``correctable``: as in ``with_restart_request``."""
+    from paceline.starters.agent.agent_coordinator import CoordinatorSteppedDownError
     from paceline.starters.ray.ray import RayClusterRunner
-    from paceline.starters.ssh.ssh_coordinator import CoordinatorSteppedDownError
 
     cluster = create_ssh_runner(job, program, resume) if job.engine == "ssh" else RayClusterRunner(job, resume)
 
@@ -256,7 +256,7 @@ def _reject_flags_unused_by_engine(job: Job, program: Script, settings: RunOptio
             why="under torchrun, set options by environment variables, such as PACELINE_PACE=bounded:4",
             fix=torchrun_command(job, program),
         )
-    for option in ("workers", "max_workers", "ray_address", "gpus") if job.engine == "ssh" else ():
+    for option in ("workers", "ray_address", "gpus") if job.engine == "ssh" else ():
         if settings.sources[option] == option_to_flag(option):
             why = "HOST:N in --hosts starts N workers on a machine" if "workers" in option else ""
             raise UsageError(f"{option_to_flag(option)} has no effect with --hosts", why=why, options={option: None})

@@ -11,15 +11,28 @@ from paceline.cli.commands.remote_runs import hosts_to_ask, read_run_states, was
 from paceline.cli.commands.resume import check_working_directory, resume_run
 from paceline.cli.commands.run import create_ssh_runner, set_assigned_variables
 from paceline.cli.commands.runs import run_name_for_command_line
+from paceline.cli.commands.scale_machines import MachineScaler
 from paceline.cli.parsing.options import Flags, int_option, resolve_options, runs_root_directory
 from paceline.cli.parsing.script import resolve_script
 from paceline.cli.terminal.safe_stdio import ignore_stdio_write_errors
 from paceline.config.forwarded_variables import format_export_command, missing_names
 from paceline.core.launcher.control_socket import send_control_request
+from paceline.core.launcher.scale_handler import format_count_with_noun
 from paceline.errors import HostError, UsageError
-from paceline.protocol.messages import ScaleRequest, ScaleResponse
+from paceline.protocol.hosts.member_table import FIRST_HOST
+from paceline.protocol.messages import AnyMessage, ScaleRequest, ScaleResponse
 from paceline.report.run_directories import RunDirectoryContents, find_run, is_running
-from paceline.starters.ssh.scale_hosts import move_job_to_hosts, request_new_hosts
+from paceline.run_lock import agent_directory, is_locked
+from paceline.starters.agent.agent_config import load_agent_config
+from paceline.starters.ssh.remote_hosts import load_run_hosts
+from paceline.starters.ssh.scale_hosts import (
+    check_can_restart,
+    count_workers_by_name,
+    find_restart_reason,
+    move_job_to_hosts,
+    request_restart,
+)
+from paceline.starters.ssh.ssh_hosts import local_names_and_addresses
 
 
 def scale_run(arguments: Sequence[str], flags: Flags) -> int:
@@ -32,11 +45,11 @@ def scale_run(arguments: Sequence[str], flags: Flags) -> int:
         why = "HOST:N in --hosts starts N workers on a machine" if option == "workers" else "change one after the other"
         raise UsageError(f"--{option} cannot be given with --hosts", why=why, options={option: None})
     else:
-        hosts = str(flags["hosts"])
-        _sync_new_hosts(run, hosts)
-        if was_taken_over(run) or hosts_to_ask(run) is not None:
-            return _move_run_back(run, hosts)
-        response = request_new_hosts(run.directory, hosts)
+        return _scale_hosts(run, str(flags["hosts"]))
+    return _print_response(run, response)
+
+
+def _print_response(run: RunDirectoryContents, response: AnyMessage) -> int:
     if not isinstance(response, ScaleResponse):
         raise HostError(f"run {run.name!r} answers {type(response).__name__}")
     if response.error_class:
@@ -48,8 +61,7 @@ def scale_run(arguments: Sequence[str], flags: Flags) -> int:
     return 0
 
 
-def _sync_new_hosts(run: RunDirectoryContents, hosts: str) -> None:
-    """Copies the files that the run needs to the new hosts, while the run keeps training."""
+def _scale_hosts(run: RunDirectoryContents, hosts: str) -> int:
     if not is_running(run.directory) and not (state := read_run_states([run])[0]).is_running_remotely:
         if state.status == "unknown":
             raise state.explain()
@@ -60,12 +72,29 @@ def _sync_new_hosts(run: RunDirectoryContents, hosts: str) -> None:
     job = move_job_to_hosts(settings.to_job(run.name), hosts)
     check_working_directory(run, settings.script, ["scale", "--hosts", hosts])
     set_assigned_variables(job)
-    create_ssh_runner(job, resolve_script((), settings)).sync_hosts(print)
+    config = load_agent_config(agent_directory(run.directory, FIRST_HOST))
+    reason = "this machine takes no part in it now"
+    if config is not None and load_run_hosts(run.directory) is not None and is_locked(config.agent_directory):
+        workers_by_name = count_workers_by_name(hosts, config.table, local_names_and_addresses())
+        reason = find_restart_reason(config, workers_by_name)
+    runner = create_ssh_runner(job, resolve_script((), settings))
+    if config is not None and not reason:
+        members = [member.name for member in config.table.members if member.is_staying and member.machine]
+        pythons = runner.sync_hosts(print, skipped=members)
+        MachineScaler(config, {host: python.command for host, python in pythons.items()}).scale(workers_by_name)
+        print(f"the run continues with {format_count_with_noun(job.workers, 'worker')} on {hosts}")
+        return 0
+    check_can_restart(job, reason)
+    runner.sync_hosts(print)
+    if was_taken_over(run) or hosts_to_ask(run) is not None:
+        return _move_run_back(run, hosts)
+    exit_code = _print_response(run, request_restart(run.directory, hosts))
+    print(f"all scripts start again, since {reason}")
+    return exit_code
 
 
 def _move_run_back(run: RunDirectoryContents, hosts: str) -> int:
-    """Stops a run that another machine has taken over, and resumes it in this process. Adding hosts needs SSH access,
-    which that machine lacks."""
+    """Stops a run that another machine has taken over, and resumes it in this process, which has the SSH keys."""
     if names := missing_names(resolve_options({}, {}, str(run.directory / "config.toml")).values.get("env", ())):
         what = f"the run forwards {errors.format_names(names)}: not set in this shell"
         why = "the run was taken over, so this command would resume it with this shell's variables"

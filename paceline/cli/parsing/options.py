@@ -196,7 +196,9 @@ def resolve_options(
         num_server_only_hosts = max(fields.get("server_hosts", 1), 1) if fields.get(DEPRECATED_OPTION) else 0
         num_stages, _ = parse_layout(values.get("layout", "none"))
         workers = count_workers_on_hosts(values["hosts"], num_stages, num_server_only_hosts)
-        values |= {"engine": "ssh", "workers": workers, "max_workers": workers}
+        values |= {"engine": "ssh", "workers": workers}
+        if (values.get("max_workers") or 0) <= workers and sources["max_workers"] != option_to_flag("max_workers"):
+            values["max_workers"] = None  # earlier versions saved the number of workers here
     if isinstance(values.get("server_hosts"), str):  # `--server-hosts own` also sets servers_apart
         sources[DEPRECATED_OPTION] = sources["server_hosts"]
     script = file.get("script")

@@ -274,6 +274,8 @@ class Launcher:
                 self._checkpoint_writer.add_worker_part(rank, message, *descriptors)
             case messages.EmbeddingServersStarted(encoded_tables=payload):
                 self._embedding_monitor.register_embedding_tables(payload)
+                self._reporter.run_info.has_embedding_servers = True
+                self._reporter.write_run_info()
             case messages.ScriptStateSent(rank=joiner):
                 self._processes.send(("worker", joiner), message, descriptors)
                 for fd in descriptors:

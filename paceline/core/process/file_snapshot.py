@@ -6,6 +6,7 @@ from __future__ import annotations
 import hashlib
 import os
 import time
+from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 
@@ -50,6 +51,14 @@ class FileSnapshot(msgspec.Struct, frozen=True):
 
     def without_contents(self) -> FileSnapshot:
         return replace(self, contents={})
+
+    def without(self, paths: Collection[str]) -> FileSnapshot:
+        return replace(
+            self,
+            hashes={path: digest for path, digest in self.hashes.items() if path not in paths},
+            data_hashes={path: digest for path, digest in self.data_hashes.items() if path not in paths},
+            contents={path: content for path, content in self.contents.items() if path not in paths},
+        )
 
     def for_remote_hosts(self, job: Job) -> FileSnapshot:
         """Returns the snapshot to send to other hosts. Files without a suffix, such as ``hostname``, tend to be

@@ -18,7 +18,7 @@ No majority is needed: two machines cannot tell a dead peer from a cut cable, so
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping
 from typing import Annotated
 
 import msgspec
@@ -41,7 +41,7 @@ class Term(msgspec.Struct, frozen=True, order=True, array_like=True):
     over, and when a leader adopts machines whose own leader has stepped down."""
 
     number: NonNegativeInt = 0
-    leader_host: NonNegativeInt = 0  # index of the machine that runs the coordinator
+    leader_host: NonNegativeInt = 0  # ID of the machine that runs the coordinator
     coordinator_start_term: NonNegativeInt = 0  # the election term in which this coordinator started
 
     @property
@@ -74,7 +74,7 @@ class LeaderElection:
     """
 
     def __init__(
-        self, local_host: int, workers_per_host: Sequence[int], min_workers: int | None, *, is_leader: bool = False
+        self, local_host: int, workers_per_host: Mapping[int, int], min_workers: int | None, *, is_leader: bool = False
     ) -> None:
         self._local_host_index = local_host
         self._workers_per_host = workers_per_host
@@ -148,15 +148,6 @@ class LeaderElection:
             self._local_host_index,
             *sorted(peer for peer, heartbeat in self._last_heartbeat_by_host.items() if not heartbeat.has_leader),
         ]
-
-    @property
-    def standby_host(self) -> int | None:
-        """The machine that gets the leader's checkpoints and can therefore take over; None if there is none."""
-        return (
-            None
-            if self._min_workers is None
-            else next((host for host in self.member_hosts if host != self._local_host_index), None)
-        )
 
     @property
     def silent_ticks_by_host(self) -> dict[int, int]:
@@ -244,6 +235,11 @@ class LeaderElection:
     def end_run_if_leader(self) -> None:
         self._has_run_ended |= self.is_leader
 
+    def resign(self, *, keeps_checkpoint: bool) -> None:
+        """Steps down without a rival, since the other machines can no longer connect to this coordinator."""
+        self.is_leader = False
+        self.checkpoint_samples = self.checkpoint_samples if keeps_checkpoint else NO_CHECKPOINT
+
     def shut_down(self) -> None:
         """Ends this host's agent process, but not the run. The agent's last heartbeat makes the other agents count this
         host as lost."""
@@ -300,7 +296,7 @@ class LeaderElection:
             ):
                 return False
         return local_samples != NO_CHECKPOINT and sum(
-            self._workers_per_host[host] for host in self.hosts_usable_after_takeover
+            self._workers_per_host.get(host, 0) for host in self.hosts_usable_after_takeover
         ) >= (self._min_workers or 0)
 
     @property
@@ -309,7 +305,9 @@ class LeaderElection:
             return NO_CHECKPOINT
         return (
             self.checkpoint_samples
-            if sum(self._workers_per_host[host] for host in (self._local_host_index, *self._last_heartbeat_by_host))
+            if sum(
+                self._workers_per_host.get(host, 0) for host in (self._local_host_index, *self._last_heartbeat_by_host)
+            )
             >= self._min_workers
             else NO_CHECKPOINT
         )

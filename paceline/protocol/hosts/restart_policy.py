@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from dataclasses import dataclass
 
 from paceline.errors import ReplayError, ServerLost, WorkersLost
@@ -35,37 +35,6 @@ class RestartPolicy:
         if num_restarts > self.max_restarts:
             return None
         return RestartPolicy(self.max_restarts, self.has_stages, checkpoint_step, num_restarts)
-
-
-def order_ranks_by_availability(
-    host_by_rank: Sequence[int], available_hosts: Collection[int], min_ranks: int
-) -> tuple[list[int], int]:
-    """Gives the lowest ranks to the available hosts. Returns each rank's host, and how many ranks start at once.
-
-    If the available hosts have fewer than ``min_ranks`` ranks, the order is unchanged, and the run waits for all hosts.
-    """
-    available = [host for host in host_by_rank if host in available_hosts]
-    if len(available) < min_ranks:
-        return list(host_by_rank), len(host_by_rank)
-    return [*available, *(host for host in host_by_rank if host not in available_hosts)], len(available)
-
-
-def move_ranks_to_available_hosts(
-    host_by_rank: Sequence[int], available_hosts: Collection[int], coordinator_host: int
-) -> list[int]:
-    """Moves each rank of an unavailable host to the available host with the fewest ranks. Returns each rank's host.
-
-    Used for runs with a fixed set of ranks. No rank moves to a host that had none. If no host is left, nothing changes.
-    Rank 0 moves to the coordinator's host, as the all-reduce between hosts requires.
-    """
-    moved = list(host_by_rank)
-    targets = sorted({*host_by_rank} & {*available_hosts})
-    for rank, host in enumerate(host_by_rank):
-        if targets and host not in targets:
-            moved[rank] = (
-                coordinator_host if not rank and coordinator_host in targets else min(targets, key=moved.count)
-            )
-    return moved
 
 
 def choose_server_hosts(

@@ -76,6 +76,12 @@ class AgentForkserver:
         self._process_and_socket = process, requests
         return process, requests
 
+    def stop(self) -> None:
+        """Kills the forkserver and its processes. The next one gets this process's current variables."""
+        if self._process_and_socket is not None:
+            self._process_and_socket[0].kill()
+            self._process_and_socket[0].wait()
+
     def fork(self, module: str, config: Any, *descriptors: int, log: IO[bytes] | None = None) -> ForkedProcess:
         """Starts a process that calls ``main(parent_pid, *descriptors)`` of ``module``, and reads ``config`` as JSON
         from its stdin. Its output goes to ``log``, or else to the result's ``stdout``. Does not block."""

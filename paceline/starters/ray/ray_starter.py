@@ -76,7 +76,8 @@ class RayStarter:
             job = self._choose_nodes()
             sockets = [self._exit_stack.enter_context(sock) for sock in reserve_proxy_ports(address.address, job)]
             if self._run_directory is None:
-                self._log(describe_coordinator_address(address.address, address.reason, sockets, insecure=job.insecure))
+                numbers = [sock.getsockname()[1] for sock in sockets]
+                self._log(describe_coordinator_address(address.address, address.reason, numbers, insecure=job.insecure))
             self._log_resource_notices()
             self._exit_stack.callback(self._nodes.release_resources)
             self._nodes.reserve_resources(range(job.workers))

@@ -1,4 +1,4 @@
-"""Lists the files that another host needs in order to run the script: Python, packages and the script."""
+"""Lists the files that another host needs in order to run the script: Python and its packages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Reports a host's versions, files and connectivity.
+"""Reports a host's versions and connectivity, before anything is copied to it.
 
 ``paceline run --hosts`` sends the text of this file to Python on each host, which may lack paceline. So the file needs
 only the standard library.
@@ -6,7 +6,6 @@ only the standard library.
 
 import getpass
 import glob
-import hashlib
 import importlib
 import os
 import socket
@@ -19,38 +18,24 @@ from typing import Any
 _CONNECT_TIMEOUT_S = 10.0
 
 
-def report(
-    root: str, files: list[str], paths: list[str], address: str, port: int, packages: list[str]
-) -> dict[str, Any]:
-    """Returns this host's versions, file hashes and connectivity: the fields of ``HostReport``.
+def report(root: str, address: str, port: int, packages: list[str]) -> dict[str, Any]:
+    """Returns the fields of ``HostReport``.
 
     ``root``: the directory of paceline's source, if it is not installed. ``address``, ``port``: where the asking
-    machine listens; an empty address means the source of the SSH connection. ``packages``: the script's imports.
+    machine is reached; an empty address means the source of the SSH connection. ``packages``: the script's imports.
     """
     ssh_connection = [
         field.partition("%")[0] for field in os.environ.get("SSH_CONNECTION", "127.0.0.1 0 127.0.0.1").split()
     ]
-    address = address or ssh_connection[0]
-    fields: dict[str, Any] = {"address": address, "own": ssh_connection[2]}
-    fields["missing"] = [path for path in paths if not os.path.exists(path)]
-    fields["file_versions"] = {
-        path: (os.path.getsize(path), os.stat(path).st_mtime_ns) for path in paths if os.path.isfile(path)
-    }
+    fields: dict[str, Any] = {"launcher_address": address or ssh_connection[0], "host_address": ssh_connection[2]}
     fields["kills_at_logout"] = logind_kills_at_logout()
-    fields["omp_num_threads"] = os.environ.get("OMP_NUM_THREADS", "")
-    fields["files"] = dict.fromkeys(files, "")
-    for name in files:
-        with suppress(OSError), open(name, "rb") as file:
-            fields["files"][name] = hashlib.sha256(file.read()).hexdigest()
     with suppress(OSError):
-        socket.create_connection((address, port), _CONNECT_TIMEOUT_S).close()
-        fields["is_reached"] = True
+        socket.create_connection((fields["launcher_address"], port), _CONNECT_TIMEOUT_S).close()
+        fields["can_reach_launcher"] = True
     with suppress(ImportError, AttributeError):  # a missing version in the report shows which package is not installed
-        fields["torch"] = metadata.version("torch")
+        fields["torch_version"] = metadata.version("torch")
         sys.path.append(root)
-        fields["paceline"] = importlib.import_module("paceline").__version__
-        fields["host"] = importlib.import_module("paceline.system.map_via_proc").host_id()
-        fields["cores"] = importlib.import_module("paceline.system.host_limits").usable_cores()
+        fields["paceline_version"] = importlib.import_module("paceline").__version__
     fields["machine"] = os.uname().machine
     fields["missing_packages"] = [name for name in packages if find_spec(name) is None]
     return fields

@@ -20,7 +20,9 @@ import msgspec
 from paceline.core.launcher.run_files import replace_file_atomically
 from paceline.errors import HostError
 from paceline.network.files.pipe_channel import PipeChannel
+from paceline.protocol.hosts.member_table import FIRST_HOST, MemberTable
 from paceline.run_lock import agent_directory
+from paceline.starters.agent.agent_config import AgentConfig
 from paceline.starters.shell_quoting import quote_command_for_any_shell
 from paceline.starters.ssh import ssh_hosts
 from paceline.system.spawn import python_call_command
@@ -52,6 +54,18 @@ class RunHosts(msgspec.Struct, frozen=True):
         """Writes hosts.json to the directory of the first machine's agent. Raises OSError."""
         agent_directory(run_directory, 0).mkdir(parents=True, exist_ok=True)
         replace_file_atomically(agent_directory(run_directory, 0) / _HOSTS_FILE, [msgspec.json.encode(self)])
+
+
+def list_run_hosts(config: AgentConfig, table: MemberTable) -> RunHosts:
+    """Returns what later commands need to reach the machines that may take over. Call it on the first machine."""
+    others = [member for member in table.members if member.id != FIRST_HOST and member.is_staying]
+    can_take_over = table.has_standby and sum(member.num_workers for member in others) >= table.min_workers
+    hosts = tuple(
+        RemoteHost(member.name, member.id, machine.python_command, machine.working_directory, machine.run_directory)
+        for member in others
+        if can_take_over and (machine := member.machine) is not None
+    )
+    return RunHosts(config.session_id, platform.node(), config.member.name, config.machine.working_directory, hosts)
 
 
 def load_run_hosts(run_directory: Path) -> RunHosts | None:

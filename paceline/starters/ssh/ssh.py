@@ -1,21 +1,20 @@
-"""Starts ``paceline run --hosts``: checks the machines, and starts an agent process on each over SSH.
+"""Starts ``paceline run --hosts``: gives each machine a Python, and starts its agent over SSH.
 
-supervisor --> ssh_starter.py --> the machines' agents (agent.py) --> the worker (remote_entrypoint.py)
+supervisor --> agent/agent_starter.py --> the machines' agents (agent/agent.py) --> the worker (remote_entrypoint.py)
 """
 
 from __future__ import annotations
 
-import os
 import platform
 import secrets
-import shlex
+import shutil
 import socket
 import subprocess
-import sys
-from collections.abc import Callable, Sequence
+import time
+from collections.abc import Callable, Collection, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
-from typing import Any
+from os.path import relpath
 
 import msgspec
 
@@ -27,38 +26,46 @@ from paceline.core.launcher.run_files import write_errors_as_host_error
 from paceline.core.launcher.run_local import python_hash_seed
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.file_snapshot import FileSnapshot
-from paceline.core.process.machine_directories import copy_name
 from paceline.core.process.process_config import encode_job
-from paceline.errors import Interrupted, PacelineError, format_warning
+from paceline.errors import HostError, Interrupted, PacelineError, format_warning
 from paceline.events import Record, Summary
 from paceline.hosts.files.file_planner import plan_files, withhold_private_files
-from paceline.network.advertised_address import AdvertisedAddress, detect_local_address
 from paceline.network.job_key import KEY_BYTES
-from paceline.network.listener import open_listening_socket
-from paceline.network.shared_port import use_shared_port
-from paceline.protocol.hosts.file_plan import PathRole
-from paceline.starters.agent import agent
-from paceline.starters.agent.agent_messages import AgentConfig, AgentCoordinatorChannel, RunHostDescription
+from paceline.network.port_acceptor import listen_when_free
+from paceline.network.shared_port import split_host_and_port, use_shared_port
+from paceline.protocol.hosts.cluster_membership import RemoveMember
+from paceline.protocol.hosts.member_table import FIRST_HOST, MemberState, MemberTable, list_initial_members
+from paceline.run_lock import AGENTS_DIRECTORY, agent_directory
+from paceline.starters.agent.agent_config import AgentConfig
+from paceline.starters.agent.agent_coordinator import AgentCoordinator, CoordinatorSteppedDownError
+from paceline.starters.agent.agent_messages import AgentCoordinatorChannel
+from paceline.starters.agent.agent_start import AGENT_MODULE, describe_machine
+from paceline.starters.agent.cluster_monitor import ClusterMonitor
+from paceline.starters.agent.project_copy import describe_project
 from paceline.starters.coordinator_address import (
     describe_coordinator_address,
     reserve_proxy_ports,
     start_module_process,
     warn_insecure,
 )
+from paceline.starters.launcher_client import LauncherClient
 from paceline.starters.run_supervisor import describe_restart, latest_checkpoint_or_reset
-from paceline.starters.ssh import host_report, ssh_hosts
+from paceline.starters.ssh import ssh_hosts
+from paceline.starters.ssh.agent_sessions import AgentSessions
+from paceline.starters.ssh.file_sync_manifest import imported_third_party_packages
+from paceline.starters.ssh.first_address import LOOPBACK_HOSTS, choose_first_address, find_requested_address
 from paceline.starters.ssh.part_fetching import fetch_parts_for_resume
-from paceline.starters.ssh.port_check import require_open_ports
-from paceline.starters.ssh.remote_hosts import RemoteHost, RunHosts
-from paceline.starters.ssh.ssh_coordinator import (
-    AGENT_EXIT_TIMEOUT_S,
-    CoordinatorSteppedDownError,
-    HostsChangedError,
-    SshCoordinator,
+from paceline.starters.ssh.remote_hosts import list_run_hosts
+from paceline.starters.ssh.scale_hosts import (
+    RestartListener,
+    has_elastic_ranks,
+    has_embedding_servers,
     min_viable_workers,
 )
-from paceline.starters.ssh.ssh_hosts import SSH_COMMAND, HostReport
-from paceline.starters.ssh.ssh_paths import HostPythonAndPaths, HostRequirements, probe_and_sync_hosts
+from paceline.starters.ssh.ssh_paths import HostPython, HostRequirements, probe_and_sync_hosts
+
+_AGENT_START_TIMEOUT_S = 180.0
+_AGENT_EXIT_TIMEOUT_S = 10.0  # time limit for the agents to learn that the run has ended, and to exit
 
 
 class SshClusterRunner:
@@ -68,90 +75,53 @@ class SshClusterRunner:
         """``files``: the script and its modules."""
         self._file_snapshot = snapshot
         self._source_files = files
-        self._file_plan = plan_files(job, snapshot)
         self._job = job
         self._resume_checkpoint = resume
         self._run_directory = None if resume is None else resume.path.parent.parent
         self._local_host_names = ssh_hosts.local_names_and_addresses()
+        self._new_job: Job | None = None  # of ``paceline scale --hosts``, if that needs a restart
+        self._newcomers: Collection[str] = ()  # the machines that such a restart has added
         self._exit_stack = ExitStack()
 
     @property
-    def _host_name_by_rank(self) -> list[str]:
-        job = self._job
-        return ssh_hosts.hosts_of_worker_processes(job.hosts or "", job.server_hosts if job.servers_apart else 0)
-
-    @property
-    def _host_names(self) -> list[str]:
-        """The run's machines, this one first."""
+    def _other_hosts(self) -> list[str]:
         names = dict.fromkeys(ssh_hosts.parse_worker_hosts(self._job.hosts or ""))
-        return ["localhost", *(name for name in names if name not in self._local_host_names)]
+        return [name for name in names if name not in self._local_host_names]
 
-    def _describe_requirements(self, address: str, port: int) -> HostRequirements:
-        roles = self._file_plan.role_by_path
-        included = [path for path, role in roles.items() if role is PathRole.INCLUDED]
-        return HostRequirements(self._source_files, [*roles], address, port, included)
-
-    def sync_hosts(self, log: Callable[[str], None]) -> None:
-        """Copies to each host what it lacks, so that a later ``open`` is quick. Raises ConfigError, HostError."""
+    def sync_hosts(
+        self, log: Callable[[str], None], address: tuple[str, int] = ("", 0), skipped: Collection[str] = ()
+    ) -> dict[str, HostPython]:
+        """Copies this Python to each host that needs it. ``address``: for each host to try. Raises ConfigError,
+        HostError."""
         ssh_hosts.check_hosts_fit_layout(self._job, self._local_host_names)
-        self._probe_and_sync_hosts(self._describe_requirements("", 0), log)
-
-    def _probe_and_sync_hosts(self, requirements: HostRequirements, log: Callable[[str], None]) -> HostReport:
-        """Checks the other hosts, and copies missing files to them. Returns this machine's own ``HostReport``."""
-        local_needs = replace(requirements, launcher_address="127.0.0.1")
-        local_report = msgspec.convert(host_report.report(*local_needs.host_report_call_args), HostReport)
-        self._setup_by_host = probe_and_sync_hosts(self._host_names[1:], requirements, local_report, log)
-        return local_report
+        requirements = HostRequirements(imported_third_party_packages(self._source_files), *address)
+        pythons = probe_and_sync_hosts([host for host in self._other_hosts if host not in skipped], requirements, log)
+        for host, python in pythons.items():
+            if python.report.kills_at_logout and self._job.standby != "none":
+                log(ssh_hosts.logout_kill_warning(host))
+        return pythons
 
     def open(self, log: Callable[[str], None]) -> None:
-        """Checks each host's software and files, and reserves the proxies' ports. Raises ConfigError, HostError."""
+        """Checks each host's software and connection, and reserves the ports. Raises ConfigError, HostError."""
         job = self._job
         self._log = log
-        ssh_hosts.check_hosts_fit_layout(job, self._local_host_names)
-        advertised = detect_local_address(job.interface) if job.interface else None
-        remote_hosts = self._host_names[1:]
-        if job.port:
-            require_open_ports(remote_hosts, advertised.address if advertised else "", job.port, log)
-        with open_listening_socket("", job.port) as endpoint:
-            address = advertised.address if advertised else ""
-            requirements = self._describe_requirements(address, endpoint.getsockname()[1])
-            local_report = self._probe_and_sync_hosts(requirements, log)
-        for host, setup in self._setup_by_host.items():
-            if setup.report.kills_at_logout and job.standby != "none":
-                log(ssh_hosts.logout_kill_warning(host))
-        errors = [
-            ssh_hosts.launcher_unreachable_error(host, setup.report, requirements.launcher_port)
-            for host, setup in self._setup_by_host.items()
-            if not setup.report.can_reach_launcher
-        ]
-        for error in errors[:-1]:
-            sys.stderr.write(f"error: {error}\n")
-        if errors:
-            raise errors[-1]
-        if advertised is None:
-            reason = f"as {remote_hosts[0]} sees this machine" if remote_hosts else "all workers are on this machine"
-            advertised = AdvertisedAddress(
-                self._setup_by_host[remote_hosts[0]].report.launcher_address if remote_hosts else "127.0.0.1",
-                "",
-                reason,
-            )
-        self._setup_by_host |= dict.fromkeys(self._local_host_names, HostPythonAndPaths(local_report))
-        self._coordinator_address = advertised.address
-        self._reserved_port_sockets = reserve_proxy_ports(advertised.address, job)
-        for sock in self._reserved_port_sockets:
-            self._exit_stack.callback(sock.close)
-        self._agent_port_socket = open_listening_socket(advertised.address, job.port)
-        self._exit_stack.callback(self._agent_port_socket.close)
-        log(
-            describe_coordinator_address(
-                advertised.address,
-                advertised.reason,
-                [*([] if job.port else self._reserved_port_sockets), self._agent_port_socket],
-                insecure=job.insecure,
-            )
-        )
+        with listen_when_free("", job.port) as endpoint:
+            port = endpoint.getsockname()[1]
+            self._python_by_host = self.sync_hosts(log, find_requested_address(job, port))
+        address = choose_first_address(job, {host: each.report for host, each in self._python_by_host.items()}, port)
+        self._address = address
+        self._reserved_port_sockets = reserve_proxy_ports(address.listen_host, self._limit_workers(job))
+        ports = [self._exit_stack.enter_context(sock).getsockname()[1] for sock in self._reserved_port_sockets]
+        host, port = split_host_and_port(address.forwarded or address.listen_host, job.port)
+        log(describe_coordinator_address(host, address.reason, [port] if port else [*ports, 0], insecure=job.insecure))
         if job.insecure:
             warn_insecure()
+
+    def _limit_workers(self, job: Job) -> Job:
+        """Leaves no room for more workers if none can join."""
+        is_reachable = self._other_hosts or self._address.forwarded or self._address.listen_host not in LOOPBACK_HOSTS
+        can_grow = is_reachable and has_elastic_ranks(job) and not job.is_trial
+        return replace(job, max_workers=job.worker_limit if can_grow else job.workers)
 
     def run(self, job: Job, program: Script, *, watch: Callable[[Record], None], argv: Sequence[str]) -> Summary:
         """Runs the job until it ends. Raises CoordinatorSteppedDownError if another machine has taken over the run."""
@@ -159,15 +129,25 @@ class SshClusterRunner:
         notice = ""
         while True:
             try:
-                return self._run_on_current_hosts(program, watch, argv, notice)
-            except HostsChangedError as change:
-                notice = self._change_hosts(change.job)
+                return self._run_on_current_hosts(self._build_agent_config(program, argv), watch, notice)
+            except PacelineError as error:
+                if not self._is_restart(error):
+                    raise
+            notice = self._change_hosts()
 
-    def _change_hosts(self, job: Job) -> str:
-        """Prepares to continue on the hosts of ``job``, or on the current hosts if that fails. Returns a notice for the
-        user."""
+    def _is_restart(self, error: PacelineError) -> bool:
+        return self._new_job is not None and isinstance(error, Interrupted) and not error.stopped_by
+
+    def _change_hosts(self) -> str:
+        """Prepares to continue on the new hosts, or on the current ones if that fails. Returns a notice."""
         assert self._run_directory is not None
-        previous_job, self._job, warning = self._job, job, ""
+        assert self._new_job is not None
+        previous_job, self._job = self._job, self._new_job
+        self._new_job = None
+        can_join_late = has_elastic_ranks(self._job) and not has_embedding_servers(self._run_directory)
+        earlier_hosts = ssh_hosts.parse_worker_hosts(previous_job.hosts or "")
+        self._newcomers = set(self._other_hosts).difference(earlier_hosts) if can_join_late else ()
+        warning = ""
         try:
             self._resume_checkpoint = latest_checkpoint_or_reset(self._run_directory)
             try:
@@ -183,119 +163,127 @@ class SshClusterRunner:
             raise Interrupted.during("moving to other machines") from None
         return f"{warning}{describe_restart(self._resume_checkpoint, self._job.workers)} on {self._job.hosts}"
 
-    def _run_on_current_hosts(
-        self, program: Script, watch: Callable[[Record], None], argv: Sequence[str], notice: str
-    ) -> Summary:
-        config = self._build_agent_config(self._job, program, argv)
-        self._save_hosts(config)
-        self._exit_stack.enter_context(use_shared_port(self._coordinator_address, self._job.port, config.session_id))
+    def _run_on_current_hosts(self, config: AgentConfig, watch: Callable[[Record], None], notice: str) -> Summary:
+        job = self._job
+        address = self._address
+        with write_errors_as_host_error(config.run_directory):
+            list_run_hosts(config, config.table).save(config.run_directory)
+        self._exit_stack.enter_context(
+            use_shared_port(address.listen_host, job.port, config.session_id, address.forwarded)
+        )
         parent_socket, child_socket = socket.socketpair()
-        self._agent_port_socket.close()  # releases the reserved port, at which this machine's agent will listen
         with child_socket:
-            agent_process = start_module_process(
-                agent.AGENT_MODULE,
-                config,
-                child_socket.fileno(),
-                pass_fds=(child_socket.fileno(),),
-                start_new_session=True,
-            )
-        wait_s = AGENT_EXIT_TIMEOUT_S
+            fd = child_socket.fileno()
+            agent_process = start_module_process(AGENT_MODULE, config, fd, pass_fds=(fd,), start_new_session=True)
+        sessions = AgentSessions(config, dict(enumerate((each.command for each in self._python_by_host.values()), 1)))
+        restarts = RestartListener(agent_directory(config.run_directory, FIRST_HOST))
+        saved_version = config.table.version
+
+        def on_poll(table: MemberTable, launcher: LauncherClient) -> None:
+            nonlocal saved_version
+            sessions.start_missing_agents(table)
+            while sessions.error_by_host:
+                host, error = sessions.error_by_host.popitem()
+                if table[host].state is MemberState.ACTIVE:
+                    raise error
+                launcher.notify_user(f"warning: {error}")
+                cluster.send(RemoveMember(host))
+            if table.version != saved_version:
+                saved_version = table.version
+                self._job = config.current_job(table) if table.is_scaled else job
+                with suppress(OSError):
+                    list_run_hosts(config, table).save(config.run_directory)
+            restarts.serve_pending_requests(self._job, launcher)
+            self._new_job = restarts.new_job
+
+        cluster = ClusterMonitor(config.table, AgentCoordinatorChannel(parent_socket), on_poll)
+        wait_s = _AGENT_EXIT_TIMEOUT_S
         try:
-            coordinator = SshCoordinator(
-                config,
-                AgentCoordinatorChannel(parent_socket),
-                config.host_by_rank,
-                range(len(config.hosts)),
-                self._reserved_port_sockets,
-                self._start_remote_agent,
-            )
+            _wait_for_agents(cluster)
+            coordinator = AgentCoordinator(config, cluster, self._reserved_port_sockets, self._is_restart)
             return coordinator.run(self._resume_checkpoint, watch, notice)
         except CoordinatorSteppedDownError:
             wait_s = 0.0
             raise
         finally:
+            cluster.close()
+            restarts.close()
+            # If new agents follow, wait until the old ones have exited: the new ones need their directories and ports.
+            sessions.close(_AGENT_EXIT_TIMEOUT_S if self._new_job is not None or job.is_trial else 0.0)
             self.close()
             with suppress(subprocess.TimeoutExpired):
                 agent_process.wait(wait_s)
+            if [path.name for path in config.run_directory.glob("*")] == [AGENTS_DIRECTORY]:  # the run has not begun
+                shutil.rmtree(config.run_directory, ignore_errors=True)
 
-    def _build_agent_config(self, job: Job, program: Script, argv: Sequence[str]) -> AgentConfig:
-        # make the path relative, so that it also works in a host's copy of the working directory
-        if job.begin_with is not None:
-            job = replace(job, begin_with=os.path.relpath(job.begin_with))
-        directory = self._run_directory or create_run_directory(job)
-        self._run_directory = directory
-        hosts = [
-            RunHostDescription(
-                display_name=self._coordinator_address if name == "localhost" and len(self._host_names) > 1 else name,
-                host_id=setup.report.host_id,
-                cores=setup.report.cores,
-                script=setup.remote_path(str(program.path)),
-                args=tuple(map(setup.translate_path_in_argument, program.args)),
-                run_directory=setup.remote_path(str(directory)),
-                attach_command=shlex.join(
-                    [*setup.paceline_command, "attach", setup.remote_path(os.path.abspath(directory))]
-                ),
-                max_threads=ssh_hosts.thread_limit(setup.report.omp_num_threads),
-            )
-            for name in self._host_names
-            for setup in [self._setup_by_host[name]]
-        ]
-        required_workers = min_viable_workers(job) if len(hosts) > 1 else job.workers
-        has_all_data = job.data == "shared" or job.is_ddp_script
-        can_continue = has_all_data and job.checkpoint_every != NEVER and job.stages == 1
+    def _build_agent_config(self, program: Script, argv: Sequence[str]) -> AgentConfig:
+        job = self._limit_workers(self._job)
+        snapshot = self._file_snapshot
+        plan = plan_files(job, snapshot)
+        if job.begin_with is not None:  # a relative path also works in a host's copy of the working directory
+            job = replace(job, begin_with=relpath(job.begin_with))
+        self._run_directory = self._run_directory or create_run_directory(job)
+        table = self._list_members(job)
+        address = self._address.forwarded or self._address.listen_host, 0
+        member = msgspec.structs.replace(
+            table.leader, machine=describe_machine(program, self._run_directory), address=address
+        )
+        shared = withhold_private_files(snapshot, plan)
         return AgentConfig(
             session_id=secrets.token_hex(8),
             job_key_hex=secrets.token_hex(KEY_BYTES),  # each run has a key of its own, which only its processes know
             encoded_job=encode_job(job),
             argv=tuple(argv),
             hash_seed=python_hash_seed(job, self._resume_checkpoint),
-            hosts=tuple(hosts),
-            host_by_rank=tuple(
-                0 if host in self._local_host_names else self._host_names.index(host)
-                for host in self._host_name_by_rank
-            ),
-            min_workers=required_workers,
-            has_standby=can_continue and job.standby != "none",
-            agent_addresses=(
-                (self._coordinator_address, self._agent_port_socket.getsockname()[1]),
-                *[None] * (len(hosts) - 1),
-            ),
-            file_snapshot=self._file_snapshot,
+            project=describe_project(self._source_files, program.args, plan),
+            table=table,
+            member=member,
+            listen_host=self._address.listen_host,
+            file_snapshot=snapshot,
+            private_paths=tuple({*snapshot.hashes, *snapshot.data_hashes} - {*shared.hashes, *shared.data_hashes}),
             variables=encode_variables(job.env),
-            copy_name=copy_name(),
         )
 
-    def _save_hosts(self, config: AgentConfig) -> None:
-        """Saves what later commands need to reach the machines that may take over. Raises HostError."""
-        can_take_over = config.has_standby and sum(map(bool, config.host_by_rank)) >= config.min_workers
-        others = tuple(
-            RemoteHost(
-                name,
-                index,
-                tuple(setup.python_command),
-                setup.remote_path(os.getcwd()),
-                setup.remote_path(os.path.abspath(config.run_directory)),
-            )
-            for index, name in enumerate(self._host_names)
-            for setup in [self._setup_by_host[name]]
-            if index and can_take_over
+    def _list_members(self, job: Job) -> MemberTable:
+        names = [self._name_of_this_machine(job), *self._other_hosts]
+        hosts = ssh_hosts.hosts_of_worker_processes(job.hosts or "", job.server_hosts if job.servers_apart else 0)
+        host_by_rank = tuple(FIRST_HOST if host in self._local_host_names else names.index(host, 1) for host in hosts)
+        can_continue = (job.data == "shared" or job.is_ddp_script) and job.checkpoint_every != NEVER and job.stages == 1
+        table = MemberTable(
+            list_initial_members(names, host_by_rank),
+            host_by_rank,
+            rank_limit=job.worker_limit * job.stages,
+            min_workers=min_viable_workers(job) if len(names) > 1 or job.worker_limit > job.workers else job.workers,
+            has_standby=can_continue and job.standby != "none",
+            has_fixed_ranks=job.is_ddp_script,
         )
-        hosts = RunHosts(config.session_id, platform.node(), config.hosts[0].display_name, os.getcwd(), others)
-        with write_errors_as_host_error(config.run_directory):
-            hosts.save(config.run_directory)
+        return table.with_newcomers(self._newcomers)
 
-    def _start_remote_agent(self, config: AgentConfig) -> subprocess.Popen[bytes]:
-        """Starts the agent process of another machine over SSH."""
-        host = self._host_names[config.host_index]
-        setup = self._setup_by_host[host]
-        config = msgspec.structs.replace(
-            config, file_snapshot=withhold_private_files(config.file_snapshot, self._file_plan)
-        )
-        ssh_prefix = (*SSH_COMMAND, host, ssh_hosts.cd_and_exec_prefix(setup.remote_path(os.getcwd())))
-        output: dict[str, Any] = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "start_new_session": True}
-        return start_module_process(
-            agent.AGENT_MODULE, config, ssh_prefix=ssh_prefix, python=setup.python_command, **output
-        )
+    def _name_of_this_machine(self, job: Job) -> str:
+        host, _ = split_host_and_port(self._address.forwarded or self._address.listen_host, 0)
+        if not self._other_hosts and job.worker_limit == job.workers:
+            return "localhost"
+        return platform.node() if self._address.forwarded and host in LOOPBACK_HOSTS else host
 
     def close(self) -> None:
         self._exit_stack.close()
+
+
+def _wait_for_agents(cluster: ClusterMonitor) -> None:
+    """Waits until the machines that start have reported. Raises the error of an agent, or Interrupted."""
+    starting = [member.id for member in cluster.table.members if member.state is MemberState.ACTIVE]
+    deadline_s = time.monotonic() + _AGENT_START_TIMEOUT_S
+
+    def have_all_reported() -> bool:
+        missing = [cluster.table[host].name for host in starting if cluster.table[host].machine is None]
+        if missing and time.monotonic() > deadline_s:
+            what = f"paceline has not started on {', '.join(missing)} within {_AGENT_START_TIMEOUT_S:g} s"
+            raise HostError(what, fix=f"ssh {missing[0]} uptime")
+        return not missing
+
+    try:
+        cluster.wait_until(have_all_reported, LauncherClient())
+    except KeyboardInterrupt:
+        raise Interrupted("stopped") from None
+    if cluster.should_stop_training:
+        raise Interrupted("stopped")

@@ -12,10 +12,9 @@ from pathlib import Path
 import msgspec
 
 from paceline.config import Job
-from paceline.errors import ConfigError, HostError, PacelineError, UsageError, WorkersLost, format_warning
+from paceline.errors import ConfigError, HostError, PacelineError, UsageError, format_warning
 from paceline.network.advertised_address import list_local_interfaces
 from paceline.paces import MAX_WORKERS
-from paceline.starters.shell_quoting import quote_command_for_any_shell
 
 # BatchMode: ssh never asks for a password. No connection sharing: a shared connection would outlive a killed ssh.
 SSH_COMMAND = (
@@ -44,25 +43,13 @@ _HINT_BY_SSH_ERROR = {
 
 
 class HostReport(msgspec.Struct, frozen=True):
-    """A host's versions, files and connectivity, as ``host_report.py`` reports them."""
+    """A host's versions and connectivity, as ``host_report.py`` reports them."""
 
-    # The address of the machine of ``paceline run``, as seen from this host.
-    launcher_address: str = msgspec.field(name="address")
-    # This host's address, as seen from the machine of ``paceline run``.
-    host_address: str = msgspec.field(default="", name="own")
-    # The script and its modules, with their hashes; "" if a file does not exist.
-    file_hashes: dict[str, str] = msgspec.field(default={}, name="files")
-    # The size and time of each file of --include-files that this host has.
-    file_versions: dict[str, tuple[int, int]] = {}
-    # The included paths, and the working directory, that are missing on this host.
-    missing_paths: list[str] = msgspec.field(default=[], name="missing")
-    # True if this host can connect to the machine of ``paceline run``.
-    can_reach_launcher: bool = msgspec.field(default=False, name="is_reached")
-    torch_version: str = msgspec.field(default="", name="torch")  # the version of torch; "" if it is not installed
-    paceline_version: str = msgspec.field(default="", name="paceline")
-    host_id: str = msgspec.field(default="", name="host")  # the host ID that ``host_id()`` returns on this host
-    cores: int = 1
-    omp_num_threads: str = ""  # OMP_NUM_THREADS in this host's SSH sessions
+    launcher_address: str  # of the machine of ``paceline run``, as this host sees it
+    host_address: str = ""  # at which this host has accepted the SSH connection
+    can_reach_launcher: bool = False
+    torch_version: str = ""  # empty if it is not installed
+    paceline_version: str = ""
     kills_at_logout: bool = False  # True if logind kills the user's processes when their SSH session ends
     machine: str = ""  # the processor architecture, such as x86_64
     missing_packages: list[str] = []  # those that the script imports, and this Python lacks
@@ -138,18 +125,6 @@ def local_names_and_addresses() -> set[str]:
     return addresses | {"localhost", socket.gethostname()}
 
 
-def threads_per_worker(requested: int | None, cores: int, workers: int, max_threads: int = 0) -> int:
-    """Returns the number of threads for each of a host's workers: ``requested`` if given, else an equal share of
-    cores, at most ``max_threads`` (0: no limit)."""
-    return requested or max(1, min(cores // workers, max_threads or cores))
-
-
-def thread_limit(remote_omp_num_threads: str = "") -> int:
-    """Returns the lower of this machine's and a remote host's OMP_NUM_THREADS; 0 if neither is set."""
-    texts = (os.environ.get("OMP_NUM_THREADS", ""), remote_omp_num_threads)
-    return min((max(int(text), 1) for text in texts if text.isdecimal()), default=0)
-
-
 def ssh_connection_error(host: str, output: str) -> PacelineError:
     """Explains why there is no SSH connection to ``host``. ``output``: what ssh printed."""
     name = host.rpartition("@")[2]
@@ -180,38 +155,12 @@ def is_ssh_server_overloaded(code: int, output: str) -> bool:
     )
 
 
-def never_connected_error(process: str, host: str, output: str) -> PacelineError:
-    """Explains why a process has ended before it was connected. ``output``: its last output."""
-    why = f"its last output: {output}" if output else ""
-    fix = "check that its host can reach this machine; --interface chooses another address"
-    if "ImportError" in output or "ModuleNotFoundError" in output:
-        fix = f"install what is missing on {host}"
-    return WorkersLost(f"{process} on {host} has ended before it was connected", why=why, fix=fix)
-
-
 def has_same_paceline_and_torch(local: HostReport, remote: HostReport) -> bool:
     """True if a host has this machine's versions of paceline and torch. Build suffixes such as +cpu are ignored."""
     local_versions, remote_versions = (
         [report.paceline_version, report.torch_version.partition("+")[0]] for report in (local, remote)
     )
     return local_versions == remote_versions
-
-
-def has_same_script(local: HostReport, remote: HostReport, directory: str) -> bool:
-    """True if a host has the working directory, the same script and modules as this machine, and no other version of
-    a file that --include-files names."""
-    has_same_includes = remote.file_versions.items() <= local.file_versions.items()
-    return directory not in remote.missing_paths and local.file_hashes == remote.file_hashes and has_same_includes
-
-
-def launcher_unreachable_error(host: str, remote: HostReport, port: int) -> HostError:
-    """Returns the error for a host that cannot connect to this machine."""
-    return HostError(
-        f"{host} cannot connect to this machine at {remote.launcher_address} port {port}",
-        why="a firewall blocks the port, or the address is not this machine's",
-        fix=f"sudo ufw allow from {remote.host_address}; or open one port on all machines and name it: --port N; "
-        "or choose an address of this machine: --interface",
-    )
 
 
 def logout_kill_warning(host: str) -> str:
@@ -268,8 +217,3 @@ def copy_failure_error(host: str, code: int, output: str) -> PacelineError:
     return HostError(
         f"{host} did not receive all files", why=last_line, fix="run the command again: it continues the copy"
     )
-
-
-def cd_and_exec_prefix(directory: str) -> str:
-    """Returns the prefix of a remote shell command that runs the rest of the command in ``directory``."""
-    return f"cd {quote_command_for_any_shell(directory)} && exec"

@@ -12,14 +12,17 @@ import shutil
 import signal
 import subprocess
 import time
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
 
+from paceline.protocol.hosts.member_table import MemberTable
+from paceline.starters.agent.agent_config import load_agent_config
 from paceline.system.system_calls import pidfd_open
 from tests.support.hosts.host_systems import PYTHON_DIRECTORIES, HostSystem, own_file_system
-from tests.support.hosts.namespaces import Host, some_hosts
+from tests.support.hosts.namespaces import Host, behind_nat, some_hosts
 from tests.support.hosts.ssh_server import AS_REMOTE_USER, REMOTE_USER_ID, processes_on, serve_ssh, trust, write_passwd
 from tests.support.processes.runner import Runner, RunningCommand, await_death
 
@@ -131,13 +134,15 @@ class Machines:
             prefix += ("sh", "-c", 'shift 3 && exec "$0" "$@"', str(copied))  # in place of ``python -m paceline``
         return self._runner.start_in(prefix, "-m", "paceline", *arguments, **keys | variables)
 
-    def run(self, *options: str, every: str = "3s", each: int = 1, **variables: str) -> RunningCommand:
+    def run(
+        self, *options: str, every: str = "3s", each: int = 1, count: int | None = None, **variables: str
+    ) -> RunningCommand:
         """Starts the run on the first machine, with ``each`` workers on every other. Returns when all train, and the
-        standby has a checkpoint if one is due ``every`` few seconds."""
-        names = ",".join(["localhost", *(host.address for host in self.hosts[1:] for _ in range(each))])
+        standby has a checkpoint if one is due ``every`` few seconds. ``count``: how many machines take part."""
+        names = ",".join(["localhost", *(host.address for host in self.hosts[1:count] for _ in range(each))])
         words = ("--hosts", names, "--checkpoint-every", every, *options, "train.py", f"at:{self.shared_directory}")
         running = self.paceline(0, "run", *self.port_options, *words, **variables)
-        self.await_steps(*range(len(self.hosts)))
+        self.await_steps(*range(count or len(self.hosts)))
         if "none" not in options and every.endswith("s"):
             self.await_checkpoint_copy(1)
         return running
@@ -169,6 +174,19 @@ class Machines:
         self.hosts[machine].unplug()
         for pid in ssh_servers:
             os.kill(pid, signal.SIGCONT)
+
+    @contextmanager
+    def sleep(self, machine: int) -> Iterator[None]:
+        """Closes a laptop's lid. Unlike there, the clocks keep running."""
+        self.hosts[machine].unplug()
+        pids = self._pids(machine)
+        for number in (signal.SIGSTOP, signal.SIGCONT):
+            for pid in pids:
+                with suppress(ProcessLookupError):
+                    os.kill(pid, number)
+            if number == signal.SIGSTOP:
+                yield
+                self.hosts[machine].plug()
 
     def kill(self, machine: int) -> None:
         """Kills all processes of a machine at once, but for its SSH server."""
@@ -226,6 +244,11 @@ class Machines:
             with suppress(OSError):
                 return float(json.loads(path.read_text())["seconds"])
         return 0
+
+    def saved_table(self, machine: int) -> MemberTable:
+        """Returns the table of members as a machine's agent has last saved it."""
+        directories = self.working_directories[machine].glob("runs/*/hands/*")
+        return next(filter(None, map(load_agent_config, directories))).table
 
     def await_steps(self, *machines: int, count: int = 10) -> None:
         before = {machine: len(self.steps(machine)) for machine in machines}
@@ -314,18 +337,24 @@ def start_machines(
     old: Collection[int] | None = None,
     empty: Collection[int] = (),
     bare: Collection[int] = (),
+    nat: Mapping[int, Mapping[int, int]] = {},
 ) -> Iterator[Machines]:
     """``shares``: the machines have one disk, as with a file server. ``variables``: names of those that SSH passes.
     ``firewall``: each machine lets only SSH and OPEN_PORT in, and ``Machines.run`` uses that port.
     ``as_root``: False for a user without privileges, who must be able to read this Python and ``directory``.
     ``cgroup_prefixes``: the ``Host.cgroup_prefix`` of each machine.
     ``old``: the machines with an old copy of the project; by default the last. ``empty``: those without the project.
-    ``bare``: those that also lack this Python, its packages and the checkout."""
+    ``bare``: those that also lack this Python, its packages and the checkout.
+    ``nat``: the machines behind a router, each with the ports that are forwarded to it besides SSH."""
     for name in ("work", "board", "bin"):
         (directory / name).mkdir()
     runner, settings = Runner(directory / "work", timeout_s), ["IdentitiesOnly yes", "IdentityAgent none"]
     settings += [f"SendEnv {variables}"] if variables else []
-    with some_hosts(count, cgroup_prefixes) as hosts, ExitStack() as opened:
+    with some_hosts(count, cgroup_prefixes) as public_hosts, ExitStack() as opened:
+        hosts = list(public_hosts)
+        for machine, ports in nat.items():  # such a host has the router's address and cable
+            private = opened.enter_context(behind_nat(hosts[machine], {22: 22, **ports}))
+            hosts[machine] = replace(hosts[machine], namespace=private.namespace)
         roots = [directory / f"host-{machine}" for machine in range(count)]
         for machine, root in enumerate(roots):
             root.mkdir()

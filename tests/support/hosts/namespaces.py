@@ -7,7 +7,7 @@ import os
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -41,6 +41,10 @@ table ip nat {{
     chain postrouting {{
         type nat hook postrouting priority 100;
         oifname "{interface}" masquerade
+    }}
+    chain prerouting {{
+        type nat hook prerouting priority -100;
+        {forwards}
     }}
 }}
 """
@@ -127,6 +131,11 @@ class Host:
     def plug(self) -> None:
         _ip("link", "set", self.bridge_interface, "master", _bridge_name(self.namespace.split("-")[1]))
 
+    def change_address(self, address: str) -> None:
+        """As when a laptop joins another network: its connections end without a word."""
+        _ip("-n", self.namespace, "addr", "flush", "dev", self.interface)
+        _ip("-n", self.namespace, "addr", "add", f"{address}/24", "dev", self.interface)
+
     def count_bytes(self) -> int:
         """How many bytes this host has sent and received."""
         statistics = Path("/sys/class/net", self.bridge_interface, "statistics")
@@ -198,8 +207,9 @@ def some_hosts(count: int, cgroup_prefixes: Sequence[tuple[str, ...]] = ()) -> I
 
 
 @contextmanager
-def behind_nat(router: Host) -> Iterator[Host]:
-    """Yields a host behind the NAT router ``router``. All such hosts have the same private address."""
+def behind_nat(router: Host, forwarded_ports: Mapping[int, int] = {}) -> Iterator[Host]:
+    """Yields a host behind the NAT router ``router``. All such hosts have the same private address.
+    ``forwarded_ports``: the host's port for each of the router's."""
     host = Host(f"{router.namespace}-private", "10.78.0.2", "lan")
     try:
         _ip("netns", "add", host.namespace)
@@ -210,7 +220,9 @@ def behind_nat(router: Host) -> Iterator[Host]:
                 _ip("-n", namespace, "link", "set", interface, "up")
         _ip("-n", host.namespace, "route", "add", "10.77.0.0/24", "via", "10.78.0.1")
         subprocess.run([*router.exec_prefix, "sh", "-c", "echo 1 > /proc/sys/net/ipv4/ip_forward"], check=True)
-        rules = _NAT.format(interface=router.interface)
+        forward = f'iifname "{router.interface}" tcp dport {{}} dnat to {host.address}:{{}}'
+        forwards = "\n".join(forward.format(*ports) for ports in forwarded_ports.items())
+        rules = _NAT.format(interface=router.interface, forwards=forwards)
         subprocess.run([*router.exec_prefix, "nft", "-f", "-"], input=rules, text=True, check=True)
         yield host
     finally:

@@ -60,7 +60,7 @@ def serve_ssh(
     variables = " ".join(f'"{name}={value}"' for name, value in system.variables(accepted).items())
     settings += "".join(f"\nAcceptEnv {name}" for name in accepted)
     (directory / "sshd_config").write_text(f"""\
-ListenAddress {host.address}
+ListenAddress 0.0.0.0
 HostKey {directory}/host
 AuthorizedKeysFile "{keys}"
 PidFile none

@@ -8,8 +8,6 @@ from paceline.errors import NotBack, ServerLost, WorkersLost
 from paceline.protocol.hosts.restart_policy import (
     RestartPolicy,
     choose_server_hosts,
-    move_ranks_to_available_hosts,
-    order_ranks_by_availability,
 )
 
 
@@ -36,28 +34,8 @@ def test_restarts_are_counted_since_newest_checkpoint(steps: list[int | None], n
     assert allowed == [True] * num_allowed + [False]
 
 
-def test_available_hosts_get_lowest_ranks_if_they_are_enough() -> None:
-    assert order_ranks_by_availability([0, 1, 1, 2], {0, 2}, 2) == ([0, 2, 1, 1], 2)
-    assert order_ranks_by_availability([0, 1, 1, 2], {0, 2}, 3) == ([0, 1, 1, 2], 4)
-
-
 def test_servers_stay_off_worker_hosts_except_for_coordinator() -> None:
     assert choose_server_hosts(0, {0, 1, 2, 3}, {2, 3}, 2) == [0, 1]
     assert choose_server_hosts(0, {0, 2, 3}, {2, 3}, 2) == [0]
     assert choose_server_hosts(2, {1, 2, 3}, {2, 3}, 2) == [2, 1]
     assert choose_server_hosts(1, {1, 2, 3}, (), 2) == [1, 2]
-
-
-@pytest.mark.parametrize(
-    ("host_by_rank", "available", "coordinator", "expected"),
-    [
-        ([0, 0, 1, 1, 2, 2], [0, 2], 0, [0, 0, 0, 2, 2, 2]),
-        ([0, 1, 1, 2], [1, 2], 1, [1, 1, 1, 2]),  # rank 0 goes with the coordinator
-        ([1, 2], [0, 2], 0, [2, 2]),  # a host that only coordinates gets no rank
-        ([1, 2], [0], 0, [1, 2]),
-    ],
-)
-def test_only_ranks_of_lost_hosts_move(
-    host_by_rank: list[int], available: list[int], coordinator: int, expected: list[int]
-) -> None:
-    assert move_ranks_to_available_hosts(host_by_rank, available, coordinator) == expected

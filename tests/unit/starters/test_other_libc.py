@@ -14,8 +14,8 @@ import pytest
 from numpy.random import mtrand
 
 from paceline.errors import ConfigError
-from paceline.starters.ssh.file_sync import FileSyncer, ProjectFilesToSync
-from paceline.starters.ssh.file_sync_manifest import PythonEnvironment
+from paceline.starters.ssh.file_sync import FileSyncer
+from paceline.starters.ssh.file_sync_manifest import ManifestFile, PythonEnvironment
 from paceline.starters.ssh.file_sync_progress import FileSyncProgress
 from paceline.starters.ssh.ssh_paths import _check_imports_on_host
 
@@ -47,8 +47,8 @@ def test_nothing_is_copied_to_host_with_incompatible_libc(
     libc: tuple[str, str], expected: str, on_host: Callable[[str, bytes], object]
 ) -> None:
     on_host("sitecustomize.py", f"import platform\nplatform.libc_ver = lambda: {libc}".encode())
-    environment = PythonEnvironment([], "python", [], "", min_glibc_version="2.28")
-    copies = FileSyncer(ProjectFilesToSync(["train.py"], []), environment, FileSyncProgress(lambda text: None))
+    environment = PythonEnvironment([ManifestFile("train.py", "train.py")], "python", [], "", min_glibc_version="2.28")
+    copies = FileSyncer(environment, FileSyncProgress(lambda text: None))
     with pytest.raises(ConfigError, match=expected):
         copies.sync_host("node7")
     assert not list(Path("cache").rglob("train.py"))
@@ -60,9 +60,9 @@ def test_package_needing_newer_glibc_is_named(on_host: Callable[[str, bytes], ob
     if b"GLIBC_2.2.5\0" not in library:
         pytest.skip("needs x86-64 with glibc")
     on_host("compiled.py", b"")
-    _check_imports_on_host("node7", [sys.executable], ["train.py"])
+    _check_imports_on_host("node7", [sys.executable], ["compiled"])
     on_host("compiled.so", library.replace(b"GLIBC_2.2.5\0", b"GLIBC_9.9.9\0"))  # takes precedence over compiled.py
     with pytest.raises(ConfigError, match="node7 cannot import the packages") as caught:
-        _check_imports_on_host("node7", [sys.executable], ["train.py"])
+        _check_imports_on_host("node7", [sys.executable], ["compiled"])
     assert "GLIBC_9.9.9' not found" in caught.value.why
     assert "compiled.so" in caught.value.why

@@ -45,7 +45,7 @@ def listen(address: str) -> tuple[EmbeddingServerAddress, list[socket.socket]]:
 def _listen_for_other_hosts(address: str) -> tuple[socket.socket, tuple[str, int]]:
     if (shared := current_shared_port()) is not None:
         sock, number = shared.listen()
-        return sock, (shared.address, number)
+        return sock, (shared.advertised_host, number)
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     try:
         sock = socket.create_server((address, 0), family=family, backlog=socket.SOMAXCONN)

@@ -24,9 +24,8 @@ from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.errors import HostError, UsageError
 from paceline.events import RunInfo, Summary
 from paceline.report.run_directories import read_run_directory
-from paceline.starters.agent.agent_messages import RunHostDescription
+from paceline.starters.agent.cluster_monitor import describe_standby
 from paceline.starters.agent.session_files import record_session, record_takeover
-from paceline.starters.ssh.agent_manager import describe_standby
 from paceline.starters.ssh.remote_hosts import RemoteHost, RunHosts
 
 NAME = "20260131-0900-train-sync"
@@ -190,6 +189,6 @@ def test_answers_of_all_machines_decide_status(
 
 def test_no_terminal_width_breaks_command_for_standby() -> None:
     words = ["/home of a friend/env/bin/paceline", "attach", "/home of a friend/it's a run"]
-    text = describe_standby("a", RunHostDescription("b", "", 1, "", (), "", shlex.join(words)))
+    text = describe_standby("a", "b", shlex.join(words))
     for width in range(10, 120):
         assert shlex.split(wrap_text(Text(text), width).plain.splitlines()[-1]) == ["command", *words]

@@ -18,7 +18,9 @@ from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.process.machine_directories import copy_name
 from paceline.errors import HostError
 from paceline.network.files import file_server
-from paceline.starters.ssh.file_sync import FileSyncer, ProjectFilesToSync
+from paceline.starters.agent.cluster_monitor import never_connected_error
+from paceline.starters.copies.cached_copy import create_private_cache
+from paceline.starters.ssh.file_sync import FileSyncer
 from paceline.starters.ssh.file_sync_manifest import (
     FileManifest,
     ManifestFile,
@@ -28,9 +30,8 @@ from paceline.starters.ssh.file_sync_manifest import (
     relative_path_in_remote_copy,
 )
 from paceline.starters.ssh.file_sync_progress import FileSyncProgress
-from paceline.starters.ssh.file_sync_receiver import create_private_cache
 from paceline.starters.ssh.part_fetching import fetch_parts
-from paceline.starters.ssh.ssh_hosts import has_older_libc, never_connected_error
+from paceline.starters.ssh.ssh_hosts import has_older_libc
 from tests.support.paths import ROOT
 
 
@@ -50,15 +51,13 @@ class SyncedHost:
     def remote_path(self, name: str) -> Path:
         return self.root / "files" / relative_path_in_remote_copy(str(self.here / name))
 
-    def copy(self, *names: str, data: str = "", directory: str = "/no such folder") -> list[str]:
+    def copy(self, *names: str) -> list[str]:
         """Copies files and folders. Returns the names of those that were written."""
         before = self._inodes()
-        project = ProjectFilesToSync(["/no such folder/train.py"], [data] if data else [])
-        project.working_directory = directory
         files = FileManifest()
         for name in names:
             files.add(str(self.here / name))
-        self.report = sync(project, list(files))
+        self.report = sync(list(files))
         return [name for name, _ in self._inodes() - before]
 
     def _inodes(self) -> set[tuple[str, int]]:
@@ -66,9 +65,9 @@ class SyncedHost:
         return {(os.path.relpath(path, top), path.stat().st_ino) for path in top.rglob("*") if path.is_file()}
 
 
-def sync(project: ProjectFilesToSync, files: list[ManifestFile]):
+def sync(files: list[ManifestFile]):
     environment = PythonEnvironment(files, "", [], "", "2.0")
-    return FileSyncer(project, environment, FileSyncProgress(lambda text: None)).sync_host("node7")
+    return FileSyncer(environment, FileSyncProgress(lambda text: None)).sync_host("node7")
 
 
 @pytest.fixture
@@ -124,14 +123,6 @@ def test_file_with_two_names_is_sent_once(fake_host: SyncedHost) -> None:
     assert fake_host.remote_path("libx.so").samefile(fake_host.remote_path("libx.so.1"))
 
 
-def test_script_finds_host_files_in_same_directory(fake_host: SyncedHost) -> None:
-    fake_host.write("work/train.py", "new")
-    fake_host.write("work/data/a.csv", "1")
-    fake_host.copy("work/train.py", directory=str(fake_host.here / "work"))
-    assert fake_host.remote_path("work/data/a.csv").read_text() == "1"
-    assert not fake_host.remote_path("work/train.py").is_symlink()
-
-
 def test_unchanged_files_are_neither_hashed_nor_listed_again(fake_host: SyncedHost, monkeypatch) -> None:
     os.utime(fake_host.write("a.py", "1"), (1, 1))
     fake_host.copy("a.py")
@@ -153,24 +144,18 @@ def test_only_intact_part_is_fetched(fake_host: SyncedHost, tmp_path: Path, cont
 
 
 def test_files_sent_as_text_have_syntax_of_python_3_7() -> None:
-    paths = [*ROOT.glob("paceline/network/files/*.py"), *ROOT.glob("paceline/starters/ssh/*.py")]
+    paths = [*ROOT.glob("paceline/network/files/*.py"), *ROOT.glob("paceline/starters/*/*.py")]
     sources = [source for path in paths if "Python 3.7." in (source := path.read_text())]
     assert len(sources) >= 5
     for source in sources:
         ast.parse(source, feature_version=(3, 7))
 
 
-def test_existing_host_data_is_not_replaced(fake_host: SyncedHost) -> None:
-    data = fake_host.write("data/a.csv", "its own").parent
-    assert fake_host.copy(data=str(data)) == []
-    assert fake_host.remote_path("data").is_symlink()
-
-
 @pytest.mark.parametrize("path", ["../a", "a/../../b", "{}/b"])
 def test_nothing_is_written_outside_copy(fake_host: SyncedHost, path: str) -> None:
     file = ManifestFile(str(fake_host.write("a", "")), path.format(fake_host.here))
     with pytest.raises(HostError, match="node7 cannot store") as caught:
-        sync(ProjectFilesToSync([], []), [file])
+        sync([file])
     assert "not a path below" in caught.value.why
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 import shutil
 import subprocess
 import sys
@@ -14,28 +13,23 @@ import pytest
 from paceline.cli.main import run_command_line
 from paceline.config import Job
 from paceline.errors import ConfigError, UsageError
+from paceline.starters.agent.thread_counts import thread_limit, threads_per_worker
 from paceline.starters.shell_quoting import quote_command_for_any_shell
 from paceline.starters.ssh.host_report import logind_kills_at_logout, report
 from paceline.starters.ssh.scale_hosts import move_job_to_hosts
 from paceline.starters.ssh.ssh_hosts import (
     HostReport,
-    cd_and_exec_prefix,
     check_cpu_and_glibc_compatible,
     count_workers_on_hosts,
     has_same_paceline_and_torch,
-    has_same_script,
     is_ssh_server_overloaded,
     parse_worker_hosts,
     ssh_connection_error,
-    thread_limit,
-    threads_per_worker,
 )
 
-SCRIPT = "/my work/train.py"
 LOCAL_REPORT = HostReport(
     launcher_address="10.0.0.1",
     can_reach_launcher=True,
-    file_hashes={SCRIPT: "1f"},
     torch_version="2.9.1+cpu",
     paceline_version="0.1.0",
 )
@@ -96,23 +90,16 @@ def test_missing_ssh_key_suggests_creating_one(tmp_path: Path, monkeypatch: pyte
 
 
 @pytest.mark.parametrize(
-    ("there", "packages", "script"),
+    ("there", "is_same"),
     [
-        ({}, True, True),
-        ({"torch_version": "2.9.1+cu128"}, True, True),  # for other devices, but the same version
-        ({"paceline_version": ""}, False, True),
-        ({"torch_version": "2.8.0"}, False, True),
-        ({"missing_paths": ["/my work"]}, True, False),
-        ({"file_hashes": {SCRIPT: ""}}, True, False),
-        ({"file_hashes": {SCRIPT: "2e"}}, True, False),
+        ({}, True),
+        ({"torch_version": "2.9.1+cu128"}, True),  # for other devices, but the same version
+        ({"paceline_version": ""}, False),
+        ({"torch_version": "2.8.0"}, False),
     ],
 )
-def test_host_files_are_reused_only_if_identical(there: dict[str, object], packages: bool, script: bool) -> None:
-    found = msgspec.structs.replace(LOCAL_REPORT, **there)
-    assert (has_same_paceline_and_torch(LOCAL_REPORT, found), has_same_script(LOCAL_REPORT, found, "/my work")) == (
-        packages,
-        script,
-    )
+def test_host_packages_are_reused_only_if_identical(there: dict[str, object], is_same: bool) -> None:
+    assert has_same_paceline_and_torch(LOCAL_REPORT, msgspec.structs.replace(LOCAL_REPORT, **there)) == is_same
 
 
 @pytest.mark.parametrize(
@@ -146,20 +133,9 @@ def test_any_directory_name_survives_login_shell(shell: str) -> None:
     assert subprocess.run([shell, "-c", command], check=True, capture_output=True, text=True).stdout == f"{names}\n"
 
 
-def test_shell_arguments_are_quoted() -> None:
-    assert shlex.split(cd_and_exec_prefix("/a b/$(c)"))[1] == "/a b/$(c)"
-
-
-def test_local_host_report_is_complete(tmp_path: Path) -> None:
-    script = str(tmp_path / "train.py")
-    Path(script).write_text("")
-    found = msgspec.convert(
-        report("", [script, "/a.py"], [str(tmp_path), "/none"], "127.0.0.1", 1, ["torch", "not_installed"]), HostReport
-    )
-    assert found.missing_packages == ["not_installed"]
-    assert (found.missing_paths, found.can_reach_launcher) == (["/none"], False)
-    assert found.file_hashes[script] > found.file_hashes["/a.py"] == ""
-    assert found.host_id
+def test_local_host_report_is_complete() -> None:
+    found = msgspec.convert(report("", "127.0.0.1", 1, ["torch", "not_installed"]), HostReport)
+    assert (found.missing_packages, found.can_reach_launcher) == (["not_installed"], False)
     known = sys.modules["torch"].__version__ if "torch" in sys.modules else ""
     assert found.torch_version.startswith(known.partition("+")[0])  # the rest names a CUDA version
 
@@ -219,7 +195,6 @@ def test_hosts_that_do_not_fit_layout_are_refused_before_any_connection(
     ("options", "message"),
     [
         ({"engine": "local", "hosts": None}, "it was started without --hosts"),
-        ({"checkpoint_every": "never"}, "--checkpoint-every never"),
         ({"data": "own"}, "hosts has 3 workers; this run needs 2"),
     ],
 )
@@ -229,9 +204,9 @@ def test_scale_hosts_refuses_run_that_cannot_continue_there(options: dict, messa
         move_job_to_hosts(job, "a,b,c")
 
 
-@pytest.mark.parametrize(("here", "there", "threads"), [("", "", 4), ("1", "", 1), ("3", "2", 2), ("16", "", 4)])
+@pytest.mark.parametrize(("here", "there", "threads"), [("", 0, 4), ("1", 0, 1), ("3", 2, 2), ("16", 0, 4)])
 def test_threads_are_at_most_omp_num_threads_of_either_machine(
-    monkeypatch: pytest.MonkeyPatch, here: str, there: str, threads: int
+    monkeypatch: pytest.MonkeyPatch, here: str, there: int, threads: int
 ) -> None:
     monkeypatch.setenv("OMP_NUM_THREADS", here)
     assert threads_per_worker(None, 8, 2, thread_limit(there)) == threads

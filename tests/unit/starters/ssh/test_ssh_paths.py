@@ -29,11 +29,11 @@ def host_with_banner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_login_script_output_before_report_is_ignored() -> None:
     with socket.create_server(("127.0.0.1", 0)) as endpoint:
         report = fetch_host_report(
-            "node7", [sys.executable], HostRequirements([], [], "127.0.0.1", endpoint.getsockname()[1])
+            "node7", [sys.executable], HostRequirements([], "127.0.0.1", endpoint.getsockname()[1])
         )
     assert report is not None
     assert report.can_reach_launcher
 
 
 def test_host_without_python_has_no_report() -> None:
-    assert fetch_host_report("node7", ["/no/such/python"], HostRequirements([], [], "127.0.0.1", 1)) is None
+    assert fetch_host_report("node7", ["/no/such/python"], HostRequirements([], "127.0.0.1", 1)) is None

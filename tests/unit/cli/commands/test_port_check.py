@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from paceline.cli.commands.port_check import find_closed_ports
 from paceline.errors import HostError
-from paceline.starters.ssh.port_check import find_closed_ports
 
 
 def install_ssh(directory: Path, monkeypatch: pytest.MonkeyPatch, first: str) -> None:

@@ -13,7 +13,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
@@ -22,9 +22,10 @@ from typing import Any
 
 import msgspec
 
-from paceline.errors import HostError, format_warning
+from paceline.cli.commands import port_probe
+from paceline.errors import HostError
 from paceline.starters.shell_quoting import quote_command_for_any_shell
-from paceline.starters.ssh import port_probe, ssh_hosts
+from paceline.starters.ssh import ssh_hosts
 
 _ANSWER_TIMEOUT_S = 60.0
 _EXIT_TIMEOUT_S = 5.0
@@ -58,20 +59,6 @@ class ClosedPort:
         if self.is_local:
             return f"{command}; or choose another address of this machine: --interface"
         return f"on {self.host.rpartition('@')[2]}: {command}"
-
-
-def require_open_ports(hosts: Sequence[str], launcher_address: str, port: int, log: Callable[[str], None]) -> None:
-    """Raises HostError if a host cannot connect to this machine. Only warns about other closed ports, since a run may
-    not need them. The arguments are those of ``find_closed_ports``."""
-    closed_ports = find_closed_ports(hosts, launcher_address, port)
-    for closed in closed_ports:
-        if not closed.is_local:
-            why = "all-reduce between machines, their servers and a takeover need this port"
-            log(format_warning(closed.message, why=why, fix=closed.fix))
-    for closed in closed_ports:
-        if closed.is_local:
-            why = "a firewall blocks the port, or the address is not this machine's"
-            raise HostError(closed.message, why=why, fix=closed.fix)
 
 
 def find_closed_ports(hosts: Sequence[str], launcher_address: str, port: int) -> list[ClosedPort]:

@@ -1,0 +1,103 @@
+"""Starts a machine's agent (``agent.py``), from its saved settings or from a ticket.
+
+With a ticket, the agent connects to the run, fetches its settings and the script, and describes its machine.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+import socket
+import sys
+from collections.abc import Sequence
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import NoReturn
+
+import msgspec
+from msgspec.structs import replace
+
+from paceline.core.process.entrypoint import Script
+from paceline.core.process.machine_directories import paceline_cache_directory
+from paceline.errors import HostError, PacelineError
+from paceline.protocol.hosts.file_plan import is_within
+from paceline.protocol.hosts.member_table import FIRST_HOST, MachineReport
+from paceline.run_lock import agent_directory, lock_run_directory
+from paceline.starters.agent.agent import Agent
+from paceline.starters.agent.agent_config import AgentConfig
+from paceline.starters.agent.agent_messages import AgentCoordinatorChannel
+from paceline.starters.agent.agent_requests import JoinTicket, fetch_config
+from paceline.starters.agent.project_copy import copy_project_if_needed
+from paceline.starters.agent.session_files import record_session
+from paceline.starters.agent.thread_counts import thread_limit
+from paceline.system.host_limits import usable_cores
+from paceline.system.map_via_proc import host_id
+from paceline.system.prctl import set_process_name
+
+AGENT_MODULE = __name__
+
+
+def main(coordinator_fd: int = -1) -> NoReturn:
+    """``coordinator_fd``: the socket to a coordinator on this machine, or -1."""
+    start = msgspec.json.decode(sys.stdin.buffer.read(), type=AgentConfig | JoinTicket)
+    with ExitStack() as exit_stack:
+        try:
+            config = _set_up_machine(fetch_config(start), start) if isinstance(start, JoinTicket) else start
+            set_process_name("paceline:hand", [config.run_directory.name])
+            config.agent_directory.mkdir(parents=True, exist_ok=True)
+            exit_stack.enter_context(lock_run_directory(config.agent_directory))
+            record_session(config.agent_directory, config.session_id)
+            channel = AgentCoordinatorChannel(socket.socket(fileno=coordinator_fd)) if coordinator_fd >= 0 else None
+            agent = Agent(config, channel)
+        except (PacelineError, OSError) as error:
+            sys.exit(f"error: {error}")
+        agent.run()
+    sys.exit(0)
+
+
+def describe_machine(
+    program: Script, run_directory: Path, python_command: Sequence[str] = (sys.executable,), max_threads: int = 0
+) -> MachineReport:
+    """Call it in the script's working directory. ``max_threads``: the first machine's limit."""
+    command = [python_command[-1], "-P", "-m", "paceline"]
+    if is_within(python_command[-1], paceline_cache_directory()):  # a copy, whose command sets its library path
+        command = [os.path.join(os.path.dirname(python_command[-1]), "paceline")]
+    return MachineReport(
+        host_id(),
+        usable_cores(),
+        str(program.path),
+        tuple(program.args),
+        str(run_directory),
+        os.getcwd(),
+        tuple(python_command),
+        shlex.join([*command, "attach", os.path.abspath(run_directory)]),
+        thread_limit(max_threads),
+    )
+
+
+def _set_up_machine(config: AgentConfig, ticket: JoinTicket) -> AgentConfig:
+    first = config.table[FIRST_HOST].machine
+    assert first is not None
+    try:
+        paths = copy_project_if_needed(config.project)
+    except OSError as error:
+        raise HostError(f"cannot store a copy of the script: {error}", fix="df -h ~/.cache") from None
+    os.environ["PWD"] = paths.translate(config.project.working_directory)
+    os.chdir(os.environ["PWD"])
+    args = tuple(paths.translate_argument(word, config.project) for word in first.args)
+    machine = describe_machine(
+        Script(Path(paths.translate(first.script)), args),
+        _create_run_directory(Path(paths.translate(first.run_directory)), ticket.member_id),
+        ticket.python_command or (sys.executable,),
+        first.max_threads,
+    )
+    return replace(config, member=replace(config.member, machine=machine, address=None, can_connect_to={}))
+
+
+def _create_run_directory(preferred: Path, member_id: int) -> Path:
+    for directory in (preferred.absolute(), Path.home() / "runs" / preferred.name):
+        with suppress(OSError):
+            directory.mkdir(0o700, parents=True, exist_ok=True)  # other users must not read the copy of the run
+            agent_directory(directory, member_id).mkdir(parents=True, exist_ok=True)
+            return directory
+    raise HostError(f"cannot make a directory for this run in {preferred.parent}", fix="--run-dir DIR")

@@ -1,0 +1,310 @@
+"""Starts the processes of a ``--hosts`` run through the machines' agents, on the machines of the member table."""
+
+from __future__ import annotations
+
+import os
+import socket
+import time
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+from itertools import count
+from pathlib import Path
+from queue import SimpleQueue
+
+import msgspec
+
+from paceline.config import Job, config_file
+from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
+from paceline.core.launcher.run_files import replace_file_atomically
+from paceline.core.process.entrypoint import Script
+from paceline.core.process.process_config import decode_job
+from paceline.errors import Interrupted, PacelineError, ServerLost, WorkersLost
+from paceline.events import Notice, Record
+from paceline.hosts.links.proxy_endpoints import ProxyEndpoints
+from paceline.protocol.hosts.cluster_membership import RenumberRanks
+from paceline.protocol.hosts.member_table import MachineReport, Member, MemberTable
+from paceline.protocol.hosts.restart_policy import choose_server_hosts
+from paceline.starters.actor_task import RemoteProcessTask
+from paceline.starters.agent.agent_config import AgentConfig
+from paceline.starters.agent.agent_messages import HOST_UNREACHABLE_EXIT_CODE, StartWorker, TrainingProgress
+from paceline.starters.agent.cluster_monitor import ClusterMonitor, never_connected_error
+from paceline.starters.agent.progress_counter import ProgressCounter
+from paceline.starters.agent.rank_tracker import RESTART_DELAY_S, RankTracker
+from paceline.starters.agent.thread_counts import threads_per_worker
+from paceline.starters.coordinator_address import reserve_file_port, worker_and_server_ports
+from paceline.starters.launcher_client import LauncherClient
+from paceline.starters.starter import Placement, ProcessEnded, ProcessId
+from paceline.starters.task_factory import TaskFactory
+
+# time limit for a worker's first connection; a slow machine needs a minute to import torch
+_FIRST_CONNECT_TIMEOUT_S = 180.0
+_HOST_LOSS_WAIT_S = 4.0  # after a server or stage is lost, how long to wait for news that its whole machine is lost
+_UNREACHABLE_RETRY_DELAY_S = 600.0  # pause before retrying a worker that could not connect, as behind a firewall
+
+
+class AgentStarter:
+    """The ``Starter`` for ``--hosts``. ``reserved_port_sockets``: the sockets that reserve the proxies' ports."""
+
+    def __init__(
+        self, config: AgentConfig, cluster: ClusterMonitor, reserved_port_sockets: Sequence[socket.socket]
+    ) -> None:
+        self._config = config
+        self._cluster = cluster
+        self._available_hosts: Collection[int] = config.table.available_hosts
+        self._requested_job = decode_job(config.encoded_job)
+        self._can_grow = self._requested_job.worker_limit > self._requested_job.workers or config.table.is_scaled
+        self._reserved_port_sockets = reserved_port_sockets
+        self._launcher: LauncherClient | None = None  # None until training has started for the first time
+        self._attempts = count(1)
+        self._trained_ranks = SimpleQueue[int]()
+        self._exit_stack = ExitStack()
+        self._last_sent_progress: TrainingProgress | None = None
+
+    @property
+    def can_restart(self) -> bool:
+        return not self._cluster.should_stop_training
+
+    def place(self, resume: LoadedCheckpoint | None) -> Placement:
+        config = self._config
+        if self._launcher is not None:
+            self._renumber_surviving_hosts(self._launcher)
+        table = self._cluster.table
+        starting_ranks = table.starting_ranks(self._available_hosts)
+        job = self._fit_job_to_hosts(table, len(starting_ranks) // self._requested_job.stages)
+        self._job = job
+        self._saved_job = self._requested_job  # in config.toml, where the launcher writes it at its start
+        self._due_time_s_by_process = dict[ProcessId, float]()  # process to start -> the earliest time for its start
+        self._process_by_attempt = dict[int, ProcessId]()  # only each process's newest attempt
+        self._ranks = RankTracker(
+            self._cluster,
+            starting_ranks,
+            lambda rank: self._forget(ProcessId("worker", rank)),
+            lambda rank: self.start(ProcessId("worker", rank)),
+        )
+        self._has_reported_lost_parameters = False
+        self._progress_counter = ProgressCounter(config.run_directory, 0 if resume is None else resume.step)
+        ports, server_ports = worker_and_server_ports(
+            job, self._reserved_port_sockets[: job.worker_limit + len(job.servers_elsewhere)]
+        )
+        assert table.leader.address is not None
+        has_other_hosts = len(table.members) > 1 or self._can_grow
+        endpoints = ProxyEndpoints(
+            table.leader.address[0],
+            ports,
+            os.urandom(8).hex(),
+            os.getpid(),
+            job.insecure,
+            server_ports,
+            _FIRST_CONNECT_TIMEOUT_S,
+            tuple(member.name for member in table.member_by_rank.values())[:: job.stages],
+            reserve_file_port(config.listen_host, job, self._exit_stack) if has_other_hosts else 0,
+        )
+        placement = Placement(job, endpoints)
+        self._tasks = TaskFactory(
+            placement, self._list_host_ids(), config.job_key_hex, config.hash_seed, may_add_hosts=self._can_grow
+        )
+        self._exit_stack.callback(self._tasks.close)
+        return placement
+
+    def _list_host_ids(self) -> list[str]:
+        """Returns each rank's host ID; "" for a free rank."""
+        owners = self._cluster.table.member_by_rank
+        id_by_rank = {rank: member.machine.host_id for rank, member in owners.items() if member.machine}
+        return [id_by_rank.get(rank, "") for rank in range(0, max(owners) + 1, self._job.stages)]
+
+    def _renumber_surviving_hosts(self, launcher: LauncherClient) -> None:
+        """First waits a moment, since a dead process may be noticed before its machine is known to be lost. With
+        pipeline stages, waits for all their machines. Raises WorkersLost if one does not return, Interrupted if the run
+        is stopped."""
+        cluster = self._cluster
+        start_s = time.monotonic()
+        has_lost_host = False
+
+        def is_settled() -> bool:
+            nonlocal has_lost_host
+            waited_s = time.monotonic() - start_s
+            has_lost_host |= any(cluster.table[host].is_lost for host in self._available_hosts)
+            if self._job.stages == 1 or all(each.is_connected for each in cluster.table.member_by_rank.values()):
+                return has_lost_host or waited_s > _HOST_LOSS_WAIT_S
+            if waited_s > self._job.return_timeout:
+                raise WorkersLost("a machine with pipeline stages has not returned")
+            return False
+
+        cluster.wait_until(is_settled, launcher)
+        self._available_hosts = [member.id for member in cluster.table.members if member.is_connected]
+        cluster.send(RenumberRanks(tuple(self._available_hosts)))
+        cluster.wait_until(lambda: cluster.is_table_current, launcher)
+        if cluster.should_stop_training:
+            raise Interrupted.during("returning to its last checkpoint")
+
+    def _fit_job_to_hosts(self, table: MemberTable, num_workers: int) -> Job:
+        """Returns the job adapted to the available machines, and chooses the servers' hosts. If a machine with workers
+        has taken over, it runs servers too."""
+        job = self._requested_job
+        local_id = self._config.member.id
+        if job.is_ddp_script:
+            self._server_hosts = [local_id]
+            return job
+        worker_hosts = set(table.initial_host_by_rank) if job.servers_apart else set()
+        self._server_hosts = choose_server_hosts(local_id, self._available_hosts, worker_hosts, job.server_hosts)
+        may_lose_workers = table.min_workers < job.workers or self._can_grow
+        return replace(
+            job,
+            workers=num_workers,
+            max_workers=job.worker_limit,
+            min_workers=table.min_workers if may_lose_workers else job.setting("min_workers"),
+            server_hosts=len(self._server_hosts),
+            servers_apart=job.servers_apart and local_id not in worker_hosts,
+        )
+
+    def _member_of(self, process: ProcessId) -> Member | None:
+        """Returns None for a rank that is not in the run."""
+        if process.role == "server":
+            return self._cluster.table[self._server_hosts[process.rank % len(self._server_hosts)]]
+        member = self._ranks.member_by_rank.get(process.rank * self._job.stages + process.stage)
+        return member and self._cluster.table[member.id]
+
+    def on_record(self, record: Record) -> None:
+        """May be called while other methods run."""
+        self._progress_counter.add_record(record)
+        if isinstance(record, Notice) and record.kind in ("join", "back") and record.role == "worker":
+            self._trained_ranks.put(record.rank or 0)
+
+    # --- processes ---
+
+    def start(self, process: ProcessId) -> None:
+        self._forget(process)
+        self._due_time_s_by_process[process] = 0.0
+
+    def stop(self, process: ProcessId) -> None:
+        self._forget(process)
+        if process.role == "worker":
+            self._ranks.drop(process.rank)
+
+    def _forget(self, process: ProcessId) -> None:
+        self._due_time_s_by_process.pop(process, None)
+        self._process_by_attempt = {
+            attempt: started for attempt, started in self._process_by_attempt.items() if started != process
+        }
+
+    def poll(self, launcher: LauncherClient) -> Iterator[ProcessEnded]:
+        cluster = self._cluster
+        if self._launcher is None and self._job.is_ddp_script:  # the ranks that a takeover has moved
+            for rank, host in enumerate(cluster.table.initial_host_by_rank):
+                self._ranks.report_move(rank, cluster.table[host], launcher)
+        self._launcher = launcher
+        cluster.poll(launcher)
+        while not self._trained_ranks.empty():
+            self._ranks.on_trained(self._trained_ranks.get())
+        yield from self._take_ended_processes()
+        if cluster.view.step_down_reason:
+            return
+        if self._job.stages == 1:
+            self._ranks.update(launcher)
+        self._request_due_starts()
+        self._fail_if_parameters_lost(launcher)
+        if launcher.run_directory is not None and cluster.table.is_scaled:
+            self._save_hosts(launcher.run_directory)
+        if (progress := self._progress_counter.poll()) is not None and progress != self._last_sent_progress:
+            self._last_sent_progress = progress
+            cluster.send(progress)
+
+    def _take_ended_processes(self) -> Iterator[ProcessEnded]:
+        for exited in self._cluster.take_exits():
+            if (process := self._process_by_attempt.pop(exited.attempt, None)) is None:
+                continue
+            self._cluster.record_restart_failure(exited)
+            if exited.exit_code == HOST_UNREACHABLE_EXIT_CODE:
+                self._due_time_s_by_process[process] = time.monotonic() + RESTART_DELAY_S
+                continue
+            member = self._member_of(process)
+            yield ProcessEnded(process, exited.exit_code, exited.last_output, member.name if member else "")
+            if process.role == "worker" and (exited.exit_code or not self._job.is_ddp_script):
+                self._ranks.on_failure(process.rank)
+
+    def _save_hosts(self, directory: Path) -> None:
+        """Lets ``paceline resume`` continue on the current machines."""
+        job = self._config.current_job(self._cluster.table)
+        if job.hosts != self._saved_job.hosts:
+            self._saved_job = job
+            text = config_file.dump_config(job, self._config.machine.script, self._config.machine.args)
+            with suppress(OSError):
+                replace_file_atomically(directory / "config.toml", [text.encode()])
+
+    def _request_due_starts(self) -> None:
+        for process, due_time_s in list(self._due_time_s_by_process.items()):
+            member = self._member_of(process)
+            if time.monotonic() >= due_time_s and member is not None and member.is_connected and member.is_staying:
+                del self._due_time_s_by_process[process]
+                self._process_by_attempt[attempt := next(self._attempts)] = process
+                self._cluster.send(StartWorker(member.id, attempt, self._make_task(process, member)))
+
+    def _make_task(self, process: ProcessId, member: Member) -> RemoteProcessTask:
+        job = self._job
+        table = self._cluster.table
+        machine = _machine_of(member)
+        num_processes = len(member.ranks) or len(job.servers_on(self._server_hosts.index(member.id)))
+        threads = threads_per_worker(job.threads, machine.cores, num_processes, machine.max_threads)
+        self._tasks.set_hosts(self._list_host_ids())
+        task = self._tasks.make_task(process, Script(Path(machine.script), machine.args), threads)
+        task = msgspec.structs.replace(task, host_name=member.name)
+        if process.role == "server" or job.stages > 1:
+            return task
+        if job.is_ddp_script:
+            return self._adapt_task_to_ddp_script(task)
+        local_rank = member.ranks.index(process.rank)
+        is_standby = table.has_standby and member.id != table.leader.id and not local_rank
+        return msgspec.structs.replace(task, local_rank=local_rank, is_standby=is_standby)
+
+    def _adapt_task_to_ddp_script(self, task: RemoteProcessTask) -> RemoteProcessTask:
+        """Gives a torchrun script the hosts and local ranks with which the run began, since its seeds, shards and
+        replay may depend on LOCAL_RANK. No worker saves the last step in a takeover, since the standby machine lacks
+        the newest data that the ranks would need for their replay."""
+        table = self._cluster.table
+        first_hosts = table.initial_host_by_rank
+        return msgspec.structs.replace(
+            task,
+            local_rank=first_hosts[: task.rank].count(first_hosts[task.rank]),
+            script_host_by_rank=tuple(_machine_of(table[host]).host_id for host in first_hosts),
+            # A moved rank joins no all-reduce: the other workers expect it on its former machine.
+            tcp_store_port=0 if task.rank in self._ranks.moved_ranks else task.tcp_store_port,
+        )
+
+    def on_start_failure(self, ended: ProcessEnded) -> PacelineError | None:
+        process = ended.process
+        table = self._cluster.table
+        output = ended.last_output or f"none; exit code {ended.exit_code}"
+        error = never_connected_error(str(process), ended.host_name, output)
+        is_newcomer = process.role == "worker" and self._ranks.on_failure(process.rank)
+        is_needed = process.role == "server" or self._job.is_ddp_script or ended.host_name == table.leader.name
+        is_first_start = not table.coordinator_id[1] and process.rank < self._job.workers
+        if not is_newcomer and (is_needed or is_first_start):
+            return error
+        assert self._launcher is not None
+        self._launcher.notify_user(f"warning: {error}")
+        self._ranks.drop(process.rank, _UNREACHABLE_RETRY_DELAY_S)
+        return None
+
+    def release(self) -> None:
+        """Frees the resources of ``place``. Processes exit when their links end; the agents kill any that remain."""
+        self._exit_stack.close()
+
+    def _fail_if_parameters_lost(self, launcher: LauncherClient) -> None:
+        """Ends this attempt to train if a machine with servers or stages is lost, without waiting for links to time
+        out."""
+        table = self._cluster.table
+        hosts = table.initial_host_by_rank if self._job.stages > 1 else self._server_hosts[1:]
+        lost = [table[host].name for host in hosts if table[host].is_lost]
+        if lost and not self._has_reported_lost_parameters:
+            self._has_reported_lost_parameters = True
+            if self._job.stages > 1:
+                fix = "check that machine; --reconnect-timeout S waits longer for it"
+                launcher.fail_run(WorkersLost(f"the layers on {lost[0]} are lost", why="it does not answer", fix=fix))
+            else:
+                launcher.fail_run(ServerLost(f"the servers on {lost[0]} are lost", why="it does not answer"))
+
+
+def _machine_of(member: Member) -> MachineReport:
+    assert member.machine is not None, f"{member.name} has never connected"
+    return member.machine

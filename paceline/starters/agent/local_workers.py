@@ -1,0 +1,57 @@
+"""An agent's workers, stages and servers."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+
+from msgspec.structs import replace
+
+from paceline.config.forwarded_variables import EncodedVariables
+from paceline.core.process.process_config import decode_job
+from paceline.starters.agent.agent_config import AgentConfig
+from paceline.starters.agent.agent_forkserver import AgentForkserver
+from paceline.starters.agent.agent_messages import StartWorker, WorkerExited
+from paceline.starters.agent.standby_worker import StandbyWorkerHandle
+from paceline.starters.agent.worker_processes import WORKER_MODULE, ProcessTracker, WorkerStarter
+
+FAILOVER_MODULE = "paceline.cli.failover_coordinator"
+# The modules that a new coordinator and its proxies need after a failover.
+_FAILOVER_IMPORTS = (FAILOVER_MODULE, "paceline.hosts.proxy.remote_worker_proxy")
+
+
+class LocalWorkers:
+    """``on_exit`` is called in another thread, for each process that ends by itself."""
+
+    def __init__(self, config: AgentConfig, on_exit: Callable[[WorkerExited], None]) -> None:
+        job = decode_job(config.encoded_job)
+        self._run_directory = os.path.abspath(config.run_directory)
+        self._files = config.file_snapshot.for_remote_hosts(job)
+        self._keeps_last_average = job.pace.averages_parameters and not job.is_ddp_script
+        modules = WORKER_MODULE, *(_FAILOVER_IMPORTS if config.table.has_standby else ())
+        self.forkserver = AgentForkserver(modules, config.hash_seed)
+        self.processes = ProcessTracker(on_exit)
+        self.starter = WorkerStarter(self.forkserver)
+        self.standby_worker = StandbyWorkerHandle(config.agent_directory, self.starter)
+        self.has_last_average = False  # True while a worker could write a checkpoint from its memory
+
+    def preload(self, variables: EncodedVariables, *, is_needed: bool) -> None:
+        """Call it once the values of ``--env`` are known: libraries read variables at their import."""
+        self.forkserver.variables = variables
+        if is_needed:
+            self.forkserver.start_if_not_running()
+
+    def start(self, request: StartWorker) -> None:
+        task = replace(request.task, file_snapshot=self._files, run_directory=self._run_directory)
+        self.has_last_average |= task.is_standby and self._keeps_last_average
+        process = self.standby_worker.start(task) if task.is_standby else self.starter.start(task)
+        self.processes.add(task.process_index, request.attempt, process)
+
+    def save_optimizers(self) -> None:
+        """Lets the workers that follow a failover continue with this machine's optimizers."""
+        if self._keeps_last_average:
+            self.starter.let_workers_save_last_state()
+
+    def kill(self) -> None:
+        self.has_last_average = False
+        self.processes.kill()
