@@ -162,7 +162,7 @@ def _calls() -> list[Any]:
     )
     proxy.wrap_optimizer(OptimizerDescription("torch.optim.adam:Adam", settings, parameters, _STATE, b"spec"))
     proxy.wrap_store(OptimizerDescription("torch.optim.sgd:SGD", settings, parameters, None, b"spec"))
-    proxy.register(RemoteProcessInfo("host", 77, b"\0door", is_multi_host=True))
+    proxy.register(RemoteProcessInfo("host", 77, b"\0door", may_span_hosts=True))
     proxy.broadcast(msgspec.msgpack.encode(build_layout([("w", 0, torch.zeros(2))])), [7])
     proxy.wrap_buffers(msgspec.msgpack.encode(_table()))
     proxy.wrap_loader(9, 32, 0)

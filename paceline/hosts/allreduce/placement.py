@@ -98,7 +98,7 @@ class ParameterPlacementPolicy:
     def may_join_new_group(self, spec: OptimizerSpec) -> bool:
         """True if this worker can join an all-reduce that is formed during the run."""
         has_same_bits = self.can_map_shared_memory or self.has_same_cpu_and_torch
-        is_possible = _job_allows_mirrors(self.job) and self.topology.is_multi_host
+        is_possible = _job_allows_mirrors(self.job) and self.topology.may_span_hosts
         return is_possible and has_same_bits and not _must_round_once(self.job, spec)
 
     def choose_placement(self, spec: OptimizerSpec | None = None, *, uses_allreduce: bool) -> str:

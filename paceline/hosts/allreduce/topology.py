@@ -21,7 +21,7 @@ class Topology:
     host_by_rank: Sequence[str] = ()
     store: Any = None  # a ``KeyValueClient``, or under torchrun torch's store; None if the run has none
     connect_timeout_s: float | None = None  # None: wait long enough for processes that are still starting
-    num_planned_workers: int = 0  # number of workers, including those of lost hosts that may return
+    num_planned_workers: int = 0  # number of workers, including those of hosts that may return or be added
 
     @property
     def ranks(self) -> list[int]:
@@ -33,6 +33,11 @@ class Topology:
     @property
     def is_multi_host(self) -> bool:
         return len(self.first_rank_per_host) > 1
+
+    @property
+    def may_span_hosts(self) -> bool:
+        """True if the workers are on several hosts, or may be once the run has grown."""
+        return self.is_multi_host or self.num_planned_workers > len(self.ranks) > 0
 
     def colocated_ranks(self, rank: int) -> list[int]:
         """Returns the workers of this worker's host, lowest rank first."""

@@ -59,8 +59,8 @@ _EXIT_FAILED = b"f"
 def can_adopt_worker(process: RemoteProcessInfo, job: Job) -> bool:
     """True if this worker can use the coordinator's shared memory without a proxy."""
     is_colocated = process.host == host_id() and process.pid != os.getpid()
-    # A worker that averages gradients with other hosts needs a proxy.
-    is_reducer = process.is_multi_host and job_allows_allreduce(job, process.num_planned_workers)
+    # A worker that averages gradients with other hosts needs a proxy, and cannot get one when the run grows.
+    is_reducer = process.may_span_hosts and job_allows_allreduce(job, process.num_planned_workers)
     return is_colocated and not is_reducer and job.server_hosts <= 1
 
 
@@ -110,7 +110,7 @@ def request_adoption(proxy_channel: ProxyChannel, rank: int, topology: Topology)
         listener.listen(1)
         proxy: RpcMethods = make_rpc_stub(lambda call: _call_proxy(proxy_channel, call))
         process = RemoteProcessInfo(
-            host_id(), os.getpid(), address, topology.is_multi_host, topology.num_planned_workers
+            host_id(), os.getpid(), address, topology.may_span_hosts, topology.num_planned_workers
         )
         if not proxy.register(process):
             return None

@@ -63,7 +63,7 @@ class RemoteGradientSender:
         self.clipping = ClipCoefTracker(replica.matches_written_gradients)
         if self.make_allreduce is not None:
             self.allreduce = self.make_allreduce()
-        elif self.has_shared_gradient_buffer and self._client.is_multi_host:
+        elif self.has_shared_gradient_buffer and self._client.may_span_hosts:
             self.allreduce = PublishOnlyAllReduce(self.ready_bucket_publisher)
         if self._last_start_average_args is not None:  # a step has begun before this memory was mapped
             self.start_average(*self._last_start_average_args)

@@ -183,7 +183,7 @@ class RemoteOptimizer(DistOptimizerBase):
             use_views=False,
             private_buffer=self.private_gradient_buffer,
             # with ``--batches-per-step``, all hosts must store a batch's gradient in the same format
-            is_sent_remotely=self._client.is_multi_host and not self.spec.batches_per_step,
+            is_sent_remotely=self._client.may_span_hosts and not self.spec.batches_per_step,
             before_gradient_rewrite=self.sender.flush,
         )
         self.replica.after_pull = self.period.after_pull

@@ -58,6 +58,7 @@ class RpcClient:
         channel.is_accepted = True
         self.job = decode_job(self.run_config["job"])
         self.is_multi_host = topology.is_multi_host or self.job.servers_apart  # True if gradients go between hosts
+        self.may_span_hosts = self.is_multi_host or topology.may_span_hosts  # also if they may once the run has grown
 
     @property
     def is_notification_queue_full(self) -> bool:

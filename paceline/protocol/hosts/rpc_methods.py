@@ -31,8 +31,8 @@ class RemoteProcessInfo(msgspec.Struct, frozen=True, array_like=True):
     host: str
     pid: NonNegativeInt
     socket_address: bytes  # the address of a Unix socket at which the process listens
-    is_multi_host: bool  # True if the run's workers are on several hosts
-    num_planned_workers: NonNegativeInt = 0  # the number of workers, including those on lost hosts that may return
+    may_span_hosts: bool  # True if the run's workers are on several hosts, or may be later
+    num_planned_workers: NonNegativeInt = 0  # the number of workers, including those of hosts that may return or be added
 
 
 class ParameterDescription(msgspec.Struct, frozen=True, array_like=True):
