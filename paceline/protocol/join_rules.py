@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from enum import IntEnum
 
-from paceline.protocol.sync_steps import ALIVE, RunStateView, Waiting
+from paceline.protocol.sync_steps import ALIVE, IntColumn, RunStateView, Waiting
 
 
 class RequestedState(IntEnum):
@@ -47,6 +47,16 @@ def check_state_request_answered(
             return Waiting(run_state.any_rank, f"no worker has sent the script's state to worker {joiner}")
     # Compare the counters again: a worker may have answered the request, and then ended, during the loop.
     return run_state.state_responses[joiner] == run_state.state_requests[joiner]
+
+
+def check_joiners_have_asked(
+    epoch_id: int, sharding_before_request: IntColumn, run_state: RunStateView
+) -> bool | Waiting:
+    """True once the workers that got their first shard after sharding ``epoch_id`` have requested a peer's state."""
+    for worker in range(run_state.rank_limit):
+        if sharding_before_request[worker] == epoch_id:
+            return Waiting(run_state.any_rank, f"worker {worker} has not requested the script's state")
+    return True
 
 
 def workers_awaiting_script_state(run_state: RunStateView) -> list[int]:

@@ -285,6 +285,7 @@ def _all_messages() -> list[Any]:
         remote_messages.ReadPart(b"ab"),
         mirror_messages.ApplyAverage(0, 7, b"\1\1", b""),
         remote_messages.EndPeriod(0),
+        remote_messages.UseExactParameters(0),
         remote_messages.GetPeriod(0),
         remote_messages.ContinuePeriods(_STATE),
         remote_messages.SnapshotSchedulers(),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from functools import partial
 
 from paceline.core.epochs.batch_tracker import BatchTracker
 from paceline.core.epochs.epoch_barrier import EpochBarrier
@@ -10,6 +11,7 @@ from paceline.core.epochs.state_restorer import ScriptStateRestorer
 from paceline.core.epochs.worker_components import WorkerComponents
 from paceline.core.positions.data_position import make_epoch_id
 from paceline.protocol import messages
+from paceline.protocol.join_rules import check_joiners_have_asked
 from paceline.protocol.sharding import ALL_BATCHES, WORKER_JOINED
 
 
@@ -54,7 +56,8 @@ class ShardEndWaiter:
         if sharding is None:
             has_more = self._epoch_barrier.wait_for_returned_batches(loader, is_trained=is_trained)
         else:
-            self._prepare_end_of_shard(loader, can_end_early=can_end_early, is_early=is_early)
+            epoch_id = make_epoch_id(loader, *sharding)
+            self._prepare_end_of_shard(loader, epoch_id, can_end_early=can_end_early, is_early=is_early)
             has_more = self._epoch_barrier.wait_at_end_of_shard(
                 loader, sharding[1], is_trained=is_trained
             ) and self._start_next_shard(loader, *sharding)
@@ -63,13 +66,29 @@ class ShardEndWaiter:
                 has_more or record.loop.has_yielded_batch or self._components.termination.global_end_status
             ):
                 self._state_restorer.refresh_script_state()  # the epoch has ended without a shard for this worker
+            if not self._context.job.pace.sends_gradients:
+                self._serve_new_shard_owners(epoch_id, has_more=has_more)
         self._components.schedule.end_shard(loader)
         if has_more:
             self._components.progress.refresh_local_step_count()  # the others may have averaged meanwhile
         self._components.progress.record_wait_time(start_s)
         return has_more
 
-    def _prepare_end_of_shard(self, loader: int, *, can_end_early: bool, is_early: bool) -> None:
+    def _serve_new_shard_owners(self, epoch_id: int, *, has_more: bool) -> None:
+        """Sends this script's state to the workers that have just got their first shard. A proxy could next do so at
+        the period's end, and all would then wait a whole period for these workers."""
+        run_state = self._context.run_state
+        if run_state.sharding_before_state_request[self._context.rank]:  # this worker has not needed to ask
+            with self._context.lock:
+                run_state.sharding_before_state_request[self._context.rank] = 0
+                run_state.request_state_recheck()
+        if has_more:
+            run_state.wait_until(
+                partial(check_joiners_have_asked, epoch_id, run_state.sharding_before_state_request, run_state)
+            )
+            self._state_restorer.serve_after_wakeup(lambda: None)
+
+    def _prepare_end_of_shard(self, loader: int, epoch_id: int, *, can_end_early: bool, is_early: bool) -> None:
         """Publishes how far this worker has read. If it has just joined the run, asks the others for a shard."""
         run_state = self._context.run_state
         shardings = run_state.sharding_state
@@ -98,6 +117,8 @@ class ShardEndWaiter:
             reason = "" if is_early else next((text for text, applies in reasons.items() if applies), "")
             if not reason and run_state.drained_epochs[loader] <= epoch:
                 shardings.request_reshard(loader, epoch, WORKER_JOINED)
+                if is_new and not job.pace.sends_gradients:
+                    run_state.sharding_before_state_request[self._context.rank] = epoch_id
         if reason:
             text = f"worker {self._context.rank} gets no batches before epoch {self._components.progress.epoch + 1}"
             self._context.channel.send(messages.UserNotice(f"{text}, since {reason}", "note"))

@@ -228,6 +228,8 @@ class RunState(TrackedRunState):
     batches_at_end_of_shard = _shared_array_field()
     # For a worker that got its first shard in the middle of an epoch: the ID of that epoch.
     epoch_id_at_join = _shared_array_field()
+    # For a worker that will request a peer's state when it gets its first shard: the ID of the sharding before that.
+    sharding_before_state_request = _shared_array_field()
     # Nonzero if workers cannot end their shards of this loader early, because the script prefetches or reads several
     # loaders at once.
     loader_keeps_shards = _shared_array_field(MAX_LOADERS)

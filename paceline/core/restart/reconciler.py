@@ -73,6 +73,7 @@ class DeadWorkerReconciler:
                 leases.return_batches(worker, include_read=True)
             run_state.participant_tracker.leave_barrier(worker)
             run_state.leftover_holds[worker] = 0
+            run_state.sharding_before_state_request[worker] = 0
             run_state.state_responses[worker] = run_state.state_requests[worker] + (
                 run_state.state_requests[worker] & 1
             )

@@ -66,6 +66,7 @@ class ScriptStateTransfer:
         run_state.requested_states[rank] = requested
         run_state.requested_state_epochs[rank] = position.num_begun_epochs if needs_position else 0
         run_state.state_requests[rank] = run_state.state_responses[rank] + 2
+        run_state.sharding_before_state_request[rank] = 0
         self._wake_all_workers()
         answered = run_state.wait_until(
             lambda: check_state_request_answered(rank, run_state, COLLECTIVES_LOADER_ID, requested)

@@ -38,6 +38,7 @@ ProxyRequest: TypeAlias = (
     | mirror_messages.ApplyMirrorStep
     | mirror_messages.ApplyAverage
     | remote_messages.GetChecksums
+    | remote_messages.UseExactParameters
     | remote_messages.FindPart
     | remote_messages.UploadParts
 )

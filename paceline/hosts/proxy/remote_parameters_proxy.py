@@ -12,9 +12,12 @@ from typing import Any
 import msgspec
 import torch
 
+from paceline.core.memory.run_state import AWAITS_SERVED_WORKER
 from paceline.core.process.process_context import ProcessContext
 from paceline.errors import ConfigError
+from paceline.hosts.allreduce.placement import has_sparse_params
 from paceline.hosts.links.worker_link_proxy import WorkerConnection
+from paceline.hosts.proxy.background_parameters import BackgroundParameters
 from paceline.hosts.proxy.changed_rows import ChangedRowTracker
 from paceline.hosts.proxy.gradient_route_proxy import GradientRoute
 from paceline.hosts.proxy.host_aggregation_proxy import opt_out_of_aggregation
@@ -56,6 +59,7 @@ class ProxyParameterSender:
         # reports the data position with each step; None unless the worker is on the backup machine
         self.standby_metadata_builder: StandbyMetadataBuilder | None = None
         self.average_relay = AverageRelay(route, context, channel)
+        self._background_parameters: BackgroundParameters | None = None
         if route.dist_optimizer.step_synchronizer is not None:
             route.dist_optimizer.step_synchronizer.remote_step_forwarder = self.average_relay
         self.forget_worker_parameters()
@@ -215,7 +219,7 @@ class ProxyParameterSender:
             with suppress(LinkEndedError):  # ignored here: sending the next answer raises the same error
                 self._channel.link.send(mirror_messages.ApplyMirrorStep(self._route.index, command, metadata))
 
-    def send_latest_parameters(self, call: RpcCall) -> list[int]:
+    def send_latest_parameters(self, call: RpcCall, *, has_just_joined: bool = False) -> list[int]:
         """Sends the latest parameters to the worker; for embedding tables, only the changed rows. Returns the indices
         of the tables with changed rows."""
         self.worker_num_checkpoint_loads = self._dist_optimizer.memory.num_checkpoint_loads[0]
@@ -233,7 +237,9 @@ class ProxyParameterSender:
             self._route.mirror_forwarder.allow_sending_next_step(self._dist_optimizer.step)
             return []
         compressor = self._route.compressor
-        self.has_lossy_parameters = compressor is not None and is_step and not should_compare
+        is_first_shard = has_just_joined and self._was_sent_at_shard_end
+        sends_exact_later = is_first_shard and self._can_begin_period_with_lossy_parameters
+        self.has_lossy_parameters = compressor is not None and (is_step or sends_exact_later) and not should_compare
         sent_vectors: Collection[str] = ()
         if compressor is not None and self.has_lossy_parameters:
             sent_vectors = compressor.compressed_vector_names
@@ -259,11 +265,31 @@ class ProxyParameterSender:
                 self._send_range(name, vectors[vector], start, stop, should_compare=should_compare)
         for param_index, row_ranges in tables.items() if not has_parameters else ():
             self._send_differing_rows(param_index, vectors, row_ranges)
+        if sends_exact_later and self.has_lossy_parameters:
+            self._background_parameters = BackgroundParameters(
+                self._channel.link, f"exact/{self._route.index}", vectors
+            )
         return [
             param_index
             for param_index, row_ranges in tables.items()
             if self._send_changed_rows(param_index, vectors, row_ranges)
         ]
+
+    @property
+    def _can_begin_period_with_lossy_parameters(self) -> bool:
+        """True if the period's average will be relayed, which keeps exact parameters exact."""
+        return self._route.update_codec is not None and not has_sparse_params(self._dist_optimizer.spec)
+
+    def _finish_background_transfer(self) -> None:
+        transfer, self._background_parameters = self._background_parameters, None
+        if transfer is None:
+            return
+        with self._context.run_state.report_waiting(AWAITS_SERVED_WORKER):
+            transfer.finish()
+        self._channel.call_worker(remote_messages.UseExactParameters(self._route.index))
+        self._route.add_sent_bytes(sum(values.nbytes for values in transfer.vectors.values()))
+        if self._route.compressor is not None:
+            self._route.compressor.record_worker_params(transfer.vectors)
 
     def make_wait_for_servers_message(self, call: RpcCall) -> remote_messages.WaitForServers:
         """Returns the message that tells the worker which new parameters to wait for. After a step, servers on other
@@ -285,6 +311,7 @@ class ProxyParameterSender:
 
     def _prepare_transfer(self, *, is_step: bool = False) -> bool:
         """Lets the worker repeat the last step if it can. Returns True if the worker may have the latest values."""
+        self._finish_background_transfer()
         is_same_step = not is_step and self._worker_param_step == self._dist_optimizer.synchronizer.version
         return self.average_relay.apply_on_worker() or self._worker_param_step < 0 or is_same_step
 

@@ -524,7 +524,7 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
             else:
                 if dist_optimizer.route.has_remote_servers:
                     server_waits[index] = dist_optimizer.sender.make_wait_for_servers_message(call)
-                updated[index] = dist_optimizer.sender.send_latest_parameters(call)
+                updated[index] = dist_optimizer.sender.send_latest_parameters(call, has_just_joined=has_just_joined)
                 if has_just_joined:
                     dist_optimizer.sender.average_relay.on_parameters_current(dist_optimizer.dist_optimizer.step)
         sent = sum(e.route.sent_bytes for e in self._proxy_optimizer_by_index.values()) + sum(

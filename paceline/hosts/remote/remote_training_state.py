@@ -91,6 +91,9 @@ class RemoteTrainingState:
                 )
             case mirror_messages.ApplyAverage():
                 self._get_optimizer(request.dist_optimizer).apply_average(request)
+            case remote_messages.UseExactParameters(dist_optimizer=index):
+                for vector, values in self._get_optimizer(index).memory.params.items():
+                    self._client.channel.inbox.take_into(f"exact/{index}/{vector}", values)
             case remote_messages.GetChecksums():
                 destination = self._client.channel.inbox.get_destination(request.name)
                 return block_checksums(destination[request.start_bytes : request.stop_bytes])

@@ -172,6 +172,13 @@ class GetChecksums(RemoteMessage, frozen=True, tag=100):
     stop_bytes: NonNegativeInt
 
 
+class UseExactParameters(RemoteMessage, frozen=True, tag=110):
+    """Replaces the worker's compressed copy of the shared parameters with the tensors ``exact/OPTIMIZER/VECTOR``, but
+    not the script's model (``hosts/proxy/background_parameters.py``). Answer: WorkerResponse."""
+
+    dist_optimizer: NonNegativeInt
+
+
 class GetCallSite(RemoteMessage, frozen=True, tag=56):
     """Requests the line of the script at which the worker waits. Answer: WorkerResponse."""
 
@@ -354,6 +361,7 @@ ProxyToWorker: TypeAlias = (
     | ApplyMirrorStep
     | ApplyAverage
     | GetChecksums
+    | UseExactParameters
     | FindPart
     | UploadParts
     | ReadPart

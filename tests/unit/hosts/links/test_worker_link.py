@@ -24,6 +24,7 @@ PROXY_REQUESTS: list[ProxyRequest] = [
     remote_messages.UploadParts(["part-0a.safetensors"], 2.0),
     mirror_messages.ApplyAverage(0, 1, b"", b""),
     remote_messages.EndPeriod(0),
+    remote_messages.UseExactParameters(0),
     remote_messages.GetPeriod(0),
     remote_messages.ContinuePeriods(None),
     remote_messages.SnapshotSchedulers(),
