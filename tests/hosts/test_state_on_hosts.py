@@ -113,12 +113,16 @@ def test_stop_leaves_state_on_hosts_and_resume_is_bit_exact(machines, pace, step
     assert stop_bytes < 5.5 * MODEL_BYTES  # an average each way, its fragments in flight, and the attempt to upload
     assert json.loads((checkpoints(machines)[-1] / "manifest.json").read_text())["format"] == 3
     assert sorted(absent_parts(checkpoints(machines)[-1])) == [1, 2]
+    assert "state stays on" in machines.paceline(0, "runs", "show").end().out
+    if is_renamed := pace.startswith("overlap"):
+        max(machines.disks[0].glob("runs/*")).rename(machines.disks[0] / "runs/baseline")
     before = machines.hosts[2].count_received_bytes()
     result, output = take_result(machines, machines.paceline(0, "resume"))
     num_averages = 3 + pace.startswith("overlap")  # the last one has the unsent changes
-    assert machines.hosts[2].count_received_bytes() - before < (num_averages * 4 / 3 + 0.9) * MODEL_BYTES
+    assert machines.hosts[2].count_received_bytes() - before < (num_averages * 4 / 3 + 0.9 + is_renamed) * MODEL_BYTES
     assert (result, "warning" in output, "fetching" in output) == (expected, False, False), output
-    assert not [path for disk in machines.working_directories for path in disk.glob("runs/*/parts")]
+    name = "baseline" if is_renamed else "*"
+    assert not [path for disk in machines.working_directories for path in disk.glob(f"runs/{name}/parts")]
 
 
 def test_resume_on_other_hosts_fetches_state_and_warns_of_lost_one(machines):
@@ -143,7 +147,7 @@ def test_resume_on_other_hosts_fetches_state_and_warns_of_lost_one(machines):
     for part in machines.working_directories[2].glob("runs/*/parts/part-*"):
         part.write_bytes(b"damaged")
     _, output = take_result(machines, machines.paceline(0, "resume"))
-    assert "lacks the state of worker 2" in output
+    assert f"lacks the state of worker 2, which was saved on {machines.hosts[2].address}" in output
 
 
 def test_parts_are_gathered_in_background_and_rotated(machines):

@@ -20,7 +20,7 @@ from paceline.cli.commands.remote_runs import (
 )
 from paceline.cli.commands.run import create_console
 from paceline.cli.commands.run_monitor import describe_wait, follow_run, request_stop, require_summary
-from paceline.cli.commands.runs import resume_command, run_name_for_command_line
+from paceline.cli.commands.runs import describe_state_on_hosts, resume_command, run_name_for_command_line
 from paceline.cli.parsing.options import Flags, OutputFlags, resolve_options, runs_root_directory
 from paceline.cli.terminal import formatting
 from paceline.cli.terminal.console import format_result_line
@@ -137,8 +137,10 @@ def _not_running_error(run: RunDirectoryContents) -> PacelineError:
 
 def _result_and_resume_hint_lines(directory: Path, summary: Summary) -> list[str]:
     run = read_run_directory(directory)
-    lines = [format_result_line(summary)]
     engine = run.info.engine if run.info is not None else "local"
+    lines = [format_result_line(summary)]
+    if load_run_hosts(directory) is not None and (state_on_hosts := describe_state_on_hosts(directory, engine)):
+        lines.append(state_on_hosts)
     if summary.status != "done" and engine == "ssh" and load_run_hosts(directory) is None:
         lines.append(f"Continue on {run.coordinator_host} with: paceline resume {run_name_for_command_line(directory)}")
     elif summary.status != "done" and (command := resume_command(directory, engine)):

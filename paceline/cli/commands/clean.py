@@ -17,7 +17,8 @@ from paceline.cli.commands.remote_runs import hosts_to_ask
 from paceline.cli.parsing.options import Flags, int_option, runs_root_directory
 from paceline.cli.terminal import formatting
 from paceline.cli.terminal.output import create_screen, print_error, print_table
-from paceline.core.checkpoint.host_parts import NODE_PARTS_DIRECTORY
+from paceline.core.checkpoint.checkpoints import CheckpointStore
+from paceline.core.checkpoint.host_parts import NODE_PARTS_DIRECTORY, hosts_with_absent_parts
 from paceline.core.process.machine_directories import copy_name
 from paceline.errors import HostError, PacelineError, UsageError
 from paceline.report.run_directories import UNFINISHED_STATUSES, RunDirectoryContents, list_runs
@@ -101,6 +102,9 @@ def decide_what_to_keep(
         elif any(each.age_s < days * _DAY_S for each in parts if not each.why_kept) and days:
             why = young
         why_by_run[path] = why or next((each.why_kept for each in parts if each.why_kept), "")
+        if why_by_run[path]:
+            hosts = hosts_with_absent_parts(CheckpointStore(run.directory).list_checkpoint_paths())
+            why_by_host = dict.fromkeys(hosts, f"it may have state of run {run.name}") | why_by_host
 
     def why_kept(host: str, leftover: Leftover) -> str:
         if leftover.run:

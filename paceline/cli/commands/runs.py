@@ -18,6 +18,7 @@ from paceline.cli.terminal.console import format_batches_per_step_and_audit, for
 from paceline.cli.terminal.output import create_screen, print_error, print_json, print_table
 from paceline.config import Job
 from paceline.core.checkpoint.checkpoints import CheckpointStore
+from paceline.core.checkpoint.host_parts import hosts_with_absent_parts
 from paceline.errors import UsageError
 from paceline.events import Notice, read_records
 from paceline.report.run_directories import RunDirectoryContents, find_run, list_runs, read_last_notices
@@ -82,7 +83,9 @@ def show_run(arguments: Sequence[str], flags: Flags) -> int:
     if "json" in flags:
         info = msgspec.to_builtins(run.info) if run.info is not None else None
         summary = msgspec.to_builtins(run.summary) if run.summary is not None else None
-        print_json({**_run_summary_row(state), "directory": str(run.directory), "info": info, "summary": summary})
+        hosts = hosts_with_absent_parts(CheckpointStore(run.directory).list_checkpoint_paths())
+        details = {"directory": str(run.directory), "state_on_hosts": hosts, "info": info, "summary": summary}
+        print_json(_run_summary_row(state) | details)
         return 0
     if run.info is None and run.summary is None:
         why = f"run.json and summary.json in {run.directory} are damaged"
@@ -99,13 +102,21 @@ def fetch_run_parts(arguments: Sequence[str], flags: Flags) -> int:
     run = state.run
     if not (checkpoints := CheckpointStore(run.directory).list_checkpoint_paths()):
         raise UsageError(f"run {run.name!r} has no checkpoint", fix="paceline runs list")
-    hosts = run.read_setting("hosts")
-    errors = fetch_parts(checkpoints[-1], parse_worker_hosts(hosts) if isinstance(hosts, str) else (), print)
+    lists = (text for text in (run.read_setting("hosts"), flags.get("hosts")) if isinstance(text, str))
+    errors = fetch_parts(checkpoints[-1], [host for text in lists for host in parse_worker_hosts(text)], print)
     for error in errors:
         print_error(error, sys.stderr)
     if not errors:
         print(f"this machine has all of {formatting.format_path_relative_to_cwd(checkpoints[-1])}")
     return errors[0].exit_code if errors else 0
+
+
+def describe_state_on_hosts(directory: Path, engine: str) -> str:
+    """Returns a sentence that names the other machines with state of the newest checkpoint; "" if there are none."""
+    if engine != "ssh" or not (hosts := hosts_with_absent_parts(CheckpointStore(directory).list_checkpoint_paths())):
+        return ""
+    fetch = f"paceline runs fetch {run_name_for_command_line(directory)}"
+    return f"The workers' own state stays on {', '.join(hosts)} (to copy it here: {fetch})."
 
 
 def run_name_for_command_line(directory: Path) -> str:
@@ -158,6 +169,7 @@ def _run_detail_rows(state: KnownRunState) -> list[tuple[str, str]]:
         servers = f", {formatting.count_with_plural_noun(info.servers, 'server')}" if info.servers else ""
         workers = formatting.count_with_plural_noun(info.workers, "worker")
         rows += [
+            ("state", describe_state_on_hosts(run.directory, info.engine)),
             ("command", _format_command(info.argv)),
             ("script", _format_script_if_not_in_argv(run, info.argv)),
             ("started", info.started or "-"),

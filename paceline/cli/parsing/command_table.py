@@ -152,7 +152,7 @@ Examples:
         "Copy the state that a run's newest checkpoint has on other machines to this one.",
         "[OPTIONS] [RUN]",
         RUN_ARGUMENT,
-        {"Options": RUN_DIR_OPTION},
+        {"Options": {"--hosts LIST": "also contact these machines, besides those of the run"} | RUN_DIR_OPTION},
         """\
 Examples:
   paceline runs fetch                    before the other machines of the newest run go away

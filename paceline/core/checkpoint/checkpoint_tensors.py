@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Protocol, TypeAlias
@@ -243,14 +243,17 @@ class ResumeCheckpoint:
     def _read_part(self, name: str | None) -> tuple[Any, TensorsByKey] | None:
         """Returns None unless this machine has the part intact."""
         if name not in self._part_by_name:
-            path = host_parts.find_part(self._checkpoint.path, name) if name in self._part_names else None
-            self._part_by_name[name] = read_part(path) if path and host_parts.is_intact(path) else None
+            checkpoint = self._checkpoint.path
+            path = host_parts.find_part(checkpoint, name, host_parts.is_intact) if name in self._part_names else None
+            self._part_by_name[name] = read_part(path) if path else None
         return self._part_by_name[name]
 
-    def absent_parts(self, rank: int) -> list[str]:
-        """Returns the worker's parts that only its own host may have."""
+    def find_missing_parts(self, rank: int, is_on_host: Callable[[str], bool]) -> host_parts.HostParts | None:
+        """Returns the worker's parts if one of them is neither on this machine nor on the worker's host."""
         parts = self._parts_by_rank.get(rank)
-        return [name for name in parts.names if self._read_part(name) is None] if parts else []
+        return (
+            None if parts is None or all(self._read_part(name) or is_on_host(name) for name in parts.names) else parts
+        )
 
     def has_worker_state(self, rank: int) -> bool:
         return f"worker-{rank}" in self._checkpoint.json_documents

@@ -2,7 +2,9 @@
 
     RUN/checkpoints/step-00000812/parts-1.json   names worker 1's host and files
     RUN/parts/part-SHA256.safetensors            on that host; on the coordinator's host too, once it is *gathered*
+    RUN/parts/run-id                             on each host: the run that may delete these parts
 
+A part is found by its hash, whatever its run is named now.
 A copy of a checkpoint on another machine or in a store has its parts in its own directory. Needs no torch.
 """
 
@@ -11,16 +13,18 @@ from __future__ import annotations
 import hashlib
 import os
 import re
+import secrets
 import shutil
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
 
 import msgspec
 
 from paceline.core.checkpoint.checkpoint_format import PARTS_DOCUMENT_PREFIX
 from paceline.core.checkpoint.checkpoint_reader import read_documents
-from paceline.core.checkpoint.safetensors import InvalidFileError
+from paceline.core.checkpoint.safetensors import InvalidFileError, read_tensor_ranges
 from paceline.protocol.messages import PartName
 
 PARTS_DIRECTORY = "parts"
@@ -28,6 +32,7 @@ NODE_PARTS_DIRECTORY = ".paceline-parts"  # within --run-dir, on a node of torch
 _HASHED_NAME_PATTERN = re.compile(r"part-([0-9a-f]{64})\.safetensors")
 _LOST_SUFFIX = ".lost"
 _STANDBY_FILE = "standby"
+_RUN_ID_FILE = "run-id"
 
 
 class HostParts(msgspec.Struct, frozen=True):
@@ -36,6 +41,10 @@ class HostParts(msgspec.Struct, frozen=True):
     host: str
     directory: str
     names: tuple[PartName, ...]
+
+    @property
+    def display_host(self) -> str:
+        return self.host or "its node"
 
 
 def node_parts_directory(runs_directory: Path, run_name: str, rank: int) -> Path:
@@ -65,6 +74,44 @@ def is_intact(path: Path) -> bool:
     return False
 
 
+def is_complete(path: Path) -> bool:
+    """True if the file exists, and is as long as its header states. Unlike ``is_intact``, it is cheap to poll."""
+    with suppress(OSError, InvalidFileError):
+        status = path.stat()
+        return status.st_size == _read_stated_size(path, status.st_size, status.st_mtime_ns)
+    return False
+
+
+@lru_cache(maxsize=1024)
+def _read_stated_size(path: Path, *version: int) -> int:
+    with path.open("rb") as file:
+        return max((stop for _, stop in read_tensor_ranges(file)), default=file.tell())
+
+
+def claim_directory(directory: Path, run_id: str = "") -> str:
+    """Returns the ID of the run that owns the parts in ``directory``; "" if the disk fails.
+
+    Given a ``run_id``, makes that run the owner, and first moves aside the parts of another run that had its name.
+    """
+    import fcntl  # imported late, since Windows does not have it
+
+    with suppress(OSError):
+        directory.mkdir(0o700, parents=True, exist_ok=True)
+        with (directory / _RUN_ID_FILE).open("a+", errors="replace") as file:
+            with suppress(OSError):  # the file system may not support locks
+                fcntl.flock(file, fcntl.LOCK_EX)
+            file.seek(0)
+            owner = re.sub("[^0-9a-f]", "", file.read(64))
+            run_id = run_id or owner or secrets.token_hex(8)
+            if run_id != owner:
+                for path in [*directory.glob("part-*.safetensors")] if owner else ():
+                    os.renames(path, directory.with_name(f"{directory.name}-{owner}") / path.name)
+                file.truncate(0)
+                file.write(run_id)
+        return run_id
+    return ""
+
+
 def read_host_parts(checkpoint: Path) -> dict[int, HostParts]:
     """Returns each worker's parts, by rank; none if the checkpoint cannot be read."""
     with suppress(InvalidFileError, ValueError):
@@ -83,17 +130,22 @@ def parts_directory(checkpoint: Path) -> Path:
     return checkpoint.parent.parent / PARTS_DIRECTORY
 
 
-def find_part(checkpoint: Path, name: str) -> Path | None:
-    return next(filter(os.path.isfile, (checkpoint / name, parts_directory(checkpoint) / name)), None)
+def find_part(checkpoint: Path, name: str, is_usable: Callable[[Path], bool] = is_complete) -> Path | None:
+    return next(filter(is_usable, (checkpoint / name, parts_directory(checkpoint) / name)), None)
 
 
-def absent_parts(checkpoint: Path) -> dict[int, HostParts]:
+def absent_parts(checkpoint: Path, is_usable: Callable[[Path], bool] = is_complete) -> dict[int, HostParts]:
     """Returns the parts that this machine lacks, by rank."""
     return {
         rank: msgspec.structs.replace(parts, names=names)
         for rank, parts in read_host_parts(checkpoint).items()
-        if (names := tuple(name for name in parts.names if find_part(checkpoint, name) is None))
+        if (names := tuple(name for name in parts.names if find_part(checkpoint, name, is_usable) is None))
     }
+
+
+def hosts_with_absent_parts(paths: Sequence[Path]) -> list[str]:
+    """Returns the hosts that alone have parts of the newest checkpoint. ``paths``: checkpoints, oldest first."""
+    return sorted({parts.display_host for path in paths[-1:] for parts in absent_parts(path).values()})
 
 
 def newest_gathered_checkpoint(paths: Sequence[Path]) -> Path | None:

@@ -15,6 +15,7 @@ from typing import Annotated
 import msgspec
 
 from paceline.core.checkpoint.checkpoint_reader import read_documents
+from paceline.core.checkpoint.host_parts import HostParts
 from paceline.core.checkpoint.part_positions import drop_parts, find_misplaced_ranks
 from paceline.core.checkpoint.safetensors import InvalidFileError
 from paceline.errors import format_names, format_warning
@@ -67,4 +68,13 @@ def missing_workers_warning(step: int, ranks: Sequence[int], paths: Sequence[Pat
         "variables and buffers of that step, nor its own optimizer at local:H. So further steps may differ from those "
         "of an uninterrupted run",
         fix=fix,
+    )
+
+
+def missing_parts_warning(step: int, rank: int, parts: HostParts) -> str:
+    return format_warning(
+        f"the checkpoint of step {step} lacks the state of worker {rank}, which was saved on {parts.display_host}",
+        why=f"its files in {parts.directory} are gone, damaged or out of reach. The weights are complete, but this "
+        "worker takes another's optimizer, and its changes since the last average are lost",
+        fix="copy the state to the first machine before you give hosts back: paceline runs fetch" if parts.host else "",
     )

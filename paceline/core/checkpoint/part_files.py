@@ -5,6 +5,8 @@ from __future__ import annotations
 import hashlib
 import mmap
 import os
+from collections.abc import Iterable
+from contextlib import suppress
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -12,8 +14,8 @@ from typing import Any
 import msgspec
 
 from paceline.core.checkpoint import safetensors
-from paceline.core.checkpoint.checkpoints import fsync_path
-from paceline.core.checkpoint.host_parts import hashed_part_name
+from paceline.core.checkpoint.checkpoints import fsync_path, link_or_copy
+from paceline.core.checkpoint.host_parts import hash_in_name, hashed_part_name, is_intact
 from paceline.core.memory import spill_files
 from paceline.core.params.flat_layout import DTYPES_BY_NAME, dtype_name
 from paceline.core.params.packing import TensorsByKey
@@ -58,3 +60,18 @@ def read_part(path: Path) -> tuple[Any, TensorsByKey]:
         key: spill_files.read_only_tensor(values, DTYPES_BY_NAME[dtype], shape)
         for key, (dtype, shape, values) in safetensors.parse_tensors(path.name, data).items()
     }
+
+
+def adopt_part(directory: Path, name: str, earlier_directories: Iterable[str]) -> bool:
+    """Returns True if ``directory`` has the part intact, if need be from any run beside it or beside
+    ``earlier_directories``. That run keeps its file, since this one may be a copy of it."""
+    if is_intact(directory / name):
+        return True
+    roots = {Path(each).parent.parent for each in (str(directory), *earlier_directories)} if hash_in_name(name) else ()
+    for path in filter(is_intact, (path for root in roots for path in root.glob(f"*/*/{name}"))):
+        temporary = directory / f"new-{os.urandom(8).hex()}.safetensors"
+        with suppress(OSError):
+            link_or_copy(path, temporary)
+            temporary.rename(directory / name)
+            return True
+    return False

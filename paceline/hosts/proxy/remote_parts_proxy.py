@@ -35,6 +35,7 @@ class ProxyParts:
         self._host = host
         self._store = CheckpointStore(context.directory)
         self._directory = context.directory / host_parts.PARTS_DIRECTORY
+        self.run_id = host_parts.claim_directory(self._directory) if self._job.pace.averages_parameters else ""
         self._wanted_name = ""
         self._newest_names: Sequence[str] = ()
         self._last_names: Sequence[str] = ()  # the parts of the run's last checkpoint
@@ -53,7 +54,10 @@ class ProxyParts:
 
     def find_on_host(self, names: Sequence[str]) -> str:
         """Returns the first of these parts that the worker's host has; else ""."""
-        found = self._channel.call_worker(FindPart([*names])).value if names else ""
+        if not names:
+            return ""
+        saved = (parts for path in self._list_checkpoints() for parts in host_parts.read_host_parts(path).values())
+        found = self._channel.call_worker(FindPart([*names], sorted({parts.directory for parts in saved}))).value
         return str(found) if found in names else ""
 
     def describe(self, names: Sequence[str], *, is_last: bool) -> host_parts.HostParts:
@@ -61,7 +65,7 @@ class ProxyParts:
         self._newest_names = names
         self._last_names = names if is_last else ()
         may_stay = self._job.engine == "ssh" and not self._job.copy_to
-        absent = [name for name in self._last_names if not (self._directory / name).exists()]
+        absent = [name for name in self._last_names if not host_parts.is_complete(self._directory / name)]
         request = UploadParts(absent, _QUICK_UPLOAD_S if may_stay else math.inf)
         return host_parts.HostParts(self._host, str(self._channel.call_worker(request).value), tuple(names))
 
@@ -99,7 +103,7 @@ class ProxyParts:
                 TransferDetector.announce(total_bytes - done_bytes)
 
         try:
-            if name in (self._wanted_name, *self._last_names) and not (self._directory / name).exists():
+            if name in (self._wanted_name, *self._last_names) and not host_parts.is_complete(self._directory / name):
                 entry = FileEntry(name, offer.size_bytes, time.time_ns(), 0o644, offer.sha256)
                 rank = self._channel.rank
                 download_part(

@@ -385,6 +385,7 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
         return {
             "job": encode_job(self._context.job),
             "directory": str(self._context.directory),
+            "run_id": self._parts.run_id,
             "arithmetic": arithmetic_fingerprint(),
             "host": host_id(),
             "trained": self._context.trained_batches,

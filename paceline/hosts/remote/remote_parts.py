@@ -16,8 +16,15 @@ from pathlib import Path
 from queue import Empty
 from typing import Any
 
-from paceline.core.checkpoint.host_parts import hash_in_name, is_intact, last_state_name
-from paceline.core.checkpoint.part_files import OWN_PARTS_KEY, PERIOD_PART_KEY, is_own_key, read_part, write_part
+from paceline.core.checkpoint.host_parts import claim_directory, hash_in_name, last_state_name
+from paceline.core.checkpoint.part_files import (
+    OWN_PARTS_KEY,
+    PERIOD_PART_KEY,
+    adopt_part,
+    is_own_key,
+    read_part,
+    write_part,
+)
 from paceline.core.checkpoint.safetensors import InvalidFileError
 from paceline.core.memory.spill_files import total_bytes
 from paceline.core.params.packing import TensorsByKey, pack, unpack
@@ -55,6 +62,8 @@ class WorkerParts:
         self._wanted_name = ""
         self._upload_lock = threading.Lock()
         self._uploader: threading.Thread | None = None
+        if not self._is_on_coordinator_host:
+            claim_directory(self.directory, client.run_config["run_id"])
 
     def store_local_states(self, document: dict[str, Any], tensors: TensorsByKey, kept: Collection[str]) -> None:
         """Moves the optimizers' state from the result of ``pack_state`` to a part. Deletes old parts but ``kept``."""
@@ -120,9 +129,9 @@ class WorkerParts:
             write_part(self.directory, pack(states, tensors, "own"), tensors, name)
             self._cache_weights()
 
-    def find(self, names: Sequence[str]) -> str:
+    def find(self, names: Sequence[str], earlier_directories: Sequence[str]) -> str:
         """Returns the first of these parts that this host has intact; else ""."""
-        return next((name for name in names if is_intact(self.directory / name)), "")
+        return next((name for name in names if adopt_part(self.directory, name, earlier_directories)), "")
 
     def load_local_states(self, document: dict[str, Any], tensors: TensorsByKey) -> None:
         """Undoes ``store_local_states``."""

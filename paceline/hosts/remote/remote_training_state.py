@@ -127,7 +127,7 @@ class RemoteTrainingState:
                     "period", self.parts.store_period(state) if self.parts else state
                 )
             case remote_messages.FindPart() if self.parts is not None:
-                return self.parts.find(request.names)
+                return self.parts.find(request.names, request.earlier_directories)
             case remote_messages.UploadParts() if self.parts is not None:
                 self.parts.upload_now(request.names, request.timeout_s)
                 return str(self.parts.directory)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 
@@ -25,11 +26,16 @@ def fetch_parts_for_resume(
 ) -> None:
     """Fetches the parts that ``job`` would not find on their workers' hosts. Warns of those that it cannot get."""
     state = checkpoint.json_documents["state"]
-    is_same_job = job.engine == "ssh" and (state["workers"], state["pace"]) == (job.workers, str(job.pace))
+    # With other ranks, the coordinator merges the workers' unsent changes, so it needs all parts.
+    has_same_ranks = all(rank < job.workers for rank in host_parts.read_host_parts(checkpoint.path))
+    is_same_job = (
+        job.engine == "ssh" and has_same_ranks and (state["workers"], state["pace"]) == (job.workers, str(job.pace))
+    )
     num_server_hosts = job.server_hosts if job.servers_apart else 0
     host_by_rank = ssh_hosts.hosts_of_worker_processes(job.hosts or "", num_server_hosts) if is_same_job else []
-    for error in fetch_parts(checkpoint.path, ssh_hosts.parse_worker_hosts(earlier_hosts), log, host_by_rank):
-        log(format_warning(error.what, why=error.why))
+    known_hosts = [host for text in (earlier_hosts, job.hosts) if text for host in ssh_hosts.parse_worker_hosts(text)]
+    for error in fetch_parts(checkpoint.path, known_hosts, log, host_by_rank):
+        log(format_warning(error.what, why=error.why, fix=error.fix))
 
 
 def fetch_parts(
@@ -38,13 +44,14 @@ def fetch_parts(
     """Fetches the parts that this machine lacks, except of the workers that ``host_by_rank`` puts on the same host
     again. Returns an error for each worker whose parts are gone. Contacts only ``known_hosts``."""
     errors = []
-    for rank, parts in sorted(host_parts.absent_parts(checkpoint).items()):
+    for rank, parts in sorted(host_parts.absent_parts(checkpoint, host_parts.is_intact).items()):
         if parts.host not in host_by_rank[rank : rank + 1]:
-            host = parts.host or "its node"
-            log(f"fetching the state of worker {rank} from {host} ...")
+            log(f"fetching the state of worker {rank} from {parts.display_host} ...")
             why = _fetch(rank, parts, checkpoint) if parts.host in known_hosts else "it is not in the run's --hosts"
             if why:
-                errors.append(HostError(f"the state of worker {rank} cannot be fetched from {host}", why=why))
+                what = f"the state of worker {rank} cannot be fetched from {parts.display_host}"
+                fix = shlex.join(["paceline", "runs", "fetch", str(checkpoint.parent.parent), "--hosts", parts.host])
+                errors.append(HostError(what, why=why, fix=fix if parts.host else ""))
     return errors
 
 

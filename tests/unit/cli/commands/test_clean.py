@@ -14,6 +14,7 @@ import pytest
 
 from paceline.cli.commands.clean import Leftover, decide_what_to_keep
 from paceline.cli.main import run_command_line
+from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.events import RunInfo
 from paceline.report.run_directories import read_run_directory
 from paceline.run_lock import lock_run_directory
@@ -119,6 +120,18 @@ def test_run_that_may_be_running_remotely_keeps_directory_and_copies(
         found["b.invalid"] = [Leftover("/copy", "", 1, 1e9, "running" * is_kept, running_on_b)]
     decided = decide_what_to_keep(found, {str(run): read_run_directory(run)}, 7)
     assert {bool(each.why_kept) for listed in decided.values() for each in listed} == {is_kept}
+
+
+def test_copy_with_state_of_kept_run_stays_and_is_shown(capsys: pytest.CaptureFixture[str]) -> None:
+    run = make_run("a")
+    parts = {"host": "b.invalid", "directory": "/copy/runs/earlier-name/parts", "names": ["part-0a.safetensors"]}
+    CheckpointStore(run).write(1, {}, {"state": {}, "parts-1": parts})
+    found = {host: [Leftover("/copy", "", 1, 1e9, "", [])] for host in ("b.invalid", "c.invalid")}
+    found["localhost"] = [Leftover(str(run), str(run), 1, 0.0, "", [])]
+    decided = decide_what_to_keep(found, {str(run): read_run_directory(run)}, 7)
+    assert [host for host, (each,) in decided.items() if not each.why_kept] == ["c.invalid"]
+    assert run_command_line(["runs", "show", "--json"]) == 0
+    assert msgspec.json.decode(capsys.readouterr().out)["state_on_hosts"] == ["b.invalid"]
 
 
 def test_program_for_other_machines_has_syntax_of_python_3_7() -> None:

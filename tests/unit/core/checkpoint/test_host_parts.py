@@ -8,7 +8,7 @@ import torch
 from paceline.core.checkpoint import host_parts
 from paceline.core.checkpoint.checkpoint_format import step_from_checkpoint_path
 from paceline.core.checkpoint.checkpoints import CheckpointStore
-from paceline.core.checkpoint.part_files import read_part, write_part
+from paceline.core.checkpoint.part_files import adopt_part, read_part, write_part
 from paceline.core.params.packing import pack, unpack
 
 
@@ -22,8 +22,7 @@ def save(store, step, hosts="bc"):
 
 
 def gather(store, step, rank):
-    (store.directory.parent / "parts").mkdir(exist_ok=True)
-    (store.directory.parent / "parts" / name(step, rank)).touch()
+    write_part(store.directory.parent / "parts", None, {"values": torch.ones(4)}, name(step, rank))
 
 
 def kept_and_wanted(store):
@@ -66,6 +65,41 @@ def test_part_reads_back_and_shows_damage(tmp_path):
     assert host_parts.is_intact(path)
     path.write_bytes(path.read_bytes()[:-1])
     assert not host_parts.is_intact(path)
+
+
+@pytest.mark.parametrize("kept_bytes", [0, 20, -1])
+def test_cut_off_part_is_gathered_again(tmp_path, kept_bytes):
+    store = CheckpointStore(tmp_path)
+    save(store, 1)
+    gather(store, 1, 1)
+    gather(store, 1, 2)
+    assert host_parts.hosts_with_absent_parts(store.list_checkpoint_paths()) == []
+    path = tmp_path / "parts" / name(1, 2)
+    path.write_bytes(path.read_bytes()[:kept_bytes])
+    assert host_parts.hosts_with_absent_parts(store.list_checkpoint_paths()) == ["c"]
+    assert kept_and_wanted(store) == ([1], 1)
+
+
+@pytest.mark.parametrize("new", ["runs/baseline/parts", "other/runs/first/parts", "runs/.paceline-parts/b-worker-1"])
+def test_renamed_run_finds_part_and_leaves_original(tmp_path, new):
+    original = tmp_path / "runs/first/parts"
+    part = write_part(original, None, {"values": torch.ones(4)})
+    host_parts.claim_directory(tmp_path / new, "0a")
+    (tmp_path / new / part).write_bytes(b"cut")
+    assert adopt_part(tmp_path / new, part, [str(original)])
+    assert [host_parts.is_intact(each / part) for each in (original, tmp_path / new)] == [True, True]
+
+
+def test_run_that_takes_anothers_name_does_not_get_its_parts(tmp_path):
+    directory = tmp_path / "runs/baseline/parts"
+    part = write_part(directory, None, {"values": torch.ones(4)})
+    first_id = host_parts.claim_directory(directory)
+    assert host_parts.claim_directory(directory) == host_parts.claim_directory(directory, first_id)
+    assert (directory / part).exists()
+    host_parts.claim_directory(directory, "0b")
+    assert not (directory / part).exists()  # where the second run would delete it
+    host_parts.claim_directory(tmp_path / "runs/old/parts", first_id)
+    assert adopt_part(tmp_path / "runs/old/parts", part, [])
 
 
 def test_part_outside_the_directory_is_ignored(tmp_path):

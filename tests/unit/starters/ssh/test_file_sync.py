@@ -145,11 +145,23 @@ def test_unchanged_files_are_neither_hashed_nor_listed_again(fake_host: SyncedHo
 def test_only_intact_part_is_fetched(fake_host: SyncedHost, tmp_path: Path, content: str | None, why: str) -> None:
     name = host_parts.hashed_part_name(hashlib.sha256(b"state").hexdigest())
     if content:
-        fake_host.write(name, content)
-    parts = {"host": "node7", "directory": str(fake_host.here), "names": [name]}
+        fake_host.write(f"runs/a/parts/{name}", content)
+    parts = {"host": "node7", "directory": str(fake_host.here / "runs/a/parts"), "names": [name]}
     checkpoint = CheckpointStore(tmp_path).write(1, {}, {"state": {}, "parts-1": parts})
     assert [why in error.why for error in fetch_parts(checkpoint, ["node7"], print)] == [True] * bool(why)
     assert [path.read_text() for path in tmp_path.glob("parts/*")] == ["state"] * (not why)
+
+
+def test_damaged_part_is_fetched_again_from_renamed_run(fake_host: SyncedHost, tmp_path: Path) -> None:
+    name = host_parts.hashed_part_name(hashlib.sha256(b"state").hexdigest())
+    fake_host.write(f"runs/renamed/parts/{name}", "state")
+    parts = {"host": "node7", "directory": str(fake_host.here / "runs/first/parts"), "names": [name]}
+    checkpoint = CheckpointStore(tmp_path).write(1, {}, {"state": {}, "parts-1": parts})
+    (tmp_path / "parts").mkdir()
+    (tmp_path / "parts" / name).write_text("stale")
+    assert [error.fix.split()[-2:] for error in fetch_parts(checkpoint, [], print)] == [["--hosts", "node7"]]
+    assert fetch_parts(checkpoint, ["node7"], print) == []
+    assert (tmp_path / "parts" / name).read_text() == "state"
 
 
 def test_files_sent_as_text_have_syntax_of_python_3_7() -> None:
