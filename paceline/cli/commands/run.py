@@ -18,7 +18,7 @@ from paceline.cli.commands.corrected_options import RestartRequestError, find_co
 from paceline.cli.commands.dry_run import dry_run
 from paceline.cli.commands.failure_advice import add_failure_advice
 from paceline.cli.commands.run_monitor import follow_run_with_interrupts
-from paceline.cli.commands.runs import resume_command, run_name_for_command_line
+from paceline.cli.commands.runs import describe_state_on_hosts, resume_command, run_name_for_command_line
 from paceline.cli.parsing.options import (
     Flags,
     OutputFlags,
@@ -40,7 +40,6 @@ from paceline.config.forwarded_variables import assigned_variables, missing_vari
 from paceline.core.checkpoint.checkpoint_format import parse_step_and_attempt
 from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
 from paceline.core.checkpoint.checkpoints import CheckpointStore
-from paceline.core.checkpoint.host_parts import absent_parts
 from paceline.core.launcher.merge_traces import TRACE_FILE_NAME
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.file_snapshot import take_file_snapshot
@@ -376,10 +375,8 @@ def _interrupted_error_with_resume(failure: Interrupted, console: Console, job: 
         last_checkpoint = CheckpointStore(Path(console.run_directory)).list_checkpoint_paths()[-1]
         step, _ = parse_step_and_attempt(last_checkpoint)
         saved = f" The last checkpoint is of step {step}: {failure.why}." if failure.why else ""
-        hosts = sorted({parts.host for parts in absent_parts(last_checkpoint).values()})
-        if hosts and job.engine == "ssh":
-            fetch = f"paceline runs fetch {run_name_for_command_line(Path(console.run_directory))}"
-            saved += f" The workers' own state stays on {', '.join(hosts)} (to copy it here: {fetch})."
+        if state_on_hosts := describe_state_on_hosts(Path(console.run_directory), job.engine):
+            saved += f" {state_on_hosts}"
         return Interrupted(f"Stopped{cause}.{saved} Continue with: {command}")
     has_trained = console.summary is not None and console.summary.steps > 0
     why = failure.why
