@@ -191,6 +191,26 @@ def test_failover_continues_from_last_average_with_each_hosts_optimizer(machines
     assert not [*machines.shared_directory.glob("foreign-state-*")]
 
 
+@pytest.mark.parametrize("pace", ["overlap:4:1", "local:4"])
+def test_failover_after_regrouping_continues_from_last_average(machines, pace):
+    holds = {step: machines.shared_directory / f"hold-{step}" for step in (10, 14)}
+    for hold in holds.values():
+        hold.touch()
+    start(machines, 16, "--pace", pace, "--checkpoint-every", "1000")
+    machines.wait(lambda: all(machines.steps(each)[-1:] == [(10, 10)] for each in range(3)), "step 10")
+    machines.lose(2)
+    holds[10].unlink()
+    machines.wait(lambda: all(machines.steps(each)[-1:] == [(14, 14)] for each in range(2)), "the next period")
+    machines.wait(lambda: "events.jsonl" in str([*machines.working_directories[1].glob("runs/*/*")]), "the copy")
+    machines.lose(0)
+    machines.wait(lambda: len(machines.steps(1)) > 14, "the failover")
+    holds[14].unlink()
+    machines.await_all_exited()
+    assert "continues after step 12 with 1 worker" in machines.events(1)
+    # Of 48 samples, three workers have trained on 8 each, and two on 4 more.
+    assert [step for _, step in machines.steps(1)[14:] if step > 12] == [*range(13, 13 + 48 - 3 * 8 - 2 * 4)]
+
+
 def test_returning_host_gets_weights_twice_and_optimizer_once(machines):
     start(machines, 10**4, "--pace", "overlap:4:1", "--codec", "int4", "--checkpoint-every", "100000")
     machines.await_steps(2)

@@ -276,7 +276,7 @@ class ResumeCheckpoint:
         document = migrate_leased_schedules(document, self.training_state["loaders"])
         tensors = dict(self._iter_file_tensors(f"worker-{source_rank}"))
         if document.get(OWN_PARTS_KEY):
-            document = document | self._find_local_states(rank, source_rank, saved_ranks, tensors)
+            document = document | self._find_local_states(source_rank, saved_ranks, tensors)
         if self._saved_pace.sends_gradients and not self._current_pace.sends_gradients:
             # The run resumes with local SGD: each worker's own optimizer starts from the saved shared optimizer state.
             local_states = [
@@ -287,15 +287,13 @@ class ResumeCheckpoint:
             document = document | {"own": packed + document["own"][len(packed) :]}
         return document, tensors, source_rank == rank
 
-    def _find_local_states(
-        self, rank: int, source_rank: int, saved_ranks: Sequence[int], tensors: TensorsByKey
-    ) -> dict[str, Any]:
+    def _find_local_states(self, source_rank: int, saved_ranks: Sequence[int], tensors: TensorsByKey) -> dict[str, Any]:
         """Returns the best state of a worker's own optimizers that this machine has, and the parts that are as good
         or better, if the worker's host has one. Adds the state's tensors to ``tensors``."""
         documents = {each: self._checkpoint.json_documents[f"worker-{each}"] for each in saved_ranks}
         names = documents[source_rank][OWN_PARTS_KEY]
         if source_rank not in self._parts_by_rank:  # written at a failover, with the states that the hosts have kept
-            return {OWN_PARTS_KEY: names[rank:] + names[:rank]}
+            return {OWN_PARTS_KEY: names}
         if part := self._read_part(names[0]):
             tensors |= part[1]
             return {"own": part[0]}

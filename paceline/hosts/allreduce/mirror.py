@@ -107,13 +107,17 @@ class Mirror:
     def last_complete_step(self) -> int | None:
         """The number of the last step that this copy of the parameters and optimizer state has completely applied.
 
-        None during a step. Also None once the coordinator begins to overwrite the copy, until the next step is applied.
+        None during a step, and while the coordinator overwrites the copy.
         """
         step_markers = {self.memory.replica_versions[member] for member in self.member_ranks}
         return step_markers.pop() - 1 if len(step_markers) == 1 and step_markers != {0} else None
 
     def mark_inconsistent(self) -> None:
         self.memory.replica_versions[self._rank] = 0
+
+    def mark_complete(self, step: int) -> None:
+        for member in self.member_ranks:
+            self.memory.replica_versions[member] = 1 + step
 
     def register_receive_buffers(self, inbox: TensorInbox) -> None:
         """Makes received parameters, optimizer state and gradients arrive directly in ``memory``."""

@@ -35,6 +35,8 @@ ProxyRequest: TypeAlias = (
     | remote_messages.GetCallSite
     | mirror_messages.SendAverage
     | mirror_messages.SendLocalGradient
+    | mirror_messages.CheckpointMetadata
+    | mirror_messages.KeepLastStep
     | mirror_messages.ApplyMirrorStep
     | mirror_messages.ApplyAverage
     | remote_messages.GetChecksums

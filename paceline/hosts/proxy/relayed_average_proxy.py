@@ -38,6 +38,14 @@ class AverageRelay:
         self._pusher.relayed_steps = range(0)
         self._pending_request = None
 
+    def can_relay(self, step: int) -> bool:
+        return step in self._pusher.relayed_steps[:1]
+
+    def is_mirror_shared(self, contributors: tuple[int, ...]) -> bool:
+        """True if several workers go on sharing the mirror. Whichever of their proxies comes first refreshes it."""
+        route = self._route
+        return route.param_placement == mirror_messages.HOST_MIRROR and not route.will_group_end(contributors)
+
     def forward_step(self, step: int, contributors: tuple[int, ...]) -> None:
         """Called once the contributors of a step are known, while their gradients cannot change."""
         route = self._route
@@ -46,9 +54,7 @@ class AverageRelay:
             route.mirror_forwarder.forward_step(step, contributors)
             if route.mirror_forwarder.get_step_command(step) is not None:
                 return
-        # A mirror that several workers go on sharing is refreshed by whichever of their proxies comes first.
-        is_shared = route.param_placement == mirror_messages.HOST_MIRROR and not route.will_group_end(contributors)
-        if is_shared or step not in self._pusher.relayed_steps[:1]:
+        if self.is_mirror_shared(contributors) or not self.can_relay(step):
             return
         memory = route.dist_optimizer.memory
         # If the link has ended, sending the next answer raises the same error.

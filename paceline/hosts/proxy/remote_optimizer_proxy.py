@@ -30,7 +30,7 @@ from paceline.hosts.proxy.gradient_route_proxy import GradientRoute
 from paceline.hosts.proxy.remote_gradients_proxy import ProxyGradientReceiver
 from paceline.hosts.proxy.remote_parameters_proxy import ProxyParameterSender
 from paceline.hosts.proxy.remote_period_proxy import ProxyPeriod
-from paceline.hosts.proxy.standby_checkpoint_proxy import StandbyMetadataBuilder
+from paceline.hosts.proxy.standby_checkpoint_proxy import ProxyStandby
 from paceline.protocol import messages
 from paceline.protocol.hosts import mirror_messages, remote_messages
 from paceline.protocol.hosts.rpc_methods import OptimizerDescription
@@ -80,9 +80,9 @@ def wrap_remote_optimizer(
     channel.worker_uses_shared_memory = channel.worker_uses_shared_memory or shares_memory
     proxy_optimizer = ProxyOptimizer(dist_optimizer, index, description, runtime.context, channel)
     # With ``--batches-per-step``, the standby need not save the last step: after a failover, the repeated steps give
-    # the same result.
-    if description.is_on_standby_host and not dist_optimizer.spec.batches_per_step:
-        proxy_optimizer.sender.standby_metadata_builder = StandbyMetadataBuilder(runtime, index)
+    # the same result. An unchanged script can continue only from a checkpoint.
+    if description.is_on_standby_host and not (dist_optimizer.spec.batches_per_step or runtime.job.is_ddp_script):
+        proxy_optimizer.sender.standby = ProxyStandby(runtime, index, channel)
     if shares_memory or description.may_map_memory:
         proxy_optimizer.route.memory_handle = os.getpid(), collectives.open_memory_fd
     return proxy_optimizer, proxy_optimizer.route.memory_handle if shares_memory else None
@@ -184,6 +184,7 @@ class ProxyOptimizer:
         self.dist_optimizer.store_remote_param_edits(mask, values, at_epoch_end=at_epoch_end)
 
     def load_received_state(self, description: Any) -> None:
+        self.sender.average_relay.on_state_lost()
         set_optimizer_state(
             self.dist_optimizer.optimizer,
             self._inbox.take_optimizer_state("state", description, self.dist_optimizer.parameters),

@@ -19,7 +19,7 @@ from paceline.hosts.proxy.changed_rows import ChangedRowTracker
 from paceline.hosts.proxy.gradient_route_proxy import GradientRoute
 from paceline.hosts.proxy.host_aggregation_proxy import opt_out_of_aggregation
 from paceline.hosts.proxy.relayed_average_proxy import AverageRelay
-from paceline.hosts.proxy.standby_checkpoint_proxy import StandbyMetadataBuilder
+from paceline.hosts.proxy.standby_checkpoint_proxy import ProxyStandby
 from paceline.network import block_checksums
 from paceline.network.link import LinkEndedError
 from paceline.network.tensor_bytes import as_bytes
@@ -53,11 +53,10 @@ class ProxyParameterSender:
         self._channel = channel
         self._layout = route.dist_optimizer.spec.param_layout
         self.worker_num_checkpoint_loads = 0  # number of checkpoint loads applied to the worker's parameters
-        # reports the data position with each step; None unless the worker is on the backup machine
-        self.standby_metadata_builder: StandbyMetadataBuilder | None = None
+        self.standby: ProxyStandby | None = None  # None unless the worker's machine may take over the run
         self.average_relay = AverageRelay(route, context, channel)
         if route.dist_optimizer.step_synchronizer is not None:
-            route.dist_optimizer.step_synchronizer.remote_step_forwarder = self.average_relay
+            route.dist_optimizer.step_synchronizer.remote_step_forwarder = self
         self.forget_worker_parameters()
 
     def forget_worker_parameters(self) -> None:
@@ -72,6 +71,35 @@ class ProxyParameterSender:
         self._changed_row_tracker = ChangedRowTracker(self._dist_optimizer.memory, self._dist_optimizer.spec)
 
     # --- the copy of the parameters on the worker's host ---
+
+    def forward_step(self, step: int, contributors: tuple[int, ...]) -> None:
+        """Lets the worker's host repeat a step. Called once its contributors are known."""
+        relay = self.average_relay
+        mirror = self._route.mirror_forwarder
+        if self.standby is not None:
+            if self._dist_optimizer.memory.num_checkpoint_loads[0] != self.worker_num_checkpoint_loads:
+                self.standby.keep_last_step()  # the worker may repeat this step on other parameters
+            elif mirror is not None or relay.can_relay(step) or self._context.job.pace.averages_parameters:
+                self.standby.describe_step(step)
+        relay.forward_step(step, contributors)
+        if mirror is not None and mirror.get_step_command(step) is None and relay.is_mirror_shared(contributors):
+            self._keep_last_step()
+
+    def _keep_last_step(self) -> None:
+        if self.standby is not None:
+            self.standby.keep_last_step()
+
+    def confirm_sent_step(self) -> int | None:
+        """Returns the step of the values that were just sent, if a standby's worker may save them."""
+        placement = self._route.param_placement
+        if self.standby is None or placement == mirror_messages.COORDINATOR_MEMORY:
+            return None
+        if placement == mirror_messages.PRIVATE_COPY and self._worker_param_step != self.standby.described_step:
+            return None
+        if placement == mirror_messages.REDUCER_MIRROR and not self._worker_has_optimizer_state:
+            return None
+        self.standby.may_hold_step = True
+        return self._worker_param_step
 
     def leave_mirror_if_stale(self) -> None:
         """Stops this worker from using its host's shared copy of the parameters, if that copy is out of date.
@@ -207,13 +235,8 @@ class ProxyParameterSender:
         """Tells the worker to apply a step to its copy of the parameters, while the coordinator applies it too."""
         if self._worker_param_step == command.step - 1 and not self._has_missed_checkpoint_load(command):
             self._mark_step_command_sent(command.step)
-            metadata = (
-                None
-                if self.standby_metadata_builder is None
-                else self.standby_metadata_builder.build_for_step(command.step)
-            )
             with suppress(LinkEndedError):  # ignored here: sending the next answer raises the same error
-                self._channel.link.send(mirror_messages.ApplyMirrorStep(self._route.index, command, metadata))
+                self._channel.link.send(mirror_messages.ApplyMirrorStep(self._route.index, command))
 
     def send_latest_parameters(self, call: RpcCall) -> list[int]:
         """Sends the latest parameters to the worker; for embedding tables, only the changed rows. Returns the indices
@@ -286,7 +309,10 @@ class ProxyParameterSender:
     def _prepare_transfer(self, *, is_step: bool = False) -> bool:
         """Lets the worker repeat the last step if it can. Returns True if the worker may have the latest values."""
         is_same_step = not is_step and self._worker_param_step == self._dist_optimizer.synchronizer.version
-        return self.average_relay.apply_on_worker() or self._worker_param_step < 0 or is_same_step
+        has_repeated = self.average_relay.apply_on_worker()
+        if has_repeated and self.standby is not None:
+            self.standby.may_hold_step = True
+        return has_repeated or self._worker_param_step < 0 or is_same_step
 
     def _send_all_parameters(self, *, should_compare: bool, with_state: bool = True) -> None:
         if self._context.job.keeps_own_weights:
@@ -304,12 +330,15 @@ class ProxyParameterSender:
         """Gives the worker the values ``[start, stop)``. ``should_compare``: first asks which blocks it has."""
         data = as_bytes(vector[start:stop])
         if not should_compare or len(data) <= block_checksums.MIN_BLOCK_BYTES:
+            if data:
+                self._keep_last_step()
             self._route.add_sent_bytes(send_range(self._channel.link, name, vector, start, stop))
             return
         raw = vector.view(torch.uint8)
         missing = self._find_missing_bytes(name, data, start * vector.itemsize)
         with self._channel.report_state_transfer(sum(end - first for first, end in missing)):
             for first, end in missing:
+                self._keep_last_step()
                 self.average_relay.on_state_lost()
                 self._route.add_sent_bytes(send_range(self._channel.link, name, raw, first, end))
 
@@ -337,6 +366,7 @@ class ProxyParameterSender:
         for rows in row_ranges or [(0, entry.num_sparse_rows)]:
             start, stop = ((entry.offset + row * entry.sparse_row_length) * vector.itemsize for row in rows)
             for first, end in self._find_missing_bytes(name, data[start:stop], start):
+                self._keep_last_step()
                 for offset in range(first, end, FRAGMENT_BYTES):
                     # A copy, since other workers may write rows while these are sent.
                     fragment = bytes(data[offset : min(offset + FRAGMENT_BYTES, end)])

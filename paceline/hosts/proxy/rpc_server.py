@@ -570,6 +570,11 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
             has_averaged_buffers=buffers,
             mirror_step_by_optimizer=mirror_steps,
             sent_version_by_optimizer=parameters_sent,
+            sent_step_by_optimizer={
+                index: step
+                for index in (*parameters_sent, *updated)
+                if (step := self._proxy_optimizer_by_index[index].sender.confirm_sent_step()) is not None
+            },
             optimizers_leaving_allreduce=unshared,
             shardings=[
                 epoch_tracker.batches.shard_assignment(loader) for loader in range(epoch_tracker.loaders.num_wrapped)

@@ -1,6 +1,6 @@
-"""With each step, sends the run's position in the data to the worker on the standby (backup) machine.
+"""Lets a worker whose machine may take over the run keep a whole step at all times (``standby_checkpoint.py``).
 
-That worker needs the position to write a checkpoint if the coordinator's machine is lost (``standby_checkpoint.py``).
+Sends it the run's position in the data before each step, and has it copy the last step before that is overwritten.
 """
 
 from __future__ import annotations
@@ -12,22 +12,33 @@ import msgspec
 
 from paceline.core.restart import reduce_history
 from paceline.core.worker.local_runtime import LocalRuntime
+from paceline.hosts.links.worker_link_proxy import WorkerConnection
+from paceline.network.link import LinkEndedError
 from paceline.protocol.hosts import mirror_messages
 
 _MAX_HISTORY_BYTES_PER_STEP = 1 << 16  # at most this many bytes of past ``run.sum`` results are sent per step
 
 
-class StandbyMetadataBuilder:
-    """Builds, for each step of optimizer ``index``, the message with the run's position in the data."""
+class ProxyStandby:
+    """The proxy's side of a worker's ``StandbyCheckpointer``, for optimizer ``index``."""
 
-    def __init__(self, runtime: LocalRuntime, index: int) -> None:
+    def __init__(self, runtime: LocalRuntime, index: int, channel: WorkerConnection) -> None:
+        self._channel = channel
+        self.described_step = 0  # the last step whose metadata was sent
+        self.may_hold_step = False  # True if the worker's memory may be its only copy of a step
         self._runtime = runtime
         self._optimizer_index = index
         self._reduce_history_path = str(runtime.directory / reduce_history.FILE_NAME)
         self._sent_reduce_history_bytes = 0
 
-    def build_for_step(self, step: int) -> mirror_messages.CheckpointMetadata:
-        """Returns the position in the data after step ``step``.
+    def keep_last_step(self) -> None:
+        """Waits until the worker's parameters and state may be overwritten."""
+        if self.may_hold_step:
+            self.may_hold_step = False
+            self._channel.call_worker(mirror_messages.KeepLastStep())
+
+    def describe_step(self, step: int) -> None:
+        """Sends the position in the data after step ``step``.
 
         Called when all gradients of the step have arrived, but before this worker has applied the step.
         """
@@ -41,4 +52,12 @@ class StandbyMetadataBuilder:
                 with open(self._reduce_history_path, "rb") as file:
                     data = os.pread(file.fileno(), min(end - start, _MAX_HISTORY_BYTES_PER_STEP), start)
         self._sent_reduce_history_bytes += len(data)
-        return mirror_messages.CheckpointMetadata(msgspec.json.encode(state), start, data, end)
+        self.described_step = step
+        self.may_hold_step = True
+        steps = [counters["number"] for counters in state["exchanges"]]
+        with suppress(LinkEndedError):  # ignored here: sending the next answer raises the same error
+            self._channel.link.send(
+                mirror_messages.CheckpointMetadata(
+                    self._optimizer_index, steps, msgspec.json.encode(state), start, data, end
+                )
+            )

@@ -61,6 +61,10 @@ class RemoteOptimizer(DistOptimizerBase):
         self._memory: OptimizerMemory | None = None
         self.mirror: Mirror | None = None
         self._has_optimizer_state = False  # True if ``memory`` is a mirror, or has kept the state of one
+        # Without a mirror: the steps of the parameters and of the state in ``memory``; None if unknown.
+        self._parameters_step: int | None = None
+        self._state_step: int | None = None
+        self.before_step_is_lost: Callable[[], None] = lambda: None  # called before ``complete_step`` becomes None
         # The number of times that the script has loaded parameters since they were last broadcast to all workers.
         self.num_loads_since_broadcast = 0
         # Checksums of the parameters from before the script loaded new ones. None if no load is waiting to be shared.
@@ -79,6 +83,41 @@ class RemoteOptimizer(DistOptimizerBase):
     def memory(self) -> OptimizerMemory:
         assert self._memory is not None
         return self._memory
+
+    @property
+    def complete_step(self) -> int | None:
+        """The step of which ``memory`` has all parameters and optimizer state; None if there is none."""
+        if self.mirror is not None:
+            return self.mirror.last_complete_step
+        has_state = not self.spec.state_items or self._state_step == self._parameters_step
+        return self._parameters_step if has_state else None
+
+    def record_received_step(self, step: int) -> None:
+        """Records that ``memory`` has received this step's parameters and, if it is a mirror, its state."""
+        if self.mirror is not None:
+            self.mirror.mark_complete(step)
+        else:
+            self._parameters_step = step
+
+    def _set_complete_step(self, step: int | None) -> None:
+        self._parameters_step = step
+        self._state_step = step
+        if self.mirror is None:
+            return
+        if step is None:
+            self.mirror.mark_inconsistent()
+        else:
+            self.mirror.mark_complete(step)
+
+    def _forget_parameters_step(self) -> None:
+        self._parameters_step = None
+
+    def _step_to_carry_over(self, *, is_possible: bool) -> int | None:
+        """Called before ``memory`` is replaced. ``is_possible``: the new memory gets all of its values."""
+        if is_possible:
+            return self.complete_step
+        self.before_step_is_lost()
+        return None
 
     def record_clip_coef(self, clip_coef: torch.Tensor) -> None:
         self.sender.clipping.record_clip_coef(clip_coef)
@@ -111,7 +150,8 @@ class RemoteOptimizer(DistOptimizerBase):
             self.use_mirror(Mirror(spec, self.index, self._client.rank, OptimizerMemory.create_private(spec)))
         elif placement == mirror_messages.PRIVATE_COPY:
             keeps_state = self._is_mirror_owner and should_relay_averages(self._client.job, self.spec)
-            self.mirror = None
+            step = self._step_to_carry_over(is_possible=keeps_state or not self.spec.state_items)
+            shared, self.mirror = self.host_mirror, None
             private_spec = msgspec.structs.replace(
                 self.spec, max_workers=1, max_servers=0, num_async_shards=0, state_items=(), batches_per_step=0
             )
@@ -121,9 +161,11 @@ class RemoteOptimizer(DistOptimizerBase):
             self._copy_known_values(memory, with_state=keeps_state)
             for vector in self.spec.param_layout.vector_sizes:
                 self._client.channel.inbox.register_destination(
-                    f"parameters/{self.index}/{vector}", memory.params[vector]
+                    f"parameters/{self.index}/{vector}", memory.params[vector], self._forget_parameters_step
                 )
             self._use_memory(memory, private_spec, 0)
+            # Another worker's proxy may have overwritten a shared mirror meanwhile.
+            self._set_complete_step(step if shared is None or shared.last_complete_step == step else None)
             if (codec := codec_registry.make_codec(self._client.job.codec)) is not None:
                 dense_buckets: Sequence[Bucket] = make_buckets(self.spec.param_layout)
                 if self.uploader.server_push_pull is not None:
@@ -143,11 +185,13 @@ class RemoteOptimizer(DistOptimizerBase):
         self._use_memory(OptimizerMemory(map_process_fd(*memory_handle), self.spec), self.spec, self._client.rank)
 
     def use_mirror(self, mirror: Mirror) -> None:
+        step = self._step_to_carry_over(is_possible=not isinstance(mirror, HostMirror))
         self.mirror = mirror
         if self._is_mirror_owner:
             self._copy_known_values(mirror.memory, with_state=True)
         mirror.register_receive_buffers(self._client.channel.inbox)
         self._use_memory(mirror.memory, self.spec, self._client.rank)
+        self._set_complete_step(step)
         if self._client.job.keeps_own_weights:
             self.replica.publish_parameters()
 
@@ -202,12 +246,14 @@ class RemoteOptimizer(DistOptimizerBase):
     def apply_average(self, request: mirror_messages.ApplyAverage) -> None:
         """Repeats the coordinator's step in ``memory``, but not yet in the script's model. Raises HostError."""
         inbox = self._client.channel.inbox
-        if self.mirror is not None:
-            self.mirror.mark_inconsistent()
+        if not (is_next_step := self.complete_step == request.step - 1):
+            self.before_step_is_lost()
+        self._set_complete_step(None)
         if (codec := make_update_codec(self._client.job)) is not None:
             subtract_compressed_average(request, inbox, self.spec.param_layout, self.memory.params, codec)
         elif self._has_optimizer_state:  # otherwise the checksums will differ, so the proxy sends the parameters
             apply_average(request, inbox, self.spec, self.memory, self.global_optimizer)
+        self._set_complete_step(request.step if is_next_step else None)
 
     def pull_initial_parameters(self, fetch_state: Callable[[], None]) -> None:
         """Copies the shared parameters into the script's model. ``fetch_state`` is called before the script reads
@@ -240,6 +286,9 @@ class RemoteOptimizer(DistOptimizerBase):
         inbox = self._client.channel.inbox
         if self._memory is None:
             return  # ``map_coordinator_memory`` will map the coordinator's memory, which has the new parameters
+        if is_compressed or sparse_params:
+            self.before_step_is_lost()
+            self._forget_parameters_step()
         with torch.no_grad():
             if is_compressed:
                 if self.uploader.compressor is None:

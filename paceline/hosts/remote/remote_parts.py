@@ -53,6 +53,7 @@ class WorkerParts:
         self._job = client.job
         self._channel = client.channel
         self._rank = client.rank
+        self._local_rank = client.local_rank
         self._num_workers = client.job.workers
         self._dist_optimizers = dist_optimizers
         self._is_on_coordinator_host = client.run_config["host"] == client.host_name
@@ -130,7 +131,10 @@ class WorkerParts:
             self._cache_weights()
 
     def find(self, names: Sequence[str], earlier_directories: Sequence[str]) -> str:
-        """Returns the first of these parts that this host has intact; else ""."""
+        """Returns the first of these parts that this host has intact; else "". After a failover, which changes the
+        ranks, each of the host's workers takes another of the states that were kept there."""
+        if last_states := [name for name in names if not hash_in_name(name) and (self.directory / name).is_file()]:
+            return last_states[self._local_rank % len(last_states)]
         return next((name for name in names if adopt_part(self.directory, name, earlier_directories)), "")
 
     def load_local_states(self, document: dict[str, Any], tensors: TensorsByKey) -> None:
@@ -221,7 +225,8 @@ class WorkerParts:
 
     def _wait_for_turn(self, name: str, last_chunk_s: float) -> bool:
         """Waits until no average is on its way. Returns False if the part is no longer wanted."""
-        time.sleep(min(last_chunk_s * (max(self._num_workers - 1, 1) / _LINK_SHARE - 1), _MAX_PAUSE_S))
+        share = 1.0 if self._job.copy_to else _LINK_SHARE  # the store gets a checkpoint only with its parts
+        time.sleep(min(last_chunk_s * (max(self._num_workers - 1, 1) / share - 1), _MAX_PAUSE_S))
         while self._wanted_name == name and self._channel.link.end_reason is None:
             if not (
                 self._channel.is_in_call or any(each.sender.awaits_early_average for each in self._dist_optimizers)

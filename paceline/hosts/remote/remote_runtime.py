@@ -221,6 +221,8 @@ class RemoteRuntime:
             may_map_memory=dist_optimizer.may_join_group and self.state.groups.first.host_key == COORDINATOR_HOST_KEY,
         )
         self.dist_optimizers[index : index + 1] = [dist_optimizer]
+        if self.state.standby_checkpointer is not None:
+            dist_optimizer.before_step_is_lost = self.state.standby_checkpointer.keep_last_step
         self.state.initial_values_sender = lambda: self._send_values(dist_optimizer.parameters, optimizer)
         memory_handle = self.proxy.wrap_optimizer(description)
         if memory_handle is not None:
@@ -334,6 +336,11 @@ class RemoteRuntime:
         return True
 
     def step_optimizer(self, index: int, *, skip_gradient: bool) -> bool:
+        with self.client.allow_abandoned_regrouping():
+            return self._take_step(index, skip_gradient=skip_gradient)
+        return True
+
+    def _take_step(self, index: int, *, skip_gradient: bool) -> bool:
         dist_optimizer = self.dist_optimizers[index]
         if index == 0:
             self._check_lr_schedule(at_end=False)

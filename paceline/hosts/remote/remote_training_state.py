@@ -84,13 +84,18 @@ class RemoteTrainingState:
         """Does what the proxy requests, such as sending tensors. Returns the value for the reply."""
         match request:
             case mirror_messages.ApplyMirrorStep():
-                self._apply_mirror_step(request.dist_optimizer, request.command, request.checkpoint_metadata)
+                self._apply_mirror_step(request.dist_optimizer, request.command)
+            case mirror_messages.CheckpointMetadata() if self.standby_checkpointer is not None:
+                self.standby_checkpointer.record_step_metadata(request)
+            case mirror_messages.KeepLastStep() if self.standby_checkpointer is not None:
+                self.standby_checkpointer.keep_last_step()
             case mirror_messages.SendAverage() | mirror_messages.SendLocalGradient():
                 return self.groups[request.dist_optimizer].handle_gradient_request(
                     request, self._get_optimizer(request.dist_optimizer)
                 )
             case mirror_messages.ApplyAverage():
                 self._get_optimizer(request.dist_optimizer).apply_average(request)
+                self._advance_standby()
             case remote_messages.GetChecksums():
                 destination = self._client.channel.inbox.get_destination(request.name)
                 return block_checksums(destination[request.start_bytes : request.stop_bytes])
@@ -183,8 +188,13 @@ class RemoteTrainingState:
                 self.copy_from_inbox([tensor.data for _, tensor in tensors], f"averaged/{index}")
         for index, command in status.mirror_step_by_optimizer.items():
             self._apply_mirror_step(index, command)
+        placements = [each.sender.placement for each in self.dist_optimizers if status.sent_step_by_optimizer]
         for index, announcement in status.sent_version_by_optimizer.items():
             self.groups[index].pull_params_and_begin_step(self._get_optimizer(index), announcement)
+        for index, step in status.sent_step_by_optimizer.items():
+            if self._get_optimizer(index).sender.placement == placements[index]:  # else it has just left its mirror
+                self._get_optimizer(index).record_received_step(step)
+                self._advance_standby()
         for index in status.optimizers_leaving_allreduce:
             self.groups[index].leave_allreduce(self._get_optimizer(index))
         for dist_optimizer in ended:
@@ -196,18 +206,16 @@ class RemoteTrainingState:
         if status.finished and not previous.finished and self.final_weights_writer is not None:
             self.final_weights_writer.snapshot_buffers()
 
-    def _apply_mirror_step(
-        self,
-        index: int,
-        command: mirror_messages.ApplyStep,
-        checkpoint_metadata: mirror_messages.CheckpointMetadata | None = None,
-    ) -> None:
+    def _advance_standby(self) -> None:
+        if self.standby_checkpointer is not None:
+            self.standby_checkpointer.advance_if_step_is_complete()
+
+    def _apply_mirror_step(self, index: int, command: mirror_messages.ApplyStep) -> None:
         """Applies the coordinator's step to this host's copy of the parameters, too. Raises CallPendingError."""
         dist_optimizer = self._get_optimizer(index)
         if not self.groups[index].apply_mirror_step(dist_optimizer, command):
             return
-        if self.standby_checkpointer is not None and checkpoint_metadata is not None:
-            self.standby_checkpointer.record_step_metadata(checkpoint_metadata)
+        self._advance_standby()
         # After an all-reduce between hosts, the proxy needs no acknowledgement of the step.
         if dist_optimizer.sender.is_in_allreduce:
             if sent_bytes := self.groups[index].take_sent_bytes():

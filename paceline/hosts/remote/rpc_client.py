@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any, NoReturn
 
 import msgspec
@@ -21,6 +22,7 @@ from paceline.protocol.hosts import mirror_messages, remote_messages
 from paceline.protocol.hosts.rpc_methods import Notifications, RpcCall, RpcMethods, make_rpc_stub
 
 _MAX_QUEUED_NOTIFICATIONS = 1000
+_REGROUPING_CALLS = RpcMethods.leave_allreduce, RpcMethods.exchange_group_values, RpcMethods.join_allreduce
 
 
 class RpcClient:
@@ -48,12 +50,15 @@ class RpcClient:
         # True while a restarted script repeats batches, whose gradients must not be sent.
         self.withholds_gradients = False
         self._is_awaiting_step_response = False  # True while the script waits for the answer to an optimizer step
+        self._is_in_step = False
+        self._is_regrouping_in_step = False  # True while such a step waits for one of the _REGROUPING_CALLS
         # ``RemoteTrainingState`` sets these callbacks. Their arguments: a call and the reports that go with it; a
         # request of the proxy; the status of an answer and the previous status.
         self.before_send: Callable[[RpcCall, list[RpcCall]], None] = lambda *_: None
         self.on_request: Callable[[ProxyRequest], Any] = lambda _: None
         self.on_status: Callable[[remote_messages.RemoteStatus, remote_messages.RemoteStatus], None] = lambda *_: None
         self.host_name = topology.host_name(rank)
+        self.local_rank = topology.colocated_ranks(rank).index(rank) if rank in topology.ranks else rank
         self.run_config = self.proxy.get_run_config(self.host_name, os.getpid())
         channel.is_accepted = True
         self.job = decode_job(self.run_config["job"])
@@ -73,8 +78,10 @@ class RpcClient:
             self._is_awaiting_step_response = call.is_call_to(RpcMethods.step_optimizer) or (
                 call.is_call_to(RpcMethods.flush) and self.job.pace.averages_parameters
             )
+            self._is_regrouping_in_step = self._is_in_step and call.is_call_to(*_REGROUPING_CALLS)
             response = self.channel.wait_for_response(self._answer_proxy_request)
             self._is_awaiting_step_response = False
+            self._is_regrouping_in_step = False
             while self._deferred_mirror_steps:
                 self.on_request(self._deferred_mirror_steps.pop(0))
             previous, self.status = self.status, response.status
@@ -86,13 +93,26 @@ class RpcClient:
         except msgspec.ValidationError as error:
             raise HostError(f"the coordinator gave {type(call).__name__} an invalid answer: {error}") from None
 
+    @contextmanager
+    def allow_abandoned_regrouping(self) -> Iterator[None]:
+        """Context manager for a step. ``unblock_pending_step`` ends the block if the worker changes its group in it."""
+        self._is_in_step = True
+        try:
+            with suppress(_RegroupingAbandonedError):
+                yield
+        finally:
+            self._is_in_step = False
+
     def unblock_pending_step(self, step: int) -> None:
         """Unblocks a script that is stuck in ``optimizer.step()`` after the coordinator was lost, by faking the reply.
 
         ``step``: the number of the run's last step. Any thread may call this.
         """
-        if self._is_awaiting_step_response:
+        if self._is_awaiting_step_response or self._is_regrouping_in_step:
+            abandoned = messages.ProcessFailed(_RegroupingAbandonedError.__name__, "the coordinator is lost")
+            failure = abandoned if self._is_regrouping_in_step else None
             self._is_awaiting_step_response = False
+            self._is_regrouping_in_step = False
             old_status = self.status
             status = remote_messages.RemoteStatus(
                 step=step,
@@ -104,11 +124,14 @@ class RpcClient:
                 schedule_progress_by_loader=old_status.schedule_progress_by_loader,
             )
             self.channel.inbox.enqueue_event(
-                PeerMessage(self.channel.link, remote_messages.RpcResponse(status, True), None)
+                PeerMessage(self.channel.link, remote_messages.RpcResponse(status, True, failure), None)
             )
 
     def _answer_proxy_request(self, request: ProxyRequest) -> None:
         """Handles a request of the proxy that arrives while this worker waits for an answer."""
+        if isinstance(request, mirror_messages.CheckpointMetadata):
+            self.on_request(request)
+            return
         if isinstance(request, mirror_messages.ApplyMirrorStep):
             try:
                 self.on_request(request)
@@ -135,7 +158,13 @@ class RpcClient:
             )
 
 
+class _RegroupingAbandonedError(Exception):
+    """Ends a step whose parameters have arrived, and whose regrouping waits for a lost coordinator."""
+
+
 def _raise_failure(failure: messages.ProcessFailed) -> NoReturn:
+    if failure.error_class == _RegroupingAbandonedError.__name__:
+        raise _RegroupingAbandonedError
     if failure.error_class == "Interrupted":
         interrupt_script(-failure.exit_code)
     raise SystemExit(0) if failure.error_class == "SystemExit" else failure.as_error()

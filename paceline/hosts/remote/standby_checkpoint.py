@@ -1,9 +1,9 @@
 """Saves a checkpoint of the last step on the standby (backup) machine, after the coordinator's machine is lost.
 
-At the synchronous paces, the standby's first worker has a copy of the shared parameters and optimizer state
-(``allreduce/mirror.py``). With each step, its proxy sends the position in the data (``standby_checkpoint_proxy.py``),
-and the worker records its script's state. The worker writes all this as a checkpoint only if its machine's agent
-process (``ssh/agent.py``) requests it.
+At the synchronous paces, a host's first worker has the shared parameters and optimizer state. Before each step, its
+proxy sends the position in the data (``standby_checkpoint_proxy.py``), and after it, the worker records its script's
+state. If the values are to be overwritten or freed, the worker keeps a copy until it has a later step whole. It writes
+all this as a checkpoint only if its machine's agent process (``agent/agent.py``) requests it.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ import os
 import socket
 import threading
 import time
-from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, NoReturn
@@ -23,15 +22,15 @@ import torch
 from paceline.core.checkpoint import checkpoint_tensors
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.checkpoint.host_parts import last_state_name
-from paceline.core.checkpoint.part_files import OWN_PARTS_KEY
+from paceline.core.checkpoint.part_files import OWN_PARTS_KEY, is_own_key
 from paceline.core.checkpoint.safetensors import RawTensor
 from paceline.core.checkpoint.script_state import ScriptState, get_random_states
+from paceline.core.memory.spill_files import read_only_copies
 from paceline.core.params.flat_layout import dtype_name
 from paceline.core.params.packing import TensorsByKey, pack
 from paceline.core.process.file_snapshot import SNAPSHOT_DOCUMENT, FileSnapshot
 from paceline.core.restart import reduce_history
 from paceline.errors import ConfigError, HostError
-from paceline.hosts.allreduce.mirror import Mirror
 from paceline.hosts.links.worker_link import STOPPED_EXIT_CODE
 from paceline.hosts.remote.remote_parameters import RemoteOptimizer
 from paceline.hosts.remote.rpc_client import RpcClient
@@ -68,6 +67,9 @@ class StandbyCheckpointer:
         self._file_snapshot = files.without_contents()
         # The position in the data after the last step applied here.
         self._last_step_metadata: mirror_messages.CheckpointMetadata | None = None
+        self._next_metadata_by_optimizer = dict[int, mirror_messages.CheckpointMetadata]()  # of steps yet to arrive
+        # Copies of the last step's parameters and state, by file; None while the optimizers' memory has them.
+        self._kept_tensors: checkpoint_tensors.TensorsByFile | None = None
         # The script's state after the last step.
         self._script_snapshot: tuple[dict[str, Any], TensorsByKey] | None = None
         # Its state at the end of its training loop, until it trains again. It holds for steps that finish later.
@@ -79,13 +81,41 @@ class StandbyCheckpointer:
         threading.Thread(target=self._serve_checkpoint_request, name="paceline-last-step", daemon=True).start()
 
     def record_step_metadata(self, metadata: mirror_messages.CheckpointMetadata) -> None:
-        """Records the position in the data. Called when this host's copy of the parameters has applied a step."""
-        self._script_snapshot = self._loop_end_snapshot
-        self._last_step_metadata = metadata
+        """Records the position in the data after a step that this worker is about to get."""
+        self._next_metadata_by_optimizer[metadata.dist_optimizer] = metadata
         if metadata.reduce_history_offset <= len(self._reduce_history_file_copy):
             self._reduce_history_file_copy[
                 metadata.reduce_history_offset : metadata.reduce_history_offset + len(metadata.reduce_history_data)
             ] = metadata.reduce_history_data
+
+    def advance_if_step_is_complete(self) -> None:
+        """Called when an optimizer's memory has got a step. That becomes the last step once all of it is here."""
+        for metadata in filter(self._is_in_memory, [*self._next_metadata_by_optimizer.values()]):
+            self._script_snapshot = self._loop_end_snapshot
+            self._last_step_metadata = self._next_metadata_by_optimizer.pop(metadata.dist_optimizer)
+            self._kept_tensors = None
+
+    def _is_in_memory(self, metadata: mirror_messages.CheckpointMetadata) -> bool:
+        return [each.complete_step for each in self._dist_optimizers] == metadata.optimizer_steps
+
+    def keep_last_step(self) -> None:
+        """Copies the last step's values, unless that is done or too late. Large copies go to the page cache."""
+        metadata = self._last_step_metadata
+        can_be_saved = self._script_state.embedding_tables is None
+        if self._kept_tensors is None and metadata is not None and can_be_saved and self._is_in_memory(metadata):
+            groups = checkpoint_tensors.model_and_optimizer_tensors(self._dist_optimizers, ())
+            copies = {stem: read_only_copies(group) for stem, group in groups.items()}
+            if self._is_in_memory(metadata):  # else another worker's proxy has overwritten a shared mirror
+                self._kept_tensors = copies
+                self._keep_script_tensors()
+
+    def _keep_script_tensors(self) -> None:
+        """Copies the script's tensors if training may go on without a later step arriving. A worker's own optimizers
+        may be newer than the step."""
+        if self._kept_tensors is not None and self._script_snapshot is not None:
+            document, tensors = self._script_snapshot
+            copies = read_only_copies({key: tensor for key, tensor in tensors.items() if not is_own_key(key)})
+            self._script_snapshot = document, tensors | copies
 
     def before_loop_call(self, call: RpcCall) -> None:
         """Records the script's state in the loop of the last step: a resumed script repeats what follows that loop."""
@@ -97,6 +127,9 @@ class StandbyCheckpointer:
         ) and self._client.status.script_position.is_training:
             with suppress(ConfigError):
                 self._loop_end_snapshot = self._capture_script_state()
+            # The other hosts may average once more, and any proxy of this host then overwrites a shared mirror.
+            if self._client.job.pace.averages_parameters and any(each.host_mirror for each in self._dist_optimizers):
+                self.keep_last_step()
 
     def _snapshot_script_state(self) -> None:
         """Records the script's state between two steps, without copying tensors. Called after each batch."""
@@ -104,6 +137,7 @@ class StandbyCheckpointer:
         if self._script_snapshot is None and self._last_step_metadata is not None:
             with suppress(ConfigError):  # raised if the script holds a value that cannot be checkpointed
                 self._script_snapshot = self._capture_script_state()
+            self._keep_script_tensors()
 
     def snapshot_if_step_repeats(self, index: int) -> None:
         """Called when the script calls ``step()`` of optimizer ``index``. A script may have no wrapped loader, so this
@@ -138,28 +172,25 @@ class StandbyCheckpointer:
         """Writes the checkpoint. Raises HostError if this machine lacks some of the last step's state, or if writing
         fails."""
         metadata = self._last_step_metadata
+        kept = self._kept_tensors
         if self._script_state.embedding_tables is not None:
             raise HostError(_REASON_LOST_EMBEDDINGS)
-        if metadata is None or any(dist_optimizer.mirror is None for dist_optimizer in self._dist_optimizers):
+        if metadata is None:
             raise HostError(_REASON_NO_MIRROR)
-        mirrors = [
-            dist_optimizer.mirror for dist_optimizer in self._dist_optimizers if dist_optimizer.mirror is not None
-        ]
         state = msgspec.json.decode(metadata.state_json)
         if (
-            not _mirrors_match_step(mirrors, state)
+            not (kept or self._is_in_memory(metadata))
             or len(self._reduce_history_file_copy) < metadata.reduce_history_size_bytes
         ):
             raise HostError(_REASON_STALE_MIRROR)
         groups = checkpoint_tensors.model_and_optimizer_tensors(self._dist_optimizers, self._script_state.models)
+        if kept is not None:
+            groups = {"model": {**groups["model"], **kept["model"]}, "optimizer": dict(kept["optimizer"])}
         worker_state, tensors = self._wait_for_script_state(state["step"])
         worker_state |= {"random": pack(get_random_states(), tensors, "random"), "look": [0.0, 0.0], "pass_samples": {}}
         if self._client.job.pace.averages_parameters:
-            # The standby's workers get the first ranks, and the others follow in their order.
-            ranks = [*range(self._client.rank, self._client.job.worker_limit), *range(self._client.rank)]
-            worker_state[OWN_PARTS_KEY] = [
-                last_state_name(self._client.channel.link.settings.job_name, r) for r in ranks
-            ]
+            job_name = self._client.channel.link.settings.job_name
+            worker_state[OWN_PARTS_KEY] = [last_state_name(job_name, r) for r in range(self._client.job.worker_limit)]
         files = {stem: _to_safetensors_entries(group) for stem, group in (groups | {"worker-0": tensors}).items()}
         CheckpointStore(directory).write(
             state["step"], files, {"state": state, "worker-0": worker_state, SNAPSHOT_DOCUMENT: self._file_snapshot}
@@ -168,7 +199,7 @@ class StandbyCheckpointer:
             self._reduce_history_file_copy[: metadata.reduce_history_size_bytes]
         )
         # If the parameters changed during the write, the coordinator was still alive.
-        if not _mirrors_match_step(mirrors, state):
+        if self._last_step_metadata is not metadata or not (kept or self._is_in_memory(metadata)):
             raise HostError(_REASON_STALE_MIRROR)
 
     def _wait_for_script_state(self, step: int) -> tuple[dict[str, Any], TensorsByKey]:
@@ -181,10 +212,6 @@ class StandbyCheckpointer:
             self._client.unblock_pending_step(step)
             time.sleep(_POLL_INTERVAL_S)
         return self._script_snapshot or self._capture_script_state()
-
-
-def _mirrors_match_step(mirrors: Sequence[Mirror], state: dict[str, Any]) -> bool:
-    return [mirror.last_complete_step for mirror in mirrors] == [counters["number"] for counters in state["exchanges"]]
 
 
 def _to_safetensors_entries(tensors: TensorsByKey) -> dict[str, RawTensor]:

@@ -74,10 +74,11 @@ def validate_apply_step(command: ApplyStep, num_workers: int, num_parameters: in
     return None
 
 
-class CheckpointMetadata(msgspec.Struct, frozen=True, array_like=True):
-    """The metadata for a checkpoint of one step: everything except tensors and the script's state. It is sent only to
-    the worker on the standby machine, which takes over if the coordinator's machine is lost."""
+class CheckpointMetadata(OptimizerMessage, frozen=True, tag=122):
+    """Precedes a step with what its checkpoint needs besides tensors and the script's state. It is sent only to
+    workers whose machine may take over if the coordinator's machine is lost. No answer."""
 
+    optimizer_steps: list[NonNegativeInt]  # each optimizer's step in that checkpoint
     state_json: bytes  # the checkpoint's ``state.json``
     # Byte offset of ``reduce_history_data`` in the run's file of ``run.sum`` results.
     reduce_history_offset: NonNegativeInt
@@ -85,12 +86,16 @@ class CheckpointMetadata(msgspec.Struct, frozen=True, array_like=True):
     reduce_history_size_bytes: NonNegativeInt  # size in bytes of the run's file of ``run.sum`` results
 
 
+class KeepLastStep(RemoteMessage, frozen=True, tag=123):
+    """Makes such a worker copy the values of its last step, which are about to be overwritten. Answer:
+    WorkerResponse."""
+
+
 class ApplyMirrorStep(OptimizerMessage, frozen=True, tag=67):
     """Makes a worker apply a step to its copy of the parameters, at the same time as the coordinator. Answer:
     StepApplied."""
 
     command: ApplyStep
-    checkpoint_metadata: CheckpointMetadata | None = None
 
 
 class ApplyAverage(OptimizerMessage, frozen=True, tag=101):

@@ -19,6 +19,8 @@ from paceline.protocol.hosts.mirror_messages import (
     ApplyAverage,
     ApplyMirrorStep,
     ApplyStep,
+    CheckpointMetadata,
+    KeepLastStep,
     ParametersSent,
     RemoteMessage,
     SendAverage,
@@ -285,6 +287,8 @@ class RemoteStatus(msgspec.Struct, frozen=True, array_like=True):
     step_after_join: int = 0
     lr_scales: list[Annotated[float, msgspec.Meta(gt=0)]] = []  # each optimizer's factor of ``--scale-lr``
     part_to_upload: PartName | None = None
+    # Optimizer -> the step of the parameters that were sent, and of a mirror's state. Only for a standby's worker.
+    sent_step_by_optimizer: dict[int, NonNegativeInt] = {}
 
 
 class RpcResponse(RemoteMessage, frozen=True, tag=3):
@@ -351,6 +355,8 @@ ProxyToWorker: TypeAlias = (
     | GetCallSite
     | SendAverage
     | SendLocalGradient
+    | CheckpointMetadata
+    | KeepLastStep
     | ApplyMirrorStep
     | ApplyAverage
     | GetChecksums

@@ -87,6 +87,7 @@ def collect_standby_checkpoint(worker: socket.socket, directory: Path, checkpoin
                 )
                 checkpoints.add_received_checkpoint(checkpoint.path)
                 return None
+            return f"gradients went through the coordinator, so this machine had only step {checkpoint.step:,}"
         return ""
     except (OSError, PacelineError) as error:
         return f"the last step could not be saved: {error}".partition("\n")[0]

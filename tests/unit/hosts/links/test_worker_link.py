@@ -34,6 +34,8 @@ PROXY_REQUESTS: list[ProxyRequest] = [
     remote_messages.SnapshotEmbeddings(1, {}),
     mirror_messages.SendAverage(0, 1, [1.0]),
     mirror_messages.SendLocalGradient(0),
+    mirror_messages.CheckpointMetadata(0, [1], b"{}", 0, b"", 0),
+    mirror_messages.KeepLastStep(),
     mirror_messages.ApplyMirrorStep(0, ApplyStep(1, 0, [], b"")),
 ]
 
