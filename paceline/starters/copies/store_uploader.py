@@ -20,7 +20,8 @@ from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.checkpoint.host_parts import absent_parts
 from paceline.core.process.entrypoint import Script
 from paceline.errors import PacelineError, format_warning
-from paceline.events import Notice, Record, Started, Summary
+from paceline.events import Metric, Notice, Record, Started, Summary
+from paceline.starters.copies.copy_lag import CopyLag
 from paceline.starters.copies.saved_runs import missing_last_step_warning, read_final_step_if_done
 from paceline.starters.copies.store_commits import StoreCommit
 from paceline.starters.copies.store_writer import StoreConflictError, StoreWriter
@@ -74,9 +75,12 @@ class StoreUploader:
         if isinstance(record, Started) and self._thread.ident is None:
             self._directory = Path(record.directory)
             self._writer = StoreWriter(self._address, self._directory, self._program, self._notify)
+            self._lag = CopyLag(self._directory, "the store", record.step)
             self._thread.start()
-        elif self._is_uploading and self._idle_s > STALL_TIMEOUT_S:
+        elif self._is_uploading and self._idle_s > STALL_TIMEOUT_S and not self._is_failing:
             self._warn_once(f"the store has not answered for {STALL_TIMEOUT_S:g} s")
+        elif isinstance(record, Metric) and self._thread.ident and (warning := self._lag.take_warning()):
+            self._notify(warning)
 
     def close(self, stall_timeout_s: float = STALL_TIMEOUT_S) -> None:
         """Uploads the last checkpoint and the summary. Gives up at Ctrl-C, or if the store stalls.
@@ -146,6 +150,7 @@ class StoreUploader:
             what = "the finished run" if is_finished else f"step {commit.checkpoint_step}"
             self._notify(f"{what} is copied to {self._writer.open().address}", "store")
         self._copied_checkpoint = checkpoint
+        self._lag.copied_step = commit.checkpoint_step or 0
         self._is_failing = False
 
     def _write_without_overwriting(self, checkpoint: str | None) -> StoreCommit:
