@@ -34,7 +34,7 @@ from paceline.config import MAX_SERVERS, Job, parse_layout, translate_old_option
 from paceline.core.checkpoint.checkpoint_reader import LoadedCheckpoint
 from paceline.core.process.entrypoint import Script
 from paceline.errors import HostError, PacelineError, ScriptError, UsageError
-from paceline.events import Record, Started, Summary
+from paceline.events import Metric, Record, Started, Summary
 from paceline.hosts.links.proxy_endpoints import ProxyEndpoints
 from paceline.network.advertised_address import detect_local_address
 from paceline.network.job_key import job_key_from_env
@@ -132,6 +132,8 @@ def _run_coordinator(config: CoordinatorConfig, exit_stack: contextlib.ExitStack
         progress_path = os.environ.get(PROGRESS_FILE_ENV_VAR)
         progress = ProgressFile(Path(progress_path), resume.step if resume else 0) if progress_path else None
 
+        copiers = list[CheckpointReplicator]()
+
         def on_record(record: Record) -> None:
             if progress is not None:
                 progress.add_record(record)
@@ -139,8 +141,13 @@ def _run_coordinator(config: CoordinatorConfig, exit_stack: contextlib.ExitStack
                 with contextlib.suppress(BrokenPipeError):
                     os.write(config.report_fd, f"{STARTED_REPORT} {Path(record.directory).resolve()}\n".encode())
                 if nodes is not None:
-                    copier = CheckpointReplicator(nodes, Path(record.directory), consoles[0].log, is_new=resume is None)
+                    copier = CheckpointReplicator(
+                        nodes, Path(record.directory), consoles[0].log, job=job, is_new=resume is None
+                    )
                     exit_stack.callback(copier.close)
+                    copiers.append(copier)
+            if copiers and isinstance(record, Metric):
+                copiers[-1].warn_if_copy_lags()
             watch(record)
 
         starter = TorchrunStarter(Placement(job, endpoint), config.report_fd)

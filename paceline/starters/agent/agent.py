@@ -356,10 +356,9 @@ class Agent:
                 ):
                     self._coordinator_channel.send(exited)
 
-    def _warn_of_failed_copy(self, host: int, why: str) -> None:
+    def _notify_user(self, text: str) -> None:
         if self._coordinator_channel is not None:
-            what = f"{self._agent_config.hosts[host].display_name} cannot keep a copy of this run"
-            self._coordinator_channel.send(AgentNotice(format_warning(what, why=why, fix="free space")))
+            self._coordinator_channel.send(AgentNotice(text))
 
     def _on_heartbeat(self, host: int, heartbeat: ElectionHeartbeat) -> None:
         """Passes a heartbeat to the election. If it is a departing leader's last heartbeat, holds it back until that
@@ -483,9 +482,10 @@ class Agent:
             self._run_directory,
             lambda: self._standby_host_index == peer_host,
             self._estimate_samples_at_step,
-            lambda why: self._callback_queue.put(partial(self._warn_of_failed_copy, peer_host, why)),
+            lambda text: self._callback_queue.put(partial(self._notify_user, text)),
+            job=decode_job(self._agent_config.encoded_job),
+            host_name=self._agent_config.hosts[peer_host].display_name,
             is_shared=is_shared,
-            yields_link=decode_job(self._agent_config.encoded_job).pace.averages_parameters,
         )
         self._replica_senders.add(sender)
 

@@ -12,15 +12,17 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+from paceline.config import Job
 from paceline.core.checkpoint import host_parts
 from paceline.core.checkpoint.checkpoint_format import step_from_checkpoint_path
 from paceline.core.checkpoint.checkpoints import CheckpointStore
-from paceline.errors import HostError, PacelineError
+from paceline.errors import HostError, PacelineError, format_warning
 from paceline.network.files.file_protocol import encode_refusal
 from paceline.network.files.file_server import FileServer
 from paceline.network.files.range_reader import yielding_pause_s
 from paceline.network.link import Link, LinkClosed, LinkEndedError, LinkEvent, PeerConnected, PeerMessage
 from paceline.protocol.hosts.link_session import InvalidMessageError
+from paceline.starters.copies.copy_lag import CopyLag, copy_time_fraction
 from paceline.starters.copies.replica_writer import ReplicaWriter
 from paceline.starters.copies.run_listing import (
     CopiedVersions,
@@ -60,8 +62,8 @@ class ReplicaSender(threading.Thread):
 
     ``is_shared``: that machine shares the directory, and needs no files. ``is_standby()``: True if it also needs
     checkpoints and variables. ``get_samples_for_step(step)``: the number of samples trained on up to that step.
-    ``on_failure(reason)``: called the first time that the machine cannot store something.
-    ``yields_link``: a checkpoint is sent with pauses, and not at all once the run has ended.
+    ``warn(text)`` shows a warning about the machine, which is called ``host_name``.
+    With local steps, a checkpoint is sent with pauses, and not at all once the run has ended.
     """
 
     def __init__(
@@ -70,10 +72,11 @@ class ReplicaSender(threading.Thread):
         directory: Path,
         is_standby: Callable[[], bool],
         get_samples_for_step: Callable[[int], int],
-        on_failure: Callable[[str], None],
+        warn: Callable[[str], None],
         *,
+        job: Job,
+        host_name: str,
         is_shared: bool,
-        yields_link: bool = False,
     ) -> None:
         super().__init__(name="paceline-copies", daemon=True)
         self.link = link
@@ -81,14 +84,17 @@ class ReplicaSender(threading.Thread):
         self._is_directory_shared = is_shared
         self._is_peer_standby_fn = is_standby
         self._get_samples_for_step = get_samples_for_step
-        self._on_failure = on_failure
-        self._yields_link = yields_link
+        self._warn = warn
+        self._host_name = host_name
+        self._has_warned_of_failure = False
+        self._yields_link = job.pace.averages_parameters
+        self._lag = CopyLag(directory, f"the standby {host_name}") if job.is_ddp_script and not is_shared else None
         self.transfer_link = RunTransferLink(link)
         self._copied = CopiedVersions()
         # Name of the checkpoint that was sent last; "" if the run had none.
         self._last_sent_checkpoint_name: str | None = None
         self._standby_parts = set[str]()  # those of that checkpoint; they stay on their hosts
-        self._checkpoint_throttle = TransferThrottle(_CHECKPOINT_TIME_FRACTION)
+        self._checkpoint_throttle = TransferThrottle(copy_time_fraction(job, _CHECKPOINT_TIME_FRACTION))
         self._variables_throttle = TransferThrottle(_VARIABLES_TIME_FRACTION)
         self._finish_event = threading.Event()
         # True if another machine will continue the run. This thread then sends the last checkpoint, and no summary.
@@ -106,6 +112,7 @@ class ReplicaSender(threading.Thread):
                     self._send_variables()
                 if self._is_peer_standby_fn() and self._checkpoint_throttle.is_due:
                     self._send_checkpoint_if_new()
+                self._warn_if_copy_lags()
                 self._finish_event.wait(_SEND_INTERVAL_S)
             self._send_run_files()
             if self.is_failing_over and self._is_peer_standby_fn():
@@ -116,6 +123,11 @@ class ReplicaSender(threading.Thread):
     @property
     def _has_run_ended(self) -> bool:
         return self._finish_event.is_set() and not self.is_failing_over
+
+    def _warn_if_copy_lags(self) -> None:
+        is_due = self._is_peer_standby_fn() and not self._finish_event.is_set()
+        if is_due and self._lag is not None and (warning := self._lag.take_warning()):
+            self._warn(warning)
 
     def _send_run_files(self) -> None:
         if not self._is_directory_shared:
@@ -165,6 +177,7 @@ class ReplicaSender(threading.Thread):
 
         def pause(start_s: float) -> None:
             nonlocal paused_s
+            self._warn_if_copy_lags()
             if is_yielding and not (self.is_failing_over or self._has_run_ended):
                 self.link.flush()
                 pause_s = yielding_pause_s(time.monotonic() - start_s)
@@ -176,10 +189,13 @@ class ReplicaSender(threading.Thread):
         except NodeLostError:
             raise
         except PacelineError as error:
-            if not self._has_run_ended:
-                self._on_failure(error.what)
-                self._on_failure = lambda reason: None
+            if not (self._has_run_ended or self._has_warned_of_failure):
+                self._has_warned_of_failure = True
+                what = f"{self._host_name} cannot keep a copy of this run"
+                self._warn(format_warning(what, why=error.what, fix="free space"))
             return paused_s
+        if self._lag is not None and listing.step is not None:
+            self._lag.copied_step = listing.step
         self._copied = selection.versions
         return idle_s + paused_s
 

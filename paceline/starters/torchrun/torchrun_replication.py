@@ -15,12 +15,14 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+from paceline.config import Job
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.checkpoint.host_parts import absent_parts
 from paceline.errors import ConfigError, HostError, PacelineError, format_warning
 from paceline.network.job_key import JobKey
 from paceline.network.listener import Listener
 from paceline.starters.copies import run_transfer, saved_runs
+from paceline.starters.copies.copy_lag import CopyLag, copy_time_fraction
 from paceline.starters.copies.job_identity import JobIdentity
 from paceline.starters.copies.received_run import LocalRunPaths, RunCopyStarted
 from paceline.starters.copies.run_replication import TransferThrottle
@@ -144,7 +146,9 @@ class CheckpointReplicator:
     """Copies the checkpoints of the run in ``directory`` to another node, in a new thread. A copy that fails causes a
     warning, and never ends the run. ``log`` is called to report the first copy to each node."""
 
-    def __init__(self, nodes: ReplicaNodeLinks, directory: Path, log: Callable[[str], None], *, is_new: bool) -> None:
+    def __init__(
+        self, nodes: ReplicaNodeLinks, directory: Path, log: Callable[[str], None], *, job: Job, is_new: bool
+    ) -> None:
         self._replica_node_links = nodes
         self._run_directory = directory.resolve()
         self._log = log
@@ -155,7 +159,8 @@ class CheckpointReplicator:
         self._has_warned_of_copy_failure = False
         self._is_directory_shared = False
         self._stop_requested = threading.Event()
-        self._throttle = TransferThrottle(COPY_TIME_FRACTION)
+        self._throttle = TransferThrottle(copy_time_fraction(job, COPY_TIME_FRACTION))
+        self._lag = CopyLag(directory, "the next node") if job.is_ddp_script else None
         with suppress(OSError):  # ignores a full disk, on which no checkpoint can be written either
             for stale_marker in self._run_directory.glob(f"{_MARKER_FILE_PREFIX}*"):
                 stale_marker.unlink()
@@ -164,6 +169,10 @@ class CheckpointReplicator:
                 (self._run_directory / saved_runs.RUN_ID_FILE).write_text(secrets.token_hex(16))
         self._thread = threading.Thread(target=self._replication_loop, name="paceline-copies", daemon=True)
         self._thread.start()
+
+    def warn_if_copy_lags(self) -> None:
+        if self._lag is not None and not self._is_directory_shared and (warning := self._lag.take_warning()):
+            self._log(warning)
 
     def close(self) -> None:
         """Sends the last checkpoint, or the finished run, to another node. Blocks until that is done or Ctrl-C is
@@ -244,6 +253,8 @@ class CheckpointReplicator:
             )
         self._last_copied_link_and_checkpoint = (link, latest)
         self._has_warned_of_copy_failure = False
+        if self._lag is not None and latest:
+            self._lag.copied_step = saved_runs.parse_checkpoint_step(latest)
 
     def _probe_shared_directory(self, link: RunTransferLink) -> bool:
         link.send(ProbeSharedDirectory(self._run_directory.name, self._shared_directory_probe_file.name))

@@ -16,7 +16,7 @@ import pytest
 from msgspec.structs import replace
 
 from paceline.cli.commands.resume import resume_checkpoint_from_env
-from paceline.config import config_file
+from paceline.config import Job, config_file
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.checkpoint.safetensors import RawTensor
 from paceline.core.launcher.run_files import replace_file_atomically
@@ -27,6 +27,7 @@ from paceline.network.connect import connect
 from paceline.network.files.file_protocol import FileEntry
 from paceline.network.files.file_server import FileServer, OpenContent
 from paceline.network.job_key import JobKey
+from paceline.paces import parse_pace
 from paceline.protocol.hosts.link_session import InvalidMessageError
 from paceline.report.run_directories import list_runs
 from paceline.run_lock import lock_run_directory
@@ -219,8 +220,8 @@ def test_run_files_are_copied_and_each_line_is_sent_once(tmp_path: Path) -> None
         assert [content.read(0, 99) for content in second.files.values()] == [b" and more", b"summary.json"]
 
 
-@pytest.mark.parametrize("yields_link", [False, True])
-def test_standby_reports_failure_once_and_gets_all_files_at_handover(tmp_path: Path, yields_link: bool) -> None:
+@pytest.mark.parametrize("pace", ["sync", "local:4"])
+def test_standby_reports_failure_once_and_gets_all_files_at_handover(tmp_path: Path, pace: str) -> None:
     source, standby = run(LocalRunPaths(tmp_path, tmp_path / "train.py")), tmp_path / "standby"
     standby.touch()
     failures, saved = SimpleQueue[str](), list[int]()
@@ -236,8 +237,9 @@ def test_standby_reports_failure_once_and_gets_all_files_at_handover(tmp_path: P
             lambda: True,
             lambda step: 10 * step,
             failures.put,
+            job=Job(name="test", pace=parse_pace(pace)),
+            host_name="b",
             is_shared=False,
-            yields_link=yields_link,
         )
         sender.transfer_link = link
         sender.start()
@@ -317,7 +319,7 @@ def copy(directory: Path, *others: LocalRunPaths) -> list[str]:
     """Copies as a run does that ends at once. Returns what the user is told."""
     notices: list[str] = []
     with job(*others) as nodes:
-        CheckpointReplicator(nodes, directory, notices.append, is_new=False).close()
+        CheckpointReplicator(nodes, directory, notices.append, job=Job(name="test"), is_new=False).close()
     return notices
 
 
@@ -514,7 +516,7 @@ def test_copy_larger_than_disk_is_refused(places: list[LocalRunPaths]) -> None:
 def test_only_second_node_gets_copies_during_training(places: list[LocalRunPaths]) -> None:
     directory, notices = run(places[0], 10), SimpleQueue[str]()
     with job(*places[1:]) as nodes:
-        copier = CheckpointReplicator(nodes, directory, notices.put, is_new=True)
+        copier = CheckpointReplicator(nodes, directory, notices.put, job=Job(name="test"), is_new=True)
         assert notices.get(timeout=WAIT_S) == "the node of rank 1 has a copy of step 10"
         save(directory, 20)
         copier.close()
