@@ -113,12 +113,16 @@ def test_stop_leaves_state_on_hosts_and_resume_is_bit_exact(machines, pace, step
     assert stop_bytes < 5.5 * MODEL_BYTES  # an average each way, its fragments in flight, and the attempt to upload
     assert json.loads((checkpoints(machines)[-1] / "manifest.json").read_text())["format"] == 3
     assert sorted(absent_parts(checkpoints(machines)[-1])) == [1, 2]
+    assert "state stays on" in machines.paceline(0, "runs", "show").end().out
+    if is_renamed := pace.startswith("overlap"):
+        max(machines.disks[0].glob("runs/*")).rename(machines.disks[0] / "runs/baseline")
     before = machines.hosts[2].count_received_bytes()
     result, output = take_result(machines, machines.paceline(0, "resume"))
     num_averages = 3 + pace.startswith("overlap")  # the last one has the unsent changes
-    assert machines.hosts[2].count_received_bytes() - before < (num_averages * 4 / 3 + 0.9) * MODEL_BYTES
+    assert machines.hosts[2].count_received_bytes() - before < (num_averages * 4 / 3 + 0.9 + is_renamed) * MODEL_BYTES
     assert (result, "warning" in output, "fetching" in output) == (expected, False, False), output
-    assert not [path for disk in machines.working_directories for path in disk.glob("runs/*/parts")]
+    name = "baseline" if is_renamed else "*"
+    assert not [path for disk in machines.working_directories for path in disk.glob(f"runs/{name}/parts")]
 
 
 def test_resume_on_other_hosts_fetches_state_and_warns_of_lost_one(machines):
@@ -143,7 +147,7 @@ def test_resume_on_other_hosts_fetches_state_and_warns_of_lost_one(machines):
     for part in machines.working_directories[2].glob("runs/*/parts/part-*"):
         part.write_bytes(b"damaged")
     _, output = take_result(machines, machines.paceline(0, "resume"))
-    assert "lacks the state of worker 2" in output
+    assert f"lacks the state of worker 2, which was saved on {machines.hosts[2].address}" in output
 
 
 def test_parts_are_gathered_in_background_and_rotated(machines):
@@ -185,6 +189,26 @@ def test_failover_continues_from_last_average_with_each_hosts_optimizer(machines
         later = [(own, step) for own, step in machines.steps(machine)[22:] if step > 20]
         assert later == [(step + 2, step) for step in range(21, 36)]
     assert not [*machines.shared_directory.glob("foreign-state-*")]
+
+
+@pytest.mark.parametrize("pace", ["overlap:4:1", "local:4"])
+def test_failover_after_regrouping_continues_from_last_average(machines, pace):
+    holds = {step: machines.shared_directory / f"hold-{step}" for step in (10, 14)}
+    for hold in holds.values():
+        hold.touch()
+    start(machines, 16, "--pace", pace, "--checkpoint-every", "1000")
+    machines.wait(lambda: all(machines.steps(each)[-1:] == [(10, 10)] for each in range(3)), "step 10")
+    machines.lose(2)
+    holds[10].unlink()
+    machines.wait(lambda: all(machines.steps(each)[-1:] == [(14, 14)] for each in range(2)), "the next period")
+    machines.wait(lambda: "events.jsonl" in str([*machines.working_directories[1].glob("runs/*/*")]), "the copy")
+    machines.lose(0)
+    machines.wait(lambda: len(machines.steps(1)) > 14, "the failover")
+    holds[14].unlink()
+    machines.await_all_exited()
+    assert "continues after step 12 with 1 worker" in machines.events(1)
+    # Of 48 samples, three workers have trained on 8 each, and two on 4 more.
+    assert [step for _, step in machines.steps(1)[14:] if step > 12] == [*range(13, 13 + 48 - 3 * 8 - 2 * 4)]
 
 
 def test_returning_host_gets_weights_twice_and_optimizer_once(machines):

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Protocol, TypeAlias
@@ -243,14 +243,17 @@ class ResumeCheckpoint:
     def _read_part(self, name: str | None) -> tuple[Any, TensorsByKey] | None:
         """Returns None unless this machine has the part intact."""
         if name not in self._part_by_name:
-            path = host_parts.find_part(self._checkpoint.path, name) if name in self._part_names else None
-            self._part_by_name[name] = read_part(path) if path and host_parts.is_intact(path) else None
+            checkpoint = self._checkpoint.path
+            path = host_parts.find_part(checkpoint, name, host_parts.is_intact) if name in self._part_names else None
+            self._part_by_name[name] = read_part(path) if path else None
         return self._part_by_name[name]
 
-    def absent_parts(self, rank: int) -> list[str]:
-        """Returns the worker's parts that only its own host may have."""
+    def find_missing_parts(self, rank: int, is_on_host: Callable[[str], bool]) -> host_parts.HostParts | None:
+        """Returns the worker's parts if one of them is neither on this machine nor on the worker's host."""
         parts = self._parts_by_rank.get(rank)
-        return [name for name in parts.names if self._read_part(name) is None] if parts else []
+        return (
+            None if parts is None or all(self._read_part(name) or is_on_host(name) for name in parts.names) else parts
+        )
 
     def has_worker_state(self, rank: int) -> bool:
         return f"worker-{rank}" in self._checkpoint.json_documents
@@ -273,7 +276,7 @@ class ResumeCheckpoint:
         document = migrate_leased_schedules(document, self.training_state["loaders"])
         tensors = dict(self._iter_file_tensors(f"worker-{source_rank}"))
         if document.get(OWN_PARTS_KEY):
-            document = document | self._find_local_states(rank, source_rank, saved_ranks, tensors)
+            document = document | self._find_local_states(source_rank, saved_ranks, tensors)
         if self._saved_pace.sends_gradients and not self._current_pace.sends_gradients:
             # The run resumes with local SGD: each worker's own optimizer starts from the saved shared optimizer state.
             local_states = [
@@ -284,15 +287,13 @@ class ResumeCheckpoint:
             document = document | {"own": packed + document["own"][len(packed) :]}
         return document, tensors, source_rank == rank
 
-    def _find_local_states(
-        self, rank: int, source_rank: int, saved_ranks: Sequence[int], tensors: TensorsByKey
-    ) -> dict[str, Any]:
+    def _find_local_states(self, source_rank: int, saved_ranks: Sequence[int], tensors: TensorsByKey) -> dict[str, Any]:
         """Returns the best state of a worker's own optimizers that this machine has, and the parts that are as good
         or better, if the worker's host has one. Adds the state's tensors to ``tensors``."""
         documents = {each: self._checkpoint.json_documents[f"worker-{each}"] for each in saved_ranks}
         names = documents[source_rank][OWN_PARTS_KEY]
         if source_rank not in self._parts_by_rank:  # written at a failover, with the states that the hosts have kept
-            return {OWN_PARTS_KEY: names[rank:] + names[:rank]}
+            return {OWN_PARTS_KEY: names}
         if part := self._read_part(names[0]):
             tensors |= part[1]
             return {"own": part[0]}

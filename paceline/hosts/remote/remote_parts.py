@@ -16,8 +16,15 @@ from pathlib import Path
 from queue import Empty
 from typing import Any
 
-from paceline.core.checkpoint.host_parts import hash_in_name, is_intact, last_state_name
-from paceline.core.checkpoint.part_files import OWN_PARTS_KEY, PERIOD_PART_KEY, is_own_key, read_part, write_part
+from paceline.core.checkpoint.host_parts import claim_directory, hash_in_name, last_state_name
+from paceline.core.checkpoint.part_files import (
+    OWN_PARTS_KEY,
+    PERIOD_PART_KEY,
+    adopt_part,
+    is_own_key,
+    read_part,
+    write_part,
+)
 from paceline.core.checkpoint.safetensors import InvalidFileError
 from paceline.core.memory.spill_files import total_bytes
 from paceline.core.params.packing import TensorsByKey, pack, unpack
@@ -46,6 +53,7 @@ class WorkerParts:
         self._job = client.job
         self._channel = client.channel
         self._rank = client.rank
+        self._local_rank = client.local_rank
         self._num_workers = client.job.workers
         self._dist_optimizers = dist_optimizers
         self._is_on_coordinator_host = client.run_config["host"] == client.host_name
@@ -55,6 +63,8 @@ class WorkerParts:
         self._wanted_name = ""
         self._upload_lock = threading.Lock()
         self._uploader: threading.Thread | None = None
+        if not self._is_on_coordinator_host:
+            claim_directory(self.directory, client.run_config["run_id"])
 
     def store_local_states(self, document: dict[str, Any], tensors: TensorsByKey, kept: Collection[str]) -> None:
         """Moves the optimizers' state from the result of ``pack_state`` to a part. Deletes old parts but ``kept``."""
@@ -120,9 +130,12 @@ class WorkerParts:
             write_part(self.directory, pack(states, tensors, "own"), tensors, name)
             self._cache_weights()
 
-    def find(self, names: Sequence[str]) -> str:
-        """Returns the first of these parts that this host has intact; else ""."""
-        return next((name for name in names if is_intact(self.directory / name)), "")
+    def find(self, names: Sequence[str], earlier_directories: Sequence[str]) -> str:
+        """Returns the first of these parts that this host has intact; else "". After a failover, which changes the
+        ranks, each of the host's workers takes another of the states that were kept there."""
+        if last_states := [name for name in names if not hash_in_name(name) and (self.directory / name).is_file()]:
+            return last_states[self._local_rank % len(last_states)]
+        return next((name for name in names if adopt_part(self.directory, name, earlier_directories)), "")
 
     def load_local_states(self, document: dict[str, Any], tensors: TensorsByKey) -> None:
         """Undoes ``store_local_states``."""
@@ -212,7 +225,8 @@ class WorkerParts:
 
     def _wait_for_turn(self, name: str, last_chunk_s: float) -> bool:
         """Waits until no average is on its way. Returns False if the part is no longer wanted."""
-        time.sleep(min(last_chunk_s * (max(self._num_workers - 1, 1) / _LINK_SHARE - 1), _MAX_PAUSE_S))
+        share = 1.0 if self._job.copy_to else _LINK_SHARE  # the store gets a checkpoint only with its parts
+        time.sleep(min(last_chunk_s * (max(self._num_workers - 1, 1) / share - 1), _MAX_PAUSE_S))
         while self._wanted_name == name and self._channel.link.end_reason is None:
             if not (
                 self._channel.is_in_call or any(each.sender.awaits_early_average for each in self._dist_optimizers)

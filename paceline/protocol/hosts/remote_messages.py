@@ -19,6 +19,8 @@ from paceline.protocol.hosts.mirror_messages import (
     ApplyAverage,
     ApplyMirrorStep,
     ApplyStep,
+    CheckpointMetadata,
+    KeepLastStep,
     ParametersSent,
     RemoteMessage,
     SendAverage,
@@ -81,6 +83,7 @@ class FindPart(RemoteMessage, frozen=True, tag=103):
     """Asks for the first of these parts of a checkpoint that the worker's host has. Answer: WorkerResponse."""
 
     names: list[PartName]
+    earlier_directories: Sequence[str] = ()  # where hosts have written them, perhaps under another name of the run
 
 
 class UploadParts(RemoteMessage, frozen=True, tag=104):
@@ -292,6 +295,8 @@ class RemoteStatus(msgspec.Struct, frozen=True, array_like=True):
     lr_scales: list[Annotated[float, msgspec.Meta(gt=0)]] = []  # each optimizer's factor of ``--scale-lr``
     part_to_upload: PartName | None = None
     is_leaving: bool = False  # the launcher has asked this worker to leave the run
+    # Optimizer -> the step of the parameters that were sent, and of a mirror's state. Only for a standby's worker.
+    sent_step_by_optimizer: dict[int, NonNegativeInt] = {}
 
 
 class RpcResponse(RemoteMessage, frozen=True, tag=3):
@@ -358,6 +363,8 @@ ProxyToWorker: TypeAlias = (
     | GetCallSite
     | SendAverage
     | SendLocalGradient
+    | CheckpointMetadata
+    | KeepLastStep
     | ApplyMirrorStep
     | ApplyAverage
     | GetChecksums

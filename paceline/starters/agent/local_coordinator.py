@@ -144,20 +144,16 @@ class LocalCoordinator:
     def add_replica_sender(self, link: Link) -> None:
         host = link.peer.rank
         peer_config = load_agent_config(agent_directory(self._config.run_directory, host))
-
-        def warn(why: str) -> None:
-            name = member.name if (member := self._membership.find_member(host)) else "a machine"
-            what = f"{name} cannot keep a copy of this run"
-            self.channel.send(AgentNotice(format_warning(what, why=why, fix="free space")))
-
+        member = self._membership.find_member(host)
         sender = ReplicaSender(
             link,
             self._config.run_directory,
             lambda: self._membership.table.standby == host,
             self._estimate_samples_at_step,
-            warn,
+            lambda text: self.channel.send(AgentNotice(text)),
+            job=self._job,
+            host_name=member.name if member else "a new machine",
             is_shared=peer_config is not None and peer_config.session_id == self._config.session_id,
-            yields_link=self._job.pace.averages_parameters,
         )
         self.replica_senders.add(sender)
 
