@@ -251,6 +251,8 @@ def _move_ranks(table: MemberTable) -> dict[int, list[int]]:
 def _choose_standby(table: MemberTable) -> int | None:
     followers = [each for each in table.members if each.is_staying and not each.is_lost and each.id != table.leader.id]
     candidates = [member.id for member in followers if member.state is MemberState.ACTIVE]
+    if table.is_scaled:  # only a machine with a worker has the last step
+        candidates = [host for host in candidates if table[host].num_workers] or candidates
     presumed = table.standby if table.standby in candidates else next(iter(candidates), None)
 
     def count_connections(host: int) -> tuple[int, bool]:
