@@ -75,10 +75,13 @@ class SchedulerProgress(NamedTuple):
         periodic = self.periodic and self.periodic._replace(num_steps=self.periodic.num_steps + steps)
         return self._replace(position=self.position + steps, periodic=periodic)
 
-    def after_break(self) -> SchedulerProgress:
-        """The run counts the batch of a ``break``, so a scheduler that has left it out must not make up for it."""
-        periodic = self.periodic and self.periodic.after_batch_without_call()
-        return self._replace(position=self.position + 1, periodic=periodic)
+    def after_break(self, *, is_called: bool, is_counted: bool) -> SchedulerProgress:
+        """The run counts the batch of a ``break`` if it was leased or stepped on, and the script may or may not have
+        called the scheduler in it. The scheduler must not make up for the difference."""
+        periodic = self.periodic
+        if periodic is not None and not is_called:
+            periodic = periodic.after_batch_without_call() if is_counted else periodic._replace(batch=periodic.batch - 1)
+        return self._replace(position=self.position + is_counted - is_called, periodic=periodic)
 
     def count_due_steps(self, position: int) -> int:
         if self.periodic is not None and self.periodic.is_stepped_by_run:
@@ -120,7 +123,7 @@ class SchedulerCount(NamedTuple):
 
     def after_batch(self, rate: int, *, is_trained: bool, is_last: bool) -> SchedulerCount:
         """Converts a count from before a dead worker's last batch. ``rate``: the scheduler's steps for each batch.
-        ``is_last``: the worker has ended its epoch at this batch, with ``break``."""
+        ``is_last``: the worker has ended its epoch with ``break``, at a batch that the run counts."""
         progress = self.progress
         if progress is None:
             return SchedulerCount(self.steps + rate * is_trained, None)

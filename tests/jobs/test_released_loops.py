@@ -18,13 +18,14 @@ ACCUMULATION = r"accumulate_(\w+-hash|(?!with_last)\w+-9|(?!without)\w+-7)"
 CHANGES = {
     "0.5.0": {
         "steps a scheduler after each batch, and had shards of unequal length": (
-            r"(batch_\w+|warm_up_counted|warm_up_by_last_epoch)-(?!even)|break_in_each_epoch-hash"
+            r"(batch_\w+|warm_up_counted|warm_up_by_last_epoch)-(?!even)"
         ),
         "Before the first step, `len(loader)` is the same on all workers": r"(warm_up|accumulate|own)\w+-hash",
         "accumulates gradients with a schedule": ACCUMULATION,
     },
     "0.6.0": {
         "accumulates gradients with a schedule": ACCUMULATION,
+        "leaves each epoch with `break` before a batch's step": r"break_in_each_epoch-hash",
         "may be a dataclass, or return a value": r"batch_(dataclass|step_with_result)",
         "steps a scheduler only during a warm-up": r"warm_up_counted-(?!even)|warm_up_by_last_epoch-7",
         "an early `len(loader)` that only finds the last batch": r"early_length\w+-hash",

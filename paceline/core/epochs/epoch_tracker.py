@@ -433,6 +433,7 @@ class EpochTracker:
         ):
             record.peek = record.loop
             record.samples_before_peek = None if self.loaders.active else max(record.samples_at_epoch_start, 0)
+        self._components.schedule.on_loop_break(loader)
         self._loops_left_by_break.append((loader, grad_version))
 
     def on_script_end(self, grad_version: int) -> None:

@@ -11,7 +11,6 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 from typing import Protocol
-from weakref import WeakValueDictionary
 
 from torch.optim.lr_scheduler import LRScheduler
 
@@ -62,9 +61,9 @@ class SchedulerTracker:
         self._batch_of_first_step = 0  # in the loop; 0 before the optimizer has stepped
         self._is_after_loop = False  # True from the regular end of a loop until the next one begins
         self._had_real_batch = False  # in the last loop
-        # Both by ID, since a dataclass has no hash.
-        self._called_in_batch = set[int]()
-        self._uncalled_at_break = WeakValueDictionary[int, LRScheduler]()
+        self._called_in_batch = set[int]()  # by ID, since a dataclass has no hash
+        self._was_called_at_break = schedulers.SchedulerMap[bool]()
+        self._is_break_counted = False
         self._is_stepping = False
 
     def describe_size(self, loader: int, record: ScriptLoader, *, has_stepped: bool, is_training: bool) -> ScheduleSize:
@@ -182,16 +181,13 @@ class SchedulerTracker:
             self._is_stepping = False
 
     def _end_batch(self) -> None:
-        for scheduler in self._uncalled_schedulers():
+        for scheduler in [each for each in self._progress if id(each) not in self._called_in_batch]:
             before = self._progress[scheduler]
             progress = before.after_batch_without_call()
             self._progress[scheduler] = progress
             if before.follows_run and not progress.follows_run:
                 self._step(scheduler, partial(finish_warm_up, scheduler, progress))
         self._called_in_batch.clear()
-
-    def _uncalled_schedulers(self) -> list[LRScheduler]:
-        return [each for each in self._progress if id(each) not in self._called_in_batch]
 
     def before_real_step(self) -> None:
         self._resizer = None
@@ -207,11 +203,12 @@ class SchedulerTracker:
         following = [scheduler for scheduler, progress in self._progress.items() if progress.follows_run]
         self._patches.enter_context(schedulers.freeze_schedulers(following))
 
-    def end_loop(self, loader: int, *, exited_early: bool) -> None:
+    def end_loop(self, loader: int, *, exited_early: bool, is_last_batch_counted: bool) -> None:
         self._had_real_batch = self._num_batches.pop(loader, 0) > 0
         if loader == self._loader and self._has_trained_in_loop:
             if exited_early:
-                self._uncalled_at_break.update({id(each): each for each in self._uncalled_schedulers()})
+                self._was_called_at_break.update((each, id(each) in self._called_in_batch) for each in self._progress)
+                self._is_break_counted = is_last_batch_counted
             else:
                 self._end_batch()
             for scheduler, progress in list(self._progress.items()):
@@ -238,10 +235,10 @@ class SchedulerTracker:
 
     def before_loop_or_exit(self) -> None:
         """The script continues, so its last loop did not end by an exception."""
-        for scheduler in self._uncalled_at_break.values():
-            if scheduler in self._progress:
-                self._progress[scheduler] = self._progress[scheduler].after_break()
-        self._uncalled_at_break.clear()
+        for scheduler, is_called in self._was_called_at_break.items():
+            if (progress := self._progress.get(scheduler)) is not None:
+                self._progress[scheduler] = progress.after_break(is_called=is_called, is_counted=self._is_break_counted)
+        self._was_called_at_break.clear()
         if self._is_after_loop:
             self._is_after_loop = False
             self._stop_following()

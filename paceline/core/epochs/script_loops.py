@@ -507,9 +507,10 @@ class ScriptLoopTracker:
         gradient, its batches are not queued to be read again.
         """
         record = self.loaders[loader]
+        is_counted = record.is_leased or record.steps_at_batch < self.num_steps
         record.end_loop()
         self._open_loaders.discard(loader)
-        self._schedulers.end_loop(loader, exited_early=exited_early)
+        self._schedulers.end_loop(loader, exited_early=exited_early, is_last_batch_counted=is_counted)
         had_dummy = self.has_dummy_batch or (not self._last_batch_is_real and self._last_loader is record)
         is_peek = exited_early and self._has_same_gradients(loader)
         if record.is_training and not (self._open_loaders or record.num_prefetched or self._step_claims or is_peek):

@@ -29,6 +29,7 @@ class _Loop:
     num_leftover: int = 0  # batches of the shard since the last optimizer step
     place_in_shard: int = 0  # of the last batch, from 1
     min_end: int = 0  # local steps may take this worker's schedulers beyond the position that the run will count
+    min_end_before_batch: int = 0
 
 
 class RunSchedule:
@@ -93,12 +94,18 @@ class RunSchedule:
             loop.num_batches += 1
             loop.num_leftover += loader not in self._leases
             loop.place_in_shard = self._loaders[loader].position[1]
+            loop.min_end_before_batch = loop.min_end
             if loop.progress is not None and loader not in self._leases:
                 loop.min_end = max(loop.min_end, loop.progress.position(loop.num_batches, is_batch_done=True))
 
     def on_step(self, loader: int) -> None:
         if (loop := self._loops.get(loader)) is not None:
             loop.num_leftover = 0
+
+    def on_loop_break(self, loader: int) -> None:
+        """Leaves out a shard's batch that no step has followed: the script has only read it to find its limit."""
+        if (loop := self._loops.get(loader)) is not None and loop.num_leftover:
+            loop.min_end = loop.min_end_before_batch
 
     def after_sync(self) -> None:
         """Called when this worker has sent its gradient, or the result of its local steps."""

@@ -265,13 +265,14 @@ class ScriptCounters:
         is_trained = self._is_batch_trained(record)
         num_epochs = min(self._progress.num_finished_epochs, self._num_epochs_at_first_restore)
         was_left_by_break = bool(record.data_position[0]) and record.num_finished_epochs < num_epochs
+        is_last = was_left_by_break and (is_trained or self._context.job.assign == "lease")
         num_schedulers = len(record.scheduler_steps)
         # A record from before the process's first step has no rates yet.
         rates = record.scheduler_step_rates or _first_known_rates(
             [other for other in self._read_all_records() if len(other.scheduler_steps) == num_schedulers]
         )
         return [
-            SchedulerCount(steps, progress).after_batch(rate, is_trained=is_trained, is_last=was_left_by_break)
+            SchedulerCount(steps, progress).after_batch(rate, is_trained=is_trained, is_last=is_last)
             for steps, progress, rate in zip(
                 record.scheduler_steps, record.scheduler_progress, rates or [0] * num_schedulers, strict=True
             )
