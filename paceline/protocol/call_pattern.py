@@ -97,6 +97,10 @@ class PatternProgress(NamedTuple):
     def _is_call_after_loop_due(self) -> bool:
         return self.had_remainder and self.pattern.remainder is Remainder.STEPPED_AFTER_LOOP
 
+    @property
+    def awaits_peers_call(self) -> bool:
+        return self.is_stepped_by_run and self._is_call_after_loop_due
+
     def before_batch(self, batch: int, position: int, *, is_first: bool) -> PatternProgress:
         """``position``: the run's, before this batch. ``is_first``: it is the loop's first batch in this process."""
         has_drifted = self.has_drifted or position - self.start != batch - 1 or batch <= self.last_call
@@ -163,6 +167,14 @@ class PatternProgress(NamedTuple):
         if end - known.start - known.offset == self.length and (end - pattern.origin) % self.length == 0:
             steps = max(steps, pattern.count_steps_until(end, self.length))  # the remainder may have been unknown
         return fresh._replace(steps_at_start=steps)
+
+    def with_call_after_loop_of(self, peers: PatternProgress | None) -> PatternProgress:
+        """Adds the step for which only other workers have called after the last loop, once they have begun this one."""
+        if peers is None or (peers.start, peers.length) != (self.start, self.length):
+            return self
+        if not self.pattern.remainder < Remainder.STEPPED_AFTER_LOOP == peers.pattern.remainder or not self.has_pattern:
+            return self
+        return self._replace(pattern=peers.pattern, steps_at_start=peers.steps_at_start, has_drifted=True)
 
     def resized(self, length: int, offset: int, steps: int) -> PatternProgress:
         """``steps``: the count at this epoch's start, had all epochs had ``length`` batches."""

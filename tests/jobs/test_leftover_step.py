@@ -198,3 +198,31 @@ def test_quorum_applies_late_leftover_step() -> None:
         return (marks != 0).tolist()
 
     assert run_workers(body, "quorum:2") == [[True] * 9] * 3
+
+
+@pytest.mark.parametrize("calls_after_loop", [True, False])
+@pytest.mark.parametrize("pace", ["sync", "local:2", "async"])
+def test_worker_that_misses_step_follows_scheduler_of_others(pace: str, calls_after_loop: bool) -> None:
+    """Worker 2 has no batch for the step after the loop, and cannot see whether a scheduler's step follows it."""
+
+    def body(run: Any) -> list[int]:
+        training = Training(run)
+        total = EPOCHS * len(training.loader)
+        scheduler = optim.lr_scheduler.LambdaLR(training.optimizers[0], lambda step: 1 - step / total)
+        counts = []
+        run.barrier()  # workers are threads, so a slow one's scheduler would count as created during training
+        for _ in range(EPOCHS):
+            for count, batch in enumerate(training.loader, 1):
+                training.model(batch).square().sum().backward()
+                if count % 2 == 0:
+                    counts.append(scheduler.last_epoch)
+                    training.step()
+                    scheduler.step()
+            if count % 2:
+                training.step()
+                if calls_after_loop:
+                    scheduler.step()
+        return [*counts, scheduler.last_epoch]
+
+    expected = [epoch * (1 + calls_after_loop) for epoch in range(EPOCHS + 1)]
+    assert run_job(body, workers=3, pace=parse_pace(pace), assign="round_robin") == [expected] * 3

@@ -40,15 +40,19 @@ def train_epoch(before_step=lambda: None):
         optimizer.zero_grad()
 """
 LATE_JOIN = """
+by_step, by_epoch = (torch.optim.lr_scheduler.ExponentialLR(optimizer, factor) for factor in (0.9, 0.5))
+total = 3 * len(loader)
 if run.rank:
     os.symlink("-", "wrapped")
     wait_for("weight-0")
 for epoch in range(3):
-    train_epoch()
+    train_epoch(by_step.step)
+    by_epoch.step()
     if (epoch, run.rank) == (0, 0):
         send_control_request(run.directory, ScaleRequest(2))
         wait_for("wrapped")
-os.symlink(str(weight.item()), f"weight-{run.rank}")
+rate = optimizer.param_groups[0]["lr"]
+os.symlink(f"{weight.item()} {by_step.last_epoch} {by_epoch.last_epoch} {rate:.6g}", f"weight-{run.rank}")
 wait_for("weight-1")
 """
 LATE_CHECKPOINT = """
@@ -61,7 +65,7 @@ else:
 """
 
 
-def test_worker_added_too_late_ends_with_final_weights(runner: Runner) -> None:
+def test_worker_added_too_late_ends_with_final_weights_and_schedulers(runner: Runner) -> None:
     ended = runner.run(SETUP + LATE_JOIN, "--workers", "1")
     assert ended.code == 0, ended.err
     assert (runner.cwd / "weight-1").readlink() == (runner.cwd / "weight-0").readlink()

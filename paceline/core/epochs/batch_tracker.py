@@ -253,6 +253,8 @@ class BatchTracker:
                 epoch_id, count = record.position
                 count -= record.num_prefetched
                 self._components.script_counters.write_counter_record((epoch_id, max(count, 1)))
+                if count == 1:
+                    self._context.notify_waiters()  # see ``LeftoverBarrier.wait_for_scheduler_calls``
             self._fast_forward.clear_restore_callback()
         elif self._fast_forward.are_steps_ignored:
             return

@@ -126,6 +126,7 @@ class EpochTracker:
             result = self._begin_loop(loader, length, is_training, num_remaining_epochs)
             if result[0] and self._is_training_epoch(loader, is_training=is_training):
                 self._components.schedule.begin_loop(loader, schedule_size)
+                self.leftover_barrier.wait_for_scheduler_calls()
             return result
         finally:
             self._components.stored_variables.is_loop_starting = False
@@ -342,19 +343,20 @@ class EpochTracker:
         was_replayed = self._components.fast_forward.is_replaying_epoch(loader)
         self._end_loop(loader, grad_version)
         if was_replayed:
-            self._pull_parameters_if_caught_up()
+            self._pull_results_if_caught_up()
         self._move_script_out_of_loop()
         return self.barrier.has_waited_for_peers and self.leftover_barrier.is_step_expected(
             is_last_epoch=self._is_last_epoch
         )
 
-    def _pull_parameters_if_caught_up(self) -> None:
-        """Copies the weights to a worker that was added too late to train, since it may still evaluate or save."""
+    def _pull_results_if_caught_up(self) -> None:
+        """Gives the weights and schedulers to a worker that was added too late to train, but may evaluate or save."""
         fast_forward = self._components.fast_forward
         if not fast_forward.is_added_worker or fast_forward.has_epochs_to_replay:
             return
         if self._is_last_epoch:
             self.leftover_barrier.wait_before_joining()
+        self._components.script_counters.restore_schedulers_after_epoch()
         # Behind a slow link, a worker that copies after each epoch might never catch up.
         if self._is_last_epoch or self._components.checkpointer.script_state.is_script_on_this_host:
             fast_forward.discard_script_param_changes()

@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 from paceline.core.epochs.worker_components import WorkerComponents
 from paceline.core.memory.run_state import COLLECTIVES_LOADER_ID
-from paceline.protocol.sync_steps import Waiting, find_leftover_holders, is_excluded, leftover_wait_state
+from paceline.protocol.sync_steps import ALIVE, Waiting, find_leftover_holders, is_excluded, leftover_wait_state
 
 # Workers stop waiting if no step begins within this time: the holders may wait for them in a call that paceline cannot
 # see, such as torch.distributed.barrier.
@@ -35,6 +35,7 @@ class LeftoverBarrier:
         self.is_stepping = False
         # The run's latest leftover step when this worker last waited in vain, or None.
         self._step_at_vain_wait: int | None = None
+        self._num_missed_steps = 0
         self._num_pulled_steps = 0
         self.has_pulled_in_sum = False
 
@@ -107,8 +108,26 @@ class LeftoverBarrier:
         if not self._wait(self._wait_state):
             self._step_at_vain_wait = record[_BARRIER]
             return 0, []
+        self._num_missed_steps += 1
         indices = range(len(self._components.dist_optimizers))
         return record[_CALL_SITE], [index for index in indices if record[_OPTIMIZER_MASK] >> index % _MASK_BITS & 1]
+
+    def wait_for_scheduler_calls(self) -> None:
+        """Waits until a peer has begun this epoch, if this worker has just missed a step after the loop for the first
+        time. Only then does the peer's record tell whether a scheduler's step has followed."""
+        if self._num_missed_steps != 1:
+            return
+        self._num_missed_steps += 1
+        run_state = self._run_state
+        deadline_s = time.monotonic() + STEP_START_TIMEOUT_S
+
+        def poll() -> Waiting | None:
+            is_known = self._components.script_counters.are_calls_after_loop_known(self._components.schedule.epoch_start)
+            has_peer = sum(state == ALIVE for state in run_state.worker_state[: run_state.rank_limit]) > 1
+            is_over = not has_peer or self._components.termination.global_end_status or time.monotonic() > deadline_s
+            return None if is_known or is_over else Waiting(run_state.any_rank, "no other worker has begun the epoch")
+
+        run_state.wait_until(poll)
 
     @property
     def is_peer_stepping(self) -> bool:

@@ -35,6 +35,10 @@ class LeftoverTracker:
     def is_after_loop(self) -> bool:
         return bool(self._unstepped_after_loop)
 
+    @property
+    def has_gradients(self) -> bool:
+        return bool(self._with_gradients)
+
     def _gradient_versions(self) -> list[object]:
         return [gradient_versions(each.params_and_embedding_rows) for each in self._dist_optimizers]
 

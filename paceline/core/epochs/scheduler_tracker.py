@@ -233,6 +233,13 @@ class SchedulerTracker:
         periodic = progress.periodic._replace(has_drifted=has_drifted).after_call_behind_loop()
         return self._answer_call(scheduler, progress._replace(periodic=periodic), periodic.start)
 
+    def skip_remainder(self) -> None:
+        """Takes the step of the epoch's remainder, since this worker has no gradients left to step on."""
+        for scheduler, progress in list(self._progress.items()):
+            if self._is_after_loop and (periodic := progress.periodic) is not None and periodic.awaits_peers_call:
+                self._progress[scheduler] = progress._replace(periodic=periodic._replace(had_remainder=False))
+                self._follow(scheduler, periodic.start)
+
     def before_loop_or_exit(self) -> None:
         """The script continues, so its last loop did not end by an exception."""
         for scheduler, is_called in self._was_called_at_break.items():
@@ -269,8 +276,9 @@ class SchedulerTracker:
 
     def _end_periodic_epochs(self, end: int) -> None:
         for scheduler, progress in list(self._progress.items()):
-            if progress.periodic is not None and progress.periodic.start < end:
+            if (periodic := progress.periodic) is not None:
                 recorded = schedulers.replayable_schedulers(self._find_schedulers())[::-1]
                 pairs = zip(recorded, self._run.peer_patterns, strict=False)
                 peers = next((pattern for each, pattern in pairs if each is scheduler), None)
-                self._progress[scheduler] = progress._replace(periodic=progress.periodic.after_epoch(end, peers))
+                periodic = periodic.after_epoch(end, peers) if periodic.start < end else periodic
+                self._progress[scheduler] = progress._replace(periodic=periodic.with_call_after_loop_of(peers))

@@ -457,6 +457,8 @@ class ScriptLoopTracker:
         if is_step_expected:
             with self._allow_overwriting_weights():
                 self.leftovers.wait_for_peers()
+        if not (self.leftovers.has_gradients or self.finished) and self._replay_state is ReplayState.OFF:
+            self._schedulers.skip_remainder()
 
     def _follow_schedule_to_epoch_start(self) -> None:
         if not self.finished and self._replay_state is ReplayState.OFF:

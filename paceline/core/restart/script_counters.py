@@ -26,7 +26,7 @@ from paceline.core.positions.leases import WorkerLeases
 from paceline.core.process.process_context import ProcessContext
 from paceline.core.restart.fast_forward import FastForward
 from paceline.core.steps.worker_progress import WorkerProgress
-from paceline.protocol.call_pattern import PatternProgress, merge_pattern_progress
+from paceline.protocol.call_pattern import PatternProgress, Remainder, merge_pattern_progress
 from paceline.protocol.schedule import SchedulerCount, SchedulerProgress, SchedulerSeek
 
 
@@ -128,6 +128,12 @@ class ScriptCounters:
             ]
             self._merged_patterns = epoch_start, patterns
         return self._merged_patterns[1]
+
+    def are_calls_after_loop_known(self, epoch_start: int) -> bool:
+        """True if the records tell whether the scripts call their schedulers after the last loop."""
+        self._merged_patterns = -1, []
+        patterns = filter(None, self.merge_scheduler_call_patterns(epoch_start))
+        return all(each.start == epoch_start or each.pattern.remainder > Remainder.CARRIED for each in patterns)
 
     def mark_last_batch_unused(self, loader: int) -> None:
         """Records that no step has followed the last leased batch, if that is so. Called before the end of a loop

@@ -143,13 +143,6 @@ for epoch in range(JOB["epochs"]):
 
 if REMAINDER == "step_after_loop":
     run.sum(0)  # a worker without that step gets its result here
-    # Its scheduler would catch up at its next batch.
-    if (
-        batch_scheduler is not None
-        and number % ACCUMULATED == 0
-        and batch_scheduler.last_epoch == read_schedule_length() - 1
-    ):
-        type(batch_scheduler).step(batch_scheduler)
 weights = b"".join(parameter.detach().numpy().tobytes() for parameter in model.layers.parameters())
 result = {
     "weights": hashlib.sha256(weights).hexdigest()[:12],
