@@ -141,9 +141,9 @@ print("ended at", kept.steps, kept.epochs)
 
 
 @pytest.mark.parametrize("is_resumed", [False, True])
-@pytest.mark.parametrize("pace", ["sync", "local:2", "async"])
+@pytest.mark.parametrize("pace", ["sync", "local:2", "async", "sync --save-variables 0"])
 def test_kept_counters_are_exact_if_worker_dies_before_first_batch(runner: Runner, pace: str, is_resumed: bool) -> None:
-    options = "--pace", pace, "--assign", "round_robin"
+    options = "--pace", *pace.split(), "--assign", "round_robin"
     if is_resumed:
         assert runner.run(DIES_BEFORE_FIRST_BATCH, *OPTIONS, "1", *options, "--steps", "2").code == 0
     (runner.cwd / "armed").symlink_to("nothing")

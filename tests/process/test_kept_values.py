@@ -180,6 +180,15 @@ def test_kept_count_of_shared_steps_is_exact(runner: Runner, options: str) -> No
     assert [each[:2] for each in numbers] == [[36, 3]] * 2
 
 
+@pytest.mark.slow
+def test_value_of_one_worker_survives_shared_steps_without_snapshot(runner: Runner) -> None:
+    script = COUNTING.replace("if epoch == 0:", "if epoch == 0 and run.rank:")
+    options = "--workers", "2", "--save-variables", "0", "--batches-per-step", "2"
+    ended = runner.run(script, *options, args=["after-1-2", "counts-steps"])
+    assert ended.code == 0, ended.err
+    assert ended.log(1).splitlines()[-1].split()[:3] == ["36", "3", "1"]
+
+
 @pytest.mark.long
 def test_kept_count_is_recorded_if_script_reads_ahead(runner: Runner) -> None:
     numbers, _ = count_with_kill(runner, "", "before-1-5", "reads-ahead")

@@ -25,11 +25,15 @@ class KeptValues:
     def __init__(self) -> None:
         self._namespace_by_name: dict[str, Values] = {}
         self.own_names = set[str]()  # numbers that a replacement has from its predecessor (``kept_numbers.py``)
+        # Numbers for which a loaded state counts only if its script has changed them: worker 0 alone may set ``best``.
+        self.preferred_names = set[str]()
+        self._initial_values: NumbersByName = {}
 
     def add(self, values: Values) -> None:
         """Registers the named values of one ``run.keep`` call. Raises ConfigError if a checkpoint cannot hold one."""
         pack(vars(values), {}, "run.keep")
         self._namespace_by_name |= dict.fromkeys(vars(values), values)
+        self._initial_values |= {name: each for name, each in self.read_numbers().items() if name in vars(values)}
 
     def state_dict(self) -> dict[str, Any]:
         return {
@@ -49,7 +53,8 @@ class KeptValues:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self.assign({name: value for name, value in state.items() if name not in self.own_names})
+        unset = {name for name in self.preferred_names if (state.get(name) == self._initial_values.get(name)) is True}
+        self.assign({name: value for name, value in state.items() if name not in self.own_names | unset})
 
     def assign(self, state: dict[str, Any]) -> None:
         """Restores the kept values from ``state``. Ignores names that the script no longer passes to ``run.keep``."""

@@ -145,7 +145,7 @@ class ScriptStateRestorer:
         elif state is not None and is_misplaced and self._progress.script_position.is_training:
             others = ["schedulers"] if state[0]["schedulers"] and not omitted else []
             self._warn_of_objects(_other_position_warning, others)
-        load = None if state is None else partial(self.transfer.load_state, state, omitted)
+        load = None if state is None else partial(self.transfer.load_state, self._with_own_numbers(state), omitted)
         restore = partial(counters.restore, load, loads_schedule=not omitted)
         if not defer:
             restore()
@@ -153,6 +153,18 @@ class ScriptStateRestorer:
         self._fast_forward.defer_script_state_restore(restore, state)
         if state is None:
             self._fast_forward.restore_if_pending()  # and again after a dummy batch
+
+    def _with_own_numbers(self, state: SavedWorkerState) -> SavedWorkerState:
+        """Puts in the checkpoint's numbers of ``run.keep``, if this rank has died before its first batch since."""
+        job = self._context.job
+        has_died = self._run_state.num_deaths[self._rank] and not self._run_state.kept_numbers.read(self._rank)
+        saved = self._read_checkpoint(allows_later_steps=True) if has_died and not job.batches_per_step else None
+        if saved is None or not (saved[2] and self._is_at_position_of(saved)):
+            return state
+        numbers = {
+            name: value for name, value in saved[0].get("values", {}).items() if not isinstance(value, list | dict)
+        }
+        return state[0] | {"values": state[0].get("values", {}) | numbers}, state[1], state[2]
 
     def copy_state_again_if_provisional(self) -> None:
         """Replaces a state from another position, before the next batch. Call it at the start of a training loop."""
@@ -216,9 +228,9 @@ class ScriptStateRestorer:
             self.transfer.load_state(state)
             self._has_loaded_checkpoint_early = True
 
-    def _read_checkpoint(self) -> SavedWorkerState | None:
+    def _read_checkpoint(self, *, allows_later_steps: bool = False) -> SavedWorkerState | None:
         """Returns this worker's state in the checkpoint that the run has resumed. Returns None if the run has taken a
-        step since."""
+        step since, unless ``allows_later_steps``."""
         checkpoint = self._fast_forward.resume_checkpoint
         if checkpoint is None:
             path = self._context.resume_checkpoint
@@ -226,7 +238,7 @@ class ScriptStateRestorer:
                 return None
             checkpoint = ResumeCheckpoint(path, self._context.job.pace)
             steps = [exchange["number"] for exchange in checkpoint.training_state["exchanges"]]
-            if steps != [dist_optimizer.step for dist_optimizer in self._dist_optimizers]:
+            if not allows_later_steps and steps != [dist_optimizer.step for dist_optimizer in self._dist_optimizers]:
                 return None
         if (state := checkpoint.worker_state(self._rank, self._dist_optimizers)) is None:
             return None

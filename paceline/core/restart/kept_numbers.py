@@ -131,4 +131,5 @@ class KeptNumbers:
     def _load(self, numbers: NumbersByName, *, are_own: bool = True) -> None:
         self._values.assign(numbers)
         self._values.own_names = set(numbers if are_own else ())
+        self._values.preferred_names = set(numbers)
         self._restored = numbers

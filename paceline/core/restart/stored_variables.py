@@ -38,6 +38,7 @@ ADDED = "added"
 RESUMED = "resumed"
 _PEER_TIMEOUT_S = 60.0
 _POLL_INTERVAL_S = 0.005
+_DROPPED_NUMBERS = b"-"  # in place of a record of ``kept_numbers.py``
 
 
 class VariableSnapshotCalls(Protocol):
@@ -112,7 +113,7 @@ class VariableSnapshotStore:
         }
         self.restart_reason = next((kind for kind, applies in kinds.items() if applies), REPLACED)
         if self.restart_reason == ADDED and self.load_kept_numbers():
-            self.save_kept_numbers(b"")  # drops those of an earlier worker with this rank
+            self.save_kept_numbers(_DROPPED_NUMBERS)  # drops those of an earlier worker with this rank
         self._snapshot_path = variable_files.snapshot_path(context.directory, context.rank)
         # Header of the snapshot file that the replaced process left.
         self._predecessor_snapshot_header: SnapshotHeader | None = None
@@ -230,8 +231,9 @@ class VariableSnapshotStore:
         self._run_state.kept_numbers.write(self._rank, record)
 
     def load_kept_numbers(self) -> bytes | None:
-        is_original = self._context.resume_checkpoint is None and not self._run_state.num_joins
-        return self._run_state.kept_numbers.read(self._rank) or (b"" if is_original else None)
+        stored = self._run_state.kept_numbers.read(self._rank)
+        is_original = self._context.resume_checkpoint is None and self._rank < self._context.job.workers
+        return None if stored == _DROPPED_NUMBERS or not (stored or is_original) else stored
 
     def current_epoch(self, loader: int) -> int:
         fast_forward = self._fast_forward
