@@ -29,8 +29,8 @@ class SchedulerProgress(NamedTuple):
     position: int
     streak: NonNegativeInt = 0  # batches in a row with exactly one ``step()``
     min_streak: NonNegativeInt = _MIN_STREAK
-    # While the rate has only risen: the script's calls minus the scheduler's steps (``core/epochs/warm_up.py``).
-    warm_up_lag: int | None = None
+    is_warm_up: bool = False  # True while the rate has only risen (``core/epochs/warm_up.py``)
+    call_lag: int = 0  # the script's calls minus the scheduler's steps
     periodic: PatternProgress | None = None  # if the schedule is sized by ``len(loader)``, and may not be per-batch
     size: SchedulerSize = SchedulerSize()
 
@@ -66,7 +66,7 @@ class SchedulerProgress(NamedTuple):
         return self._replace(streak=0, min_streak=max(self.min_streak, min_streak), periodic=periodic)
 
     def after_skipped_call(self) -> SchedulerProgress:
-        return self if self.warm_up_lag is None else self._replace(warm_up_lag=self.warm_up_lag + 1)
+        return self._replace(call_lag=self.call_lag + 1)
 
     def after_loop(self) -> SchedulerProgress:
         return self if self.is_per_batch else self._replace(min_streak=max(self.min_streak, _MIN_STREAK_ACROSS_EPOCHS))
@@ -75,12 +75,16 @@ class SchedulerProgress(NamedTuple):
         periodic = self.periodic and self.periodic._replace(num_steps=self.periodic.num_steps + steps)
         return self._replace(position=self.position + steps, periodic=periodic)
 
+    def after_steps_without_call(self, steps: int) -> SchedulerProgress:
+        return self.after_steps(steps)._replace(call_lag=self.call_lag - steps)
+
     def after_break(self, *, is_called: bool, is_counted: bool) -> SchedulerProgress:
         """The run counts the batch of a ``break`` if it was leased or stepped on, and the script may or may not have
         called the scheduler in it. The scheduler must not make up for the difference."""
         periodic = self.periodic
         if periodic is not None and not is_called:
-            periodic = periodic.after_batch_without_call() if is_counted else periodic._replace(batch=periodic.batch - 1)
+            uncounted = periodic._replace(batch=periodic.batch - 1)
+            periodic = periodic.after_batch_without_call() if is_counted else uncounted
         return self._replace(position=self.position + is_counted - is_called, periodic=periodic)
 
     def count_due_steps(self, position: int) -> int:

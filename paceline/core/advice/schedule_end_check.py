@@ -1,8 +1,8 @@
 """Warns if a learning-rate schedule that cannot follow the run will end before or after the training.
 
 Such a schedule shows in the rates: they change within epochs, although no scheduler follows the run. It ends at the
-wrong time if the script has sized it by a ``len(loader)`` that no longer holds. ``lr_schedule_check.py`` finds
-schedules that were too long from the start.
+wrong time if the script has sized it by a ``len(loader)`` that no longer holds. So does a scheduler that follows the
+run, if the script ends it by its own count. ``lr_schedule_check.py`` finds schedules that were too long from the start.
 """
 
 from __future__ import annotations
@@ -15,10 +15,11 @@ from paceline.core.data.length_uses import LengthUse
 from paceline.core.restart.script_restart import RunConnection
 from paceline.errors import format_warning
 from paceline.protocol.messages import SHOW_ONCE
+from paceline.protocol.schedule import SchedulerProgress
 
 _MIN_RATE_CHANGES = 10  # more than a scheduler needs to be recognized, and to follow the run
 _LENGTH_TOLERANCE = 0.05  # as a fraction of an epoch, or of the steps so far
-_MIN_STEPS_AT_ZERO = 4
+_MIN_STEPS_AT_FINAL_RATE = 4
 _FIX = (
     "use one of torch's schedulers, sized by len(loader) before training, and call its step() without an argument; "
     "or compute the rate within the loop from (epoch + i / len(loader)) / epochs"
@@ -41,7 +42,14 @@ _REMAINDER_WARNING = format_warning(
     "run cannot know whether the script would step on it",
     fix="size the schedule as epochs * (len(loader) // accumulated_batches)",
 )
+_OWN_COUNT_WARNING = format_warning(
+    "the learning-rate schedule has stopped too early or too late, if the script ends it by its own count of steps",
+    why="the scheduler follows the batches of all workers, and this worker's count differs from that: the workers have "
+    "changed, or their shares are unequal",
+    fix="compare scheduler.last_epoch with the schedule's length, in place of the script's counter",
+)
 _MAX_STEPS_FOR_REMAINDER_WARNING = 50  # in an epoch; with more, one step is below 2 %
+_Counts = list[tuple[int, SchedulerProgress]]  # with each scheduler's steps
 
 
 class ScheduleEndCheck:
@@ -53,6 +61,11 @@ class ScheduleEndCheck:
         self._setup = setup
         self._loader: int | None = None  # of the latest outermost loop
         self._rates: list[float] | None = None  # at that loop's latest step
+        self._last_rates: list[float] = []  # at the latest step of any loop
+        self._counts: _Counts = []  # at the latest change; the script's end may free its schedulers
+        self._num_steps_at_same_rates = 0
+        self._is_loop_unfinished = False
+        self._is_last_step_in_unfinished_loop = False
         self._num_changes_in_loop = 0
         self._num_changes = 0  # since a scheduler last followed the run
         self._num_steps_above_zero = 0
@@ -64,6 +77,7 @@ class ScheduleEndCheck:
         self._loader = loader
         self._rates = None
         self._num_changes_in_loop = 0
+        self._is_loop_unfinished = True
 
     def before_real_step(self) -> None:
         if self._has_warned or self._loader is None:
@@ -75,6 +89,11 @@ class ScheduleEndCheck:
         if self._rates not in (None, rates):
             self._on_rate_change(self._loader)
         self._rates = rates
+        self._num_steps_at_same_rates = self._num_steps_at_same_rates + 1 if rates == self._last_rates else 0
+        self._last_rates = rates
+        self._is_last_step_in_unfinished_loop = self._is_loop_unfinished
+        if self._num_steps_at_same_rates == self._num_steps_at_final_rate:
+            self._check_own_counts(self._read_counts(), has_script_ended=False)
         if any(rate > 0 for rate in rates):
             self._num_steps_above_zero += 1
             self._num_steps_at_zero = 0
@@ -83,21 +102,48 @@ class ScheduleEndCheck:
 
     def _on_rate_change(self, loader: int) -> None:
         self._num_changes_in_loop += 1
-        if any(progress.follows_run for progress in self._runtime.script_state.scheduler_progress.values()):
+        self._counts = self._read_counts()
+        if any(progress.follows_run for _, progress in self._counts):
             self._num_changes = 0
         elif self._num_changes_in_loop > 1:  # one change may be that of a schedule by epochs
             self._num_changes += 1
             if self._num_changes % _MIN_RATE_CHANGES == 0:
                 self._check_length(loader, has_whole_epoch=False)
 
+    def _read_counts(self) -> _Counts:
+        items = self._runtime.script_state.scheduler_progress.items()
+        return [(getattr(scheduler, "last_epoch", 0), progress) for scheduler, progress in items]
+
     def _on_step_at_zero(self) -> None:
         self._num_steps_at_zero += 1
-        # A worker may reach the schedule's end one period early, since it only estimates the others' local steps.
-        min_steps = (_MIN_STEPS_AT_ZERO + self._runtime.job.pace.local_steps) * len(self._runtime.dist_optimizers)
-        if self._num_steps_at_zero >= max(min_steps, _LENGTH_TOLERANCE * self._num_steps_above_zero):
+        if self._num_steps_at_zero >= max(
+            self._num_steps_at_final_rate, _LENGTH_TOLERANCE * self._num_steps_above_zero
+        ):
             self._warn(_ZERO_RATE_WARNING)
 
+    @property
+    def _num_steps_at_final_rate(self) -> int:
+        # A worker may reach the schedule's end one period early, since it only estimates the others' local steps.
+        return (_MIN_STEPS_AT_FINAL_RATE + self._runtime.job.pace.local_steps) * len(self._runtime.dist_optimizers)
+
+    def after_script(self) -> None:
+        is_changing = self._num_steps_at_same_rates < self._num_steps_at_final_rate and any(self._last_rates)
+        if is_changing and not self._runtime.finished:
+            counts = self._read_counts() or self._counts
+            self._check_own_counts(counts, has_script_ended=self._is_last_step_in_unfinished_loop)
+
+    def _check_own_counts(self, counts: _Counts, *, has_script_ended: bool) -> None:
+        """Looks at schedulers that the script no longer calls. ``has_script_ended``: it has, within an epoch."""
+        for steps, progress in counts:
+            length = progress.size.length
+            is_stopped = has_script_ended or not (progress.follows_run or progress.streak)
+            is_stopped_by_epoch = length and not steps % length and progress.call_lag % length
+            has_other_count = abs(progress.call_lag) > max(_LENGTH_TOLERANCE * steps, 1)
+            if is_stopped and has_other_count and not (progress.is_warm_up or is_stopped_by_epoch):
+                self._warn(_OWN_COUNT_WARNING)
+
     def after_epoch(self, loader: int) -> None:
+        self._is_loop_unfinished = self._is_last_step_in_unfinished_loop = False
         for each in filter(None, (each.periodic for each in self._runtime.script_state.scheduler_progress.values())):
             if each.may_lack_steps and each.length < _MAX_STEPS_FOR_REMAINDER_WARNING * each.pattern.interval:
                 self._warn(_REMAINDER_WARNING)

@@ -122,7 +122,9 @@ class LeftoverBarrier:
         deadline_s = time.monotonic() + STEP_START_TIMEOUT_S
 
         def poll() -> Waiting | None:
-            is_known = self._components.script_counters.are_calls_after_loop_known(self._components.schedule.epoch_start)
+            is_known = self._components.script_counters.are_calls_after_loop_known(
+                self._components.schedule.epoch_start
+            )
             has_peer = sum(state == ALIVE for state in run_state.worker_state[: run_state.rank_limit]) > 1
             is_over = not has_peer or self._components.termination.global_end_status or time.monotonic() > deadline_s
             return None if is_known or is_over else Waiting(run_state.any_rank, "no other worker has begun the epoch")

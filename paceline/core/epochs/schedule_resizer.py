@@ -56,6 +56,7 @@ class ScheduleResizer:
         if not (has_other_length and replayer and _has_new_schedule_length(replayer, ratio, if_flat=may_be_sized)):
             return progress._replace(size=size)
         steps = int(round((scheduler.last_epoch - progress.count_steps_in_epoch(size.epoch_start)) * ratio, 3))
+        progress = progress._replace(call_lag=progress.call_lag + scheduler.last_epoch - steps)
         replayer.seek_to_step(steps, has_old_rate=True)
         if self._checker is not None:
             self._checker.on_schedule_resized(scheduler, progress.size.length, size.length)

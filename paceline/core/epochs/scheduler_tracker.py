@@ -125,7 +125,9 @@ class SchedulerTracker:
         self._schedulers = [*filter(schedulers.can_step_without_metric, schedulers.top_level_schedulers(found))]
         self._enter_epoch()
         for scheduler in self._schedulers:
-            progress = self._progress.setdefault(scheduler, SchedulerProgress(position, warm_up_lag=0, size=self._size))
+            progress = self._progress.setdefault(
+                scheduler, SchedulerProgress(position, is_warm_up=True, size=self._size)
+            )
             if size.is_by_length and size.initial_length and not progress.is_per_batch:
                 steps = int(getattr(scheduler, "last_epoch", 0))
                 periodic = progress.periodic or PatternProgress(self._run.schedule_start, steps, steps, 0)
@@ -170,7 +172,7 @@ class SchedulerTracker:
     def _follow(self, scheduler: LRScheduler, position: int) -> None:
         progress = self._progress.get(scheduler, UNKNOWN_PROGRESS).at_position(position)
         self._progress[scheduler] = progress
-        if (num_due := progress.count_due_steps(position)) or progress.warm_up_lag:
+        if (num_due := progress.count_due_steps(position)) or (progress.is_warm_up and progress.call_lag > 0):
             self._step(scheduler, partial(take_due_steps, scheduler, progress, num_due))
 
     def _step(self, scheduler: LRScheduler, take_steps: Callable[[], SchedulerProgress]) -> None:
@@ -185,7 +187,8 @@ class SchedulerTracker:
             before = self._progress[scheduler]
             progress = before.after_batch_without_call()
             self._progress[scheduler] = progress
-            if before.follows_run and not progress.follows_run:
+            has_stopped = before.follows_run and not progress.follows_run
+            if has_stopped and progress.is_warm_up:
                 self._step(scheduler, partial(finish_warm_up, scheduler, progress))
         self._called_in_batch.clear()
 

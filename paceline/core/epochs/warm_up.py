@@ -16,10 +16,12 @@ _TOLERANCE = 1e-6  # relative; some schedulers reach their peak by many multipli
 
 def take_due_steps(scheduler: LRScheduler, progress: SchedulerProgress, num_due: int) -> SchedulerProgress:
     num_taken = 0
-    lag = progress.warm_up_lag
-    while lag is not None and (num_taken < num_due or (lag > 0 and _relative_rate(scheduler) > 1 + _TOLERANCE)):
+    is_warm_up = progress.is_warm_up
+    while is_warm_up and num_taken < max(num_due, progress.call_lag):
         before = _relative_rate(scheduler)
-        undo = prepare_undo(scheduler) if lag <= 0 else None
+        if num_taken >= num_due and before <= 1 + _TOLERANCE:
+            break
+        undo = prepare_undo(scheduler) if num_taken >= progress.call_lag else None
         step_scheduler(scheduler, 1)
         rate = _relative_rate(scheduler)
         if undo is not None and rate > max(before, 1 + _TOLERANCE):
@@ -27,14 +29,14 @@ def take_due_steps(scheduler: LRScheduler, progress: SchedulerProgress, num_due:
             num_due = num_taken
             break
         num_taken += 1
-        lag = lag - 1 if rate > before or before == rate < 1 - _TOLERANCE else None
+        is_warm_up = rate > before or before == rate < 1 - _TOLERANCE
     step_scheduler(scheduler, num_due - num_taken)
-    return progress.after_steps(max(num_due, num_taken))._replace(warm_up_lag=lag)
+    return progress.after_steps_without_call(max(num_due, num_taken))._replace(is_warm_up=is_warm_up)
 
 
 def finish_warm_up(scheduler: LRScheduler, progress: SchedulerProgress) -> SchedulerProgress:
     """Makes up for skipped calls, up to the peak. Call it when the script has stopped calling the scheduler."""
-    for _ in range(progress.warm_up_lag or 0):
+    for _ in range(progress.call_lag):
         before = _relative_rate(scheduler)
         undo = prepare_undo(scheduler)
         step_scheduler(scheduler, 1)
@@ -42,7 +44,7 @@ def finish_warm_up(scheduler: LRScheduler, progress: SchedulerProgress) -> Sched
             undo()
             break
         progress = progress.after_steps(1)
-    return progress._replace(warm_up_lag=None)
+    return progress._replace(is_warm_up=False, call_lag=0)
 
 
 def _relative_rate(scheduler: LRScheduler) -> float:

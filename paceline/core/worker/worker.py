@@ -419,6 +419,7 @@ class Worker:
             self._local_weights_check.warn_if_result_is_unaveraged()
             self.script_loops.end_open_loops()
             self._last_batch_check.check_last_loop()
+            self._schedule_end_check.after_script()
             self.changed_parameters.warn_if_inexact()
             self._replica_check.after_script()
             if self._step_claims is not None and not self.runtime.finished:
