@@ -156,15 +156,15 @@ class ScriptStateRestorer:
 
     def _with_own_numbers(self, state: SavedWorkerState) -> SavedWorkerState:
         """Puts in the checkpoint's numbers of ``run.keep``, if this rank has died before its first batch since."""
-        job = self._context.job
         has_died = self._run_state.num_deaths[self._rank] and not self._run_state.kept_numbers.read(self._rank)
-        saved = self._read_checkpoint(allows_later_steps=True) if has_died and not job.batches_per_step else None
+        is_needed = has_died and state[0].get("values") and not self._context.job.batches_per_step
+        saved = self._read_checkpoint(allows_later_steps=True) if is_needed else None
         if saved is None or not (saved[2] and self._is_at_position_of(saved)):
             return state
         numbers = {
             name: value for name, value in saved[0].get("values", {}).items() if not isinstance(value, list | dict)
         }
-        return state[0] | {"values": state[0].get("values", {}) | numbers}, state[1], state[2]
+        return state[0] | {"values": state[0]["values"] | numbers}, state[1], state[2]
 
     def copy_state_again_if_provisional(self) -> None:
         """Replaces a state from another position, before the next batch. Call it at the start of a training loop."""
