@@ -143,7 +143,8 @@ class ScheduleEndCheck:
                 self._warn(_OWN_COUNT_WARNING)
 
     def after_epoch(self, loader: int) -> None:
-        self._is_loop_unfinished = self._is_last_step_in_unfinished_loop = False
+        self._is_loop_unfinished = False
+        self._is_last_step_in_unfinished_loop = False
         for each in filter(None, (each.periodic for each in self._runtime.script_state.scheduler_progress.values())):
             if each.may_lack_steps and each.length < _MAX_STEPS_FOR_REMAINDER_WARNING * each.pattern.interval:
                 self._warn(_REMAINDER_WARNING)
