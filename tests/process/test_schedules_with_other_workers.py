@@ -46,6 +46,13 @@ def test_rate_by_own_count_warns_once(change: str, tmp_path: Path) -> None:
     assert sum("too early or too late" in text for text in outcome.warnings) == 1
 
 
+@pytest.mark.replicas_may_differ
+@pytest.mark.parametrize("change", CHANGES)
+def test_falling_schedule_stopped_by_own_count_warns_once(change: str, tmp_path: Path) -> None:
+    plan = JobPlan(steps=BATCHES, schedule="stopped_by_hand", faults=(CHANGES[change],))
+    assert sum("by its own count of steps" in text for text in run_plan(plan, tmp_path).warnings) == 1
+
+
 def test_batches_after_last_local_step_count_for_schedule(tmp_path: Path) -> None:
     loop = {"accumulated": 4, "remainder": "global_counter"}
     plan = JobPlan(steps=BATCHES, pace="local:3", schedule="sized_lambda", faults=(CHANGES["departure"],), **loop)
