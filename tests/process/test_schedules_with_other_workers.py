@@ -48,9 +48,11 @@ def test_rate_by_own_count_warns_once(change: str, tmp_path: Path) -> None:
 
 @pytest.mark.replicas_may_differ
 @pytest.mark.parametrize("change", CHANGES)
-def test_falling_schedule_stopped_by_own_count_warns_once(change: str, tmp_path: Path) -> None:
+def test_falling_schedule_stopped_by_own_count_is_right_or_warns(change: str, tmp_path: Path) -> None:
     plan = JobPlan(steps=BATCHES, schedule="stopped_by_hand", faults=(CHANGES[change],))
-    assert sum("by its own count of steps" in text for text in run_plan(plan, tmp_path).warnings) == 1
+    outcome = run_plan(plan, tmp_path)
+    is_wrong = any(abs(each["batch_steps"] - each["schedule_length"] // 2) > 1 for each in outcome.results.values())
+    assert sum("by its own count of steps" in text for text in outcome.warnings) == is_wrong
 
 
 def test_batches_after_last_local_step_count_for_schedule(tmp_path: Path) -> None:
