@@ -11,7 +11,6 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 from typing import Protocol
-from weakref import WeakValueDictionary
 
 from torch.optim.lr_scheduler import LRScheduler
 
@@ -62,9 +61,9 @@ class SchedulerTracker:
         self._batch_of_first_step = 0  # in the loop; 0 before the optimizer has stepped
         self._is_after_loop = False  # True from the regular end of a loop until the next one begins
         self._had_real_batch = False  # in the last loop
-        # Both by ID, since a dataclass has no hash.
-        self._called_in_batch = set[int]()
-        self._uncalled_at_break = WeakValueDictionary[int, LRScheduler]()
+        self._called_in_batch = set[int]()  # by ID, since a dataclass has no hash
+        self._was_called_at_break = schedulers.SchedulerMap[bool]()
+        self._is_break_counted = False
         self._is_stepping = False
 
     def describe_size(self, loader: int, record: ScriptLoader, *, has_stepped: bool, is_training: bool) -> ScheduleSize:
@@ -126,7 +125,9 @@ class SchedulerTracker:
         self._schedulers = [*filter(schedulers.can_step_without_metric, schedulers.top_level_schedulers(found))]
         self._enter_epoch()
         for scheduler in self._schedulers:
-            progress = self._progress.setdefault(scheduler, SchedulerProgress(position, warm_up_lag=0, size=self._size))
+            progress = self._progress.setdefault(
+                scheduler, SchedulerProgress(position, is_warm_up=True, size=self._size)
+            )
             if size.is_by_length and size.initial_length and not progress.is_per_batch:
                 steps = int(getattr(scheduler, "last_epoch", 0))
                 periodic = progress.periodic or PatternProgress(self._run.schedule_start, steps, steps, 0)
@@ -171,7 +172,7 @@ class SchedulerTracker:
     def _follow(self, scheduler: LRScheduler, position: int) -> None:
         progress = self._progress.get(scheduler, UNKNOWN_PROGRESS).at_position(position)
         self._progress[scheduler] = progress
-        if (num_due := progress.count_due_steps(position)) or progress.warm_up_lag:
+        if (num_due := progress.count_due_steps(position)) or (progress.is_warm_up and progress.call_lag > 0):
             self._step(scheduler, partial(take_due_steps, scheduler, progress, num_due))
 
     def _step(self, scheduler: LRScheduler, take_steps: Callable[[], SchedulerProgress]) -> None:
@@ -182,16 +183,14 @@ class SchedulerTracker:
             self._is_stepping = False
 
     def _end_batch(self) -> None:
-        for scheduler in self._uncalled_schedulers():
+        for scheduler in [each for each in self._progress if id(each) not in self._called_in_batch]:
             before = self._progress[scheduler]
             progress = before.after_batch_without_call()
             self._progress[scheduler] = progress
-            if before.follows_run and not progress.follows_run:
+            has_stopped = before.follows_run and not progress.follows_run
+            if has_stopped and progress.is_warm_up:
                 self._step(scheduler, partial(finish_warm_up, scheduler, progress))
         self._called_in_batch.clear()
-
-    def _uncalled_schedulers(self) -> list[LRScheduler]:
-        return [each for each in self._progress if id(each) not in self._called_in_batch]
 
     def before_real_step(self) -> None:
         self._resizer = None
@@ -207,11 +206,12 @@ class SchedulerTracker:
         following = [scheduler for scheduler, progress in self._progress.items() if progress.follows_run]
         self._patches.enter_context(schedulers.freeze_schedulers(following))
 
-    def end_loop(self, loader: int, *, exited_early: bool) -> None:
+    def end_loop(self, loader: int, *, exited_early: bool, is_last_batch_counted: bool) -> None:
         self._had_real_batch = self._num_batches.pop(loader, 0) > 0
         if loader == self._loader and self._has_trained_in_loop:
             if exited_early:
-                self._uncalled_at_break.update({id(each): each for each in self._uncalled_schedulers()})
+                self._was_called_at_break.update((each, id(each) in self._called_in_batch) for each in self._progress)
+                self._is_break_counted = is_last_batch_counted
             else:
                 self._end_batch()
             for scheduler, progress in list(self._progress.items()):
@@ -236,12 +236,19 @@ class SchedulerTracker:
         periodic = progress.periodic._replace(has_drifted=has_drifted).after_call_behind_loop()
         return self._answer_call(scheduler, progress._replace(periodic=periodic), periodic.start)
 
+    def skip_remainder(self) -> None:
+        """Takes the step of the epoch's remainder, since this worker has no gradients left to step on."""
+        for scheduler, progress in list(self._progress.items()):
+            if self._is_after_loop and (periodic := progress.periodic) is not None and periodic.awaits_peers_call:
+                self._progress[scheduler] = progress._replace(periodic=periodic._replace(had_remainder=False))
+                self._follow(scheduler, periodic.start)
+
     def before_loop_or_exit(self) -> None:
         """The script continues, so its last loop did not end by an exception."""
-        for scheduler in self._uncalled_at_break.values():
-            if scheduler in self._progress:
-                self._progress[scheduler] = self._progress[scheduler].after_break()
-        self._uncalled_at_break.clear()
+        for scheduler, is_called in self._was_called_at_break.items():
+            if (progress := self._progress.get(scheduler)) is not None:
+                self._progress[scheduler] = progress.after_break(is_called=is_called, is_counted=self._is_break_counted)
+        self._was_called_at_break.clear()
         if self._is_after_loop:
             self._is_after_loop = False
             self._stop_following()
@@ -272,8 +279,9 @@ class SchedulerTracker:
 
     def _end_periodic_epochs(self, end: int) -> None:
         for scheduler, progress in list(self._progress.items()):
-            if progress.periodic is not None and progress.periodic.start < end:
+            if (periodic := progress.periodic) is not None:
                 recorded = schedulers.replayable_schedulers(self._find_schedulers())[::-1]
                 pairs = zip(recorded, self._run.peer_patterns, strict=False)
                 peers = next((pattern for each, pattern in pairs if each is scheduler), None)
-                self._progress[scheduler] = progress._replace(periodic=progress.periodic.after_epoch(end, peers))
+                periodic = periodic.after_epoch(end, peers) if periodic.start < end else periodic
+                self._progress[scheduler] = progress._replace(periodic=periodic.with_call_after_loop_of(peers))

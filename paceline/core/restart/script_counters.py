@@ -26,7 +26,7 @@ from paceline.core.positions.leases import WorkerLeases
 from paceline.core.process.process_context import ProcessContext
 from paceline.core.restart.fast_forward import FastForward
 from paceline.core.steps.worker_progress import WorkerProgress
-from paceline.protocol.call_pattern import PatternProgress, merge_pattern_progress
+from paceline.protocol.call_pattern import PatternProgress, Remainder, merge_pattern_progress
 from paceline.protocol.schedule import SchedulerCount, SchedulerProgress, SchedulerSeek
 
 
@@ -128,6 +128,12 @@ class ScriptCounters:
             ]
             self._merged_patterns = epoch_start, patterns
         return self._merged_patterns[1]
+
+    def are_calls_after_loop_known(self, epoch_start: int) -> bool:
+        """True if the records tell whether the scripts call their schedulers after the last loop."""
+        self._merged_patterns = -1, []
+        patterns = filter(None, self.merge_scheduler_call_patterns(epoch_start))
+        return all(each.start == epoch_start or each.pattern.remainder > Remainder.CARRIED for each in patterns)
 
     def mark_last_batch_unused(self, loader: int) -> None:
         """Records that no step has followed the last leased batch, if that is so. Called before the end of a loop
@@ -265,13 +271,14 @@ class ScriptCounters:
         is_trained = self._is_batch_trained(record)
         num_epochs = min(self._progress.num_finished_epochs, self._num_epochs_at_first_restore)
         was_left_by_break = bool(record.data_position[0]) and record.num_finished_epochs < num_epochs
+        is_last = was_left_by_break and (is_trained or self._context.job.assign == "lease")
         num_schedulers = len(record.scheduler_steps)
         # A record from before the process's first step has no rates yet.
         rates = record.scheduler_step_rates or _first_known_rates(
             [other for other in self._read_all_records() if len(other.scheduler_steps) == num_schedulers]
         )
         return [
-            SchedulerCount(steps, progress).after_batch(rate, is_trained=is_trained, is_last=was_left_by_break)
+            SchedulerCount(steps, progress).after_batch(rate, is_trained=is_trained, is_last=is_last)
             for steps, progress, rate in zip(
                 record.scheduler_steps, record.scheduler_progress, rates or [0] * num_schedulers, strict=True
             )
