@@ -61,7 +61,7 @@ def test_rank_of_lost_host_moves(machines: Machines, oracle: Oracle, script: str
     assert local_ranks(machines) == {(rank, "0", "1", rank) for rank in "012"}
 
 
-def test_moved_rank_goes_back_to_returning_host(machines: Machines, oracle: Oracle) -> None:
+def test_moved_rank_returns_with_former_host(machines: Machines, oracle: Oracle) -> None:
     expected = oracle("ddp_loop.py", 3)
     gate = Gate(machines, "ddp_loop.py", step=17)
     running = start_run(machines, "ddp_loop.py")

@@ -116,7 +116,7 @@ def test_schedule_ends_with_training_after_machines_have_come_and_gone(start: St
 
 
 @pytest.mark.parametrize("options", [PORT, ()], ids=["while_training", "after_restart"])
-def test_failing_newcomer_costs_only_itself(start: Start, options: tuple[str, ...]) -> None:
+def test_failure_on_added_machine_removes_only_that_machine(start: Start, options: tuple[str, ...]) -> None:
     machines = start(2)
     (machines.shared_directory / "broken-1").touch()
     running = run_on(machines, "localhost", *options)
@@ -164,7 +164,7 @@ def test_standby_is_machine_that_others_reach_behind_two_routers(start: Start) -
     machines.finish()
 
 
-def test_forwarded_port_needs_no_option_if_its_number_is_same(start: Start) -> None:
+def test_forwarded_port_with_same_number_needs_no_option(start: Start) -> None:
     machines = start(2, nat={0: {OPEN_PORT: OPEN_PORT}})
     refused = run_on(machines, f"localhost,{SECOND}").end()
     assert (refused.code, "forward a port" in refused.err) == (HostError.exit_code, True), refused.err
@@ -189,7 +189,7 @@ def test_first_machine_is_reached_through_reverse_tunnel(start: Start) -> None:
     assert ended.code == 0, ended.out + ended.err
 
 
-def test_sleeping_machine_behind_nat_is_dropped_by_its_silence_and_comes_back(start: Start) -> None:
+def test_sleeping_machine_behind_nat_is_dropped_within_8_ticks_and_rejoins(start: Start) -> None:
     machines = start(2, nat={1: {}})
     running = run_on(machines, f"localhost,{SECOND}", *PORT)
     machines.await_steps(0, 1)
@@ -204,7 +204,7 @@ def test_sleeping_machine_behind_nat_is_dropped_by_its_silence_and_comes_back(st
 
 
 @pytest.mark.parametrize(("moved", "options"), [(1, PORT), (1, ()), (0, PORT)])
-def test_machine_with_new_address_comes_back(start: Start, moved: int, options: tuple[str, ...]) -> None:
+def test_machine_with_new_address_rejoins(start: Start, moved: int, options: tuple[str, ...]) -> None:
     machines = start(2)
     running = run_on(machines, f"localhost,{SECOND}", *options)
     running.wait_for_output("continues the run")

@@ -38,10 +38,10 @@ class MachineScaler:
         growth = {name: max(count, before.get(name, 0)) for name, count in (before | workers_by_name).items()}
         growth = workers_by_name if self._table.has_fixed_ranks else growth
         self._request(growth)
-        newcomers = [member.id for member in self._table.members if member.state is MemberState.JOINING]
-        if newcomers := [host for host in newcomers if self._table[host].name in self._python_by_name]:
-            self._start_agents(newcomers, before)
-            self._watch_joins(newcomers, _JOIN_WAIT_S if growth == workers_by_name else math.inf)
+        joining_hosts = [member.id for member in self._table.members if member.state is MemberState.JOINING]
+        if joining_hosts := [host for host in joining_hosts if self._table[host].name in self._python_by_name]:
+            self._start_agents(joining_hosts, before)
+            self._watch_joins(joining_hosts, _JOIN_WAIT_S if growth == workers_by_name else math.inf)
         self._request(workers_by_name)
 
     def _request(self, workers_by_name: dict[str, int]) -> None:
@@ -49,29 +49,31 @@ class MachineScaler:
         if not self._wait(lambda: self._table.workers_by_name == workers_by_name, _ANSWER_TIMEOUT_S):
             raise HostError("the run has not changed its machines", why="it is failing over", fix="try again")
 
-    def _start_agents(self, newcomers: Sequence[int], before: dict[str, int]) -> None:
-        python_by_host = {member.id: self._python_by_name[member.name] for member in self._members(newcomers)}
+    def _start_agents(self, joining_hosts: Sequence[int], before: dict[str, int]) -> None:
+        python_by_host = {member.id: self._python_by_name[member.name] for member in self._members(joining_hosts)}
         with closing(AgentSessions(self._config, python_by_host)) as sessions:
 
             def have_connected() -> bool:
-                sessions.start_missing_agents(self._table, newcomers)
-                return bool(sessions.error_by_host) or all(member.machine for member in self._members(newcomers))
+                sessions.start_missing_agents(self._table, joining_hosts)
+                return bool(sessions.error_by_host) or all(member.machine for member in self._members(joining_hosts))
 
             try:
                 self._wait(have_connected)
             finally:
-                if not all(member.machine for member in self._members(newcomers)):
+                if not all(member.machine for member in self._members(joining_hosts)):
                     request_workers(self._config, SetWorkers(before))
         for error in sessions.error_by_host.values():
             raise error
         with suppress(OSError):
             list_run_hosts(self._config, self._table).save(self._config.run_directory)
 
-    def _watch_joins(self, newcomers: Sequence[int], timeout_s: float) -> None:
-        names = ", ".join(member.name for member in self._members(newcomers))
+    def _watch_joins(self, joining_hosts: Sequence[int], timeout_s: float) -> None:
+        names = ", ".join(member.name for member in self._members(joining_hosts))
         print(f"waiting for the script to start on {names}; the others keep training", flush=True)
-        self._wait(lambda: not any(map(_is_starting, self._members(newcomers))), timeout_s)
-        if failed := [member.name for member in self._members(newcomers) if member.is_lost or not member.is_staying]:
+        self._wait(lambda: not any(map(_is_starting, self._members(joining_hosts))), timeout_s)
+        if failed := [
+            member.name for member in self._members(joining_hosts) if member.is_lost or not member.is_staying
+        ]:
             why = "the script has failed there, or the machine is lost; the others keep training"
             raise HostError(f"{', '.join(failed)} has not joined the run", why=why, fix="read why: paceline runs show")
 

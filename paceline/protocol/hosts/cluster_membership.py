@@ -210,5 +210,5 @@ class ClusterMembership:
 def _find_presence(member: Member, followers: Collection[int], without_leader: Collection[int]) -> Presence:
     if member.id in followers and member.machine is not None:
         return Presence.CONNECTED
-    is_on_its_way = member.machine is None or member.id in without_leader
-    return Presence.EXPECTED if member.presence is Presence.EXPECTED and is_on_its_way else Presence.LOST
+    may_connect = member.machine is None or member.id in without_leader
+    return Presence.EXPECTED if member.presence is Presence.EXPECTED and may_connect else Presence.LOST

@@ -135,7 +135,7 @@ class MemberTable(msgspec.Struct, frozen=True):
         members = sorted(table.members, key=lambda member: order.get(member.id, len(order)))
         return replace(table, members=tuple(members), is_scaled=True)
 
-    def with_newcomers(self, names: Collection[str]) -> MemberTable:
+    def with_joining_hosts(self, names: Collection[str]) -> MemberTable:
         """Lets these machines join after the others have started, unless the run cannot start without them."""
         members = (replace(each, state=MemberState.JOINING) if each.name in names else each for each in self.members)
         table = replace(self, members=tuple(members))
@@ -232,10 +232,10 @@ def _move_ranks(table: MemberTable) -> dict[int, list[int]]:
     must, and then to the coordinator's machine, as the all-reduce between hosts requires."""
     ranks_by_host = {member.id: list(member.ranks) for member in table.members}
     staying = [member for member in table.members if member.num_workers and not member.is_lost]
-    is_newcomer_expected = any(member.machine is None for member in staying)
+    awaits_joining_host = any(member.machine is None for member in staying)
     targets = [member for member in staying if member.machine is not None]
     for member in table.members:
-        may_wait = table.min_workers == table.rank_limit if member.is_lost else is_newcomer_expected
+        may_wait = table.min_workers == table.rank_limit if member.is_lost else awaits_joining_host
         must_move = (member.is_lost or not member.num_workers) and not may_wait
         for rank in member.ranks if must_move else member.surplus_ranks:
             lacking = [each for each in targets if each.is_connected and len(ranks_by_host[each.id]) < each.num_workers]

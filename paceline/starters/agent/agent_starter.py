@@ -276,10 +276,10 @@ class AgentStarter:
         table = self._cluster.table
         output = ended.last_output or f"none; exit code {ended.exit_code}"
         error = never_connected_error(str(process), ended.host_name, output)
-        is_newcomer = process.role == "worker" and self._ranks.on_failure(process.rank)
+        was_joining = process.role == "worker" and self._ranks.on_failure(process.rank)
         is_needed = process.role == "server" or self._job.is_ddp_script or ended.host_name == table.leader.name
         is_first_start = not table.coordinator_id[1] and process.rank < self._job.workers
-        if not is_newcomer and (is_needed or is_first_start):
+        if not was_joining and (is_needed or is_first_start):
             return error
         assert self._launcher is not None
         self._launcher.notify_user(f"warning: {error}")

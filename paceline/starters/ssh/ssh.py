@@ -80,7 +80,7 @@ class SshClusterRunner:
         self._run_directory = None if resume is None else resume.path.parent.parent
         self._local_host_names = ssh_hosts.local_names_and_addresses()
         self._new_job: Job | None = None  # of ``paceline scale --hosts``, if that needs a restart
-        self._newcomers: Collection[str] = ()  # the machines that such a restart has added
+        self._added_hosts: Collection[str] = ()  # the machines that such a restart has added
         self._exit_stack = ExitStack()
 
     @property
@@ -146,7 +146,7 @@ class SshClusterRunner:
         self._new_job = None
         can_join_late = has_elastic_ranks(self._job) and not has_embedding_servers(self._run_directory)
         earlier_hosts = ssh_hosts.parse_worker_hosts(previous_job.hosts or "")
-        self._newcomers = set(self._other_hosts).difference(earlier_hosts) if can_join_late else ()
+        self._added_hosts = set(self._other_hosts).difference(earlier_hosts) if can_join_late else ()
         warning = ""
         try:
             self._resume_checkpoint = latest_checkpoint_or_reset(self._run_directory)
@@ -257,7 +257,7 @@ class SshClusterRunner:
             has_standby=can_continue and job.standby != "none",
             has_fixed_ranks=job.is_ddp_script,
         )
-        return table.with_newcomers(self._newcomers)
+        return table.with_joining_hosts(self._added_hosts)
 
     def _name_of_this_machine(self, job: Job) -> str:
         host, _ = split_host_and_port(self._address.forwarded or self._address.listen_host, 0)

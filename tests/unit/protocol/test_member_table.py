@@ -47,7 +47,7 @@ def test_available_hosts_get_lowest_ranks_if_they_are_enough(min_workers: int, e
     assert (hosts(table), table.starting_ranks({0, 2})) == (expected, list(range(starting)))
 
 
-def test_takeover_starts_without_newcomers_and_members_that_cannot_connect() -> None:
+def test_takeover_starts_without_joining_or_unreachable_members() -> None:
     table = change(make_table([0, 1, 2, 3]), 1, can_connect_to={3: False})
     table = change(table, 2, state=MemberState.JOINING)
     table = table.after_takeover((3, 1), table[3], [1, 2, 3])
@@ -66,7 +66,7 @@ def test_only_fixed_ranks_of_lost_hosts_move(host_by_rank: list[int], lost: list
     assert hosts(change(make_table(host_by_rank, has_fixed_ranks=True), *lost, presence=Presence.LOST)) == expected
 
 
-def test_returning_host_gets_its_fixed_ranks_back_but_not_rank_0() -> None:
+def test_returning_host_gets_fixed_ranks_back_except_rank_0() -> None:
     table = change(make_table([0, 1, 1, 2], has_fixed_ranks=True), 1, presence=Presence.LOST)
     table = change(table, 1, presence=Presence.CONNECTED)
     assert hosts(table) == [0, 1, 1, 2]

@@ -27,7 +27,7 @@ def describe(*sources: str, args: tuple[str, ...] = (), roles: dict[Path, PathRo
     return describe_project(sources, args, FilePlan({}, role_by_path, (), (), True))
 
 
-def test_machine_with_same_sources_uses_its_own(work: Path) -> None:
+def test_machine_with_same_sources_needs_no_copy(work: Path) -> None:
     assert copy_project_if_needed(describe("train.py", "models/net.py")) == ProjectPaths()
 
 
