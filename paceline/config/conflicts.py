@@ -105,14 +105,12 @@ def server_sharding_conflict(job: JobView) -> UsageError | None:
 
 
 def _check_advertised_address(job: JobView) -> None:
-    if job.advertise is None or job.engine == "local":
+    if job.advertise is None or job.engine != "ssh":
         return
     match = re.fullmatch(r"(?:[\w.-]+|\[[\da-fA-F:]+\])(?::([1-9]\d{0,4}))?", job.advertise)
     if match is None or int(match[1] or 1) >= 2**16:
         what = f"advertise is {job.advertise!r}; it must be HOST or HOST:PORT"
         raise UsageError(what, options={"advertise": "example.org:29500"})
-    if job.engine != "ssh":
-        raise UsageError("advertise works only with --hosts", options={"advertise": None})
     if not job.port:
         raise UsageError("advertise needs the port to which that address is forwarded", options={"port": 29500})
 

@@ -301,7 +301,7 @@ def test_legal_imports_pass(tmp_path: Path) -> None:
         "config/job.py": "'See paceline.run.session.'\nfrom paceline.errors import ConfigError",
         "protocol/shard.py": "from . import gate\nfrom .gate import allow\nfrom ..events import Step",
         "core/worker/worker.py": "import time, torch\nfrom paceline import __version__, protocol",
-        "starters/agent/local_workers.py": "from ..copies import saved_runs\nSUCCESSOR = 'paceline.cli.failover_coordinator'",
+        "starters/agent/local_workers.py": "from ..copies import saved_runs\nM = 'paceline.cli.failover_coordinator'",
         "report/plots.py": "import matplotlib\nimport rich\nfrom paceline.events import Step",
         "cli/main.py": "import rich\nfrom paceline.report import plots\nfrom paceline.cli.planning import plan",
     }

@@ -72,6 +72,7 @@ def test_every_option_has_environment_variable() -> None:
         "env": "TOKEN 'WORDS=a, b'",
         "include_files": "data",
         "exclude_files": "*.pt logs",
+        "advertise": "example.org:40000",
         "threads": "2",
         "seed": "7",
         "steps": "10",
@@ -141,6 +142,7 @@ def test_every_option_has_environment_variable() -> None:
         env=("TOKEN", "WORDS=a, b"),
         include_files=("data",),
         exclude_files=("*.pt", "logs"),
+        advertise="example.org:40000",
         threads=2,
         seed=7,
         steps=10,
@@ -249,4 +251,18 @@ def test_misspelled_variables_are_reported() -> None:
 
 def test_hosts_set_number_of_workers() -> None:
     job = resolve_options({"hosts": "localhost:2,10.0.0.7"}, {"PACELINE_WORKERS": "9"}).to_job("train")
-    assert (job.engine, job.workers, job.worker_limit) == ("ssh", 3, 3)
+    assert (job.engine, job.workers, job.worker_limit) == ("ssh", 3, 8)
+
+
+def test_limit_that_earlier_versions_saved_does_not_refuse_more_hosts(tmp_path: Path) -> None:
+    (config := tmp_path / "config.toml").write_text('hosts = "a,b"\nworkers = 2\nmax_workers = 2\n')
+    assert resolve_options({"hosts": "a,b,c"}, {}, str(config)).to_job("train").worker_limit == 8
+
+
+@pytest.mark.parametrize(
+    ("flags", "message"),
+    [({"advertise": "a:1"}, "needs the port"), ({"advertise": "a:70000", "port": "1"}, "must be HOST or HOST:PORT")],
+)
+def test_advertised_address_is_checked(flags: dict[str, str], message: str) -> None:
+    with pytest.raises(UsageError, match=message):
+        resolve_options({"hosts": "a,b", **flags}, {}).to_job("train")
