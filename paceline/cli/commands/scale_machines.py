@@ -65,7 +65,7 @@ class MachineScaler:
         for error in sessions.error_by_host.values():
             raise error
         with suppress(OSError):
-            list_run_hosts(self._config, self._table).save(self._config.run_directory)
+            list_run_hosts(self._config.session_id, self._table).save(self._config.run_directory)
 
     def _watch_joins(self, joining_hosts: Sequence[int], timeout_s: float) -> None:
         names = ", ".join(member.name for member in self._members(joining_hosts))

@@ -22,7 +22,6 @@ from paceline.errors import HostError
 from paceline.network.files.pipe_channel import PipeChannel
 from paceline.protocol.hosts.member_table import FIRST_HOST, MemberTable
 from paceline.run_lock import agent_directory
-from paceline.starters.agent.agent_config import AgentConfig
 from paceline.starters.shell_quoting import quote_command_for_any_shell
 from paceline.starters.ssh import ssh_hosts
 from paceline.system.spawn import python_call_command
@@ -56,8 +55,9 @@ class RunHosts(msgspec.Struct, frozen=True):
         replace_file_atomically(agent_directory(run_directory, 0) / _HOSTS_FILE, [msgspec.json.encode(self)])
 
 
-def list_run_hosts(config: AgentConfig, table: MemberTable) -> RunHosts:
-    """Returns what later commands need to reach the machines that may take over. Call it on the first machine."""
+def list_run_hosts(session_id: str, table: MemberTable) -> RunHosts:
+    """Returns what later commands need to reach the machines that may take over. Call it in the run's working
+    directory on the first machine."""
     others = [member for member in table.members if member.id != FIRST_HOST and member.is_staying]
     can_take_over = table.has_standby and sum(member.num_workers for member in others) >= table.min_workers
     hosts = tuple(
@@ -65,7 +65,7 @@ def list_run_hosts(config: AgentConfig, table: MemberTable) -> RunHosts:
         for member in others
         if can_take_over and (machine := member.machine) is not None
     )
-    return RunHosts(config.session_id, platform.node(), config.member.name, config.machine.working_directory, hosts)
+    return RunHosts(session_id, platform.node(), table[FIRST_HOST].name, os.getcwd(), hosts)
 
 
 def load_run_hosts(run_directory: Path) -> RunHosts | None:

@@ -167,7 +167,7 @@ class SshClusterRunner:
         job = self._job
         address = self._address
         with write_errors_as_host_error(config.run_directory):
-            list_run_hosts(config, config.table).save(config.run_directory)
+            list_run_hosts(config.session_id, config.table).save(config.run_directory)
         self._exit_stack.enter_context(
             use_shared_port(address.listen_host, job.port, config.session_id, address.forwarded)
         )
@@ -192,7 +192,7 @@ class SshClusterRunner:
                 saved_version = table.version
                 self._job = config.current_job(table) if table.is_scaled else job
                 with suppress(OSError):
-                    list_run_hosts(config, table).save(config.run_directory)
+                    list_run_hosts(config.session_id, table).save(config.run_directory)
             restarts.serve_pending_requests(self._job, launcher)
             self._new_job = restarts.new_job
 
