@@ -100,7 +100,8 @@ def check_samples(plan: JobPlan, counts: list[list[int]]) -> Iterator[str]:
     if plan.pace.startswith("quorum") and plan.carries_gradients:
         counts = _move_retries_back(counts)
     if plan.pace.startswith("overlap:"):
-        num_deaths = sum({"kill_one": 1, "kill_all": fault.workers}.get(fault.kind, 0) for fault in plan.faults)
+        num_leaving = any(fault.kind == "scale_down" for fault in plan.faults[:-1])  # it may not have left yet
+        num_deaths = sum({"kill_one": 1, "kill_all": f.workers + num_leaving}.get(f.kind, 0) for f in plan.faults)
         max_missing = num_deaths * int(plan.pace.split(":")[1]) * plan.accumulated * BATCH_SIZE
     if plan.carries_gradients:
         max_workers = max([plan.workers, *(fault.workers for fault in plan.faults)])
