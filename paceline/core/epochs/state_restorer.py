@@ -109,6 +109,9 @@ class ScriptStateRestorer:
         )
         if not (is_slow and job.pace.averages_parameters) or job.is_ddp_script or self.transfer.has_copied_optimizers:
             return
+        with self._context.lock:  # a worker that trains alone never waits, and so has not done this
+            if self._components.reconciler.clean_up_dead_workers():
+                self._run_state.request_state_recheck()
         if self._run_state.reconciled_deaths[self._rank] != self._run_state.num_deaths[self._rank]:
             return  # the cleanup after this worker's predecessor would cancel the request
         start_s = time.monotonic()
