@@ -28,7 +28,8 @@ class Topology:
         return [rank for rank, host in enumerate(self.host_by_rank) if host]
 
     def host_name(self, rank: int) -> str:
-        return self.host_by_rank[rank] if self.host_by_rank else host_id()
+        """Returns the host of the calling worker, or of another one in ``ranks``."""
+        return "".join(self.host_by_rank[rank : rank + 1]) or host_id()
 
     @property
     def is_multi_host(self) -> bool:
@@ -41,7 +42,7 @@ class Topology:
 
     def colocated_ranks(self, rank: int) -> list[int]:
         """Returns the workers of this worker's host, lowest rank first."""
-        return [other_rank for other_rank, host in enumerate(self.host_by_rank) if host == self.host_by_rank[rank]]
+        return [other_rank for other_rank, host in enumerate(self.host_by_rank) if host == self.host_name(rank)]
 
     @property
     def first_rank_per_host(self) -> list[int]:
