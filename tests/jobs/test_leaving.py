@@ -12,6 +12,7 @@ import torch
 from torch import nn, optim
 from torch.utils.data import DataLoader, IterableDataset
 
+from paceline.hosts.remote.host_aggregation import HostAggregator
 from paceline.paces import parse_pace
 from paceline.run.session import Run
 from tests.support.jobs.driver import local_runtime, run_job
@@ -95,6 +96,18 @@ def test_leaving_worker_loses_and_repeats_no_sample(pace: str, assign: str, host
     # Averages divide by at most 3 workers, so a sample whose update was lost would stay below this.
     assert first.weights[left.samples].min() > 1 / 2 + 0.01
     assert first.share_of_schedule == last.share_of_schedule == 1.0
+
+
+def test_other_hosts_allreduce_three_steps_after_worker_leaves(monkeypatch: pytest.MonkeyPatch) -> None:
+    steps, join = list[int](), HostAggregator.join_new_group
+
+    def recording_join(self: HostAggregator, optimizer: Any) -> bool:
+        steps.append(optimizer._client.status.step)
+        return join(self, optimizer)
+
+    monkeypatch.setattr(HostAggregator, "join_new_group", recording_join)
+    run_job(train, workers=3, elsewhere=True, hosts=("", "b", "c"))
+    assert steps == [ASKED_AT_BATCH + 1 + 3] * 2
 
 
 def test_leaving_worker_loses_no_sample_of_stream() -> None:

@@ -13,7 +13,7 @@ from paceline.core.process.process_context import ProcessContext
 from paceline.errors import ConfigError
 from paceline.protocol.hosts import regrouping_rules
 from paceline.protocol.hosts.host_aggregation_rules import STATUS_OPTED_OUT
-from paceline.protocol.sync_steps import ALIVE, MAX_RENDEZVOUS_BYTES, Waiting
+from paceline.protocol.sync_steps import ALIVE, EXITED, MAX_RENDEZVOUS_BYTES, Waiting
 
 _JOIN_TIMEOUT_S = 30.0
 _values_decoder = msgspec.msgpack.Decoder(dict[str, str])
@@ -33,6 +33,7 @@ class GroupMembership:
         self._deaths_at_start = [0] * len(memory.first_step)
         self._contributors: list[int] = []
         self._num_stable_steps = 0
+        self._initial_members = [] if context.run_state.num_deaths[context.rank] else [*range(context.job.workers)]
         self._has_periods = context.job.pace.averages_parameters
 
     def __getitem__(self, worker: int) -> int:
@@ -47,8 +48,18 @@ class GroupMembership:
     def offer_to_join(self, step: int, host_key: int) -> None:
         """Publishes whether this worker can join a new all-reduce group. Call this before each step."""
         is_stable = self._has_periods or self._num_stable_steps >= regrouping_rules.MIN_STABLE_STEPS
-        key = host_key if is_stable else regrouping_rules.CANNOT_JOIN
+        key = host_key if is_stable or self._has_scaled else regrouping_rules.CANNOT_JOIN
         self._memory.group_offers[self._rank] = regrouping_rules.encode_offer(step, key)
+
+    @property
+    def _has_scaled(self) -> bool:
+        """True if the run has other workers than the last group, and all of them have contributed to the last step."""
+        if self._contributors == (self.members or self._initial_members):
+            return False
+        states = self._run_state.worker_state
+        return self._contributors == [
+            worker for worker in range(self._run_state.rank_limit) if states[worker] != EXITED
+        ]
 
     def agree_on_group(self, step: int, *, needs_group: bool = True) -> list[int]:
         """Returns the members of a new all-reduce group that includes this worker, if one forms.
