@@ -96,7 +96,9 @@ def test_faster_worker_claims_more_shards(runner: Runner) -> None:
 
 
 @long
-@pytest.mark.parametrize(("pace", "before", "after"), [("sync", 2, 3), ("async", 2, 3), ("async", 3, 2), ("sync", 3, 2)])
+@pytest.mark.parametrize(
+    ("pace", "before", "after"), [("sync", 2, 3), ("async", 2, 3), ("async", 3, 2), ("sync", 3, 2)]
+)
 def test_scale_loses_no_sample(runner: Runner, pace: str, before: int, after: int) -> None:
     os.mkfifo(runner.cwd / "pipe")
     running = start(runner, f"run --workers {before} --max-workers 3 --pace {pace}", WAIT="0:5", SLOW_RANK="0")
