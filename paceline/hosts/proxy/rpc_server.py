@@ -258,8 +258,10 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
         self._get_optimizer(dist_optimizer).period.first_missed_fragment = fragment
 
     def may_fragment_arrive(self, dist_optimizer: int, fragment: int) -> bool:
-        is_sent = self._get_optimizer(dist_optimizer).period.fragment_exchange.check_sent(fragment)
-        return is_sent is not False and self.is_host_healthy(dist_optimizer)
+        proxy_optimizer = self._get_optimizer(dist_optimizer)
+        is_sent = proxy_optimizer.period.fragment_exchange.check_sent(fragment)
+        has_member_left = proxy_optimizer.route.will_group_end(contributors=())
+        return is_sent is not False and not has_member_left and self.is_host_healthy(dist_optimizer)
 
     def is_host_healthy(self, dist_optimizer: int) -> bool:
         return self._get_optimizer(dist_optimizer).route.is_group_intact is True
