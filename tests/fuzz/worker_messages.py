@@ -130,6 +130,7 @@ def _notifications() -> list[Any]:
     notes.report_missed_average(0, 1)
     notes.on_zero_grad(0, True)
     notes.report_sent_bytes(0, 4096)
+    notes.pause_standby(0, True)
     notes.forbid_replay()
     notes.allow_replay(0, 1)
     notes.save_kept_numbers(b"numbers")

@@ -80,7 +80,7 @@ class ProxyParameterSender:
         """Lets the worker's host repeat a step. Called once its contributors are known."""
         relay = self.average_relay
         mirror = self._route.mirror_forwarder
-        if self.standby is not None:
+        if self.standby is not None and not self.standby.is_paused:
             if self._dist_optimizer.memory.num_checkpoint_loads[0] != self.worker_num_checkpoint_loads:
                 self.standby.keep_last_step()  # the worker may repeat this step on other parameters
             elif mirror is not None or relay.can_relay(step) or self._context.job.pace.averages_parameters:

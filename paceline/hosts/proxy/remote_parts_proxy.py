@@ -57,7 +57,7 @@ class ProxyParts:
         if not names:
             return ""
         saved = (parts for path in self._list_checkpoints() for parts in host_parts.read_host_parts(path).values())
-        found = self._channel.call_worker(FindPart([*names], sorted({parts.directory for parts in saved}))).value
+        found = self._channel.call_worker(FindPart([*names], tuple({parts.directory for parts in saved}))).value
         return str(found) if found in names else ""
 
     def describe(self, names: Sequence[str], *, is_last: bool) -> host_parts.HostParts:

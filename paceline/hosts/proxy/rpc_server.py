@@ -166,6 +166,10 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
     def report_sent_bytes(self, dist_optimizer: int, size_bytes: int) -> None:
         self._get_optimizer(dist_optimizer).route.add_sent_bytes(size_bytes)
 
+    def pause_standby(self, dist_optimizer: int, is_paused: bool) -> None:
+        if (standby := self._get_optimizer(dist_optimizer).sender.standby) is not None:
+            standby.is_paused = is_paused
+
     def wrap_optimizer(self, description: OptimizerDescription) -> tuple[int, int] | None:
         dist_optimizer, memory_handle = wrap_remote_optimizer(self._runtime, description, self._channel)
         self._proxy_optimizer_by_index[dist_optimizer.index] = dist_optimizer

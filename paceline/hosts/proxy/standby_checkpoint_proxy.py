@@ -24,6 +24,7 @@ class ProxyStandby:
 
     def __init__(self, runtime: LocalRuntime, index: int, channel: WorkerConnection) -> None:
         self._channel = channel
+        self.is_paused = False  # True while another machine is the standby
         self.described_step = 0  # the last step whose metadata was sent
         self.may_hold_step = False  # True if the worker's memory may be its only copy of a step
         self._runtime = runtime

@@ -151,7 +151,8 @@ class RemoteOptimizer(DistOptimizerBase):
         elif placement == mirror_messages.PRIVATE_COPY:
             keeps_state = self._is_mirror_owner and should_relay_averages(self._client.job, self.spec)
             step = self._step_to_carry_over(is_possible=keeps_state or not self.spec.state_items)
-            shared, self.mirror = self.host_mirror, None
+            shared = self.host_mirror
+            self.mirror = None
             private_spec = msgspec.structs.replace(
                 self.spec, max_workers=1, max_servers=0, num_async_shards=0, state_items=(), batches_per_step=0
             )

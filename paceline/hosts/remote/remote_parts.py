@@ -224,13 +224,12 @@ class WorkerParts:
         return True
 
     def _wait_for_turn(self, name: str, last_chunk_s: float) -> bool:
-        """Waits until no average is on its way. Returns False if the part is no longer wanted."""
+        """Waits until no average is on its way, except with ``--copy-to``. Returns False if the part is not wanted."""
         share = 1.0 if self._job.copy_to else _LINK_SHARE  # the store gets a checkpoint only with its parts
         time.sleep(min(last_chunk_s * (max(self._num_workers - 1, 1) / share - 1), _MAX_PAUSE_S))
         while self._wanted_name == name and self._channel.link.end_reason is None:
-            if not (
-                self._channel.is_in_call or any(each.sender.awaits_early_average for each in self._dist_optimizers)
-            ):
+            awaits_average = any(each.sender.awaits_early_average for each in self._dist_optimizers)
+            if self._job.copy_to or not (self._channel.is_in_call or awaits_average):
                 return True
             time.sleep(_POLL_INTERVAL_S)
         return False

@@ -49,7 +49,8 @@ class StandbyCheckpointer:
     """Writes a checkpoint of the last step from this worker's memory when the coordinator's machine is lost.
 
     ``agent``: a socket on which this host's agent process sends the directory for the checkpoint. The worker answers
-    with an empty line on success, else with the reason, and then exits.
+    with an empty line on success, else with the reason, and then exits. Before that, the agent may say whether this
+    machine is the standby.
     """
 
     def __init__(
@@ -77,6 +78,8 @@ class StandbyCheckpointer:
         # Optimizers whose ``step()`` the script has called since its last batch.
         self._optimizers_stepped_this_batch = set[int]()
         self._reduce_history_file_copy = bytearray()  # a copy of the run's file of ``run.sum`` results
+        self._is_chosen = True
+        self._paused_optimizers = set[int]()
         agent.set_inheritable(False)
         threading.Thread(target=self._serve_checkpoint_request, name="paceline-last-step", daemon=True).start()
 
@@ -146,6 +149,16 @@ class StandbyCheckpointer:
             self._snapshot_script_state()
         self._loop_end_snapshot = None
         self._optimizers_stepped_this_batch.add(index)
+        self._pause_unless_chosen(index)
+
+    def _pause_unless_chosen(self, index: int) -> None:
+        """At ``sync``, describing each step adds half to a proxy's work, so only the standby's proxy does it."""
+        is_paused = not self._is_chosen and not self._client.job.pace.averages_parameters
+        if is_paused != (index in self._paused_optimizers):
+            self._paused_optimizers ^= {index}
+            self._client.notification_stub.pause_standby(index, is_paused)
+            self._last_step_metadata = None
+            self._kept_tensors = None
 
     def _capture_script_state(self) -> tuple[dict[str, Any], TensorsByKey]:
         tensors: TensorsByKey = {}
@@ -154,7 +167,9 @@ class StandbyCheckpointer:
 
     def _serve_checkpoint_request(self) -> None:
         with self._agent_socket.makefile("rb") as lines:
-            if directory := os.fsdecode(lines.readline().removesuffix(b"\n")):
+            while (line := lines.readline()) in (mirror_messages.STANDBY_CHOSEN, mirror_messages.STANDBY_NOT_CHOSEN):
+                self._is_chosen = line == mirror_messages.STANDBY_CHOSEN
+            if directory := os.fsdecode(line.removesuffix(b"\n")):
                 self._write_and_exit(Path(directory))
 
     def _write_and_exit(self, directory: Path) -> NoReturn:

@@ -29,6 +29,11 @@ HOST_MIRROR = "host"  # the workers of one host share a copy of the parameters, 
 REDUCER_MIRROR = "reducer"  # the only worker of a host updates its own parameters, after an all-reduce between hosts
 
 
+# The lines by which an agent tells its first worker whether their machine is the standby.
+STANDBY_CHOSEN = b"chosen\n"
+STANDBY_NOT_CHOSEN = b"not chosen\n"
+
+
 # Requests from the coordinator to a remote worker that has finished its gradient and is waiting for the step.
 
 

@@ -83,7 +83,7 @@ class FindPart(RemoteMessage, frozen=True, tag=103):
     """Asks for the first of these parts of a checkpoint that the worker's host has. Answer: WorkerResponse."""
 
     names: list[PartName]
-    earlier_directories: Sequence[str] = ()  # where hosts have written them, perhaps under another name of the run
+    earlier_directories: tuple[str, ...] = ()  # where hosts have written them, perhaps under another name of the run
 
 
 class UploadParts(RemoteMessage, frozen=True, tag=104):

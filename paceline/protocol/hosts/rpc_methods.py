@@ -158,6 +158,9 @@ class ProxyNotifications(Protocol):
     def report_sent_bytes(self, dist_optimizer: NonNegativeInt, size_bytes: NonNegativeInt) -> None:
         """The worker has sent this many bytes of gradients to workers on other hosts since the last such call."""
 
+    def pause_standby(self, dist_optimizer: NonNegativeInt, is_paused: bool) -> None:
+        """While another machine is the standby, this worker needs no ``CheckpointMetadata``."""
+
     def forbid_replay(self) -> None: ...
 
     def allow_replay(self, loader: NonNegativeInt, num_ahead: NonNegativeInt) -> None: ...

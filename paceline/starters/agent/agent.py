@@ -192,8 +192,9 @@ class Agent:
             self._workers.save_optimizers()
             self._workers.kill()
             self._write_coordinator_file()
-        is_standby = table.standby == self._local_id and self._workers.has_last_average
-        if is_standby and election.checkpoint_samples == NO_CHECKPOINT:
+        is_standby = table.standby == self._local_id
+        self._workers.standby_worker.set_chosen(is_chosen=is_standby)
+        if is_standby and self._workers.has_last_average and election.checkpoint_samples == NO_CHECKPOINT:
             self._needs_last_average = True  # on a slow link, the first copy of a checkpoint takes minutes
             election.checkpoint_samples = 0
         leader = self._membership.find_member(election.term.leader_host)

@@ -17,6 +17,7 @@ from paceline.core.checkpoint.checkpoint_format import step_from_checkpoint_path
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.restart import reduce_history
 from paceline.errors import PacelineError
+from paceline.protocol.hosts.mirror_messages import STANDBY_CHOSEN, STANDBY_NOT_CHOSEN
 from paceline.starters.actor_task import RemoteProcessTask
 from paceline.starters.agent.agent_forkserver import ForkedProcess
 from paceline.starters.agent.worker_processes import ProcessTracker, WorkerStarter
@@ -37,14 +38,27 @@ class StandbyWorkerHandle:
         self._worker_starter = starter
         # The worker's rank, and the socket to its newest process.
         self._rank_and_socket: tuple[int, socket.socket] | None = None
+        self._is_chosen = True
 
     def start(self, task: RemoteProcessTask) -> ForkedProcess:
         if self._rank_and_socket is not None:
             self._rank_and_socket[1].close()
         parent_socket, child_socket = socket.socketpair()
         self._rank_and_socket = task.rank, parent_socket
+        self._send_choice()
         with child_socket:
             return self._worker_starter.start(task, child_socket.fileno())
+
+    def set_chosen(self, *, is_chosen: bool) -> None:
+        """Tells the worker whether this machine is the standby. At ``sync``, it can save only the steps since then."""
+        if is_chosen != self._is_chosen:
+            self._is_chosen = is_chosen
+            self._send_choice()
+
+    def _send_choice(self) -> None:
+        if self._rank_and_socket is not None:
+            with suppress(OSError):  # the worker has ended
+                self._rank_and_socket[1].sendall(STANDBY_CHOSEN if self._is_chosen else STANDBY_NOT_CHOSEN)
 
     def request_checkpoint_and_exit(self, workers: ProcessTracker) -> socket.socket:
         """Makes the worker write the checkpoint and exit.

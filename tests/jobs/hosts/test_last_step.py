@@ -13,8 +13,10 @@ import torch
 
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.process.file_snapshot import FileSnapshot
+from paceline.errors import HostError
 from paceline.hosts.remote.standby_checkpoint import StandbyCheckpointer
 from paceline.paces import parse_pace
+from paceline.protocol.hosts.mirror_messages import STANDBY_CHOSEN, STANDBY_NOT_CHOSEN
 from paceline.protocol.position import TRAINING_LOOP, TrainingPosition, read_position
 from tests.support.jobs.driver import run_job
 
@@ -94,6 +96,38 @@ def test_checkpoint_has_script_state_of_last_steps_loop(
     assert documents["state"]["loaders"][0]["passes"] == 0
     assert documents["worker-0"]["values"] == {"steps": STEPS, "epochs": 0}
     assert read_position(documents["worker-0"]) == TrainingPosition(0, TRAINING_LOOP)
+
+
+def test_worker_saves_steps_only_on_chosen_standby(tmp_path: Path) -> None:
+    agent, peer_socket = socket.socketpair()
+
+    def body(run: Any) -> None:
+        runtime = run.worker.runtime
+        if run.rank == 1:
+            checkpointer = runtime.state.standby_checkpointer = StandbyCheckpointer(
+                runtime.client, runtime.script_state, runtime.dist_optimizers, peer_socket, FileSnapshot()
+            )
+        weight = torch.nn.Parameter(torch.zeros(2))
+        optimizer, loader = run.wrap(torch.optim.SGD([weight], lr=0.5, momentum=0.5), [torch.ones(2)] * 12)
+        for step, batch in enumerate(loader):
+            if run.rank == 1 and step == 3:
+                with pytest.raises(HostError):
+                    checkpointer.write(tmp_path)
+            if run.rank == 1 and step in (1, 3):
+                agent.sendall(STANDBY_CHOSEN if step == 3 else STANDBY_NOT_CHOSEN)
+                while checkpointer._is_chosen != (step == 3):
+                    pass
+            if run.rank == 1 and step == 4:
+                checkpointer.write(tmp_path)
+                saved = CheckpointStore(tmp_path).load()
+                (tensor,) = saved.tensors["model"].values()
+                assert (saved.step, bytes(tensor.data)) == (4, weight.detach().numpy().tobytes())
+            optimizer.zero_grad()
+            (weight * batch).sum().backward()
+            optimizer.step()
+
+    with agent, peer_socket:
+        run_job(body, elsewhere=True, hosts=("", "b"))
 
 
 def test_scheduler_counts_unblocked_step_once() -> None:

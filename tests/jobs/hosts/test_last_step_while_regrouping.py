@@ -200,7 +200,7 @@ def test_last_average_is_whole_if_hosts_cannot_regroup(
 
 @pytest.mark.parametrize("call", [RpcMethods.exchange_group_values, RpcMethods.join_allreduce], ids=["store", "join"])
 @pytest.mark.parametrize("pace", ["local:2", "overlap:2:1", "sync"])
-def test_script_finishes_step_whose_regrouping_hangs(
+def test_script_finishes_step_if_regrouping_hangs(
     training: Training, monkeypatch: pytest.MonkeyPatch, pace: str, call: Any
 ) -> None:
     """The coordinator never gets the call. The worker has the step's parameters, but its script has not counted it."""

@@ -90,7 +90,7 @@ def test_renamed_run_finds_part_and_leaves_original(tmp_path, new):
     assert [host_parts.is_intact(each / part) for each in (original, tmp_path / new)] == [True, True]
 
 
-def test_run_that_takes_anothers_name_does_not_get_its_parts(tmp_path):
+def test_parts_survive_reuse_of_run_name(tmp_path):
     directory = tmp_path / "runs/baseline/parts"
     part = write_part(directory, None, {"values": torch.ones(4)})
     first_id = host_parts.claim_directory(directory)
