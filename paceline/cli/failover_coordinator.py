@@ -19,7 +19,7 @@ from paceline.config import Job
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.launcher.spare_forkserver import fork_spare_forkserver
 from paceline.core.process.entrypoint import Script
-from paceline.core.process.process_config import decode_job, encode_job
+from paceline.core.process.process_config import encode_job
 from paceline.errors import HostError
 from paceline.events import Record, Summary
 from paceline.starters.agent.agent_config import FailoverConfig
@@ -44,7 +44,8 @@ def main(parent_pid: int, agent_fd: int, worker_fd: int) -> NoReturn:
     fork_spare_forkserver((agent_fd, worker_fd))
     set_process_name("paceline:coord", [takeover.agent_config.run_directory.name])
     config = takeover.agent_config
-    config = msgspec.structs.replace(config, encoded_job=encode_job(config.current_job(config.table)))
+    requested_job = config.current_job(config.table)
+    config = msgspec.structs.replace(config, encoded_job=encode_job(requested_job))
     cluster = ClusterMonitor(config.table, AgentCoordinatorChannel(socket.socket(fileno=agent_fd)))
     num_workers = len(config.table.starting_ranks(config.table.available_hosts))
 
@@ -71,6 +72,6 @@ def main(parent_pid: int, agent_fd: int, worker_fd: int) -> NoReturn:
         )
 
     # Use no experiment tracker, since this machine may not be logged in to the tracking service.
-    initial_job = replace(decode_job(config.encoded_job), workers=num_workers, track=None)
+    initial_job = replace(requested_job, workers=num_workers, max_workers=requested_job.worker_limit, track=None)
     program = Script(Path(config.machine.script), config.machine.args)
     sys.exit(train_and_report(initial_job, program, OutputFlags(), with_store_copy(engine)))

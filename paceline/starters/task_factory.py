@@ -25,11 +25,12 @@ class TaskFactory:
         hash_seed: str,
         *,
         may_add_hosts: bool = False,
+        min_planned_workers: int = 0,
     ) -> None:
         self._job = placement.job
         self._endpoints = placement.endpoints
         self.set_hosts(host_id_by_rank)
-        self._min_planned_workers = self._job.worker_limit if may_add_hosts else 0
+        self._min_planned_workers = min_planned_workers
         may_add_hosts |= self._job.engine == "ray" and (self._job.max_workers or 0) > self._job.workers
         self._only_host_id = host_id() if set(host_id_by_rank) == {host_id()} and not may_add_hosts else ""
         self._job_key_hex = job_key_hex

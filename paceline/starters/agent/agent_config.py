@@ -57,7 +57,8 @@ class AgentConfig(msgspec.Struct, frozen=True, tag="config"):
             return job
         if table.has_fixed_ranks and num_workers != job.workers:
             return job
-        return dataclasses.replace(job, hosts=",".join(map(_format_host, members)), workers=num_workers)
+        hosts = ",".join(map(_format_host, members))
+        return dataclasses.replace(job, hosts=hosts, workers=num_workers, max_workers=job.worker_limit)
 
     def for_other_machine(self, member: Member) -> AgentConfig:
         snapshot = self.file_snapshot.without(self.private_paths)
@@ -74,6 +75,13 @@ class AgentConfig(msgspec.Struct, frozen=True, tag="config"):
     def delete_saved_copy(self) -> None:
         with suppress(OSError):
             (self.agent_directory / AGENT_CONFIG_FILE).unlink()
+
+
+def plans_growth(job: Job, table: MemberTable) -> bool:
+    """True if the first machine's workers keep their proxies for a later all-reduce, even if they need none now. Such
+    workers cannot check the first step, so the user must have shown that machines will be added."""
+    is_expected = job.max_workers is not None or set(table.initial_host_by_rank) == {FIRST_HOST}
+    return is_expected and job.check_first_step != "error"
 
 
 def _format_host(member: Member) -> str:

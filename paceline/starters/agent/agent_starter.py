@@ -26,7 +26,7 @@ from paceline.protocol.hosts.cluster_membership import RenumberRanks
 from paceline.protocol.hosts.member_table import MachineReport, Member, MemberTable
 from paceline.protocol.hosts.restart_policy import choose_server_hosts
 from paceline.starters.actor_task import RemoteProcessTask
-from paceline.starters.agent.agent_config import AgentConfig
+from paceline.starters.agent.agent_config import AgentConfig, plans_growth
 from paceline.starters.agent.agent_messages import HOST_UNREACHABLE_EXIT_CODE, StartWorker, TrainingProgress
 from paceline.starters.agent.cluster_monitor import ClusterMonitor, never_connected_error
 from paceline.starters.agent.progress_counter import ProgressCounter
@@ -102,7 +102,12 @@ class AgentStarter:
         )
         placement = Placement(job, endpoints)
         self._tasks = TaskFactory(
-            placement, self._list_host_ids(), config.job_key_hex, config.hash_seed, may_add_hosts=self._can_grow
+            placement,
+            self._list_host_ids(),
+            config.job_key_hex,
+            config.hash_seed,
+            may_add_hosts=self._can_grow,
+            min_planned_workers=job.worker_limit if self._can_grow and plans_growth(self._requested_job, table) else 0,
         )
         self._exit_stack.callback(self._tasks.close)
         return placement

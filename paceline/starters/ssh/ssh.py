@@ -121,7 +121,7 @@ class SshClusterRunner:
         """Leaves no room for more workers if none can join."""
         is_reachable = self._other_hosts or self._address.forwarded or self._address.listen_host not in LOOPBACK_HOSTS
         can_grow = is_reachable and has_elastic_ranks(job) and not job.is_trial
-        return replace(job, max_workers=job.worker_limit if can_grow else job.workers)
+        return job if can_grow else replace(job, max_workers=job.workers)
 
     def run(self, job: Job, program: Script, *, watch: Callable[[Record], None], argv: Sequence[str]) -> Summary:
         """Runs the job until it ends. Raises CoordinatorSteppedDownError if another machine has taken over the run."""
