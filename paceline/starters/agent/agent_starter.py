@@ -197,7 +197,8 @@ class AgentStarter:
         cluster = self._cluster
         if self._launcher is None and self._job.is_ddp_script:  # the ranks that a takeover has moved
             for rank, host in enumerate(cluster.table.initial_host_by_rank):
-                self._ranks.report_move(rank, cluster.table[host], launcher)
+                if host != self._ranks.member_by_rank[rank].id:
+                    self._ranks.report_move(rank, cluster.table[host], launcher)
         self._launcher = launcher
         cluster.poll(launcher)
         while not self._trained_ranks.empty():

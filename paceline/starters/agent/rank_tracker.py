@@ -114,7 +114,9 @@ class RankTracker:
     def report_move(self, rank: int, former: Member, launcher: LauncherClient) -> None:
         old = former.name
         new = self.member_by_rank[rank].name
-        launcher.enqueue(messages.HostStatusChanged(rank, new, is_reconnected=True))
+        moved = messages.HostStatusChanged(rank, new, is_reconnected=True)
+        if not launcher.try_request(moved):  # at once if possible, so that the proxy knows the name of its next worker
+            launcher.enqueue(moved)
         if old != new:
             launcher.notify_user(f"worker {rank} moves from {old} to {new}, and uses that machine's files")
         if old != new and not rank:
