@@ -723,8 +723,8 @@ class Resumed:
     def has_worker_state(self, rank: int) -> bool:
         return False
 
-    def absent_parts(self, rank: int) -> list[str]:
-        return []
+    def find_missing_parts(self, *_: object) -> None:
+        return None
 
     def open_periods(self, *_: object) -> dict[int, object]:
         return {}
