@@ -101,6 +101,8 @@ class JobPlan:
             return replace(plain, workers=1, is_wrapped=False, reads_length=True, evaluates=False, checkpoint_every=1)
         is_repeatable = parse_pace(self.pace).is_synchronous and self.assign == "round_robin" and not self.is_scaled
         is_repeatable &= not self.carries_gradients
+        steps_after_loop = self.accumulated > 1 and self.remainder == "step_after_loop"
+        is_repeatable &= not (steps_after_loop and self.pace.startswith("local"))  # a limit in guarantees.md
         return plain if is_repeatable and all(fault.kind in STOPS for fault in self.faults) else None
 
 
