@@ -384,7 +384,7 @@ class Coordinator:
         if may_restart and not (was_removed or self._is_interrupt_requested):
             if failure.error_class == _FAILED_AFTER_MOVE:
                 warning = self._format_failed_start(rank, "its place is kept", failure)
-                return [ShowMessage("died", warning, "worker", rank), ReplaceProcess(rank)]
+                return [ShowMessage("failed_after_move", warning, "worker", rank), ReplaceProcess(rank)]
             return replacement_effects("worker", rank, what, outcome)
         worker.is_permanently_lost = True
         self.has_lost_worker_in_stop = self._is_interrupt_requested

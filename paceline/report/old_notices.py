@@ -22,4 +22,5 @@ def has_subkind(notice: Notice, subkind: str) -> bool:
     """True if a notice from the files of a run, of this or an earlier version, has this subkind."""
     if notice.subkind is not None:
         return notice.subkind == subkind
-    return notice.kind == KIND_BY_SUBKIND[subkind] and bool(re.search(_PATTERN_BY_SUBKIND[subkind], notice.text))
+    pattern = _PATTERN_BY_SUBKIND.get(subkind)  # None for a notice that old versions did not write
+    return notice.kind == KIND_BY_SUBKIND[subkind] and bool(pattern and re.search(pattern, notice.text))

@@ -58,6 +58,7 @@ class AgentStarter:
         self._launcher: LauncherClient | None = None  # None until training has started for the first time
         self._attempts = count(1)
         self._trained_ranks = SimpleQueue[int]()
+        self._failed_ranks = SimpleQueue[int]()
         self._exit_stack = ExitStack()
         self._last_sent_progress: TrainingProgress | None = None
 
@@ -175,6 +176,8 @@ class AgentStarter:
         self._progress_counter.add_record(record)
         if isinstance(record, Notice) and record.kind in ("join", "back") and record.role == "worker":
             self._trained_ranks.put(record.rank or 0)
+        elif isinstance(record, Notice) and record.subkind == "failed_after_move":
+            self._failed_ranks.put(record.rank or 0)  # its process is replaced before its exit is reported
 
     # --- processes ---
 
@@ -203,6 +206,8 @@ class AgentStarter:
         cluster.poll(launcher)
         while not self._trained_ranks.empty():
             self._ranks.on_trained(self._trained_ranks.get())
+        while not self._failed_ranks.empty():
+            self._ranks.on_failure(self._failed_ranks.get())
         yield from self._take_ended_processes()
         if cluster.view.step_down_reason:
             return
