@@ -41,13 +41,16 @@ class Machines:
         min_workers: int | None = 1,
         *,
         has_fixed_ranks: bool = False,
+        has_random_standby: bool = False,
     ) -> None:
         self._kind = kind
         self.names = {me: f"host{me}" for me in range(count)}  # of all machines that a table has ever had
         members = list_initial_members([*self.names.values()], range(count))
         members = tuple(replace(each, machine=_MACHINE, address=(each.name, 1)) for each in members)
         limit = count if has_fixed_ranks else _RANK_LIMIT
-        table = MemberTable(members, tuple(self.names), limit, min_workers or 1, bool(min_workers), has_fixed_ranks)
+        # The leader waits for a machine that has not reported yet. Otherwise the first to connect becomes the standby.
+        listed = members if has_random_standby else tuple(replace(each, machine=None) for each in members)
+        table = MemberTable(listed, tuple(self.names), limit, min_workers or 1, bool(min_workers), has_fixed_ranks)
         self._saved = {each.id: (each, table) for each in members}  # what a new agent begins with
         self.memberships: dict[int, ClusterMembership] = {}
         self.agents: dict[int, LeaderElection] = {}
@@ -210,8 +213,8 @@ class Machines:
             self._broadcast(me)  # an agent reports these changes without waiting for its tick
 
     def settle(self) -> None:
-        """Mends all cuts. Then one coordinator must have all hands, if any of them has a copy, and no two partitions
-        have removed each other's machines."""
+        """Mends all cuts. Then one coordinator must have all hands, if any of them has a copy, enough workers remain,
+        and no two partitions have removed each other's machines."""
         self.fault = lambda: None
         self.cuts.clear()
         self.busy_until.clear()
@@ -219,13 +222,18 @@ class Machines:
         can_meet = all(
             self._lists(one, other) or self._lists(other, one) for one, other in combinations(self.agents, 2)
         )
-        if can_meet and any(agent.checkpoint_samples != NO_CHECKPOINT for agent in self.agents.values()):
+        if can_meet and (self.leaders or any(map(self._can_take_over, self.agents))):
             assert len(self.leaders) == 1, f"the leaders are {self.leaders}"
             assert self.agents[self.leaders[0]].member_hosts == sorted(self.agents), "a hand has not joined"
             self._check_final_table(self.memberships[self.leaders[0]].table)
             takeovers = self.takeovers
             self.run(HOST_TIMEOUT_TICKS + MAX_DELAY_TICKS)
             assert self.takeovers == takeovers, "a takeover without a fault"
+
+    def _can_take_over(self, me: int) -> bool:
+        table = self.memberships[me].table
+        num_workers = sum(member.num_workers for member in table.members if member.id in self.agents)
+        return self.agents[me].checkpoint_samples != NO_CHECKPOINT and num_workers >= table.min_workers
 
     def _lists(self, me: int, other: int) -> bool:
         member = self.memberships[me].find_member(other)
@@ -244,7 +252,7 @@ class Machines:
 
 def random_schedule(seed: int, kind: type[LeaderElection] = LeaderElection) -> None:
     count = 2 + seed % 4
-    world = Machines(count, seed, kind, has_fixed_ranks=seed % 5 == 0)
+    world = Machines(count, seed, kind, has_fixed_ranks=seed % 5 == 0, has_random_standby=True)
     chance = world.random
 
     def fault() -> None:

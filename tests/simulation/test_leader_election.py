@@ -72,6 +72,7 @@ def leaving_host_is_lost_at_once(kind: Kind) -> None:
         for world in started_machines(kind):
             world.shut_down(lost)
             world.deliver()
+            world.deliver()  # the answers, within the same tick
             assert world.leaders == [leader]
             assert lost not in world.agents[leader].member_hosts
 
@@ -111,7 +112,7 @@ def only_latest_copy_is_resumed(kind: Kind) -> None:
         world.run(HOST_TIMEOUT_TICKS)
         world.lose(0)
         world.run(2 * HOST_TIMEOUT_TICKS)
-        assert (world.leaders, world.takeovers) == ([1], 1)
+        assert (world.leaders, world.takeovers) == ([2], 1)  # it has stayed the standby, so 1 has an older copy
 
 
 def partition_with_more_samples_wins(kind: Kind) -> None:

@@ -236,6 +236,8 @@ class Machines:
         names = [
             path.read_text() for path in self.working_directories[machine].glob(f"runs/*/hands/{machine}/coordinator")
         ]
+        if "localhost" in names:  # a run on one machine
+            return machine
         return next((number for number, host in enumerate(self.hosts) if host.address in names), None)
 
     def silent_ticks(self, machine: int) -> float:
