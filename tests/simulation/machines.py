@@ -195,13 +195,13 @@ class Machines:
         agent = self.agents[me]
         term, led, heard = agent.term, agent.is_leader, agent.has_leader
         call(*arguments)
-        assert agent.term >= term, "a hand's term has decreased"
+        assert agent.term >= term, "an agent's term has decreased"
         if agent.term.coordinator_id != term.coordinator_id:
-            assert not agent.accepts_coordinator(term), "a hand obeys an old coordinator"
+            assert not agent.accepts_coordinator(term), "an agent obeys an old coordinator"
             has_left = agent.is_leader and arguments[:1] == (term.leader_host,)  # by the leader's own last beat
-            assert led or not heard or not arguments or has_left, "a hand has left a leader that it hears"
+            assert led or not heard or not arguments or has_left, "an agent has left a leader that it hears"
         if agent.is_leader and not led:
-            assert agent.checkpoint_samples != NO_CHECKPOINT, "a hand has taken over without a copy"
+            assert agent.checkpoint_samples != NO_CHECKPOINT, "an agent has taken over without a checkpoint"
             self.trained[me], self.takeovers = agent.checkpoint_samples, self.takeovers + 1
         if led and not agent.is_leader:
             assert isinstance(rival := arguments[1], AgentHeartbeat)
@@ -213,8 +213,8 @@ class Machines:
             self._broadcast(me)  # an agent reports these changes without waiting for its tick
 
     def settle(self) -> None:
-        """Mends all cuts. Then one coordinator must have all hands, if any of them has a copy, enough workers remain,
-        and no two partitions have removed each other's machines."""
+        """Heals all network partitions. Then all agents must follow one leader, provided that an agent has a
+        checkpoint, enough workers remain, and no two partitions have removed each other's machines."""
         self.fault = lambda: None
         self.cuts.clear()
         self.busy_until.clear()
@@ -224,7 +224,7 @@ class Machines:
         )
         if can_meet and (self.leaders or any(map(self._can_take_over, self.agents))):
             assert len(self.leaders) == 1, f"the leaders are {self.leaders}"
-            assert self.agents[self.leaders[0]].member_hosts == sorted(self.agents), "a hand has not joined"
+            assert self.agents[self.leaders[0]].member_hosts == sorted(self.agents), "an agent has not joined"
             self._check_final_table(self.memberships[self.leaders[0]].table)
             takeovers = self.takeovers
             self.run(HOST_TIMEOUT_TICKS + MAX_DELAY_TICKS)

@@ -33,7 +33,8 @@ class MachineScaler:
         return self._config.table
 
     def scale(self, workers_by_name: dict[str, int]) -> None:
-        """If a newcomer fails, no machine is removed. Raises HostError, UsageError."""
+        """Adds machines first, and removes others only if that succeeds. With fixed ranks, does both at once. Raises
+        HostError, UsageError."""
         before = self._table.workers_by_name
         growth = {name: max(count, before.get(name, 0)) for name, count in (before | workers_by_name).items()}
         growth = workers_by_name if self._table.has_fixed_ranks else growth

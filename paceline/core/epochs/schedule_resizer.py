@@ -48,7 +48,7 @@ class ScheduleResizer:
             progress = progress._replace(size=SchedulerSize(round(size.length * self._checker.worker_ratio)))
         ratio = progress.ratio_of_steps(size.length)
         has_other_length = progress.follows_run and progress.size.length not in (0, size.length)
-        # A function's length cannot be seen.
+        # A LambdaLR hides its total number of steps in a function, so it may depend on the loader's length.
         has_function = any(hasattr(each, "lr_lambdas") for each in schedulers.with_nested(scheduler))
         may_be_sized = has_function or _integer_arguments(scheduler) != self._arguments.get(id(scheduler))
         if has_other_length and may_be_sized and replayer is None and self._checker is not None:

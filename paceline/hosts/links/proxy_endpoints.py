@@ -26,7 +26,7 @@ class ProxyEndpoints(msgspec.Struct, frozen=True):
     insecure: bool = False
     server_ports: tuple[int, ...] = ()  # by server: its proxy's port; 0 if the server is on the coordinator's host
     connect_timeout_s: float = 0  # time limit in seconds for a worker's first connection; 0: no limit
-    # By rank: the user's name for the worker's machine at the start; empty if unknown. See ``RunState.host_name``.
+    # By rank: the worker's initial host, as the user named it; empty if unknown. See ``RunState.host_name``.
     worker_host_names: tuple[str, ...] = ()
     file_port: int = 0  # where the coordinator serves the script's files; 0 if the run has one machine
 

@@ -1,4 +1,4 @@
-"""Lets a worker whose machine may take over the run keep a whole step at all times (``standby_checkpoint.py``).
+"""Lets the standby machine's worker always keep the state of a completed step (``standby_checkpoint.py``).
 
 Sends it the run's position in the data before each step, and has it copy the last step before that is overwritten.
 """

@@ -27,7 +27,7 @@ class AgentHeartbeat(msgspec.Struct, frozen=True, tag=6):
 
 
 class SetWorkers(msgspec.Struct, frozen=True, tag=50):
-    """The request of ``paceline scale --hosts``."""
+    """Sets the number of workers on each host, as ``paceline scale --hosts`` requests."""
 
     workers_by_name: dict[str, NonNegativeInt]
 

@@ -83,7 +83,7 @@ class Member(msgspec.Struct, frozen=True):
 
 
 class MemberTable(msgspec.Struct, frozen=True):
-    """``members``: in the order of ``--hosts``. ``min_workers``: the fewest with which the run can continue."""
+    """``members``: in the order of ``--hosts``. ``min_workers``: the run cannot continue with fewer workers."""
 
     members: tuple[Member, ...]
     initial_host_by_rank: tuple[int, ...]

@@ -63,7 +63,7 @@ class ProjectPaths:
         return path if is_same else self.root + os.path.normpath(path)
 
     def translate_argument(self, word: str, project: Project) -> str:
-        """``--data=/here/data`` -> ``--data=/copy/here/data``."""
+        """If a script argument names a copied path, as in ``--data=PATH``, points it to this machine's copy."""
         name, equals, value = word.rpartition("=")
         return name + equals + (self.translate(value) if value in project.argument_paths else value)
 
