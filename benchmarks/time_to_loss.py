@@ -96,7 +96,7 @@ def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
     add = parser.add_argument
     add("--models", type=names(RECIPES), default=list(RECIPES), help=f"of {','.join(RECIPES)}")
     add("--settings", type=names(SETTINGS), help=f"of {','.join(SETTINGS)} (default: those that suit the model)")
-    add("--rows", type=names(ROWS), help=f"of {','.join(ROWS)}")
+    add("--rows", type=names((*ROWS, "trainer")), help=f"of {','.join(ROWS)}; with --faults: paceline,trainer")
     add("--seeds", type=positive(int), default=3, help="runs of each row (default 3)")
     add("--paceline", type=assignments, default="auto=1", help="its options, such as pace=overlap:4,codec=int4")
     add("--powersgd", type=assignments, default={}, help="such as rank=4")
@@ -141,7 +141,11 @@ def rates(text: str) -> list[float]:
 
 def select_rows(options: argparse.Namespace) -> list[Row]:
     if options.faults:
-        return [Row("paceline", options.paceline)]
+        if not set(options.rows or ()) <= set(fault_costs.ROWS):
+            raise SystemExit(f"error: --faults has only the rows {','.join(fault_costs.ROWS)}")
+        return [Row(kind, options.paceline) for kind in options.rows or fault_costs.ROWS]
+    if "trainer" in (options.rows or ()):
+        raise SystemExit("error: the row trainer needs --faults")
     kinds = options.rows or (["alone"] if options.modes else list(ROWS))
     if "diloco" in kinds and not options.report and not find_spec("torchft"):
         print("note: the row diloco is left out, since it needs torchft; see benchmarks/README.md", file=sys.stderr)

@@ -8,7 +8,6 @@ from __future__ import annotations
 import signal
 import subprocess
 import time
-from collections import Counter
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -16,6 +15,7 @@ from typing import NamedTuple
 from benchmarks.harness.trial_runner import PacelineHosts, TrialError, paceline_hosts, score_weights, trial_directory
 from benchmarks.harness.trials import STEP_LOG, Trial
 
+ROWS = ("paceline", "trainer")
 MIN_STEPS = 110
 _WARMUP_STEPS = 4
 _WINDOW_STEPS = 20
@@ -109,7 +109,7 @@ class _FaultyRun:
         hosts = self._hosts.machines.hosts
         hosts[-1].plug()
         start_s = time.monotonic()
-        self._wait_until(lambda: len(hosts) in Counter(self._steps_since(start_s)).values())
+        self._wait_until(lambda: len({host for _, host in self._read_steps(start_s)}) == len(hosts))
 
     def stop_and_resume(self) -> None:
         self._process.send_signal(signal.SIGINT)
@@ -130,8 +130,11 @@ class _FaultyRun:
             time.sleep(_POLL_INTERVAL_S)
 
     def _steps_since(self, since_s: float) -> list[int]:
+        return [step for step, _ in self._read_steps(since_s)]
+
+    def _read_steps(self, since_s: float) -> list[tuple[int, str]]:
         *lines, _ = (self._directory / STEP_LOG).read_text().split("\n")
-        return [int(step) for time_s, step in map(str.split, lines) if float(time_s) > since_s]
+        return [(int(step), host) for time_s, step, host in map(str.split, lines) if float(time_s) > since_s]
 
     def _failure(self) -> TrialError:
         output = (self._directory / "0.log").read_text()[-3000:]

@@ -45,7 +45,7 @@ class LossComparison:
 
     def prepare(self, row: Row, seed: int) -> None:
         """Runs those trials of ``score`` whose time does not count."""
-        if row.kind in ("alone", "paceline"):
+        if row.kind in ("alone", "paceline", "trainer"):
             self._alone_losses(seed)
         else:
             self._steps_alone(self._run_untimed(row, seed).loss, seed)

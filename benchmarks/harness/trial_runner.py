@@ -101,8 +101,11 @@ class PacelineHosts:
     def start_run(self) -> subprocess.Popen[bytes]:
         hosts = ",".join(["localhost", *(host.address for host in self.machines.hosts[1:])])
         script = Path(ROOT, *_SCRIPT.split(".")).with_suffix(".py")
+        kind = "wrap"
+        if self.trial.method.library == "trainer":
+            script, kind = script.with_stem("timed_trainer"), "ddp"
         options = {f"PACELINE_{name.upper()}": value for name, value in self.trial.method.options}
-        return self.start("run", "--hosts", hosts, "--script-kind", "wrap", str(script), str(self.directory), **options)
+        return self.start("run", "--hosts", hosts, "--script-kind", kind, str(script), str(self.directory), **options)
 
     def start(self, *arguments: str, **variables: str) -> subprocess.Popen[bytes]:
         command = [*self.machines.command_prefix(0), sys.executable, "-m", "paceline", *arguments]

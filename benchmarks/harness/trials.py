@@ -8,7 +8,7 @@ import msgspec
 from msgspec import Struct
 
 DIVERGED_LOSS = 100.0  # an untrained model has at most 5
-STEP_LOG = "steps.log"  # if it exists, each worker adds the time and the run's count of each step
+STEP_LOG = "steps.log"  # if it exists, each worker adds a line for a step: the time, the run's count, the machine
 
 
 class Cluster(Struct, frozen=True):
@@ -21,7 +21,7 @@ class Cluster(Struct, frozen=True):
 
 
 class Method(Struct, frozen=True):
-    library: str  # alone, paceline, ddp or diloco
+    library: str  # alone, paceline, trainer (under paceline), ddp or diloco
     options: tuple[tuple[str, str], ...] = ()
 
 

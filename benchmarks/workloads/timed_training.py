@@ -16,15 +16,14 @@ from pathlib import Path
 import msgspec
 import torch
 from torch import nn
-from torch.nn.utils import parameters_to_vector
 from torch.optim.lr_scheduler import LambdaLR
 
 from benchmarks.harness.cores import worked_s
-from benchmarks.harness.trials import DIVERGED_LOSS, STEP_LOG, Outcome, Trial
+from benchmarks.harness.trials import DIVERGED_LOSS, Outcome, Trial
 from benchmarks.workloads.distributed_methods import LIBRARIES, Parts, Replica
 from benchmarks.workloads.recipes import RECIPES, trained_parameters
+from benchmarks.workloads.trial_steps import log_step, lr_factor, save_weights, sleep_until
 
-_WARMUP = 0.05
 _NUM_WARMUP_STEPS = 2  # they allocate memory, so their CPU time does not count
 _NUM_VALIDATION_BATCHES = 16
 _FORWARD_FRACTION = 1 / 3  # of a batch's time
@@ -39,7 +38,7 @@ def main(directory: Path) -> None:
     samples, held_out = recipe.draw_samples(trial.num_steps * trial.batch_size * len(speeds))
     faster_kernel = {} if is_timed else {"fused": True}
     optimizer = recipe.optimizer(trained_parameters(model), lr=trial.lr, **faster_kernel)
-    scheduler = LambdaLR(optimizer, lambda step: _lr_factor((step + 0.5) / trial.num_steps))
+    scheduler = LambdaLR(optimizer, lambda step: lr_factor(step, trial.num_steps))
     evaluated_steps = {trial.num_steps * n // trial.num_evaluations for n in range(1, trial.num_evaluations)}
     cores = list(os.sched_getaffinity(0))
 
@@ -66,37 +65,32 @@ def main(directory: Path) -> None:
                 (directory / "diverged").touch()  # the benchmark ends all workers
             done_s = start_s + sample_s * len(batch) - delay_s
             if trial.method.library == "ddp":  # its backward pass includes the exchange, which the pause must not hide
-                _sleep_until(done_s - backward_s)
+                sleep_until(done_s - backward_s)
                 queued_s = _queued_s()
                 thread_s = time.thread_time()
                 loss.backward()
                 backward_s = time.thread_time() - thread_s
             else:
                 loss.backward()
-                _sleep_until(done_s)
+                sleep_until(done_s)
                 queued_s = _queued_s()
             optimizer.step()
             delay_s = _queued_s() - queued_s  # a host with a core of its own would not have lost this time
             scheduler.step()
             times_s.append(time.monotonic())
-            if (directory / STEP_LOG).exists():
-                _append_line(directory / STEP_LOG, f"{time.monotonic()} {replica.count_run_steps()}")
+            log_step(directory, replica.count_run_steps())
             if step in evaluated_steps:
                 cpu_s += time.process_time()
                 evaluations_s.append(_evaluate(model, replica, sample_s))
-                _save_weights(model, replica.rank, directory / f"{step}.weights")
+                save_weights(model, replica.rank, directory / f"{step}.weights")
                 cpu_s -= time.process_time()
         times_s[-1] = time.monotonic()  # with the exchange that ends the epoch
         step_cpu_s = (cpu_s + time.process_time()) / max(len(times_s) - 1 - _NUM_WARMUP_STEPS, 1)
         load = (worked_s(cores) - worked_before_s) / len(cores) / (times_s[-1] - times_s[0])
         evaluations_s.append(_evaluate(model, replica, sample_s))
-    _save_weights(model, replica.rank, directory / f"{len(times_s) - 1}.weights")
+    save_weights(model, replica.rank, directory / f"{len(times_s) - 1}.weights")
     outcome = Outcome(trial, [], times_s, evaluations_s, 0.0, step_cpu_s, load)
     (directory / f"{replica.rank}.json").write_bytes(msgspec.json.encode(outcome))
-
-
-def _lr_factor(progress: float) -> float:
-    return max(0.0, min(progress / _WARMUP, (1 - progress) / (1 - _WARMUP)))
 
 
 def _evaluate(model: nn.Module, replica: Replica, sample_s: float) -> float:
@@ -108,22 +102,10 @@ def _evaluate(model: nn.Module, replica: Replica, sample_s: float) -> float:
         for (batch,) in replica.validation_loader:
             done_s = time.monotonic() + _FORWARD_FRACTION * sample_s * len(batch)
             total += model(batch).item()
-            _sleep_until(done_s)
+            sleep_until(done_s)
     replica.mean_over_workers(total)
     model.train()
     return time.monotonic() - start_s
-
-
-def _save_weights(model: nn.Module, rank: int, path: Path) -> None:
-    if rank == 0:
-        parameters_to_vector(parameter.detach() for parameter in trained_parameters(model)).numpy().tofile(path)
-
-
-def _append_line(path: Path, line: str) -> None:
-    """Does not use ``open``, whose files paceline cuts back when it restarts a script."""
-    descriptor = os.open(path, os.O_WRONLY | os.O_APPEND)
-    os.write(descriptor, f"{line}\n".encode())
-    os.close(descriptor)
 
 
 def _queued_s() -> float:
@@ -131,10 +113,6 @@ def _queued_s() -> float:
     with suppress(OSError):
         return int(Path("/proc/thread-self/schedstat").read_bytes().split()[1]) / 1e9
     return 0.0
-
-
-def _sleep_until(time_s: float) -> None:
-    time.sleep(max(time_s - time.monotonic(), 0.0))
 
 
 if __name__ == "__main__":

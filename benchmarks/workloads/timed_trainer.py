@@ -1,0 +1,68 @@
+"""The training of ``timed_training.py`` as a script for Transformers' Trainer, which knows nothing of paceline.
+
+A machine computes one batch at a time, so two ranks on one machine take twice as long.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import platform
+import sys
+import time
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import torch
+import transformers
+from torch.optim.lr_scheduler import LambdaLR
+
+from benchmarks.harness.trials import Trial
+from benchmarks.workloads.recipes import RECIPES, trained_parameters
+from benchmarks.workloads.trial_steps import log_step, lr_factor, save_weights, sleep_until
+
+
+def main(directory: Path) -> None:
+    library: Any = transformers
+    trial = msgspec.json.decode((directory / "trial.json").read_bytes(), type=Trial)
+    recipe, speeds = RECIPES[trial.model], trial.cluster.speeds
+    torch.manual_seed(trial.seed)
+    model = recipe.model()
+    samples, _ = recipe.draw_samples(trial.num_steps * trial.batch_size * len(speeds))
+    optimizer = recipe.optimizer(trained_parameters(model), lr=trial.lr)
+    scheduler = LambdaLR(optimizer, lambda step: lr_factor(step, trial.num_steps))
+    batch_s = trial.cluster.batch_s * max(speeds) / speeds[int(platform.node().removeprefix("host"))]
+
+    class StretchedTrainer(library.Trainer):  # type: ignore[misc]
+        def compute_loss(self, model: Any, inputs: Any, **_: Any) -> Any:
+            return model(inputs["rows"])
+
+        def training_step(self, *args: Any) -> Any:
+            descriptor = os.open(directory / f"{platform.node()}.lock", os.O_RDONLY | os.O_CREAT)
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+            done_s = time.monotonic() + batch_s
+            loss = super().training_step(*args)
+            sleep_until(done_s)
+            os.close(descriptor)
+            log_step(directory, self.state.global_step + 1)
+            return loss
+
+    arguments = library.TrainingArguments(
+        per_device_train_batch_size=trial.batch_size,
+        num_train_epochs=1,
+        max_grad_norm=0,
+        save_strategy="no",
+        seed=trial.seed,
+        remove_unused_columns=False,
+        disable_tqdm=True,
+        report_to=[],
+        use_cpu=True,
+    )
+    rows = [{"rows": row} for row in samples]
+    StretchedTrainer(model, arguments, train_dataset=rows, optimizers=(optimizer, scheduler)).train()
+    save_weights(model, arguments.process_index, directory / f"{trial.num_steps}.weights")
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]))
