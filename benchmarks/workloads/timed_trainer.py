@@ -1,6 +1,6 @@
 """The training of ``timed_training.py`` as a script for Transformers' Trainer, which knows nothing of paceline.
 
-A machine computes one batch at a time, so two ranks on one machine take twice as long.
+Ranks on one machine take turns for the pause that stretches a batch, so two take about twice as long.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from torch.optim.lr_scheduler import LambdaLR
 
 from benchmarks.harness.trials import Trial
 from benchmarks.workloads.recipes import RECIPES, trained_parameters
-from benchmarks.workloads.trial_steps import log_step, lr_factor, save_weights, sleep_until
+from benchmarks.workloads.trial_steps import log_step, lr_factor, save_weights
 
 
 def main(directory: Path) -> None:
@@ -39,11 +39,12 @@ def main(directory: Path) -> None:
             return model(inputs["rows"])
 
         def training_step(self, *args: Any) -> Any:
+            start_s = time.thread_time()
+            loss = super().training_step(*args)
+            pause_s = max(batch_s - (time.thread_time() - start_s), 0.0)
             descriptor = os.open(directory / f"{platform.node()}.lock", os.O_RDONLY | os.O_CREAT)
             fcntl.flock(descriptor, fcntl.LOCK_EX)
-            done_s = time.monotonic() + batch_s
-            loss = super().training_step(*args)
-            sleep_until(done_s)
+            time.sleep(pause_s)
             os.close(descriptor)
             log_step(directory, self.state.global_step + 1)
             return loss
