@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from paceline.config.value_types import JobView
+from paceline.config.value_types import NEVER, JobView
 from paceline.errors import UsageError
 from paceline.paces import Sync
 
@@ -16,6 +16,7 @@ def check_conflicts(job: JobView) -> None:
     _check_data(job)
     _check_servers(job)
     _check_advertised_address(job)
+    _check_open(job)
     _check_layout(job)
     _check_parties(job)
     _check_speed_options(job)
@@ -113,6 +114,40 @@ def _check_advertised_address(job: JobView) -> None:
         raise UsageError(what, options={"advertise": "example.org:29500"})
     if not job.port:
         raise UsageError("advertise needs the port to which that address is forwarded", options={"port": 29500})
+
+
+def _check_open(job: JobView) -> None:
+    if not job.open:
+        if job.min_hosts is not None:
+            raise UsageError("min-hosts is for runs that machines join", options={"open": True})
+        return
+    if job.engine != "ssh":
+        what = f"open does not work with engine {job.engine}"
+        raise UsageError(what, why="only paceline run lets machines join", options={"open": None})
+    fixed_layout = "each machine has its own part of the run, so none can join later"
+    for flag, is_set, option, why in (
+        ("insecure", job.insecure, "insecure", "anybody who reaches the port could read and change the training"),
+        ("port 0", not job.port, "port", "an invitation names the port, also for a resume"),
+        ("checkpoint-every never", job.checkpoint_every == NEVER, "checkpoint_every", "revoking a machine needs one"),
+        ("data own", job.has_data_per_host, "data", fixed_layout),
+        (f"layout {job.layout}", job.stages > 1, "layout", fixed_layout),
+        (
+            f"server-hosts {job.server_hosts_text}",
+            job.server_hosts > 1 or job.servers_apart,
+            "server_hosts",
+            fixed_layout,
+        ),
+    ):
+        if is_set:
+            raise UsageError(f"open does not work with {flag}", why=why, options={option: None})
+    num_machines = job.min_hosts or 2
+    if job.is_ddp_script and job.workers < max(num_machines, 2):
+        what = f"the run has {job.workers} of the {max(num_machines, 2)} workers that its machines need"
+        why = "a script for torchrun cannot add workers; they move to the machines that join"
+        raise UsageError(what, why=why, options={"workers": max(num_machines, 4)})
+    if not job.is_ddp_script and job.worker_limit < max(num_machines, job.workers + 1):
+        what = f"max-workers is {job.worker_limit}, which leaves no room for the machines that join"
+        raise UsageError(what, options={"max_workers": job.workers + max(num_machines, 4)})
 
 
 def _check_layout(job: JobView) -> None:

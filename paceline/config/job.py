@@ -560,6 +560,20 @@ class Job:
         identifies_job=False, needs_several_hosts=True,
         instead_of_init="paceline run --hosts localhost,ADDRESS --port N --advertise HOST:PORT SCRIPT",
     ).with_default(None)
+    open: bool = Option(
+        "--open", SWITCH, HelpGroup.MACHINES, position=1.5,
+        help="let other machines join with an invitation, without SSH (paceline invite); they connect to --port, by "
+        "default 29500",
+        identifies_job=False,
+        instead_of_init="paceline run --open SCRIPT",
+    ).with_default(False)
+    min_hosts: int | None = Option(
+        "--min-hosts N", integer(1, MAX_WORKERS), HelpGroup.MACHINES, position=1.6,
+        help="with --open, begin once the run has N machines, this one included",
+        default_help="begin at once",
+        identifies_job=False,
+        instead_of_init="paceline run --open --min-hosts N SCRIPT",
+    ).with_default(None)
     # Add a new option here, at the end: programs may pass the others by position.
     # fmt: on
 

@@ -32,6 +32,27 @@ def connect(settings: LinkSettings, address: tuple[str, int], timeout_s: float =
     raised at once. If the peer disconnects immediately, the returned link may have ended already. Raises HostError,
     with ``fix`` as its advice to the user.
     """
+    try:
+        link = try_connect(settings, address, timeout_s)
+    except TimeoutError as error:
+        reason = f"no connection within {timeout_s:g} s: {error}"
+    else:
+        if link.has_ever_connected:
+            return link
+        reason = str(link.end_reason)
+        if link.has_wrong_job_key:
+            fix = f"copy the same key file to all machines, and set there: {KEY_FILE_ENV_VAR}=job.key"
+    if current_shared_port() is not None:
+        fix = fix or firewall_advice()
+    raise HostError(
+        f"cannot connect to {format_address(address)}: {reason}",
+        fix=fix
+        or f"test the connection: paceline doctor --listen there, then here: paceline doctor --peer {address[0]}",
+    )
+
+
+def try_connect(settings: LinkSettings, address: tuple[str, int], timeout_s: float) -> Link:
+    """Like ``connect``, but returns a link that has never connected if the peer refuses. Raises TimeoutError."""
     session_id = secrets.token_bytes(SESSION_ID_BYTES)
     attempt = 0
 
@@ -55,19 +76,8 @@ def connect(settings: LinkSettings, address: tuple[str, int], timeout_s: float =
 
     link = Link(settings, PeerIdentity(-1, "unknown"), session_id, dial)
     if not link.first_connect_done_event.wait(timeout_s):
-        link.abort(f"no connection within {timeout_s:g} s: {link.last_connect_error}")
-        link.first_connect_done_event.wait(HANDSHAKE_TIMEOUT_S)
-    if not link.has_ever_connected:
-        assert link.end_reason is not None
-        if link.has_wrong_job_key:
-            fix = f"copy the same key file to all machines, and set there: {KEY_FILE_ENV_VAR}=job.key"
-        elif current_shared_port() is not None:
-            fix = fix or firewall_advice()
-        raise HostError(
-            f"cannot connect to {format_address(address)}: {link.end_reason}",
-            fix=fix
-            or f"test the connection: paceline doctor --listen there, then here: paceline doctor --peer {address[0]}",
-        )
+        link.abort(f"no connection within {timeout_s:g} s")
+        raise TimeoutError(link.last_connect_error)
     return link
 
 
@@ -79,9 +89,10 @@ def _dial(link: Link, settings: LinkSettings, address: tuple[str, int], hello: H
             sock = opened.enter_context(open_connection(address, HANDSHAKE_TIMEOUT_S))
             configure_socket(sock, HANDSHAKE_TIMEOUT_S, settings.limits.silence_timeout_s)
             if settings.credentials is not None:
-                sock = opened.enter_context(
-                    settings.credentials.client_context.wrap_socket(sock, server_hostname=tls.SERVER_NAME)
-                )
+                secure = settings.credentials.client_context.wrap_socket(sock, server_hostname=tls.SERVER_NAME)
+                sock = opened.enter_context(secure)
+                if not settings.credentials.accepts_server(secure):
+                    raise PeerRefusedError("another run or program answers there than the one that has invited you")
             welcomes.append(_exchange_handshake(sock, msgspec.structs.replace(hello, direction=direction)))
             socks.append(sock)
         peer = welcomes[0].peer

@@ -64,9 +64,10 @@ class JobKey:
         raise TypeError("a job key cannot be pickled; every process must read the key itself")
 
 
-def create_job_key_file(path: str | Path) -> JobKey:
-    """Creates a key and its file, mode 0600. Raises ConfigError if the file exists or cannot be created."""
-    secret = secrets.token_bytes(KEY_BYTES)
+def create_job_key_file(path: str | Path, secret: bytes = b"") -> JobKey:
+    """Writes a key, by default a new one, to a file of mode 0600. Raises ConfigError if the file exists or cannot be
+    created."""
+    secret = secret or secrets.token_bytes(KEY_BYTES)
     try:
         fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     except FileExistsError:

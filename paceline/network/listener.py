@@ -18,6 +18,7 @@ import threading
 from collections.abc import Callable, Generator
 from contextlib import suppress
 from dataclasses import dataclass, field
+from typing import Protocol
 
 from paceline.errors import HostError
 from paceline.network import handshake, tls
@@ -68,6 +69,16 @@ class _HalfOpenConnection:
     handshake_generator: Generator[int, None, Hello] = field(init=False)
 
 
+class Authorizer(Protocol):
+    """Lets a listener accept several keys, which may come and go."""
+
+    def update_trusted_keys(self, context: ssl.SSLContext) -> None:
+        """Is called before each TLS handshake."""
+
+    def find_refusal(self, hello: Hello, fingerprint: str) -> str | None:
+        """``fingerprint``: of the trusted key that the peer has proved to have."""
+
+
 class Listener:
     """Accepts peers' connections at a port, in its own thread. Accepted links stay open when the listener is closed."""
 
@@ -79,12 +90,14 @@ class Listener:
         on_refused: Callable[[str], None] = logger.warning,
         *,
         reuse_port: bool = False,
+        authorizer: Authorizer | None = None,
     ) -> None:
         """Listens at ``port`` (0: any free port). ``reuse_port``: True if ``reserve_port`` has reserved the port. With
         a shared port (``shared_port.py``), ``port`` is only this listener's ID, and ``host`` is ignored. Raises
         HostError."""
         self._settings = settings
         self._on_refused = on_refused
+        self._authorizer = authorizer
         self._log_limiter = RefusalLogLimiter()
         self.num_refused = 0
         self._links: dict[tuple[int, str], Link] = {}
@@ -203,6 +216,8 @@ class Listener:
         sock = pending.sock
         if self._settings.credentials is not None:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
+            if self._authorizer is not None:
+                self._authorizer.update_trusted_keys(self._settings.credentials.server_context)
             secure = self._settings.credentials.server_context.wrap_socket(
                 sock, server_side=True, do_handshake_on_connect=False
             )
@@ -227,7 +242,11 @@ class Listener:
         link = self._links.get(peer_key)
         if link is not None and link.end_reason is not None:
             link = None
-        reason = validate_hello(hello) or refusal_reason(
+        reason = validate_hello(hello)
+        if self._authorizer is not None:
+            assert isinstance(pending.sock, ssl.SSLSocket)
+            reason = reason or self._authorizer.find_refusal(hello, tls.read_peer_fingerprint(pending.sock))
+        reason = reason or refusal_reason(
             hello, self._settings.job_name, ExistingSession(link.session_id, link.peer) if link else None
         )
         if reason is not None:

@@ -144,7 +144,7 @@ class PortAcceptor:
     def _pass_to_listener(self, sock: socket.socket, request: bytes) -> bytes:
         """Sends the socket to the listener that ``request`` names, without blocking. Returns the answer to the peer."""
         _, run_id, number = REQUEST.unpack(request)
-        if run_id.rstrip(b"\0") != self._shared_port.run_id.encode():
+        if run_id.rstrip(b"\0") != self._shared_port.run_id.encode() and number != shared_port.JOIN_LISTENER:
             return shared_port.OTHER_RUN
         try:
             with socket.socket(socket.AF_UNIX) as listener:

@@ -30,6 +30,7 @@ NO_LISTENER = b"-"
 OTHER_RUN = b"?"
 # A listener behind the shared port is identified by a number: a port from ``reserve_port``, or one of these.
 _RANDOM_NUMBERS = range(2**17, 2**31)
+JOIN_LISTENER = 2**16  # of ``paceline join``, which needs no run ID, since a resume changes that
 _ENV_VAR = "_PACELINE_SHARED_PORT"
 _SOCKET_NAME_PREFIX = b"\0paceline-port-"
 _HANDOFF_TIMEOUT_S = 1.0  # short, since the acceptor sends the socket as soon as it has connected

@@ -10,9 +10,11 @@ from __future__ import annotations
 
 import os
 import ssl
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING
+from hashlib import sha256
+from typing import TYPE_CHECKING, Any
 
 from paceline.errors import HostError
 from paceline.network.job_key import JobKey
@@ -20,41 +22,105 @@ from paceline.system.system_calls import memfd_create
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+    from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
     from cryptography.x509 import Certificate, CertificateBuilder, Name
 
 SERVER_NAME = "paceline"  # the host name in every certificate of a job; clients request this name
+_AUTHORITY_PREFIX = "paceline job "
+_PRIVATE_KEY_BYTES = 32  # any such bytes are an Ed25519 key (RFC 8032, 5.1.5)
 _VALID_FROM = datetime(2020, 1, 1, tzinfo=UTC)
 _VALID_UNTIL = datetime(2100, 1, 1, tzinfo=UTC)
 
 
 @dataclass(frozen=True)
 class TlsCredentials:
+    """``pinned_key_hash``: if set, a client accepts only the server with this public key, whoever has certified it."""
+
     server_context: ssl.SSLContext
     client_context: ssl.SSLContext
+    pinned_key_hash: bytes = b""
 
     @staticmethod
     def issue(key: JobKey) -> TlsCredentials:
         """Issues a new certificate in about 2 ms. Raises HostError without `cryptography`."""
-        try:
-            from cryptography.hazmat.primitives import serialization
-            from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-        except ImportError as error:
-            raise HostError(
-                f"connections between machines need the package cryptography, which cannot be imported: {error}",
-                fix="pip install cryptography",
-            ) from None
-        authority_key = Ed25519PrivateKey.from_private_bytes(key.derive_subkey("authority"))
-        authority = _derive_ca_certificate(authority_key, key)
-        leaf_key = Ed25519PrivateKey.generate()
-        leaf = _issue_leaf_certificate(leaf_key, authority_key, authority)
-        pem = leaf.public_bytes(serialization.Encoding.PEM) + leaf_key.private_bytes(
-            serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
-        )
-        trusted = authority.public_bytes(serialization.Encoding.DER)
-        return TlsCredentials(
-            server_context=_make_ssl_context(ssl.PROTOCOL_TLS_SERVER, trusted, pem),
-            client_context=_make_ssl_context(ssl.PROTOCOL_TLS_CLIENT, trusted, pem),
-        )
+        return _issue_credentials(key, os.urandom(_PRIVATE_KEY_BYTES))
+
+    @staticmethod
+    def for_pinned_server(key: JobKey) -> TlsCredentials:
+        """Has the same public key each time, whose hash ``hash_server_key`` returns."""
+        return _issue_credentials(key, key.derive_subkey("server"))
+
+    @staticmethod
+    def for_pinning_client(key: JobKey, server_key_hash: bytes) -> TlsCredentials:
+        """Proves that it has ``key`` to a server that others with ``key`` cannot impersonate."""
+        credentials = TlsCredentials.issue(key)
+        credentials.client_context.check_hostname = False
+        credentials.client_context.verify_mode = ssl.CERT_NONE  # TLS still proves that the server has its private key
+        return replace(credentials, pinned_key_hash=server_key_hash)
+
+    def accepts_server(self, sock: ssl.SSLSocket) -> bool:
+        """Call it after the TLS handshake, before anything is sent."""
+        if not self.pinned_key_hash:
+            return True
+        from cryptography import x509
+        from cryptography.exceptions import UnsupportedAlgorithm
+
+        with suppress(ValueError, x509.InvalidVersion, UnsupportedAlgorithm):
+            certificate = x509.load_der_x509_certificate(sock.getpeercert(binary_form=True) or b"")
+            return _hash_public_key(certificate.public_key()) == self.pinned_key_hash
+        return False
+
+
+def hash_server_key(key: JobKey) -> bytes:
+    return _hash_public_key(_load_private_key(key.derive_subkey("server")).public_key())
+
+
+def derive_authority_certificate(key: JobKey) -> bytes:
+    """Returns, in DER, what a server needs to verify the clients that have ``key``."""
+    authority = _derive_ca_certificate(_load_private_key(key.derive_subkey("authority")), key)
+    from cryptography.hazmat.primitives.serialization import Encoding
+
+    return authority.public_bytes(Encoding.DER)
+
+
+def read_peer_fingerprint(sock: ssl.SSLSocket) -> str:
+    """Returns the fingerprint of a verified peer's key. No authority can certify another one, or take its name."""
+    issuer: Any = (sock.getpeercert() or {})["issuer"]
+    return str(issuer[0][0][1]).removeprefix(_AUTHORITY_PREFIX)
+
+
+def _issue_credentials(key: JobKey, leaf_secret: bytes) -> TlsCredentials:
+    leaf_key = _load_private_key(leaf_secret)
+    from cryptography.hazmat.primitives import serialization
+
+    authority_key = _load_private_key(key.derive_subkey("authority"))
+    authority = _derive_ca_certificate(authority_key, key)
+    leaf = _issue_leaf_certificate(leaf_key, authority_key, authority)
+    pem = leaf.public_bytes(serialization.Encoding.PEM) + leaf_key.private_bytes(
+        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    )
+    trusted = authority.public_bytes(serialization.Encoding.DER)
+    return TlsCredentials(
+        server_context=_make_ssl_context(ssl.PROTOCOL_TLS_SERVER, trusted, pem),
+        client_context=_make_ssl_context(ssl.PROTOCOL_TLS_CLIENT, trusted, pem),
+    )
+
+
+def _load_private_key(secret: bytes) -> Ed25519PrivateKey:
+    try:
+        from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+    except ImportError as error:
+        raise HostError(
+            f"connections between machines need the package cryptography, which cannot be imported: {error}",
+            fix="pip install cryptography",
+        ) from None
+    return Ed25519PrivateKey.from_private_bytes(secret)
+
+
+def _hash_public_key(key: CertificatePublicKeyTypes) -> bytes:
+    from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+
+    return sha256(key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)).digest()
 
 
 def _make_ssl_context(protocol: int, trusted: bytes, pem: bytes) -> ssl.SSLContext:
@@ -89,7 +155,7 @@ def _x509_name(common_name: str) -> Name:
 
 def _derive_ca_certificate(key: Ed25519PrivateKey, job_key: JobKey) -> Certificate:
     """Derives the certificate authority. It is the same in every process, as Ed25519 signatures are deterministic."""
-    name = _x509_name(f"paceline job {job_key.fingerprint}")
+    name = _x509_name(_AUTHORITY_PREFIX + job_key.fingerprint)
     serial = int.from_bytes(job_key.derive_subkey("serial")[:8], "big") | 1
     return _certificate_builder(name, name, key, serial, is_authority=True).sign(key, None)
 

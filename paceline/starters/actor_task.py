@@ -38,6 +38,7 @@ class RemoteProcessTask(msgspec.Struct, frozen=True):
     # The ID of the coordinator's host if all workers are there, so that they need not compare their inputs.
     only_host_id: str = ""
     host_name: str = ""  # the name of this process's machine, for errors
+    transfer_file: str = ""  # where it reports what it receives, if anybody watches (``transfer_progress.py``)
 
     @property
     def process_index(self) -> int:

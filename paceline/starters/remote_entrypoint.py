@@ -44,6 +44,7 @@ from paceline.starters.actor_task import RemoteProcessTask
 from paceline.starters.coordinator_address import local_address_for_peer
 from paceline.starters.entry_points import ENTRY_POINTS
 from paceline.starters.remote_process import WorkerExitHandler, WorkerHost, connect_worker_to_proxy
+from paceline.starters.transfer_progress import start_reporting_transfers
 from paceline.system.map_via_proc import host_id
 from paceline.system.prctl import die_with_parent, set_process_name
 
@@ -70,6 +71,8 @@ def main(
     task = msgspec.json.decode(sys.stdin.buffer.read(), type=RemoteProcessTask)
     endpoint = task.endpoint
     file_address = endpoint.host, endpoint.file_port
+    if task.transfer_file:
+        start_reporting_transfers(Path(task.transfer_file))
     try:
         key = _resolve_job_key(task)
         if task.is_server:

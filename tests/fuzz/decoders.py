@@ -25,12 +25,21 @@ import torch
 
 from paceline.core.checkpoint import checkpoint_format, safetensors
 from paceline.core.memory import batch_serialization
+from paceline.errors import UsageError
 from paceline.hosts.files import file_requests
 from paceline.network import handshake, wire
 from paceline.network.key_value_store import KeyValueRequest, KeyValueResponse
 from paceline.protocol import frame, messages
+from paceline.protocol.hosts.invitations import parse_invitation
 from paceline.protocol.hosts.link_session import Hello, InvalidMessageError, PeerIdentity, Refused, Welcome
-from tests.fuzz import embedding_conversations, file_service, run_copy_messages, server_messages, worker_messages
+from tests.fuzz import (
+    embedding_conversations,
+    file_service,
+    join_messages,
+    run_copy_messages,
+    server_messages,
+    worker_messages,
+)
 from tests.support.example_messages import EXAMPLES
 
 STUCK_S = 20.0
@@ -72,6 +81,14 @@ def targets() -> dict[str, Target]:
             [msgspec.msgpack.encode(message) for message in _STORE_MESSAGES],
             msgspec.msgpack.Decoder(KeyValueRequest | KeyValueResponse).decode,
             (msgspec.DecodeError, UnicodeDecodeError, RecursionError),  # ``wire`` turns these into FrameError
+        ),
+        "invitation": Target(
+            join_messages.INVITATIONS, lambda data: parse_invitation(data.decode(errors="ignore")), (UsageError,)
+        ),
+        "join": Target(
+            join_messages.MESSAGES,
+            join_messages.decode_message,
+            (msgspec.DecodeError, UnicodeDecodeError, RecursionError),
         ),
         "script files": Target(
             [*map(file_requests.encode_json, _FILE_REQUESTS)],

@@ -43,7 +43,7 @@ SUBDIRECTORIES = {
     "network": [".", "files"],
     "hosts": ["codecs", "links", "files", "allreduce", "servers", "remote", "proxy"],
     "extensions": ["embeddings columns layouts federated first_step ddp"],
-    "starters": [".", "copies", "agent", "ssh ray torchrun"],
+    "starters": [".", "copies", "agent", "invitations", "ssh ray torchrun"],
     "cli": ["parsing", "terminal", "commands", "planning", "."],
 }
 SUBLAYER_OF = {

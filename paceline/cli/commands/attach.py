@@ -152,17 +152,18 @@ def _restart_agent_to_rejoin(run: RunDirectoryContents) -> bool:
     """Restarts this machine's agent process, so that the machine rejoins an unfinished ``--hosts`` run. Returns False
     if there is nothing to rejoin. Raises HostError if the agent does not start."""
     from paceline.starters.agent.agent_config import load_agent_config
-    from paceline.starters.agent.agent_start import AGENT_MODULE
     from paceline.starters.coordinator_address import start_module_process
+    from paceline.starters.invitations.first_agent import choose_agent_module
 
     directory = run.directory
     for agent_directory in run.agent_dirs_of_unfinished_run if run.summary is None else ():
         config = load_agent_config(agent_directory)
-        if config is None or not Path(cwd := config.machine.working_directory).is_dir():
+        if config is None or config.member.invitation_id or not Path(cwd := config.machine.working_directory).is_dir():
             continue
         print(f"waiting for this machine to join run {directory.name} again", file=sys.stderr, flush=True)
+        module = choose_agent_module(config)
         with (agent_directory / "hand.log").open("wb") as log:
-            agent = start_module_process(AGENT_MODULE, config, cwd=cwd, stdout=log, stderr=log, start_new_session=True)
+            agent = start_module_process(module, config, cwd=cwd, stdout=log, stderr=log, start_new_session=True)
         deadline_s = time.monotonic() + _AGENT_START_TIMEOUT_S
         while agent.poll() is None and time.monotonic() < deadline_s:
             if is_running(directory):

@@ -1,4 +1,4 @@
-"""Lists the files that a run would copy to other machines, for ``--dry-run``."""
+"""Lists the files that a run would copy to other machines, for ``--dry-run`` and ``paceline invite``."""
 
 from __future__ import annotations
 
@@ -12,6 +12,8 @@ from paceline.core.process.entrypoint import Script
 from paceline.core.process.file_snapshot import take_file_snapshot
 from paceline.hosts.files import file_planner
 from paceline.protocol.hosts.file_plan import is_hidden_below, is_within
+
+_MAX_OFFERED_PATHS = 20
 
 
 def list_copies(job: Job, program: Script) -> dict[str, list[str]]:
@@ -31,9 +33,19 @@ def format_copies(copies: Mapping[str, Sequence[str]], job: Job) -> Iterator[str
     yield from file_planner.missing_include_warnings(job)
     yield "would copy to each machine that lacks them:"
     yield from ["  this Python with its packages"] * (job.engine == "ssh")
-    yield from map(_format_path, copies["before_start"])
-    yield from ["and only if the script reads them there:"] * bool(copies["when_read"])
-    yield from map(_format_path, copies["when_read"])
+    yield from _format_paths(copies, None)
+
+
+def format_offered_files(copies: Mapping[str, Sequence[str]]) -> Iterator[str]:
+    return _format_paths(copies, _MAX_OFFERED_PATHS)
+
+
+def _format_paths(copies: Mapping[str, Sequence[str]], limit: int | None) -> Iterator[str]:
+    for kind, paths in copies.items():
+        yield from ["and only if the script reads them there:"] * bool(paths and kind == "when_read")
+        yield from map(_format_path, paths[:limit])
+        if limit is not None and len(paths) > limit:
+            yield f"  and {len(paths) - limit:,} more, which paceline run --dry-run lists"
 
 
 def _format_path(path: str) -> str:

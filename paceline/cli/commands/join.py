@@ -1,5 +1,5 @@
-"""``paceline join``: adds this machine to a vertical federated learning run that another data owner has started. This
-machine's data table never leaves the machine."""
+"""``paceline join ADDRESS``: adds this machine to a vertical federated learning run that another data owner has
+started. This machine's data table never leaves the machine. Without an address, see ``join_invited.py``."""
 
 from __future__ import annotations
 
@@ -11,15 +11,26 @@ from hashlib import sha256
 from pathlib import Path
 from typing import NoReturn
 
+from paceline.cli.commands.join_invited import join_by_invitation, reject_invitation_as_argument
 from paceline.cli.parsing.options import Flags, runs_root_directory
 from paceline.errors import UsageError
 
 _CONNECT_TIMEOUT_S = 60.0  # how long to try to connect to the other data owner's run
 
 
-def join_run(arguments: Sequence[str], flags: Flags) -> NoReturn:
-    """Runs ``paceline join``. The script's call of ``run.columns`` trains until the other data owner's run ends, and
-    then this process exits."""
+def join_run(arguments: Sequence[str], flags: Flags) -> int:
+    if not arguments and flags.keys().isdisjoint(("key", "run_dir")):
+        return join_by_invitation(flags)
+    reject_invitation_as_argument("".join(arguments[:1]))
+    given = {"ADDRESS": arguments, "SCRIPT": arguments[1:], "--key": "key" in flags}
+    if missing := [word for word, is_given in given.items() if not is_given]:
+        raise UsageError(f"{missing[0]} is missing", fix="paceline join --help")
+    _join_data_owner(arguments, flags)
+
+
+def _join_data_owner(arguments: Sequence[str], flags: Flags) -> NoReturn:
+    """The script's call of ``run.columns`` trains until the other data owner's run ends, and then this process
+    exits."""
     directory = runs_root_directory(flags)
     (address, script, *args) = arguments
     host, _, port = address.rpartition(":")

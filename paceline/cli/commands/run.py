@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Protocol
 from paceline.cli.commands.auto_pace import resolve_auto_pace
 from paceline.cli.commands.corrected_options import RestartRequestError, find_correctable_options
 from paceline.cli.commands.dry_run import dry_run
+from paceline.cli.commands.dry_run_files import format_offered_files, list_copies
 from paceline.cli.commands.failure_advice import add_failure_advice
 from paceline.cli.commands.run_monitor import follow_run_with_interrupts
 from paceline.cli.commands.runs import describe_state_on_hosts, resume_command, run_name_for_command_line
@@ -243,7 +244,8 @@ def create_ssh_runner(job: Job, program: Script, resume: LoadedCheckpoint | None
     from paceline.starters.ssh.ssh import SshClusterRunner
 
     files = [*map(str, literals_and_names_by_file(program))]
-    return SshClusterRunner(job, resume, take_file_snapshot(program), files=files)
+    offered_files = [*format_offered_files(list_copies(job, program))] if job.open else []
+    return SshClusterRunner(job, resume, take_file_snapshot(program), files=files, offered_files=offered_files)
 
 
 def _reject_flags_unused_by_engine(job: Job, program: Script, settings: RunOptions) -> None:
@@ -256,7 +258,9 @@ def _reject_flags_unused_by_engine(job: Job, program: Script, settings: RunOptio
             fix=torchrun_command(job, program),
         )
     for option in ("workers", "ray_address", "gpus") if job.engine == "ssh" else ():
-        if settings.sources[option] == option_to_flag(option):
+        if settings.sources[option] == option_to_flag(option) and (
+            option != "workers" or settings.is_set_by_user("hosts")
+        ):
             why = "HOST:N in --hosts starts N workers on a machine" if "workers" in option else ""
             raise UsageError(f"{option_to_flag(option)} has no effect with --hosts", why=why, options={option: None})
     if job.engine == "ray" and settings.sources["hosts"] == option_to_flag("hosts"):

@@ -6,7 +6,7 @@ import os
 import signal
 import time
 from codecs import getincrementaldecoder
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -42,6 +42,22 @@ def describe_wait(run: RunDirectoryContents) -> str:
 def follow_run(directory: Path, watch: Callable[[Record], None]) -> Summary:
     """Calls ``watch`` with each new event or metric of the run. Blocks until the run ends, and returns its summary.
     Raises HostError if the run ends on this machine without writing a summary."""
+    polls = poll_run(directory, watch)
+    while is_running(directory):
+        next(polls)
+        time.sleep(_POLL_INTERVAL_S)
+    next(polls)
+
+    def log(text: str) -> None:
+        watch(Notice(0.0, "machine", text))
+
+    summary = require_summary(fetch_results(read_run_directory(directory), log), log)
+    watch(summary)
+    return summary
+
+
+def poll_run(directory: Path, watch: Callable[[Record], None]) -> Iterator[None]:
+    """Each iteration calls ``watch`` with the records that are new since the last."""
     metrics = _FileTailer(directory / "metrics.jsonl")
     output = _FileTailer(directory / "logs" / "worker-0.log")
     output.read_new_bytes()
@@ -50,7 +66,6 @@ def follow_run(directory: Path, watch: Callable[[Record], None]) -> Summary:
     seen_lines = set[bytes]()
     is_first = True
     while True:
-        is_last = not is_running(directory)
         records = list[LoggedEvent | Metric]()
         # Reads the whole file each time: a new coordinator may have rewritten lines after a failover
         for line in _FileTailer(directory / "events.jsonl").read_new_lines():
@@ -70,17 +85,8 @@ def follow_run(directory: Path, watch: Callable[[Record], None]) -> Summary:
             watch(Output(printed))
         if (waiting := awaited_hosts.poll_long_wait()) is not None:
             watch(waiting)
-        if is_last:
-            break
         is_first = False
-        time.sleep(_POLL_INTERVAL_S)
-
-    def log(text: str) -> None:
-        watch(Notice(0.0, "machine", text))
-
-    summary = require_summary(fetch_results(read_run_directory(directory), log), log)
-    watch(summary)
-    return summary
+        yield
 
 
 def require_summary(state: KnownRunState, log: Callable[[str], None]) -> Summary:

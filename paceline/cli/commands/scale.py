@@ -81,7 +81,7 @@ def _scale_hosts(run: RunDirectoryContents, hosts: str) -> int:
         reason = find_restart_reason(config, workers_by_name)
     runner = create_ssh_runner(job, resolve_script((), settings))
     if config is not None and not reason:
-        members = [member.name for member in config.table.members if member.is_staying and member.machine]
+        members = [member.name for member in config.table.listed_members if member.machine]
         pythons = runner.sync_hosts(print, skipped=members)
         MachineScaler(config, {host: python.command for host, python in pythons.items()}).scale(workers_by_name)
         print(f"the run continues with {format_count_with_noun(job.workers, 'worker')} on {hosts}")
@@ -90,7 +90,7 @@ def _scale_hosts(run: RunDirectoryContents, hosts: str) -> int:
     check_can_restart(job, reason)
     runner.sync_hosts(print)
     if was_taken_over(run) or hosts_to_ask(run) is not None:
-        return _move_run_back(run, hosts)
+        return move_run_back(run, hosts)
     exit_code = _print_response(run, request_restart(run.directory, hosts))
     print(f"all scripts start again, since {reason}")
     return exit_code
@@ -106,7 +106,7 @@ def _note_missing_allreduce(config: AgentConfig, new_job: Job) -> None:
         )
 
 
-def _move_run_back(run: RunDirectoryContents, hosts: str) -> int:
+def move_run_back(run: RunDirectoryContents, hosts: str) -> int:
     """Stops a run that another machine has taken over, and resumes it in this process, which has the SSH keys."""
     if names := missing_names(resolve_options({}, {}, str(run.directory / "config.toml")).values.get("env", ())):
         what = f"the run forwards {errors.format_names(names)}: not set in this shell"

@@ -12,7 +12,7 @@ from paceline.protocol.hosts.cluster_membership import SetWorkers
 from paceline.protocol.hosts.member_table import Member, MemberState, MemberTable
 from paceline.run_lock import is_locked
 from paceline.starters.agent.agent_config import AgentConfig, load_agent_config
-from paceline.starters.agent.agent_requests import request_workers
+from paceline.starters.agent.agent_requests import request_change
 from paceline.starters.ssh.agent_sessions import AgentSessions
 from paceline.starters.ssh.remote_hosts import list_run_hosts
 
@@ -46,7 +46,7 @@ class MachineScaler:
         self._request(workers_by_name)
 
     def _request(self, workers_by_name: dict[str, int]) -> None:
-        request_workers(self._config, SetWorkers(workers_by_name))
+        request_change(self._config, SetWorkers(workers_by_name))
         if not self._wait(lambda: self._table.workers_by_name == workers_by_name, _ANSWER_TIMEOUT_S):
             raise HostError("the run has not changed its machines", why="it is failing over", fix="try again")
 
@@ -62,7 +62,7 @@ class MachineScaler:
                 self._wait(have_connected)
             finally:
                 if not all(member.machine for member in self._members(joining_hosts)):
-                    request_workers(self._config, SetWorkers(before))
+                    request_change(self._config, SetWorkers(before))
         for error in sessions.error_by_host.values():
             raise error
         with suppress(OSError):

@@ -100,7 +100,7 @@ def parse_command_line(tokens: Sequence[str]) -> tuple[str, list[str], Flags]:
     for group in translate_launcher_flags(groups, script) if name == "run" else groups:
         typed_flag, equals, value = group[0].partition("=")
         option = flag_to_job_field(typed_flag)
-        is_script_arg = name == "join" and len(arguments) > 1 and typed_flag not in known_flags
+        is_script_arg = name == "join" and len(arguments) > 1 and typed_flag not in ("--key", "--run-dir")
         if not typed_flag.startswith("-") or is_script_arg:
             arguments += group
         elif typed_flag not in known_flags:

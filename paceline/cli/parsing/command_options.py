@@ -56,6 +56,16 @@ CLEAN_OPTIONS = {
     "--hosts LIST": "also look on these machines, besides those of the runs",
     "--yes": "delete without asking",
 }
+INVITE_OPTIONS = {
+    "--expires TIME": "how long the invitation can be used, such as 30m [default: 1h]",
+    "--list": "list the run's invitations, and the machines that have used them",
+    "--revoke WHICH": "revoke an invitation, by its ID or its machine's name",
+}
+JOIN_OPTIONS = {
+    "--invitation FILE": "read it from this file [default: a prompt, or standard input]",
+    "--workers, -n N": "number of workers on this machine [default: 1]",
+    "--yes": "run the inviter's command without asking",
+}
 PEER_OPTION = {
     "--peer HOST[:PORT]": "also predict the speed with a second machine, which runs paceline doctor --listen"
 }

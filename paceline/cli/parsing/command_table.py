@@ -16,6 +16,8 @@ from paceline.cli.parsing.command_options import (
     EMBEDDING_EXPORT_OPTION,
     EXTRA_ARGUMENTS,
     FLOWER_OPTIONS,
+    INVITE_OPTIONS,
+    JOIN_OPTIONS,
     JSON_OPTION,
     K8S_OPTIONS,
     LR_FIND_OPTIONS,
@@ -301,7 +303,7 @@ A new worker starts the script from its first line, and quickly repeats the
 finished epochs: one batch for each, without training. Then the worker trains
 with the others. The workers with the highest numbers are removed first.
 
-With --hosts, the run saves a checkpoint, and all workers continue from it.
+With --hosts, machines come and go while the others train, if the run allows that.
 
 Without options, the command prints the current number of workers.
 
@@ -342,27 +344,48 @@ Examples:
   paceline simulate train-1w train-2w train-4w
   paceline simulate train-2w --workers 100,1000 --slow 2%:3x --rate 1gbit""",
     ),
+    "invite": Command(
+        "paceline.cli.commands.invite:invite",
+        "Invite a machine to a run that was started with --open.",
+        "[OPTIONS] [RUN]",
+        RUN_ARGUMENT,
+        {"Options": INVITE_OPTIONS | RUN_DIR_OPTION},
+        """\
+An invitation lets one machine join. That machine is trusted like this one: it
+sees the data, and can run code on all machines of the run.
+
+Examples:
+  paceline invite
+  paceline invite --expires 24h > invitation.txt
+  paceline invite --revoke laptop""",
+    ),
     "join": Command(
         "paceline.cli.commands.join:join_run",
-        "Train one model with another data owner. Your table stays on this machine.",
-        "ADDRESS --key FILE SCRIPT [ARGS]",
+        "Join a run with an invitation, or train with another data owner.",
+        "[OPTIONS]\nADDRESS --key FILE SCRIPT [ARGS]",
         {
-            "ADDRESS": "HOST:PORT of the other owner's run",
+            "ADDRESS": "HOST:PORT of the other data owner's run",
             "SCRIPT": "a Python script that calls run.columns",
             **EXTRA_ARGUMENTS,
         },
-        {"Options": {"--key FILE": "key file that both owners have; paceline key creates one", **RUN_DIR_OPTION}},
+        {
+            "With an invitation": JOIN_OPTIONS,
+            "With another data owner": {
+                "--key FILE": "key file that both owners have (paceline key)",
+                **RUN_DIR_OPTION,
+            },
+        },
         """\
-In vertical federated learning, each owner has different columns of the data.
-The other owner starts the run, which prints the join command for you:
-  paceline run --party weather=weather.key train.py
+Without ADDRESS, the command asks for what paceline invite has printed, shows the
+run's command, and trains until the run is done. Ctrl-C leaves.
 
-Your SCRIPT calls paceline.init() and run.columns("weather", build). The function
-build returns your table and a neural network for it. Both stay on this machine.
+In vertical federated learning, the other owner starts the run with --party, and
+it prints the command for you. Your table and its network stay on this machine.
 
 Examples:
+  paceline join
+  paceline join --yes --invitation invitation.txt
   paceline join airline.example:29800 --key weather.key office.py""",
-        required_args=("ADDRESS", "SCRIPT", "--key"),
     ),
     "doctor": Command(
         "paceline.cli.commands.doctor:run_doctor",
@@ -515,8 +538,7 @@ COMMAND_GROUPS = {
     "Commands": ("run", "resume", "runs", "dashboard", "plan", "demo"),
     "Control a running job": ("attach", "stop", "scale"),
     "Tune a training": ("lr-find", "compare", "simulate"),
-    "Several machines": ("key", "export"),
-    "Several data owners": ("join",),
+    "Several machines": ("invite", "join", "key", "export"),
     "Large embeddings": ("embeddings",),
     "Checks and settings": ("check", "doctor", "clean", "config", "completion"),
 }

@@ -99,8 +99,11 @@ OUTPUT_SWITCHES = ("dry_run", "quiet", "json")
 _VALUE_TYPES = {
     **{field: option.value_type for field, option in OPTIONS.items()},
     **dict.fromkeys(("auto", *OUTPUT_SWITCHES), SWITCH),
-    **dict.fromkeys(("config", "image", "key", "kind", "output", "peer", "rate"), TEXT),
+    **dict.fromkeys(
+        ("config", "expires", "image", "invitation", "key", "revoke", "kind", "output", "peer", "rate"), TEXT
+    ),
 }
+DEFAULT_OPEN_PORT = 29500
 _OPTIONS_OF_AUTO = ("pace", "codec", "scale_lr")  # ``--auto`` sets them to auto
 _NON_OPTION_ENV_VARS = (
     "auto",
@@ -191,6 +194,9 @@ def resolve_options(
             sources[option] = "default"
             if defaults and option in defaults:
                 values[option] = defaults[option]
+    if values.get("open"):
+        values["hosts"] = values.get("hosts") or f"localhost:{values.get('workers', 1)}".removesuffix(":1")
+        values |= {} if values.get("port") or sources["port"] == option_to_flag("port") else {"port": DEFAULT_OPEN_PORT}
     if values.get("hosts") and values.get("engine", "local") in ("local", "ssh"):
         fields = translate_old_options(values)
         num_server_only_hosts = max(fields.get("server_hosts", 1), 1) if fields.get(DEPRECATED_OPTION) else 0

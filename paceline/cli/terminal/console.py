@@ -330,7 +330,7 @@ def format_run_header(job: Job) -> str:
     version = paceline.__version__.removesuffix(".0")
     workers = formatting.count_with_plural_noun(job.workers, "worker")
     servers = formatting.count_with_plural_noun(job.servers, "server") if job.servers else ""
-    if job.engine == "local":
+    if job.engine == "local" or (job.open and "," not in (job.hosts or "")):
         processes = f"{workers} and {servers} on" if servers else f"{workers} on"
     else:
         processes = f"{workers} started by {_LABEL_BY_ENGINE.get(job.engine, job.engine)}, "

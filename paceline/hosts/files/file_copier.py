@@ -13,6 +13,7 @@ from paceline.hosts.files.file_requests import Source
 from paceline.hosts.files.local_copies import LocalCopies
 from paceline.hosts.files.script_file_client import ScriptFileClient
 from paceline.network.files.file_protocol import FileEntry, FileTransferError
+from paceline.network.tcp_connection import TransferDetector
 from paceline.protocol.hosts.file_plan import FileStatus
 
 _PROGRESS_INTERVAL_S = 5.0
@@ -74,6 +75,7 @@ class FileCopier:
         listed = format_names([*flagged, *sorted(names)], max_names=len(flagged) + 8)
         origin = "from worker 0 " * (source == "saved")
         self._client.notify_user(f"copying {origin}to other machines: {listed}", *(origin + name for name in names))
+        TransferDetector.announce(sum(entry.size_bytes for entry in entry_by_path.values()))
         self._client.fetch(source, [*entry_by_path.values()], self._copies.fetched_directory, self._report_progress())
         for path in entry_by_path:
             self._location_by_version[path, status_by_path[path]] = self._copies.place(path)

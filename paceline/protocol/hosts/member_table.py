@@ -5,6 +5,7 @@ agents (``cluster_membership.py``).
 2. A lost member keeps its ranks, and gets them back. The ranks of a script for torchrun move instead.
 3. A member that has left stays in the table, so that it cannot come back by accident.
 4. The standby is the member that most others can connect to. It changes only for a better one.
+5. An invited machine is never the standby: the first machine could not fetch the results from it.
 """
 
 from __future__ import annotations
@@ -58,6 +59,7 @@ class Member(msgspec.Struct, frozen=True):
     ranks: tuple[NonNegativeInt, ...] = ()
     state: MemberState = MemberState.ACTIVE
     presence: Presence = Presence.EXPECTED
+    invitation_id: str = ""  # empty for a machine of ``--hosts``
     machine: MachineReport | None = None
     address: Address | None = None  # at which other machines connect to its agent
     can_connect_to: dict[int, bool] = {}  # by the ID of each member that it has tried
@@ -114,17 +116,22 @@ class MemberTable(msgspec.Struct, frozen=True):
         return dict(sorted((rank, member) for member in self.members for rank in member.ranks))
 
     @property
+    def listed_members(self) -> list[Member]:
+        """The machines of ``--hosts`` that stay."""
+        return [member for member in self.members if member.is_staying and not member.invitation_id]
+
+    @property
     def workers_by_name(self) -> dict[str, int]:
-        return {member.name: member.num_workers for member in self.members if member.is_staying}
+        return {member.name: member.num_workers for member in self.listed_members}
 
     def with_member(self, member: Member) -> MemberTable:
         members = tuple(member if each.id == member.id else each for each in self.members)
         return replace(self, members=members if member.id in self else (*members, member))
 
     def with_workers(self, workers_by_name: Mapping[str, int]) -> MemberTable:
-        """Adds the machines that are new, and lets those leave that are not named. The leader stays in any case."""
+        """Adds the new machines, and lets those leave that are not named. The leader and invited machines stay."""
         table = self
-        id_by_name = {member.name: member.id for member in self.members if member.is_staying}
+        id_by_name = {member.name: member.id for member in self.listed_members}
         for name, host in id_by_name.items():
             table = table if name in workers_by_name else table.without_member(host)
         for name, num_workers in workers_by_name.items():
@@ -234,11 +241,14 @@ def _move_ranks(table: MemberTable) -> dict[int, list[int]]:
     staying = [member for member in table.members if member.num_workers and not member.is_lost]
     awaits_joining_host = any(member.machine is None for member in staying)
     targets = [member for member in staying if member.machine is not None]
+    share_by_host = _share_ranks(table)
     for member in table.members:
         may_wait = table.min_workers == table.rank_limit if member.is_lost else awaits_joining_host
         must_move = (member.is_lost or not member.num_workers) and not may_wait
-        for rank in member.ranks if must_move else member.surplus_ranks:
-            lacking = [each for each in targets if each.is_connected and len(ranks_by_host[each.id]) < each.num_workers]
+        for rank in member.ranks if must_move else member.ranks[share_by_host[member.id] :]:
+            lacking = [
+                each for each in targets if each.is_connected and len(ranks_by_host[each.id]) < share_by_host[each.id]
+            ]
             lacking.sort(key=lambda each: each.id != table.initial_host_by_rank[rank])
             least_loaded = sorted(targets if must_move else (), key=lambda each: len(ranks_by_host[each.id]))
             leader = [each for each in targets if each.id == table.leader.id and not rank]
@@ -248,9 +258,25 @@ def _move_ranks(table: MemberTable) -> dict[int, list[int]]:
     return ranks_by_host
 
 
+def _share_ranks(table: MemberTable) -> dict[int, int]:
+    """Returns how many of a torchrun script's ranks each member should have. Invited machines take them from the
+    fullest machines, until all are even."""
+    shares = {member.id: 0 if member.invitation_id else member.num_workers for member in table.members}
+    invited = [each.id for each in table.members if each.invitation_id and each.is_staying and each.is_connected]
+    invited.sort(key=lambda host: -len(table[host].ranks))  # so that few ranks move
+    while invited:
+        emptiest = min(invited, key=shares.__getitem__)
+        fullest = max(shares, key=shares.__getitem__)
+        if shares[fullest] <= shares[emptiest] + 1:
+            break
+        shares[fullest] -= 1
+        shares[emptiest] += 1
+    return shares
+
+
 def _choose_standby(table: MemberTable) -> int | None:
     followers = [each for each in table.members if each.is_staying and not each.is_lost and each.id != table.leader.id]
-    candidates = [member.id for member in followers if member.state is MemberState.ACTIVE]
+    candidates = [member.id for member in followers if member.state is MemberState.ACTIVE and not member.invitation_id]
     if table.is_scaled:  # only a machine with a worker has the last step
         candidates = [host for host in candidates if table[host].num_workers] or candidates
     presumed = table.standby if table.standby in candidates else next(iter(candidates), None)

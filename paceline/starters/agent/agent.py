@@ -33,7 +33,7 @@ from paceline.core.variables import variable_files
 from paceline.errors import HostError
 from paceline.network.link import Link, LinkClosed, LinkEvent, PeerConnected, PeerMessage
 from paceline.protocol import messages
-from paceline.protocol.hosts.cluster_membership import AgentHeartbeat, ClusterMembership, SetWorkers
+from paceline.protocol.hosts.cluster_membership import AgentHeartbeat, ClusterMembership, RemoveMember, SetWorkers
 from paceline.protocol.hosts.leader_election import NO_CHECKPOINT
 from paceline.protocol.hosts.member_table import FIRST_HOST
 from paceline.run_lock import COORDINATOR_FILE, is_locked
@@ -89,6 +89,15 @@ class Agent:
         self._config.save()
         if channel is not None:
             self._attach_coordinator(LocalCoordinator(config, self._membership, channel))
+
+    @property
+    def config(self) -> AgentConfig:
+        """With the newest table. Any thread may read it."""
+        return replace(self._config, table=self._membership.table)
+
+    @property
+    def was_removed(self) -> bool:
+        return self._membership.has_left
 
     def _listen(self, config: AgentConfig, host: str) -> None:
         self._links = AgentLinks(config, host, self._queue_link_event)
@@ -296,11 +305,11 @@ class Agent:
                 self._workers.start(message)
             case WorkerExited() if self._coordinator is not None and link.peer.rank in self._election.member_hosts:
                 self._coordinator.channel.send(message)
-            case GetConfig(member_id=host):
-                is_member = host in table and table[host].is_staying
-                config = replace(self._config, table=table).for_other_machine(table[host]) if is_member else None
+            case GetConfig(member_id=host, newcomer=newcomer):
+                member = table.get(host) or newcomer
+                config = self.config.for_other_machine(member) if member and member.is_staying else None
                 threading.Thread(target=send_config, args=(link, config), daemon=True).start()
-            case SetWorkers():
+            case SetWorkers() | RemoveMember():
                 self._membership.apply(message)
 
     def _on_heartbeat(self, host: int, heartbeat: AgentHeartbeat) -> None:
@@ -318,6 +327,8 @@ class Agent:
         threading.Thread(target=deliver_after_last_file, daemon=True).start()
 
     def _on_exit(self, exited: WorkerExited) -> None:
+        if self._config.member.invitation_id and exited.exit_code:
+            sys.stderr.write(f"{exited.last_output}\n")  # for ``paceline join``
         if self._coordinator is not None:
             self._coordinator.channel.send(exited)
         else:
@@ -342,7 +353,7 @@ class Agent:
             coordinator.channel.send(WorkerExited(message.task.rank, message.attempt, HOST_UNREACHABLE_EXIT_CODE, why))
 
     def _start_failover_coordinator(self) -> None:
-        config = replace(self._config, table=self._membership.table)
+        config = self.config
         record_takeover(config.agent_directory)
         self._workers.save_optimizers()
         worker_socket = self._workers.standby_worker.request_checkpoint_and_exit(self._workers.processes)

@@ -15,6 +15,7 @@ from paceline.config import Job
 from paceline.config.forwarded_variables import EncodedVariables
 from paceline.core.process.file_snapshot import FileSnapshot
 from paceline.core.process.process_config import decode_job
+from paceline.events import RunInfo
 from paceline.protocol.hosts.member_table import FIRST_HOST, MachineReport, Member, MemberState, MemberTable
 from paceline.run_lock import AGENT_CONFIG_FILE, agent_directory
 from paceline.starters.agent.project_copy import Project
@@ -51,7 +52,9 @@ class AgentConfig(msgspec.Struct, frozen=True, tag="config"):
     def current_job(self, table: MemberTable) -> Job:
         """Returns the job with the machines that ``paceline scale`` has named, without those that have yet to train."""
         job = decode_job(self.encoded_job)
-        members = [member for member in table.members if member.num_workers and member.state is MemberState.ACTIVE]
+        members = [
+            member for member in table.listed_members if member.num_workers and member.state is MemberState.ACTIVE
+        ]
         num_workers = sum(member.num_workers for member in members)
         if not table.is_scaled or not table.min_workers <= num_workers <= job.worker_limit:
             return job
@@ -80,8 +83,14 @@ class AgentConfig(msgspec.Struct, frozen=True, tag="config"):
 def plans_growth(job: Job, table: MemberTable) -> bool:
     """True if the first machine's workers keep their proxies for a later all-reduce, even if they need none now. Such
     workers cannot check the first step, so the user must have shown that machines will be added."""
-    is_expected = job.max_workers is not None or set(table.initial_host_by_rank) == {FIRST_HOST}
+    is_expected = job.open or job.max_workers is not None or set(table.initial_host_by_rank) == {FIRST_HOST}
     return is_expected and job.check_first_step != "error"
+
+
+def has_embedding_servers(run_directory: Path) -> bool:
+    with suppress(OSError, msgspec.DecodeError):
+        return msgspec.json.decode((run_directory / "run.json").read_bytes(), type=RunInfo).has_embedding_servers
+    return False
 
 
 def _format_host(member: Member) -> str:

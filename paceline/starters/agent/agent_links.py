@@ -23,7 +23,7 @@ from paceline.network.link import Link, LinkClosed, LinkEndedError, LinkEvent, L
 from paceline.network.listener import Listener
 from paceline.network.port_acceptor import serve_shared_port
 from paceline.network.tls import TlsCredentials
-from paceline.protocol.hosts.cluster_membership import AgentHeartbeat, SetWorkers
+from paceline.protocol.hosts.cluster_membership import AgentHeartbeat, RemoveMember, SetWorkers
 from paceline.protocol.hosts.link_session import PeerIdentity
 from paceline.protocol.hosts.member_table import Address
 from paceline.starters.agent.agent_config import AgentConfig
@@ -155,7 +155,7 @@ class AgentLinks:
         self._opened.close()
 
     def _link_settings(self, role: str, sink: Callable[[LinkEvent], None]) -> LinkSettings:
-        messages: Any = AgentMessage | ReplicationMessage | GetConfig | SetWorkers
+        messages: Any = AgentMessage | ReplicationMessage | GetConfig | SetWorkers | RemoveMember
         return LinkSettings(
             identity=PeerIdentity(self._local_id, role),
             job_name=self._session_id,

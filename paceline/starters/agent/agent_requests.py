@@ -1,5 +1,5 @@
-"""Requests to an agent from processes that are no members: a new agent asks for its settings, and ``paceline scale``
-for other machines. Both need the job key."""
+"""Requests to an agent from processes that are no members: a new agent asks for its settings, ``paceline scale`` for
+other machines, and ``paceline join`` to leave. All need the job key."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from paceline.network.job_key import JobKey
 from paceline.network.link import Link, LinkClosed, LinkEndedError, LinkEvent, LinkSettings, PeerMessage
 from paceline.network.shared_port import use_shared_port
 from paceline.network.tls import TlsCredentials
-from paceline.protocol.hosts.cluster_membership import SetWorkers
+from paceline.protocol.hosts.cluster_membership import RemoveMember, SetWorkers
 from paceline.protocol.hosts.link_session import LinkLimits, PeerIdentity
-from paceline.protocol.hosts.member_table import Address, MemberTable
+from paceline.protocol.hosts.member_table import Address, Member, MemberTable
 from paceline.protocol.messages import NonNegativeInt
 from paceline.starters.agent.agent_config import AgentConfig
 from paceline.starters.coordinator_address import local_address_for_peer
@@ -43,10 +43,12 @@ class JoinTicket(msgspec.Struct, frozen=True, tag="ticket"):
     shared_port: int
     member_id: int
     python_command: tuple[str, ...] = ()  # with which the agent was started
+    newcomer: Member | None = None  # an invited machine, which the table lacks until its agent reports
 
 
 class GetConfig(msgspec.Struct, frozen=True, tag=55):
     member_id: NonNegativeInt
+    newcomer: Member | None = None
 
 
 class ConfigChunk(msgspec.Struct, frozen=True, tag=56):
@@ -63,7 +65,7 @@ def fetch_config(ticket: JoinTicket) -> AgentConfig:
     """Raises HostError, OSError."""
     chunks = list[bytes]()
     with _connect(ticket) as (link, events), suppress(LinkEndedError):
-        link.send(GetConfig(ticket.member_id))
+        link.send(GetConfig(ticket.member_id, ticket.newcomer))
         while not isinstance(event := events.get(), LinkClosed):
             if isinstance(event, PeerMessage) and event.message.data:
                 chunks.append(event.message.data)
@@ -82,7 +84,7 @@ def send_config(link: Link, config: AgentConfig | None) -> None:
             link.send(ConfigChunk(data[start : start + _CHUNK_BYTES]))
 
 
-def request_workers(config: AgentConfig, request: SetWorkers) -> None:
+def request_change(config: AgentConfig, request: SetWorkers | RemoveMember) -> None:
     """Sends the request to the leader, from a member's machine. Raises HostError."""
     ticket = issue_ticket(config, config.table, config.member.id)
     is_local = config.table.leader.id == config.member.id

@@ -9,8 +9,8 @@ import os
 import shlex
 import socket
 import sys
-from collections.abc import Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from pathlib import Path
 from typing import NoReturn
 
@@ -32,27 +32,34 @@ from paceline.starters.agent.session_files import record_session
 from paceline.starters.agent.thread_counts import thread_limit
 from paceline.system.host_limits import usable_cores
 from paceline.system.map_via_proc import host_id
-from paceline.system.prctl import set_process_name
+from paceline.system.prctl import die_with_parent, set_process_name
 
 AGENT_MODULE = __name__
 
 
-def main(coordinator_fd: int = -1) -> NoReturn:
-    """``coordinator_fd``: the socket to a coordinator on this machine, or -1."""
+def main(
+    coordinator_fd: int = -1, open_service: Callable[[Agent], AbstractContextManager[object]] = nullcontext
+) -> NoReturn:
+    """``coordinator_fd``: the socket to a coordinator on this machine, or -1. ``open_service`` lasts as long as the
+    agent. An invited machine's agent ends with its parent, and exits with 1 if the machine was removed."""
+    parent_pid = os.getppid()
     start = msgspec.json.decode(sys.stdin.buffer.read(), type=AgentConfig | JoinTicket)
     with ExitStack() as exit_stack:
         try:
-            config = _set_up_machine(fetch_config(start), start) if isinstance(start, JoinTicket) else start
+            config = set_up_machine(fetch_config(start), start) if isinstance(start, JoinTicket) else start
+            if config.member.invitation_id:
+                die_with_parent(parent_pid)
             set_process_name("paceline:hand", [config.run_directory.name])
             config.agent_directory.mkdir(parents=True, exist_ok=True)
             exit_stack.enter_context(lock_run_directory(config.agent_directory))
             record_session(config.agent_directory, config.session_id)
             channel = AgentCoordinatorChannel(socket.socket(fileno=coordinator_fd)) if coordinator_fd >= 0 else None
             agent = Agent(config, channel)
+            exit_stack.enter_context(open_service(agent))
         except (PacelineError, OSError) as error:
             sys.exit(f"error: {error}")
         agent.run()
-    sys.exit(0)
+    sys.exit(int(agent.was_removed and bool(config.member.invitation_id)))
 
 
 def describe_machine(
@@ -75,7 +82,8 @@ def describe_machine(
     )
 
 
-def _set_up_machine(config: AgentConfig, ticket: JoinTicket) -> AgentConfig:
+def set_up_machine(config: AgentConfig, ticket: JoinTicket) -> AgentConfig:
+    """Copies the script if necessary, and changes to its working directory. Raises HostError."""
     first = config.table[FIRST_HOST].machine
     assert first is not None
     try:

@@ -51,9 +51,10 @@ class AgentStarter:
     ) -> None:
         self._config = config
         self._cluster = cluster
-        self._available_hosts: Collection[int] = config.table.available_hosts
+        self._available_hosts: Collection[int] = cluster.table.available_hosts
         self._requested_job = decode_job(config.encoded_job)
-        self._can_grow = self._requested_job.worker_limit > self._requested_job.workers or config.table.is_scaled
+        job = self._requested_job
+        self._can_grow = job.open or job.worker_limit > job.workers or config.table.is_scaled
         self._reserved_port_sockets = reserved_port_sockets
         self._launcher: LauncherClient | None = None  # None until training has started for the first time
         self._attempts = count(1)

@@ -14,6 +14,7 @@ from paceline.starters.agent.agent_forkserver import AgentForkserver
 from paceline.starters.agent.agent_messages import StartWorker, WorkerExited
 from paceline.starters.agent.standby_worker import StandbyWorkerHandle
 from paceline.starters.agent.worker_processes import WORKER_MODULE, ProcessTracker, WorkerStarter
+from paceline.starters.transfer_progress import TRANSFER_FILE
 
 FAILOVER_MODULE = "paceline.cli.failover_coordinator"
 # The modules that a new coordinator and its proxies need after a failover.
@@ -26,6 +27,8 @@ class LocalWorkers:
     def __init__(self, config: AgentConfig, on_exit: Callable[[WorkerExited], None]) -> None:
         job = decode_job(config.encoded_job)
         self._run_directory = os.path.abspath(config.run_directory)
+        transfer_file = os.path.abspath(config.agent_directory / TRANSFER_FILE)
+        self._transfer_file = transfer_file if config.member.invitation_id else ""
         self._files = config.file_snapshot.for_remote_hosts(job)
         self._keeps_last_average = job.pace.averages_parameters and not job.is_ddp_script
         modules = WORKER_MODULE, *(_FAILOVER_IMPORTS if config.table.has_standby else ())
@@ -43,6 +46,7 @@ class LocalWorkers:
 
     def start(self, request: StartWorker) -> None:
         task = replace(request.task, file_snapshot=self._files, run_directory=self._run_directory)
+        task = replace(task, transfer_file=self._transfer_file)
         self.has_last_average |= task.is_standby and self._keeps_last_average
         process = self.standby_worker.start(task) if task.is_standby else self.starter.start(task)
         self.processes.add(task.process_index, request.attempt, process)

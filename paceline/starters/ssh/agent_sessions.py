@@ -48,10 +48,8 @@ class AgentSessions:
             self._sessions.kill(host)  # ssh would notice the loss only after 45 s
             self._next_start_s_by_host[host] = 0.0
         self._connected_hosts = connected
-        for member in table.members if table.leader.is_connected else ():
-            is_missing = (
-                member.is_staying and member.id not in (FIRST_HOST, *connected) and member.id in (only or table)
-            )
+        for member in table.listed_members if table.leader.is_connected else ():
+            is_missing = member.id not in (FIRST_HOST, *connected) and member.id in (only or table)
             if is_missing and time.monotonic() >= self._next_start_s_by_host.get(member.id, 0.0):
                 self._start(member, table)
 

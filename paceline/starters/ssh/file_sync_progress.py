@@ -65,17 +65,20 @@ class FileSyncProgress:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, error: type[BaseException] | None, *_: object) -> None:
+    def clear(self) -> None:
+        """Erases the line. The next update begins a new copy."""
         if self._is_terminal and self._progress_by_host:
             sys.stderr.write("\r\x1b[2K")
-            sys.stderr.flush()  # clears the progress line before the next message goes to stdout
+            sys.stderr.flush()  # before the next message goes to stdout
+        self._progress_by_host = {}
+
+    def __exit__(self, error: type[BaseException] | None, *_: object) -> None:
+        hosts = ", ".join(sorted(self._progress_by_host))
+        self.clear()
         if error is None and self._sent_bytes >= 1e6:
             elapsed = _format_minutes_seconds(time.monotonic() - self._start_time_s)
             location = "~/.cache/paceline there, for the next run"
-            self._log(
-                f"copied {_format_megabytes(self._sent_bytes)} MB to {', '.join(sorted(self._progress_by_host))} in "
-                f"{elapsed}; kept in {location}"
-            )
+            self._log(f"copied {_format_megabytes(self._sent_bytes)} MB to {hosts} in {elapsed}; kept in {location}")
 
 
 def _format_megabytes(size_bytes: float) -> str:

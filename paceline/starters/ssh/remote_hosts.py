@@ -58,7 +58,7 @@ class RunHosts(msgspec.Struct, frozen=True):
 def list_run_hosts(session_id: str, table: MemberTable) -> RunHosts:
     """Returns what later commands need to reach the machines that may take over. Call it in the run's working
     directory on the first machine."""
-    others = [member for member in table.members if member.id != FIRST_HOST and member.is_staying]
+    others = [member for member in table.listed_members if member.id != FIRST_HOST]
     can_take_over = table.has_standby and sum(member.num_workers for member in others) >= table.min_workers
     hosts = tuple(
         RemoteHost(member.name, member.id, machine.python_command, machine.working_directory, machine.run_directory)

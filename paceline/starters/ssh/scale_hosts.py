@@ -13,19 +13,16 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-import msgspec
-
 from paceline.config import NEVER, Job
 from paceline.config.ddp_scripts import FIXED_WORLD_SIZE_REASON
 from paceline.core.launcher.control_socket import ControlSocket, send_control_request
 from paceline.core.launcher.scale_handler import format_count_with_noun
 from paceline.core.process.process_config import decode_job
 from paceline.errors import HostError, PacelineError, UsageError
-from paceline.events import RunInfo
 from paceline.protocol import messages
 from paceline.protocol.hosts.member_table import FIRST_HOST, MemberTable
 from paceline.run_lock import agent_directory
-from paceline.starters.agent.agent_config import AgentConfig
+from paceline.starters.agent.agent_config import AgentConfig, has_embedding_servers
 from paceline.starters.launcher_client import LauncherClient
 from paceline.starters.ssh.ssh_hosts import count_workers_on_hosts, parse_worker_hosts
 
@@ -48,12 +45,6 @@ def has_elastic_ranks(job: Job) -> bool:
     """True if a machine has nothing but workers that can join and leave."""
     has_server_hosts = job.server_hosts > 1 or job.servers_apart
     return job.data == "shared" and job.stages == 1 and not (job.is_ddp_script or has_server_hosts)
-
-
-def has_embedding_servers(run_directory: Path) -> bool:
-    with suppress(OSError, msgspec.DecodeError):
-        return msgspec.json.decode((run_directory / "run.json").read_bytes(), type=RunInfo).has_embedding_servers
-    return False
 
 
 def move_job_to_hosts(job: Job, hosts: str) -> Job:
@@ -130,15 +121,19 @@ class RestartListener:
         if self._socket is not None:
             self._socket.serve_pending_requests(partial(self._answer, job, launcher))
 
+    def try_restart(self, new_job: Job, launcher: LauncherClient) -> bool:
+        is_accepted = self.new_job is None and launcher.try_request(messages.StopForRestart())
+        self.new_job = new_job if is_accepted else self.new_job
+        return is_accepted
+
     def _answer(self, job: Job, launcher: LauncherClient, request: messages.AnyMessage) -> messages.ScaleResponse:
         try:
             hosts = request.hosts if isinstance(request, messages.ScaleRequest) else None
             new_job = move_job_to_hosts(job, hosts or "")
-            if self.new_job is not None or not launcher.try_request(messages.StopForRestart()):
+            if not self.try_restart(new_job, launcher):
                 raise UsageError("the run is starting or ending", why="try again in a moment")
         except PacelineError as error:
             return messages.ScaleResponse.from_error(error)
-        self.new_job = new_job
         workers = format_count_with_noun(new_job.workers, "worker")
         return messages.ScaleResponse((f"the run saves a checkpoint, and continues with {workers} on {hosts}",))
 

@@ -36,10 +36,10 @@ from paceline.network.shared_port import split_host_and_port, use_shared_port
 from paceline.protocol.hosts.cluster_membership import RemoveMember
 from paceline.protocol.hosts.member_table import FIRST_HOST, MemberState, MemberTable, list_initial_members
 from paceline.run_lock import AGENTS_DIRECTORY, agent_directory
-from paceline.starters.agent.agent_config import AgentConfig
+from paceline.starters.agent.agent_config import AgentConfig, has_embedding_servers
 from paceline.starters.agent.agent_coordinator import AgentCoordinator, CoordinatorSteppedDownError
 from paceline.starters.agent.agent_messages import AgentCoordinatorChannel
-from paceline.starters.agent.agent_start import AGENT_MODULE, describe_machine
+from paceline.starters.agent.agent_start import describe_machine
 from paceline.starters.agent.cluster_monitor import ClusterMonitor
 from paceline.starters.agent.project_copy import describe_project
 from paceline.starters.coordinator_address import (
@@ -48,6 +48,8 @@ from paceline.starters.coordinator_address import (
     start_module_process,
     warn_insecure,
 )
+from paceline.starters.invitations.first_agent import choose_agent_module
+from paceline.starters.invitations.open_run import OpenRun
 from paceline.starters.launcher_client import LauncherClient
 from paceline.starters.run_supervisor import describe_restart, latest_checkpoint_or_reset
 from paceline.starters.ssh import ssh_hosts
@@ -59,7 +61,6 @@ from paceline.starters.ssh.remote_hosts import list_run_hosts
 from paceline.starters.ssh.scale_hosts import (
     RestartListener,
     has_elastic_ranks,
-    has_embedding_servers,
     min_viable_workers,
 )
 from paceline.starters.ssh.ssh_paths import HostPython, HostRequirements, probe_and_sync_hosts
@@ -71,8 +72,18 @@ _AGENT_EXIT_TIMEOUT_S = 10.0  # time limit for the agents to learn that the run 
 class SshClusterRunner:
     """The hosts of one run. Call ``open`` first and ``close`` at the end."""
 
-    def __init__(self, job: Job, resume: LoadedCheckpoint | None, snapshot: FileSnapshot, *, files: list[str]) -> None:
-        """``files``: the script and its modules."""
+    def __init__(
+        self,
+        job: Job,
+        resume: LoadedCheckpoint | None,
+        snapshot: FileSnapshot,
+        *,
+        files: list[str],
+        offered_files: Sequence[str] = (),
+    ) -> None:
+        """``files``: the script and its modules. ``offered_files``: lines that list what an invited machine gets."""
+        self._offered_files = offered_files
+        self._has_begun = False
         self._file_snapshot = snapshot
         self._source_files = files
         self._job = job
@@ -119,7 +130,9 @@ class SshClusterRunner:
 
     def _limit_workers(self, job: Job) -> Job:
         """Leaves no room for more workers if none can join."""
-        is_reachable = self._other_hosts or self._address.forwarded or self._address.listen_host not in LOOPBACK_HOSTS
+        is_reachable = (
+            job.open or self._other_hosts or self._address.forwarded or self._address.listen_host not in LOOPBACK_HOSTS
+        )
         can_grow = is_reachable and has_elastic_ranks(job) and not job.is_trial
         return job if can_grow else replace(job, max_workers=job.workers)
 
@@ -171,10 +184,12 @@ class SshClusterRunner:
         self._exit_stack.enter_context(
             use_shared_port(address.listen_host, job.port, config.session_id, address.forwarded)
         )
+        open_run = self._open_to_invited_hosts(config) if job.open else None
         parent_socket, child_socket = socket.socketpair()
         with child_socket:
             fd = child_socket.fileno()
-            agent_process = start_module_process(AGENT_MODULE, config, fd, pass_fds=(fd,), start_new_session=True)
+            module = choose_agent_module(config)
+            agent_process = start_module_process(module, config, fd, pass_fds=(fd,), start_new_session=True)
         sessions = AgentSessions(config, dict(enumerate((each.command for each in self._python_by_host.values()), 1)))
         restarts = RestartListener(agent_directory(config.run_directory, FIRST_HOST))
         saved_version = config.table.version
@@ -194,12 +209,22 @@ class SshClusterRunner:
                 with suppress(OSError):
                     list_run_hosts(config.session_id, table).save(config.run_directory)
             restarts.serve_pending_requests(self._job, launcher)
+            if open_run is not None and open_run.has_revoked_member:
+                if not self._has_begun:
+                    self._new_job = self._job
+                    raise Interrupted("a machine is revoked")
+                restarts.try_restart(self._job, launcher)
+            if open_run is not None:
+                open_run.warn_of_embeddings(launcher)
             self._new_job = restarts.new_job
 
         cluster = ClusterMonitor(config.table, AgentCoordinatorChannel(parent_socket), on_poll)
         wait_s = _AGENT_EXIT_TIMEOUT_S
         try:
             _wait_for_agents(cluster)
+            if open_run is not None and not self._has_begun:
+                open_run.wait_for_hosts(cluster, self._log)
+            self._has_begun = True
             coordinator = AgentCoordinator(config, cluster, self._reserved_port_sockets, self._is_restart)
             return coordinator.run(self._resume_checkpoint, watch, notice)
         except CoordinatorSteppedDownError:
@@ -213,8 +238,15 @@ class SshClusterRunner:
             self.close()
             with suppress(subprocess.TimeoutExpired):
                 agent_process.wait(wait_s)
-            if [path.name for path in config.run_directory.glob("*")] == [AGENTS_DIRECTORY]:  # the run has not begun
+            is_empty = [path.name for path in config.run_directory.glob("*")] == [AGENTS_DIRECTORY]
+            if is_empty and self._new_job is None:
                 shutil.rmtree(config.run_directory, ignore_errors=True)
+
+    def _open_to_invited_hosts(self, config: AgentConfig) -> OpenRun:
+        open_run = OpenRun(config, imported_third_party_packages(self._source_files), self._offered_files)
+        if not self._has_begun:
+            self._log("open: paceline invite, in another terminal, lets a machine join")
+        return open_run
 
     def _build_agent_config(self, program: Script, argv: Sequence[str]) -> AgentConfig:
         job = self._limit_workers(self._job)
@@ -253,15 +285,18 @@ class SshClusterRunner:
             list_initial_members(names, host_by_rank),
             host_by_rank,
             rank_limit=job.worker_limit * job.stages,
-            min_workers=min_viable_workers(job) if len(names) > 1 or job.worker_limit > job.workers else job.workers,
+            min_workers=min_viable_workers(job) if self._may_have_other_hosts(job) else job.workers,
             has_standby=can_continue and job.standby != "none",
             has_fixed_ranks=job.is_ddp_script,
         )
         return table.with_joining_hosts(self._added_hosts)
 
+    def _may_have_other_hosts(self, job: Job) -> bool:
+        return bool(job.open or self._other_hosts or job.worker_limit > job.workers)
+
     def _name_of_this_machine(self, job: Job) -> str:
         host, _ = split_host_and_port(self._address.forwarded or self._address.listen_host, 0)
-        if not self._other_hosts and job.worker_limit == job.workers:
+        if not self._may_have_other_hosts(job):
             return "localhost"
         return platform.node() if self._address.forwarded and host in LOOPBACK_HOSTS else host
 

@@ -340,6 +340,7 @@ def start_machines(
     empty: Collection[int] = (),
     bare: Collection[int] = (),
     nat: Mapping[int, Mapping[int, int]] = {},
+    without_sshd: Collection[int] = (),
 ) -> Iterator[Machines]:
     """``shares``: the machines have one disk, as with a file server. ``variables``: names of those that SSH passes.
     ``firewall``: each machine lets only SSH and OPEN_PORT in, and ``Machines.run`` uses that port.
@@ -378,7 +379,7 @@ def start_machines(
             if shares:
                 (directory / "runs").mkdir(exist_ok=True)
                 (disk / "runs").symlink_to(directory / "runs")
-            if machine:
+            if machine and machine not in without_sshd:
                 opened.enter_context(serve_ssh(host, keys, machines.systems[machine], accepted=variables.split()))
                 trust(host, keys)
                 settings += [f"Host {host.address}", f"IdentityFile {keys}/user"]

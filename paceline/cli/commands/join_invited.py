@@ -1,0 +1,141 @@
+"""``paceline join`` without an address: shows what an invitation is for, asks, and trains until Ctrl-C or the end."""
+
+from __future__ import annotations
+
+import codecs
+import getpass
+import shlex
+import signal
+import sys
+import time
+from contextlib import closing, suppress
+from typing import BinaryIO
+
+from paceline.cli.commands.joined_machine import JoinedMachine
+from paceline.cli.parsing.options import Flags, int_option
+from paceline.core.launcher.interrupts import InterruptCounter
+from paceline.errors import ConfigError, UsageError, format_names
+from paceline.paces import MAX_WORKERS
+from paceline.protocol.hosts.invitations import Invitation, looks_like_invitation, parse_invitation
+from paceline.starters.invitations.join_client import JoinClient, RunUnavailableError
+from paceline.starters.invitations.join_messages import RunOffer
+from paceline.starters.invitations.joined_agent import JoinedAgent
+from paceline.starters.invitations.requirements import select_missing
+from paceline.system.signals import handle_signals
+
+_MAX_INPUT_BYTES = 1 << 16
+_RETRY_INTERVAL_S = 2.0
+
+
+def join_by_invitation(flags: Flags) -> int:
+    num_workers = int_option(flags, "workers", 1)
+    if not 1 <= num_workers <= MAX_WORKERS:
+        raise UsageError(f"--workers is {num_workers}; it must be 1 to {MAX_WORKERS}", options={"workers": 1})
+    client = JoinClient(_read_invitation(flags.get("invitation")))
+    offer = client.get_offer()
+    _print_offer(offer, client.address)
+    _check_packages(offer)
+    if not (flags.get("yes") or _confirm()):
+        print("Nothing was run, and the invitation stays valid.")
+        return 1
+    client.accept_invitation()
+    is_under_nohup = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
+    stop_signals = [signal.SIGINT, signal.SIGTERM, *[signal.SIGHUP] * (not is_under_nohup)]
+    with handle_signals(stop_signals, InterruptCounter().raise_on_new_stop_signal):
+        with suppress(KeyboardInterrupt):
+            _train_until_done(client, num_workers)
+            client.delete_machine_key()
+            return 0
+        with suppress(OSError):  # the terminal was closed
+            print("This machine has left. To return, type paceline join, and paste the same invitation.")
+    return 0
+
+
+def reject_invitation_as_argument(word: str) -> None:
+    if looks_like_invitation(word):
+        raise UsageError(
+            "an invitation must not be on the command line",
+            why="other users of this machine and your shell's history would see it",
+            fix="paceline join   (then paste it)",
+        )
+
+
+def _read_invitation(path: str | None) -> Invitation:
+    if path not in (None, "-"):
+        reject_invitation_as_argument(str(path))
+        try:
+            with open(str(path), "rb") as file:
+                return _read_invitation_from(file)
+        except OSError as error:
+            raise UsageError(f"cannot read the invitation in {path}: {error.strerror}") from None
+    if not sys.stdin.isatty():
+        return _read_invitation_from(sys.stdin.buffer)
+    text = ""
+    with suppress(EOFError):
+        text = getpass.getpass("Paste the invitation (it stays hidden): ")
+    return parse_invitation(text)
+
+
+def _read_invitation_from(file: BinaryIO) -> Invitation:
+    """Stops at the end of the invitation, since a pipe may stay open."""
+    data = b""
+    while len(data) < _MAX_INPUT_BYTES and (line := file.readline(_MAX_INPUT_BYTES)):
+        data += line
+        if line.strip():
+            with suppress(UsageError):
+                return parse_invitation(_decode(data))
+    return parse_invitation(_decode(data))
+
+
+def _decode(data: bytes) -> str:
+    """Windows PowerShell's ``>`` writes UTF-16."""
+    return data.decode("utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8", "ignore")
+
+
+def _print_offer(offer: RunOffer, address: str) -> None:
+    lines = [
+        f"{offer.host_name} ({address}) invites this machine to the run {offer.run_name}:",
+        f"  {offer.command}",
+        "The run's machines can then run any code here, with your user's rights.",
+    ]
+    print(*map(_escape_control_characters, lines), sep="\n", flush=True)
+
+
+def _escape_control_characters(text: str) -> str:
+    return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text)
+
+
+def _check_packages(offer: RunOffer) -> None:
+    if missing := select_missing(offer.requirement_by_module):
+        requirements = " ".join(missing.values()).split()
+        unpublished = [module for module, requirement in missing.items() if not requirement]
+        fixes = [shlex.join([sys.executable, "-m", "pip", "install", *requirements])] if requirements else []
+        fixes += [f"copy {format_names(unpublished)} from {offer.host_name}"] if unpublished else []
+        raise ConfigError(
+            f"this Python lacks {format_names(missing)}, which the script imports; the invitation stays valid",
+            fix=_escape_control_characters("; ".join(fixes)),
+        )
+
+
+def _confirm() -> bool:
+    if not (sys.stdin.isatty() and sys.stdout.isatty()):
+        raise UsageError("nothing was run", why="there is no terminal on which to ask you", options={"yes": True})
+    with suppress(EOFError):
+        return input("Join? [y/N] ").strip().lower() in ("y", "yes")
+    return False
+
+
+def _train_until_done(client: JoinClient, num_workers: int) -> None:
+    """Joins again after each stop, failure or restart of the run."""
+    last_reason = ""
+    while True:
+        try:
+            with closing(JoinedAgent(client.get_ticket(num_workers))) as agent:
+                last_reason = ""
+                if JoinedMachine(agent, client).follow():
+                    return
+        except RunUnavailableError as error:
+            if (reason := error.what.partition(": ")[0]) != last_reason:
+                last_reason = reason
+                print(f"{reason}; this machine waits, also for a resume. Ctrl-C leaves", flush=True)
+        time.sleep(_RETRY_INTERVAL_S)

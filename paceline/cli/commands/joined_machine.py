@@ -1,0 +1,134 @@
+"""Shows a run on a machine that has joined it: the start, the run's progress, and this machine's share."""
+
+from __future__ import annotations
+
+import shlex
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+
+import msgspec
+
+from paceline.cli.commands.run import create_console
+from paceline.cli.commands.run_monitor import poll_run
+from paceline.cli.parsing.options import OutputFlags
+from paceline.cli.terminal.console import format_result_line, with_timestamp
+from paceline.cli.terminal.formatting import count_with_plural_noun, format_percent
+from paceline.core.launcher.awaited_hosts import AwaitedHostsReader
+from paceline.core.process.process_config import decode_job
+from paceline.errors import HostError
+from paceline.events import RunInfo, Summary, read_records
+from paceline.protocol.hosts.member_table import MemberState
+from paceline.starters.invitations.join_client import JoinClient, RunUnavailableError
+from paceline.starters.invitations.joined_agent import JoinedAgent
+from paceline.starters.ssh.file_sync_progress import FileSyncProgress
+from paceline.starters.transfer_progress import TRANSFER_FILE, read_transfer
+
+_POLL_INTERVAL_S = 0.2
+_SESSION_CHECK_INTERVAL_S = 10.0
+_SHARE_INTERVAL_S = 60.0
+
+
+class JoinedMachine:
+    def __init__(self, agent: JoinedAgent, client: JoinClient) -> None:
+        self._agent = agent
+        self._client = client
+        self._directory = agent.config.run_directory
+        self._console = create_console(decode_job(agent.config.encoded_job), OutputFlags())
+        self._next_session_check_s = 0.0
+
+    def follow(self) -> bool:
+        """Blocks until the agent ends. Returns True if the run is done. At KeyboardInterrupt, first leaves the run.
+        Raises HostError if the run has removed this machine, and ConfigError if it was revoked."""
+        try:
+            for _ in self._show_progress():
+                if self._agent.exit_code is not None or self._has_new_session():
+                    break
+                time.sleep(_POLL_INTERVAL_S)
+        except KeyboardInterrupt:
+            self._leave()
+            raise
+        finally:
+            self._console.clear_progress_line()
+        return self._report_end()
+
+    def _show_progress(self) -> Iterator[None]:
+        yield from self._show_start()
+        next_share_s = time.monotonic() + _SHARE_INTERVAL_S
+        for _ in poll_run(self._directory, self._console):
+            if time.monotonic() > next_share_s:
+                next_share_s = time.monotonic() + _SHARE_INTERVAL_S
+                self._log_share()
+            yield
+
+    def _show_start(self) -> Iterator[None]:
+        log = self._console.log
+        log(with_timestamp(f"joined as {self._agent.member.name}; loading PyTorch and the script. Ctrl-C leaves"))
+        progress = FileSyncProgress(log)
+        has_named_wait = False
+        try:
+            while (member := self._agent.member).state is MemberState.JOINING or not self._has_events:
+                done_bytes, total_bytes = read_transfer(self._agent.config.agent_directory / TRANSFER_FILE)
+                progress.update("this machine", done_bytes, total_bytes)
+                if not total_bytes:
+                    progress.clear()
+                if member.is_connected and not member.ranks and not has_named_wait:
+                    has_named_wait = True
+                    log("each of the run's workers has a machine; this one takes over when another leaves")
+                yield
+        finally:
+            progress.clear()
+        log(with_timestamp(f"this machine trains with {count_with_plural_noun(len(member.ranks), 'worker')}"))
+
+    @property
+    def _has_events(self) -> bool:
+        return (self._directory / "events.jsonl").exists()
+
+    def _has_new_session(self) -> bool:
+        """True if the run was resumed, while the agent waits for a coordinator that was killed."""
+        if time.monotonic() < self._next_session_check_s or not AwaitedHostsReader(self._directory).poll_long_wait():
+            return False
+        try:
+            ticket = self._client.get_ticket(self._agent.config.member.num_workers)
+        except RunUnavailableError:
+            return False
+        finally:
+            self._next_session_check_s = time.monotonic() + _SESSION_CHECK_INTERVAL_S
+        return ticket.session_id != self._agent.config.session_id
+
+    def _leave(self) -> None:
+        self._console.clear_progress_line()
+        with suppress(OSError):  # the terminal was closed
+            self._console.log("leaving after this step; a second Ctrl-C leaves at once")
+        if self._agent.exit_code is None and self._agent.request_leave():
+            while self._agent.exit_code is None and not AwaitedHostsReader(self._directory).poll_long_wait():
+                time.sleep(_POLL_INTERVAL_S)
+        with suppress(OSError):
+            self._log_share()
+
+    def _report_end(self) -> bool:
+        agent = self._agent
+        if agent.exit_code:
+            raise _removal_error(agent.last_output, agent.table.leader.name)
+        summary = next(read_records(self._directory / "summary.json", Summary), None)
+        if summary is not None:
+            self._console.log(format_result_line(summary))
+        self._log_share()
+        return summary is not None and summary.status == "done"
+
+    def _log_share(self) -> None:
+        with suppress(FileNotFoundError, msgspec.DecodeError):
+            totals = msgspec.json.decode((self._directory / "run.json").read_bytes(), type=RunInfo).worker_times
+            if own := sum(each.samples for each in totals if each.host == self._agent.config.member.name):
+                share = format_percent(own / sum(each.samples for each in totals))
+                self._console.log(f"this machine has trained on {own:,} samples, {share} of all")
+
+
+def _removal_error(output: str, leader_name: str) -> HostError:
+    fix = f"read why on {leader_name}: paceline runs show"
+    last_line = output.rpartition("\n")[2]
+    if last_line.startswith("ModuleNotFoundError: No module named '"):
+        fix = shlex.join([sys.executable, "-m", "pip", "install", last_line.split("'")[1].partition(".")[0]])
+    why = f"its last output:\n{output}" if output else ""
+    return HostError("this machine cannot train; the run continues without it", why=why, fix=fix)

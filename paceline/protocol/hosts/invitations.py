@@ -1,0 +1,112 @@
+"""The invitations of an open run: their text, and the inviter's rules for them.
+
+    paceline1 base32( length u8 | host | port u16 | SHA-256 of the inviter's public key | secret | CRC-32 )
+
+1. An invitation's secret is a key (``network/job_key.py``). It buys one machine a key of its own, until it expires.
+2. A machine's key gets the current job key, until it is revoked.
+3. The inviter keeps only the certificate authority of each key, from which nobody can compute the key.
+"""
+
+from __future__ import annotations
+
+import base64
+import re
+import struct
+import zlib
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from itertools import count
+
+import msgspec
+
+from paceline.errors import UsageError
+
+_VERSION = "1"
+_FIXED_FIELDS = struct.Struct("<H32s32s")
+_CRC_BYTES = 4
+_MAX_NAME_LENGTH = 32
+_ID_LENGTH = 6
+# The last group is longer than any word that merely begins like an invitation.
+_TEXT_PATTERN = re.compile(r"paceline(\d)([a-z0-9]{40,})")
+
+
+@dataclass(frozen=True)
+class Invitation:
+    host: str
+    port: int
+    inviter_key_hash: bytes
+    secret: bytes = field(repr=False)
+
+
+def format_invitation(invitation: Invitation) -> str:
+    host = invitation.host.encode()
+    data = bytes([len(host)]) + host
+    data += _FIXED_FIELDS.pack(invitation.port, invitation.inviter_key_hash, invitation.secret)
+    data += zlib.crc32(data).to_bytes(_CRC_BYTES, "little")
+    return f"paceline{_VERSION}{base64.b32encode(data).decode().rstrip('=').lower()}"
+
+
+def looks_like_invitation(text: str) -> bool:
+    return _TEXT_PATTERN.search(text.lower()) is not None
+
+
+def parse_invitation(text: str) -> Invitation:
+    """Finds the invitation in any text, also in capitals or across lines. Raises UsageError, which never quotes it."""
+    match = _TEXT_PATTERN.search(re.sub(r"[\s>]", "", text).lower())
+    if match is None:
+        raise UsageError("this is no invitation", fix="copy the line from paceline invite that begins with paceline1")
+    if match[1] != _VERSION:
+        raise UsageError("another version of paceline has made this invitation", fix="install the inviter's version")
+    mistyped = UsageError("the invitation is mistyped or cut off", fix="copy all of it again")
+    try:
+        size = 1 + base64.b32decode(match[2][:8], casefold=True)[0] + _FIXED_FIELDS.size + _CRC_BYTES
+        letters = match[2][: -(-8 * size // 5)]
+        data = base64.b32decode(letters + "=" * (-len(letters) % 8), casefold=True)
+        if len(data) != size or zlib.crc32(data[:-_CRC_BYTES]) != int.from_bytes(data[-_CRC_BYTES:], "little"):
+            raise mistyped
+        return Invitation(data[1 : 1 + data[0]].decode(), *_FIXED_FIELDS.unpack_from(data, 1 + data[0]))
+    except ValueError:
+        raise mistyped from None
+
+
+class Authority(msgspec.Struct, frozen=True):
+    """The public side of a key. ``certificate``: in DER."""
+
+    fingerprint: str
+    certificate: bytes
+
+
+class IssuedInvitation(msgspec.Struct, frozen=True):
+    """``expiry_s``: in seconds since 1970, on the inviter's clock."""
+
+    authority: Authority
+    expiry_s: float
+    machine_name: str = ""
+    machine_authority: Authority | None = None
+    last_session_id: str = ""  # of the newest job key that the machine has got
+    is_revoked: bool = False
+
+    @property
+    def id(self) -> str:
+        return self.authority.fingerprint[:_ID_LENGTH]
+
+    @property
+    def authorities(self) -> list[Authority]:
+        return [self.authority, *filter(None, [self.machine_authority])]
+
+    def find_refusal(self, fingerprint: str, now_s: float) -> str:
+        """Returns why the key with this fingerprint, one of ``authorities``, opens nothing; "" if it is valid."""
+        if self.is_revoked:
+            return "the invitation has been revoked"
+        if fingerprint != self.authority.fingerprint:
+            return ""
+        if self.machine_authority is not None:
+            return f"the invitation has been used already, by {self.machine_name}"
+        return "the invitation has expired" if now_s >= self.expiry_s else ""
+
+
+def choose_machine_name(requested: str, taken: Collection[str]) -> str:
+    """Returns a name that is safe in a terminal and in ``--hosts``, and that no other machine has."""
+    name = re.sub(r"[^A-Za-z0-9_.-]", "_", requested[:_MAX_NAME_LENGTH]).lstrip(".-") or "machine"
+    candidates = (f"{name}-{number}" if number > 1 else name for number in count(1))
+    return next(each for each in candidates if each not in taken and each != "localhost")

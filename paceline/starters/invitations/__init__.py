@@ -1,0 +1,1 @@
+"""Lets invited machines join an open run: ``paceline invite`` and ``paceline join``."""

@@ -1,0 +1,202 @@
+"""Machines without an SSH server join an open run by invitation, from behind NAT, and leave it."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import signal
+import subprocess
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from paceline.protocol.hosts.invitations import parse_invitation
+from tests.support.ddp.commands import Oracle
+from tests.support.ddp.commands import oracle as oracle
+from tests.support.ddp.gates import Gate
+from tests.support.ddp.outcomes import assert_close, read_outcome
+from tests.support.hosts.machines import COUNTING_SCRIPT, OPEN_PORT, Machines, start_machines
+from tests.support.hosts.namespaces import firewall_unavailable_reason
+from tests.support.hosts.ssh_server import SERVER
+from tests.support.processes.runner import CommandResult, RunningCommand
+
+pytestmark = [
+    pytest.mark.timeout(600),
+    pytest.mark.long,
+    pytest.mark.skipif(SERVER is None or not shutil.which("ssh"), reason="sshd is not installed (openssh-server)"),
+]
+FIRST, SECOND = "10.77.0.1", "10.77.0.2"
+# Records each start of the script. It fails on machine N while the file broken-N exists.
+PREAMBLE = """
+import os, sys
+board, machine = sys.argv[1].removeprefix("at:"), os.uname().nodename[-1]
+with open(f"{board}/starts", "a") as file:
+    file.write(machine)
+assert open("data.txt").read() == "new"
+if os.path.exists(f"{board}/broken-{machine}"):
+    import a_package_that_this_machine_lacks
+"""
+Start = Callable[..., Machines]
+
+
+@pytest.fixture
+def start(tmp_path: Path) -> Iterator[Start]:
+    """The machines of ``guests`` are behind NAT, and have neither an SSH server nor the project."""
+    if why := firewall_unavailable_reason():
+        pytest.skip(why)
+    with ExitStack() as opened:
+
+        def start(count: int, guests: list[int], **options: dict) -> Machines:
+            options = {"without_sshd": guests, **options, "nat": {each: {} for each in guests} | options.get("nat", {})}
+            machines = opened.enter_context(start_machines(count, tmp_path, empty=guests, old=[], **options))
+            machines.write("train.py", PREAMBLE + COUNTING_SCRIPT)
+            machines.write("data.txt", "new")
+            return machines
+
+        yield start
+
+
+def run_open(machines: Machines, *options: str, script: str = "train.py", **variables: str) -> RunningCommand:
+    words = [script, f"at:{machines.shared_directory}"] if script == "train.py" else [script]
+    running = machines.paceline(0, "run", "--open", "--checkpoint-every", "3s", *options, *words, **variables)
+    running.wait_for_output("paceline invite")
+    machines.wait(lambda: any(machines.disks[0].glob("runs/*/hands/0/order.json")), "the first agent")
+    return running
+
+
+def invite(machines: Machines, name: str) -> CommandResult:
+    invited = machines.paceline(0, "invite").end()
+    assert invited.code == 0, invited.err
+    (machines.shared_directory / name).write_text(invited.out)
+    return invited
+
+
+def join(machines: Machines, machine: int, invitation: str = "", *options: str) -> RunningCommand:
+    if not invitation:
+        invite(machines, invitation := f"invitation-{machine}")
+    path = machines.shared_directory / invitation
+    return machines.paceline(machine, "join", "--invitation", str(path), *(options or ["--yes"]))
+
+
+def starts(machines: Machines) -> str:
+    return "".join(sorted((machines.shared_directory / "starts").read_text()))
+
+
+@pytest.mark.slow
+def test_machines_join_through_two_nats_and_leave_while_first_trains(start: Start) -> None:
+    machines = start(3, [1, 2], nat={0: {40000: OPEN_PORT}})
+    running = run_open(machines, "--advertise", f"{FIRST}:40000", "--env", "TOKEN", TOKEN="1")
+    machines.await_steps(0)
+    invited = invite(machines, "first")
+    assert all(word in invited.err for word in ("can run code", "train.py", "data.txt", "TOKEN")), invited.err
+    unconfirmed = join(machines, 1, "first", "--workers", "1").end()
+    assert (unconfirmed.code, "python train.py" in unconfirmed.out, "--yes" in unconfirmed.err) == (2, True, True)
+    leaving = join(machines, 1, "first")
+    leaving.wait_for_output("this machine trains")
+    assert "used already, by host1" in join(machines, 2, "first").end().err
+    staying = join(machines, 2)
+    machines.await_steps(0, 1, 2)
+    leaving.signal(signal.SIGINT)
+    assert leaving.end().code == 0
+    running.wait_for_output("host1 has left the run")
+    machines.await_steps(0, 2)
+    (config,) = machines.disks[0].glob("runs/*/config.toml")
+    assert 'hosts = "localhost"' in config.read_text()
+    machines.finish()
+    ended, stayed = running.end(), staying.end()
+    assert (ended.code, stayed.code, starts(machines), machines.max_rollback(0) <= 0) == (0, 0, "012", True), ended.out
+    assert "this machine has trained on" in stayed.out
+    assert not any(machines.caches[2].glob("paceline/.keys/*"))
+    secrets = invited.out.strip().encode(), parse_invitation(invited.out).secret
+    files = [path for root in (*machines.disks, *machines.caches) for path in root.rglob("*") if path.is_file()]
+    assert not [path for path in files for secret in secrets if secret in path.read_bytes()]
+
+
+def test_joined_machine_waits_for_resume_and_is_locked_out_by_revocation(start: Start) -> None:
+    machines = start(3, [1, 2])
+    running = run_open(machines, "--min-hosts", "3")
+    revoked, staying = join(machines, 1), join(machines, 2)
+    machines.await_steps(0, 1, 2)
+    assert machines.steps(1)[0][1] == 12, "all three take the first step"
+    assert machines.paceline(0, "stop").end().code == 0
+    running.end()
+    staying.wait_for_output("this machine waits")
+    resumed = machines.paceline(0, "resume")
+    machines.await_steps(0, 1, 2)
+    (order,) = machines.disks[0].glob("runs/*/hands/0/order.json")
+    job_key = json.loads(order.read_text())["job_key_hex"]
+    assert machines.paceline(0, "invite", "--revoke", "host1").end().code == 0
+    assert "has been revoked" in revoked.end().err
+    machines.await_steps(0, 2)
+    assert json.loads(order.read_text())["job_key_hex"] != job_key
+    assert "used by host1, revoked" in machines.paceline(0, "invite", "--list").end().out
+    machines.kill(0)
+    resumed.end()
+    resumed = machines.paceline(0, "resume", "--min-hosts", "1")
+    machines.await_steps(0, 2, count=100)
+    machines.finish()
+    assert (resumed.end().code, staying.end().code) == (0, 0)
+
+
+def test_failing_script_costs_only_the_joined_machine_which_may_try_again(start: Start) -> None:
+    machines = start(2, [1])
+    running = run_open(machines, "--pace", "overlap:4", "--codec", "int8")
+    (broken := machines.shared_directory / "broken-1").touch()
+    machines.await_steps(0)
+    failed = join(machines, 1).end()
+    assert "pip install a_package_that_this_machine_lacks" in failed.err, failed.out + failed.err
+    broken.unlink()
+    joined = join(machines, 1, "invitation-1")
+    machines.await_steps(0, 1)
+    (machines.shared_directory / "end").touch()
+    assert (running.end().code, joined.end().code, starts(machines)) == (0, 0, "011")
+
+
+def test_joined_machine_follows_failover(start: Start) -> None:
+    machines = start(3, [2])
+    run_open(machines, "--hosts", f"localhost,{SECOND}")
+    joined = join(machines, 2)
+    machines.await_steps(0, 1, 2)
+    machines.await_checkpoint_copy(1)
+    machines.lose(0)
+    machines.await_coordinator(1)
+    machines.await_steps(1, 2)
+    machines.finish()
+    assert joined.end().code == 0
+
+
+def test_machine_joins_through_reverse_tunnel(start: Start) -> None:
+    machines = start(2, [], nat={0: {}})
+    ssh = shutil.which("ssh", path=machines.path_with_keys)
+    words = "-R", f"29600:localhost:{OPEN_PORT}", "-o", "ExitOnForwardFailure=yes", SECOND, "echo open; cat"
+    command = [*machines.hosts[0].exec_prefix, ssh, *words]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as tunnel:
+        tunnel.stdout.readline()
+        running = run_open(machines, "--advertise", "127.0.0.1:29600")
+        joined = join(machines, 1)
+        machines.await_steps(0, 1)
+        (machines.shared_directory / "end").touch()
+        assert (running.end().code, joined.end().code) == (0, 0)
+    machines.finish()
+
+
+@pytest.mark.parametrize("script", ["ddp_loop.py", "trainer.py"])
+def test_ranks_of_unchanged_script_move_to_joined_machine_and_back(start: Start, oracle: Oracle, script: str) -> None:
+    expected = oracle(script, 2)
+    machines = start(2, [1])
+    gate = Gate(machines, script, step=10)
+    running = run_open(machines, "--workers", "2", script=script)
+    gate.await_ranks(2)
+    joined = join(machines, 1)
+    running.wait_for_output(f"worker 1 moves from {FIRST} to host1")
+    gate.move_to(17)
+    gate.await_ranks(2)
+    joined.wait_for_output("this machine trains")
+    joined.signal(signal.SIGINT)
+    running.wait_for_output(f"worker 1 moves from host1 to {FIRST}")
+    gate.open()
+    ended = running.end()
+    assert (ended.code, joined.end().code) == (0, 0), ended.out + ended.err
+    assert_close(read_outcome(machines.disks[0]).ranks, expected.ranks)
