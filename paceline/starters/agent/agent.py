@@ -35,7 +35,7 @@ from paceline.network.link import Link, LinkClosed, LinkEvent, PeerConnected, Pe
 from paceline.protocol import messages
 from paceline.protocol.hosts.cluster_membership import AgentHeartbeat, ClusterMembership, RemoveMember, SetWorkers
 from paceline.protocol.hosts.leader_election import NO_CHECKPOINT
-from paceline.protocol.hosts.member_table import FIRST_HOST
+from paceline.protocol.hosts.member_table import FIRST_HOST, Address
 from paceline.run_lock import COORDINATOR_FILE, is_locked
 from paceline.starters.agent.agent_config import AgentConfig, FailoverConfig
 from paceline.starters.agent.agent_links import AGENT_LINK_ROLE, REPLICATION_LINK_ROLE, AgentLinks, choose_listen_host
@@ -83,7 +83,8 @@ class Agent:
         self._needs_last_average = False  # True while this standby has no copy, and could take over only from memory
         self._had_ready_standby = False  # when this leader last had its address
         self._live_hosts = set[int]()  # the other machines that were not lost at the last check
-        self._peer_hosts = set[int]()  # the live machines with which this machine's workers may exchange gradients
+        # The live machines with which this machine's workers may exchange gradients.
+        self._address_by_peer = dict[int, Address | None]()
         self._announced_state: object = None  # a change is sent without waiting for a tick
         self._is_shutting_down = False  # True after SIGTERM
         self._config.save()
@@ -222,19 +223,19 @@ class Agent:
 
     def _end_links_to_lost_hosts(self) -> None:
         """Ends this agent's links to lost machines. Also tells its workers to end their links to machines that this
-        agent or the leader has lost."""
+        agent or the leader has lost, or that have a new address."""
         table = self._membership.table
         previous, self._live_hosts = self._live_hosts, set(self._election.silent_ticks_by_host)
         for host in previous - self._live_hosts:
             self._links.disconnect(host)
-        peers = {member.id for member in table.members if member.id in self._live_hosts and not member.is_lost}
+        peers = {each.id: each.address for each in table.members if each.id in self._live_hosts and not each.is_lost}
         # If the run cannot continue without the lost machine, or that machine is the leader, keep the workers' links to
         # it: the run has to wait anyway, and the outage may be short.
         if sum(member.id in (*peers, self._local_id) for member in table.member_by_rank.values()) >= table.min_workers:
-            for host in self._peer_hosts - peers - {self._election.term.leader_host}:
-                if host in table and (machine := table[host].machine) is not None:
+            for host, _ in self._address_by_peer.items() - peers.items():
+                if host != self._election.term.leader_host and host in table and (machine := table[host].machine) is not None:
                     self._workers.starter.notify_all(HostLost(machine.host_id))
-        self._peer_hosts = peers
+        self._address_by_peer = peers
 
     def _write_coordinator_file(self) -> None:
         with suppress(OSError):
