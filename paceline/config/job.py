@@ -555,7 +555,7 @@ class Job:
     ).with_default(())
     advertise: str | None = Option(
         "--advertise HOST:PORT", TEXT, HelpGroup.MACHINES,
-        help="with --hosts, the address and port that are forwarded to --port of this machine",
+        help="with --hosts or --open, the address and port that are forwarded to --port of this machine",
         default_help="this machine's, as SSH sees it",
         identifies_job=False, needs_several_hosts=True,
         instead_of_init="paceline run --hosts localhost,ADDRESS --port N --advertise HOST:PORT SCRIPT",
