@@ -43,10 +43,10 @@ if run.is_main:
 """
 
 
-def start(runner: Runner) -> RunningCommand:
+def start(runner: Runner, *options: str) -> RunningCommand:
     runner.write("counting.py", COUNTING_MODULE)
     prepare(runner, (1, 2, 3))
-    return runner.start_run(SCRIPT, "--workers", "2", "--max-workers", "5", "--check-first-step", "off")
+    return runner.start_run(SCRIPT, "--workers", "2", "--max-workers", "5", "--check-first-step", "off", *options)
 
 
 def find_run(runner: Runner) -> Path:
@@ -87,3 +87,20 @@ def test_ranks_with_gaps_count_each_sample_once_and_resume(runner: Runner) -> No
     ended = runner.paceline("resume")
     assert ended.code == 0, ended.err
     assert json.loads((stopped.directory / "counts.json").read_text()) == [EPOCHS] * SAMPLES
+
+
+def test_lost_rank_is_added_again_only_after_peer_has_dropped_it(runner: Runner) -> None:
+    running = start(runner, "--min-workers", "1")
+    with paused_at(runner, running, 1) as events:
+        send_control_request(find_run(runner), messages.HostStatusChanged(1, "desk", is_reconnected=False))
+        events.wait_for_output("the other goes on without it")
+        assert change(runner, 1, is_added=True).is_pending
+        assert send_control_request(find_run(runner), messages.ScaleRequest(2)).error_class
+    with paused_at(runner, running, 2) as events:
+        assert change(runner, 1, is_added=True) == messages.ScaleResponse()
+        events.wait_for_output("worker 1 has joined the others")
+    with paused_at(runner, running, 3):
+        pass
+    ended = running.end()
+    assert "epoch 2 has 2 of 2" in ended.log(0)
+    assert json.loads((ended.directory / "counts.json").read_text()) == [EPOCHS] * SAMPLES

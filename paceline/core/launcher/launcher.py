@@ -397,6 +397,10 @@ class Launcher:
         response = self._scale_handler.describe_or_refuse(request)
         if response.error_class or (request.workers is None and request.servers is None):
             return response
+        if any(map(self._run_state.is_being_dropped, range(request.workers or 0))):
+            return messages.ScaleResponse(
+                error_class="UsageError", what="a worker has just been lost", why="try again after this step"
+            )
         try:
             for rank in range(self._coordinator.desired_num_workers, request.workers or 0):
                 self._shared_segments.reserve_memory_for_worker(rank)
@@ -444,6 +448,8 @@ class Launcher:
         ):
             return messages.ScaleResponse(error_class="UsageError", what="the run is starting or ending")
         if change.is_reconnected and not coordinator.has_worker(rank):
+            if self._run_state.is_being_dropped(rank):
+                return messages.ScaleResponse(is_pending=True)
             try:
                 self._shared_segments.reserve_memory_for_worker(rank)
             except errors.HostError as error:

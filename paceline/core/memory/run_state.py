@@ -451,6 +451,10 @@ class RunState(TrackedRunState):
         self.notify(worker)  # wakes processes that wait for the dead worker
         self.wake_all_futex_waiters()
 
+    def is_being_dropped(self, worker: int) -> bool:
+        """True until another worker has handled this one's loss. A worker added before would never get a shard."""
+        return bool(self.permanently_lost[worker]) and self.worker_state[worker] != EXITED
+
     def mark_joining(self, worker: int, collectives: int) -> None:
         """Announces that an additional worker is about to start. Only the launcher calls this.
 
