@@ -100,7 +100,7 @@ class _FaultyRun:
         cause_fault()
         last_step = max(first_step + _WINDOW_STEPS, max(self._steps_since(0.0)) + _WINDOW_STEPS // 2)
         self._wait_for_step(last_step)
-        repeated_steps = max(first_step - min(self._steps_since(start_s)), 0)
+        repeated_steps = len({step for step in self._steps_since(start_s) if step < first_step})
         size_bytes = standby.count_bytes() - start_bytes
         return FaultCost(name, time.monotonic() - start_s, repeated_steps, size_bytes, last_step - first_step)
 

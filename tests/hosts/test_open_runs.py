@@ -19,8 +19,10 @@ from tests.support.ddp.gates import Gate
 from tests.support.ddp.outcomes import assert_close, read_outcome
 from tests.support.hosts.machines import COUNTING_SCRIPT, OPEN_PORT, Machines, start_machines
 from tests.support.hosts.namespaces import firewall_unavailable_reason
+from tests.support.hosts.other_platforms import ARM_TOOLS, install_arm_python, install_other_python
 from tests.support.hosts.ssh_server import SERVER
 from tests.support.processes.runner import CommandResult, RunningCommand
+from tests.versions import find_conda
 
 pytestmark = [
     pytest.mark.timeout(600),
@@ -165,6 +167,32 @@ def test_joined_machine_follows_failover(start: Start) -> None:
     machines.await_steps(1, 2)
     machines.finish()
     assert joined.end().code == 0
+
+
+@pytest.mark.downloads
+@pytest.mark.timeout(3600)
+@pytest.mark.no_fork_server
+@pytest.mark.parametrize("install", [install_other_python, install_arm_python])
+def test_machine_with_own_python_pytorch_and_processor_trains_same_weights(start: Start, install: Callable) -> None:
+    """Any warning that the replicas differ fails a test."""
+    if not (find_conda() if install is install_other_python else all(map(shutil.which, ARM_TOOLS))):
+        pytest.skip(f"needs micromamba, or {ARM_TOOLS}")
+    python = install()
+    machines = start(2, [1], timeout_s=1800)
+    machines.wait_timeout_s = 900
+    running = run_open(machines)
+    invite(machines, "invitation")
+    words = "-P", "-m", "paceline", "join", "--yes", "--invitation", machines.shared_directory / "invitation"
+    command = [*machines.command_prefix(1), python, *words]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as joined:
+        try:
+            assert any("this machine trains" in line for line in joined.stdout), machines.report()
+            machines.await_steps(0, 1, count=200)
+            machines.finish()
+        finally:
+            machines.kill(1)
+    ended = running.end()
+    assert (ended.code, joined.returncode, starts(machines)) == (0, 0, "01"), ended.out
 
 
 def test_machine_joins_through_reverse_tunnel(start: Start) -> None:

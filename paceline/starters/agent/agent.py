@@ -233,7 +233,11 @@ class Agent:
         # it: the run has to wait anyway, and the outage may be short.
         if sum(member.id in (*peers, self._local_id) for member in table.member_by_rank.values()) >= table.min_workers:
             for host, _ in self._address_by_peer.items() - peers.items():
-                if host != self._election.term.leader_host and host in table and (machine := table[host].machine) is not None:
+                if (
+                    host != self._election.term.leader_host
+                    and host in table
+                    and (machine := table[host].machine) is not None
+                ):
                     self._workers.starter.notify_all(HostLost(machine.host_id))
         self._address_by_peer = peers
 

@@ -185,7 +185,7 @@ def check_cpu_and_glibc_compatible(host: str, processor: str, libc: str, needed_
         what = f"{host} has glibc {libc}, and this machine's Python needs {needed_libc}"
         why += "; a Python of conda-forge or uv needs less"
     if what:
-        raise ConfigError(what, why=why, fix=f"install paceline on {host} yourself, and start both with torchrun")
+        raise ConfigError(what, why=why, fix=f"install paceline on {host} yourself, and let it join: run --open")
 
 
 def has_older_libc(libc: str) -> bool:
@@ -198,7 +198,7 @@ def import_failure_error(host: str, output: str) -> ConfigError:
     return ConfigError(
         f"{host} cannot import the packages that were copied from this machine",
         why=(output.strip().splitlines() or ["Python has crashed"])[-1].strip(),
-        fix=f"install paceline on {host} yourself, and start both with torchrun",
+        fix=f"install paceline on {host} yourself, and let it join: run --open",
     )
 
 

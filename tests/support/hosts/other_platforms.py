@@ -1,0 +1,69 @@
+"""Installs this paceline for another Python and PyTorch, or for ARM under qemu, below .cache/versions."""
+
+from __future__ import annotations
+
+import shlex
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+from tests.support.paths import ROOT
+from tests.versions import PROJECT, Environment
+
+ARM_TOOLS = ("qemu-aarch64", "aarch64-linux-gnu-gcc")  # Debian: qemu-user gcc-aarch64-linux-gnu libc6-dev-arm64-cross
+_ARM_TORCH = "torch==2.9.1"  # its wheel for ARM needs no CUDA
+_ARM_PLATFORMS = ("manylinux_2_28_aarch64", "manylinux2014_aarch64")
+_C_FLAGS = ("-O3", "-ffp-contract=off", "-fno-math-errno", "-fPIC", "-shared")  # as in hatch_build.py
+
+
+def install_other_python() -> Path:
+    return Environment("other-machine", ("python=3.13", "pytorch=2.7=cpu*", "numpy")).python()
+
+
+def install_arm_python() -> Path:
+    """Returns a script that Python takes for its own executable, so that its child processes are emulated too."""
+    system = ROOT / ".cache" / "versions" / "arm"
+    packages = system / "usr" / "lib" / "python3" / "dist-packages"
+    python = system / "usr" / "bin" / "emulated-python"
+    if not python.exists():
+        shutil.rmtree(system, ignore_errors=True)
+        _unpack_debian_packages(system, "python3.11", "libstdc++6")
+        platforms = (f"--platform={name}" for name in _ARM_PLATFORMS)
+        install = [
+            sys.executable,
+            "-m",
+            "pip",
+            "install",
+            "-q",
+            "--target",
+            packages,
+            "--only-binary=:all:",
+            *platforms,
+        ]
+        subprocess.run([*install, "--python-version=3.11", _ARM_TORCH, *PROJECT["dependencies"]], check=True)
+        words = ARM_TOOLS[0], "-cpu", "neoverse-n1", "-L", system, "-0", python, python.with_name("python3.11")
+        python.write_text(f'#!/bin/sh\nexec {shlex.join(map(str, words))} "$@"\n')
+        python.chmod(0o755)
+    own = packages / "paceline"
+    shutil.rmtree(own, ignore_errors=True)
+    shutil.copytree(ROOT / "paceline", own, ignore=shutil.ignore_patterns("*.so"))
+    for folder in {source.parent for source in own.rglob("*.c")}:
+        subprocess.run(
+            [ARM_TOOLS[1], *_C_FLAGS, "-o", folder / "libcompiled.so", *folder.glob("*.c"), "-lm"], check=True
+        )
+    return python
+
+
+def _unpack_debian_packages(system: Path, *names: str) -> None:
+    """Leaves this machine's own list of packages alone."""
+    apt = system / "apt"
+    for folder in ("lists", "archives"):
+        (apt / folder / "partial").mkdir(parents=True)
+    (apt / "status").touch()
+    settings = "APT::Architecture=arm64", "APT::Architectures=arm64", f"Dir::State={apt}", f"Dir::Cache={apt}"
+    command = ["apt-get", "-qq", *(f"-o{each}" for each in (*settings, f"Dir::State::status={apt}/status"))]
+    subprocess.run([*command, "update"], check=True)
+    subprocess.run([*command, "install", "-y", "--download-only", "--no-install-recommends", *names], check=True)
+    for archive in (apt / "archives").glob("*.deb"):
+        subprocess.run(["dpkg", "-x", archive, system], check=True)
