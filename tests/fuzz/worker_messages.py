@@ -128,6 +128,7 @@ def _notifications() -> list[Any]:
     notes.show_notice("warning")
     notes.report_local_step(0, False, 1, PushedGradientsInfo(b"\1\0"))
     notes.report_missed_average(0, 1)
+    notes.offer_to_regroup(0, 2)
     notes.on_zero_grad(0, True)
     notes.report_sent_bytes(0, 4096)
     notes.pause_standby(0, True)

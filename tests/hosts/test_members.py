@@ -7,6 +7,7 @@ import shutil
 import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from itertools import groupby
 from pathlib import Path
 
 import pytest
@@ -51,6 +52,27 @@ for numbers in loader:
         file.write(f"{time.time()} 0\\n")
 result = schedule.last_epoch, schedule.total_iters, int(counts.count_nonzero()), counts.sum().item()
 json.dump(result, open(f"{board}/result-{machine}", "w"))
+"""
+# Records the route of each step. It is slow until the file ``hurry`` exists.
+ROUTE_SCRIPT = """
+import json, time, torch, paceline
+torch.manual_seed(0)
+run = paceline.init()
+model = torch.nn.Linear(200, 200)
+loader = torch.utils.data.DataLoader(torch.arange(4000), batch_size=4)
+model, optimizer, loader = run.wrap(model, torch.optim.AdamW(model.parameters()), loader)
+sender = run.worker.runtime.dist_optimizers[0].sender
+for numbers in loader:
+    time.sleep(0 if os.path.exists(f"{board}/hurry") else 0.4)
+    optimizer.zero_grad()
+    (model(torch.randn(4, 200)) - 1).square().mean().backward()
+    num_averaged = len(sender.allreduce.workers) if sender.is_allreduce_enabled else 0
+    optimizer.step()
+    with open(f"{board}/steps-{machine}", "a") as file:
+        file.write(f"{time.time()} {num_averaged}\\n")
+    with open(f"{board}/samples-{machine}", "a") as file:
+        print(*numbers.tolist(), file=file)
+json.dump(model.weight.tolist(), open(f"{board}/result-{machine}", "w"))
 """
 Start = Callable[..., Machines]
 
@@ -113,6 +135,26 @@ def test_schedule_ends_with_training_after_machines_have_come_and_gone(start: St
     first, third = (json.loads((machines.shared_directory / f"result-{each}").read_text()) for each in (0, 2))
     assert (first, first[0]) == (third, first[1])
     assert first[2] >= 6000 - 4 * 2 * 4  # the last period may have a rate of 0
+
+
+@pytest.mark.parametrize(("pace", "codec"), [("overlap:4", "int8"), ("sync", "int8"), ("local:4:nesterov", "none")])
+def test_machines_allreduce_in_every_step_while_one_replaces_another(start: Start, pace: str, codec: str) -> None:
+    machines = start(3, ROUTE_SCRIPT)
+    board = machines.shared_directory
+    running = run_on(machines, f"localhost,{SECOND}", *PORT, "--pace", pace, "--codec", codec)
+    machines.await_steps(0, 1, count=3)
+    assert scale(machines, f"localhost,{SECOND},{THIRD}").code == 0, machines.report()
+    machines.await_steps(2)
+    assert scale(machines, f"localhost,{THIRD}").code == 0
+    running.wait_for_output(f"{SECOND} has left the run")
+    (board / "hurry").touch()
+    ended = running.end()
+    assert (ended.code, "differ" in ended.out + ended.err) == (0, False), ended.out + ended.err
+    samples = [int(word) for path in board.glob("samples-*") for word in path.read_text().split()]
+    assert sorted(samples) == [*range(4000)]
+    assert (board / "result-0").read_text() == (board / "result-2").read_text()
+    for machine, sizes in ((0, [2, 3, 2]), (2, [3, 2])):
+        assert [size for size, _ in groupby(size for _, size in machines.steps(machine))] == sizes
 
 
 @pytest.mark.parametrize("options", [PORT, ()], ids=["while_training", "after_restart"])

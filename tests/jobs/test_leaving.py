@@ -12,7 +12,6 @@ import torch
 from torch import nn, optim
 from torch.utils.data import DataLoader, IterableDataset
 
-from paceline.hosts.remote.host_aggregation import HostAggregator
 from paceline.paces import parse_pace
 from paceline.run.session import Run
 from tests.support.jobs.driver import local_runtime, run_job
@@ -98,16 +97,26 @@ def test_leaving_worker_loses_and_repeats_no_sample(pace: str, assign: str, host
     assert first.share_of_schedule == last.share_of_schedule == 1.0
 
 
-def test_other_hosts_allreduce_three_steps_after_worker_leaves(monkeypatch: pytest.MonkeyPatch) -> None:
-    steps, join = list[int](), HostAggregator.join_new_group
+@pytest.mark.parametrize("codec", ["none", "int8"])
+@pytest.mark.parametrize("pace", ["sync", "local:4", "overlap:4"])
+def test_other_hosts_allreduce_in_first_step_after_worker_leaves(pace: str, codec: str) -> None:
+    def record_group_sizes(run: Run) -> list[int]:
+        sizes = []
 
-    def recording_join(self: HostAggregator, optimizer: Any) -> bool:
-        steps.append(optimizer._client.status.step)
-        return join(self, optimizer)
+        def watch(loader: Iterable[torch.Tensor]) -> Iterator[torch.Tensor]:
+            for batch in loader:
+                sender = run.worker.runtime.dist_optimizers[0].sender
+                sizes.append(len(sender.allreduce.workers) if sender.is_allreduce_enabled else 0)
+                yield batch
 
-    monkeypatch.setattr(HostAggregator, "join_new_group", recording_join)
-    run_job(train, workers=3, elsewhere=True, hosts=("", "b", "c"))
-    assert steps == [ASKED_AT_BATCH + 1 + 3] * 2
+        train(run, read=watch)
+        return sizes
+
+    first, left, last = run_job(
+        record_group_sizes, workers=3, pace=parse_pace(pace), codec=codec, elsewhere=True, hosts=("", "b", "c")
+    )
+    num_steps = len(left) + (4 if pace == "overlap:4" else 0)  # its unsent changes go with the next period
+    assert first[: num_steps + 8] == last[: num_steps + 8] == [3] * num_steps + [2] * 8
 
 
 def test_leaving_worker_loses_no_sample_of_stream() -> None:

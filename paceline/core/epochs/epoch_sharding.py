@@ -96,6 +96,15 @@ class EpochSharding:
         self._loaders[loader].shard.assignment = history.shard_assignment(self._rank, sharding + 1)
         return True
 
+    def owners_after_join(self, loader: int) -> tuple[int, ...]:
+        """Returns the owners of the current shards if a new worker has caused this sharding; otherwise nobody."""
+        if (sharding := self._loaders[loader].shard.sharding) is None:
+            return ()
+        with self._lock:
+            history = self._run_state.sharding_state.sharding_history(loader, sharding[0])
+        is_after_join = history is not None and history.first_sharding_id == sharding[1]
+        return history.initial_shard_owners if history is not None and is_after_join else ()
+
     def assign_shard_for_dummy_batch(self, loader: int) -> None:
         """Lets this worker read a dummy batch from any shard, as its own shard may be empty."""
         if self.is_data_shared:

@@ -29,6 +29,8 @@ class ShardEndWaiter:
         self._epoch_barrier = epoch_barrier
         self._state_restorer = state_restorer
         self._has_asked_for_shard = False  # True once this worker has joined mid-epoch and asked for a shard
+        pace = self._context.job.pace
+        self._serves_new_owners_at_once = pace.is_synchronous or not pace.sends_gradients
 
     def wait_for_more_batches(self, loader: int, can_end_early: bool = False, is_early: bool = False) -> bool:
         self._epoch_barrier.has_waited_for_peers = False
@@ -66,7 +68,7 @@ class ShardEndWaiter:
                 has_more or record.loop.has_yielded_batch or self._components.termination.global_end_status
             ):
                 self._state_restorer.refresh_script_state()  # the epoch has ended without a shard for this worker
-            if not self._context.job.pace.sends_gradients:
+            if self._serves_new_owners_at_once:
                 self._serve_new_shard_owners(epoch_id, has_more=has_more)
         self._components.schedule.end_shard(loader)
         if has_more:
@@ -76,7 +78,7 @@ class ShardEndWaiter:
 
     def _serve_new_shard_owners(self, epoch_id: int, *, has_more: bool) -> None:
         """Sends this script's state to the workers that have just got their first shard. A proxy could next do so at
-        the period's end, and all would then wait a whole period for these workers."""
+        the period's end, or after the hosts have regrouped, for which all wait for these workers."""
         run_state = self._context.run_state
         if run_state.sharding_before_state_request[self._context.rank]:  # this worker has not needed to ask
             with self._context.lock:
@@ -117,7 +119,7 @@ class ShardEndWaiter:
             reason = "" if is_early else next((text for text, applies in reasons.items() if applies), "")
             if not reason and run_state.drained_epochs[loader] <= epoch:
                 shardings.request_reshard(loader, epoch, WORKER_JOINED)
-                if is_new and not job.pace.sends_gradients:
+                if is_new and self._serves_new_owners_at_once:
                     run_state.sharding_before_state_request[self._context.rank] = epoch_id
         if reason:
             text = f"worker {self._context.rank} gets no batches before epoch {self._components.progress.epoch + 1}"

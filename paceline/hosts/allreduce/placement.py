@@ -23,7 +23,7 @@ from paceline.protocol.hosts.mirror_messages import (
 
 
 def job_allows_allreduce(job: Job, num_planned_workers: int = 0) -> bool:
-    return _job_allows_mirrors(job) and (max(job.workers, num_planned_workers) > 2 or _needs_reducers(job))
+    return job_allows_mirrors(job) and (max(job.workers, num_planned_workers) > 2 or _needs_reducers(job))
 
 
 def _needs_reducers(job: Job) -> bool:
@@ -41,7 +41,7 @@ def has_equal_weights(job: Job) -> bool:
     return job.pace.num_fragments > 0 and not job.balance
 
 
-def _job_allows_mirrors(job: Job) -> bool:
+def job_allows_mirrors(job: Job) -> bool:
     """True if the job's options let other hosts, however many, update their own copies of the parameters."""
     return job.pace.is_synchronous and not job.servers and not job.batches_per_step
 
@@ -98,7 +98,7 @@ class ParameterPlacementPolicy:
     def may_join_new_group(self, spec: OptimizerSpec) -> bool:
         """True if this worker can join an all-reduce that is formed during the run."""
         has_same_bits = self.can_map_shared_memory or self.has_same_cpu_and_torch
-        is_possible = _job_allows_mirrors(self.job) and self.topology.may_span_hosts
+        is_possible = job_allows_mirrors(self.job) and self.topology.may_span_hosts
         return is_possible and has_same_bits and not _must_round_once(self.job, spec)
 
     def choose_placement(self, spec: OptimizerSpec | None = None, *, uses_allreduce: bool) -> str:
@@ -106,7 +106,7 @@ class ParameterPlacementPolicy:
         # A late joiner first computes on dummy batches, and those gradients must stay out of the average.
         if self.is_late_joiner:
             return PRIVATE_COPY
-        if not _job_allows_mirrors(self.job):
+        if not job_allows_mirrors(self.job):
             return WORKER_MIRROR if spec is not None and self._can_mirror_batches(spec) else PRIVATE_COPY
         if self.can_map_shared_memory:
             return COORDINATOR_MEMORY

@@ -25,7 +25,10 @@ class BackgroundParameters:
         self._name = name
         self._is_awaited = False
         self._thread = threading.Thread(target=self._send, name="paceline-parameters", daemon=True)
-        self._thread.start()
+
+    def start(self) -> None:
+        if self._thread.ident is None:
+            self._thread.start()
 
     def _send(self) -> None:
         with suppress(LinkEndedError):  # the proxy's next message raises the same error
@@ -40,4 +43,5 @@ class BackgroundParameters:
     def finish(self) -> None:
         """Blocks until the rest is queued on the link, so that it arrives before the next message."""
         self._is_awaited = True
+        self.start()
         self._thread.join()

@@ -184,7 +184,11 @@ class GradientRoute:
         return nullcontext()
 
     def before_step(self, host_key: int) -> None:
-        self.membership.offer_to_join(self.dist_optimizer.step + 1, host_key)
+        self.membership.offer_to_join(self.dist_optimizer.step + 1, host_key, is_in_group=self._is_in_group)
+
+    @property
+    def _is_in_group(self) -> bool:
+        return self.aggregating_pusher is not None or self.mirror_forwarder is not None
 
     def after_step(self, *, has_training_ended: bool) -> None:
         """Dissolves the worker's all-reduce group if the run's workers have changed. If the worker is in no group, may
@@ -197,20 +201,31 @@ class GradientRoute:
             self._slot_releaser.after_step(step)
         elif self._allreduce_ranks and not self._has_checked_free_memory:
             self._check_free_memory(step)
-        if self.aggregating_pusher is None and self.mirror_forwarder is None:
+        if not self._is_in_group:
             self._new_group = self.membership.agree_on_group(step)
             if self._new_group and is_remote and self._context.job.pace.averages_gradients:
                 self._slot_releaser.release()  # before the first worker allocates the group's buffers
             return
         contributors = self.membership.contributors_of(step)
-        if self._context.job.pace.averages_parameters:
-            self._new_group = self.membership.agree_on_group(step, needs_group=self.will_group_end(contributors))
-            self._is_changing_group = bool(self._new_group)
-        if self._is_changing_group:
-            self._have_workers_changed = True
-        elif self._differs_from_group(contributors):
+        needs_group = self._context.job.pace.averages_parameters and self.will_group_end(contributors)
+        self._change_group(self.membership.agree_on_group(step, needs_group=needs_group))
+        if not self._is_changing_group and self._differs_from_group(contributors):
             self._have_workers_changed = True
             opt_out_of_aggregation(self.dist_optimizer.memory, self._context)
+
+    def after_resharding(self, owners: Sequence[int]) -> None:
+        """Agrees on a group with a new worker before its first step, so that no step passes through the coordinator."""
+        self._change_group(self.membership.agree_on_group_of_shard_owners(self.dist_optimizer.step, owners))
+
+    def _change_group(self, members: list[int]) -> None:
+        self._new_group = members
+        self._is_changing_group = bool(members) and self._is_in_group
+        self._have_workers_changed |= self._is_changing_group
+
+    @property
+    def has_new_group(self) -> bool:
+        """True from the agreement on a group until the answer that tells the worker."""
+        return bool(self._new_group)
 
     def _check_free_memory(self, step: int) -> None:
         """After the first all-reduced step, warns if a step without the all-reduce would not fit into memory."""
@@ -259,6 +274,7 @@ class GradientRoute:
         if not self._is_changing_group:  # the other members would take it for a failure to join
             opt_out_of_aggregation(self.dist_optimizer.memory, self._context)
         self._is_changing_group = False
+        self.membership.forget_stable_steps()
         self.aggregating_pusher = None
         self.mirror_forwarder = None
         self._regrouping_end_step = self.dist_optimizer.step + MAX_PERIODS

@@ -4,7 +4,7 @@ between the group's members. ``remote/regrouping.py`` is the workers' side."""
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import msgspec
 
@@ -35,6 +35,8 @@ class GroupMembership:
         self._num_stable_steps = 0
         self._initial_members = [] if context.run_state.num_deaths[context.rank] else [*range(context.job.workers)]
         self._has_periods = context.job.pace.averages_parameters
+        # At overlap, a worker has unsent changes after a period. It also stays if its script cannot leave in an epoch.
+        self._can_leave_after_step = not context.job.pace.num_fragments
 
     def __getitem__(self, worker: int) -> int:
         """Returns nonzero if the worker has died since the group was formed, or is in a later group."""
@@ -45,11 +47,22 @@ class GroupMembership:
         slots = self._memory.worker_slots
         return [worker for worker in range(self._run_state.rank_limit) if slots[worker].has_pushed_gradient(step)]
 
-    def offer_to_join(self, step: int, host_key: int) -> None:
+    def offer_to_join(self, step: int, host_key: int, *, is_in_group: bool) -> None:
         """Publishes whether this worker can join a new all-reduce group. Call this before each step."""
-        is_stable = self._has_periods or self._num_stable_steps >= regrouping_rules.MIN_STABLE_STEPS
+        is_stable = is_in_group or self._has_periods or self._num_stable_steps >= regrouping_rules.MIN_STABLE_STEPS
         key = host_key if is_stable or self._has_scaled else regrouping_rules.CANNOT_JOIN
-        self._memory.group_offers[self._rank] = regrouping_rules.encode_offer(step, key)
+        offer = regrouping_rules.encode_offer(step, key, can_leave=self._can_leave_after_step)
+        self._memory.group_offers[self._rank] = offer
+
+    def offer_at_end_of_shard(self, host_key: int) -> None:
+        self._memory.group_offers[self._rank] = regrouping_rules.encode_offer(regrouping_rules.END_OF_SHARD, host_key)
+
+    def forget_stable_steps(self) -> None:
+        self._contributors = []
+        self._num_stable_steps = 0
+
+    def has_formed_after(self, step: int) -> bool:
+        return self._generation >= regrouping_rules.generation_after(step)
 
     @property
     def _has_scaled(self) -> bool:
@@ -66,39 +79,57 @@ class GroupMembership:
 
         Call this after each step for which the worker may have offered to join. The first caller's ``needs_group``
         counts for all: a group may end between two proxies' calls, and the later one must not form a group alone.
+        A worker's last step always needs a new group.
         """
         memory = self._memory
         contributors = self.contributors_of(step)
         self._num_stable_steps = self._num_stable_steps + 1 if contributors == self._contributors else 0
         self._contributors = contributors
+        leaving = self._run_state.leaving
+        self._can_leave_after_step &= not leaving[self._rank]
         if not regrouping_rules.offered_key(step, memory.group_offers[self._rank]) or self._rank not in contributors:
             return []
+        generation = regrouping_rules.generation_after(step)
         with self._lock:
-            if memory.last_group_decision[0] < step:
-                memory.last_group_decision[0] = step
-                if needs_group:
-                    self._decide(step, contributors)
-            if memory.group_generations[self._rank] != step or self._generation == step:
-                return []
-            self._deaths_at_start = [*memory.attached_incarnation]
-        self._generation = step
-        self._num_stable_steps = 0
-        self.members = contributors
-        return contributors
+            if self._claim_decision(generation):
+                members = regrouping_rules.find_staying_workers(step, contributors, memory.group_offers, leaving)
+                has_replacement = any(memory.first_step[worker] > step for worker in members)
+                if (needs_group or members != contributors) and not has_replacement:
+                    self._form_group(generation, step, members)
+            return self._enter_group(generation)
 
-    def _decide(self, step: int, contributors: list[int]) -> None:
+    def agree_on_group_of_shard_owners(self, step: int, owners: Sequence[int]) -> list[int]:
+        """Does the same when a new worker has got its shard after ``step``. Each of the ``owners`` must call it."""
+        generation = regrouping_rules.generation_after(step, is_resharded=True)
+        with self._lock:
+            if self._claim_decision(generation):
+                self._form_group(generation, regrouping_rules.END_OF_SHARD, owners)
+            return self._enter_group(generation)
+
+    def _claim_decision(self, generation: int) -> bool:
+        if is_first := self._memory.last_group_decision[0] < generation:
+            self._memory.last_group_decision[0] = generation
+        return is_first
+
+    def _form_group(self, generation: int, offered_step: int, members: Sequence[int]) -> None:
         memory = self._memory
-        are_alive = all(
-            self._run_state.num_deaths[worker] == memory.attached_incarnation[worker]
-            and memory.first_step[worker] <= step
-            for worker in contributors
-        )
-        if are_alive and regrouping_rules.can_form_group(step, contributors, memory.group_offers):
-            for worker in contributors:
+        are_alive = all(self._run_state.num_deaths[worker] == memory.attached_incarnation[worker] for worker in members)
+        if are_alive and regrouping_rules.can_form_group(offered_step, members, memory.group_offers):
+            for worker in members:
                 memory.ready_for_aggregation[worker] = 0
                 memory.host_param_version[worker] = 0
                 memory.write_rendezvous_bytes(worker, b"")
-                memory.group_generations[worker] = step
+                memory.group_generations[worker] = generation
+
+    def _enter_group(self, generation: int) -> list[int]:
+        generations = self._memory.group_generations
+        if generations[self._rank] != generation or self._generation == generation:
+            return []
+        self._deaths_at_start = [*self._memory.attached_incarnation]
+        self._generation = generation
+        self._num_stable_steps = 0
+        self.members = [worker for worker in range(self._run_state.rank_limit) if generations[worker] == generation]
+        return self.members
 
     @property
     def _can_all_join(self) -> bool:

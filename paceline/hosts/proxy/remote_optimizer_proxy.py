@@ -119,8 +119,7 @@ class ProxyOptimizer:
             dist_optimizer.period = self.period
 
     def join_allreduce(self, placement: str, same_host_ranks: Sequence[int]) -> tuple[int, int] | None:
-        self.sender.forget_worker_parameters()
-        self.sender.average_relay.on_state_lost()  # until the new mirror is compared
+        self.sender.prepare_for_mirror(placement)
         return self.route.join_allreduce(placement, same_host_ranks)
 
     def leave_allreduce(self) -> None:

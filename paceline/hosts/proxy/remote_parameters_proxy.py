@@ -71,6 +71,18 @@ class ProxyParameterSender:
         self._was_sent_at_shard_end = False  # True if the worker got its parameters when it ran out of batches
         self.forget_sent_rows()
 
+    def prepare_for_mirror(self, placement: str) -> None:
+        """Called when the worker joins an all-reduce. Its new memory is then compared, unless exact values follow."""
+        self.forget_worker_parameters()
+        self.average_relay.on_state_lost()
+        if placement != mirror_messages.REDUCER_MIRROR:  # other workers apply steps to this memory at any time
+            self._background_parameters = None
+
+    @property
+    def sends_weights_with_new_group(self) -> bool:
+        """True if a new worker gets its weights once it has connected, so that the others can begin their batches."""
+        return self._route.has_new_group and not self._can_begin_period_with_lossy_parameters
+
     def forget_sent_rows(self) -> None:
         self._changed_row_tracker = ChangedRowTracker(self._dist_optimizer.memory, self._dist_optimizer.spec)
 
@@ -96,7 +108,7 @@ class ProxyParameterSender:
     def confirm_sent_step(self) -> int | None:
         """Returns the step of the values that were just sent, if a standby's worker may save them."""
         placement = self._route.param_placement
-        if self.standby is None or placement == mirror_messages.COORDINATOR_MEMORY:
+        if self.standby is None or placement == mirror_messages.COORDINATOR_MEMORY or self._background_parameters:
             return None
         if placement == mirror_messages.PRIVATE_COPY and self._worker_param_step != self.standby.described_step:
             return None
@@ -143,12 +155,18 @@ class ProxyParameterSender:
         dist_optimizer.has_pulled_peer_param_edits = False
         if self._route.param_placement != mirror_messages.HOST_MIRROR:
             # The worker needs the optimizer's state only if the hosts average the next step's gradients. Hosts do this
-            # only after a step that has used the gradients of all workers, or if there is no outer momentum to send.
+            # only after a step that has used the gradients of all workers, or in a new group, or if there is no outer
+            # momentum to send.
             is_stateless = self._context.job.pace.averages_parameters and not dist_optimizer.spec.state_items
             is_up_to_date = self._worker_param_step == step and self._worker_has_optimizer_state
-            is_sent = not step or is_stateless or is_up_to_date or host_pusher.have_all_contributed(step)
+            is_new_group = self._route.membership.has_formed_after(step)
+            is_sent = is_new_group or is_stateless or is_up_to_date or host_pusher.have_all_contributed(step)
             self._worker_has_optimizer_state = is_sent
-            if self._route.param_placement != mirror_messages.COORDINATOR_MEMORY:
+            if self._background_parameters is not None and self._worker_param_step < 0:
+                self._background_parameters.start()
+                self.has_lossy_parameters = True
+                self.average_relay.on_mirror_current(step)
+            elif self._route.param_placement != mirror_messages.COORDINATOR_MEMORY:
                 self._send_all_parameters(should_compare=self._prepare_transfer(), with_state=is_sent)
             self._worker_param_step = step
             return mirror_messages.ParametersSent(step, num_loads, is_sent)
@@ -226,6 +244,7 @@ class ProxyParameterSender:
         command = self._route.mirror_forwarder.get_step_command(self._dist_optimizer.step)
         if command is None or self._has_missed_checkpoint_load(command):
             return None
+        self._finish_background_transfer()
         self._mark_step_command_sent(command.step)
         return command
 
@@ -237,7 +256,8 @@ class ProxyParameterSender:
 
     def send_step(self, command: mirror_messages.ApplyStep) -> None:
         """Tells the worker to apply a step to its copy of the parameters, while the coordinator applies it too."""
-        if self._worker_param_step == command.step - 1 and not self._has_missed_checkpoint_load(command):
+        is_next = self._worker_param_step == command.step - 1 and self._background_parameters is None
+        if is_next and not self._has_missed_checkpoint_load(command):
             self._mark_step_command_sent(command.step)
             with suppress(LinkEndedError):  # ignored here: sending the next answer raises the same error
                 self._channel.link.send(mirror_messages.ApplyMirrorStep(self._route.index, command))
@@ -292,6 +312,8 @@ class ProxyParameterSender:
             self._background_parameters = BackgroundParameters(
                 self._channel.link, f"exact/{self._route.index}", vectors
             )
+            if not self._route.has_new_group:  # else it would delay the calls with which the hosts connect
+                self._background_parameters.start()
         return [
             param_index
             for param_index, row_ranges in tables.items()
@@ -310,6 +332,7 @@ class ProxyParameterSender:
         with self._context.run_state.report_waiting(AWAITS_SERVED_WORKER):
             transfer.finish()
         self._channel.call_worker(remote_messages.UseExactParameters(self._route.index))
+        self.has_lossy_parameters = False
         self._route.add_sent_bytes(sum(values.nbytes for values in transfer.vectors.values()))
         if self._route.compressor is not None:
             self._route.compressor.record_worker_params(transfer.vectors)

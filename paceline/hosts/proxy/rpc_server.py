@@ -30,6 +30,7 @@ from paceline.core.worker.scalar_allreduce import ReduceRequest
 from paceline.core.worker.script_errors import explain_failure
 from paceline.errors import ConfigError, PacelineError
 from paceline.hosts.allreduce.mirror import arithmetic_fingerprint
+from paceline.hosts.allreduce.placement import job_allows_mirrors
 from paceline.hosts.links.rebuild_optimizer import make_zero_tensors
 from paceline.hosts.links.worker_link_proxy import WorkerConnection
 from paceline.hosts.proxy.remote_epochs_proxy import ProxyEpochHandler, ProxyModelBuffers
@@ -121,6 +122,8 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
                     self._runtime.components.progress.remote_compute_s = request.compute_time_s
                 if call.belongs_to_protocol(LoopCalls):
                     value = self.handle_loop_call(call)
+                    if value and call.is_call_to(RpcMethods.wait_for_more_batches):
+                        self._regroup_after_join(call)
                 else:
                     value = call.dispatch(self._runtime if call.belongs_to_protocol(RuntimeCalls) else self)
         except PacelineError as error:
@@ -135,6 +138,12 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
                 raise
             failure = messages.ProcessFailed("SystemExit", "training is over")
         return remote_messages.RpcResponse(self._send_updates_and_build_status(request.call), value, failure)
+
+    def _regroup_after_join(self, call: Any) -> None:
+        owners = self._epoch_tracker.batches.sharding.owners_after_join(call.loader)
+        if self._context.rank in owners and job_allows_mirrors(self._context.job):
+            for proxy_optimizer in self._proxy_optimizer_by_index.values():
+                proxy_optimizer.route.after_resharding(owners)
 
     # --- calls of the worker; ``ProxyEpochHandler`` answers those about data loaders ---
 
@@ -246,6 +255,9 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
 
     def leave_allreduce(self, dist_optimizer: int) -> None:
         self._get_optimizer(dist_optimizer).leave_allreduce()
+
+    def offer_to_regroup(self, dist_optimizer: int, host_key: int) -> None:
+        self._get_optimizer(dist_optimizer).route.membership.offer_at_end_of_shard(host_key)
 
     def exchange_group_values(self, dist_optimizer: int, own_values: dict[str, str]) -> dict[str, str] | None:
         return self._get_optimizer(dist_optimizer).route.membership.exchange_values(own_values)
@@ -466,10 +478,11 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
     # --- the status in each answer ---
 
     def _should_postpone_weights(self, call: RpcCall) -> bool:
-        """True if the others will average again before a joining worker can take its first local step."""
+        """True if the others will average again before a joining worker can take its first step."""
         runtime = self._runtime
+        job = self._context.job
         fast_forward = runtime.components.fast_forward
-        if self._had_joined_at_last_reply or not self._context.job.pace.averages_parameters:
+        if self._had_joined_at_last_reply or not (job.pace.averages_parameters or job_allows_mirrors(job)):
             return False
         if not runtime.has_joined:
             return call.is_call_to(RpcMethods.wrap_loader) and fast_forward.resume_checkpoint is None
@@ -506,8 +519,12 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
             period = dist_optimizer.period
             period.has_ended_in_call = False
             has_loaded = call.is_call_to(RpcMethods.load_checkpoint) and getattr(call, "parameters", False)
+            if dist_optimizer.route.has_new_group and dist_optimizer.route.is_group_intact is False:
+                unshared.append(index)
+                continue
             if (
                 postpones_weights
+                or (has_just_joined and dist_optimizer.sender.sends_weights_with_new_group)
                 or (period.num_steps and not has_loaded)
                 or not (
                     has_just_joined

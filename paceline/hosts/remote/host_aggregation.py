@@ -412,13 +412,14 @@ class HostAggregator:
         if is_stale or dist_optimizer.sender.allreduce.has_ended or (self._peer_links.has_failed_link and not finished):
             self.leave_allreduce(dist_optimizer)
 
-    def leave_allreduce(self, dist_optimizer: RemoteOptimizer) -> None:
-        """Makes this worker send its own gradients to the coordinator, until it joins a new all-reduce."""
+    def leave_allreduce(self, dist_optimizer: RemoteOptimizer, *, keeps_state: bool = False) -> None:
+        """Makes this worker send its own gradients to the coordinator, until it joins a new all-reduce.
+        ``keeps_state``: that will be before the next step, so the optimizer's state stays current."""
         if dist_optimizer.sender.allreduce is not None:
             dist_optimizer.sender.allreduce.finish_average(NEVER_STEP, {})
         dist_optimizer.sender.stop_allreduce()
         if not dist_optimizer.sender.uses_coordinator_memory:
-            dist_optimizer.allocate_memory(mirror_messages.PRIVATE_COPY)
+            dist_optimizer.allocate_memory(mirror_messages.PRIVATE_COPY, keeps_state=keeps_state)
         self._proxy.leave_allreduce(dist_optimizer.index)
         if dist_optimizer.has_pulled_initial_params and not dist_optimizer.sender.uses_coordinator_memory:
             dist_optimizer.replica.bind_to_shared_parameters()

@@ -31,11 +31,13 @@ class AllReduceGroups:
     def __getitem__(self, optimizer_index: int) -> HostAggregator:
         return self._aggregator_by_optimizer.get(optimizer_index, self.first)
 
-    def host_key_if_able_to_join(self, dist_optimizer: RemoteOptimizer) -> int:
-        is_in_group = dist_optimizer.sender.is_in_allreduce or dist_optimizer.mirror is not None
-        # With local steps, the next group forms in the step that ends the last one: it saves a period without overlap.
-        if (is_in_group and not dist_optimizer.period.takes_local_steps) or not dist_optimizer.may_join_group:
+    def host_key_if_able_to_join(self, dist_optimizer: RemoteOptimizer, *, is_at_end_of_shard: bool = False) -> int:
+        if not dist_optimizer.may_join_group:
             return regrouping_rules.CANNOT_JOIN
+        if dist_optimizer.sender.is_in_allreduce and (
+            is_at_end_of_shard or not dist_optimizer.period.takes_local_steps
+        ):
+            return self.first.host_key  # only a join or a departure takes up this offer, so no attempt is repeated
         first_attempt_s = self.first.failed_attempt_end_s + regrouping_rules.retry_delay_s(
             self.first.failed_attempt_s, 1
         )
@@ -47,9 +49,9 @@ class AllReduceGroups:
         worker keeps sending its gradients to the coordinator."""
         index = dist_optimizer.index
         start_s = time.monotonic()
-        self[index].release(dist_optimizer)
         takes_local_steps = dist_optimizer.period.takes_local_steps
         topology = self._exchange_hosts(index, members, _AVERAGE_TIMEOUT_S if takes_local_steps else _CONNECT_TIMEOUT_S)
+        self[index].release(dist_optimizer)  # only now do all members have the last average
         if takes_local_steps and topology.is_multi_host:
             start_s = time.monotonic()  # the wait for the last average is no cost of this attempt
         aggregator = self.first.for_new_group(topology)

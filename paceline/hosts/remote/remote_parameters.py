@@ -137,10 +137,11 @@ class RemoteOptimizer(DistOptimizerBase):
         self.sender.forget_reduced_buckets()
         return PushedGradientsInfo()
 
-    def allocate_memory(self, placement: str) -> None:
+    def allocate_memory(self, placement: str, *, keeps_state: bool = False) -> None:
         """Allocates private memory for the parameters, if this worker keeps a copy of its own.
 
         ``placement``: where the parameters are stored, a constant of ``protocol/hosts/mirror_messages.py``.
+        ``keeps_state``: keeps a mirror's optimizer state even if the proxy cannot relay averages.
         """
         self.sender.placement = placement
         if placement == mirror_messages.WORKER_MIRROR:
@@ -149,7 +150,7 @@ class RemoteOptimizer(DistOptimizerBase):
             spec = msgspec.structs.replace(self.spec, batches_per_step=0)
             self.use_mirror(Mirror(spec, self.index, self._client.rank, OptimizerMemory.create_private(spec)))
         elif placement == mirror_messages.PRIVATE_COPY:
-            keeps_state = self._is_mirror_owner and should_relay_averages(self._client.job, self.spec)
+            keeps_state = self._is_mirror_owner and (keeps_state or should_relay_averages(self._client.job, self.spec))
             step = self._step_to_carry_over(is_possible=keeps_state or not self.spec.state_items)
             shared = self.host_mirror
             self.mirror = None

@@ -414,6 +414,9 @@ class RemoteRuntime:
             self._broadcast_loaded_parameters(self.dist_optimizers)
             if call.is_call_to(RpcMethods.end_loop):
                 self._send_param_edits_at_epoch_end()
+        for each in self.dist_optimizers if call.is_call_to(RpcMethods.wait_for_more_batches) else ():
+            host_key = self.state.groups.host_key_if_able_to_join(each, is_at_end_of_shard=True)
+            self.client.notification_stub.offer_to_regroup(each.index, host_key)
         return self.client.call_proxy(call)
 
     def _report_scheduler_steps(self) -> bool:

@@ -97,6 +97,7 @@ class RemoteTrainingState:
                 self._get_optimizer(request.dist_optimizer).apply_average(request)
                 self._advance_standby()
             case remote_messages.UseExactParameters(dist_optimizer=index):
+                self._get_optimizer(index).has_lossy_parameters = False
                 for vector, values in self._get_optimizer(index).memory.params.items():
                     self._client.channel.inbox.take_into(f"exact/{index}/{vector}", values)
             case remote_messages.GetChecksums():
@@ -199,10 +200,13 @@ class RemoteTrainingState:
                 self._get_optimizer(index).record_received_step(step)
                 self._advance_standby()
         for index in status.optimizers_leaving_allreduce:
-            self.groups[index].leave_allreduce(self._get_optimizer(index))
+            is_regrouping = index in status.new_group_by_optimizer
+            self.groups[index].leave_allreduce(self._get_optimizer(index), keeps_state=is_regrouping)
         for dist_optimizer in ended:
             self.groups[dist_optimizer.index].leave_allreduce_if_failed(dist_optimizer, finished=status.finished)
-            self.join_new_group_if_asked(dist_optimizer)
+        for dist_optimizer in map(self._get_optimizer, status.new_group_by_optimizer):
+            if dist_optimizer.period.takes_local_steps or not self._client.is_in_step:
+                self.join_new_group_if_asked(dist_optimizer)
         for dist_optimizer in self.dist_optimizers if must_discard else ():
             if not dist_optimizer.period.num_steps:  # else the worker has just got its own weights back
                 dist_optimizer.pull()

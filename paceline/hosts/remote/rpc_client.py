@@ -50,7 +50,7 @@ class RpcClient:
         # True while a restarted script repeats batches, whose gradients must not be sent.
         self.withholds_gradients = False
         self._is_awaiting_step_response = False  # True while the script waits for the answer to an optimizer step
-        self._is_in_step = False
+        self.is_in_step = False
         self._is_regrouping_in_step = False  # True while such a step waits for one of the _REGROUPING_CALLS
         # ``RemoteTrainingState`` sets these callbacks. Their arguments: a call and the reports that go with it; a
         # request of the proxy; the status of an answer and the previous status.
@@ -79,7 +79,7 @@ class RpcClient:
             self._is_awaiting_step_response = call.is_call_to(RpcMethods.step_optimizer) or (
                 call.is_call_to(RpcMethods.flush) and self.job.pace.averages_parameters
             )
-            self._is_regrouping_in_step = self._is_in_step and call.is_call_to(*_REGROUPING_CALLS)
+            self._is_regrouping_in_step = self.is_in_step and call.is_call_to(*_REGROUPING_CALLS)
             response = self.channel.wait_for_response(self._answer_proxy_request)
             self._is_awaiting_step_response = False
             self._is_regrouping_in_step = False
@@ -97,12 +97,12 @@ class RpcClient:
     @contextmanager
     def allow_abandoned_regrouping(self) -> Iterator[None]:
         """Context manager for a step. ``unblock_pending_step`` ends the block if the worker changes its group in it."""
-        self._is_in_step = True
+        self.is_in_step = True
         try:
             with suppress(_RegroupingAbandonedError):
                 yield
         finally:
-            self._is_in_step = False
+            self.is_in_step = False
 
     def unblock_pending_step(self, step: int) -> None:
         """Unblocks a script that is stuck in ``optimizer.step()`` after the coordinator was lost, by faking the reply.

@@ -136,6 +136,9 @@ class ProxyNotifications(Protocol):
     def report_missed_average(self, dist_optimizer: NonNegativeInt, fragment: NonNegativeInt) -> None:
         """The worker has stopped waiting for this fragment's early average, so the others need not wait either."""
 
+    def offer_to_regroup(self, dist_optimizer: NonNegativeInt, host_key: NonNegativeInt) -> None:
+        """The worker has read its shard, and could form a group with a new worker (``regrouping_rules.py``)."""
+
     def report_local_step(
         self,
         dist_optimizer: NonNegativeInt,

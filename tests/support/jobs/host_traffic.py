@@ -60,9 +60,9 @@ def seen(monkeypatch: pytest.MonkeyPatch) -> TrafficCounts:
             counts.averages += 1
         return handle_request(self, request, optimizer)
 
-    def counting_leave(self: Any, optimizer: Any) -> None:
+    def counting_leave(self: Any, optimizer: Any, **options: bool) -> None:
         counts.left += 1
-        leave(self, optimizer)
+        leave(self, optimizer, **options)
 
     monkeypatch.setattr(host_aggregation_proxy.AggregatingPusher, "_publish_average", counting_push)
     monkeypatch.setattr(host_aggregation.HostAggregator, "handle_gradient_request", counting_request)
