@@ -125,8 +125,9 @@ def test_leaving_worker_loses_no_sample_of_stream() -> None:
     assert count_samples(results) == dict.fromkeys(range(SAMPLES), EPOCHS)
 
 
-def test_leaving_worker_finishes_shard_if_script_reads_ahead() -> None:
+@pytest.mark.parametrize("hosts", [(), ("", "b", "c")], ids=["local", "remote"])
+def test_leaving_worker_finishes_shard_if_script_reads_ahead(hosts: tuple[str, ...]) -> None:
     """Workers that have read ahead do not wait for more batches at the end of their shards."""
-    results = run_job(partial(train, read=read_ahead), workers=3)
+    results = run_job(partial(train, read=read_ahead), workers=3, elsewhere=bool(hosts), hosts=hosts)
     assert len(results[LEAVING_RANK].samples) == SAMPLES // 3
     assert count_samples(results) == dict.fromkeys(range(SAMPLES), EPOCHS)
