@@ -44,7 +44,6 @@ _MIN_WINDOW_STEPS = 3  # at sync, the hosts regroup after three steps
 
 class Cost(NamedTuple):
     held_s: float  # the longest gap between two steps, beyond the longest undisturbed one
-    lost_s: float  # all gaps together, beyond as many undisturbed ones
     step_s: float  # the mean of the undisturbed gaps
 
 
@@ -60,8 +59,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     if why := unavailable_reason():
         print(f"error: {why}", file=sys.stderr)
         return 2
-    print("| pace | a machine | holds the others, s | costs them in all, s | undisturbed step, s |")
-    print("|---|---|---|---|---|")
+    print("| pace | a machine | holds the others, s | undisturbed step, s |")
+    print("|---|---|---|---|")
     for pace in options.paces.split(","):
         with (
             tempfile.TemporaryDirectory(prefix="joins-") as name,
@@ -85,7 +84,7 @@ def _measure_rounds(machines: Machines, pace_and_codec: str, options: argparse.N
     for host in machines.hosts:
         host.slow(options.rate)
     flags = ["--hosts", ",".join(names[:-1]), "--port", str(OPEN_PORT), "--pace", pace, "--checkpoint-every", "30m"]
-    flags += ["--codec", codec] if codec else []
+    flags += ["--max-workers", str(len(names)), "--codec", codec or "none"]
     machines.paceline(0, "run", *flags, "train.py", f"at:{machines.shared_directory}")
     machines.await_steps(0, count=window_steps + 1)
     return [_measure_change(machines, hosts, window_steps) for hosts in [names, names[:-1]] * options.rounds]
@@ -105,8 +104,7 @@ def _measure_change(machines: Machines, names: Sequence[str], window_steps: int)
     for machine, start, stop in zip(others, starts, stops, strict=True):
         gaps_s = [after - before for (before, _), (after, _) in pairwise(machines.steps(machine))]
         disturbed, undisturbed = gaps_s[start:stop], gaps_s[stop : stop + window_steps]
-        step_s = sum(undisturbed) / window_steps
-        costs.append(Cost(max(disturbed) - max(undisturbed), sum(disturbed) - step_s * len(disturbed), step_s))
+        costs.append(Cost(max(disturbed) - max(undisturbed), sum(undisturbed) / window_steps))
     return max(costs)
 
 
