@@ -13,6 +13,8 @@ from tests.versions import PROJECT, Environment
 
 ARM_TOOLS = ("qemu-aarch64", "aarch64-linux-gnu-gcc")  # Debian: qemu-user gcc-aarch64-linux-gnu libc6-dev-arm64-cross
 _ARM_TORCH = "torch==2.9.1"  # its wheel for ARM needs no CUDA
+# pip would choose the dependencies of this machine's processor, which include CUDA.
+_TORCH_DEPENDENCIES = ("filelock", "typing-extensions", "sympy", "networkx", "jinja2", "fsspec")
 _ARM_PLATFORMS = ("manylinux_2_28_aarch64", "manylinux2014_aarch64")
 _C_FLAGS = ("-O3", "-ffp-contract=off", "-fno-math-errno", "-fPIC", "-shared")  # as in hatch_build.py
 
@@ -41,7 +43,9 @@ def install_arm_python() -> Path:
             "--only-binary=:all:",
             *platforms,
         ]
-        subprocess.run([*install, "--python-version=3.11", _ARM_TORCH, *PROJECT["dependencies"]], check=True)
+        others = [each for each in PROJECT["dependencies"] if not each.startswith("torch")]
+        subprocess.run([*install, "--python-version=3.11", *others, *_TORCH_DEPENDENCIES], check=True)
+        subprocess.run([*install, "--python-version=3.11", "--no-deps", _ARM_TORCH], check=True)
         words = ARM_TOOLS[0], "-cpu", "neoverse-n1", "-L", system, "-0", python, python.with_name("python3.11")
         python.write_text(f'#!/bin/sh\nexec {shlex.join(map(str, words))} "$@"\n')
         python.chmod(0o755)
