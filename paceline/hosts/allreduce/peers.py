@@ -129,6 +129,7 @@ class PeerLinks:
         self._unused_links: list[Link] = []
         self._allreduce_by_optimizer: dict[int, PeerMessageHandler] = {}  # optimizer index -> its all-reduce
         self.sent_bytes = 0
+        self.connect_start_s = math.inf  # when all hosts had published their addresses
         self._first_link_closed_at_s = math.inf  # monotonic time at which the first connection to another host ended
         limits = coordinator.settings.limits
         self._link_settings = dataclasses.replace(
@@ -158,6 +159,7 @@ class PeerLinks:
                     return False
                 if peer < self.rank:
                     addresses[peer] = host, int(port)
+            self.connect_start_s = time.monotonic()
             if self._allows_one_reducer:
                 deadline_s += 2 * _MESH_TIMEOUT_S
                 self._agree_on_route(self._connect_to_lower_ranks(addresses, deadline_s), deadline_s)

@@ -74,7 +74,7 @@ class HostAggregator:
         # The ranks of this host's workers, lowest first.
         self._same_host_ranks = topology.colocated_ranks(rank) if topology.host_by_rank else []
         self._mirror_descriptors: list[int] = []
-        # The end time and the duration of a failed connection attempt.
+        # The end time and the duration of a failed connection attempt, without the wait for a host that started late.
         self.failed_attempt_end_s = 0.0
         self.failed_attempt_s = 0.0
         self._has_tried_to_join = False  # True once this worker has tried to join the all-reduce between hosts
@@ -163,7 +163,6 @@ class HostAggregator:
         """Joins the inter-host all-reduce if all workers on this host can join. The lowest rank opens the
         connections."""
         self._has_tried_to_join = True
-        start_s = time.monotonic()
         local_root, *other_ranks = self._same_host_ranks
         can_join = self._placement_policy.choose_placement(uses_allreduce=True) != mirror_messages.PRIVATE_COPY
         if self.rank == local_root:
@@ -177,9 +176,6 @@ class HostAggregator:
         else:
             self._topology.publish_to_store(f"member/{self.rank}", VOTE_YES if can_join else VOTE_NO)
             self._is_in_allreduce = can_join and self._wait_for_join_vote(f"crew/{local_root}")
-        if not self._is_in_allreduce:
-            self.failed_attempt_end_s = time.monotonic()
-            self.failed_attempt_s = self.failed_attempt_end_s - start_s
 
     def _wait_for_join_vote(self, name: str) -> bool:
         try:
@@ -193,6 +189,8 @@ class HostAggregator:
         except (HostError, LinkEndedError):
             return None
         if not peers.wait_for_links():
+            self.failed_attempt_end_s = time.monotonic()
+            self.failed_attempt_s = max(self.failed_attempt_end_s - peers.connect_start_s, 0.0)
             peers.close_links()
             return None
         return peers
