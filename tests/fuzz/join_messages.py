@@ -10,7 +10,7 @@ from paceline.starters.agent.agent_requests import JoinTicket
 from paceline.starters.invitations import join_messages
 
 INVITATIONS = [format_invitation(Invitation(host, 29500, bytes(32), bytes(32))).encode() for host in ("a.org", "::1")]
-_TICKET = JoinTicket("run", "00", ("10.0.0.1", 7), 29500, 9, newcomer=Member(9, "laptop", 1, invitation_id="ab"))
+_TICKET = JoinTicket("run", "00", ("10.0.0.1", 7), 29500, 9, invited_member=Member(9, "laptop", 1, invitation_id="ab"))
 MESSAGES = [
     msgspec.msgpack.encode(message)
     for message in (

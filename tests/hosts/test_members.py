@@ -140,19 +140,19 @@ def test_schedule_ends_with_training_after_machines_have_come_and_gone(start: St
 @pytest.mark.parametrize(("pace", "codec"), [("overlap:4", "int8"), ("sync", "int8"), ("local:4:nesterov", "none")])
 def test_machines_allreduce_in_every_step_while_one_replaces_another(start: Start, pace: str, codec: str) -> None:
     machines = start(3, ROUTE_SCRIPT)
-    board = machines.shared_directory
+    shared = machines.shared_directory
     running = run_on(machines, f"localhost,{SECOND}", *PORT, "--pace", pace, "--codec", codec)
     machines.await_steps(0, 1, count=3)
     assert scale(machines, f"localhost,{SECOND},{THIRD}").code == 0, machines.report()
     machines.await_steps(2)
     assert scale(machines, f"localhost,{THIRD}").code == 0
     running.wait_for_output(f"{SECOND} has left the run")
-    (board / "hurry").touch()
+    (shared / "hurry").touch()
     ended = running.end()
     assert (ended.code, "differ" in ended.out + ended.err) == (0, False), ended.out + ended.err
-    samples = [int(word) for path in board.glob("samples-*") for word in path.read_text().split()]
+    samples = [int(word) for path in shared.glob("samples-*") for word in path.read_text().split()]
     assert sorted(samples) == [*range(4000)]
-    assert (board / "result-0").read_text() == (board / "result-2").read_text()
+    assert (shared / "result-0").read_text() == (shared / "result-2").read_text()
     for machine, sizes in ((0, [2, 3, 2]), (2, [3, 2])):
         assert [size for size, _ in groupby(size for _, size in machines.steps(machine))] == sizes
 

@@ -107,6 +107,7 @@ def test_ci_reaches_every_case_and_always_runs_documented_tests(tmp_path: Path) 
     assert {(case.partition("::")[0], tiers[case]) for case in unreached} == {
         ("tests/unit/report/test_trackers.py", Tier.TRACKERS),  # the file that `make trackers` runs
         ("tests/process/test_pythons.py", Tier.DOWNLOADS),
+        ("tests/hosts/test_open_runs.py", Tier.DOWNLOADS),
         ("tests/hosts/test_gpt2_memory_limits.py", Tier.DOWNLOADS),
     }
 

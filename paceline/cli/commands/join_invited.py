@@ -16,7 +16,7 @@ from paceline.cli.parsing.options import Flags, int_option
 from paceline.core.launcher.interrupts import InterruptCounter
 from paceline.errors import ConfigError, UsageError, format_names
 from paceline.paces import MAX_WORKERS
-from paceline.protocol.hosts.invitations import Invitation, looks_like_invitation, parse_invitation
+from paceline.protocol.hosts.invitations import Invitation, contains_invitation, parse_invitation
 from paceline.starters.invitations.join_client import JoinClient, RunUnavailableError
 from paceline.starters.invitations.join_messages import RunOffer
 from paceline.starters.invitations.joined_agent import JoinedAgent
@@ -52,7 +52,7 @@ def join_by_invitation(flags: Flags) -> int:
 
 
 def reject_invitation_as_argument(word: str) -> None:
-    if looks_like_invitation(word):
+    if contains_invitation(word):
         raise UsageError(
             "an invitation must not be on the command line",
             why="other users of this machine and your shell's history would see it",

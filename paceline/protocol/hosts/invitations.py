@@ -46,7 +46,7 @@ def format_invitation(invitation: Invitation) -> str:
     return f"paceline{_VERSION}{base64.b32encode(data).decode().rstrip('=').lower()}"
 
 
-def looks_like_invitation(text: str) -> bool:
+def contains_invitation(text: str) -> bool:
     return _TEXT_PATTERN.search(text.lower()) is not None
 
 

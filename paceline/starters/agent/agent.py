@@ -310,8 +310,8 @@ class Agent:
                 self._workers.start(message)
             case WorkerExited() if self._coordinator is not None and link.peer.rank in self._election.member_hosts:
                 self._coordinator.channel.send(message)
-            case GetConfig(member_id=host, newcomer=newcomer):
-                member = table.get(host) or newcomer
+            case GetConfig(member_id=host, invited_member=invited_member):
+                member = table.get(host) or invited_member
                 config = self.config.for_other_machine(member) if member and member.is_staying else None
                 threading.Thread(target=send_config, args=(link, config), daemon=True).start()
             case SetWorkers() | RemoveMember():

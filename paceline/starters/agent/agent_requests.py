@@ -43,12 +43,12 @@ class JoinTicket(msgspec.Struct, frozen=True, tag="ticket"):
     shared_port: int
     member_id: int
     python_command: tuple[str, ...] = ()  # with which the agent was started
-    newcomer: Member | None = None  # an invited machine, which the table lacks until its agent reports
+    invited_member: Member | None = None  # the table lacks it until its agent reports
 
 
 class GetConfig(msgspec.Struct, frozen=True, tag=55):
     member_id: NonNegativeInt
-    newcomer: Member | None = None
+    invited_member: Member | None = None
 
 
 class ConfigChunk(msgspec.Struct, frozen=True, tag=56):
@@ -65,7 +65,7 @@ def fetch_config(ticket: JoinTicket) -> AgentConfig:
     """Raises HostError, OSError."""
     chunks = list[bytes]()
     with _connect(ticket) as (link, events), suppress(LinkEndedError):
-        link.send(GetConfig(ticket.member_id, ticket.newcomer))
+        link.send(GetConfig(ticket.member_id, ticket.invited_member))
         while not isinstance(event := events.get(), LinkClosed):
             if isinstance(event, PeerMessage) and event.message.data:
                 chunks.append(event.message.data)

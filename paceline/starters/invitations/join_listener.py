@@ -134,4 +134,4 @@ def _admit(config: AgentConfig, record: IssuedInvitation, num_workers: int) -> T
             return JoinRefused(f"the run has room for only {table.rank_limit} workers (--max-workers)", is_final=False)
         member_id = secrets.randbits(_MEMBER_ID_BITS) | 1 << _MEMBER_ID_BITS
         member = Member(member_id, record.machine_name, num_workers, state=MemberState.JOINING, invitation_id=record.id)
-    return TicketIssued(replace(issue_ticket(config, table, member.id), newcomer=member))
+    return TicketIssued(replace(issue_ticket(config, table, member.id), invited_member=member))

@@ -10,12 +10,12 @@ from typing import Annotated
 
 import msgspec
 
-import paceline
+from paceline import __version__
 from paceline.paces import MAX_WORKERS
 from paceline.protocol.hosts.link_session import LinkLimits, PeerIdentity
 from paceline.starters.agent.agent_requests import JoinTicket
 
-JOIN_JOB_NAME = f"paceline {paceline.__version__}"
+JOIN_JOB_NAME = f"paceline {__version__}"
 JOIN_LINK_LIMITS = LinkLimits(heartbeat_interval_s=1.0, silence_timeout_s=5.0, reconnect_timeout_s=1.0)
 
 

@@ -107,7 +107,10 @@ def test_every_option_has_environment_variable() -> None:
         "adapt": ",",  # as engine is ray
     }
     at_sync = {"batches_per_step": "8", "audit": "0.01"}
-    assert {*texts, *at_sync} == set(OPTION_FIELDS)
+    when_open = {"open": "1", "min_hosts": "3"}
+    assert {*texts, *at_sync, *when_open} == set(OPTION_FIELDS)
+    opened = resolve_options({}, {env_var_name(option): text for option, text in when_open.items()}).to_job("train")
+    assert (opened.hosts, opened.port, opened.min_hosts) == ("localhost", 29500, 3)
     audited = resolve_options({}, {env_var_name(option): text for option, text in at_sync.items()}).to_job("train")
     assert (audited.batches_per_step, audited.audit) == (8, 0.01)
     environment = {env_var_name(option): text for option, text in texts.items()}

@@ -84,10 +84,10 @@ def test_invitation_buys_one_machine_a_key_until_that_is_revoked(inviter):
         laptop.get_ticket(3)
     ticket = inviter.client_on("laptop", invitation).get_ticket(2)
     assert ticket.job_key_hex == inviter.config.job_key_hex
-    assert inviter.paceline("invite", "--revoke", ticket.newcomer.name)[0] == 0
+    assert inviter.paceline("invite", "--revoke", ticket.invited_member.name)[0] == 0
     with pytest.raises(ConfigError, match="revoked"):
         laptop.get_ticket(1)
-    assert inviter.paceline("invite", "--list")[1].endswith(f"used by {ticket.newcomer.name}, revoked\n")
+    assert inviter.paceline("invite", "--list")[1].endswith(f"used by {ticket.invited_member.name}, revoked\n")
     assert inviter.file.path.stat().st_mode & 0o777 == 0o600
 
 
