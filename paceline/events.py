@@ -9,7 +9,7 @@ import math
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Literal, TypeVar
+from typing import Literal, TypeVar, get_args
 
 import msgspec
 
@@ -38,6 +38,27 @@ class WorkerTotals(msgspec.Struct, frozen=True):
     network_s: float = 0.0  # included in ``exchanging_s``
 
 
+WorkerState = Literal["lost", "no answer", "catches up", "starts", "regroups", "saves", "computes", "waits", "done"]
+STATES_BY_URGENCY: tuple[WorkerState, ...] = get_args(WorkerState)
+
+
+class MachineStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """One of several machines. ``share``: of the samples since the run was last started or resumed. The other numbers
+    are recent, and None until they are measured."""
+
+    name: str
+    ranks: tuple[int, ...]
+    state: WorkerState  # the most urgent of its workers'
+    share: float = 0.0
+    samples_per_s: float = 0.0
+    step_s: float | None = None  # how long its slowest worker computes for a step
+    waiting: float | None = None  # this and ``network``: as in ``WorkerStatus``
+    network: float = 0.0
+    send_bytes_per_s: float | None = None
+    receive_bytes_per_s: float | None = None
+    round_trip_s: float = 0.0
+
+
 class RunInfo(msgspec.Struct, kw_only=True):
     """The content of run.json, which the launcher rewrites while the run trains, and when it ends."""
 
@@ -58,6 +79,8 @@ class RunInfo(msgspec.Struct, kw_only=True):
     worker_times: list[WorkerTotals] = []
     fingerprint: dict[str, str] = {}  # tells jobs with the same command apart, for PACELINE_RESUME=last
     has_embedding_servers: bool = False
+    machine_statuses: tuple[MachineStatus, ...] = ()
+    bottleneck: str = ""  # as in ``WorkerStatuses``
 
 
 class Started(msgspec.Struct, frozen=True, tag="started"):
@@ -155,9 +178,6 @@ class LongWait(msgspec.Struct, frozen=True, tag="waiting"):
     remaining_s: float = 0.0  # for the transfers that have begun
 
 
-WorkerState = Literal["starts", "computes", "waits", "saves", "regroups", "catches up", "no answer", "lost", "done"]
-
-
 class WorkerStatus(msgspec.Struct, frozen=True):
     """What a worker has done in the last few seconds. ``host``: "" if unknown. The speeds are 0 while it takes no
     steps. ``waiting``: the fraction of its time in which it waited for other processes; None if unknown.
@@ -176,6 +196,9 @@ class WorkerStatuses(msgspec.Struct, frozen=True, tag="workers"):
     """Event for the progress display, several times a second; not written to a file."""
 
     workers: tuple[WorkerStatus, ...]
+    machines: tuple[MachineStatus, ...] = ()  # empty unless the workers are on several machines of ``--hosts``
+    bottleneck: str = ""  # a sentence that names the machine or link that holds the run back
+    hub: str = ""  # the machine through which all others exchange; "" if they reach each other, or there are only two
 
 
 FILES_NOTICE_KIND = "files"  # the script's files are copied to another machine

@@ -396,6 +396,28 @@ class InputsRead(Message, frozen=True, tag=65):
     is_complete: bool = True  # False if another report follows before the first step
 
 
+_Seconds = Annotated[float, msgspec.Meta(ge=0, lt=1e9)]
+
+
+class Transfer(msgspec.Struct, frozen=True, array_like=True):
+    """What one connection has delivered since the last report. Its ends are workers' ranks, or None for the
+    coordinator. ``busy_s``: for how long it had data to deliver."""
+
+    sender: NonNegativeInt | None
+    receiver: NonNegativeInt | None
+    size_bytes: NonNegativeInt
+    busy_s: _Seconds
+    round_trip_s: _Seconds
+
+
+class SpeedReport(Message, frozen=True, tag=66):
+    """A remote worker's or its proxy's measurements of about a second. ``step_s``: the median computing time of the
+    worker's local steps; 0 if it has finished none."""
+
+    transfers: Annotated[tuple[Transfer, ...], msgspec.Meta(max_length=1024)]
+    step_s: _Seconds = 0.0
+
+
 class WorkerBlocked(Message, frozen=True, tag=46):
     """Reports where the worker's script waits for other workers. ``call_site``: such as ``run.sum at train.py:41``."""
 

@@ -115,10 +115,18 @@ function xAxis(name = byId("axis").value) { // returns a function that gives a c
 
 // --- one chart for each series, with a line for each run ---
 
+// A step's duration includes an evaluation before it, so each point is the median of its neighbourhood. An average
+// without samples, as before an evaluation at `overlap`, is no point.
 function perSecond(run, name) {
-  const { [name]: amount, duration_s: duration } = run.measured;
+  const { [name]: amount, duration_s: duration, samples } = run.measured;
   if (!amount?.total) return undefined;
-  return { step: amount.step, time_s: amount.time_s, mean: amount.mean.map((value, bin) => value / duration.mean[bin]) };
+  const bins = [...amount.mean.keys()].filter((bin) => duration.mean[bin] > 0 && (samples.mean[bin] > 0 || !samples.total));
+  const speeds = bins.map((bin) => amount.mean[bin] / duration.mean[bin]);
+  const medians = speeds.map((_, point) => {
+    const near = speeds.slice(Math.max(point - 1, 0), point + 2).toSorted((a, b) => a - b);
+    return near[near.length >> 1];
+  });
+  return { step: bins.map((bin) => amount.step[bin]), time_s: bins.map((bin) => amount.time_s[bin]), mean: medians };
 }
 
 function lossNote(run) { // metrics.jsonl has no loss for a step whose loss was NaN, so that is inferred
@@ -156,8 +164,8 @@ function drawCharts() {
     drawSeries(`logged ${name}`, name, logged.map((curves) => curves.get(name)), { yaxis: yaxis(name) });
   }
   drawSeries("gradients", "gradient norm", measured("gradient norm"));
-  drawSeries("speed", "speed", runs.map((run) => perSecond(run, "samples")), { ...fromZero, note: "samples/s" });
-  drawSeries("sent", "sent between machines", runs.map((run) => perSecond(run, "bytes_sent")), { ...fromZero, note: "bytes/s" });
+  drawSeries("speed", "speed", runs.map((run) => perSecond(run, "samples")), { ...fromZero, note: "samples/s, median of 3 points" });
+  drawSeries("sent", "sent between machines", runs.map((run) => perSecond(run, "bytes_sent")), { ...fromZero, note: "bytes/s, median of 3 points" });
   if (measured("staleness").some((curve) => curve?.total)) {
     drawSeries("staleness", "staleness", measured("staleness"), { ...fromZero, note: "age of the gradients, in steps" });
   }
@@ -228,9 +236,24 @@ function drawWorkerTimes(section, run) {
   });
 }
 
+function drawMachines(section, run) {
+  const isRunning = run.status === "running";
+  const megabits = (bytesPerSecond) => formatNumber(bytesPerSecond && 8e-6 * bytesPerSecond);
+  const titles = ["machine", "workers", isRunning ? "state" : "last state", "samples", "step, s", "up, Mbit/s", "down, Mbit/s"];
+  const rows = run.machines.map((machine) => element("tr", {}, element("td", {}, machine.name), element("td", {}, machine.ranks.join(", ")),
+    element("td", { className: machine.state === "lost" ? "lost" : "" }, machine.state),
+    ...[`${Math.round(100 * machine.share)} %`, formatNumber(machine.step_s), megabits(machine.send_bytes_per_s), megabits(machine.receive_bytes_per_s)]
+      .map((text) => element("td", {}, text))));
+  const table = element("table", {}, element("tr", {}, ...titles.map((title) => element("th", {}, title))), ...rows);
+  const node = card(section, "machines", "machines", "samples since the last start; recent speeds");
+  node.className = "machines scroll";
+  setContent(node, table, ...[run.bottleneck].filter(Boolean).map((text) => element("pre", {}, text)));
+}
+
 function drawDetails(run, index) {
   const section = child(byId("details"), index, () => element("section", {}));
   if (runs.length > 1) child(section, "name", () => element("h2", {}, run.name)).style.color = runColor(index);
+  if (run.machines.length) drawMachines(section, run);
   if (run.spans.length) drawTimeline(section, run);
   if (run.measured.computing_s) drawTimeShares(section, run);
   if (run.worker_times.length) drawWorkerTimes(section, run);

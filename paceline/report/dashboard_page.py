@@ -82,6 +82,8 @@ class RunFollower:
             "info": run.info and {name: getattr(run.info, name) for name in ("pace", "workers", "started")},
             "summary": run.summary,
             "worker_times": run.info.worker_times if run.info else [],
+            "machines": run.info.machine_statuses if run.info else [],
+            "bottleneck": run.info.bottleneck if run.info else "",
             "steps": curves.last_step or run.num_steps,
             "is_preview": curves is not self._curves,
             "measured": {name: curve.to_json() for name, curve in curves.measured.items() if curve.num_values},

@@ -280,6 +280,7 @@ def _all_messages() -> list[Any]:
         remote_messages.ScriptOutput(b"text"),
         remote_messages.IdleReport(1.5),
         remote_messages.ActivityReport(is_transferring=True),
+        remote_messages.SpeedMeasured(messages.SpeedReport((messages.Transfer(1, None, 9, 0.5, 0.1),), 2.0)),
         remote_messages.GetCallSite(),
         remote_messages.GetChecksums("state/0", 0, 64),
         remote_messages.FindPart(["part-0a.safetensors"]),

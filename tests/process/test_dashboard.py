@@ -16,7 +16,7 @@ from typing import Any
 import psutil
 import pytest
 
-from paceline.events import Epoch, Notice
+from paceline.events import Epoch, MachineStatus, Metric, Notice
 from tests.support.browser import start_browser, wait_for, why_no_browser
 from tests.support.paths import ROOT
 from tests.support.processes.runner import Runner, RunningCommand
@@ -117,6 +117,29 @@ def test_markup_in_names_and_messages_stays_text(runner: Runner, browser: Any, r
     browser.execute_script("Plotly.Fx.hover(document.querySelector('.chart'), [{curveNumber: 0, pointNumber: 0}])")
     assert wait_for(browser, "document.querySelector('.hovertext .name')?.textContent") == name
     assert browser.execute_script("return document.querySelectorAll('script, a, b').length") == 3
+
+
+@needs_plotly
+def test_page_has_row_for_each_machine_and_speed_ignores_evaluations(runner: Runner, browser: Any) -> None:
+    name = "<b>laptop</b>"
+    speeds = {"step_s": 3.0, "send_bytes_per_s": 1.2e6, "receive_bytes_per_s": 12e6}
+    machines = (
+        MachineStatus(name="desktop", ranks=(0, 1), state="waits", share=0.75),
+        MachineStatus(name=name, ranks=(2,), state="computes", share=0.25, **speeds),
+    )
+    sentence = f"the link of {name} holds the run back"
+    directory = write_run_info(runner.cwd / "runs" / "hosts", machine_statuses=machines, bottleneck=sentence)
+    # At overlap, an average without samples precedes the evaluation, which delays the next line.
+    lines = (4, 1.0, 8), (8, 2.0, 8), (8, 2.5, 0), (12, 33.0, 8), (16, 34.0, 8), (20, 35.0, 8)
+    metrics = [Metric(step, 1, time_s, 1.0, samples, 1.0, 0.0, 0.0) for step, time_s, samples in lines]
+    append_records(directory / "metrics.jsonl", metrics)
+    assert runner.paceline("dashboard", "hosts", "--output", "run.html").code == 0
+    browser.get((runner.cwd / "run.html").as_uri())
+    assert wait_for(browser, "chart('speed')?.[0].y") == [8] * 5
+    rows = "[...document.querySelectorAll('.machines tr')].map((row) => [...row.cells].map((cell) => cell.textContent))"
+    assert wait_for(browser, rows)[2] == [name, "2", "computes", "25 %", "3", "9.6", "96"]
+    assert wait_for(browser, "document.querySelector('.machines pre').textContent") == sentence
+    assert browser.execute_script("return document.querySelectorAll('b').length") == 0
 
 
 @needs_plotly

@@ -19,7 +19,7 @@ from paceline.core.checkpoint.safetensors import _HeaderEntry
 from paceline.core.checkpoint.script_setup import SetupRecord
 from paceline.core.data.consumed_batches import TrainedBatches
 from paceline.core.variables.saved_variables import SavedVariables
-from paceline.events import Epoch, Metric, Notice, Process, RunInfo, Summary, Wrapped
+from paceline.events import Epoch, MachineStatus, Metric, Notice, Process, RunInfo, Summary, Wrapped
 from paceline.extensions.embeddings.export_file import ExportedTableMetadata, ExportMetadata, LookupOptions
 from paceline.extensions.embeddings.row_records import OptimizerStateColumn, RecordLayout, TableMetadata
 from paceline.extensions.embeddings.table_spec import TableSpec
@@ -70,7 +70,9 @@ KEYS: dict[Any, str] = {
     RemoteHost: "name host_index python_command working_directory run_directory",
     CachedAutoConfig: "asked options why measured",
     RunInfo: "run status argv seed pace workers servers engine git versions machines processes started exit_code "
-    "worker_times fingerprint has_embedding_servers",
+    "worker_times fingerprint has_embedding_servers machine_statuses bottleneck",
+    MachineStatus: "name ranks state share samples_per_s step_s waiting network send_bytes_per_s receive_bytes_per_s "
+    "round_trip_s",
     Process: "role rank pid host",
     Summary: "run status pace workers servers steps samples seconds samples_per_s loss waiting bytes_sent epochs "
     "reason exit_code staleness dropped values cpu_s cpu_s_per_1000 energy_j energy_j_per_1000 energy_from slow_worker "

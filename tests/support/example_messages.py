@@ -34,6 +34,7 @@ WIRE: list[tuple[Any, list[Any]]] = [
         messages.InputsRead("i", "h", "p", b"s", messages.InputFingerprints()),
         [65, "i", "h", "p", b"s", [{}, {}, {}], [], [], {}, True],
     ),
+    (messages.SpeedReport((messages.Transfer(1, None, 9, 0.5, 0.1),), 2.0), [66, [[1, None, 9, 0.5, 0.1]], 2.0]),
     (messages.AdoptWorker(b"s"), [44, b"s"]),
 ]
 EXAMPLES = [message for message, _ in WIRE]

@@ -37,8 +37,8 @@ def append_records(path: Path, records: Iterable[msgspec.Struct]) -> None:
         file.write(msgspec.json.Encoder().encode_lines(records))
 
 
-def write_run_info(directory: Path, *, workers: int = 2) -> Path:
+def write_run_info(directory: Path, *, workers: int = 2, **fields: object) -> Path:
     directory.mkdir(parents=True, exist_ok=True)
     info = RunInfo(run=directory.name, status="running", argv=[], seed=0, pace="sync", workers=workers, servers=0)
-    (directory / "run.json").write_bytes(msgspec.json.encode(info))
+    (directory / "run.json").write_bytes(msgspec.json.encode(msgspec.structs.replace(info, **fields)))
     return directory

@@ -39,6 +39,7 @@ from paceline.protocol.hosts.trial_reports import (
     is_trial_over,
     merge_trial_reports,
 )
+from paceline.protocol.machine_speeds import format_seconds
 from paceline.system.signals import handle_signals
 
 # Trains a job, and passes each of its records to a callback. An exception in the callback ends the run.
@@ -140,14 +141,14 @@ def _run_trials(job: Job, run_trial: TrialRunner, log: Callable[[str], None]) ->
 
 
 def _explain_choice(choice: PaceChoice, cluster: ClusterMeasurement, refusal: str) -> str:
-    step = _format_time(max(cluster.step_times_s))
+    step = format_seconds(max(cluster.step_times_s))
     if cluster.imbalance >= MIN_IMBALANCE:
-        step = f"{_format_time(min(cluster.step_times_s))} to {step}"
+        step = f"{format_seconds(min(cluster.step_times_s))} to {step}"
     transfer_s = partial(cluster.transfer_s, averages_parameters=choice.pace.averages_parameters)
-    text = f"a step computes for {step}, and its exchange takes {_format_time(transfer_s('none'))}"
+    text = f"a step computes for {step}, and its exchange takes {format_seconds(transfer_s('none'))}"
     if choice.codec != "none":
-        text += f", or {_format_time(transfer_s(choice.codec))} with {choice.codec}"
-    text += f" ({8e-6 * cluster.link_bytes_per_s:,.1f} Mbit/s, round trip {_format_time(cluster.round_trip_s)})"
+        text += f", or {format_seconds(transfer_s(choice.codec))} with {choice.codec}"
+    text += f" ({8e-6 * cluster.link_bytes_per_s:,.1f} Mbit/s, round trip {format_seconds(cluster.round_trip_s)})"
     route = cluster.choose_route(choice.codec, averages_parameters=choice.pace.averages_parameters)
     if route != Route.MESH and not cluster.num_server_hosts:
         text += ", through the first machine"
@@ -156,10 +157,6 @@ def _explain_choice(choice: PaceChoice, cluster: ClusterMeasurement, refusal: st
     if choice.speedup < 1 and len(cluster.step_s_by_host) > 1:
         text += "; the fastest machine alone would probably reach a loss sooner"
     return text
-
-
-def _format_time(seconds: float) -> str:
-    return f"{seconds:,.1f} s" if seconds >= 0.999 else f"{round(1e3 * seconds, 2):.3g} ms"
 
 
 class _TrialOverError(Exception):

@@ -20,7 +20,8 @@ from paceline.config import Job
 from paceline.core.checkpoint.checkpoints import CheckpointStore
 from paceline.core.checkpoint.host_parts import hosts_with_absent_parts
 from paceline.errors import UsageError
-from paceline.events import Notice, read_records
+from paceline.events import MachineStatus, Notice, read_records
+from paceline.protocol.machine_speeds import describe_link, format_seconds
 from paceline.report.run_directories import RunDirectoryContents, find_run, list_runs, read_last_notices
 from paceline.starters.ssh.part_fetching import fetch_parts
 from paceline.starters.ssh.ssh_hosts import parse_worker_hosts
@@ -192,6 +193,9 @@ def _run_detail_rows(state: KnownRunState) -> list[tuple[str, str]]:
             ("sent", f"{formatting.format_bytes(summary.bytes_sent)} to other machines" if summary.bytes_sent else ""),
         ]
     rows.append(("time", _format_time_breakdown(run.directory)))
+    if info is not None:
+        rows += [("machine", _describe_machine(machine)) for machine in info.machine_statuses]
+        rows.append(("bottleneck", info.bottleneck))
     comparisons = [
         notice for notice in read_records(run.directory / "events.jsonl", Notice) if notice.kind == "compared"
     ]
@@ -202,6 +206,15 @@ def _run_detail_rows(state: KnownRunState) -> list[tuple[str, str]]:
         path = run.directory / relative_path
         rows.append((name, formatting.format_path_relative_to_cwd(path) if path.exists() else ""))
     return [(name, value) for name, value in rows if value]
+
+
+def _describe_machine(machine: MachineStatus) -> str:
+    parts = (
+        f"{machine.name}: {formatting.format_percent(machine.share)} of the samples",
+        f"a step in {format_seconds(machine.step_s)}" if machine.step_s else "",
+        describe_link(machine),
+    )
+    return ", ".join(filter(None, parts))
 
 
 def _format_batches_per_step(run: RunDirectoryContents) -> str:

@@ -26,7 +26,7 @@ from paceline.cli.terminal.host_info import describe_cores_and_gpus
 from paceline.cli.terminal.output import create_screen as new_screen
 from paceline.cli.terminal.panel import Panel, is_background_job
 from paceline.cli.terminal.progress import ProgressLineData, RunProgress
-from paceline.cli.terminal.worker_table import format_bar, format_worker_table
+from paceline.cli.terminal.worker_table import format_bar, format_bottleneck, format_machine_table, format_worker_table
 from paceline.config import Job
 from paceline.config.ddp_scripts import DDP_SCRIPT_LABELS
 from paceline.core.interpreter.stack_frames import CAN_READ_STACK
@@ -35,13 +35,13 @@ from paceline.events import (
     ON_DEVICE,
     Epoch,
     LongWait,
+    MachineStatus,
     Metric,
     Notice,
     Output,
     Record,
     Started,
     Summary,
-    WorkerStatus,
     WorkerStatuses,
     Wrapped,
 )
@@ -102,7 +102,7 @@ class Console:
         self._next_pause_line_time_s = 0.0
         self._last_step_time_s = 0.0
         self._panel = Panel(screen)
-        self._workers: tuple[WorkerStatus, ...] = ()
+        self._statuses = WorkerStatuses(())
         self._workers_expiry_time_s = 0.0
         self._silent_hosts: tuple[str, ...] = ()
         self._next_panel_time_s = 0.0
@@ -146,7 +146,7 @@ class Console:
                 self.log(with_timestamp(format_long_wait(record)))
             case WorkerStatuses() if self._is_live_redraw_enabled and self._last_step_time_s:
                 now = self._clock()
-                self._workers = record.workers
+                self._statuses = record
                 self._workers_expiry_time_s = now + MAX_STATUS_AGE_S
                 self._draw_panel(now)
             case Epoch() if self._is_live_redraw_enabled:
@@ -215,7 +215,7 @@ class Console:
     def clear_progress_line(self) -> None:
         """Erases the progress line and the panel, and stops drawing them."""
         self._erase_panel()
-        self._workers = ()
+        self._statuses = WorkerStatuses(())
         self._write_if_progress_drawn(ERASE_LINE)
         self._drawn_progress_line = ""
         self._is_live_redraw_enabled = False
@@ -254,20 +254,14 @@ class Console:
         """Draws the panel in place of the progress line. Erases the panel if it does not fit, or would disturb the
         script's output."""
         self._next_panel_time_s = now + REDRAW_INTERVAL_S
-        if not self._workers:
+        if not self._statuses.workers:
             return
         width, height = self._screen.size
         is_prompting = self._has_script_text_at_cursor and not self._is_script_bar_open
         is_current = self._panel_hidden_until_s <= now < self._workers_expiry_time_s
         table = []
         if is_current and not is_prompting and not is_background_job(self._screen.file):
-            workers = [
-                WorkerStatus(worker.rank, worker.host, "no answer")
-                if worker.host in self._silent_hosts and worker.state != "lost"
-                else worker
-                for worker in self._workers
-            ]
-            table = format_worker_table(workers, width=width - 1, height=min(height // 2, MAX_PANEL_LINES) - 1)
+            table = self._format_table(width - 1, min(height // 2, MAX_PANEL_LINES) - 1)
         if not table:
             self._erase_panel()
             return
@@ -275,6 +269,20 @@ class Console:
         self._drawn_progress_line = ""
         self._needs_redraw = False
         self._panel.draw([self._format_live_line(width - 1), *table], keeps_cursor_row=self._has_script_text_at_cursor)
+
+    def _format_table(self, width: int, height: int) -> list[Text]:
+        statuses = self._statuses
+        if not statuses.machines:
+            return format_worker_table(statuses.workers, width=width, height=height)
+        machines = [
+            MachineStatus(name=machine.name, ranks=machine.ranks, state="no answer", share=machine.share)
+            if machine.name in self._silent_hosts and machine.state != "lost"
+            else machine
+            for machine in statuses.machines
+        ]
+        sentence = [format_bottleneck(statuses.bottleneck, width)] if statuses.bottleneck else []
+        table = format_machine_table(machines, width=width, height=height - len(sentence))
+        return table and [*table, *sentence]
 
     def _erase_panel(self) -> bool:
         """Erases the panel. Returns True if the progress display was on the screen."""

@@ -28,6 +28,7 @@ from paceline.core.launcher.embedding_server_monitor import EmbeddingServerMonit
 from paceline.core.launcher.emergency_checkpoint import EmergencyCheckpoint
 from paceline.core.launcher.expected_inputs import find_expected_inputs
 from paceline.core.launcher.interrupts import InterruptCounter
+from paceline.core.launcher.machine_monitor import MachineMonitor
 from paceline.core.launcher.pause_monitor import PauseMonitor
 from paceline.core.launcher.reporter import ProcessFailure, RunReporter
 from paceline.core.launcher.run_processes import FORKSERVER_KEY, RunProcesses
@@ -129,6 +130,7 @@ class Launcher:
         self._long_wait_detector = LongWaitDetector(run_state)
         self._pause_monitor = PauseMonitor(run_state, is_resumed=bool(config.resume_checkpoint))
         self._worker_monitor = WorkerMonitor(run_state, is_resumed=bool(config.resume_checkpoint))
+        self._machine_monitor = MachineMonitor(run_state, reporter.host_by_rank)
         self._next_worker_status_time_s = 0.0
         self._awaited_hosts = AwaitedHostsReader(reporter.directory) if job.engine == "ssh" else None
         self._hang_detector = HangDetector(run_state, job.hang_timeout, reporter.warn)
@@ -217,7 +219,10 @@ class Launcher:
             self._next_worker_status_time_s = now_s + _WORKER_STATUS_INTERVAL_S
             alive = self._processes.live_pid_by_process
             totals = self._reporter.metrics_merger.time_breakdown_by_worker
-            self._reporter.show_worker_statuses(self._worker_monitor.poll_statuses(alive, totals, now_s))
+            workers = self._reporter.name_hosts(self._worker_monitor.poll_statuses(alive, totals, now_s))
+            self._reporter.show_worker_statuses(self._machine_monitor.add_machines(workers, totals, now_s))
+            if notice := self._machine_monitor.take_notice():
+                self._reporter.show_notice("bottleneck", notice)
 
     def _handle_process_messages(self, process_key: ProcessKey) -> None:
         for message, descriptors in self._processes.read_messages(process_key):
@@ -298,8 +303,12 @@ class Launcher:
                 self._handle_process_exit(message)
             case messages.StepMetrics(packed_metrics=rows):
                 self._reporter.metrics_merger.add_rows(rows, rank)
-                self._hang_detector.record_step_times(compute_times_per_step(rows))
+                step_times_s = [*compute_times_per_step(rows)]
+                self._hang_detector.record_step_times(step_times_s)
+                self._machine_monitor.add_step_times(rank, step_times_s, time.monotonic())
                 self._dispatch_to_coordinator(effects.MessageReceived(role, rank, message))
+            case messages.SpeedReport():
+                self._machine_monitor.add_report(rank, message, time.monotonic())
             case messages.ValuesLogged(step=step, values=values):
                 self._reporter.metrics_merger.add_logged_values(step, values)
             case messages.EpochValuesLogged(epoch=epoch, loss=loss, num_samples=samples, values=values):

@@ -199,20 +199,25 @@ class RunReporter(RunRecorder):
         ):
             self.write(events.Output(text))
 
-    def show_worker_statuses(self, statuses: Iterable[events.WorkerStatus]) -> None:
-        """Shows the workers' statuses, and periodically saves their times. Shows nothing while the print queue is full,
-        as after Ctrl-S in the terminal."""
+    def name_hosts(self, statuses: Iterable[events.WorkerStatus]) -> list[events.WorkerStatus]:
+        """Returns the statuses with their machines' names. Workers without a status are added as lost: their machines
+        were lost before this launcher started."""
+        by_rank = {rank: events.WorkerStatus(rank, "", "lost") for rank in self.host_by_rank}
+        by_rank |= {status.rank: status for status in statuses}
+        ranks = sorted(by_rank.keys() - self._removed_ranks)
+        return [msgspec.structs.replace(by_rank[rank], host=self._worker_host(rank)) for rank in ranks]
+
+    def show_worker_statuses(self, statuses: events.WorkerStatuses) -> None:
+        """Shows the statuses, and periodically saves them with the workers' times. Shows nothing while the print queue
+        is full, as after Ctrl-S in the terminal."""
+        self.run_info.machine_statuses = statuses.machines
+        self.run_info.bottleneck = statuses.bottleneck
         if time.monotonic() >= self._next_worker_times_s:
             self._next_worker_times_s = time.monotonic() + _WORKER_TIMES_INTERVAL_S
             self._update_worker_times()
             self.write_run_info()
         if self._print_queue.qsize() < _MAX_QUEUED_RECORDS:
-            # Workers without a status are shown as lost: their machines were lost before this launcher started.
-            by_rank = {rank: events.WorkerStatus(rank, "", "lost") for rank in self.host_by_rank}
-            by_rank |= {status.rank: status for status in statuses}
-            ranks = sorted(by_rank.keys() - self._removed_ranks)
-            named = (msgspec.structs.replace(by_rank[rank], host=self._worker_host(rank)) for rank in ranks)
-            self.write(events.WorkerStatuses(tuple(named)))
+            self.write(statuses)
 
     def _update_worker_times(self) -> None:
         self.run_info.worker_times = [

@@ -10,6 +10,7 @@ import array
 import contextlib
 import os
 import socket
+import threading
 from collections import deque
 
 from paceline.protocol import messages
@@ -26,10 +27,11 @@ class ChannelClosedError(Exception):
 
 
 class Channel:
-    """One end of a connection for messages. Only one thread at a time may use a channel."""
+    """One end of a connection for messages. Any thread may send; only one thread at a time may receive."""
 
     def __init__(self, sock: socket.socket) -> None:
         self._sock = sock
+        self._send_lock = threading.RLock()  # a signal handler may send too
         self._decoder = FrameDecoder()
         self._received_messages: deque[tuple[messages.AnyMessage, int]] = deque()
         self._received_fds: deque[int] = deque()
@@ -64,11 +66,12 @@ class Channel:
     def _send_bytes(self, data: bytes, descriptors: tuple[int, ...]) -> None:
         try:
             sent = 0
-            if descriptors:
-                rights = (socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", descriptors))
-                sent = self._sock.sendmsg([data], [rights])
-            if sent < len(data):
-                self._sock.sendall(memoryview(data)[sent:])
+            with self._send_lock:
+                if descriptors:
+                    rights = (socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", descriptors))
+                    sent = self._sock.sendmsg([data], [rights])
+                if sent < len(data):
+                    self._sock.sendall(memoryview(data)[sent:])
         except (BrokenPipeError, ConnectionResetError):
             raise ChannelClosedError("the peer is gone") from None
 

@@ -198,6 +198,10 @@ class PeerLinks:
         self._first_link_closed_at_s = math.inf
 
     @property
+    def link_by_rank(self) -> dict[int, Link]:
+        return dict(self._links)
+
+    @property
     def are_all_connected(self) -> bool:
         return all(peer in self._links for peer in self.peer_ranks) and not self._has_ended_link
 

@@ -36,6 +36,11 @@ def needs_same_arithmetic(pace: Pace) -> bool:
     return not pace.averages_parameters or pace.has_outer_step
 
 
+def loses_allreduce_to_arithmetic(job: Job) -> bool:
+    """True if hosts that compute different bits form a star, although equal hosts would not."""
+    return _job_allows_mirrors(job) and needs_same_arithmetic(job.pace)
+
+
 def has_equal_weights(job: Job) -> bool:
     """True if all workers weigh the same in every average, so that hosts need not wait for the weights."""
     return job.pace.num_fragments > 0 and not job.balance

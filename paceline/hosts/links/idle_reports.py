@@ -1,6 +1,7 @@
 """Tells the coordinator whether a remote worker is idle, so that a hung worker is detected and a busy one is awaited.
 
 Only the worker's host can tell whether the process is busy. A stopped process reports nothing, and its link times out.
+The same threads report the speeds of steps and links.
 """
 
 from __future__ import annotations
@@ -12,11 +13,14 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from paceline.core.memory.channel import ChannelClosedError
 from paceline.core.process.process_context import ProcessContext
+from paceline.hosts.links.speed_meter import SpeedMeter
 from paceline.hosts.links.worker_link import ProxyChannel
-from paceline.network.link import Link, LinkEndedError, LinkEvent, PeerMessage
+from paceline.network.link import Link, LinkEndedError, LinkEvent, PeerConnected, PeerMessage
 from paceline.network.tcp_connection import TransferDetector
-from paceline.protocol.hosts.remote_messages import ActivityReport, IdleReport
+from paceline.protocol.hosts.remote_messages import ActivityReport, IdleReport, SpeedMeasured
+from paceline.protocol.messages import SpeedReport
 from paceline.system.process_stats import ProcessActivity, measure_activity
 
 _POLL_INTERVAL_S = 1.0
@@ -52,6 +56,7 @@ def _report_idle_time(link: Link, channel: ProxyChannel) -> None:
     idle = IdleTimer(time.monotonic(), measure_activity(_PROC, os.getpid()))
     transfers = TransferDetector()
     pause = threading.Event()
+    channel.speed_meter.add_link(link, sender=link.settings.identity.rank, receiver=None)
     with suppress(LinkEndedError):
         while not (pause.wait(_POLL_INTERVAL_S) or channel.finished or link.end_reason):
             idle_s = idle.update(time.monotonic(), measure_activity(_PROC, os.getpid()), is_exempt=channel.is_in_call)
@@ -59,6 +64,8 @@ def _report_idle_time(link: Link, channel: ProxyChannel) -> None:
                 link.send(IdleReport(idle_s))
             if (is_transferring := transfers.poll() > 0) or idle.was_active:
                 link.send(ActivityReport(is_transferring))
+            if (report := channel.speed_meter.take_report()) is not None:
+                link.send(SpeedMeasured(report))
 
 
 @contextmanager
@@ -70,6 +77,12 @@ def publish_activity(
     run_state = context.run_state
     member = context.rank if context.role == "worker" else run_state.max_workers + context.rank
     closing = threading.Event()
+    speed_meter = SpeedMeter()
+
+    def report_speed(report: SpeedReport | None) -> None:
+        if report is not None and context.role == "worker":
+            with suppress(ChannelClosedError, OSError):  # the proxy's main thread notices the launcher's end
+                context.channel.send(report)
 
     def on_report_or_event(event: LinkEvent) -> None:
         match event:
@@ -77,6 +90,11 @@ def publish_activity(
                 run_state.num_transfer_reports[member] += 1
             case PeerMessage(message=ActivityReport()):
                 run_state.num_compute_reports[member] += 1
+            case PeerMessage(message=SpeedMeasured(report=report)):
+                report_speed(report)
+            case PeerConnected(link=link):
+                speed_meter.add_link(link, sender=None, receiver=context.rank)
+                on_event(event)
             case _:
                 on_event(event)
 
@@ -88,6 +106,7 @@ def publish_activity(
             if not run_state.is_on_this_host[member]:
                 run_state.transferred_bytes[member] += size_bytes
                 run_state.pending_bytes[member] = transfers.count_pending_bytes()
+                report_speed(speed_meter.take_report())
 
     thread = threading.Thread(target=publish_own_transfers, name="paceline-activity", daemon=True)
     thread.start()

@@ -14,6 +14,7 @@ from typing import Any, NoReturn, TypeAlias
 
 import torch
 
+from paceline.hosts.links.speed_meter import SpeedMeter
 from paceline.network.link import Link, LinkClosed, LinkEndedError, LinkEvent, PeerMessage
 from paceline.network.tensor_inbox import TensorInbox, send_nested_dict, send_tensor
 from paceline.protocol.hosts import mirror_messages, remote_messages
@@ -69,6 +70,7 @@ class ProxyChannel:
         self.exit_blocking_lock = threading.Lock()
         self._print_once_lock = threading.Lock()
         self.part_requests = SimpleQueue[bytes]()
+        self.speed_meter = SpeedMeter()
         self.start_compute_timer()
         # Tests run workers as threads, which must not kill the process.
         self._may_kill_process = threading.current_thread() is threading.main_thread()

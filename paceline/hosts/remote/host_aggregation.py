@@ -195,6 +195,8 @@ class HostAggregator:
         if not peers.wait_for_links():
             peers.close_links()
             return None
+        for peer, link in peers.link_by_rank.items():
+            self._channel.speed_meter.add_link(link, sender=self.rank, receiver=peer)
         return peers
 
     def host_and_allreduce_ranks(self, dist_optimizer: RemoteOptimizer, placement: str) -> tuple[list[int], list[int]]:

@@ -40,6 +40,7 @@ from paceline.core.steps.termination import FinalWeightsWriter
 from paceline.core.worker.scalar_allreduce import ReduceRequest
 from paceline.errors import ConfigError, format_warning
 from paceline.hosts.allreduce.mirror import arithmetic_fingerprint
+from paceline.hosts.allreduce.placement import loses_allreduce_to_arithmetic
 from paceline.hosts.allreduce.topology import Topology
 from paceline.hosts.links.describe_optimizer import check_rebuildable, describe_optimizer, state_by_param_index
 from paceline.hosts.links.worker_link import STOPPED_EXIT_CODE, ProxyChannel
@@ -110,6 +111,8 @@ class RemoteRuntime:
             self.show_notice(
                 determinism_errors.different_cpu_warning(rank, arithmetic_fingerprint(), run_config["arithmetic"])
             )
+        elif run_config["arithmetic"] != arithmetic_fingerprint() and loses_allreduce_to_arithmetic(self.job):
+            self.show_notice(_other_arithmetic_note(run_config["arithmetic"]), messages.NOTE_ONCE)
         self.state = RemoteTrainingState(self.client, topology)
         self.dist_optimizers = self.state.dist_optimizers
         self.script_state = self.state.script_state
@@ -442,6 +445,7 @@ class RemoteRuntime:
             PushMetadata(-1.0 if skip_gradient or nonfinite_param is not None else 1.0, (0.0, 0.0), ACTION_CONTINUE)
         )
         compute_time_s = self.channel.compute_time_s()
+        self.channel.speed_meter.add_step(dist_optimizer.index, compute_time_s)
         update = None
         if ends_period:
             host_key = self.state.groups.host_key_if_able_to_join(dist_optimizer)
@@ -589,3 +593,10 @@ class RemoteRuntime:
         self.state.groups.stop()
         if self._server_links is not None:
             self._server_links.close_links()
+
+
+def _other_arithmetic_note(first_arithmetic: str) -> str:
+    return (
+        f"note: the machines' CPUs or builds of torch differ ({first_arithmetic}; {arithmetic_fingerprint()}), so all "
+        "gradients pass through the first machine. With --pace overlap they need not"
+    )

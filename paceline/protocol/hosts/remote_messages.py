@@ -28,7 +28,7 @@ from paceline.protocol.hosts.mirror_messages import (
     StepApplied,
 )
 from paceline.protocol.hosts.rpc_methods import CALL_TYPES, NOTIFICATION_TYPES, RpcCall
-from paceline.protocol.messages import NonNegativeInt, PartName, ProcessFailed
+from paceline.protocol.messages import NonNegativeInt, PartName, ProcessFailed, SpeedReport
 from paceline.protocol.position import TrainingPosition
 from paceline.protocol.run_position import EpochProgress
 from paceline.protocol.schedule import SchedulerSeek
@@ -327,6 +327,12 @@ class ActivityReport(RemoteMessage, frozen=True, tag=74):
     is_transferring: bool
 
 
+class SpeedMeasured(RemoteMessage, frozen=True, tag=130):
+    """The proxy passes ``report`` on to the launcher."""
+
+    report: SpeedReport
+
+
 class SigtermReceived(RemoteMessage, frozen=True, tag=68):
     """The worker's process got a SIGTERM, so all workers should stop after the same step and save a checkpoint."""
 
@@ -341,6 +347,7 @@ WorkerToProxy: TypeAlias = (
     | ScriptOutput
     | IdleReport
     | ActivityReport
+    | SpeedMeasured
     | SigtermReceived
     | PartChunk
     | PartOffered

@@ -11,7 +11,7 @@ from rich.console import Console as Screen
 from paceline.cli.terminal.console import MAX_STATUS_AGE_S, Console
 from paceline.cli.terminal.worker_table import format_worker_table
 from paceline.config import Job
-from paceline.events import Epoch, LongWait, Notice, Output, Record, WorkerStatus, WorkerStatuses
+from paceline.events import Epoch, LongWait, MachineStatus, Notice, Output, Record, WorkerStatus, WorkerStatuses
 from tests.support.fake_engine import metric
 
 WORKERS = WorkerStatuses(
@@ -20,6 +20,15 @@ WORKERS = WorkerStatuses(
         WorkerStatus(1, "desktop", "computes", 160.0, 10.0, 0.0),
         WorkerStatus(2, "desktop", "lost"),
     )
+)
+LAPTOP = {"waiting": 0.1, "network": 0.4, "send_bytes_per_s": 1.2e6, "receive_bytes_per_s": 12e6}
+MACHINES = WorkerStatuses(
+    WORKERS.workers,
+    (
+        MachineStatus(name="laptop", ranks=(0,), state="waits", share=0.25, samples_per_s=160, **LAPTOP),
+        MachineStatus(name="desktop", ranks=(1, 2), state="computes", share=0.75, samples_per_s=480),
+    ),
+    "the link of laptop holds the run back",
 )
 PANEL = [
     "",
@@ -120,12 +129,23 @@ def test_small_window_shows_progress_line_alone_until_it_grows() -> None:
     assert terminal.lines() == PANEL
 
 
-def test_workers_on_silent_machine_have_no_answer() -> None:
+def test_several_machines_have_a_row_each_and_one_sentence() -> None:
+    terminal = Terminal(columns=90)
+    terminal.show(MACHINES)
+    assert terminal.lines()[2:] == [
+        "  machine  workers  state       share  samples/s  Mbit/s up  down  network  waiting",
+        "  laptop   0        waits        25 %        160        9.6    96     40 %     10 %",
+        "  desktop  1,2      computes     75 %        480          -     -        -        -",
+        "  the link of laptop holds the run back",
+    ]
+
+
+def test_silent_machine_has_no_answer() -> None:
     terminal = Terminal()
-    terminal.show(LongWait(("desktop",), 4.0, is_for_hosts=True), WORKERS)
-    assert [line.split(None, 2)[2][:9].strip() for line in terminal.lines()[3:]] == ["waits", "no answer", "lost"]
-    terminal.show(LongWait((), 0.0, is_for_hosts=True), WORKERS)
-    assert terminal.lines() == PANEL
+    terminal.show(LongWait(("desktop",), 4.0, is_for_hosts=True), MACHINES)
+    assert ["no answer" in line for line in terminal.lines()[3:5]] == [False, True]
+    terminal.show(LongWait((), 0.0, is_for_hosts=True), MACHINES)
+    assert "no answer" not in str(terminal.lines())
 
 
 def test_outdated_statuses_are_not_shown() -> None:
