@@ -456,6 +456,9 @@ class DistOptimizer(DistOptimizerBase):
         if self._latest_version != self._pulled_version:
             self._pulled_version = self._latest_version
             self.replica.pull_parameters(has_stepped=has_stepped)
+            is_between_periods = self.period.takes_local_steps and not self.period.num_steps
+            if is_between_periods and not has_stepped and self.step_synchronizer is not None:
+                self.period.num_doublings = self.step_synchronizer.latest_period_doublings()
 
     def force_pull_parameters(self) -> None:
         """Copies the latest parameters to the script's model, overwriting the script's own changes."""

@@ -459,8 +459,14 @@ class StepSynchronizer(Synchronizer):
         return steps
 
     def num_sync_period_doublings(self, result: StepResult) -> int:
-        """Returns how often H of ``local:H`` has been doubled (``--adapt pace``). All workers get the same answer."""
+        """Returns how often the period of local steps has been doubled. All workers get the same answer."""
         return self._memory.worker_slots[result.contributors[0]].pace_doublings(result.step)
+
+    def latest_period_doublings(self) -> int:
+        """Like ``num_sync_period_doublings``, for a worker that has missed the last step."""
+        step = self.step
+        slots = self._memory.worker_slots
+        return next((slot.pace_doublings(step) for slot in slots if slot.has_pushed_gradient(step)), 0)
 
     def may_take_part_in_step(self, worker: int, step: int) -> bool:
         """True if the worker's current process may take part in synchronous step ``step``."""

@@ -143,7 +143,7 @@ class RunState(TrackedRunState):
     server_group = _shared_int_property(12)
     rank_limit = _shared_int_property(13)
     desired_servers = _shared_int_property(14)  # target number of servers; servers with higher ranks should leave
-    # how many times ``--adapt pace`` has doubled the staleness bound or the number of local steps
+    # how many times ``--adapt pace`` or ``--pace auto`` has doubled the staleness bound or the number of local steps
     pace_doublings = _shared_int_property(15)
 
     # Each array below has a value for each worker.
@@ -189,6 +189,8 @@ class RunState(TrackedRunState):
     # 1 once the launcher no longer expects a checkpoint from the workers that it has asked to stop
     stop_overdue = _shared_array_field(1)
     leftover_step = _shared_array_field(6)  # the latest step after a loop (``core/epochs/leftover_barrier.py``)
+    # The codec that ``--codec auto`` wants for the hosts' all-reduce: 1 + its index in CODECS; 0 for the job's.
+    requested_codec = _shared_array_field(1)
     is_stop_agreed = _shared_array_field(1)
     copied_checkpoint_id = _shared_array_field(1)  # the last checkpoint of which a large part was copied to memory
     released_checkpoint_id = _shared_array_field(1)  # the launcher holds no checkpoint up to this one

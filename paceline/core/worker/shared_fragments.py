@@ -38,7 +38,7 @@ class SharedMemoryFragments(FragmentExchange):
 
     def prepare_to_resend(self) -> None:
         """Marks the fragments of a period that ends early as unsent: a joining worker may be reading them."""
-        if self._dist_optimizer.period.num_steps < self._job.pace.local_steps:
+        if not self._dist_optimizer.period.is_full:
             self._memory.publish_period_steps(self._rank, self._step, 0)
 
     @property

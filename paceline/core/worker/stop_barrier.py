@@ -106,7 +106,7 @@ class StopBarrier:
 
     def _may_await_fragment(self, peer: int) -> bool:
         return self._pace.num_fragments > 0 and any(
-            each.memory.num_period_steps(peer, each.step + 1) > each.period.num_steps
+            each.memory.num_period_steps(peer, each.step + 1) > each.period.num_strides
             for each in self._components.dist_optimizers
         )
 

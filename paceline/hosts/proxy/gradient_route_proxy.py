@@ -207,7 +207,9 @@ class GradientRoute:
                 self._slot_releaser.release()  # before the first worker allocates the group's buffers
             return
         contributors = self.membership.contributors_of(step)
-        needs_group = self._context.job.pace.averages_parameters and self.will_group_end(contributors)
+        needs_group = self._context.job.pace.averages_parameters and (
+            self.will_group_end(contributors) or self.membership.is_other_codec_requested
+        )
         self._change_group(self.membership.agree_on_group(step, needs_group=needs_group))
         if not self._is_changing_group and self._differs_from_group(contributors):
             self._have_workers_changed = True

@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
+from paceline.config.job import CODECS
 from paceline.core.memory.optimizer_memory import OptimizerMemory
 from paceline.core.process.process_context import ProcessContext
 from paceline.errors import ConfigError
@@ -28,6 +29,7 @@ class GroupMembership:
         self._run_state = context.run_state
         self._lock = context.lock
         self._rank = context.rank
+        self._job_codec = context.job.codec
         self.members: list[int] = []
         self._generation = 0
         self._deaths_at_start = [0] * len(memory.first_step)
@@ -42,6 +44,16 @@ class GroupMembership:
         """Returns nonzero if the worker has died since the group was formed, or is in a later group."""
         num_deaths = self._run_state.num_deaths[worker] - self._deaths_at_start[worker]
         return num_deaths or int(self._memory.group_generations[worker] != self._generation)
+
+    @property
+    def codec(self) -> str:
+        """The codec of the latest group's all-reduce."""
+        return CODECS[number - 1] if (number := self._memory.group_codec[0]) else self._job_codec
+
+    @property
+    def is_other_codec_requested(self) -> bool:
+        number = self._run_state.requested_codec[0]
+        return bool(number) and CODECS[number - 1] != self.codec
 
     def contributors_of(self, step: int) -> list[int]:
         slots = self._memory.worker_slots
@@ -115,6 +127,7 @@ class GroupMembership:
         memory = self._memory
         are_alive = all(self._run_state.num_deaths[worker] == memory.attached_incarnation[worker] for worker in members)
         if are_alive and regrouping_rules.can_form_group(offered_step, members, memory.group_offers):
+            memory.group_codec[0] = self._run_state.requested_codec[0]
             for worker in members:
                 memory.ready_for_aggregation[worker] = 0
                 memory.host_param_version[worker] = 0

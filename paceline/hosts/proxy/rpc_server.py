@@ -575,6 +575,8 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
             if call.is_call_to(RpcMethods.step_optimizer)
             else None
         )
+        routes = {index: each.route for index, each in self._proxy_optimizer_by_index.items()}
+        new_groups = {index: members for index, route in routes.items() if (members := route.take_new_group())}
         return remote_messages.RemoteStatus(
             finished=runtime.finished,
             schedulers_frozen=runtime.schedulers_frozen,
@@ -619,11 +621,8 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
             optimizers_sent_compressed=[
                 index for index in updated if self._proxy_optimizer_by_index[index].sender.has_lossy_parameters
             ],
-            new_group_by_optimizer={
-                index: members
-                for index, each in self._proxy_optimizer_by_index.items()
-                if (members := each.route.take_new_group())
-            },
+            new_group_by_optimizer=new_groups,
+            group_codec_by_optimizer={index: routes[index].membership.codec for index in new_groups},
             optimizers_with_ended_period=ended,
             are_steps_ignored=runtime.components.fast_forward.are_steps_ignored,
             optimizers_finishing_batch=[*filter(runtime.may_finish_batch, self._proxy_optimizer_by_index)],

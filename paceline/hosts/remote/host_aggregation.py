@@ -90,6 +90,7 @@ class HostAggregator:
         ``run_config``: the coordinator's description of its host, from the worker's first call.
         """
         self._codec = codec_registry.make_codec(job.codec)
+        self._allreduce_codec = self._codec  # ``--codec auto`` may give a later group another one
         self._placement_policy = ParameterPlacementPolicy(
             job,
             self._topology,
@@ -127,9 +128,10 @@ class HostAggregator:
         is_colocated = self._placement_policy.can_map_shared_memory
         return regrouping_rules.COORDINATOR_HOST_KEY if is_colocated else regrouping_rules.host_key(self.host_name)
 
-    def for_new_group(self, topology: Topology) -> HostAggregator:
+    def for_new_group(self, topology: Topology, codec_name: str) -> HostAggregator:
         aggregator = HostAggregator(self.rank, topology, self._channel, self._proxy)
         aggregator._codec = self._codec
+        aggregator._allreduce_codec = codec_registry.make_codec(codec_name)
         aggregator._placement_policy = replace(
             self._placement_policy, topology=topology, is_late_joiner=False, is_new_group=True
         )
@@ -253,7 +255,7 @@ class HostAggregator:
 
     def _can_schedule(self, layout: FlatLayout) -> bool:
         num_hosts = len(self._ranks_by_local_root)
-        return self.route != Route.ONE_REDUCER and can_schedule(layout, num_hosts, self._codec, self._pace)
+        return self.route != Route.ONE_REDUCER and can_schedule(layout, num_hosts, self._allreduce_codec, self._pace)
 
     def _make_inter_host_allreduce(
         self, dist_optimizer: RemoteOptimizer, peers: PeerLinks, averages: SlotGradient
@@ -269,7 +271,15 @@ class HostAggregator:
             return ScheduledAllReduce(index, peers, buckets, averages, hosts, is_lost)
         use_all_gather = should_all_gather(layout, self._pace)
         allreduce = InterHostAllReduce(
-            index, peers, layout, buckets, averages, hosts, is_lost, use_all_gather=use_all_gather, codec=self._codec
+            index,
+            peers,
+            layout,
+            buckets,
+            averages,
+            hosts,
+            is_lost,
+            use_all_gather=use_all_gather,
+            codec=self._allreduce_codec,
         )
         if self._pace.num_fragments:
             allreduce.announce_early_averages(lambda *args: dist_optimizer.memory.publish_early_averages(*args))

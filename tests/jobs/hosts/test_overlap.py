@@ -11,6 +11,7 @@ import torch
 from torch import nn, optim
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
+from paceline.config.job import CODECS
 from paceline.core.exchange.periods.fragments import make_fragments
 from paceline.core.params.flat_layout import build_layout
 from paceline.errors import HostError
@@ -18,7 +19,8 @@ from paceline.hosts.allreduce import peers
 from paceline.hosts.remote import host_aggregation, remote_fragments
 from paceline.paces import parse_pace
 from paceline.protocol.hosts import regrouping_rules
-from tests.support.jobs.driver import run_job
+from paceline.protocol.hosts.pace_choice import SIZE_RATIO_BY_CODEC
+from tests.support.jobs.driver import local_runtime, run_job
 from tests.support.jobs.host_traffic import run_remote_and_local
 from tests.support.jobs.host_traffic import seen as seen
 from tests.support.jobs.remote_training import OPTIMIZER_FACTORIES, train
@@ -61,9 +63,10 @@ def wrap(run, model):
     return run.wrap(model, optim.Adam(model.parameters(), lr=0.02))
 
 
-def formula(pace, num_workers, num_steps):
+def formula(pace, num_workers, num_steps, strides=()):
     """Returns all workers' weights after each step. A fragment is sent after its step of the period; ``delay`` steps
-    later, each worker adds the difference between the average and what it has sent."""
+    later, each worker adds the difference between the average and what it has sent. ``strides``: for the first
+    periods, how many steps each step of the pace stands for."""
     models = [make_model() for _ in range(num_workers)]
     optimizers = [optim.Adam(model.parameters(), lr=0.02) for model in models]
     labels = make_model().requires_grad_(False)
@@ -72,11 +75,14 @@ def formula(pace, num_workers, num_steps):
         for param, rows in fragment.rows_by_param.items():
             [*labels.parameters()][param][rows] = index
     corrections, history = {}, []
-    for step in range(num_steps):
+    places = [(k, *divmod(n, k)) for k in [*strides, *[1] * num_steps] for n in range(k * pace.every)]
+    for step, (stride, fragment, offset) in enumerate(places[:num_steps]):
         for rank in range(num_workers):
             take_step(models[rank], optimizers[rank], rank, step)
         weights = torch.stack([*map(flat, models)])
-        corrections[step + pace.delay] = (weights.mean(0) - weights) * (flat(labels) == step % pace.every)
+        if not offset:
+            due = step + (pace.delay + 1) * stride - 1
+            corrections[due] = (weights.mean(0) - weights) * (flat(labels) == fragment)
         weights += corrections.pop(step, 0.0)
         for model, own in zip(models, weights, strict=True):
             vector_to_parameters(own.clone(), model.parameters())
@@ -126,6 +132,60 @@ def test_each_workers_weights_follow_formula_and_end_as_their_average(pace, step
     torch.testing.assert_close(results[0], expected[:, -1].mean(0), rtol=0, atol=1e-11)
     assert all(torch.equal(result, results[0]) for result in results)
     assert (seen.alone, seen.left) == (0, 0)
+
+
+@pytest.mark.parametrize("places", [PLACEMENTS[name] for name in ("3", "one-host", "2+2+1")])
+@pytest.mark.parametrize("steps", [31, 20])
+def test_doubled_periods_follow_formula(places, steps, seen):
+    def body(run):
+        model, optimizer = wrap(run, make_model())
+        history = []
+        for step in range(steps):
+            if not run.rank and step in (1, 5, 13):
+                local_runtime(run).context.run_state.pace_doublings = {1: 1, 5: 2, 13: 0}[step]
+            take_step(model, optimizer, run.rank, step)
+            history.append(flat(model))
+        run.barrier()
+        return torch.stack(history), flat(model)
+
+    histories, results = zip(*run_on(places, body, pace="overlap:4:1"), strict=True)
+    expected = formula(parse_pace("overlap:4:1"), len(places), steps, strides=(1, 2, 4))
+    torch.testing.assert_close(torch.stack(histories), expected, rtol=0, atol=1e-11)
+    torch.testing.assert_close(results[0], expected[:, -1].mean(0), rtol=0, atol=1e-11)
+    assert all(torch.equal(result, results[0]) for result in results)
+    assert (seen.alone, seen.left) == (0, 0)
+
+
+@pytest.mark.parametrize(
+    ("places", "route", "first", "second"),
+    [
+        (PLACEMENTS["3"], "mesh", "int8", "int4"),
+        (PLACEMENTS["2"], "mesh", "none", "int4"),
+        (PLACEMENTS["2+2+1"], "one_reducer", "int8", "none"),
+    ],
+    indirect=["route"],
+)
+def test_requested_codec_applies_from_next_period_without_copy_of_model(places, route, first, second, seen):
+    def body(run):
+        torch.manual_seed(0)
+        model, optimizer = wrap(run, nn.Sequential(nn.Linear(6, 8192), nn.Tanh(), nn.Linear(8192, 3)))
+        links = []
+        for step in range(16):
+            if not run.rank and step == 5:
+                local_runtime(run).context.run_state.requested_codec[0] = 1 + CODECS.index(second)
+            links += [run.worker.runtime.state.groups[0]._peer_links] * (step in (0, 8, 12))
+            take_step(model, optimizer, run.rank, step)
+        run.barrier()
+        return links, flat(model), run.worker.runtime.channel.inbox.received_bytes
+
+    results = run_on(places, body, pace="overlap:4:1", codec=first)
+    (old, new, last), weights, received_bytes = results[1]
+    assert new is last
+    ratio = SIZE_RATIO_BY_CODEC[second] / SIZE_RATIO_BY_CODEC[first]
+    assert new.sent_bytes / old.sent_bytes == pytest.approx(1.5 * ratio, rel=0.1)  # the barrier adds an average
+    assert all(torch.equal(result[1], weights) for result in results)
+    assert seen.alone == 0
+    assert received_bytes < 1.1 * weights.nbytes  # at most the initial weights
 
 
 @pytest.mark.parametrize("places", [PLACEMENTS["one-host"], PLACEMENTS["3"]])

@@ -7,6 +7,9 @@
 
 So nothing is in flight between two periods. What the steps change in a fragment after it is sent goes with the next
 period. A period that ends early sends all changes, and leaves all workers with the same parameters.
+
+A doubled period has the same fragments, and each column above is a *stride* of several steps. A fragment is sent after
+its stride's first step, and an average is applied after a stride's last.
 """
 
 from __future__ import annotations
@@ -31,11 +34,13 @@ class OverlapPeriod(LocalSGDPeriod):
 
     def step(self, push: PushMetadata) -> bool:
         must_end = super().step(push)
-        if self.num_steps <= self._pace.num_fragments:
-            self._buffers.write_gradient(self.num_steps - 1)
-        self.fragment_exchange.send(self.num_steps)
-        due = self.num_steps - 1 - (self._pace.local_steps - self._pace.num_fragments)
-        if due >= self._num_stale_fragments and not (must_end or self._has_missed_average):
+        if self.begins_stride:
+            if self.num_strides <= self._pace.num_fragments:
+                self._buffers.write_gradient(self.num_strides - 1)
+            self.fragment_exchange.send(self.num_strides)
+        ends_stride = self.num_steps == self.num_strides << self.num_doublings
+        due = self.num_strides - 1 - (self._pace.local_steps - self._pace.num_fragments)
+        if ends_stride and due >= self._num_stale_fragments and not (must_end or self._has_missed_average):
             averages = self.fragment_exchange.receive(due)
             self._has_missed_average = averages is None
             if averages is not None:
@@ -43,14 +48,14 @@ class OverlapPeriod(LocalSGDPeriod):
         return must_end
 
     def _write_update(self) -> None:
-        if self._num_stale_fragments or not self._is_full:
+        if self._num_stale_fragments or not self.is_full:
             self.fragment_exchange.prepare_to_resend()
         for fragment in range(self._pace.num_fragments):
-            if not self._num_stale_fragments <= fragment < self.num_steps:
+            if not self._num_stale_fragments <= fragment < self.num_strides:
                 self._buffers.write_gradient(fragment)
-            elif not self._is_full:
+            elif not self.is_full:
                 self._buffers.add_later_steps_to_gradient(fragment)
-        if self._is_full:
+        if self.is_full:
             self._buffers.store_unsent_change()
         self._owner.replica.mark_nonzero_gradients()
         self._num_stale_fragments = 0
@@ -62,7 +67,7 @@ class OverlapPeriod(LocalSGDPeriod):
 
     def on_load(self) -> None:
         self._buffers.clear()
-        self._num_stale_fragments = self.num_steps
+        self._num_stale_fragments = self.num_strides
 
     def state_dict(self) -> dict[str, Any]:
         if not self.num_steps:  # the worker's parameters are the shared ones plus its unsent change
@@ -74,7 +79,7 @@ class OverlapPeriod(LocalSGDPeriod):
         has_same_fragments = self._buffers.load_state_dict(state)
         if state["steps"]:
             super().load_state_dict(state)
-            self._num_stale_fragments = state["stale"] if has_same_fragments else self.num_steps
+            self._num_stale_fragments = state["stale"] if has_same_fragments else self.num_strides
             self._has_missed_average = state.get("missed", False)
         else:
             Period.load_state_dict(self, state)

@@ -31,7 +31,7 @@ class FragmentExchange:
     """Averages parts of the gradient buffer before the period ends, at ``--pace overlap``. This class averages none."""
 
     def send(self, num_steps: int) -> None:
-        """Sends the fragments of the period's first ``num_steps`` steps, unless they are sent already."""
+        """Sends the fragments of the period's first ``num_steps`` strides, unless they are sent already."""
 
     def check_sent(self, fragment: int) -> bool | Waiting:
         """True if all other workers have sent the fragment, False if one will not."""
@@ -60,7 +60,7 @@ class Period:
         self._is_balanced = is_balanced
         self.fragment_exchange = FragmentExchange()
         self.num_ends_without_steps = 0  # since the last step
-        self.num_doublings = 0  # how often ``--adapt pace`` has doubled the length
+        self.num_doublings = 0  # how often ``--adapt pace`` or ``--pace auto`` has doubled the length
         self.original_step: Callable[[], Any] = lambda: None  # ``optimizer.step`` before run.wrap replaced it
         self._totals = _NO_STEPS
 
@@ -68,6 +68,16 @@ class Period:
     def num_steps(self) -> int:
         """The number of local steps since the last synchronization."""
         return self._totals.num_local_steps
+
+    @property
+    def num_strides(self) -> int:
+        """The number of strides that have begun. A *stride* is one of the pace's H steps, as long as it is doubled."""
+        return -(-self.num_steps >> self.num_doublings)
+
+    @property
+    def begins_stride(self) -> bool:
+        """True after a stride's first step."""
+        return not (self.num_steps - 1) % (1 << self.num_doublings)
 
     @property
     def has_only_earlier_changes(self) -> bool:
@@ -79,7 +89,7 @@ class Period:
         return self.num_steps > 0 or self._totals.weight >= 0
 
     @property
-    def _is_full(self) -> bool:
+    def is_full(self) -> bool:
         return self.num_steps >= self._pace.local_steps << self.num_doublings
 
     def step(self, push: PushMetadata) -> bool:
@@ -98,13 +108,13 @@ class Period:
             totals.num_local_steps + 1,
             push.data_position,
         )
-        return self._is_full
+        return self.is_full
 
     def end(self) -> PushMetadata:
         """Completes the update in the gradient buffer, returns its metadata, and begins the next period."""
         self._write_update()
         totals = self._totals
-        leaves_changes = self._is_full and self._pace.num_fragments > 0
+        leaves_changes = self.is_full and self._pace.num_fragments > 0
         self.num_ends_without_steps += not self.num_steps
         if self._pace.num_fragments and totals.weight == 0:
             totals = replace(totals, weight=1.0)
@@ -139,8 +149,11 @@ class Period:
     def state_dict(self) -> dict[str, Any]:
         """Returns a copy of all that a resume needs to continue this period."""
         samples = None if self._totals.weight < 0 else self._totals.weight
-        return {"steps": self.num_steps, "samples": samples, "loss": self._totals.loss_sum_and_samples}
+        state = {"steps": self.num_steps, "samples": samples, "loss": self._totals.loss_sum_and_samples}
+        return state | {"doublings": self.num_doublings}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         weight = SKIP_GRADIENT_WEIGHT if state["samples"] is None else state["samples"]
         self._totals = PushMetadata(weight, state["loss"], ACTION_CONTINUE, state["steps"])
+        if self.num_steps:
+            self.num_doublings = state.get("doublings", 0)
