@@ -38,7 +38,9 @@ class WorkerTotals(msgspec.Struct, frozen=True):
     network_s: float = 0.0  # included in ``exchanging_s``
 
 
-WorkerState = Literal["lost", "no answer", "catches up", "starts", "regroups", "saves", "computes", "waits", "done"]
+WorkerState = Literal[
+    "lost", "no answer", "paused", "catches up", "starts", "regroups", "saves", "computes", "waits", "done"
+]
 STATES_BY_URGENCY: tuple[WorkerState, ...] = get_args(WorkerState)
 
 
@@ -199,6 +201,7 @@ class WorkerStatuses(msgspec.Struct, frozen=True, tag="workers"):
     machines: tuple[MachineStatus, ...] = ()  # empty unless the workers are on several machines of ``--hosts``
     bottleneck: str = ""  # a sentence that names the machine or link that holds the run back
     hub: str = ""  # the machine through which all others exchange; "" if they reach each other, or there are only two
+    has_embedding_servers: bool = False
 
 
 FILES_NOTICE_KIND = "files"  # the script's files are copied to another machine

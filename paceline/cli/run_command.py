@@ -6,6 +6,7 @@ import os
 from collections.abc import Sequence
 from dataclasses import replace
 
+from paceline.cli.commands.auto_pace import keep_choosing
 from paceline.cli.commands.corrected_options import run_with_corrected_options
 from paceline.cli.commands.resume import (
     RESUME_ENV_VAR,
@@ -55,5 +56,5 @@ def _resume_or_start(arguments: Sequence[str], given_flags: Flags, engine: Train
                 if settings.auto:
                     saved = resolve_options({}, {}, str(checkpoint_run_directory(checkpoint) / "config.toml")).values
                     job = replace(job, **{name: saved[name] for name in settings.auto if name in saved})
-                return train_from_checkpoint(job, program, show, engine, checkpoint)
+                return train_from_checkpoint(keep_choosing(job, settings), program, show, engine, checkpoint)
     return run_script(arguments, flags, engine)

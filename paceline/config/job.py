@@ -560,6 +560,11 @@ class Job:
         identifies_job=False, needs_several_hosts=True,
         instead_of_init="paceline run --hosts localhost,ADDRESS --port N --advertise HOST:PORT SCRIPT",
     ).with_default(None)
+    keep_choosing: str | None = Option(
+        "--keep-choosing LIST", TEXT, HelpGroup.HIDDEN,
+        help="the options that were auto, and that a run with --hosts keeps choosing: pace, codec",
+        identifies_job=False, plan_baseline=None,
+    ).with_default(None)
     # Add a new option here, at the end: programs may pass the others by position.
     # fmt: on
 
@@ -616,6 +621,10 @@ class Job:
     def is_trial(self) -> bool:
         """True if the run only measures links and steps, for ``--pace auto`` or ``--codec auto``."""
         return self.run_dir.name == TRIALS_DIRECTORY
+
+    @property
+    def auto_options(self) -> list[str]:
+        return parse_list(self.keep_choosing)
 
     @property
     def keeps_own_weights(self) -> bool:

@@ -42,7 +42,7 @@ NEVER_WRAPPED_CHECKPOINT_REASON = "the script never called run.wrap, so paceline
 _FAILED_AFTER_MOVE = (
     "FailedAfterMove"  # replaces the class of a rank's first error on the machine to which it has moved
 )
-_REMOVED = "Removed"  # the error class of a worker that is killed because it must leave before it trains
+_REMOVED = "Removed"  # the error class of a worker that is killed because it must leave at once
 _RETRIED_ERRORS = ("WorkersLost", "SkipError", "Poisoned")
 _OUTCOME_BY_ERROR_CLASS = {
     "WorkersLost": "its place is kept",  # a worker on another host was lost; its host may come back
@@ -485,6 +485,10 @@ class Coordinator:
             return self._remove_worker(rank)
         if self.is_change_complete(change):
             return []
+        if change.reason and not self._has_fixed_ranks:  # a slow machine would hold the run up until it has left
+            self._desired_ranks.discard(rank)
+            self._workers[rank].failure = messages.ProcessFailed(_REMOVED, change.reason)
+            return [KillWorker(rank)]
         what = change.reason or f"{format_worker_name(rank, change.host)} is lost"
         failure = messages.ProcessFailed("WorkersLost" if self._has_fixed_ranks else "NotBack", what)
         return [*self._on_worker_failure(rank, self._workers[rank], failure), KillWorker(rank)]

@@ -235,7 +235,7 @@ class HostStatusChanged(Message, frozen=True, tag=60):
     ``is_reconnected``: True if the rank runs on ``host`` from now on. That may be any rank below ``job.worker_limit``.
     False drops the worker at once, as its host is lost; a rank of a torchrun script then waits for a replacement.
     ``is_leaving``: the worker leaves between two steps instead, and the run no longer counts its rank.
-    ``reason``: tells the user why the worker is dropped, if its host is not lost.
+    ``reason``: tells the user why the worker is dropped, if its host is not lost. With ``run.wrap``, its host waits.
     """
 
     rank: NonNegativeInt
@@ -243,6 +243,13 @@ class HostStatusChanged(Message, frozen=True, tag=60):
     is_reconnected: bool
     is_leaving: bool = False
     reason: str = ""
+
+
+class Retune(Message, frozen=True, tag=67):
+    """Asks the launcher for this many doublings of the pace's period, and this codec, from the next average on."""
+
+    doublings: NonNegativeInt
+    codec: str
 
 
 class StopForRestart(Message, frozen=True, tag=62):

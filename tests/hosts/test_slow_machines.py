@@ -1,4 +1,4 @@
-"""A run with ``--hosts`` names the machine or link that holds it back."""
+"""A run with ``--hosts`` names the machine or link that holds it back, and with ``--auto`` adapts to it."""
 
 from __future__ import annotations
 
@@ -6,12 +6,13 @@ import json
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from itertools import chain
 from pathlib import Path
 
 import pytest
 import torch
 
-from tests.support.hosts.machines import COUNTING_SCRIPT, Machines, start_machines
+from tests.support.hosts.machines import COUNTING_SCRIPT, OPEN_PORT, Machines, start_machines
 from tests.support.hosts.namespaces import firewall_unavailable_reason
 from tests.support.hosts.ssh_server import SERVER
 
@@ -20,7 +21,35 @@ pytestmark = [
     pytest.mark.long,
     pytest.mark.skipif(SERVER is None or not shutil.which("ssh"), reason="sshd is not installed (openssh-server)"),
 ]
-THIRD = "10.77.0.3"
+SECOND, THIRD = "10.77.0.2", "10.77.0.3"
+# One epoch, whose rate falls to 0. Machine N is five times slower while the file slow-N exists.
+SLOWABLE_SCRIPT = """
+import itertools, json, os, sys, time
+import torch, paceline
+
+board, machine = sys.argv[1].removeprefix("at:"), os.uname().nodename[-1]
+
+def append(name, text):  # paceline would cut back a file from ``open``
+    descriptor = os.open(f"{board}/{name}", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
+    os.write(descriptor, text.encode())
+    os.close(descriptor)
+
+append("starts", machine)
+run = paceline.init()
+model = torch.nn.Linear(400, 250)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+model, optimizer, loader = run.wrap(model, optimizer, torch.utils.data.DataLoader(torch.arange(2400), 1, shuffle=True))
+schedule = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, len(loader))
+for numbers in loader:
+    time.sleep(0 if os.path.isfile(f"{board}/hurry") else 0.75 if os.path.isfile(f"{board}/slow-{machine}") else 0.15)
+    optimizer.zero_grad()
+    model(torch.randn(2, 400)).square().mean().backward()
+    optimizer.step()
+    schedule.step()
+    append(f"steps-{machine}", f"{time.time()} 0\\n")
+    append(f"samples-{machine}", "".join(f"{number}\\n" for number in numbers.tolist()))
+append(f"result-{machine}", json.dumps([schedule.last_epoch, schedule.total_iters, model.weight.sum().item()]))
+"""
 Start = Callable[..., Machines]
 
 
@@ -54,3 +83,49 @@ def test_run_names_slow_link_and_other_cpu(start: Start) -> None:
     slow = shown["machine_statuses"][2]
     assert 2.5e6 < 8 * slow["send_bytes_per_s"] < 10e6
     assert sum(machine["share"] for machine in shown["machine_statuses"]) == pytest.approx(1)
+
+
+def test_open_run_starts_once_and_adapts_to_machines(start: Start) -> None:
+    machines = start(3, SLOWABLE_SCRIPT, nat={1: {}})
+    shared = machines.shared_directory
+    words = "--hosts", "localhost", "--port", str(OPEN_PORT), "--max-workers", "4", "--auto"
+    running = machines.paceline(0, "run", *words, "--checkpoint-every", "5s", "train.py", f"at:{shared}")
+    machines.await_steps(0)
+    assert machines.paceline(0, "scale", "--hosts", f"localhost,{SECOND},{THIRD}").end().code == 0
+    machines.await_steps(0, 1, 2)
+    machines.hosts[2].slow("1mbit")
+    running.wait_for_output(f"({THIRD} has ")
+    machines.await_steps(0, 1, 2, count=24)
+    (shared / "slow-1").touch()
+    running.wait_for_output(f"{SECOND} waits: it computes a step in")
+    machines.wait(lambda: "computes a step" in machines.saved_table(1).members[1].wait_reason, "the reason")
+    machines.await_steps(0, 2, count=24)
+    assert sorted((shared / "starts").read_text()) == ["0", "1", "2"]
+    machines.hosts[2].slow("1gbit")
+    (shared / "hurry").touch()
+    ended = running.end()
+    assert (ended.code, "warning" in ended.out + ended.err) == (0, False), ended.out + ended.err
+    first, third = (json.loads((shared / f"result-{each}").read_text()) for each in (0, 2))
+    assert (first, first[0]) == (third, first[1])
+    staying, waiting = ([(shared / f"samples-{each}").read_text().split() for each in group] for group in ((0, 2), (1,)))
+    trained = [*chain(*staying)]
+    kept = waiting[0][: 2400 - len(trained)]  # its later steps were dropped, and the others have repeated them
+    assert sorted(map(int, trained + kept)) == [*range(2400)]
+
+
+def test_resume_and_failover_keep_choosing(start: Start) -> None:
+    machines = start(3, SLOWABLE_SCRIPT)
+    shared = machines.shared_directory
+    words = "--hosts", "localhost", "--port", str(OPEN_PORT), "--auto", "--checkpoint-every", "5s"
+    running = machines.paceline(0, "run", *words, "train.py", f"at:{shared}")
+    machines.await_steps(0)
+    machines.paceline(0, "stop").end()
+    running.end()
+    machines.paceline(0, "resume", "--hosts", f"localhost,{SECOND},{THIRD}")
+    machines.await_steps(0, 1, 2)
+    machines.await_checkpoint_copy(1)
+    machines.lose(0)
+    machines.await_coordinator(1, 2)
+    (shared / "slow-2").touch()
+    machines.wait(lambda: f"{THIRD} waits: it computes a step in" in machines.events(1), "the slow machine's wait")
+    machines.await_steps(1)

@@ -1,7 +1,8 @@
 """``--pace auto`` and ``--codec auto`` on several machines: a trial run measures, and the real run gets the choice.
 
 The trial is an ordinary run of the same starter, with local steps, so that its steps send nothing. The real run has
-ordinary options in its config.toml, so a resume and a failover keep them.
+ordinary options in its config.toml, so a resume and a failover begin with them. With ``--hosts``, the run keeps
+choosing (``starters/run_tuner.py``), so it needs no trial for a period or a codec alone.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from typing import Any, TypeAlias
 
 import msgspec
 
+from paceline.cli.parsing.options import RunOptions
 from paceline.config import NEVER, Job
 from paceline.config.job import TRIALS_DIRECTORY
 from paceline.errors import ConfigError, HostError, Interrupted, PacelineError, ScriptError, UsageError
@@ -40,6 +42,7 @@ from paceline.protocol.hosts.trial_reports import (
     merge_trial_reports,
 )
 from paceline.protocol.machine_speeds import format_seconds
+from paceline.starters.ssh.ssh_hosts import local_names_and_addresses, parse_worker_hosts
 from paceline.system.signals import handle_signals
 
 # Trains a job, and passes each of its records to a callback. An exception in the callback ends the run.
@@ -47,6 +50,8 @@ TrialRunner: TypeAlias = Callable[[Job, Callable[[Record], None]], object]
 
 ONE_MACHINE_REASON = "all workers are on one machine"
 _TRIAL_PACE = Local(1000)  # no trial reaches the end of this period
+_FIRST_PACE = Overlap(MIN_PERIOD, 1)  # without a trial. The run can lengthen a period, but not shorten it
+_FIRST_CODEC = "int8"
 _MAX_TRIAL_STEPS = 500  # only a script whose steps cannot be timed gets this far
 _MAX_OUTPUT_CHARS = 1 << 16
 _MAX_ALARM_S = 10**6
@@ -58,6 +63,7 @@ _TRIAL_OPTIONS: dict[str, Any] = {
     "restarts": 0,
     "balance": False,
     "scale_lr": None,
+    "keep_choosing": None,
 }
 
 
@@ -71,6 +77,15 @@ def resolve_auto_pace(job: Job, auto: Collection[str], run_trial: TrialRunner, l
     return chosen
 
 
+def keep_choosing(job: Job, settings: RunOptions) -> Job:
+    """Returns the job with the options that it chooses while it trains: those set to ``auto``, now or in the run whose
+    config.toml it has, unless the user has given another value since."""
+    source = settings.sources["keep_choosing"]
+    earlier = [name for name in job.auto_options if settings.sources.get(name) == source]
+    names = [name for name in ("pace", "codec") if job.engine == "ssh" and name in (*settings.auto, *earlier)]
+    return replace(job, keep_choosing=",".join(names) or None)
+
+
 def format_auto_line(job: Job, reason: str) -> str:
     return f"auto  --pace {job.pace} --codec {job.codec}{' --balance' * job.balance}: {reason}"
 
@@ -80,6 +95,8 @@ def _choose_job(job: Job, auto: Collection[str], run_trial: TrialRunner, log: Ca
         return job, "not measured: the trial run does not time pipeline stages"
     if job.batches_per_step:
         return job, "--batches-per-step and --audit allow nothing else"
+    if job.engine == "ssh" and (first := _choose_without_trial(job, auto)) is not None:
+        return first
     log("measuring links and steps in a trial run; the script then starts again ...")
     trial, refusal = _run_trials(job, run_trial, log)
     if isinstance(trial.error, ScriptError) and trial.error.fails_with_any_settings:
@@ -116,6 +133,22 @@ def _choose_job(job: Job, auto: Collection[str], run_trial: TrialRunner, log: Ca
         step_times=",".join(f"{step_s:.3g}" for step_s in step_times_s),
     )
     return chosen, _explain_choice(choice, cluster, refusal if "pace" in auto else "")
+
+
+def _choose_without_trial(job: Job, auto: Collection[str]) -> tuple[Job, str] | None:
+    """Returns None if only a trial can tell whether ``sync`` or ``--balance`` pays, or which codec ``sync`` needs."""
+    is_alone = {*parse_worker_hosts(job.hosts or "")} <= {*local_names_and_addresses()}
+    if is_alone and not (job.port or job.interface):
+        return job, ONE_MACHINE_REASON
+    if not is_alone and ("pace" in auto or not job.pace.averages_parameters or job.servers):
+        return None
+    refusal = _find_conflict(job, pace=_FIRST_PACE) if "pace" in auto else ""
+    pace = _FIRST_PACE if "pace" in auto and not refusal else job.pace
+    reason = "no trial; the run measures its machines and links while it trains, and keeps choosing"
+    if not pace.averages_parameters:
+        reason = "not measured, since the other machines come later"
+    chosen = replace(job, pace=pace, codec=_FIRST_CODEC if "codec" in auto else job.codec)
+    return chosen, f"{reason}; no local steps: {refusal}" if refusal else reason
 
 
 def _find_conflict(job: Job, **options: Any) -> str:

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import msgspec
 
+from paceline.cli.commands.auto_pace import keep_choosing
 from paceline.cli.commands.dry_run import dry_run
 from paceline.cli.commands.remote_runs import fetch_results, hosts_to_ask, print_to_stderr
 from paceline.cli.commands.run import (
@@ -75,7 +76,7 @@ def resume_run(arguments: Sequence[str], flags: Flags, engine: Callable[..., Sum
         raise UsageError(f"run {run_files.name!r} cannot be resumed", why=why, fix="start your program again")
     check_working_directory(run_files, settings.script, ["resume"])
     program = resolve_script((), settings)
-    job = settings.to_job(program.name)
+    job = keep_choosing(settings.to_job(program.name), settings)
     set_assigned_variables(job)
     check_ddp_script_unchanged(job, run_files)
     if job.engine == "torchrun":

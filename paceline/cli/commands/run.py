@@ -13,7 +13,7 @@ from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING, Protocol
 
-from paceline.cli.commands.auto_pace import resolve_auto_pace
+from paceline.cli.commands.auto_pace import keep_choosing, resolve_auto_pace
 from paceline.cli.commands.corrected_options import RestartRequestError, find_correctable_options
 from paceline.cli.commands.dry_run import dry_run
 from paceline.cli.commands.failure_advice import add_failure_advice
@@ -44,7 +44,7 @@ from paceline.core.launcher.merge_traces import TRACE_FILE_NAME
 from paceline.core.process.entrypoint import Script
 from paceline.core.process.file_snapshot import take_file_snapshot
 from paceline.core.process.sandboxed_run import BATCH_FACTOR_ENV_VAR
-from paceline.errors import Interrupted, PacelineError, ScriptError, UsageError
+from paceline.errors import ConfigError, Interrupted, PacelineError, ScriptError, UsageError
 from paceline.events import Metric, Notice, Record, Summary, Wrapped
 from paceline.hosts.files.file_planner import missing_include_warnings
 from paceline.protocol.coordinator import NEVER_WRAPPED_CHECKPOINT_REASON
@@ -127,7 +127,7 @@ def run_script(arguments: Sequence[str], flags: Flags, engine: TrainingEngine = 
     ``cli/run_command.py`` has replaced each ``auto`` of a run on one machine, and handles RestartRequestError."""
     show = resolve_output_flags(flags, os.environ)
     settings, program = resolve_new_run(arguments, flags, accepts_auto=True)
-    job = settings.to_job(program.name)
+    job = keep_choosing(settings.to_job(program.name), settings)
     _reject_flags_unused_by_engine(job, program, settings)
     set_assigned_variables(job)
     if show.dry_run:
@@ -137,6 +137,8 @@ def run_script(arguments: Sequence[str], flags: Flags, engine: TrainingEngine = 
     if job.engine != "local":
         if settings.auto:
             job = _resolve_auto_via_ray_or_ssh(job, program, show, settings.auto, correctable)
+        if "pace" in settings.auto and job.step_times is None:  # no trial has shown that the script takes local steps
+            correctable |= {"pace"}
         return train_via_ray_or_ssh(job, program, show, correctable=correctable)
     return train_and_report(job, program, show, with_restart_request(with_store_copy(engine), correctable))
 
@@ -152,7 +154,9 @@ def with_restart_request(engine: TrainingEngine, correctable: Collection[str]) -
     def train(job: Job, program: Script, *, watch: Callable[[Record], None], argv: Sequence[str]) -> Summary:
         try:
             return engine(job, program, watch=watch, argv=argv)
-        except UsageError as error:
+        except (UsageError, ConfigError) as error:
+            if "pace" in correctable and job.pace.averages_parameters and error.refused_flag == f"--pace {job.pace}":
+                raise RestartRequestError(error.what, {"pace": "sync"}) from None
             if any(option in correctable for option in error.required_options):
                 raise RestartRequestError(error.what, error.required_options) from None
             raise

@@ -72,6 +72,9 @@ class MachineScaler:
         names = ", ".join(member.name for member in self._members(joining_hosts))
         print(f"waiting for the script to start on {names}; the others keep training", flush=True)
         self._wait(lambda: not any(map(_is_starting, self._members(joining_hosts))), timeout_s)
+        for member in self._members(joining_hosts):
+            if member.wait_reason:
+                print(f"{member.name} waits: {member.wait_reason}")
         if failed := [
             member.name for member in self._members(joining_hosts) if member.is_lost or not member.is_staying
         ]:
@@ -93,4 +96,4 @@ class MachineScaler:
 
 
 def _is_starting(member: Member) -> bool:
-    return member.state is MemberState.JOINING and not member.is_lost
+    return member.state is MemberState.JOINING and not (member.is_lost or member.wait_reason)

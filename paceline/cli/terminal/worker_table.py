@@ -21,6 +21,7 @@ _BAR_WIDTH = 10
 _STYLE_BY_STATE: dict[WorkerState, str] = {
     "lost": "red",
     "no answer": "red",
+    "paused": "yellow",
     "catches up": "cyan",
     "starts": "cyan",
     "regroups": "cyan",

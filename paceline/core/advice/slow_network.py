@@ -71,9 +71,9 @@ def _format_options(job: Job, options: dict[str, str]) -> str:
 
 
 def _options_that_send_less(job: Job) -> dict[str, str]:
-    if job.batches_per_step:
+    if job.batches_per_step or ("pace" in job.auto_options and job.pace.averages_parameters):
         return {}
-    is_chosen_by_auto = job.step_times is not None
+    is_chosen_by_auto = job.step_times is not None or bool(job.auto_options)
     if job.pace.averages_parameters and (job.codec != "none" or is_chosen_by_auto):
         name, _, *others = str(job.pace).split(":")
         return {"pace": ":".join([name, str(2 * job.pace.local_steps), *others])}

@@ -17,6 +17,7 @@ from collections import deque
 import msgspec
 
 from paceline import errors, events
+from paceline.config.job import CODECS
 from paceline.core.advice.cross_worker_checks import CrossWorkerChecks
 from paceline.core.advice.first_step_notice import should_check_first_step, skipped_check_notice
 from paceline.core.checkpoint.async_writer import AsyncCheckpointWriter
@@ -393,6 +394,10 @@ class Launcher:
             if not self._interrupt_counter.num_stop_requests:
                 self._interrupt_counter.record_stop_signal(signal.SIGINT)
             return messages.ScaleResponse()
+        if isinstance(request, messages.Retune):
+            self._run_state.pace_doublings = request.doublings
+            self._run_state.requested_codec[0] = 1 + CODECS.index(request.codec)
+            return messages.ScaleResponse()
         if isinstance(request, messages.HostStatusChanged):
             return self._handle_host_change(request)
         if not isinstance(request, messages.ScaleRequest):
@@ -458,12 +463,14 @@ class Launcher:
             except errors.HostError as error:
                 return messages.ScaleResponse.from_error(error)
             self._set_worker_host(change)
+        if change.reason:
+            self._reporter.paused_ranks.add(rank)
         self._dispatch_to_coordinator(change)
         if not coordinator.is_change_complete(change):
             return messages.ScaleResponse(is_pending=True)
         if change.is_leaving:
             self._reporter.remove_worker_row(rank)
-        if change.is_leaving or change.is_reconnected:
+        if change.is_leaving or change.is_reconnected or change.reason:
             self._reporter.run_info.workers = coordinator.desired_num_workers
         return messages.ScaleResponse()
 

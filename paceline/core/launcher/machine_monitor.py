@@ -68,7 +68,7 @@ class MachineMonitor:
         for worker in workers:
             workers_by_host[worker.host].append(worker)
         if not self._run_state.is_interrupted:
-            self._forget_absent(worker for worker in workers if worker.state != "lost")
+            self._forget_absent(worker for worker in workers if worker.state not in ("lost", "paused"))
         if len(workers_by_host) < 2 or "" in workers_by_host:
             self._bottleneck = None
             return WorkerStatuses(tuple(workers))

@@ -79,6 +79,7 @@ class RunReporter(RunRecorder):
         self._resume_step = steps or 0
         self.host_by_rank: dict[int, str] = {}  # empty if the workers are local, or their machines unknown
         self._removed_ranks = set[int]()
+        self.paused_ranks = set[int]()  # on machines that ``--auto`` lets wait
         self._next_worker_times_s = time.monotonic() + _WORKER_TIMES_INTERVAL_S
         self._shown_texts = set[str]()
         self._warned_gradient_problems = set[str]()
@@ -204,6 +205,7 @@ class RunReporter(RunRecorder):
         were lost before this launcher started."""
         by_rank = {rank: events.WorkerStatus(rank, "", "lost") for rank in self.host_by_rank}
         by_rank |= {status.rank: status for status in statuses}
+        by_rank |= {rank: events.WorkerStatus(rank, "", "paused") for rank in self.paused_ranks}
         ranks = sorted(by_rank.keys() - self._removed_ranks)
         return [msgspec.structs.replace(by_rank[rank], host=self._worker_host(rank)) for rank in ranks]
 
@@ -217,7 +219,7 @@ class RunReporter(RunRecorder):
             self._update_worker_times()
             self.write_run_info()
         if self._print_queue.qsize() < _MAX_QUEUED_RECORDS:
-            self.write(statuses)
+            self.write(msgspec.structs.replace(statuses, has_embedding_servers=self.run_info.has_embedding_servers))
 
     def _update_worker_times(self) -> None:
         self.run_info.worker_times = [
@@ -236,6 +238,7 @@ class RunReporter(RunRecorder):
     def set_worker_host(self, rank: int, host: str) -> None:
         self.host_by_rank[rank] = host
         self._removed_ranks.discard(rank)
+        self.paused_ranks.discard(rank)
 
     def remove_worker_row(self, rank: int) -> None:
         self._removed_ranks.add(rank)

@@ -55,7 +55,14 @@ class RenumberRanks(msgspec.Struct, frozen=True, tag=54):
     available_hosts: tuple[NonNegativeInt, ...]
 
 
-TableChange = SetWorkers | RemoveMember | ActivateMember | FreeRank | RenumberRanks
+class SetWaitReason(msgspec.Struct, frozen=True, tag=59):
+    """Lets a machine wait, or with an empty reason train again."""
+
+    host: NonNegativeInt
+    reason: str
+
+
+TableChange = SetWorkers | RemoveMember | ActivateMember | FreeRank | RenumberRanks | SetWaitReason
 
 
 class ClusterMembership:
@@ -165,6 +172,8 @@ class ClusterMembership:
                 self._publish(table.with_member(replace(table[host], state=MemberState.ACTIVE)))
             case FreeRank(host, rank) if host in table:
                 self._publish(table.without_rank(host, rank))
+            case SetWaitReason(host, reason) if host in table:
+                self._publish(table.with_member(replace(table[host], wait_reason=reason)))
             case RenumberRanks(available_hosts):
                 self._publish(table.renumbered(available_hosts))
 

@@ -58,6 +58,7 @@ class Member(msgspec.Struct, frozen=True):
     ranks: tuple[NonNegativeInt, ...] = ()
     state: MemberState = MemberState.ACTIVE
     presence: Presence = Presence.EXPECTED
+    wait_reason: str = ""  # why ``--auto`` runs no worker on it for now, such as "it sends at 2 Mbit/s, and ..."
     machine: MachineReport | None = None
     address: Address | None = None  # at which other machines connect to its agent
     can_connect_to: dict[int, bool] = {}  # by the ID of each member that it has tried
@@ -253,6 +254,7 @@ def _choose_standby(table: MemberTable) -> int | None:
     candidates = [member.id for member in followers if member.state is MemberState.ACTIVE]
     if table.is_scaled:  # only a machine with a worker has the last step
         candidates = [host for host in candidates if table[host].num_workers] or candidates
+    candidates = [host for host in candidates if not table[host].wait_reason] or candidates
     presumed = table.standby if table.standby in candidates else next(iter(candidates), None)
 
     def count_connections(host: int) -> tuple[int, bool]:

@@ -104,8 +104,7 @@ def choose_pace(
 ) -> PaceChoice:
     """Chooses ``pace`` and ``codec`` where they are None, and whether to balance the batches."""
     balance = may_balance and cluster.imbalance >= MIN_IMBALANCE
-    waits_for_slowest = not balance and (pace is None or pace.is_synchronous)
-    step_s = max(cluster.step_times_s) if waits_for_slowest else harmonic_mean(cluster.step_times_s)
+    step_s = _mean_step_s(cluster, pace or Sync(), is_balanced=balance)
     # From here on, all times are in steps.
     names = [codec] if codec else AUTO_CODECS
     gradients = {name: cluster.transfer_s(name) / step_s for name in names}
@@ -116,11 +115,21 @@ def choose_pace(
         pace, codec = _choose_sync(gradients, round_trip) or choose_period(averages, round_trip)
     else:
         codec = _choose_codec(_effective_pace(pace, cluster), averages if pace.averages_parameters else gradients)
-    transfer = (averages if pace.averages_parameters else gradients)[codec]
-    wait = _wait_per_step(_effective_pace(pace, cluster), transfer, round_trip)
-    batches_per_s = len(cluster.step_times_s) / step_s / (1 + wait)
+    batches_per_s = predict_batches_per_s(cluster, pace, codec, is_balanced=balance)
     alone_batches_per_s = max(len(host) / max(host) for host in cluster.step_s_by_host)
-    return PaceChoice(pace, codec, balance, _efficiency(pace) * batches_per_s / alone_batches_per_s)
+    return PaceChoice(pace, codec, balance, progress_per_sample(pace) * batches_per_s / alone_batches_per_s)
+
+
+def predict_batches_per_s(cluster: ClusterMeasurement, pace: Pace, codec: str, *, is_balanced: bool = False) -> float:
+    step_s = _mean_step_s(cluster, pace, is_balanced=is_balanced)
+    transfer = cluster.transfer_s(codec, averages_parameters=pace.averages_parameters) / step_s
+    wait = _wait_per_step(_effective_pace(pace, cluster), transfer, cluster.round_trip_s / step_s)
+    return len(cluster.step_times_s) / step_s / (1 + wait)
+
+
+def _mean_step_s(cluster: ClusterMeasurement, pace: Pace, *, is_balanced: bool) -> float:
+    waits_for_slowest = pace.is_synchronous and not is_balanced
+    return max(cluster.step_times_s) if waits_for_slowest else harmonic_mean(cluster.step_times_s)
 
 
 def _effective_pace(pace: Pace, cluster: ClusterMeasurement) -> Pace:
@@ -173,7 +182,7 @@ def _wait_per_step(pace: Pace, transfer: float, round_trip: float) -> float:
     return (max(0.0, transfer - hidden) + ROUND_TRIPS_PER_ROUND * round_trip) / pace.local_steps
 
 
-def _efficiency(pace: Pace) -> float:
+def progress_per_sample(pace: Pace) -> float:
     if pace.averages_gradients:
         return SYNC_EFFICIENCY
     return MIN_PERIOD_EFFICIENCY * math.pow(MIN_PERIOD / pace.local_steps, EFFICIENCY_EXPONENT)

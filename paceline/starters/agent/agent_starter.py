@@ -22,7 +22,7 @@ from paceline.core.process.process_config import decode_job
 from paceline.errors import Interrupted, PacelineError, ServerLost, WorkersLost
 from paceline.events import Notice, Record
 from paceline.hosts.links.proxy_endpoints import ProxyEndpoints
-from paceline.protocol.hosts.cluster_membership import RenumberRanks
+from paceline.protocol.hosts.cluster_membership import RenumberRanks, SetWaitReason
 from paceline.protocol.hosts.member_table import MachineReport, Member, MemberTable
 from paceline.protocol.hosts.restart_policy import choose_server_hosts
 from paceline.starters.actor_task import RemoteProcessTask
@@ -34,6 +34,7 @@ from paceline.starters.agent.rank_tracker import RESTART_DELAY_S, RankTracker
 from paceline.starters.agent.thread_counts import threads_per_worker
 from paceline.starters.coordinator_address import reserve_file_port, worker_and_server_ports
 from paceline.starters.launcher_client import LauncherClient
+from paceline.starters.run_tuner import RunTuner
 from paceline.starters.starter import Placement, ProcessEnded, ProcessId
 from paceline.starters.task_factory import TaskFactory
 
@@ -83,6 +84,7 @@ class AgentStarter:
             lambda rank: self._forget(ProcessId("worker", rank)),
             lambda rank: self.start(ProcessId("worker", rank)),
         )
+        self._tuner = RunTuner(job, table.min_workers)
         self._has_reported_lost_parameters = False
         self._progress_counter = ProgressCounter(config.run_directory, 0 if resume is None else resume.step)
         ports, server_ports = worker_and_server_ports(
@@ -174,6 +176,7 @@ class AgentStarter:
     def on_record(self, record: Record) -> None:
         """May be called while other methods run."""
         self._progress_counter.add_record(record)
+        self._tuner.on_record(record)
         if isinstance(record, Notice) and record.kind in ("join", "back") and record.role == "worker":
             self._trained_ranks.put(record.rank or 0)
         elif isinstance(record, Notice) and record.subkind == "failed_after_move":
@@ -212,6 +215,7 @@ class AgentStarter:
         if cluster.view.step_down_reason:
             return
         if self._job.stages == 1:
+            self._tune(launcher)
             self._ranks.update(launcher)
         self._request_due_starts()
         self._fail_if_parameters_lost(launcher)
@@ -220,6 +224,14 @@ class AgentStarter:
         if (progress := self._progress_counter.poll()) is not None and progress != self._last_sent_progress:
             self._last_sent_progress = progress
             cluster.send(progress)
+
+    def _tune(self, launcher: LauncherClient) -> None:
+        """Also ends the waits that an earlier coordinator has ordered."""
+        self._tuner.poll(launcher)
+        for member in self._cluster.table.members if self._cluster.is_table_current else ():
+            reason = self._tuner.wait_reason_by_name.get(member.name, "") if member.is_staying else ""
+            if reason != member.wait_reason:
+                self._cluster.send(SetWaitReason(member.id, reason))
 
     def _take_ended_processes(self) -> Iterator[ProcessEnded]:
         for exited in self._cluster.take_exits():

@@ -70,14 +70,17 @@ class RankTracker:
             others = (table[each.id] for each in self.member_by_rank.values() if each.id != owner.id)
             if sum(other.is_connected for other in others) >= table.min_workers:
                 self.drop(rank)
+        if added is not None and owner.wait_reason:
+            self._forget(rank)  # its process will end with an error
+            self.drop(rank)
         if rank in self._rejoin_delay_s_by_dropped_rank:
-            if launcher.try_request(change(is_reconnected=False)):
+            if launcher.try_request(change(is_reconnected=False, reason=owner.wait_reason)):
                 self._remove(rank, owner)
         elif rank in self._leaving_ranks:
             if launcher.try_request(change(is_reconnected=False, is_leaving=True)):
                 self._remove(rank, owner)
         elif added is None:
-            is_due = time.monotonic() >= self._rejoin_time_s_by_rank.get(rank, 0.0)
+            is_due = time.monotonic() >= self._rejoin_time_s_by_rank.get(rank, 0.0) and not owner.wait_reason
             if is_due and owner.is_connected and owner.id in table.available_hosts:
                 self.member_by_rank[rank] = owner
                 self._unconfirmed_ranks.add(rank)

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from paceline.cli.commands.auto_pace import resolve_auto_pace
+from paceline.cli.commands.auto_pace import keep_choosing, resolve_auto_pace
 from paceline.cli.main import run_command_line
 from paceline.cli.parsing.options import resolve_options
 from paceline.config import Job
@@ -150,3 +150,36 @@ def test_exported_job_spells_out_short_flag(capsys: pytest.CaptureFixture[str]) 
     assert run_command_line(["export", "slurm", "--auto", "train.py"]) == 0
     lines = capsys.readouterr().out.splitlines()
     assert {f"export PACELINE_{name}=auto" for name in ("PACE", "CODEC", "SCALE_LR")} <= {*lines}
+
+
+@pytest.mark.parametrize(
+    ("options", "auto", "choice"),
+    [
+        ({"hosts": "localhost", "port": 29500}, "pace codec", "overlap:4:1 --codec int8: no trial"),
+        ({"hosts": "localhost", "port": 29500, "codec": "bf16"}, "pace", "overlap:4:1 --codec bf16: no trial"),
+        ({"hosts": "localhost", "port": 29500, "split_batches": True}, "pace codec", "sync --codec int8: not measured"),
+        ({"hosts": "localhost"}, "pace codec", "sync --codec none: all workers are on one machine"),
+        ({"hosts": "localhost,b", "workers": 2, "pace": "overlap:8"}, "codec", "overlap:8 --codec int8: no trial"),
+    ],
+)
+def test_run_that_can_choose_later_has_no_trial(options: dict, auto: str, choice: str) -> None:
+    lines: list[str] = []
+    job = Job("train", **{"engine": "ssh", "workers": 1} | options)
+    resolve_auto_pace(job, auto.split(), lambda *_: pytest.fail("a trial has run"), lines.append)
+    assert lines[-1].startswith(f"auto  --pace {choice}")
+
+
+@pytest.mark.parametrize(
+    ("saved", "flags", "expected"),
+    [
+        ("pace,codec", {}, ["pace", "codec"]),
+        ("pace,codec", {"pace": "overlap:4:1"}, ["codec"]),
+        ("codec", {"codec": "int8"}, []),
+        ("", {"auto": True}, ["pace", "codec"]),
+    ],
+)
+def test_resume_keeps_choosing_what_user_has_not_set(saved: str, flags: dict, expected: list[str]) -> None:
+    text = f'hosts = "localhost,b"\npace = "overlap:4:1"\ncodec = "int8"\nkeep_choosing = "{saved}"\n'
+    Path("config.toml").write_text(text)
+    settings = resolve_options(flags, {}, "config.toml", accepts_auto=True)
+    assert keep_choosing(settings.to_job("train"), settings).auto_options == expected

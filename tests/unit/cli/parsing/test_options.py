@@ -81,6 +81,7 @@ def test_every_option_has_environment_variable() -> None:
         "patience": "6",
         "scale_lr": "1",
         "step_times": "0.1,0.2",
+        "keep_choosing": "pace",
         "run_dir": "elsewhere",
         "engine": "ray",
         "hosts": "localhost,10.0.0.7",  # without effect here
@@ -129,6 +130,7 @@ def test_every_option_has_environment_variable() -> None:
         compensate=0.5,
         scale_lr=1.0,
         step_times="0.1,0.2",
+        keep_choosing="pace",
         clip=0.5,
         restarts=5,
         min_workers=2,

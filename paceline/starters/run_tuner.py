@@ -1,0 +1,97 @@
+"""Carries out the choices of ``--auto`` in a ``--hosts`` run that trains (``protocol/hosts/run_tuning.py``)."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import deque
+from statistics import median_low
+
+from paceline.config import Job
+from paceline.events import Metric, Record, WorkerStatuses, Wrapped
+from paceline.protocol import messages
+from paceline.protocol.hosts.run_tuning import RELAX_S, RunMeasurement, TuningLimits, TuningPolicy, is_sync_cheap
+from paceline.starters.launcher_client import LauncherClient
+
+_INTERVAL_S = 1.0
+_NUM_SIZE_SAMPLES = 9
+_SYNC_ADVICE = (
+    "auto  these links are fast enough for sync, which learns more from each sample, but a run cannot change to it "
+    "while it trains: paceline stop; paceline resume --pace sync --codec none"
+)
+
+
+class RunTuner:
+    """``min_workers``: no machine waits if fewer would be left."""
+
+    def __init__(self, job: Job, min_workers: int) -> None:
+        self._job = job
+        chooses_pace = "pace" in job.auto_options
+        has_periods = job.pace.averages_parameters
+        has_fixed_hosts = job.is_ddp_script or job.server_hosts > 1 or job.servers_apart
+        limits = TuningLimits(
+            pace=job.pace,
+            may_double=chooses_pace and has_periods and not job.is_ddp_script,  # a rank's replay assumes one period
+            may_change_codec="codec" in job.auto_options and has_periods and not job.servers,
+            min_workers=min_workers if chooses_pace and not has_fixed_hosts else math.inf,
+            is_balanced=job.balance,
+        )
+        self._policy = TuningPolicy(limits, job.codec)
+        self._is_enabled = bool(job.auto_options) and job.pace.is_synchronous and job.stages == 1
+        self.wait_reason_by_name = dict[str, str]()
+        self._statuses: WorkerStatuses | None = None
+        self._parameter_bytes = 0
+        self._gradient_sizes_bytes = deque[int](maxlen=_NUM_SIZE_SAMPLES)
+        self._num_machines = 1
+        self._next_update_s = 0.0
+        self._may_advise_sync = chooses_pace and has_periods and job.step_times is None  # no trial has ruled it out
+        self._sync_advice_time_s = math.inf
+
+    def on_record(self, record: Record) -> None:
+        """May be called while ``poll`` runs."""
+        if isinstance(record, WorkerStatuses):
+            self._statuses = record
+        elif isinstance(record, Wrapped):
+            self._parameter_bytes = max(self._parameter_bytes, 4 * record.parameters)
+        elif isinstance(record, Metric) and record.bytes_sent and self._num_machines > 1:
+            # Gradients may be sparse. On each route, all but one machine send and receive them once.
+            self._gradient_sizes_bytes.append(record.bytes_sent // (2 * (self._num_machines - 1)))
+
+    def poll(self, launcher: LauncherClient) -> None:
+        now_s = time.monotonic()
+        if not self._is_enabled or self._statuses is None or now_s < self._next_update_s:
+            return
+        statuses, self._statuses = self._statuses, None
+        self._next_update_s = now_s + _INTERVAL_S
+        for name in self.wait_reason_by_name.keys() - {machine.name for machine in statuses.machines}:
+            del self.wait_reason_by_name[name]
+            self._policy.forget(name)
+        machines = [machine for machine in statuses.machines if machine.state not in ("lost", "paused")]
+        if not machines or any(worker.state == "done" for worker in statuses.workers):
+            return
+        self._num_machines = sum(machine.samples_per_s > 0 for machine in machines)
+        may_wait = not statuses.has_embedding_servers
+        run = RunMeasurement(
+            machines=machines, size_bytes=self._size_bytes, has_hub=bool(statuses.hub), may_wait=may_wait
+        )
+        self._advise_sync_once(run, launcher, now_s)
+        before = self._policy.tuning
+        if (change := self._policy.update(run, now_s)) is not None:
+            self.wait_reason_by_name |= change.wait_reasons
+            if change.tuning != before:
+                launcher.enqueue(messages.Retune(*change.tuning))
+            launcher.notify_user(f"auto  {change.reason}", "adapt")
+
+    @property
+    def _size_bytes(self) -> int:
+        if self._job.pace.averages_parameters:
+            return self._parameter_bytes
+        sizes_bytes = self._gradient_sizes_bytes.copy()
+        return median_low(sizes_bytes) if len(sizes_bytes) == _NUM_SIZE_SAMPLES else 0
+
+    def _advise_sync_once(self, run: RunMeasurement, launcher: LauncherClient, now_s: float) -> None:
+        is_cheap = self._may_advise_sync and is_sync_cheap(run)
+        self._sync_advice_time_s = min(self._sync_advice_time_s, now_s + RELAX_S) if is_cheap else math.inf
+        if now_s >= self._sync_advice_time_s:
+            self._may_advise_sync = False
+            launcher.notify_user(_SYNC_ADVICE, "adapt")
