@@ -9,6 +9,7 @@ from msgspec import Struct
 
 DIVERGED_LOSS = 100.0  # an untrained model has at most 5
 STEP_LOG = "steps.log"  # if it exists, each worker adds the time and the run's count of each step
+SLOWDOWN_FILE = "slowdown"  # RANK.slowdown, a symbolic link to a number, makes that worker's batches so much longer
 
 
 class Cluster(Struct, frozen=True):

@@ -20,7 +20,7 @@ from torch.nn.utils import parameters_to_vector
 from torch.optim.lr_scheduler import LambdaLR
 
 from benchmarks.harness.cores import worked_s
-from benchmarks.harness.trials import DIVERGED_LOSS, STEP_LOG, Outcome, Trial
+from benchmarks.harness.trials import DIVERGED_LOSS, SLOWDOWN_FILE, STEP_LOG, Outcome, Trial
 from benchmarks.workloads.distributed_methods import LIBRARIES, Parts, Replica
 from benchmarks.workloads.recipes import RECIPES, trained_parameters
 
@@ -64,7 +64,7 @@ def main(directory: Path) -> None:
             loss = replica.model(batch)
             if not loss.item() < DIVERGED_LOSS:
                 (directory / "diverged").touch()  # the benchmark ends all workers
-            done_s = start_s + sample_s * len(batch) - delay_s
+            done_s = start_s + sample_s * len(batch) * _read_slowdown(directory, replica.rank) - delay_s
             if trial.method.library == "ddp":  # its backward pass includes the exchange, which the pause must not hide
                 _sleep_until(done_s - backward_s)
                 queued_s = _queued_s()
@@ -93,6 +93,13 @@ def main(directory: Path) -> None:
     _save_weights(model, replica.rank, directory / f"{len(times_s) - 1}.weights")
     outcome = Outcome(trial, [], times_s, evaluations_s, 0.0, step_cpu_s, load)
     (directory / f"{replica.rank}.json").write_bytes(msgspec.json.encode(outcome))
+
+
+def _read_slowdown(directory: Path, rank: int) -> float:
+    """Reads a link, since paceline would fetch a missing file from the first machine."""
+    with suppress(FileNotFoundError):
+        return float(os.readlink(directory / f"{rank}.{SLOWDOWN_FILE}"))
+    return 1.0
 
 
 def _lr_factor(progress: float) -> float:

@@ -1,0 +1,128 @@
+"""How fast is a run with ``--auto`` a minute after one of four machines, or its link, has become slow?
+
+    python -m benchmarks.slowdown                                      # 91 MB, 100 Mbit/s, steps of 3 s
+    python -m benchmarks.slowdown --model transformer --batch-ms 300   # a small model, with links in proportion
+
+The hosts and the script are those of ``benchmarks.time_to_loss``. ``README.md`` has the method.
+"""
+
+from __future__ import annotations
+
+import argparse
+import signal
+import sys
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from statistics import linear_regression
+
+from msgspec.structs import replace
+
+from benchmarks.harness.loss_comparison import model_all_reduce_bits
+from benchmarks.harness.option_types import names, positive
+from benchmarks.harness.shaped_links import shaped_links
+from benchmarks.harness.trial_runner import TrialError, paceline_hosts, prepare_environment, trial_directory
+from benchmarks.harness.trials import SLOWDOWN_FILE, STEP_LOG, Cluster, Method, Trial
+from benchmarks.workloads.recipes import RECIPES
+from tests.support.hosts.namespaces import unavailable_reason
+from tests.support.hosts.ssh_server import SERVER
+
+FAULTS = ("link", "host")
+TARGET = 0.95
+_NUM_HOSTS = 4
+_ALL_REDUCE_STEPS = 1.5 * 8 * 91e6 / 100e6 / 3.0  # of the real job, in float32
+_LINK_FACTOR = 10
+_HOST_FACTOR = 3
+_WARMUP_STEPS = 8
+_RUN_START_TEXT = "workers started by SSH"
+_START_TIMEOUT_S = 900.0
+_POLL_INTERVAL_S = 0.2
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    options = parse_options(argv)
+    if why := unavailable_reason() or ("" if SERVER else "sshd is not installed (openssh-server)"):
+        print(f"error: {why}", file=sys.stderr)
+        return 2
+    prepare_environment()
+    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))  # so that the hosts are removed
+    try:
+        alone = options.alone or measure(make_trial(options, _NUM_HOSTS - 1), "", options)
+        print(f"three machines alone: {alone:.2f} samples/s", flush=True)
+        for fault in options.faults:
+            speed = measure(make_trial(options, _NUM_HOSTS), fault, options)
+            print(f"slow {fault}: {speed:.2f} samples/s, {speed / alone:.2f} of that (target {TARGET})", flush=True)
+    except TrialError as error:
+        print(f"error: {error}", file=sys.stderr)
+        return 1
+    return 0
+
+
+def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
+    add = parser.add_argument
+    add("--model", choices=list(RECIPES), default="minilm", help="default %(default)s")
+    add("--faults", type=names(FAULTS), default=list(FAULTS), help=f"of {','.join(FAULTS)}")
+    add("--batch-ms", type=positive(float), default=3000, help="default %(default)s")
+    add("--after", type=positive(float), default=60, help="seconds from the fault to the measurement (default 60)")
+    add("--seconds", type=positive(float), default=120, help="of the measurement (default 120)")
+    add("--alone", type=positive(float), help="samples a second of three machines, if an earlier command has them")
+    add("--verbose", action="store_true", help="show paceline's output")
+    return parser.parse_args(argv)
+
+
+def make_trial(options: argparse.Namespace, num_hosts: int) -> Trial:
+    recipe = RECIPES[options.model]
+    batch_s = options.batch_ms / 1000
+    bits_per_s = model_all_reduce_bits(options.model, "none", _NUM_HOSTS) / (_ALL_REDUCE_STEPS * batch_s)
+    num_steps = 2 * (_WARMUP_STEPS + round((options.after + options.seconds) / batch_s))
+    cluster = Cluster((1,) * num_hosts, batch_s, bits_per_s)
+    method = Method("paceline", (("auto", "1"),))
+    return Trial(options.model, method, cluster, num_steps, recipe.batch_size, recipe.first_lr, seed=0)
+
+
+def measure(trial: Trial, fault: str, options: argparse.Namespace) -> float:
+    """Returns the samples a second after ``fault``, or after the warm-up if that is "". Raises TrialError."""
+    with trial_directory(trial) as directory, paceline_hosts(trial, directory) as hosts:
+        log = directory / "0.log"
+        (directory / STEP_LOG).touch()
+        process = hosts.start_run()
+
+        def wait_until(condition: Callable[[], bool]) -> None:
+            deadline_s = time.monotonic() + _START_TIMEOUT_S + options.after + options.seconds
+            while not condition():
+                if process.poll() is not None or time.monotonic() > deadline_s:
+                    raise TrialError(f"the run has ended too early, or hangs:\n{log.read_text()[-3000:]}")
+                time.sleep(_POLL_INTERVAL_S)
+
+        wait_until(lambda: _RUN_START_TEXT in log.read_text())
+        run_start_s = time.monotonic()  # earlier steps are those of the trial run
+        num_warmup_batches = _WARMUP_STEPS * len(trial.cluster.speeds)
+        wait_until(lambda: len(_read_step_times(directory, run_start_s)) >= num_warmup_batches)
+        if fault == "link":
+            slow = replace(trial.cluster, bits_per_s=trial.cluster.bits_per_s / _LINK_FACTOR)
+            hosts.exit_stack.enter_context(shaped_links(hosts.machines.hosts[-1:], slow))
+        elif fault == "host":
+            (directory / f"{_NUM_HOSTS - 1}.{SLOWDOWN_FILE}").symlink_to(str(_HOST_FACTOR))
+        if fault:
+            print(f"  {time.strftime('%H:%M:%S')} the last {fault} becomes slow", flush=True)
+        start_s = time.monotonic() + (options.after if fault else 0.0)
+        wait_until(lambda: time.monotonic() > start_s + options.seconds)
+        times_s = _read_step_times(directory, start_s)
+        for line in log.read_text().splitlines():
+            if options.verbose or "auto  " in line:
+                print(f"  {line}")
+    if len(times_s) < 2:
+        return 0.0
+    # The slope ignores where the window cuts a step. The count keeps a stall at either end from hiding.
+    slope = linear_regression(times_s, range(len(times_s))).slope
+    return trial.batch_size * min(float(slope), (len(times_s) + len(trial.cluster.speeds)) / options.seconds)
+
+
+def _read_step_times(directory: Path, since_s: float) -> list[float]:
+    *lines, _ = (directory / STEP_LOG).read_text().split("\n")
+    return sorted(time_s for line in lines if (time_s := float(line.split()[0])) > since_s)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
