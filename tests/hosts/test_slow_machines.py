@@ -6,7 +6,6 @@ import json
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
-from itertools import chain
 from pathlib import Path
 
 import pytest
@@ -107,9 +106,9 @@ def test_open_run_starts_once_and_adapts_to_machines(start: Start) -> None:
     assert (ended.code, "warning" in ended.out + ended.err) == (0, False), ended.out + ended.err
     first, third = (json.loads((shared / f"result-{each}").read_text()) for each in (0, 2))
     assert (first, first[0]) == (third, first[1])
-    staying, waiting = ([(shared / f"samples-{each}").read_text().split() for each in group] for group in ((0, 2), (1,)))
-    trained = [*chain(*staying)]
-    kept = waiting[0][: 2400 - len(trained)]  # its later steps were dropped, and the others have repeated them
+    samples = [(shared / f"samples-{each}").read_text().split() for each in range(3)]
+    trained = samples[0] + samples[2]
+    kept = samples[1][: 2400 - len(trained)]  # the later ones were dropped, and the others have repeated them
     assert sorted(map(int, trained + kept)) == [*range(2400)]
 
 
