@@ -128,3 +128,20 @@ def test_resume_and_failover_keep_choosing(start: Start) -> None:
     (shared / "slow-2").touch()
     machines.wait(lambda: f"{THIRD} waits: it computes a step in" in machines.events(1), "the slow machine's wait")
     machines.await_steps(1)
+
+
+def test_open_run_starts_again_at_sync_if_script_refuses_local_steps(start: Start) -> None:
+    script = """
+import torch, paceline
+run = paceline.init()
+model = torch.nn.Sequential(paceline.Embedding(4), torch.nn.Linear(4, 1))
+loader = torch.utils.data.DataLoader(torch.arange(8), 4)
+model, optimizer, loader = run.wrap(model, torch.optim.SGD(model.parameters(), 0.01), loader)
+for batch in loader:
+    optimizer.zero_grad()
+    model(batch).mean().backward()
+    optimizer.step()
+"""
+    words = "--hosts", "localhost", "--port", str(OPEN_PORT), "--auto", "train.py"
+    ended = start(1, script).paceline(0, "run", *words).end()
+    assert (ended.code, "to start it only once, add --pace sync" in ended.err) == (0, True), ended.out + ended.err
