@@ -235,7 +235,7 @@ class HostStatusChanged(Message, frozen=True, tag=60):
     ``is_reconnected``: True if the rank runs on ``host`` from now on. That may be any rank below ``job.worker_limit``.
     False drops the worker at once, as its host is lost; a rank of a torchrun script then waits for a replacement.
     ``is_leaving``: the worker leaves between two steps instead, and the run no longer counts its rank.
-    ``reason``: tells the user why the worker is dropped, if its host is not lost.
+    ``reason``: tells the user why the worker is dropped, if its host is not lost. With ``run.wrap``, its host waits.
     """
 
     rank: NonNegativeInt
@@ -243,6 +243,13 @@ class HostStatusChanged(Message, frozen=True, tag=60):
     is_reconnected: bool
     is_leaving: bool = False
     reason: str = ""
+
+
+class Retune(Message, frozen=True, tag=67):
+    """Asks the launcher for this many doublings of the pace's period, and this codec, from the next average on."""
+
+    doublings: NonNegativeInt
+    codec: str
 
 
 class StopForRestart(Message, frozen=True, tag=62):
@@ -394,6 +401,28 @@ class InputsRead(Message, frozen=True, tag=65):
     edited_files: list[str] = []  # known to differ from the run's snapshot
     datasets: dict[int, DatasetSamples] = {}  # by loader
     is_complete: bool = True  # False if another report follows before the first step
+
+
+_Seconds = Annotated[float, msgspec.Meta(ge=0, lt=1e9)]
+
+
+class Transfer(msgspec.Struct, frozen=True, array_like=True):
+    """What one connection has delivered since the last report. Its ends are workers' ranks, or None for the
+    coordinator. ``busy_s``: for how long it had data to deliver."""
+
+    sender: NonNegativeInt | None
+    receiver: NonNegativeInt | None
+    size_bytes: NonNegativeInt
+    busy_s: _Seconds
+    round_trip_s: _Seconds
+
+
+class SpeedReport(Message, frozen=True, tag=66):
+    """A remote worker's or its proxy's measurements of about a second. ``step_s``: the median computing time of the
+    worker's local steps; 0 if it has finished none."""
+
+    transfers: Annotated[tuple[Transfer, ...], msgspec.Meta(max_length=1024)]
+    step_s: _Seconds = 0.0
 
 
 class WorkerBlocked(Message, frozen=True, tag=46):

@@ -17,6 +17,7 @@ from collections import deque
 import msgspec
 
 from paceline import errors, events
+from paceline.config.job import CODECS
 from paceline.core.advice.cross_worker_checks import CrossWorkerChecks
 from paceline.core.advice.first_step_notice import should_check_first_step, skipped_check_notice
 from paceline.core.checkpoint.async_writer import AsyncCheckpointWriter
@@ -28,6 +29,7 @@ from paceline.core.launcher.embedding_server_monitor import EmbeddingServerMonit
 from paceline.core.launcher.emergency_checkpoint import EmergencyCheckpoint
 from paceline.core.launcher.expected_inputs import find_expected_inputs
 from paceline.core.launcher.interrupts import InterruptCounter
+from paceline.core.launcher.machine_monitor import MachineMonitor
 from paceline.core.launcher.pause_monitor import PauseMonitor
 from paceline.core.launcher.reporter import ProcessFailure, RunReporter
 from paceline.core.launcher.run_processes import FORKSERVER_KEY, RunProcesses
@@ -129,6 +131,7 @@ class Launcher:
         self._long_wait_detector = LongWaitDetector(run_state)
         self._pause_monitor = PauseMonitor(run_state, is_resumed=bool(config.resume_checkpoint))
         self._worker_monitor = WorkerMonitor(run_state, is_resumed=bool(config.resume_checkpoint))
+        self._machine_monitor = MachineMonitor(run_state, reporter.host_by_rank)
         self._next_worker_status_time_s = 0.0
         self._awaited_hosts = AwaitedHostsReader(reporter.directory) if job.engine == "ssh" else None
         self._hang_detector = HangDetector(run_state, job.hang_timeout, reporter.warn)
@@ -217,7 +220,10 @@ class Launcher:
             self._next_worker_status_time_s = now_s + _WORKER_STATUS_INTERVAL_S
             alive = self._processes.live_pid_by_process
             totals = self._reporter.metrics_merger.time_breakdown_by_worker
-            self._reporter.show_worker_statuses(self._worker_monitor.poll_statuses(alive, totals, now_s))
+            workers = self._reporter.name_hosts(self._worker_monitor.poll_statuses(alive, totals, now_s))
+            self._reporter.show_worker_statuses(self._machine_monitor.add_machines(workers, totals, now_s))
+            if notice := self._machine_monitor.take_notice():
+                self._reporter.show_notice("bottleneck", notice)
 
     def _handle_process_messages(self, process_key: ProcessKey) -> None:
         for message, descriptors in self._processes.read_messages(process_key):
@@ -298,8 +304,12 @@ class Launcher:
                 self._handle_process_exit(message)
             case messages.StepMetrics(packed_metrics=rows):
                 self._reporter.metrics_merger.add_rows(rows, rank)
-                self._hang_detector.record_step_times(compute_times_per_step(rows))
+                step_times_s = [*compute_times_per_step(rows)]
+                self._hang_detector.record_step_times(step_times_s)
+                self._machine_monitor.add_step_times(rank, step_times_s, time.monotonic())
                 self._dispatch_to_coordinator(effects.MessageReceived(role, rank, message))
+            case messages.SpeedReport():
+                self._machine_monitor.add_report(rank, message, time.monotonic())
             case messages.ValuesLogged(step=step, values=values):
                 self._reporter.metrics_merger.add_logged_values(step, values)
             case messages.EpochValuesLogged(epoch=epoch, loss=loss, num_samples=samples, values=values):
@@ -384,6 +394,10 @@ class Launcher:
             if not self._interrupt_counter.num_stop_requests:
                 self._interrupt_counter.record_stop_signal(signal.SIGINT)
             return messages.ScaleResponse()
+        if isinstance(request, messages.Retune):
+            self._run_state.pace_doublings = request.doublings
+            self._run_state.requested_codec[0] = 1 + CODECS.index(request.codec)
+            return messages.ScaleResponse()
         if isinstance(request, messages.HostStatusChanged):
             return self._handle_host_change(request)
         if not isinstance(request, messages.ScaleRequest):
@@ -455,12 +469,14 @@ class Launcher:
             except errors.HostError as error:
                 return messages.ScaleResponse.from_error(error)
             self._set_worker_host(change)
+        if change.reason:
+            self._reporter.paused_ranks.add(rank)
         self._dispatch_to_coordinator(change)
         if not coordinator.is_change_complete(change):
             return messages.ScaleResponse(is_pending=True)
         if change.is_leaving:
             self._reporter.remove_worker_row(rank)
-        if change.is_leaving or change.is_reconnected:
+        if change.is_leaving or change.is_reconnected or change.reason:
             self._reporter.run_info.workers = coordinator.desired_num_workers
         return messages.ScaleResponse()
 

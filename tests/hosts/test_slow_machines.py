@@ -1,0 +1,147 @@
+"""A run with ``--hosts`` names the machine or link that holds it back, and with ``--auto`` adapts to it."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+import torch
+
+from tests.support.hosts.machines import COUNTING_SCRIPT, OPEN_PORT, Machines, start_machines
+from tests.support.hosts.namespaces import firewall_unavailable_reason
+from tests.support.hosts.ssh_server import SERVER
+
+pytestmark = [
+    pytest.mark.timeout(600),
+    pytest.mark.long,
+    pytest.mark.skipif(SERVER is None or not shutil.which("ssh"), reason="sshd is not installed (openssh-server)"),
+]
+SECOND, THIRD = "10.77.0.2", "10.77.0.3"
+# One epoch, whose rate falls to 0. Machine N is five times slower while the file slow-N exists.
+SLOWABLE_SCRIPT = """
+import itertools, json, os, sys, time
+import torch, paceline
+
+board, machine = sys.argv[1].removeprefix("at:"), os.uname().nodename[-1]
+
+def append(name, text):  # paceline would cut back a file from ``open``
+    descriptor = os.open(f"{board}/{name}", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
+    os.write(descriptor, text.encode())
+    os.close(descriptor)
+
+append("starts", machine)
+run = paceline.init()
+model = torch.nn.Linear(400, 250)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+model, optimizer, loader = run.wrap(model, optimizer, torch.utils.data.DataLoader(torch.arange(2400), 1, shuffle=True))
+schedule = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, len(loader))
+for numbers in loader:
+    time.sleep(0 if os.path.isfile(f"{board}/hurry") else 0.75 if os.path.isfile(f"{board}/slow-{machine}") else 0.15)
+    optimizer.zero_grad()
+    model(torch.randn(2, 400)).square().mean().backward()
+    optimizer.step()
+    schedule.step()
+    append(f"steps-{machine}", f"{time.time()} 0\\n")
+    append(f"samples-{machine}", "".join(f"{number}\\n" for number in numbers.tolist()))
+append(f"result-{machine}", json.dumps([schedule.last_epoch, schedule.total_iters, model.weight.sum().item()]))
+"""
+Start = Callable[..., Machines]
+
+
+@pytest.fixture
+def start(tmp_path: Path) -> Iterator[Start]:
+    if why := firewall_unavailable_reason():
+        pytest.skip(why)
+    with ExitStack() as opened:
+
+        def start(count: int, script: str = COUNTING_SCRIPT, **options: object) -> Machines:
+            machines = opened.enter_context(start_machines(count, tmp_path, **options))
+            machines.write("train.py", script)
+            (machines.shared_directory / "large").touch()
+            return machines
+
+        yield start
+
+
+@pytest.mark.no_fork_server
+@pytest.mark.skipif(torch.backends.cpu.get_cpu_capability() == "DEFAULT", reason="this CPU has one set of kernels")
+def test_run_names_slow_link_and_other_cpu(start: Start) -> None:
+    machines = start(3)
+    running = machines.run("--standby", "none", ATEN_CPU_CAPABILITY="default")
+    machines.hosts[2].slow("5mbit")
+    running.wait_for_output(f"the link of {THIRD} holds the run back")
+    assert "all gradients pass through the first machine" in running.out
+    machines.paceline(0, "stop").end()
+    running.end()
+    shown = json.loads(machines.paceline(0, "runs", "show", "--json").end().out)["info"]
+    assert THIRD in shown["bottleneck"]
+    slow = shown["machine_statuses"][2]
+    assert 2.5e6 < 8 * slow["send_bytes_per_s"] < 10e6
+    assert sum(machine["share"] for machine in shown["machine_statuses"]) == pytest.approx(1)
+
+
+def test_open_run_starts_once_and_adapts_to_machines(start: Start) -> None:
+    machines = start(3, SLOWABLE_SCRIPT, nat={1: {}})
+    shared = machines.shared_directory
+    words = "--hosts", "localhost", "--port", str(OPEN_PORT), "--max-workers", "4", "--auto"
+    running = machines.paceline(0, "run", *words, "--checkpoint-every", "5s", "train.py", f"at:{shared}")
+    machines.await_steps(0)
+    assert machines.paceline(0, "scale", "--hosts", f"localhost,{SECOND},{THIRD}").end().code == 0
+    machines.await_steps(0, 1, 2)
+    machines.hosts[2].slow("1mbit")
+    running.wait_for_output(f"({THIRD} has ")
+    machines.await_steps(0, 1, 2, count=24)
+    (shared / "slow-1").touch()
+    running.wait_for_output(f"{SECOND} waits: it computes a step in")
+    machines.wait(lambda: "computes a step" in machines.saved_table(1).members[1].wait_reason, "the reason")
+    machines.await_steps(0, 2, count=24)
+    assert sorted((shared / "starts").read_text()) == ["0", "1", "2"]
+    machines.hosts[2].slow("1gbit")
+    (shared / "hurry").touch()
+    ended = running.end()
+    assert (ended.code, "warning" in ended.out + ended.err) == (0, False), ended.out + ended.err
+    first, third = (json.loads((shared / f"result-{each}").read_text()) for each in (0, 2))
+    assert (first, first[0]) == (third, first[1])
+    samples = [(shared / f"samples-{each}").read_text().split() for each in range(3)]
+    trained = samples[0] + samples[2]
+    kept = samples[1][: 2400 - len(trained)]  # the later ones were dropped, and the others have repeated them
+    assert sorted(map(int, trained + kept)) == [*range(2400)]
+
+
+def test_resume_and_failover_keep_choosing(start: Start) -> None:
+    machines = start(3, SLOWABLE_SCRIPT)
+    shared = machines.shared_directory
+    words = "--hosts", "localhost", "--port", str(OPEN_PORT), "--auto", "--checkpoint-every", "5s"
+    running = machines.paceline(0, "run", *words, "train.py", f"at:{shared}")
+    machines.await_steps(0)
+    machines.paceline(0, "stop").end()
+    running.end()
+    machines.paceline(0, "resume", "--hosts", f"localhost,{SECOND},{THIRD}")
+    machines.await_steps(0, 1, 2)
+    machines.await_checkpoint_copy(1)
+    machines.lose(0)
+    machines.await_coordinator(1, 2)
+    (shared / "slow-2").touch()
+    machines.wait(lambda: f"{THIRD} waits: it computes a step in" in machines.events(1), "the slow machine's wait")
+    machines.await_steps(1)
+
+
+def test_open_run_starts_again_at_sync_if_script_refuses_local_steps(start: Start) -> None:
+    script = """
+import torch, paceline
+run = paceline.init()
+model = torch.nn.Sequential(paceline.Embedding(4), torch.nn.Linear(4, 1))
+loader = torch.utils.data.DataLoader(torch.arange(8), 4)
+model, optimizer, loader = run.wrap(model, torch.optim.SGD(model.parameters(), 0.01), loader)
+for batch in loader:
+    optimizer.zero_grad()
+    model(batch).mean().backward()
+    optimizer.step()
+"""
+    words = "--hosts", "localhost", "--port", str(OPEN_PORT), "--auto", "train.py"
+    ended = start(1, script).paceline(0, "run", *words).end()
+    assert (ended.code, "to start it only once, add --pace sync" in ended.err) == (0, True), ended.out + ended.err
