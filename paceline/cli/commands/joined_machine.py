@@ -37,6 +37,7 @@ class JoinedMachine:
         self._directory = agent.config.run_directory
         self._console = create_console(decode_job(agent.config.encoded_job), OutputFlags())
         self._next_session_check_s = 0.0
+        self._wait_reason = ""
 
     def follow(self) -> bool:
         """Blocks until the agent ends. Returns True if the run is done. At KeyboardInterrupt, first leaves the run.
@@ -45,6 +46,7 @@ class JoinedMachine:
             for _ in self._show_progress():
                 if self._agent.exit_code is not None or self._has_new_session():
                     break
+                self._log_wait_reason()
                 time.sleep(_POLL_INTERVAL_S)
         except KeyboardInterrupt:
             self._leave()
@@ -84,6 +86,11 @@ class JoinedMachine:
     @property
     def _has_events(self) -> bool:
         return (self._directory / "events.jsonl").exists()
+
+    def _log_wait_reason(self) -> None:
+        if (reason := self._agent.member.wait_reason) != self._wait_reason:
+            self._wait_reason = reason
+            self._console.log(with_timestamp(f"this machine waits: {reason}" if reason else "this machine tries again"))
 
     def _has_new_session(self) -> bool:
         """True if the run was resumed, while the agent waits for a coordinator that was killed."""

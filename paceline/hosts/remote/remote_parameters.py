@@ -31,6 +31,7 @@ from paceline.hosts.links.describe_optimizer import check_rebuildable
 from paceline.hosts.remote.gradient_upload import GradientUploader
 from paceline.hosts.remote.remote_gradients import RemoteGradientSender
 from paceline.hosts.remote.rpc_client import RpcClient
+from paceline.network.tcp_connection import TransferDetector
 from paceline.protocol.hosts import mirror_messages, remote_messages
 from paceline.protocol.hosts.rpc_methods import PushedGradientsInfo
 from paceline.system.map_via_proc import map_process_fd
@@ -161,6 +162,8 @@ class RemoteOptimizer(DistOptimizerBase):
                 private_spec = self.spec
             memory = OptimizerMemory.create_private(private_spec)
             self._copy_known_values(memory, with_state=keeps_state)
+            if not self.has_pulled_initial_params:
+                TransferDetector.announce(sum(vector.nbytes for vector in memory.params.values()))
             for vector in self.spec.param_layout.vector_sizes:
                 self._client.channel.inbox.register_destination(
                     f"parameters/{self.index}/{vector}", memory.params[vector], self._forget_parameters_step
