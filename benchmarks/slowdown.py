@@ -116,7 +116,7 @@ def measure(trial: Trial, fault: str, options: argparse.Namespace) -> float:
         return 0.0
     # The slope ignores where the window cuts a step. The count keeps a stall at either end from hiding.
     slope = linear_regression(times_s, range(len(times_s))).slope
-    return trial.batch_size * min(float(slope), (len(times_s) + len(trial.cluster.speeds)) / options.seconds)
+    return trial.batch_size * float(min(slope, (len(times_s) + len(trial.cluster.speeds)) / options.seconds))
 
 
 def _read_step_times(directory: Path, since_s: float) -> list[float]:
