@@ -26,6 +26,7 @@ long = partial(pytest.param, marks=pytest.mark.long)
         long("ddp", "local:8:nesterov", (1, 3, 16, 20, 22)),
         long("wrap", "local:8:nesterov --servers 1", (31,)),
         slow("wrap", "overlap:5", (9, 20)),
+        long("doubled", "overlap:4:1", (5, 7, 10)),
         long("wrap", "overlap:5", (1, 5, 6, 40)),
         long("ddp", "overlap:5", (4, 10, 20, 21)),
         long("wrap", "overlap:5 --servers 1", (9, 15)),

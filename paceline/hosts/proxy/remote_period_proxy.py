@@ -60,7 +60,7 @@ class ProxyPeriod(Period):
             self._step_at_start = self._route.dist_optimizer.step
         super().step(push)
         missed = self.first_missed_fragment
-        if self.begins_stride or missed is not None:
+        if self.sends_fragments or missed is not None:
             self.fragment_exchange.send(self.num_strides if missed is None else min(missed, self.num_strides))
         return self._update is not None
 

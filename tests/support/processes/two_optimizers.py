@@ -72,6 +72,7 @@ run = paceline.init()
 rank = run.rank
 model, first, second, scheduler, loader = run.wrap(model, first, second, scheduler, DataLoader(range(40)))
 """
+DOUBLING = "run.worker.runtime.context.run_state.pace_doublings = 1"  # from the second period on
 DDP_SETUP = """
 torch.distributed.init_process_group("gloo")
 rank = torch.distributed.get_rank()
@@ -80,6 +81,7 @@ loader = DataLoader(range(40), sampler=DistributedSampler(range(40)))
 """
 SCRIPTS = {
     "wrap": SCRIPT.replace("SETUP", WRAP_SETUP).replace("COLLECTIVE", ""),
+    "doubled": SCRIPT.replace("SETUP", WRAP_SETUP + DOUBLING).replace("COLLECTIVE", ""),
     "ddp": SCRIPT.replace("SETUP", DDP_SETUP).replace("COLLECTIVE", "torch.distributed.all_reduce(torch.ones(1))"),
 }
 

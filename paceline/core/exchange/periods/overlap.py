@@ -34,9 +34,9 @@ class OverlapPeriod(LocalSGDPeriod):
 
     def step(self, push: PushMetadata) -> bool:
         must_end = super().step(push)
-        if self.begins_stride:
-            if self.num_strides <= self._pace.num_fragments:
-                self._buffers.write_gradient(self.num_strides - 1)
+        if self.begins_stride and self.num_strides <= self._pace.num_fragments:
+            self._buffers.write_gradient(self.num_strides - 1)
+        if self.sends_fragments:
             self.fragment_exchange.send(self.num_strides)
         ends_stride = self.num_steps == self.num_strides << self.num_doublings
         due = self.num_strides - 1 - (self._pace.local_steps - self._pace.num_fragments)

@@ -80,6 +80,11 @@ class Period:
         return not (self.num_steps - 1) % (1 << self.num_doublings)
 
     @property
+    def sends_fragments(self) -> bool:
+        """``send(1)`` begins a period, so it is called once. Other calls repeat: a resume may be within a stride."""
+        return self.num_steps == 1 or self.num_strides > 1
+
+    @property
     def has_only_earlier_changes(self) -> bool:
         """True between two periods of ``--pace overlap``: the first one has changed fragments after it sent them."""
         return not self.num_steps and self._totals.weight >= 0
