@@ -149,6 +149,7 @@ def test_dump_writes_plain_toml_and_omits_none() -> None:
         "profile = 0",
         "audit = 0.0",
         "save_variables = 256",
+        "open = false",
     ]
 
 

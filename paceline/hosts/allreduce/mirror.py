@@ -10,6 +10,7 @@ other hosts. Each worker writes its own gradients, and updates a part of the par
 
 from __future__ import annotations
 
+import platform
 from collections.abc import Callable, Sequence
 
 import torch
@@ -44,7 +45,8 @@ class CallPendingError(Exception):
 def arithmetic_fingerprint() -> str:
     """Describes this host's CPU and torch build. Processes with equal descriptions get bitwise equal results."""
     sparse_kernels = "torch's" if compiled.c_library is None else "compiled"
-    return f"{torch.backends.cpu.get_cpu_capability()}, torch {torch.__version__}, rows {sparse_kernels}"
+    cpu = torch.backends.cpu.get_cpu_capability().replace("DEFAULT", platform.machine())  # ARM has that name too
+    return f"{cpu}, torch {torch.__version__}, rows {sparse_kernels}"
 
 
 def register_param_and_state_buffers(

@@ -178,8 +178,9 @@ def test_every_option_has_environment_variable() -> None:
         adapt=",",
     )
     truths = dict.fromkeys(BOOLEAN_OPTIONS, True) | {"balance": False, "split_batches": False}  # they need pace sync
+    del truths["open"]
     assert dict(settings.sources) == {option: env_var_name(option) for option in texts} | dict.fromkeys(
-        at_sync, "default"
+        [*at_sync, *when_open], "default"
     )
     assert settings.to_job("train") == resolve_options(texts | truths, {}).to_job("train")
 
