@@ -114,7 +114,7 @@ def measure(trial: Trial, fault: str, options: argparse.Namespace) -> float:
                 print(f"  {line}")
     if len(times_s) < 2:
         return 0.0
-    # The slope ignores where the window cuts a step. The count keeps a stall at either end from hiding.
+    # A fitted slope does not depend on where the window begins. It misses a stall at either end, so the count caps it.
     slope = linear_regression(times_s, range(len(times_s))).slope
     return trial.batch_size * float(min(slope, (len(times_s) + len(trial.cluster.speeds)) / options.seconds))
 

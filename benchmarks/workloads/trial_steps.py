@@ -1,4 +1,4 @@
-"""What the scripts of ``benchmarks.time_to_loss`` share: the schedule, the pause, and the files that they write."""
+"""Provides the learning rate schedule, the step log and the saved weights of ``benchmarks.time_to_loss``."""
 
 from __future__ import annotations
 

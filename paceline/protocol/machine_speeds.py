@@ -60,7 +60,7 @@ class LinkSpeeds:
             del self._samples_by_flow[flow]
 
     def bytes_per_s(self, machine: str) -> tuple[float | None, float | None]:
-        """Returns how fast the machine sends and receives; None for a direction that has carried too little."""
+        """Returns the machine's upload and download speeds. Each is None until enough data was sent to measure it."""
         flows = self._samples_by_flow.items()
         sent = [samples for (sender, _), samples in flows if sender == machine]
         received = [samples for (_, receiver), samples in flows if receiver == machine]

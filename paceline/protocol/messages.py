@@ -246,7 +246,7 @@ class HostStatusChanged(Message, frozen=True, tag=60):
 
 
 class Retune(Message, frozen=True, tag=67):
-    """Asks the launcher for this many doublings of the pace's period, and this codec, from the next average on."""
+    """Tells the launcher to average every H * 2**doublings steps with ``codec``, from the next average on."""
 
     doublings: NonNegativeInt
     codec: str

@@ -11,7 +11,7 @@ from paceline.network.link import Link
 from paceline.protocol.messages import SpeedReport, Transfer
 from paceline.system.tcp_counters import TcpCounters, read_tcp_counters
 
-# Less data, or smaller segments, are calls and heartbeats. Their time is a round trip, whatever the link's speed.
+# Traffic below these sizes is not measured: the time of RPC calls and heartbeats shows latency, not bandwidth.
 _MIN_TRANSFER_BYTES = 4096
 _MIN_SEGMENT_BYTES = 800
 _MAX_STEPS = 1000

@@ -19,8 +19,8 @@ from zlib import crc32
 from paceline.protocol.sync_steps import IntColumn
 
 # At ``sync``, a group forms only after this many steps with the same workers. This keeps groups from forming in the
-# last steps of an epoch, in which some workers have no batch. With local steps, it forms at once, and after workers
-# have come or gone without notice, in the third step that all of them take.
+# last steps of an epoch, in which some workers have no batch. With local steps, it forms at once. If the set of
+# workers changes outside a planned join or departure, it forms in the third step that all workers take.
 MIN_STABLE_STEPS = 8
 # A host keeps its optimizer state current for this many steps without a group. Each costs it an update and a checksum.
 MAX_RELAYED_STEPS = 64

@@ -161,7 +161,7 @@ def _find_faster(run: RunMeasurement, limits: TuningLimits, current: Tuning) -> 
 def _find_best(
     run: RunMeasurement, limits: TuningLimits, current: Tuning, *, above: float = 0.0, max_quality: float = math.inf
 ) -> tuple[float, Tuning]:
-    """Returns the highest progress and its tuning; ``above`` and ``current`` if none is higher."""
+    """Returns the best ``predict_progress`` with its period and codec; ``(above, current)`` if none beats ``above``."""
     if len(run.machines) == 1:
         return max(above, predict_progress(run, limits, current)), current
     step_times_s = [machine.step_s or math.inf for machine in run.machines for _ in machine.ranks]

@@ -40,8 +40,9 @@ AGENT_MODULE = __name__
 def main(
     coordinator_fd: int = -1, open_service: Callable[[Agent], AbstractContextManager[object]] = nullcontext
 ) -> NoReturn:
-    """``coordinator_fd``: the socket to a coordinator on this machine, or -1. ``open_service`` lasts as long as the
-    agent. An invited machine's agent ends with its parent, and exits with 1 if the machine was removed."""
+    """``coordinator_fd``: the socket to a coordinator on this machine, or -1. ``open_service`` returns a context
+    manager that stays open while the agent runs. An invited machine's agent ends with its parent process, and exits
+    with 1 if the run has removed the machine."""
     parent_pid = os.getppid()
     start = msgspec.json.decode(sys.stdin.buffer.read(), type=AgentConfig | JoinTicket)
     with ExitStack() as exit_stack:

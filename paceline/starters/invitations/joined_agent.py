@@ -55,7 +55,7 @@ class JoinedAgent:
 
     @property
     def last_output(self) -> str:
-        """What the agent has printed, which includes the last output of a worker that has failed."""
+        """The end of the agent's log. If a worker has failed, it includes that worker's last output."""
         with suppress(OSError):
             return self._log_path.read_text(errors="replace")[-_OUTPUT_TAIL_CHARS:].strip()
         return ""

@@ -81,7 +81,8 @@ class Period:
 
     @property
     def sends_fragments(self) -> bool:
-        """``send(1)`` begins a period, so it is called once. Other calls repeat: a resume may be within a stride."""
+        """True if this step must call ``FragmentExchange.send``. In the first stride, only the first step does, since
+        that call begins a period. Later, each step does, since a run may resume in the middle of a stride."""
         return self.num_steps == 1 or self.num_strides > 1
 
     @property
