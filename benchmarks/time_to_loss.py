@@ -1,6 +1,7 @@
 """How much sooner do several machines on a slow network reach a loss than the fastest of them alone?
 
     python -m benchmarks.time_to_loss --models minilm --seeds 1 --picture loss.png
+    python -m benchmarks.time_to_loss --models minilm --seeds 1 --rows paceline --paceline auto=1,open=1
     python -m benchmarks.time_to_loss --models transformer,cnn --settings equal
     python -m benchmarks.time_to_loss --models cnn --speeds 3,1,1 --rates 20mbit --modes async --seeds 3
 

@@ -70,13 +70,15 @@ class LossComparison:
             return Score(self.title, str(row), seed, outcome.trial.lr, [], 0, 0, phases)
         curve.append((phases.total_s, outcome.loss))
         alone = self._alone_phases(self._steps_alone(outcome.loss, seed))
+        alone = replace(alone, evaluations_s=alone.evaluations_s * outcome.trial.num_evaluations / _NUM_EVALUATIONS)
         speedups = alone.total_s / phases.total_s, alone.steps_s / phases.steps_s
         return Score(
             self.title, str(row), seed, outcome.trial.lr, curve, *speedups, phases, timed.step_cpu_s, timed.load
         )
 
     def paceline_trial(self, row: Row, seed: int) -> Trial:
-        return replace(self._trial(self._method(row), self.cluster), lr=self.fixed_lr or self._script_lr, seed=seed)
+        trial = replace(self._trial(self._method(row), self.cluster), lr=self.fixed_lr or self._script_lr, seed=seed)
+        return replace(trial, num_evaluations=1) if trial.method.is_open else trial  # its steps are not known before
 
     def seconds_alone(self, loss: float, seed: int) -> float:
         return self._alone_phases(self._steps_alone(loss, seed)).total_s

@@ -12,6 +12,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 import torch
@@ -21,16 +22,23 @@ from benchmarks.harness.shaped_links import shaped_links
 from benchmarks.harness.teams import ROOT
 from benchmarks.harness.trials import DIVERGED_LOSS, Outcome, Trial
 from benchmarks.workloads.recipes import RECIPES, trained_parameters
+from benchmarks.workloads.trial_steps import sleep_until
 from tests.support.hosts.machines import Machines, start_machines
 from tests.support.hosts.namespaces import Host, some_hosts
 from tests.support.processes import fork_server
 
 _SCRIPT = "benchmarks.workloads.timed_training"
 _SCORED_BATCH_SIZE = 64
+_JOIN_WINDOW_S = 60.0
 
 
 class TrialError(Exception):
     """A worker failed, or the trial took too long."""
+
+
+class _Launch(NamedTuple):
+    processes: list[subprocess.Popen[bytes]]
+    time_s: float
 
 
 def prepare_environment() -> None:
@@ -48,8 +56,8 @@ def run_trial(trial: Trial, timeout_s: float) -> Outcome:
     """The outcome's steps begin with those of the earliest worker, and end with those of the latest."""
     cluster = trial.cluster
     with trial_directory(trial) as directory:
-        with (_run_paceline if trial.method.library == "paceline" else _run_ranks)(trial, directory) as processes:
-            launch_s = time.monotonic()
+        with (_run_paceline if trial.method.library == "paceline" else _run_ranks)(trial, directory) as launch:
+            processes, launch_s = launch
             _wait(processes, directory, timeout_s)
             total_s = time.monotonic() - launch_s
         losses = [] if (directory / "diverged").exists() else score_weights(trial, directory)
@@ -57,7 +65,8 @@ def run_trial(trial: Trial, timeout_s: float) -> Outcome:
             return Outcome(trial, [], [], [], total_s)
         paths = [directory / f"{rank}.json" for rank in range(len(cluster.speeds))]
         outcomes = [msgspec.json.decode(path.read_bytes(), type=Outcome) for path in paths]
-        output = (directory / "0.log").read_text() if trial.method.library == "paceline" else ""
+        logs = sorted(directory.glob("[0-9].log"))
+        output = "\n".join(map(Path.read_text, logs)) if trial.method.library == "paceline" else ""
     first_s = min(outcome.times_s[0] for outcome in outcomes)
     last_s = max(outcome.times_s[-1] for outcome in outcomes)
     times_s = [round(time_s - launch_s, 4) for time_s in (first_s, *outcomes[0].times_s[1:-1], last_s)]
@@ -105,43 +114,67 @@ class PacelineHosts:
         if self.trial.method.library == "trainer":
             script, kind = script.with_stem("timed_trainer"), "ddp"
         options = {f"PACELINE_{name.upper()}": value for name, value in self.trial.method.options}
-        return self.start("run", "--hosts", hosts, "--script-kind", kind, str(script), str(self.directory), **options)
+        where = () if self.trial.method.is_open else ("--hosts", hosts)
+        return self.start("run", *where, "--script-kind", kind, str(script), str(self.directory), **options)
+
+    def join_others(self) -> list[subprocess.Popen[bytes]]:
+        """Invites the other machines at even intervals of the first minute, and returns their commands."""
+        start_s = time.monotonic()
+        num_hosts = len(self.machines.hosts)
+        self.machines.wait(lambda: "paceline invite" in (self.directory / "0.log").read_text(), "the open run")
+        processes = []
+        for machine in range(1, num_hosts):
+            sleep_until(start_s + _JOIN_WINDOW_S * machine / num_hosts)
+            invitation = self.machines.shared_directory / f"invitation-{machine}"
+            invitation.write_text(self.machines.paceline(0, "invite").end().out)
+            processes.append(self._start_on(machine, "join", "--yes", "--invitation", str(invitation)))
+        return processes
 
     def start(self, *arguments: str, **variables: str) -> subprocess.Popen[bytes]:
-        command = [*self.machines.command_prefix(0), sys.executable, "-m", "paceline", *arguments]
+        return self._start_on(0, *arguments, **variables)
+
+    def _start_on(self, machine: int, *arguments: str, **variables: str) -> subprocess.Popen[bytes]:
+        command = [*self.machines.command_prefix(machine), sys.executable, "-m", "paceline", *arguments]
         environment = os.environ | variables | {"PATH": self.machines.path_with_keys}
-        with (self.directory / "0.log").open("ab") as log:
+        with (self.directory / f"{machine}.log").open("ab") as log:
             process = self.exit_stack.enter_context(subprocess.Popen(command, env=environment, stdout=log, stderr=log))
-        self.exit_stack.callback(self.machines.kill, 0)
+        self.exit_stack.callback(self.machines.kill, machine)
         return process
 
 
 @contextmanager
 def paceline_hosts(trial: Trial, directory: Path) -> Iterator[PacelineHosts]:
     variables = "OMP_NUM_THREADS PYTHONPATH HF_HOME HF_HUB_OFFLINE TOKENIZERS_PARALLELISM"
+    num_hosts = len(trial.cluster.speeds)
+    guests: dict[int, dict[int, int]] = {machine: {} for machine in range(1, num_hosts) if trial.method.is_open}
+    if guests and trial.cluster.round_trip_s:
+        raise TrialError("machines behind NAT cannot be given a latency")
     with (
-        start_machines(len(trial.cluster.speeds), directory, variables=variables) as machines,
-        shaped_links(machines.hosts, trial.cluster),
+        start_machines(num_hosts, directory, variables=variables, nat=guests, without_sshd=guests) as machines,
+        shaped_links(machines.public_hosts, trial.cluster),
         ExitStack() as exit_stack,
     ):
         yield PacelineHosts(machines, trial, directory, exit_stack)
 
 
 @contextmanager
-def _run_paceline(trial: Trial, directory: Path) -> Iterator[list[subprocess.Popen[bytes]]]:
+def _run_paceline(trial: Trial, directory: Path) -> Iterator[_Launch]:
     with paceline_hosts(trial, directory) as hosts:
-        yield [hosts.start_run()]
+        launch = _Launch([hosts.start_run()], time.monotonic())
+        if trial.method.is_open:
+            launch.processes.extend(hosts.join_others())
+        yield launch
 
 
 @contextmanager
-def _run_ranks(trial: Trial, directory: Path) -> Iterator[list[subprocess.Popen[bytes]]]:
+def _run_ranks(trial: Trial, directory: Path) -> Iterator[_Launch]:
     cluster = trial.cluster
     with some_hosts(len(cluster.speeds)) as hosts, shaped_links(hosts, cluster):
         workers = []
         try:
             for rank in range(len(hosts)):
                 workers.append(_start_worker(hosts, rank, directory))
-            yield workers
+            yield _Launch(workers, time.monotonic())
         finally:
             _kill_processes(workers, hosts)
 

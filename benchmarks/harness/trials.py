@@ -25,6 +25,11 @@ class Method(Struct, frozen=True):
     library: str  # alone, paceline, trainer (under paceline), ddp or diloco
     options: tuple[tuple[str, str], ...] = ()
 
+    @property
+    def is_open(self) -> bool:
+        """True if the first machine begins alone, and the others join by invitation."""
+        return "open" in dict(self.options)
+
 
 class Trial(Struct, frozen=True):
     """One training, with a whole schedule of the learning rate."""
@@ -49,7 +54,7 @@ class Outcome(Struct, frozen=True, tag=True):
     total_s: float
     step_cpu_s: float = 0.0  # of all threads of the busiest worker
     load: float = 0.0  # the share of the cores that all programs used during the steps
-    output: str = ""  # of the first host
+    output: str = ""  # of paceline's commands
 
     @property
     def loss(self) -> float:

@@ -10,8 +10,10 @@ from __future__ import annotations
 import os
 import sys
 import time
+from collections.abc import Sized
 from contextlib import suppress
 from pathlib import Path
+from typing import cast
 
 import msgspec
 import torch
@@ -38,7 +40,8 @@ def main(directory: Path) -> None:
     samples, held_out = recipe.draw_samples(trial.num_steps * trial.batch_size * len(speeds))
     faster_kernel = {} if is_timed else {"fused": True}
     optimizer = recipe.optimizer(trained_parameters(model), lr=trial.lr, **faster_kernel)
-    scheduler = LambdaLR(optimizer, lambda step: lr_factor(step, trial.num_steps))
+    num_steps = trial.num_steps
+    scheduler = LambdaLR(optimizer, lambda step: lr_factor(step, num_steps))
     evaluated_steps = {trial.num_steps * n // trial.num_evaluations for n in range(1, trial.num_evaluations)}
     cores = list(os.sched_getaffinity(0))
 
@@ -46,6 +49,8 @@ def main(directory: Path) -> None:
         model, optimizer, scheduler, samples, held_out[: is_timed * _NUM_VALIDATION_BATCHES * trial.batch_size]
     )
     with LIBRARIES[trial.method.library](trial, parts) as replica:
+        if trial.method.is_open:
+            num_steps = len(cast(Sized, replica.loader))  # those of one machine
         sample_s = trial.cluster.batch_s / trial.batch_size * max(speeds) / speeds[replica.rank]
         worked_before_s = worked_s(cores)
         times_s = []  # virtual hosts share a clock

@@ -81,6 +81,7 @@ class Machines:
 
     def __init__(self, hosts: Sequence[Host], directory: Path, runner: Runner, disks: Sequence[Path]) -> None:
         self.hosts, self.disks, self.shared_directory, self._runner = hosts, disks, directory / "board", runner
+        self.public_hosts = hosts  # with its router in place of a machine behind NAT
         self.project_path = runner.cwd
         self.path_with_keys = f"{directory / 'bin'}:{os.environ['PATH']}"
         self.port_options: tuple[str, ...] = ()  # what a run needs to pass the machines' firewalls
@@ -365,6 +366,7 @@ def start_machines(
                 opened.enter_context(own_file_system(root, seed=machine))
         opened.callback(runner.close)
         machines = Machines(hosts, directory, runner, [root / "disk" for root in roots])
+        machines.public_hosts = public_hosts
         machines.systems = [
             _create_system(machine, roots, runner.cwd, is_bare=machine in bare, as_root=as_root)
             for machine in range(count)

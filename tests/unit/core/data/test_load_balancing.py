@@ -61,7 +61,7 @@ def test_meter_ignores_one_slow_step_but_tracks_lasting_change() -> None:
     meter = BatchCostEstimator()
     costs = [meter.add_step_time(100.0 if step % 9 == 0 else 1.0, 10, step) for step in range(MIN_STEPS_AT_START)]
     assert costs == [None] * (MIN_STEPS_AT_START - 1) + [BatchCostModel(0.0, 0.1)]
-    assert [meter.add_step_time(4.0, 10, step) for step in range(MIN_STEPS)][-1] == BatchCostModel(0.0, 0.4)
+    assert [meter.add_step_time(1.5, 10, step) for step in range(MIN_STEPS)][-1] == BatchCostModel(0.0, 0.15)
 
 
 def test_meter_averages_more_steps_when_steps_are_short() -> None:
