@@ -202,6 +202,9 @@ class WorkerStatuses(msgspec.Struct, frozen=True, tag="workers"):
     bottleneck: str = ""  # a sentence that names the machine or link that holds the run back
     hub: str = ""  # the machine through which all others exchange; "" if they reach each other, or there are only two
     has_embedding_servers: bool = False
+    # By machine, its seconds for a step with the smallest batch and with the script's. Empty if batches must be equal.
+    step_ranges_s: dict[str, tuple[float, float]] = {}
+    is_balance_requested: bool = False  # True once ``--pace auto`` has turned ``--balance`` on
 
 
 FILES_NOTICE_KIND = "files"  # the script's files are copied to another machine

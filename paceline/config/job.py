@@ -16,7 +16,7 @@ from functools import wraps
 from pathlib import Path
 from typing import Any
 
-from paceline.config.conflicts import check_conflicts, server_sharding_conflict
+from paceline.config.conflicts import balance_conflict, check_conflicts, server_sharding_conflict
 from paceline.config.ddp_scripts import (
     ALL_RANKS_STEP,
     DDP_SCRIPT_LABELS,
@@ -576,7 +576,7 @@ class Job:
     ).with_default(None)
     keep_choosing: str | None = Option(
         "--keep-choosing LIST", TEXT, HelpGroup.HIDDEN,
-        help="the options that were auto, and that a run with --hosts keeps choosing: pace, codec",
+        help="the options that were auto, and that a run with --hosts keeps choosing: pace, codec, balance",
         identifies_job=False, plan_baseline=None,
     ).with_default(None)
     # Add a new option here, at the end: programs may pass the others by position.
@@ -639,6 +639,14 @@ class Job:
     @property
     def auto_options(self) -> list[str]:
         return parse_list(self.keep_choosing)
+
+    @property
+    def may_balance(self) -> bool:
+        """True with ``--balance``, and if ``--pace auto`` may turn it on during the run."""
+        if self.balance:
+            return self.workers > 1 or self.engine == "ssh"
+        is_ruled_out = self.is_ddp_script or self.batches_per_step or self.split_batches or self.servers
+        return "balance" in self.auto_options and not is_ruled_out and balance_conflict(self) is None
 
     @property
     def keeps_own_weights(self) -> bool:

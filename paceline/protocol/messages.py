@@ -246,10 +246,12 @@ class HostStatusChanged(Message, frozen=True, tag=60):
 
 
 class Retune(Message, frozen=True, tag=67):
-    """Tells the launcher to average every H * 2**doublings steps with ``codec``, from the next average on."""
+    """Tells the launcher to average every H * 2**doublings steps with ``codec``, from the next average on.
+    ``starts_balancing``: also turn ``--balance`` on, for good."""
 
     doublings: NonNegativeInt
     codec: str
+    starts_balancing: bool
 
 
 class StopForRestart(Message, frozen=True, tag=62):

@@ -26,6 +26,7 @@ ALL_BATCHES = 1 << 40  # a batch count that means "all batches assigned to the w
 # The bits of ``RunState.needs_reshard``.
 WORKER_LOST = 1
 WORKER_JOINED = 2
+MAX_JOINS_PER_EPOCH = 32  # further workers wait for the next epoch
 
 
 class PendingJoin(NamedTuple):

@@ -10,7 +10,8 @@ from statistics import median_low
 from paceline.config import Job
 from paceline.events import Metric, Record, WorkerStatuses, Wrapped
 from paceline.protocol import messages
-from paceline.protocol.hosts.run_tuning import RELAX_S, RunMeasurement, TuningLimits, TuningPolicy, is_sync_cheap
+from paceline.protocol.hosts.run_tuning import RunMeasurement, TuningLimits, is_sync_cheap
+from paceline.protocol.hosts.tuning_policy import RELAX_S, TuningPolicy
 from paceline.starters.launcher_client import LauncherClient
 
 _INTERVAL_S = 1.0
@@ -34,7 +35,6 @@ class RunTuner:
             may_double=chooses_pace and has_periods and not job.is_ddp_script,  # a rank's replay assumes one period
             may_change_codec="codec" in job.auto_options and has_periods and not job.servers,
             min_workers=min_workers if chooses_pace and not has_fixed_hosts else math.inf,
-            is_balanced=job.balance,
         )
         self._policy = TuningPolicy(limits, job.codec)
         self._is_enabled = bool(job.auto_options) and job.pace.is_synchronous and job.stages == 1
@@ -72,14 +72,20 @@ class RunTuner:
         self._num_machines = sum(machine.samples_per_s > 0 for machine in machines)
         may_wait = not statuses.has_embedding_servers
         run = RunMeasurement(
-            machines=machines, size_bytes=self._size_bytes, has_hub=bool(statuses.hub), may_wait=may_wait
+            machines=machines,
+            size_bytes=self._size_bytes,
+            has_hub=bool(statuses.hub),
+            may_wait=may_wait,
+            step_ranges_s=statuses.step_ranges_s,
+            is_balanced=self._job.balance or statuses.is_balance_requested,
         )
         self._advise_sync_once(run, launcher, now_s)
         before = self._policy.tuning
         if (change := self._policy.update(run, now_s)) is not None:
             self.wait_reason_by_name |= change.wait_reasons
-            if change.tuning != before:
-                launcher.enqueue(messages.Retune(*change.tuning))
+            starts_balancing = change.kind == "balance"
+            if starts_balancing or change.tuning != before:
+                launcher.enqueue(messages.Retune(*change.tuning, starts_balancing))
             launcher.notify_user(f"auto  {change.reason}", "adapt")
 
     @property

@@ -138,7 +138,7 @@ def _notifications() -> list[Any]:
     notes.set_muted(True)
     notes.report_gradient_fingerprint(3)
     notes.report_row_order_hashes("dataset.x", 3, 4)
-    notes.report_batch_norm()
+    notes.request_equal_batches()
     notes.report_replica_state(messages.ReplicaState("after epoch 1", {"weights": {"bias": "1f"}}, 0, 8))
     notes.report_scheduler_steps([SchedulerCount(7, SchedulerProgress(7, 2)), SchedulerCount(0, None)])
     notes.set_clip_coef(0.5)

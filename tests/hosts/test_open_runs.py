@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from paceline.protocol.hosts.invitations import parse_invitation
+from paceline.starters.invitations.join_listener import EMBEDDINGS_REASON
 from tests.support.ddp.commands import Oracle
 from tests.support.ddp.commands import oracle as oracle
 from tests.support.ddp.gates import Gate
@@ -39,6 +40,36 @@ with open(f"{board}/starts", "a") as file:
 assert open("data.txt").read() == "new"
 if os.path.exists(f"{board}/broken-{machine}"):
     import a_package_that_this_machine_lacks
+"""
+# Learns y = 3x in one epoch, whose rate falls to 0. Machine 1 takes twice as long for a sample.
+UNEQUAL_SCRIPT = """
+import json, os, sys, time
+import torch, paceline
+
+board, machine = sys.argv[1].removeprefix("at:"), os.uname().nodename[-1]
+
+def append(name, text):  # paceline would cut back a file from ``open``
+    descriptor = os.open(f"{board}/{name}", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
+    os.write(descriptor, text.encode())
+    os.close(descriptor)
+
+run = paceline.init()
+model = torch.nn.Linear(1, 1, bias=False)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
+loader = torch.utils.data.DataLoader(torch.arange(40_000), 16, shuffle=True)
+model, optimizer, loader = run.wrap(model, optimizer, loader)
+schedule = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, len(loader))
+for numbers in loader:
+    sample_s = (0.02 if machine == "1" else 0.01) / (20 if os.path.isfile(f"{board}/hurry") else 1)
+    time.sleep(sample_s * len(numbers))  # stands for the computing of a larger model
+    inputs = 1 + numbers[:, None] % 2.0
+    optimizer.zero_grad()
+    (model(inputs) - 3 * inputs).square().mean().backward()
+    optimizer.step()
+    schedule.step()
+    append(f"steps-{machine}", f"{time.time()} {len(numbers)}\\n")
+    append("samples", "".join(f"{number} " for number in numbers.tolist()))
+append(f"result-{machine}", json.dumps([schedule.get_last_lr()[0], model.weight.item()]))
 """
 Start = Callable[..., Machines]
 
@@ -156,6 +187,57 @@ def test_failing_script_costs_only_the_joined_machine_which_may_try_again(start:
     assert (running.end().code, joined.end().code, starts(machines)) == (0, 0, "011")
 
 
+@pytest.mark.parametrize("options", [["--pace", "auto"], ["--pace", "sync", "--balance"]], ids=["auto", "sync"])
+def test_slower_machine_gets_smaller_batches_and_others_still_join(start: Start, options: list[str]) -> None:
+    machines = start(3, [1, 2])
+    machines.write("train.py", UNEQUAL_SCRIPT)
+    shared = machines.shared_directory
+    running = run_open(machines, *options, "--codec", "none")
+    machines.await_steps(0)
+    slower = join(machines, 1)
+    running.wait_for_output("balance: worker 1 is")
+    machines.await_steps(0, 1, count=20)
+    leaving = join(machines, 2)
+    machines.await_steps(0, 1, 2, count=40)
+    leaving.signal(signal.SIGINT)
+    assert "this machine has trained on" in leaving.end().out
+    machines.await_steps(0, 1, count=40)
+    assert machines.steps(1)[-1][1] < 16 < machines.steps(0)[-1][1]
+    (shared / "hurry").touch()
+    ended = running.end()
+    assert (ended.code, slower.end().code) == (0, 0), ended.out + ended.err
+    assert sorted(map(int, (shared / "samples").read_text().split())) == [*range(40_000)]
+    first, second = (json.loads((shared / f"result-{each}").read_text()) for each in (0, 1))
+    assert first == second == pytest.approx([0.0, 3.0], abs=2e-4)
+
+
+def test_machine_that_would_slow_run_down_reads_why_it_waits(start: Start) -> None:
+    """A script that drops its last batch may rely on the size of its batches, so they stay equal."""
+    machines = start(2, [1])
+    machines.write("train.py", UNEQUAL_SCRIPT.replace("shuffle=", "drop_last=").replace("0.02", "0.03"))
+    running = run_open(machines, "--auto")
+    machines.await_steps(0)
+    joined = join(machines, 1)
+    joined.wait_for_output("this machine waits: it computes a step in")
+    machines.await_steps(0)
+    assert {size for _, size in machines.steps(0)} == {16}
+    (machines.shared_directory / "hurry").touch()
+    assert (running.end().code, joined.end().code) == (0, 0)
+
+
+def test_run_with_embeddings_says_that_no_machine_can_join(start: Start) -> None:
+    machines = start(2, [1])
+    script = UNEQUAL_SCRIPT.replace(
+        "torch.nn.Linear(1, 1, bias=False)", "torch.nn.Sequential(paceline.Embedding(1), torch.nn.Linear(1, 1))"
+    )
+    machines.write("train.py", script.replace("inputs = 1 + numbers[:, None] % 2.0", "inputs = numbers % 2"))
+    running = run_open(machines)
+    invite(machines, "invitation")
+    running.wait_for_output(EMBEDDINGS_REASON)
+    assert EMBEDDINGS_REASON in join(machines, 1, "invitation").end().err
+    machines.await_steps(0)
+
+
 def test_joined_machine_follows_failover(start: Start) -> None:
     machines = start(3, [2])
     run_open(machines, "--hosts", f"localhost,{SECOND}")
@@ -183,7 +265,8 @@ def test_machine_with_own_python_pytorch_and_processor_trains_same_weights(start
     running = run_open(machines)
     invite(machines, "invitation")
     words = "-P", "-m", "paceline", "join", "--yes", "--invitation", machines.shared_directory / "invitation"
-    command = [*machines.command_prefix(1), python, *words]
+    own_package = ("env", "-u", "PYTHONPATH") if install is install_arm_python else ()  # the checkout's is for x86
+    command = [*machines.command_prefix(1), *own_package, python, *words]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as joined:
         try:
             assert any("this machine trains" in line for line in joined.stdout), machines.report()

@@ -22,6 +22,7 @@ SCRIPT = f"""
 import json
 import os
 import sys
+import time
 
 import torch
 from counting import job, mark
@@ -30,7 +31,7 @@ from standing import stand
 import paceline
 
 run = paceline.init()
-counts, optimizer, loader = job({SAMPLES}, size=1, shuffle=True)
+counts, optimizer, loader = job({SAMPLES}, size=6 if "unequal" in sys.argv else 1, shuffle=True)
 if "list" in sys.argv:
     loader = list(job({SAMPLES}, size=1)[2])
 optimizer.param_groups[0]["lr"] = 1.0  # for the scheduler; this optimizer only counts
@@ -41,9 +42,11 @@ for epoch in range({EPOCHS}):
     for index, (numbers,) in enumerate(loader):
         is_last = index + 1 == len(loader)
         mark(counts, numbers)
-        if (epoch, run.rank, index) == (0, 0, 3):
+        if "unequal" in sys.argv and not epoch:
+            time.sleep(len(numbers) * (0.04 if run.rank == 1 else 0.01))  # stands for computing
+        if (epoch, run.rank, index) == (0, 0, 30 if "unequal" in sys.argv else 3):
             stand({BEFORE_JOIN})
-        if (epoch, run.rank, index) == (0, 2, 10):
+        if (epoch, run.rank, index) == (0, 2, 25 if "unequal" in sys.argv else 10):
             open("has-trained", "w").close()
         if run.rank == 0 and os.path.exists("has-trained"):
             stand({AFTER_JOIN})
@@ -113,6 +116,19 @@ def test_resume_after_a_join_loses_no_sample(workers: str, runner: Runner) -> No
         running.signal(signal.SIGINT)
     assert not (running.end().directory / "counts.json").exists()
     assert_each_sample_counted_once(runner.paceline("resume", "--workers", workers, "--json"))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("stops", [False, True])
+def test_balanced_batches_count_once_through_join_death_and_resume(stops: bool, runner: Runner) -> None:
+    running = start_and_add_worker(runner, "--balance", "--max-restarts", "0", "--min-workers", "1", args=("unequal",))
+    with paused_at(runner, running, AFTER_JOIN) as events:
+        events.wait_for_output("balance: worker 1 is")
+        os.kill(int((runner.cwd / "pid-1").read_text()), signal.SIGKILL)
+        if stops:
+            running.signal(signal.SIGINT)
+    ended = running.end()
+    assert_each_sample_counted_once(runner.paceline("resume", "--json") if stops else ended)
 
 
 @pytest.mark.long

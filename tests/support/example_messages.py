@@ -35,7 +35,7 @@ WIRE: list[tuple[Any, list[Any]]] = [
         [65, "i", "h", "p", b"s", [{}, {}, {}], [], [], {}, True],
     ),
     (messages.SpeedReport((messages.Transfer(1, None, 9, 0.5, 0.1),), 2.0), [66, [[1, None, 9, 0.5, 0.1]], 2.0]),
-    (messages.Retune(1, "int4"), [67, 1, "int4"]),
+    (messages.Retune(1, "int4", True), [67, 1, "int4", True]),
     (messages.AdoptWorker(b"s"), [44, b"s"]),
 ]
 EXAMPLES = [message for message, _ in WIRE]

@@ -83,7 +83,10 @@ def keep_choosing(job: Job, settings: RunOptions) -> Job:
     config.toml it has, unless the user has given another value since."""
     source = settings.sources["keep_choosing"]
     earlier = [name for name in job.auto_options if settings.sources.get(name) == source]
-    names = [name for name in ("pace", "codec") if job.engine == "ssh" and name in (*settings.auto, *earlier)]
+    auto = {*settings.auto, *earlier} if job.engine == "ssh" else set()
+    if "pace" not in auto:
+        auto.discard("balance")
+    names = [name for name in ("pace", "codec", "balance") if name in auto]
     return replace(job, keep_choosing=",".join(names) or None)
 
 
@@ -137,7 +140,7 @@ def _choose_job(job: Job, auto: Collection[str], run_trial: TrialRunner, log: Ca
 
 
 def _choose_without_trial(job: Job, auto: Collection[str]) -> tuple[Job, str] | None:
-    """Returns None if only a trial can tell whether ``sync`` or ``--balance`` pays, or which codec ``sync`` needs."""
+    """Returns None if only a trial can tell whether ``sync`` pays, or which codec it needs."""
     is_alone = {*parse_worker_hosts(job.hosts or "")} <= {*local_names_and_addresses()}
     if is_alone and not (job.port or job.interface):
         return job, ONE_MACHINE_REASON

@@ -102,6 +102,7 @@ def _print_offer(offer: RunOffer, address: str) -> None:
 
 
 def _escape_control_characters(text: str) -> str:
+    """Also escapes line breaks and marks of direction, which could hide a part of the command."""
     return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text)
 
 

@@ -7,9 +7,11 @@ batches. The first worker that reads a global batch decides for all workers how 
 
 from __future__ import annotations
 
-from collections.abc import Callable, MutableSequence, Sequence
+from collections.abc import Callable, Collection, MutableSequence, Sequence
 from itertools import accumulate
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+
+from paceline.protocol.sharding import MAX_JOINS_PER_EPOCH
 
 if TYPE_CHECKING:  # the launcher imports this module, and does not load numpy
     import numpy as np
@@ -28,16 +30,20 @@ BatchSizeChanges: TypeAlias = tuple[tuple[int, WorkerBatchSizes], ...]
 MIN_STEPS_AT_START = 10
 MIN_STEPS = 20
 MIN_MEASUREMENT_S = 1.0
+MIN_LONG_STEPS = 3  # these suffice if they take LONG_MEASUREMENT_S together
+LONG_MEASUREMENT_S = 20.0
 SMOOTHING = 0.3  # smoothing factor of the exponential moving average of step times
 RESET_RATIO = 1.25  # the moving average of step times is reset if a measurement differs by this factor
 # Step time is fitted against batch size only if two measured sizes differ by at least this fraction.
 MIN_SIZE_DIFFERENCE = 0.3
 MIN_VARIABLE_FRACTION = 0.25  # at least this fraction of a batch's compute time is assumed to scale with its size
+MIN_BATCH_SIZE = 2  # BatchNorm refuses a single sample
 MIN_SPEEDUP = 1.1  # batch sizes change only if that speeds up a step by more than this factor
 # Batch sizes are chosen once per this many global batches, since choosing takes a lock and maybe a network round trip.
 # The interval is rounded up to whole steps, or to whole periods of local steps.
 REBALANCE_INTERVAL = 8
-MAX_CHANGES_PER_EPOCH = 8  # limit on the changes of batch sizes in one epoch
+MAX_CHANGES_PER_SHARDING = 8  # an epoch gets another sharding when a worker joins or is lost
+MAX_CHANGES_PER_EPOCH = 64
 
 
 class BatchCostModel(NamedTuple):
@@ -73,8 +79,10 @@ class BatchCostEstimator:
         self._measured_s += busy_s
         steps = self._step_times_by_size.setdefault(size, [])
         steps.append(busy_s)
+        min_steps = MIN_STEPS if self._mean_time_by_size else MIN_STEPS_AT_START
+        are_long = len(steps) < min_steps and len(steps) * min(steps) >= LONG_MEASUREMENT_S
         if (
-            len(steps) < (MIN_STEPS if self._mean_time_by_size else MIN_STEPS_AT_START)
+            len(steps) < (MIN_LONG_STEPS if are_long else min_steps)
             # The clock is not enough: a remote worker reports all local steps of a period at once.
             or max(now_s - self._measurement_start_s, self._measured_s) < MIN_MEASUREMENT_S
         ):
@@ -112,7 +120,7 @@ class BatchCostEstimator:
 
 def balance_batch_sizes(total: int, costs: Sequence[BatchCostModel]) -> WorkerBatchSizes:
     """Returns how many of ``total`` samples each worker gets, so that the last worker is done as early as possible."""
-    min_size = 2 if total >= 2 * len(costs) else 1  # BatchNorm refuses a single sample
+    min_size = MIN_BATCH_SIZE if total >= MIN_BATCH_SIZE * len(costs) else 1
 
     def sizes_within(time_s: float) -> list[int]:
         return [max(min_size, int((time_s - cost.fixed_s) / cost.per_sample_s)) for cost in costs]
@@ -170,12 +178,18 @@ _GLOBAL_BATCH = 1
 _NUM_ENTRIES = 2
 _NUM_CHANGES = 3
 _MEASUREMENTS_USED = 4
+_ENTRIES_BEFORE_EPOCH = 5
 _HEADER_WORDS = 8
 _FIXED_PS = 0
 _PER_SAMPLE_PS = 1
 _NUM_MEASUREMENTS = 2
 _BATCHES_PER_STEP = 3
 _WORDS_PER_WORKER = 4
+
+
+def _change_log_capacity(max_workers: int) -> int:
+    """Has room for two epochs. A sharding may add an entry at its start, for a lost worker, and for equal sizes."""
+    return 2 * (MAX_CHANGES_PER_EPOCH + 3 * (MAX_JOINS_PER_EPOCH + 2 * max_workers))
 
 
 class BatchSizeTable:
@@ -189,17 +203,11 @@ class BatchSizeTable:
         self._words = words
         self._max_workers = max_workers
         self._period_steps = period_steps
-        # Capacity of the log of batch size changes, for two epochs. Beyond MAX_CHANGES_PER_EPOCH, an epoch may need one
-        # entry per lost worker, and one for going back to equal sizes.
-        self._change_log_capacity = 2 * (MAX_CHANGES_PER_EPOCH + 1 + max_workers)
+        self._change_log_capacity = _change_log_capacity(max_workers)
 
     @staticmethod
     def words_needed(max_workers: int) -> int:
-        return (
-            _HEADER_WORDS
-            + max_workers * _WORDS_PER_WORKER
-            + 2 * (MAX_CHANGES_PER_EPOCH + 1 + max_workers) * (3 + max_workers)
-        )
+        return _HEADER_WORDS + max_workers * _WORDS_PER_WORKER + _change_log_capacity(max_workers) * (3 + max_workers)
 
     def record_cost_model(self, worker: int, cost: BatchCostModel, batches: int) -> None:
         """Stores a worker's measured compute time. ``batches``: how many batches it reads per step."""
@@ -230,16 +238,29 @@ class BatchSizeTable:
         ]
 
     def choose_batch_sizes(
-        self, epoch_id: int, global_batch: int, workers: Sequence[int], size: int, *, may_differ: bool
+        self,
+        epoch_id: int,
+        global_batch: int,
+        workers: Sequence[int],
+        size: int,
+        *,
+        may_differ: bool,
+        is_resharded: bool = False,
+        lost: Collection[int] = (),
     ) -> WorkerBatchSizes:
         """Returns each worker's batch size in global batch ``global_batch``. ``size``: the script's batch size. If
-        ``may_differ`` is False, the sizes are equal, unless another worker has already chosen them.
+        ``may_differ`` is False, the sizes are equal, unless another worker has already chosen them. ``lost`` workers
+        keep batches of ``size`` for a later sharding: schedules count batches, so their number must not change.
         """
         words = self._words
         equal = (size,) * len(workers)
         changes = self.batch_size_changes(epoch_id)
         sizes = next((sizes for first, sizes in reversed(changes) if first <= global_batch), equal)
         if not changes:
+            if not is_resharded:
+                words[_ENTRIES_BEFORE_EPOCH] = words[_NUM_ENTRIES]
+            else:
+                words[_MEASUREMENTS_USED] = 0  # other workers may need other sizes at once
             latest = self._read_size_change(words[_NUM_ENTRIES] - 1)[1] if words[_NUM_ENTRIES] else ()
             sizes = latest if may_differ and len(latest) == len(equal) and sum(latest) == sum(equal) else equal
             self._append_size_change(epoch_id, global_batch, sizes)
@@ -251,26 +272,41 @@ class BatchSizeTable:
             self._append_size_change(epoch_id, global_batch, equal)
             words[_NUM_CHANGES] += 1
             return equal
-        period = self._batches_per_period(workers)
-        if may_differ and len(changes) < MAX_CHANGES_PER_EPOCH and period and global_batch % period == 0:
-            costs = self.worker_cost_models(workers)
-            num_measurements = sum(words[_HEADER_WORDS + w * _WORDS_PER_WORKER + _NUM_MEASUREMENTS] for w in workers)
-            if costs is not None and num_measurements != words[_MEASUREMENTS_USED]:
-                words[_MEASUREMENTS_USED] = num_measurements
-                better = balance_batch_sizes(sum(equal), costs)
-                if predicted_step_time_s(sizes, costs) > MIN_SPEEDUP * predicted_step_time_s(better, costs):
-                    self._append_size_change(epoch_id, global_batch, better)
-                    words[_NUM_CHANGES] += 1
-                    return better
+        present = [worker for worker in workers if worker not in lost]
+        period = self._batches_per_period(present)
+        if not (may_differ and period and global_batch % period == 0 and (costs := self.worker_cost_models(present))):
+            return sizes
+        size_by_worker = dict(zip(workers, sizes, strict=True))
+        must_change = any(size_by_worker.get(worker, size) != size for worker in lost)
+        num_epoch_changes = words[_NUM_ENTRIES] - words[_ENTRIES_BEFORE_EPOCH]
+        has_room = len(changes) < MAX_CHANGES_PER_SHARDING and num_epoch_changes < MAX_CHANGES_PER_EPOCH
+        num_measurements = sum(words[_HEADER_WORDS + w * _WORDS_PER_WORKER + _NUM_MEASUREMENTS] for w in present)
+        if must_change or (has_room and num_measurements != words[_MEASUREMENTS_USED]):
+            words[_MEASUREMENTS_USED] = num_measurements
+            better = balance_batch_sizes(size * len(present), costs)
+            step_s = predicted_step_time_s([size_by_worker[worker] for worker in present], costs)
+            if must_change or step_s > MIN_SPEEDUP * predicted_step_time_s(better, costs):
+                size_by_worker = dict(zip(present, better, strict=True))
+                sizes = tuple(size_by_worker.get(worker, size) for worker in workers)
+                self._append_size_change(epoch_id, global_batch, sizes)
+                words[_NUM_CHANGES] += 1
         return sizes
 
     def hold_batch_sizes(
-        self, epoch_id: int, global_batch: int, workers: Sequence[int], *, is_tentative: bool = False
+        self,
+        epoch_id: int,
+        global_batch: int,
+        workers: Sequence[int],
+        *,
+        is_tentative: bool = False,
+        min_steps: int = 0,
     ) -> int:
         """Keeps the sizes just chosen for ``global_batch`` until the end of its interval, or of its period if they are
         tentative. Returns the first global batch that may have other sizes."""
         period = self._batches_per_period(workers) or self._period_steps
         interval = period if is_tentative else -(-REBALANCE_INTERVAL // period) * period
+        while interval < min_steps:  # by doubling, so that the intervals of all workers end together
+            interval *= 2
         stop = (global_batch // interval + 1) * interval
         if epoch_id == self._words[_EPOCH_ID]:
             self._words[_GLOBAL_BATCH] = max(self._words[_GLOBAL_BATCH], stop - 1)
@@ -282,6 +318,9 @@ class BatchSizeTable:
         """
         batches = {self._words[_HEADER_WORDS + worker * _WORDS_PER_WORKER + _BATCHES_PER_STEP] for worker in workers}
         return batches.pop() * self._period_steps if len(batches) == 1 else 0
+
+    def has_variable_batches_per_step(self, workers: Sequence[int]) -> bool:
+        return self.worker_cost_models(workers) is not None and not self._batches_per_period(workers)
 
     @property
     def num_size_changes(self) -> int:

@@ -16,13 +16,13 @@ from paceline.core.data.load_balancing import (
     SizesAndStop,
     cache_per_rebalance_interval,
 )
-from paceline.core.data.load_balancing import WorkerBatchSizes as BatchSizes
 from paceline.core.positions.data_position import loader_from_epoch_id, make_epoch_id
 from paceline.core.process.process_context import ProcessContext
 from paceline.errors import format_warning
 from paceline.protocol import messages
 from paceline.protocol.loader_progress import LoaderTable
 
+_IDLE_INTERVAL_S = 3.0  # while balancing is off, a remote worker spends a round trip on the sizes at most this often
 _TWO_LOADERS_NOTICE = (
     "balance: the script now trains on two data loaders at once, so batches are equal again; the steps just before "
     "weighted samples unequally"
@@ -43,13 +43,15 @@ class BatchSizeBalancer:
         self._run_state = context.run_state
         self._lock = context.lock
         self._rank = context.rank
+        self._is_automatic = not context.job.balance  # then the sizes are equal until ``--pace auto`` asks for more
         self._channel = context.channel
         self._batch_size_table = BatchSizeTable(
             context.run_state.batch_size_table, context.run_state.max_workers, context.job.pace.local_steps
         )
         self._batch_cost_estimator = BatchCostEstimator()
         step_times_s = parse_step_times(context.job.step_times)
-        self._trial_step_times_s = step_times_s if len(step_times_s) == context.job.workers else []
+        uses_trial = context.job.balance and len(step_times_s) == context.job.workers
+        self._trial_step_times_s = step_times_s if uses_trial else []
         self._loaders = loaders
         self._allows_unequal_sizes = allows_unequal
         # Loaders that were already checked: either their batch sizes are balanced, or the user was warned that this is
@@ -70,33 +72,63 @@ class BatchSizeBalancer:
         self._balanced_or_warned_loaders.add(loader_id)
         if history is None or self._loaders[loader_id].shard.sharding is None:
             return None
-        workers = history.owners_in_sharding(history.first_sharding_id + sharding_id)
+        if (num_since_join := sharding_id - len(history.batches_done_before_join)) < 0:
+            return None  # only a worker without a shard can be this late
+        workers = history.owners_in_sharding(history.first_sharding_id + num_since_join)
         epoch_id = make_epoch_id(loader_id, epoch, sharding_id)
         size = self._loaders[loader_id].batch_size
 
         def split_global_batch(global_batch: int) -> SizesAndStop:
             global_batches = self._batch_size_table
-            allows_unequal = self._allows_unequal_sizes(loader_id)
+            is_only_loader = self._allows_unequal_sizes(loader_id)
+            if is_only_loader or global_batch:  # at an epoch's start, that may not be known yet
+                self._run_state.resizable_batch_size[0] = size * is_only_loader
             with self._lock:
+                allows_unequal = is_only_loader and self._is_on
                 if allows_unequal:
                     global_batches.assume_step_times(self._trial_step_times_s, size)
+                latest = self._run_state.sharding_state.sharding_history(loader_id, epoch) or history
+                lost = latest.progress_by_lost_worker.keys() - {self._rank}
+                present = [worker for worker in workers if worker not in lost]
                 before = global_batches.num_size_changes
                 sizes = global_batches.choose_batch_sizes(
-                    epoch_id, global_batch, workers, size, may_differ=allows_unequal
+                    epoch_id,
+                    global_batch,
+                    workers,
+                    size,
+                    may_differ=allows_unequal,
+                    is_resharded=sharding_id > 0,
+                    lost=lost,
                 )
                 is_tentative = bool(self._trial_step_times_s) and not (allows_unequal or global_batch)
-                stop = global_batches.hold_batch_sizes(epoch_id, global_batch, workers, is_tentative=is_tentative)
+                stop = global_batches.hold_batch_sizes(
+                    epoch_id,
+                    global_batch,
+                    present,
+                    is_tentative=is_tentative,
+                    min_steps=0 if self._is_on else self._count_idle_steps(present, size),
+                )
                 after = global_batches.num_size_changes
-            if after > before and not allows_unequal:
+            if after > before and not is_only_loader:
                 self._channel.send(messages.UserNotice(_TWO_LOADERS_NOTICE))
             elif after > before == 0:
-                self._announce_new_sizes(workers, sizes, size)
+                self._announce_new_sizes(present, [sizes[workers.index(worker)] for worker in present], size)
             return sizes, stop
 
         return split_global_batch
 
+    @property
+    def _is_on(self) -> bool:
+        is_requested = self._run_state.is_balance_requested[0] and not self._run_state.needs_equal_batches[0]
+        return bool(is_requested) or not self._is_automatic
+
+    def _count_idle_steps(self, workers: Sequence[int], size: int) -> int:
+        costs = self._batch_size_table.worker_cost_models(workers)
+        return int(_IDLE_INTERVAL_S / max(cost.time_s(size) for cost in costs)) if costs else 0
+
     def batch_size_changes(self, loader_id: int, epoch: int, sharding_id: int) -> BatchSizeChanges:
-        return self._batch_size_table.batch_size_changes(make_epoch_id(loader_id, epoch, sharding_id))
+        changes = self._batch_size_table.batch_size_changes(make_epoch_id(loader_id, epoch, sharding_id))
+        return changes if any(len({*sizes}) > 1 for _, sizes in changes) else ()
 
     def measure_step_speed(self, position: tuple[int, int], computed_s: float, total_samples: int) -> None:
         """Measures this worker's speed after each step. ``position``: (ID of the epoch, number of batches read).
@@ -139,7 +171,8 @@ class BatchSizeBalancer:
 
     # --- messages to the user ---
 
-    def warn_of_batch_norm(self) -> None:
+    def request_equal_batches(self) -> None:
+        self._run_state.needs_equal_batches[0] = self._is_automatic
         self._notify_user(
             format_warning(
                 "the model has batch norm, and --balance gives workers batches of unequal size",
@@ -148,7 +181,7 @@ class BatchSizeBalancer:
             )
         )
 
-    def _announce_new_sizes(self, workers: Sequence[int], sizes: BatchSizes, size: int) -> None:
+    def _announce_new_sizes(self, workers: Sequence[int], sizes: Sequence[int], size: int) -> None:
         costs = self._batch_size_table.worker_cost_models(workers) or []
         times_s = [cost.time_s(size) for cost in costs]
         slowest = max(range(len(times_s)), key=times_s.__getitem__)
@@ -157,5 +190,5 @@ class BatchSizeBalancer:
         self._channel.send(messages.UserNotice(f"balance: {text}; batches of {batches} samples instead of {size} each"))
 
     def _notify_user(self, text: str) -> None:
-        if self._rank == 0:
+        if self._rank == 0 and not self._is_automatic:
             self._channel.send(messages.UserNotice(text))

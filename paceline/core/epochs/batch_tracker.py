@@ -44,8 +44,8 @@ class BatchTracker:
         self.batches_per_step_loader: int | None = None
         self._last_step_loader: int | None = None  # the loader that the last step trained on
         components.stored_variables.get_epoch = self.epoch
-        self.batch_balancer: BatchSizeBalancer | None = None  # chooses batch sizes by speed; None without ``--balance``
-        if self._context.job.balance and self._context.job.workers > 1:
+        self.batch_balancer: BatchSizeBalancer | None = None
+        if self._context.job.may_balance:
             self.batch_balancer = BatchSizeBalancer(
                 self._context, self._loaders, allows_unequal=self._allows_unequal_sizes
             )

@@ -110,7 +110,7 @@ class ShardEndWaiter:
         with self._context.lock:
             reasons = {
                 "the loader is no plain DataLoader with a length": not can_end_early,
-                "the run has --balance or --split-batches": job.balance or job.split_batches,
+                "the run has --split-batches": job.split_batches,
                 "the script reads batches ahead, or reads several loaders at once": run_state.loader_keeps_shards[
                     loader
                 ],

@@ -397,6 +397,7 @@ class Launcher:
         if isinstance(request, messages.Retune):
             self._run_state.pace_doublings = request.doublings
             self._run_state.requested_codec[0] = 1 + CODECS.index(request.codec)
+            self._run_state.is_balance_requested[0] |= request.starts_balancing
             return messages.ScaleResponse()
         if isinstance(request, messages.HostStatusChanged):
             return self._handle_host_change(request)

@@ -7,6 +7,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from statistics import fmean, median_low
 
+from paceline.core.data.load_balancing import MIN_BATCH_SIZE, BatchCostModel, BatchSizeTable
 from paceline.core.memory.run_state import RunState
 from paceline.core.steps.metric_rows import TimeBreakdown
 from paceline.events import STATES_BY_URGENCY, MachineStatus, WorkerStatus, WorkerStatuses
@@ -78,7 +79,29 @@ class MachineMonitor:
         if all(machine.state != "done" for machine in machines):  # the last sentence stays for ``paceline runs show``
             training = [machine for machine in machines if machine.state in _TRAINING_STATES]
             self._update_bottleneck(find_bottleneck(training, hub=hub), now_s)
-        return WorkerStatuses(tuple(workers), machines, self._bottleneck.text if self._bottleneck else "", hub)
+        return WorkerStatuses(
+            tuple(workers),
+            machines,
+            self._bottleneck.text if self._bottleneck else "",
+            hub,
+            step_ranges_s=self._estimate_step_ranges(machines),
+            is_balance_requested=bool(self._run_state.is_balance_requested[0]),
+        )
+
+    def _estimate_step_ranges(self, machines: Sequence[MachineStatus]) -> dict[str, tuple[float, float]]:
+        """Once batches differ, a machine's recent steps no longer tell its speed; the balancer's estimates do."""
+        run_state = self._run_state
+        size = run_state.resizable_batch_size[0]
+        table = BatchSizeTable(run_state.batch_size_table, run_state.max_workers)
+        if size <= MIN_BATCH_SIZE or run_state.needs_equal_batches[0] or table.has_variable_batches_per_step([0]):
+            return {}
+        ranges_s = {}
+        for machine in machines:
+            if machine.step_s:
+                costs = table.worker_cost_models(machine.ranks) if table.num_size_changes else None
+                cost = max(costs or [BatchCostModel(0.0, machine.step_s / size)], key=lambda each: each.time_s(size))
+                ranges_s[machine.name] = cost.time_s(MIN_BATCH_SIZE), cost.time_s(size)
+        return ranges_s
 
     def _forget_absent(self, present: Iterable[WorkerStatus]) -> None:
         """A machine that returns is measured anew."""

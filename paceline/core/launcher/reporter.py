@@ -281,7 +281,7 @@ class RunReporter(RunRecorder):
             self.show_notice("late", text, "worker", worker)
         self._update_worker_times()
         job = self._job
-        if not (job.balance or job.batches_per_step or job.is_ddp_script) and balance_conflict(job) is None:
+        if not (job.may_balance or job.batches_per_step or job.is_ddp_script) and balance_conflict(job) is None:
             option = "PACELINE_BALANCE=1" if self._job.engine == "torchrun" else "--balance"
             self.straggler_advice = straggler_advice(self.metrics_merger.undisturbed_time_breakdowns, option)
         if self._rank0_log_file is not None:

@@ -86,7 +86,7 @@ class OptimizerMemoryLayout:
         vector_offsets = spec.param_layout.vector_byte_offsets()
         self.state_layout = OptimizerStateLayout(spec.param_layout, spec.state_items, spec.param_blocks)
         num_worker_words = 18 + RENDEZVOUS_WORDS
-        num_words = FORWARDING_WORDS + num_worker_words * spec.max_workers + 2 * spec.max_servers + 9
+        num_words = FORWARDING_WORDS + num_worker_words * spec.max_workers + 2 * spec.max_servers + 10
         self.undo_headers_word_offset = (num_words + 7) // 8 * 8
         self.batch_claims_word_offset = self.undo_headers_word_offset + spec.num_updating_processes * HEADER_WORDS
         claims = (

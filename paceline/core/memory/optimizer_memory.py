@@ -140,6 +140,7 @@ class OptimizerMemory:
         # The last step after which a proxy decided whether to form a new all-reduce group.
         self.last_group_decision = next_array(1)
         self.group_codec = next_array(1)  # ``RunState.requested_codec`` when the last group was formed
+        self.is_group_balanced = next_array(1)  # ``RunState.is_balance_requested`` at that time
         # At ``--pace overlap``: each worker's local steps towards the next step; the step with which each wants to end
         # its period early; and how many buckets of the next step this host has averaged with the other hosts.
         self._period_step_counts = next_array()

@@ -191,6 +191,9 @@ class RunState(TrackedRunState):
     leftover_step = _shared_array_field(6)  # the latest step after a loop (``core/epochs/leftover_barrier.py``)
     # The codec that ``--codec auto`` wants for the hosts' all-reduce: 1 + its index in CODECS; 0 for the job's.
     requested_codec = _shared_array_field(1)
+    is_balance_requested = _shared_array_field(1)  # 1 once ``--pace auto`` has turned ``--balance`` on
+    needs_equal_batches = _shared_array_field(1)  # 1 if it must not do so
+    resizable_batch_size = _shared_array_field(1)  # the training loader's; 0 unless its batches can be resized
     is_stop_agreed = _shared_array_field(1)
     copied_checkpoint_id = _shared_array_field(1)  # the last checkpoint of which a large part was copied to memory
     released_checkpoint_id = _shared_array_field(1)  # the launcher holds no checkpoint up to this one

@@ -10,14 +10,13 @@ from collections.abc import Sequence
 from itertools import islice
 
 from paceline.core.memory.journal import JournaledArray
-from paceline.protocol.sharding import WORKER_JOINED, WORKER_LOST, ShardingHistory
+from paceline.protocol.sharding import MAX_JOINS_PER_EPOCH, WORKER_JOINED, WORKER_LOST, ShardingHistory
 from paceline.protocol.sync_steps import epoch_slot
 from paceline.protocol.update_log import masks_to_ranks, ranks_to_masks
 
 NUM_STORED_EPOCHS = 2  # how many epochs of each loader the run state stores
 # number of low bits that hold a lost worker's count of trained batches; the high bits say when it was lost
 _COUNT_BITS = 41
-_MAX_JOINS = 32  # maximum number of joins in one epoch; further workers wait for the next epoch
 
 
 def num_shard_owner_words(workers: int) -> int:
@@ -30,7 +29,7 @@ def num_join_words(workers: int) -> int:
     """Returns how many words are needed to record an epoch's earlier shardings when a worker joins. The words hold the
     epoch, the number of words in use, and each sharding's number of shards and batch counts. Each lost worker may add a
     sharding."""
-    return 2 + (workers + 1) * (_MAX_JOINS + 2 * workers)
+    return 2 + (workers + 1) * (MAX_JOINS_PER_EPOCH + 2 * workers)
 
 
 class ShardingState:
@@ -82,7 +81,7 @@ class ShardingState:
         return tuple(tuple(islice(values, num_shards)) for num_shards in values)
 
     def has_room_for_join(self, loader: int, epoch: int) -> bool:
-        return len(self._batches_done_before_join(loader, epoch)) < _MAX_JOINS
+        return len(self._batches_done_before_join(loader, epoch)) < MAX_JOINS_PER_EPOCH
 
     def reshard_after_join(
         self, loader: int, epoch: int, batches_done: Sequence[Sequence[int]], workers: Sequence[int]

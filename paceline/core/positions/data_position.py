@@ -93,7 +93,7 @@ def data_state_dict(
             "before": [msgspec.to_builtins(batches) for batches in before],
             "done": done,
             "cuts": data_shard.balanced_batch_sizes.batch_size_changes(
-                loader, epoch, history.latest_sharding_id - history.first_sharding_id
+                loader, epoch, len(history.batches_done_in_past_shardings(history.latest_sharding_id))
             )
             if data_shard.balanced_batch_sizes and len({*done}) > 1
             else (),

@@ -544,9 +544,9 @@ class LocalRuntime:
         version = str(crc32(repr(versions).encode()))
         self.context.channel.send(structs.replace(state, values_by_kind=values, weights_version=version))
 
-    def report_batch_norm(self) -> None:
+    def request_equal_batches(self) -> None:
         if self.epoch_tracker.batches.batch_balancer is not None:
-            self.epoch_tracker.batches.batch_balancer.warn_of_batch_norm()
+            self.epoch_tracker.batches.batch_balancer.request_equal_batches()
 
     def warn_of_unwrapped_objects(self) -> None:
         if not self.dist_optimizers or (self.unwrapped_check is not None and self.unwrapped_check.is_check_due):

@@ -195,8 +195,8 @@ class WorkerRuntime(RunConnection, Protocol):
     def step_after_join(self) -> int:
         """At ``sync``, the step after which all workers compare their replicas: the newest worker's second step."""
 
-    def report_batch_norm(self) -> None:
-        """Reports that the model uses batch norm, so that the user can be warned. Called only with ``--balance``."""
+    def request_equal_batches(self) -> None:
+        """Keeps ``--pace auto`` from turning ``--balance`` on. If that is set, warns that the model has batch norm."""
 
     def warn_of_unwrapped_objects(self) -> None:
         """Before each batch, warns about any models, optimizers and loaders that are known to be unwrapped."""

@@ -188,6 +188,8 @@ class Worker:
             make_streams_repeatable(loader)
         self._stop_points.has_loader = True
         index, shards = self._register_loader(loader)
+        if self.job.may_balance and not self.job.balance and getattr(loader, "drop_last", False):
+            self.runtime.request_equal_batches()  # the script may rely on the size of its batches
         if self.job.data == "served" and self.job.workers > 1:
             from paceline.core.worker.dispatched_loaders import wrap_dispatched_loader
 
@@ -232,8 +234,8 @@ class Worker:
         """Registers the wrapped models. Their ``training`` flag distinguishes a training epoch from an evaluation."""
         self.script_loops.models = list(models)
         self.runtime.script_state.models = self.script_loops.models
-        if self.job.balance and have_batch_norm(models):
-            self.runtime.report_batch_norm()
+        if self.job.may_balance and have_batch_norm(models):
+            self.runtime.request_equal_batches()
 
     def try_add_to_checkpoint(self, item: Any) -> None:
         """Saves a wrapped object in checkpoints, or warns the user that its state is not saved."""

@@ -365,6 +365,8 @@ class FirstStepCheck:
                 return FirstStepResult()
             if relation.kind == "divisor" and not (job.split_batches or job.balance):
                 # Harmless: the script divides by a constant that equals every worker's batch size.
+                if job.may_balance:
+                    self._worker.runtime.request_equal_batches()
                 relation = WholeVsHalvesComparison("equal")
             if (
                 relation.kind != "equal"

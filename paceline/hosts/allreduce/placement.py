@@ -41,9 +41,9 @@ def loses_allreduce_to_arithmetic(job: Job) -> bool:
     return job_allows_mirrors(job) and needs_same_arithmetic(job.pace)
 
 
-def has_equal_weights(job: Job) -> bool:
+def has_equal_weights(pace: Pace, *, is_balanced: bool) -> bool:
     """True if all workers weigh the same in every average, so that hosts need not wait for the weights."""
-    return job.pace.num_fragments > 0 and not job.balance
+    return pace.num_fragments > 0 and not is_balanced
 
 
 def job_allows_mirrors(job: Job) -> bool:

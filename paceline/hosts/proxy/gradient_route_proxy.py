@@ -95,7 +95,9 @@ class GradientRoute:
                 allreduce_ranks,
                 self._fetch_average,
                 self._fetch_local_gradient,
-                averages_unasked=has_equal_weights(self._context.job)
+                averages_unasked=has_equal_weights(
+                    self._context.job.pace, is_balanced=self.membership.settings.is_balanced
+                )
                 or should_all_gather(dist_optimizer.spec.param_layout, self._context.job.pace),
                 deaths=self.membership,
             )
@@ -208,7 +210,7 @@ class GradientRoute:
             return
         contributors = self.membership.contributors_of(step)
         needs_group = self._context.job.pace.averages_parameters and (
-            self.will_group_end(contributors) or self.membership.is_other_codec_requested
+            self.will_group_end(contributors) or self.membership.are_other_settings_requested
         )
         self._change_group(self.membership.agree_on_group(step, needs_group=needs_group))
         if not self._is_changing_group and self._differs_from_group(contributors):

@@ -29,7 +29,7 @@ class GroupMembership:
         self._run_state = context.run_state
         self._lock = context.lock
         self._rank = context.rank
-        self._job_codec = context.job.codec
+        self._job = context.job
         self.members: list[int] = []
         self._generation = 0
         self._deaths_at_start = [0] * len(memory.first_step)
@@ -46,14 +46,18 @@ class GroupMembership:
         return num_deaths or int(self._memory.group_generations[worker] != self._generation)
 
     @property
-    def codec(self) -> str:
-        """The codec of the latest group's all-reduce."""
-        return CODECS[number - 1] if (number := self._memory.group_codec[0]) else self._job_codec
+    def settings(self) -> regrouping_rules.GroupSettings:
+        """Those of the latest group."""
+        return self._decode_settings(self._memory.group_codec[0], self._memory.is_group_balanced[0])
 
     @property
-    def is_other_codec_requested(self) -> bool:
-        number = self._run_state.requested_codec[0]
-        return bool(number) and CODECS[number - 1] != self.codec
+    def are_other_settings_requested(self) -> bool:
+        run_state = self._run_state
+        return self._decode_settings(run_state.requested_codec[0], run_state.is_balance_requested[0]) != self.settings
+
+    def _decode_settings(self, codec_number: int, is_balanced: int) -> regrouping_rules.GroupSettings:
+        codec = CODECS[codec_number - 1] if codec_number else self._job.codec
+        return regrouping_rules.GroupSettings(codec, self._job.balance or bool(is_balanced))
 
     def contributors_of(self, step: int) -> list[int]:
         slots = self._memory.worker_slots
@@ -128,6 +132,7 @@ class GroupMembership:
         are_alive = all(self._run_state.num_deaths[worker] == memory.attached_incarnation[worker] for worker in members)
         if are_alive and regrouping_rules.can_form_group(offered_step, members, memory.group_offers):
             memory.group_codec[0] = self._run_state.requested_codec[0]
+            memory.is_group_balanced[0] = self._run_state.is_balance_requested[0]
             for worker in members:
                 memory.ready_for_aggregation[worker] = 0
                 memory.host_param_version[worker] = 0

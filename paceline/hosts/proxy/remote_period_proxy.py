@@ -65,6 +65,7 @@ class ProxyPeriod(Period):
         return self._update is not None
 
     def _write_update(self) -> None:
+        self.is_balanced = self._route.membership.settings.is_balanced
         update = self._update or self._fetch_update()
         self._update = None
         if update.is_sent_on_request and self.num_steps and self._step_at_start != self._route.dist_optimizer.step:

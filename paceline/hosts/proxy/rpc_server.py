@@ -622,7 +622,7 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
                 index for index in updated if self._proxy_optimizer_by_index[index].sender.has_lossy_parameters
             ],
             new_group_by_optimizer=new_groups,
-            group_codec_by_optimizer={index: routes[index].membership.codec for index in new_groups},
+            group_settings_by_optimizer={index: routes[index].membership.settings for index in new_groups},
             optimizers_with_ended_period=ended,
             are_steps_ignored=runtime.components.fast_forward.are_steps_ignored,
             optimizers_finishing_batch=[*filter(runtime.may_finish_batch, self._proxy_optimizer_by_index)],

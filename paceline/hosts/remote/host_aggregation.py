@@ -91,6 +91,7 @@ class HostAggregator:
         """
         self._codec = codec_registry.make_codec(job.codec)
         self._allreduce_codec = self._codec  # ``--codec auto`` may give a later group another one
+        self._is_balanced = job.balance
         self._placement_policy = ParameterPlacementPolicy(
             job,
             self._topology,
@@ -128,10 +129,11 @@ class HostAggregator:
         is_colocated = self._placement_policy.can_map_shared_memory
         return regrouping_rules.COORDINATOR_HOST_KEY if is_colocated else regrouping_rules.host_key(self.host_name)
 
-    def for_new_group(self, topology: Topology, codec_name: str) -> HostAggregator:
+    def for_new_group(self, topology: Topology, settings: regrouping_rules.GroupSettings) -> HostAggregator:
         aggregator = HostAggregator(self.rank, topology, self._channel, self._proxy)
         aggregator._codec = self._codec
-        aggregator._allreduce_codec = codec_registry.make_codec(codec_name)
+        aggregator._allreduce_codec = codec_registry.make_codec(settings.codec)
+        aggregator._is_balanced = settings.is_balanced
         aggregator._placement_policy = replace(
             self._placement_policy, topology=topology, is_late_joiner=False, is_new_group=True
         )
@@ -281,7 +283,7 @@ class HostAggregator:
         )
         if self._pace.num_fragments:
             allreduce.announce_early_averages(lambda *args: dist_optimizer.memory.publish_early_averages(*args))
-        allreduce.has_fixed_weights = has_equal_weights(self._placement_policy.job)
+        allreduce.has_fixed_weights = has_equal_weights(self._pace, is_balanced=self._is_balanced)
         return allreduce
 
     def _set_up_allreduce(

@@ -24,7 +24,7 @@ class AllReduceGroups:
     def __init__(self, first: HostAggregator, proxy: RpcMethods) -> None:
         self.first = first
         self._proxy = proxy
-        self.codec_by_optimizer = dict[int, str]()  # of its latest group's all-reduce
+        self.settings_by_optimizer = dict[int, regrouping_rules.GroupSettings]()  # of its latest group
         self._aggregator_by_optimizer = dict[int, HostAggregator]()
         self._next_attempt_s_by_optimizer = dict[int, float]()
         self._num_failures_by_optimizer = Counter[int]()
@@ -56,7 +56,7 @@ class AllReduceGroups:
         self[index].release(dist_optimizer)  # only now do all members have the last average
         if takes_local_steps and topology.is_multi_host:
             start_s = time.monotonic()  # the wait for the last average is no cost of this attempt
-        aggregator = self.first.for_new_group(topology, self.codec_by_optimizer[index])
+        aggregator = self.first.for_new_group(topology, self.settings_by_optimizer[index])
         self._aggregator_by_optimizer[index] = aggregator
         if not (topology.is_multi_host and aggregator.join_new_group(dist_optimizer)):
             aggregator.leave_allreduce(dist_optimizer)

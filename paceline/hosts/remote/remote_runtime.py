@@ -95,7 +95,7 @@ class RemoteRuntime:
         self.on_zero_grad = notifications.on_zero_grad
         self.report_gradient_fingerprint = notifications.report_gradient_fingerprint
         self.report_row_order_hashes = notifications.report_row_order_hashes
-        self.report_batch_norm = notifications.report_batch_norm
+        self.request_equal_batches = notifications.request_equal_batches
         self.report_replica_state = notifications.report_replica_state
         self.average_last_changes = self.proxy.average_last_changes
         self.report_inputs = self.proxy.report_inputs
@@ -128,7 +128,7 @@ class RemoteRuntime:
         self.saved_setup_record = run_config["setup"]
         table_scalings.set_saved_scalings(run_config["scalings"])
         trained = msgspec.convert(run_config["trained"], tuple[tuple[TrainedBatches, ...], ...])
-        sizes = RemoteBatchSizes(self.proxy) if self.job.balance and self.job.workers > 1 else None
+        sizes = RemoteBatchSizes(self.proxy) if self.job.may_balance else None
         self.data_shard = replace(DataShard.for_worker(self.job, rank, trained), balanced_batch_sizes=sizes)
 
     @property

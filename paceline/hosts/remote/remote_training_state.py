@@ -171,7 +171,7 @@ class RemoteTrainingState:
         ended = map(self._get_optimizer, status.optimizers_with_ended_period)
         must_discard = status.num_param_edit_discards != previous.num_param_edit_discards
         self._new_group_by_optimizer |= status.new_group_by_optimizer
-        self.groups.codec_by_optimizer |= status.group_codec_by_optimizer
+        self.groups.settings_by_optimizer |= status.group_settings_by_optimizer
         self.loop_state.update_from_status(status)
         if self.parts is not None:
             self.parts.upload_in_background(status.part_to_upload or "")

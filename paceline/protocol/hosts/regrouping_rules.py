@@ -14,6 +14,7 @@ A group's *generation* tells when it was formed; that of the first group is 0.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import NamedTuple
 from zlib import crc32
 
 from paceline.protocol.sync_steps import IntColumn
@@ -29,6 +30,13 @@ COORDINATOR_HOST_KEY = 1  # the host key of a worker that can map the coordinato
 END_OF_SHARD = 0  # in an offer, in place of a step's number
 _COST_FACTOR = 10
 _NUM_HOST_KEYS = 1 << 24
+
+
+class GroupSettings(NamedTuple):
+    """What ``--auto`` may change from one all-reduce group to the next."""
+
+    codec: str
+    is_balanced: bool
 
 
 def host_key(host_id: str) -> int:

@@ -27,6 +27,7 @@ from paceline.protocol.hosts.mirror_messages import (
     SendLocalGradient,
     StepApplied,
 )
+from paceline.protocol.hosts.regrouping_rules import GroupSettings
 from paceline.protocol.hosts.rpc_methods import CALL_TYPES, NOTIFICATION_TYPES, RpcCall
 from paceline.protocol.messages import NonNegativeInt, PartName, ProcessFailed, SpeedReport
 from paceline.protocol.position import TrainingPosition
@@ -297,7 +298,7 @@ class RemoteStatus(msgspec.Struct, frozen=True, array_like=True):
     is_leaving: bool = False  # the launcher has asked this worker to leave the run
     # Optimizer -> the step of the parameters that were sent, and of a mirror's state. Only for a standby's worker.
     sent_step_by_optimizer: dict[int, NonNegativeInt] = {}
-    group_codec_by_optimizer: dict[int, str] = {}  # for each key of ``new_group_by_optimizer``
+    group_settings_by_optimizer: dict[int, GroupSettings] = {}  # for each key of ``new_group_by_optimizer``
 
 
 class RpcResponse(RemoteMessage, frozen=True, tag=3):

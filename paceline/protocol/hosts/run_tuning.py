@@ -1,24 +1,18 @@
-"""Keeps choosing for ``--pace auto`` and ``--codec auto`` while a run trains: the period, the codec, and which machines
-wait (docs/design/measuring.md).
+"""Keeps choosing for ``--pace auto`` and ``--codec auto`` while a run trains: the period, the codec, the balance,
+and which machines wait (docs/design/measuring.md).
 
 ``choose_tuning`` compares predictions from the measured steps and links. These hardly depend on the choice, so
-a choice does not undo its own reason. ``TuningPolicy`` adds time:
-
-1. A change for speed needs a predicted gain, which must last for CONFIRM_S.
-2. A change back must also be right for links that are LINK_MARGIN times slower, and last for RELAX_S. That time doubles
-   with each such change.
-3. A waiting machine is not measured. It is tried again after a delay that doubles with each failure, and sooner if the
-   others have changed so that it would help.
+a choice does not undo its own reason. ``tuning_policy.py`` decides when to follow it.
 """
 
 from __future__ import annotations
 
 import math
-from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
 from itertools import product, starmap
+from statistics import harmonic_mean
 from typing import NamedTuple
 
 import msgspec
@@ -28,6 +22,7 @@ from paceline.paces import Local, Overlap, Pace, Sync
 from paceline.protocol.hosts.pace_choice import (
     CHEAP_FRACTION,
     MAX_PERIOD,
+    MIN_IMBALANCE,
     MIN_PERIOD,
     ClusterMeasurement,
     Route,
@@ -35,8 +30,6 @@ from paceline.protocol.hosts.pace_choice import (
     progress_per_sample,
 )
 from paceline.protocol.machine_speeds import (
-    MIN_STEP_SAMPLES,
-    STEP_WINDOW_S,
     describe_link,
     format_bits_per_s,
     format_seconds,
@@ -48,10 +41,10 @@ PROGRESS_BY_CODEC = {"none": 1.0, "int8": 0.995, "int4": 0.97}
 MIN_GAIN = 1.1
 MIN_GAIN_OF_WAITING = 1.05
 LINK_MARGIN = 1.5
-CONFIRM_S = 5.0
-RELAX_S = 30.0
-RETRY_COST_FACTOR = 20  # failed tries of a machine take at most one part in this many of the time
-_EARLY_RETRY_FRACTION = 0.1
+# The part of the ideal speed that is expected of balanced batches. It is lower while they are equal: a machine that
+# would add little then waits, which helps at once and leaves the script's batches alone.
+BALANCE_EFFICIENCY = 0.92
+FIRST_BALANCE_EFFICIENCY = 0.83
 
 
 class Tuning(NamedTuple):
@@ -68,6 +61,8 @@ class RunMeasurement:
     size_bytes: int
     has_hub: bool = False  # True if all exchanges pass through the first machine
     may_wait: bool = True  # False if the machines hold state that no other has
+    step_ranges_s: Mapping[str, tuple[float, float]] = field(default_factory=dict)  # as in ``WorkerStatuses``
+    is_balanced: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -78,7 +73,6 @@ class TuningLimits:
     may_double: bool = False
     may_change_codec: bool = False
     min_workers: float = math.inf  # no machine waits if fewer would be left
-    is_balanced: bool = False
 
 
 @dataclass(frozen=True)
@@ -106,8 +100,10 @@ def choose_tuning(run: RunMeasurement, limits: TuningLimits, current: Tuning) ->
             progress = with_fewer
             rest = fewer
     if rest is not None:
-        gain = progress / predict_progress(run, limits, current)
+        gain = progress / predict_progress(run if run.is_balanced else replace(run, step_ranges_s={}), limits, current)
         return _explain_waiting(run, rest, limits, _find_faster(rest, limits, current), gain)
+    if reason := _explain_imbalance(run):
+        return TuningChange("balance", current, reason)
     if (faster := _find_faster(run, limits, current)) != current:
         return TuningChange("faster", faster, _explain_tuning(run, limits, current, faster))
     _, milder = _find_best(_with_slower_links(run), limits, current)
@@ -125,7 +121,18 @@ def predict_progress(run: RunMeasurement, limits: TuningLimits, tuning: Tuning) 
     pace = doubled_pace(limits.pace, tuning.doublings)
     cluster = _as_cluster(run, limits.pace)
     codec = tuning.codec if pace.averages_parameters else "none"
-    return _quality(limits, tuning) * predict_batches_per_s(cluster, pace, codec, is_balanced=limits.is_balanced)
+    return _quality(limits, tuning) * predict_batches_per_s(cluster, pace, codec)
+
+
+def would_help(machine: MachineStatus, run: RunMeasurement, limits: TuningLimits, tuning: Tuning) -> bool:
+    """Assumes that the waiting ``machine`` needs as long for any batch, since that may be why it waits."""
+    if run.step_ranges_s and machine.step_s:
+        run = replace(run, step_ranges_s={**run.step_ranges_s, machine.name: (machine.step_s, machine.step_s)})
+    without, larger = map(_with_estimates, (run, replace(run, machines=[*run.machines, machine])))
+    if not without.machines:
+        return False
+    progress, _ = _find_best(_with_slower_links(larger), limits, tuning)
+    return progress >= MIN_GAIN * _find_best(without, limits, tuning)[0]
 
 
 def is_sync_cheap(run: RunMeasurement) -> bool:
@@ -164,8 +171,7 @@ def _find_best(
     """Returns the best ``predict_progress`` with its period and codec; ``(above, current)`` if none beats ``above``."""
     if len(run.machines) == 1:
         return max(above, predict_progress(run, limits, current)), current
-    step_times_s = [machine.step_s or math.inf for machine in run.machines for _ in machine.ranks]
-    most_batches_per_s = len(step_times_s) / (min if limits.is_balanced else max)(step_times_s)
+    most_batches_per_s = sum(len(machine.ranks) for machine in run.machines) / _predict_step_s(run)
     best = above, current
     for quality, tuning in _list_tunings(limits, current.codec):
         if quality * most_batches_per_s <= best[0]:
@@ -185,13 +191,19 @@ def _list_tunings(limits: TuningLimits, codec: str) -> list[tuple[float, Tuning]
 
 def _with_estimates(run: RunMeasurement) -> RunMeasurement:
     """Assumes the best of a machine that has yet to train: fast steps, and that its download has shared a link with
-    all other machines. Returns no machine if none has trained."""
+    all other machines. Returns no machine if none has trained. Steps are those with the script's batch size."""
+    run = replace(run, machines=[with_script_batch_size(machine, run) for machine in run.machines])
     step_times_s = [machine.step_s for machine in run.machines if machine.step_s]
 
     def estimate(machine: MachineStatus) -> MachineStatus:
         return _scale_link(msgspec.structs.replace(machine, step_s=min(step_times_s)), len(run.machines))
 
     return replace(run, machines=[each if each.step_s else estimate(each) for each in run.machines if step_times_s])
+
+
+def with_script_batch_size(machine: MachineStatus, run: RunMeasurement) -> MachineStatus:
+    step_range_s = run.step_ranges_s.get(machine.name)
+    return msgspec.structs.replace(machine, step_s=step_range_s[1]) if step_range_s else machine
 
 
 def _with_slower_links(run: RunMeasurement) -> RunMeasurement:
@@ -206,12 +218,35 @@ def _scale_link(machine: MachineStatus, factor: float) -> MachineStatus:
     )
 
 
+def _predict_step_s(run: RunMeasurement) -> float:
+    """Returns how long the slowest worker computes for a step, with balanced batches if those are possible."""
+    step_times_s = [machine.step_s or math.inf for machine in run.machines for _ in machine.ranks]
+    if not run.step_ranges_s:
+        return max(step_times_s)
+    ideal_s = harmonic_mean(step_times_s)
+    shortest_s = max(run.step_ranges_s.get(machine.name, (0.0,))[0] for machine in run.machines)
+    efficiency = BALANCE_EFFICIENCY if run.is_balanced else FIRST_BALANCE_EFFICIENCY
+    return min(max(ideal_s / efficiency, shortest_s), max(step_times_s))
+
+
+def _explain_imbalance(run: RunMeasurement) -> str:
+    """Returns why the run should turn ``--balance`` on; "" if it should not."""
+    times = sorted((machine.step_s or 0.0, machine.name) for machine in run.machines)
+    fastest_s, _ = times[0]
+    slowest_s, name = times[-1]
+    if run.is_balanced or not run.step_ranges_s or slowest_s < MIN_IMBALANCE * fastest_s:
+        return ""
+    steps = f"computes a step in {format_seconds(slowest_s)} instead of {format_seconds(fastest_s)}"
+    return f"--balance: {name} {steps}, so faster machines get larger parts of each batch"
+
+
 def _as_cluster(run: RunMeasurement, pace: Pace) -> ClusterMeasurement:
     first, *others = run.machines
     has_hub = run.has_hub and len(others) > 1
+    step_s = _predict_step_s(run)
     copies = len(others) if has_hub else 1  # that the first link carries, for each one on another link
     return ClusterMeasurement(
-        step_s_by_host=[[machine.step_s or math.inf] * len(machine.ranks) for machine in run.machines],
+        step_s_by_host=[[step_s] * len(machine.ranks) for machine in run.machines],
         link_bytes_per_s=min(link_bytes_per_s(first), copies * min(map(link_bytes_per_s, others))),
         round_trip_s=max(machine.round_trip_s for machine in run.machines),
         compressible_bytes=run.size_bytes,
@@ -235,13 +270,13 @@ def _explain_tuning(run: RunMeasurement, limits: TuningLimits, judged: Tuning, c
     if cluster.link_bytes_per_s < link_bytes_per_s(slowest):
         slowest = min(run.machines[1:], key=link_bytes_per_s)
     transfer = format_seconds(cluster.transfer_s(judged.codec, averages_parameters=True))
-    text = f"{_describe_tuning(limits, chosen)}: an average takes {transfer} {_describe_codec(judged.codec)}"
+    text = f"{describe_tuning(limits, chosen)}: an average takes {transfer} {_describe_codec(judged.codec)}"
     if math.isfinite(speed := link_bytes_per_s(slowest)):
         text += f" ({slowest.name} has {format_bits_per_s(speed)})"
     return f"{text}, and a step {format_seconds(max(cluster.step_times_s))}"
 
 
-def _describe_tuning(limits: TuningLimits, tuning: Tuning) -> str:
+def describe_tuning(limits: TuningLimits, tuning: Tuning) -> str:
     return f"averages every {limits.pace.local_steps << tuning.doublings} steps {_describe_codec(tuning.codec)}"
 
 
@@ -257,85 +292,8 @@ def _explain_waiting(
     for machine in run.machines:
         if machine not in rest.machines:
             step_s = machine.step_s or 0.0
-            is_step_slow = step_s >= MIN_GAIN * others_s and not limits.is_balanced
+            is_step_slow = step_s >= MIN_GAIN * others_s
             steps = f"computes a step in {format_seconds(step_s)} instead of {format_seconds(others_s)}"
             why = steps if is_step_slow else describe_link(machine) or "is too far away"
             reasons[machine.name] = f"it {why}, and the run is {gain:.1f} times as fast without it"
     return TuningChange(f"without {sorted(reasons)}", tuning, "", reasons)
-
-
-class _WaitingMachine(NamedTuple):
-    status: MachineStatus  # as it last trained
-    since_s: float
-    delay_s: float
-
-
-class TuningPolicy:
-    """Follows one run. Call ``update`` about once a second, and carry out each change that it returns."""
-
-    def __init__(self, limits: TuningLimits, codec: str) -> None:
-        self.limits = limits
-        self.tuning = Tuning(0, codec)
-        self._proposal = "", 0.0  # the latest proposal's kind, and since when it is made
-        self._num_relaxations = 0
-        self._waiting_by_name = dict[str, _WaitingMachine]()
-        self._num_waits_by_name = Counter[str]()
-        self._proven_time_s_by_name = dict[str, float]()  # if it trains until then, its earlier waits are forgotten
-
-    def update(self, run: RunMeasurement, now_s: float) -> TuningChange | None:
-        run = replace(run, machines=[each for each in run.machines if each.name not in self._waiting_by_name])
-        change = choose_tuning(run, self.limits, self.tuning)
-        kind = change.kind if change else ""
-        if kind != self._proposal[0]:
-            self._proposal = kind, now_s
-        lasting_s = RELAX_S * 2**self._num_relaxations if kind == "milder" else CONFIRM_S
-        if change is None or now_s < self._proposal[1] + lasting_s:
-            return self._retry_machine(run, now_s)
-        self._proposal = "", now_s
-        self._num_relaxations += kind == "milder"
-        has_other_tuning = change.tuning != self.tuning
-        self.tuning = change.tuning
-        if not change.wait_reasons:
-            return change
-        reasons = {
-            machine.name: f"{change.wait_reasons[machine.name]}; {self._let_wait(machine, now_s)}"
-            for machine in run.machines
-            if machine.name in change.wait_reasons
-        }
-        lines = [f"{name} waits: {reason}" for name, reason in reasons.items()]
-        lines += [f"the run {_describe_tuning(self.limits, self.tuning)}"] * has_other_tuning
-        return replace(change, reason="; ".join(lines), wait_reasons=reasons)
-
-    def forget(self, name: str) -> None:
-        """Call it when a machine has left the run."""
-        self._waiting_by_name.pop(name, None)
-
-    def _let_wait(self, machine: MachineStatus, now_s: float) -> str:
-        name = machine.name
-        if now_s > self._proven_time_s_by_name.get(name, math.inf):
-            self._num_waits_by_name[name] = 0
-        try_s = STEP_WINDOW_S + CONFIRM_S + MIN_STEP_SAMPLES * (machine.step_s or 0.0)
-        delay_s = RETRY_COST_FACTOR * try_s * 2 ** self._num_waits_by_name[name]
-        self._num_waits_by_name[name] += 1
-        self._waiting_by_name[name] = _WaitingMachine(machine, now_s, delay_s)
-        return f"it is tried again within {math.ceil(delay_s / 60)} min"
-
-    def _retry_machine(self, run: RunMeasurement, now_s: float) -> TuningChange | None:
-        for name, (status, since_s, delay_s) in self._waiting_by_name.items():
-            if now_s >= since_s + delay_s:
-                why = "it may be faster by now"
-            elif now_s >= since_s + _EARLY_RETRY_FRACTION * delay_s and self._would_help(run, status):
-                why = "the other machines have changed"
-            else:
-                continue
-            del self._waiting_by_name[name]
-            self._proven_time_s_by_name[name] = now_s + delay_s
-            return TuningChange("retry", self.tuning, f"{name} is tried again: {why}", {name: ""})
-        return None
-
-    def _would_help(self, run: RunMeasurement, machine: MachineStatus) -> bool:
-        without, larger = map(_with_estimates, (run, replace(run, machines=[*run.machines, machine])))
-        if not without.machines:
-            return False
-        progress, _ = _find_best(_with_slower_links(larger), self.limits, self.tuning)
-        return progress >= MIN_GAIN * _find_best(without, self.limits, self.tuning)[0]

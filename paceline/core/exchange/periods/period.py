@@ -57,7 +57,7 @@ class Period:
     def __init__(self, owner: ReplicaOwner, pace: Pace, *, is_balanced: bool) -> None:
         self._owner = owner
         self._pace = pace
-        self._is_balanced = is_balanced
+        self.is_balanced = is_balanced
         self.fragment_exchange = FragmentExchange()
         self.num_ends_without_steps = 0  # since the last step
         self.num_doublings = 0  # how often ``--adapt pace`` or ``--pace auto`` has doubled the length
@@ -126,7 +126,7 @@ class Period:
             totals = replace(totals, weight=1.0)
         elif self._pace.num_fragments and totals.weight > 0:
             # An early average must guess the weights, so these must not depend on the number of steps.
-            totals = replace(totals, weight=totals.weight / max(self.num_steps, 1) if self._is_balanced else 1.0)
+            totals = replace(totals, weight=totals.weight / max(self.num_steps, 1) if self.is_balanced else 1.0)
         carried = PushMetadata(max(totals.weight, 0.0), (0.0, 0.0), ACTION_CONTINUE, 0, totals.data_position)
         self._totals = carried if leaves_changes else _NO_STEPS
         return totals

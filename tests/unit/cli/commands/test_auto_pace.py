@@ -175,7 +175,8 @@ def test_run_that_can_choose_later_has_no_trial(options: dict, auto: str, choice
         ("pace,codec", {}, ["pace", "codec"]),
         ("pace,codec", {"pace": "overlap:4:1"}, ["codec"]),
         ("codec", {"codec": "int8"}, []),
-        ("", {"auto": True}, ["pace", "codec"]),
+        ("", {"auto": True}, ["pace", "codec", "balance"]),
+        ("pace,codec,balance", {"pace": "sync"}, ["codec"]),
     ],
 )
 def test_resume_keeps_choosing_what_user_has_not_set(saved: str, flags: dict, expected: list[str]) -> None:

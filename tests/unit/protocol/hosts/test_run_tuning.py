@@ -15,10 +15,10 @@ from paceline.protocol.hosts.run_tuning import (
     Tuning,
     TuningChange,
     TuningLimits,
-    TuningPolicy,
     choose_tuning,
     is_sync_cheap,
 )
+from paceline.protocol.hosts.tuning_policy import TuningPolicy
 
 MBIT = 125_000
 LIMITS = TuningLimits(pace=Overlap(4, 1), may_double=True, may_change_codec=True, min_workers=1)
@@ -41,6 +41,11 @@ def cluster(
         for rank, (name, step_s, speed) in enumerate(zip("abcdefgh", steps_s, megabits, strict=False))
     ]
     return RunMeasurement(**{"machines": machines, "size_bytes": 91_000_000} | fields)
+
+
+def resizable(steps_s: tuple[float, ...], *, fixed_fraction: float = 0.25, is_balanced: bool = False) -> RunMeasurement:
+    ranges_s = {name: (fixed_fraction * step_s, step_s) for name, step_s in zip("abcd", steps_s, strict=False)}
+    return cluster(steps_s, step_ranges_s=ranges_s, is_balanced=is_balanced)
 
 
 def follow(measure: Callable[[int], RunMeasurement], seconds: int) -> list[tuple[int, TuningChange]]:
@@ -89,7 +94,7 @@ def test_machine_that_slows_the_run_waits(run: RunMeasurement, waiting: str, why
         (cluster(steps_s=(3, 3, 3.7, 3)), LIMITS),
         (cluster(steps_s=(9, 3, 3, 3)), LIMITS),
         (cluster(steps_s=(3, 3, 9, 3)), replace(LIMITS, min_workers=4)),
-        (cluster(steps_s=(3, 3, 9, 3)), replace(LIMITS, is_balanced=True)),
+        (resizable((3, 3, 9, 3), is_balanced=True), LIMITS),
         (cluster(steps_s=(3, 3, 9, 3), may_wait=False), LIMITS),
         (cluster((3, None, None, None), (95, 12, 12, 12)), LIMITS),
         (cluster((None,) * 4), LIMITS),
@@ -153,3 +158,20 @@ def test_explicit_options_never_change(seed: int) -> None:
     given_pace = choose_tuning(run, TuningLimits(pace=Overlap(4, 1), may_change_codec=True), START)
     assert given_codec is None or given_codec.tuning.codec == "bf16"
     assert given_pace is None or not (given_pace.tuning.doublings or given_pace.wait_reasons)
+
+
+@pytest.mark.parametrize(
+    ("run", "kind"),
+    [
+        (resizable((3, 6)), "balance"),
+        (resizable((9, 3)), "balance"),
+        (resizable((3, 3, 6, 3)), "balance"),
+        (resizable((3, 3.5, 3, 3)), None),
+        (resizable((3, 3, 9, 3)), "without ['c']"),
+        (resizable((3, 60), is_balanced=True), "without ['b']"),
+        (resizable((3, 9), fixed_fraction=0.9, is_balanced=True), "without ['b']"),
+    ],
+)
+def test_slower_machine_gets_smaller_batches_if_that_beats_waiting(run: RunMeasurement, kind: str | None) -> None:
+    change = choose_tuning(run, LIMITS, START)
+    assert (change and change.kind) == kind
