@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import compileall
 import shlex
 import shutil
 import subprocess
@@ -56,6 +57,7 @@ def install_arm_python() -> Path:
         subprocess.run(
             [ARM_TOOLS[1], *_C_FLAGS, "-o", folder / "libcompiled.so", *folder.glob("*.c"), "-lm"], check=True
         )
+    compileall.compile_dir(own, quiet=1)  # much faster here than under emulation
     return python
 
 
