@@ -54,7 +54,6 @@ def prepare_environment() -> None:
 
 def run_trial(trial: Trial, timeout_s: float) -> Outcome:
     """The outcome's steps begin with those of the earliest worker, and end with those of the latest."""
-    cluster = trial.cluster
     with trial_directory(trial) as directory:
         with (_run_paceline if trial.method.library == "paceline" else _run_ranks)(trial, directory) as launch:
             processes, launch_s = launch
@@ -63,7 +62,7 @@ def run_trial(trial: Trial, timeout_s: float) -> Outcome:
         losses = [] if (directory / "diverged").exists() else score_weights(trial, directory)
         if not losses or not all(loss < DIVERGED_LOSS for _, loss in losses):
             return Outcome(trial, [], [], [], total_s)
-        paths = [directory / f"{rank}.json" for rank in range(len(cluster.speeds))]
+        paths = sorted(directory.glob("[0-9]*.json"))  # a machine that --auto lets wait has none
         outcomes = [msgspec.json.decode(path.read_bytes(), type=Outcome) for path in paths]
         logs = sorted(directory.glob("[0-9].log"))
         output = "\n".join(map(Path.read_text, logs)) if trial.method.library == "paceline" else ""
