@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import random
+import re
 import shutil
 import signal
 import subprocess
@@ -223,6 +225,18 @@ def test_machine_that_would_slow_run_down_reads_why_it_waits(start: Start) -> No
     assert {size for _, size in machines.steps(0)} == {16}
     (machines.shared_directory / "hurry").touch()
     assert (running.end().code, joined.end().code) == (0, 0)
+
+
+def test_joining_machine_shows_progress_of_download(start: Start) -> None:
+    machines = start(2, [1])
+    machines.write("train.py", f"open('large.bin', 'rb').read(){COUNTING_SCRIPT}")
+    (machines.disks[0] / "large.bin").write_bytes(random.Random(0).randbytes(20_000_000))
+    machines.hosts[0].slow("8mbit")
+    run_open(machines)
+    joined = join(machines, 1)
+    joined.wait_for_output("this machine trains")
+    assert re.search("copying to this machine: .* of 2. MB", joined.out), joined.out
+    machines.finish()
 
 
 def test_run_with_embeddings_says_that_no_machine_can_join(start: Start) -> None:

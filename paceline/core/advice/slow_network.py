@@ -32,7 +32,8 @@ class SlowNetworkCheck:
         if self._has_reported or is_after_epoch(metric) or not (window or metric.network_s):
             return ""
         step_s = metric.computing_s + metric.waiting_s + metric.exchanging_s
-        if metric.time_s - step_s < self._ignored_until_s:
+        is_only_average = self._job.pace.averages_parameters and not metric.computing_s  # as before a join
+        if is_only_average or metric.time_s - step_s < self._ignored_until_s:
             return ""
         if not window:
             self._window_start_s = metric.time_s - step_s

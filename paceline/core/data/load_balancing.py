@@ -30,8 +30,8 @@ BatchSizeChanges: TypeAlias = tuple[tuple[int, WorkerBatchSizes], ...]
 MIN_STEPS_AT_START = 10
 MIN_STEPS = 20
 MIN_MEASUREMENT_S = 1.0
-MIN_LONG_STEPS = 3  # these suffice if they take LONG_MEASUREMENT_S together
-LONG_MEASUREMENT_S = 20.0
+LONG_STEP_S = 2.0
+MIN_LONG_STEPS = 3  # so many long steps in a row are a measurement
 SMOOTHING = 0.3  # smoothing factor of the exponential moving average of step times
 RESET_RATIO = 1.25  # the moving average of step times is reset if a measurement differs by this factor
 # Step time is fitted against batch size only if two measured sizes differ by at least this fraction.
@@ -79,10 +79,11 @@ class BatchCostEstimator:
         self._measured_s += busy_s
         steps = self._step_times_by_size.setdefault(size, [])
         steps.append(busy_s)
-        min_steps = MIN_STEPS if self._mean_time_by_size else MIN_STEPS_AT_START
-        are_long = len(steps) < min_steps and len(steps) * min(steps) >= LONG_MEASUREMENT_S
-        if (
-            len(steps) < (MIN_LONG_STEPS if are_long else min_steps)
+        last_steps = steps[-MIN_LONG_STEPS:]
+        if len(last_steps) == MIN_LONG_STEPS and min(last_steps) >= LONG_STEP_S:
+            steps = last_steps
+        elif (
+            len(steps) < (MIN_STEPS if self._mean_time_by_size else MIN_STEPS_AT_START)
             # The clock is not enough: a remote worker reports all local steps of a period at once.
             or max(now_s - self._measurement_start_s, self._measured_s) < MIN_MEASUREMENT_S
         ):

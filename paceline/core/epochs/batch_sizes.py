@@ -9,6 +9,7 @@ from torch import nn
 
 from paceline.config.values import parse_step_times
 from paceline.core.data.load_balancing import (
+    REBALANCE_INTERVAL,
     BatchCostEstimator,
     BatchSizeChanges,
     BatchSizesFn,
@@ -101,12 +102,13 @@ class BatchSizeBalancer:
                     lost=lost,
                 )
                 is_tentative = bool(self._trial_step_times_s) and not (allows_unequal or global_batch)
+                num_idle_steps = self._count_idle_steps(present, size)
                 stop = global_batches.hold_batch_sizes(
                     epoch_id,
                     global_batch,
                     present,
-                    is_tentative=is_tentative,
-                    min_steps=0 if self._is_on else self._count_idle_steps(present, size),
+                    is_tentative=is_tentative or num_idle_steps < 2,  # beside such steps, asking costs nothing
+                    min_steps=0 if self._is_on else num_idle_steps,
                 )
                 after = global_batches.num_size_changes
             if after > before and not is_only_loader:
@@ -124,7 +126,7 @@ class BatchSizeBalancer:
 
     def _count_idle_steps(self, workers: Sequence[int], size: int) -> int:
         costs = self._batch_size_table.worker_cost_models(workers)
-        return int(_IDLE_INTERVAL_S / max(cost.time_s(size) for cost in costs)) if costs else 0
+        return int(_IDLE_INTERVAL_S / max(cost.time_s(size) for cost in costs)) if costs else REBALANCE_INTERVAL
 
     def batch_size_changes(self, loader_id: int, epoch: int, sharding_id: int) -> BatchSizeChanges:
         changes = self._batch_size_table.batch_size_changes(make_epoch_id(loader_id, epoch, sharding_id))

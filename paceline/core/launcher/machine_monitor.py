@@ -77,7 +77,7 @@ class MachineMonitor:
         first = self._host_of(None)
         hub = first if len(machines) > 2 and not self._links.has_flow_without(first) else ""
         if all(machine.state != "done" for machine in machines):  # the last sentence stays for ``paceline runs show``
-            training = [machine for machine in machines if machine.state in _TRAINING_STATES]
+            training = [machine for machine in machines if machine.state in _TRAINING_STATES and machine.share]
             self._update_bottleneck(find_bottleneck(training, hub=hub), now_s)
         return WorkerStatuses(
             tuple(workers),

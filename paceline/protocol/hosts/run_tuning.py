@@ -196,7 +196,10 @@ def _with_estimates(run: RunMeasurement) -> RunMeasurement:
     step_times_s = [machine.step_s for machine in run.machines if machine.step_s]
 
     def estimate(machine: MachineStatus) -> MachineStatus:
-        return _scale_link(msgspec.structs.replace(machine, step_s=min(step_times_s)), len(run.machines))
+        guess = msgspec.structs.replace(machine, step_s=min(step_times_s))
+        if len(run.machines) > len(step_times_s) + 1:  # TCP may give one of several downloads a fiftieth of a link
+            return msgspec.structs.replace(guess, send_bytes_per_s=None, receive_bytes_per_s=None)
+        return _scale_link(guess, len(run.machines))
 
     return replace(run, machines=[each if each.step_s else estimate(each) for each in run.machines if step_times_s])
 

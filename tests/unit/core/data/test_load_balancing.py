@@ -188,3 +188,9 @@ def test_split_sizes_persist_across_epochs_and_reset_on_resize() -> None:
     assert windows.choose_batch_sizes(5, 1, (0, 1), 8, may_differ=True) == (8, 8)  # read again by a replaced worker
     assert windows.choose_batch_sizes(4, 0, (0, 1), 8, may_differ=True) == (12, 4)
     assert windows.choose_batch_sizes(3, 0, (0, 1, 2), 8, may_differ=True) == (8, 8, 8)
+
+
+def test_meter_follows_three_long_steps() -> None:
+    meter = BatchCostEstimator()
+    costs = [meter.add_step_time(step_s, 10, 10 * step) for step, step_s in enumerate([1, 1, 1, 1, 9, 9, 9])]
+    assert costs == [None] * 6 + [BatchCostModel(0.0, 0.9)]

@@ -175,3 +175,7 @@ def test_explicit_options_never_change(seed: int) -> None:
 def test_slower_machine_gets_smaller_batches_if_that_beats_waiting(run: RunMeasurement, kind: str | None) -> None:
     change = choose_tuning(run, LIMITS, START)
     assert (change and change.kind) == kind
+
+
+def test_download_that_other_downloads_crowd_out_changes_nothing() -> None:
+    assert choose_tuning(cluster((3, None, None, None), (95, 60, 33, 2), has_hub=True), LIMITS, START) is None
