@@ -265,6 +265,7 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True, tag="summary"):
     slow_worker: str = ""
     network: float = 0.0  # the fraction of the workers' time in which they waited for the network; not in ``waiting``
     replica_differences: dict[str, str] = {}  # kind, such as "weights" -> the first difference since the last start
+    stage_idle: tuple[float, ...] = ()  # the fraction of the time in which each pipeline stage of worker 0 had no work
 
 
 LoggedEvent = Wrapped | Epoch | AutomaticCheckpoint | Notice  # the lines of events.jsonl

@@ -33,7 +33,9 @@ class TensorHeader(msgspec.Struct, frozen=True, array_like=True):
     has_grad_mask: bytes = b""  # backward pass: a byte for each parameter, 1 if the parameter has a gradient
     failure: str = ""  # traceback of the stage that has failed
     command: str = ""  # name of a command that the receiver runs instead of a forward or backward pass
-    argument: bytes = b""  # the encoded argument of the command named in ``command``
+    # The encoded argument of ``command``. In a pipeline's forward pass: by layer, the arguments that differ from the
+    # first batch's. In its backward pass: a byte for each stage, the percentage of the time in which it was idle.
+    argument: bytes = b""
     prerequisite_step: int = -1  # the step that the receiver must finish before it runs the command
     requires_grad_mask: bytes = b""  # forward pass: a byte for each input tensor, 1 if the tensor needs a gradient
     autocast_dtype: str = ""  # forward pass: dtype of ``torch.autocast``, or ""

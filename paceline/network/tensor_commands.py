@@ -18,11 +18,12 @@ READ_STATE = "read state"  # returns a parameter's optimizer state. Argument: it
 SCALE_GRADIENTS = "scale"  # multiplies all gradients by a factor. Argument: the factor
 
 
-class TensorRef(msgspec.Struct, frozen=True):
+class TensorRef(msgspec.Struct, frozen=True, omit_defaults=True):
     """Names a parameter or buffer in a command. ``is_gradient``: True to refer to the parameter's gradient instead."""
 
     name: str
     is_gradient: bool = False
+    known_crc: int | None = None  # the answer to READ may leave out values that have this ``tensor_crc``
 
 
 class ParameterOptimizerState(msgspec.Struct, frozen=True):

@@ -375,7 +375,9 @@ class Run:
                 self.worker.runtime_for_collective.broadcast(list(unsent.values()), num_buffers=len(new_buffers))
             self._already_broadcast_tensors |= {key: tensor for key, (_, tensor) in unsent.items()}
         self.worker.changed_parameters.add_model(model)
-        self.worker.runtime.script_state.register_model_buffers(ModelBuffers(model, new_buffers))
+        has_stages = self.worker.job.has_remote_stages  # a resumed run may give their layers to the worker
+        saved = [pair for pair in model.named_buffers() if id(pair[1]) in unsent or (has_stages and is_remote(pair[1]))]
+        self.worker.runtime.script_state.register_model_buffers(ModelBuffers(model, saved))
         if new_buffers and (self.worker.job.worker_limit > 1 or self.worker.job.batches_per_step):
             buffers = BuffersWithCopyMask(model, new_buffers)
             self.worker.runtime_for_collective.register_buffers_to_average(buffers)

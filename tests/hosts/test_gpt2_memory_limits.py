@@ -1,7 +1,8 @@
 """GPT-2 (124 million parameters, 498 MB) is fine-tuned under memory limits at which plain PyTorch is killed.
+So is a Llama whose weights alone exceed each host's limit.
 
-Each run saves checkpoints, loses a process, is stopped and resumed, and ends with the loss of one process without a
-limit. A limit is a cgroup, which covers all processes of a host and their shared memory. ``pytest -s`` shows the peaks.
+GPT-2's runs save checkpoints, lose a process, and are stopped and resumed. All end with the loss of one process without
+a limit. A limit is a cgroup, which covers all processes of a host and their shared memory. ``pytest -s`` shows peaks.
 """
 
 from __future__ import annotations
@@ -58,6 +59,30 @@ for steps, texts in loader:
 with torch.no_grad():
     texts = data.tensors[1][::4]
     print("final loss", model(texts, labels=texts).loss.item())
+"""
+LLAMA_LIMITS_MB = (1500, 1300, 1000)
+# Four steps of LoRA on 1,550 MB of float32 weights. Its first run saves random ones, in bfloat16.
+LLAMA_SCRIPT = """
+import os, sys
+import paceline, peft, torch
+from transformers import LlamaConfig, LlamaForCausalLM
+
+if not os.path.exists(weights := sys.argv[1].removeprefix("at:")):
+    sizes = dict(vocab_size=1000, hidden_size=1024, intermediate_size=4096, num_hidden_layers=23)
+    LlamaForCausalLM(LlamaConfig(**sizes)).bfloat16().save_pretrained(weights)
+model = LlamaForCausalLM.from_pretrained(weights, dtype=torch.float32)
+torch.manual_seed(0)
+model = peft.get_peft_model(model, peft.LoraConfig(task_type="CAUSAL_LM", r=4)).train()
+optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4)
+texts = torch.randint(1000, (2, 16))
+model, optimizer, loader = paceline.init().wrap(model, optimizer, [texts] * 4)
+for batch in loader:
+    optimizer.zero_grad()
+    model(batch, labels=batch).loss.backward()
+    optimizer.step()
+with torch.no_grad():
+    print("final loss", model(texts, labels=texts).loss.item())
+model.save_pretrained("adapter")
 """
 VARIANTS = {
     "plain": {"start": "rank = 0", "distribute": "loader = DataLoader(data, 4)"},
@@ -145,6 +170,26 @@ def test_pipeline_fits_host_limits(scripts: dict[str, str], expected_loss: float
         assert final_loss(ended) == pytest.approx(expected_loss, abs=1e-3)
         assert "continues from the checkpoint of step 3" in machines.events(0)
         assert [cgroup.kills for cgroup in cgroups] == [0] * NUM_HOSTS
+
+
+@pytest.mark.skipif(SERVER is None, reason="sshd is not installed (openssh-server)")
+def test_unequal_hosts_fine_tune_llama_that_fits_none(tmp_path: Path) -> None:
+    if why := unavailable_reason():
+        pytest.skip(why)
+    weights = tmp_path / "llama"
+    with closing(Runner(tmp_path, TIMEOUT_S)) as runner:
+        expected = final_loss(runner.start_in((), "-c", LLAMA_SCRIPT, f"at:{weights}").end())
+    assert 2 * (weights / "model.safetensors").stat().st_size > max(LLAMA_LIMITS_MB) * 10**6
+    with ExitStack() as stack:
+        cgroups = [stack.enter_context(memory_limit(f"host-{limit}", limit)) for limit in LLAMA_LIMITS_MB]
+        machines = stack.enter_context(
+            start_machines(3, tmp_path, cgroup_prefixes=[each.exec_prefix for each in cgroups])
+        )
+        machines.write("train.py", LLAMA_SCRIPT)
+        options = "--hosts", "localhost,10.77.0.2,10.77.0.3", "--layout", "pipeline:3", "--checkpoint-every", "3"
+        ended = machines.paceline(0, "run", *options, "train.py", f"at:{weights}").end()
+        assert final_loss(ended) == pytest.approx(expected, abs=1e-3)
+        assert [cgroup.kills for cgroup in cgroups] == [0] * 3
 
 
 def run_with_kill_and_resume(

@@ -104,6 +104,34 @@ def test_pipeline_continues_from_checkpoint_when_lost_machine_returns(machines: 
     assert_matches_single_process(machines, 0)
 
 
+@pytest.mark.parametrize("hosts", [f"localhost,{SECOND},{THIRD}", f"localhost,{SECOND}"])
+def test_layers_of_machine_that_stays_away_move_to_others_with_their_buffers(machines: Machines, hosts: str) -> None:
+    def with_buffers(script: str) -> str:
+        layers = "*(layer for _ in range(3) for layer in (nn.BatchNorm1d(16), nn.Tanh(), nn.Linear(16, 16))),"
+        ending = "json.dump([each.flatten().tolist() for each in model.buffers()], open('buffers.json', 'w'))\n"
+        return (
+            script.replace("nn.Tanh(),", layers)
+            .replace("nn.Linear(16, 16)", "nn.Linear(16, 16, False)")
+            .replace("nn.Linear(8, 16)", "nn.Linear(8, 16, False)")
+            + ending
+        )
+
+    disk = machines.disks[0]
+    subprocess.run(["mkfifo", disk / "gone"], check=True)
+    options = "--hosts", hosts, "--layout", f"pipeline:{hosts.count(',') + 1}", "--checkpoint-every", "5"
+    running = start_script(machines, with_buffers(WAITING_SCRIPT), *options, "--reconnect-timeout", "10")
+    running.wait_for_output("it waits")
+    machines.wait(lambda: any(disk.glob("runs/*/checkpoints/step-*")), "a checkpoint")
+    (disk / "gone").unlink()
+    machines.lose(1)
+    ended = running.end()
+    assert (ended.code, "continues from the checkpoint" in ended.out) == (0, True), ended.out + ended.err
+    actual = {name: json.loads((disk / name).read_text()) for name in ("parameters.json", "buffers.json")}
+    subprocess.run([sys.executable, "-c", with_buffers(SCRIPT)], cwd=disk, check=True)
+    for name, tensors in actual.items():
+        assert tensors == [pytest.approx(each, abs=1e-9) for each in json.loads((disk / name).read_text())]
+
+
 @pytest.mark.parametrize(
     ("hosts", "server_hosts", "with_workers"),
     [

@@ -76,7 +76,7 @@ KEYS: dict[Any, str] = {
     Process: "role rank pid host",
     Summary: "run status pace workers servers steps samples seconds samples_per_s loss waiting bytes_sent epochs "
     "reason exit_code staleness dropped values cpu_s cpu_s_per_1000 energy_j energy_j_per_1000 energy_from slow_worker "
-    "network replica_differences",
+    "network replica_differences stage_idle",
     Wrapped: "time_s parameters size_bytes optimizer groups reason",
     Epoch: "time_s epoch steps samples_done last_epoch workers shards",
     Metric: "step epoch time_s loss samples computing_s waiting_s exchanging_s bytes_sent staleness dropped values "

@@ -449,6 +449,8 @@ def format_result_line(summary: Summary, *extra_items: str) -> str:
         else:  # the number of samples is unknown if the script has not wrapped its DataLoader
             parts.append(f"{formatting.format_rate(summary.steps / summary.seconds)} steps/s")
         parts.append(_format_time_shares(summary))
+        if summary.stage_idle:
+            parts.append(f"stages idle {', '.join(map(formatting.format_percent, summary.stage_idle))}")
         if summary.staleness >= 0.05:
             parts.append(f"staleness {summary.staleness:.1f}")
         if summary.dropped:

@@ -28,6 +28,7 @@ from paceline.core.checkpoint.script_setup import ResumeSetupChecker
 from paceline.core.exchange.average_buffers import ModelBuffers
 from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
 from paceline.core.memory import spill_files
+from paceline.core.params.flat_layout import is_remote
 from paceline.core.params.packing import TensorsByKey, pack, unpack
 from paceline.core.process import table_scalings
 from paceline.core.variables.moved_devices import (
@@ -268,6 +269,10 @@ class ScriptState:
         if self.setup_checker is not None:
             self.setup_checker.apply_edits_after_restore(document.get("setup"), is_checkpoint="random" in document)
         positions = [(model, index) for model in self.model_buffers for index in range(len(model))]
+        buffers = [buffer for model in self.model_buffers for _, buffer in model]
+        if stop := max((index + 1 for index, buffer in enumerate(buffers) if is_remote(buffer)), default=0):
+            # Up to version 0.6.0, a worker's state lacked the buffers of its pipeline's last layers.
+            del positions[max(stop - len(positions) + len(document["buffers"]), 0) : stop]
         for (model, index), value in zip(positions, document["buffers"], strict=bool(document["buffers"])):
             model.assign(index, unpack(value, tensors))
         if self._owner is not None:

@@ -290,6 +290,8 @@ class Launcher:
                 self._dispatch_to_coordinator(effects.MessageReceived(role, rank, message))
             case messages.UserNotice(text=text, kind=messages.SHOW_ONCE):
                 self._reporter.warn_once(text)
+            case messages.UserNotice(text=text, kind=messages.STAGE_IDLE):
+                self._reporter.stage_idle = tuple(int(word[:3]) / 100 for word in text.split() if word.isdecimal())
             case messages.UserNotice(text=text, kind=messages.NOTE_ONCE):
                 self._reporter.show_once("note", text)
             case messages.UserNotice(text=text, kind=kind):

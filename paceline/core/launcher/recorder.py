@@ -61,6 +61,7 @@ class RunRecorder:
         events_path = self.directory / "events.jsonl"
         self._buffered_metrics: list[tuple[bytes, events.Metric]] = []
         self.straggler_advice = ""
+        self.stage_idle: tuple[float, ...] = ()
         self.replica_comparison = ReplicaComparison()
         self.summary: events.Summary | None = None  # set by ``close``
         if resume_step is None:
@@ -168,6 +169,7 @@ class RunRecorder:
             values=totals.latest_values,
             **(self._usage_meter.summary_fields(self._totals.num_samples) if self._usage_meter is not None else {}),
             slow_worker=self.straggler_advice,
+            stage_idle=self.stage_idle,
             replica_differences=self.replica_comparison.difference_by_kind,
         )
         self.flush()

@@ -23,9 +23,9 @@ from paceline.extensions.columns.key_join import Keys
 from paceline.extensions.columns.party_connection import PartyConnection
 from paceline.extensions.columns.private_set_intersection import find_rows_privately
 from paceline.extensions.columns.submodel_files import FILE_ID_BYTES
+from paceline.network.remote_tensor_accessor import RemoteTensorAccessor
 from paceline.network.remote_tensors import (
     RemoteTensor,
-    RemoteTensorAccessor,
     convert_to_remote_tensor,
     make_remote_gradient,
 )

@@ -19,6 +19,8 @@ from paceline.extensions.layouts.layer_calls import (
 from paceline.extensions.layouts.reachable_state import PRIMITIVE_TYPES, iter_named_child_values, iter_reachable_values
 
 _MAX_TRACKED_OBJECTS = 10_000  # maximum number of tracked objects; comparing more before each batch would be too slow
+# Transformers 5.27 records these in a model's config when it computes a loss, or saves the model.
+_CONFIG_RECORDS = ("problem_type", "architectures", "dtype", "transformers_version")
 
 
 class CapturedValuesSnapshot:
@@ -62,7 +64,8 @@ class CapturedValuesSnapshot:
             return [("values", 0 if value.is_inference() else value._version), ("place", address)]
         if id(value) in self._layer_module_ids:
             return [pair for pair in iter_named_child_values(value) if type(pair[1]) not in PRIMITIVE_TYPES]
-        return [*iter_named_child_values(value)]
+        ignored = _CONFIG_RECORDS if hasattr(type(value), "model_type") else ()
+        return [pair for pair in iter_named_child_values(value) if pair[0] not in ignored]
 
 
 def _is_equivalent(new: Any, old: Any) -> bool:

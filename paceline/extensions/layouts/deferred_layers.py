@@ -108,6 +108,8 @@ def run_with_deferred_layers(
     run: Callable[[], Any],
     compute: ComputeLayersFn,
     recompute: ComputeLayersFn | None = None,
+    *,
+    accepts_new_arguments: bool = False,
 ) -> Any:
     """Calls ``run``, a model's forward pass, while ``layers`` only record their calls and return placeholders.
     ``compute`` computes the recorded layers when the model calls the last layer, or earlier if it needs a placeholder's
@@ -115,9 +117,10 @@ def run_with_deferred_layers(
 
     ``recompute`` recomputes intermediate outputs that ``compute`` did not keep, if the model turns out to need them. If
     ``recompute`` is None, raises LayerNotDeferrableError unless the model calls the layers in order and passes each
-    output only to the next layer.
+    output only to the next layer. With ``recompute``, a call with other arguments than the traced one runs immediately,
+    unless ``compute`` ``accepts_new_arguments``.
     """
-    with _LayerCallRecorder(layers, compute, recompute) as recorder:
+    with _LayerCallRecorder(layers, compute, recompute, accepts_new_arguments) as recorder:
         output = materialize_placeholders(run())
         for placeholder in recorder.placeholder_refs:
             # Computes the outputs of placeholders that are still referenced, before the parameters change.
@@ -143,8 +146,13 @@ class _LayerCallRecorder:
     """Context manager that replaces each layer's ``forward`` by a function that records the call for later."""
 
     def __init__(
-        self, layers: Sequence[PipelineLayer], compute: ComputeLayersFn, recompute: ComputeLayersFn | None
+        self,
+        layers: Sequence[PipelineLayer],
+        compute: ComputeLayersFn,
+        recompute: ComputeLayersFn | None,
+        accepts_new_arguments: bool,
     ) -> None:
+        self._accepts_new_arguments = accepts_new_arguments or recompute is None
         self._layers = layers
         self._compute_layers = compute
         self._recompute_layers = recompute
@@ -186,7 +194,7 @@ class _LayerCallRecorder:
                         sequence, layer_index, partial(self._materialize_placeholder, sequence, layer_index)
                     )
                     self.placeholder_refs.append(weakref.ref(output))
-                return output if call.num_trailing_nones < 0 else (output, *[None] * call.num_trailing_nones)
+                return output if call.other_outputs is None else (output, *call.select_other_outputs(args, kwargs))
         if not placeholders or self._recompute_layers is None:
             return original(*args, **kwargs)
         layer_device = next(
@@ -238,7 +246,7 @@ class _LayerCallRecorder:
             if self._recompute_layers is None:
                 raise LayerNotDeferrableError(layer_index, str(error)) from None
             encoded = None
-        if self._recompute_layers is not None and encoded != traced_call.encoded_arguments:
+        if encoded is None or not (self._accepts_new_arguments or encoded == traced_call.encoded_arguments):
             del sequence.inputs[num_inputs:]
             return None
         return replace(traced_call, encoded_arguments=encoded, checkpoint_use_reentrant=active_checkpoint_reentrancy())
@@ -312,5 +320,5 @@ def _encode_argument(inputs: list[Tensor], x: Tensor, leaf: Any) -> Any:
             return f"{type(leaf).__name__} {str(leaf).removeprefix('torch.')}".encode()
     raise TypeError(
         f"a layer gets a {type(leaf).__name__}, but only tensors, numbers and strings can be sent to other processes; "
-        "if it is a Hugging Face model's cache, turn that off: model.config.use_cache = False",
+        "if it is a Hugging Face model's cache, do not pass use_cache=True",
     )

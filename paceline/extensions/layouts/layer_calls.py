@@ -5,15 +5,16 @@ from __future__ import annotations
 import operator
 import sys
 from collections import OrderedDict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from threading import local
-from typing import Any
+from typing import Any, TypeAlias
 
 import msgspec
 import torch
 import torch.utils.checkpoint
+from msgspec.structs import replace
 from torch import Tensor, nn
 from torch.autograd.graph import saved_tensors_hooks
 from torch.utils import _pytree as pytree
@@ -22,18 +23,26 @@ from torch.utils.checkpoint import checkpoint, set_checkpoint_early_stop
 from paceline.core.params.flat_layout import DTYPES_BY_NAME
 from paceline.core.params.packing import unpack
 from paceline.core.patches import patch_list
+from paceline.errors import ConfigError
+
+# What follows the tensor if a layer returns a tuple: each item is None, or the position or name of an argument that
+# the layer passes on, as T5's blocks do with their position bias.
+OtherOutputs: TypeAlias = tuple[int | str | None, ...] | None
 
 
 class LayerCall(msgspec.Struct, frozen=True):
     """How a model calls one of its layers, in plain values that can be sent to other processes."""
 
     module_name: str  # the layer's name in ``model.named_modules()``
-    # Number of Nones after the tensor in the returned tuple; -1 if the layer returns no tuple.
-    num_trailing_nones: int = -1
+    other_outputs: OtherOutputs = None
     # The encoded (args, kwargs); tensors, dtypes, devices and complex numbers become bytes.
     encoded_arguments: Any = None
     # The ``use_reentrant`` argument if the model calls the layer through checkpoint(), else None.
     checkpoint_use_reentrant: bool | None = None
+
+    def select_other_outputs(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Any]:
+        arguments: dict[Any, Any] = {**dict(enumerate(args)), **kwargs}
+        return [arguments.get(key) for key in self.other_outputs or ()]
 
 
 class PipelineLayer:
@@ -67,8 +76,17 @@ class PipelineLayer:
             output = checkpoint(function, *args, use_reentrant=self.recorded_call.checkpoint_use_reentrant)
         else:
             output = function(*args)
-        result: Tensor = output if self.recorded_call.num_trailing_nones < 0 else output[0]
+        result: Tensor = output
+        if self.recorded_call.other_outputs is not None:
+            result, *others = output
+            expected = self.recorded_call.select_other_outputs(args, kwargs)
+            if [item is None for item in others] != [item is None for item in expected]:
+                what = f"{self.recorded_call.module_name} returns other outputs than with its first batch"
+                raise ConfigError(what, why="only its first output reaches the model", fix="run without --layout")
         return result
+
+    def with_arguments(self, encoded_arguments: Any) -> PipelineLayer:
+        return PipelineLayer(self.module, replace(self.recorded_call, encoded_arguments=encoded_arguments))
 
 
 def build_layers(model: nn.Module, calls: Sequence[LayerCall]) -> list[PipelineLayer]:

@@ -22,8 +22,6 @@ from paceline.system.host_limits import available_memory_bytes, ulimit_headroom_
 
 # The trial run needs 8 times the parameters' memory: float64 values and gradients, in two processes.
 _TRIAL_MEMORY_FACTOR = 8
-_STAGE_COPIES = 4  # of a trained parameter: its values, its gradient, and Adam's two averages
-_WORKER_COPIES = 6  # a worker has its values and its gradient in shared memory, too
 
 
 def choose_verified_layers(
@@ -97,46 +95,30 @@ def _owning_module_classes(model: nn.Module, value_paths: Sequence[str]) -> set[
     return {type(model.get_submodule(max(candidates, key=len))) for candidates in owners if candidates}
 
 
-def partition_chain(model: nn.Module, chain: LayerChain, num_stages: int) -> list[int]:
-    """Returns the bounds of ``partition_layers``. Across hosts, the worker gets fewer layers if its memory is short,
-    since it also holds all parameters outside the chain. Assumes that all hosts have as much memory as the first."""
-    if chain.host_free_bytes is None:
-        return partition_layers(chain.layer_flops, num_stages)
-
-    def needed_bytes(module: nn.Module) -> int:
-        return sum(p.nbytes * (_STAGE_COPIES if p.requires_grad else 1) for p in module.parameters())
-
-    sizes = [needed_bytes(model.get_submodule(layer.module_name)) for layer in chain.layers]
-    # Autograd holds both gradients of a tied weight beside their sum, and unfused Adam has two temporary tensors.
-    temporary_bytes = 2 * max((p.nbytes for p in model.parameters() if p.requires_grad), default=0)
-    worker_free_bytes = (chain.host_free_bytes - temporary_bytes) * _STAGE_COPIES // _WORKER_COPIES
-    worker_free_bytes -= needed_bytes(model) - sum(sizes)
-    free_bytes = [worker_free_bytes, *[chain.host_free_bytes] * (num_stages - 1)]
-    return partition_layers(chain.layer_flops, num_stages, sizes, free_bytes)
-
-
 def partition_layers(
-    work: Sequence[int], num_stages: int, sizes: Sequence[int] = (), free_bytes: Sequence[float] = ()
+    work: Sequence[int],
+    num_stages: int,
+    sizes_by_stage: Sequence[Sequence[int]] = (),
+    free_bytes: Sequence[float] = (),
+    speeds: Sequence[float] = (),
 ) -> list[int]:
     """Divides consecutive layers among ``num_stages`` processes or devices. Returns the bounds: stage k has the layers
     ``[layer_boundaries[k], layer_boundaries[k + 1])``, at least one.
 
-    Minimizes the ``work`` of the busiest stage, since all stages wait for it. ``sizes``: bytes that each layer needs;
-    ``free_bytes``: free bytes of each stage. If the layers do not fit, minimizes the largest memory overflow of a
-    stage.
+    Minimizes the time of the busiest stage, ``work`` divided by its speed, since all stages wait for it.
+    ``sizes_by_stage``: the bytes that each layer needs there. If the layers do not fit into the stages' ``free_bytes``,
+    minimizes the largest overflow.
     """
     work_before = [0, *accumulate(work)]
-    bytes_before = [0, *accumulate(sizes or [0] * len(work))]
-    free_bytes = free_bytes or [0] * num_stages
+    bytes_before = [[0, *accumulate(sizes)] for sizes in sizes_by_stage]
 
-    def stage_cost(first: int, stop: int, stage: int) -> tuple[float, int]:
-        """Returns (bytes by which ``stage`` would overflow, its work) if it had the layers ``[first, stop)``."""
-        return max(bytes_before[stop] - bytes_before[first] - free_bytes[stage], 0), work_before[stop] - work_before[
-            first
-        ]
+    def stage_cost(first: int, stop: int, stage: int) -> tuple[float, float]:
+        """Returns (bytes by which ``stage`` would overflow, its time) if it had the layers ``[first, stop)``."""
+        overflow = bytes_before[stage][stop] - bytes_before[stage][first] - free_bytes[stage] if free_bytes else 0
+        return max(overflow, 0), (work_before[stop] - work_before[first]) / (speeds[stage] if speeds else 1)
 
     @cache
-    def best_split(first: int, stage: int) -> tuple[float, int, tuple[int, ...]]:
+    def best_split(first: int, stage: int) -> tuple[float, float, tuple[int, ...]]:
         """Finds the best split of the layers from index ``first`` on, over ``stage`` and the later stages. Returns the
         largest memory overflow in bytes, the work of the busiest stage, and each stage's end index (exclusive)."""
         if stage == num_stages - 1:

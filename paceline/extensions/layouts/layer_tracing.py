@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from operator import itemgetter
 from typing import Any
 
 import msgspec
@@ -26,10 +27,16 @@ from paceline.extensions.layouts.deferred_layers import (
     first_tensor_argument,
     run_with_deferred_layers,
 )
-from paceline.extensions.layouts.layer_calls import LayerCall, PipelineLayer, force_eager_mode, has_hooks, is_compiled
-from paceline.system import host_limits
+from paceline.extensions.layouts.layer_calls import (
+    LayerCall,
+    OtherOutputs,
+    PipelineLayer,
+    force_eager_mode,
+    has_hooks,
+    is_compiled,
+)
 
-_LAYER_REQUIREMENTS_TEXT = (
+LAYER_REQUIREMENTS_TEXT = (
     "a layer must get the output of the one before it, which the model uses for nothing else; layers with hooks or "
     "sparse gradients, or that change more than their output, stay in one process"
 )
@@ -50,7 +57,9 @@ class LayerChain(msgspec.Struct, frozen=True):
     is_input_batched: list[bool] | None
     uses_rng: bool  # True if a layer draws random numbers from torch's generator
     activation_bytes: list[int] = []  # bytes output by each layer's operations; an upper bound on its saved activations
-    host_free_bytes: int | None = None  # free memory of worker 0's host; None if the stages share the worker's memory
+    exclusion_reason: str = ""  # what has kept a longer chain from being spread
+    # Across hosts: for each layer, and then for the rest of the model, the bytes of each tensor that autograd saves.
+    saved_sizes: list[list[int]] = []
 
 
 @dataclass(eq=False)
@@ -61,8 +70,7 @@ class _TracedModuleCall:
     input_producer_calls: Sequence[_TracedModuleCall]  # the module calls whose output is this call's input
     flops: int
     activation_bytes: int  # bytes of the tensors that the call's operations return
-    # Number of Nones after the tensor in the returned tuple; -1 if the module returns no tuple.
-    num_trailing_nones: int = -1
+    other_outputs: OtherOutputs = None
     # Size and dtype of the output tensor; empty for other outputs.
     output_size_and_dtype: dict[str, Any] = field(default_factory=dict)
     uses_rng: bool = False
@@ -82,21 +90,22 @@ def propose_layer_chain(
     """Returns at least ``num_stages`` layers to spread over processes. Raises ConfigError if there are fewer.
     ``excluded_classes``: classes of modules that stay in the worker. ``has_separate_memory``: True if stages do not
     share the worker's memory."""
-    host_free_bytes = host_limits.page_cache_capacity_bytes() if has_separate_memory else None
     model.train()  # layers are traced in training mode, even if the script's first batch is an evaluation batch
     names = {module: name for name, module in model.named_modules()}
     run = partial(model.forward, *args, **kwargs)
     with torch.no_grad(), force_eager_mode():
         calls, model_flops, rng_states = _trace_with_most_calls(model, run)
-    excluded = {module for module in names if isinstance(module, tuple(excluded_classes)) or has_hooks(module)}
-    compiled = {module for module in names if is_compiled(module)}
-    excluded |= {inner for module in compiled for inner in module.modules()}
-    excluded |= {module for module in names if getattr(module, "sparse", False)} | (
-        _tied_or_hooked_modules(names) if has_separate_memory else set()
-    )
-    calls = [call for call in calls if call.output_size_and_dtype and excluded.isdisjoint(call.module.modules())]
+    excluded = _find_excluded_modules(names, excluded_classes, has_separate_memory=has_separate_memory)
+    compiled = any(map(is_compiled, names))
+    calls = [call for call in calls if call.output_size_and_dtype]
+    exclusions = [(0, "")]  # what is wrong with a layer, after that layer's FLOPs
+    for call in _best_chain_to_pipeline(calls, num_stages):
+        exclusions += [
+            (call.flops, f"{names[each]} {excluded[each]}") for each in call.module.modules() if each in excluded
+        ]
+    calls = [call for call in calls if excluded.keys().isdisjoint(call.module.modules())]
     chain: LayerChain | None = None
-    why = _COMPILED_LAYERS_TEXT if compiled else _LAYER_REQUIREMENTS_TEXT
+    why = _COMPILED_LAYERS_TEXT if compiled else LAYER_REQUIREMENTS_TEXT
 
     def record_chain(layer_calls: dict[int, LayerCall], inputs: list[Tensor]) -> Tensor:
         nonlocal chain
@@ -114,15 +123,14 @@ def propose_layer_chain(
             is_input_batched,
             is_random,
             activation_bytes,
-            host_free_bytes,
+            max(exclusions, key=itemgetter(0))[1],
         )
         return torch.zeros(**best_calls[-1].output_size_and_dtype, device=x.device)
 
     while len(best_calls := _best_chain_to_pipeline(calls, num_stages)) >= num_stages:
         try:
             layers = [
-                PipelineLayer(call.module, LayerCall(names[call.module], call.num_trailing_nones))
-                for call in best_calls
+                PipelineLayer(call.module, LayerCall(names[call.module], call.other_outputs)) for call in best_calls
             ]
             load_random_states(rng_states)  # with the same RNG states, a model with layer dropout skips the same layers
             with force_eager_mode():
@@ -132,6 +140,9 @@ def propose_layer_chain(
             calls.remove(best_calls[0])  # the model did not call the first layer as recorded, so drop that candidate
         except LayerNotDeferrableError as error:
             best_calls[error.layer_index].must_end_chain = True
+            reason = error.why or "the model uses its output for more than the next layer"
+            failed = best_calls[error.layer_index]
+            exclusions.append((failed.flops, f"{names[failed.module]}: {reason}"))
             if error.why:
                 why = error.why
                 calls.remove(best_calls[error.layer_index])
@@ -143,6 +154,20 @@ def propose_layer_chain(
         why=why,
         fix=f"--layout pipeline:{len(best_calls)}" if len(best_calls) > 1 else fallback_fix,
     )
+
+
+def _find_excluded_modules(
+    modules: Collection[nn.Module], excluded_classes: Collection[type], *, has_separate_memory: bool
+) -> dict[nn.Module, str]:
+    """Returns the modules that must stay in the worker, each with the reason."""
+    modules_by_reason = {
+        "changes more than its output": [each for each in modules if isinstance(each, tuple(excluded_classes))],
+        "has hooks": [*filter(has_hooks, modules)],
+        "is compiled": [inner for each in modules if is_compiled(each) for inner in each.modules()],
+        "has sparse gradients": [each for each in modules if getattr(each, "sparse", False)],
+        "has a tied weight or a gradient hook": [*_tied_or_hooked_modules(modules)] if has_separate_memory else [],
+    }
+    return {module: reason for reason, excluded in modules_by_reason.items() for module in excluded}
 
 
 def _tied_or_hooked_modules(modules: Collection[nn.Module]) -> set[nn.Module]:
@@ -233,23 +258,22 @@ def _trace_module_calls(model: nn.Module, run: Callable[[], Any]) -> tuple[list[
         stack.append(calls[-1])
         states.append(torch.get_rng_state())
 
-    def after_forward(module: nn.Module, inputs: tuple[Any, ...], output: Any) -> None:
+    def after_forward(module: nn.Module, inputs: tuple[Any, ...], kwargs: dict[str, Any], output: Any) -> None:
         call = stack.pop()
         call.uses_rng = not torch.equal(states.pop(), torch.get_rng_state())
         call.flops += counter.total_flops
         call.activation_bytes += counter.total_output_bytes
         first, *rest = output if isinstance(output, tuple) and output else (output,)
-        if (
-            isinstance(first, Tensor)
-            and first_tensor_argument(inputs) is not None
-            and all(item is None for item in rest)
-        ):
+        x = first_tensor_argument(inputs)
+        arguments: list[tuple[int | str, Any]] = [*enumerate(inputs), *kwargs.items()]
+        key_by_id = {id(value): key for key, value in arguments if isinstance(value, Tensor) and value is not x}
+        if isinstance(first, Tensor) and x is not None and all(item is None or id(item) in key_by_id for item in rest):
             call.output_size_and_dtype = {"size": first.shape, "dtype": first.dtype}
-            call.num_trailing_nones = len(rest) if first is not output else -1
+            call.other_outputs = None if first is output else tuple(key_by_id.get(id(item)) for item in rest)
             producers(first).append(call)
 
     handles = [module.register_forward_pre_hook(before_forward) for module in model.modules()]
-    handles += [module.register_forward_hook(after_forward) for module in model.modules()]
+    handles += [module.register_forward_hook(after_forward, with_kwargs=True) for module in model.modules()]
     try:
         with counter:
             run()

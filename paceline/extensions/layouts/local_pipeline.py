@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
-from torch import nn
+from torch import nn, optim
 
 from paceline.config import parse_layout
 from paceline.core.memory.channel import ChannelClosedError
@@ -18,13 +18,15 @@ from paceline.core.worker.worker import Worker
 from paceline.errors import format_warning
 from paceline.extensions.layouts.multi_gpu_pipeline import MultiGpuPipeline, select_stage_devices
 from paceline.extensions.layouts.pipelined_model import PipelinedModel, install_model_pipeline
+from paceline.protocol.messages import STAGE_IDLE
 
 
 class LocalPipelineExtension(Extension):
-    def __init__(self, worker: Worker, context: ProcessContext, notify_user: Callable[[str], None]) -> None:
+    def __init__(self, worker: Worker, context: ProcessContext, notify_user: Callable[..., None]) -> None:
         self._worker = worker
         self._context = context
         self._notify_user = notify_user
+        self._pipelines = list[PipelinedModel]()
 
     def after_wrap_model(self, model: nn.Module) -> None:
         num_stages, num_microbatches = parse_layout(self._context.job.layout)
@@ -37,6 +39,12 @@ class LocalPipelineExtension(Extension):
         else:
             pipeline = install_model_pipeline(model, num_stages, num_microbatches, self._notify_user, waiting)
         atexit.register(self._report_peak_memory_or_nonuse, pipeline)
+        self._pipelines.append(pipeline)
+
+    def after_applied_step(self, optimizer: optim.Optimizer) -> None:
+        for pipeline in self._pipelines:
+            if report := pipeline.take_idle_report():
+                self._notify_user(report, STAGE_IDLE)
 
     def _notify_parameters_moved(self) -> None:
         for dist_optimizer in self._worker.dist_optimizers:

@@ -18,10 +18,13 @@ from torch._subclasses import FakeTensorMode
 
 from paceline.core.patches import patch_list
 from paceline.errors import ConfigError
+from paceline.extensions.layouts.call_overrides import remove_call_overrides
+from paceline.extensions.layouts.host_partitioning import StageResources
 from paceline.extensions.layouts.layer_calls import LayerCall, run_layers
 from paceline.extensions.layouts.layer_tracing import propose_layer_chain
 from paceline.extensions.layouts.layout_memory import MemoryEstimate, param_and_grad_bytes_by_process
-from paceline.extensions.layouts.pipelined_model import PipelinedModel, install_model_pipeline, remove_call_overrides
+from paceline.extensions.layouts.pipelined_model import PipelinedModel, install_model_pipeline
+from paceline.system import host_limits
 
 
 class StopAtBackward(SystemExit):
@@ -85,6 +88,12 @@ class MemoryEstimator:
         pipeline.choose_layers_to_pipeline = partial(  # type: ignore[method-assign]
             propose_layer_chain, num_stages=self._num_stages, has_separate_memory=self._has_separate_memory
         )
+        if self._has_separate_memory:  # assumes Adam, and hosts like this one
+            free_bytes = host_limits.page_cache_capacity_bytes()
+            pipeline.stage_resources = [
+                StageResources("", "", free_bytes, trained_copies=4 if stage else 6)
+                for stage in range(self._num_stages)
+            ]
         self._pipelined_models.append((model, pipeline))
 
     def measure_activations(self) -> None:

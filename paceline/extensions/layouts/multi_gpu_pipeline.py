@@ -26,6 +26,7 @@ from torch.utils import _pytree as pytree
 from paceline.core.memory.run_state import ReportWaiting
 from paceline.core.process.gpu_assignment import devices_from_env, splits_model_within_process
 from paceline.errors import ConfigError
+from paceline.extensions.layouts.call_overrides import override_model_call
 from paceline.extensions.layouts.deferred_layers import DeferredTensor, patch_autograd_function
 from paceline.extensions.layouts.equivalence_check import BatchFingerprints, fingerprint_forward_backward
 from paceline.extensions.layouts.layer_calls import (
@@ -41,11 +42,10 @@ from paceline.extensions.layouts.layer_partitioning import (
     partition_layers,
 )
 from paceline.extensions.layouts.layer_tracing import LayerChain, propose_layer_chain
-from paceline.extensions.layouts.pipeline_schedule import split_into_micro_batches
+from paceline.extensions.layouts.micro_batches import split_into_micro_batches
 from paceline.extensions.layouts.pipelined_model import (
     PipelinedModel,
     check_not_compiled,
-    override_model_call,
     raise_runtime_error,
 )
 from paceline.extensions.layouts.run_and_restore import run_and_restore_state
@@ -104,7 +104,7 @@ class MultiGpuPipeline(PipelinedModel):
         on_parameters_moved: Callable[[], None],
         report_waiting: ReportWaiting = nullcontext,
     ) -> None:
-        super().__init__(len(devices), num_micro_batches, notify_user, report_waiting, None)
+        super().__init__(len(devices), num_micro_batches, notify_user, report_waiting)
         self.stage_names = [*map(str, devices)]
         self._devices = devices
         self._on_parameters_moved = on_parameters_moved
@@ -160,7 +160,9 @@ class MultiGpuPipeline(PipelinedModel):
             _TRAINING_MEMORY_FACTOR * weight_bytes + activation_bytes
             for weight_bytes, activation_bytes in zip(weights, chain.activation_bytes, strict=True)
         ]
-        self._layer_boundaries = partition_layers(chain.layer_flops, self._num_stages, sizes, free_bytes)
+        self._layer_boundaries = partition_layers(
+            chain.layer_flops, self._num_stages, [sizes] * self._num_stages, free_bytes
+        )
 
     def _plan_pipeline(
         self, model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any], original_call: Callable[[], Any]

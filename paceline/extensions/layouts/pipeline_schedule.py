@@ -19,7 +19,6 @@ from torch.autograd.graph import get_gradient_edge
 from paceline.core.memory.run_state import ReportWaiting
 from paceline.core.params.flat_layout import is_remote
 from paceline.errors import ConfigError, format_warning
-from paceline.extensions.layouts.deferred_layers import LayerNotDeferrableError
 from paceline.extensions.layouts.forked_stages import ForkedStages
 from paceline.extensions.layouts.layer_calls import (
     LayerCall,
@@ -30,7 +29,9 @@ from paceline.extensions.layouts.layer_calls import (
     suspend_activation_checkpointing,
 )
 from paceline.extensions.layouts.layer_tracing import LayerChain
+from paceline.extensions.layouts.micro_batches import find_batched_inputs, split_into_micro_batches
 from paceline.network.tensor_channel import TensorHeader
+from paceline.network.tensor_commands import encode_argument
 from paceline.system.process_memory import peak_bytes_per_process
 
 
@@ -62,6 +63,7 @@ class GPipeSchedule:
         # Handle to the stages, remote or forked; None until local stages are first needed.
         self._stages_handle: Any = remote
         self.num_batches_started = 0
+        self.idle_percentages = list[int]()  # of each stage after the worker
         self.batch_ids_to_free: list[int] = []  # IDs of finished forward passes, whose activations the stages may free
         self._num_pending_gradients = 0  # micro-batches whose gradients the worker has not received yet
         self._last_sent_layer_settings = read_layer_settings(layers)
@@ -85,20 +87,22 @@ class GPipeSchedule:
         """Passes a batch through the layers in ``calls``. ``inputs``: the first layer's input, then all other tensors
         that the model passed to these layers."""
         layers = [self._layers[index] for index in calls]
+        arguments = {index: call.encoded_arguments for index, call in calls.items()}
+        new_arguments = {
+            i: each for i, each in arguments.items() if each != self._layer_chain.layers[i].encoded_arguments
+        }
+        if new_arguments:
+            layers = [self._layers[index].with_arguments(each) for index, each in arguments.items()]
         local_layers = layers[: sum(index < self._layer_boundaries[1] for index in calls)]
-        if self._remote_stages is not None:
-            if [call.encoded_arguments for call in calls.values()] != [
-                call.encoded_arguments for call in self._layer_chain.layers
-            ]:
-                raise LayerNotDeferrableError(0)
         # If all called layers belong to one stage, there is nothing to pipeline, so run them here.
-        elif len({bisect(self._layer_boundaries, index) for index in calls}) == 1:
+        if self._remote_stages is None and len({bisect(self._layer_boundaries, index) for index in calls}) == 1:
             return run_layers(layers, inputs[0], inputs[1:])
         stages, previous_stages = self._prepare_stages_for_batch()
         if stages is None:
             return run_layers(layers, inputs[0], inputs[1:])
         trains = torch.is_grad_enabled()
-        slices = split_into_micro_batches(inputs, self._layer_chain.is_input_batched, self._max_micro_batches)
+        is_batched = find_batched_inputs(inputs, self._layer_chain.is_input_batched, is_as_traced=not new_arguments)
+        slices = split_into_micro_batches(inputs, is_batched, self._max_micro_batches)
         num_micro_batches = len(slices)
         settings = read_layer_settings(self._layers)
         sent_settings = self._last_sent_layer_settings
@@ -112,6 +116,7 @@ class GPipeSchedule:
             num_micro_batches,
             trains,
             seed=seed,
+            argument=encode_argument(new_arguments) if new_arguments else b"",
             changed_attributes={
                 key: value for key, value in settings.items() if key not in sent_settings or sent_settings[key] != value
             },
@@ -247,6 +252,7 @@ class GPipeSchedule:
         with self._report_waiting(), batch.stages as (first_stage, _):
             header, tensors = _raise_if_stage_failed(*first_stage.receive())
         self._num_pending_gradients -= 1
+        self.idle_percentages = [*header.argument]
         return tensors, {} if self._num_pending_gradients else self._stages_handle.collect_gradients(
             header.has_grad_mask
         )
@@ -307,25 +313,6 @@ class _ConcatMicroBatchesFunction(torch.autograd.Function):
     def backward(ctx: Any, gradient: Tensor) -> Any:
         ctx.batch.schedule.send_output_gradient(ctx.batch, gradient)
         return None, torch.zeros((), device="cpu"), None
-
-
-def split_into_micro_batches(
-    inputs: Sequence[Tensor], is_input_batched: Sequence[bool] | None, num_micro_batches: int
-) -> list[tuple[Tensor, ...]]:
-    """Splits the layers' input tensors ``inputs`` into at most ``num_micro_batches`` micro-batches.
-    ``is_input_batched`` tells for each tensor after the first whether its first dimension is the batch; other tensors
-    go whole to every micro-batch. If ``is_input_batched`` is None, the batch is not split."""
-    rows = 1 if is_input_batched is None else len(inputs[0])
-    num_micro_batches = max(min(num_micro_batches, rows), 1)
-    # For each tensor, whether to split it. The list has extra entries if the model has skipped layers.
-    flags = [True, *(is_input_batched or [False] * len(inputs[1:]))]
-    slices = [
-        tensor.tensor_split(num_micro_batches)
-        if num_micro_batches > 1 and flag and len(tensor) == rows
-        else [tensor] * num_micro_batches
-        for tensor, flag in zip(inputs, flags, strict=False)
-    ]
-    return list(zip(*slices, strict=True))
 
 
 def _raise_if_stage_failed(header: TensorHeader, tensors: list[Tensor]) -> tuple[TensorHeader, list[Tensor]]:

@@ -3,6 +3,7 @@ from the worker, shares the parameters' memory with the worker, and ends with th
 
 from __future__ import annotations
 
+import time
 import traceback
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -11,6 +12,7 @@ from multiprocessing.connection import wait
 from typing import TYPE_CHECKING, Any
 
 import torch
+from msgspec import msgpack
 from msgspec.structs import replace
 from torch import Tensor, nn
 
@@ -36,7 +38,7 @@ _tensor_data_descriptor: Any = torch.Tensor.data
 class StageAssignment:
     layers: Sequence[PipelineLayer]
     parameters: Sequence[nn.Parameter]
-    gradients: Sequence[Tensor]  # a gradient for each parameter, in memory shared with the worker
+    gradients: list[Tensor]  # a gradient for each parameter, in memory shared with the worker
 
 
 class PipelineStage:
@@ -62,6 +64,8 @@ class PipelineStage:
         # (ID of the forward pass, micro-batch index) -> this stage's inputs and output, kept for the backward pass
         self._saved_activations: dict[tuple[int, int], tuple[list[Tensor], Tensor]] = {}
         self._grad_versions_before_backward: list[int] = []
+        self._first_batch_time_s: float | None = None
+        self._idle_s = 0.0
 
     def serve(self) -> None:
         """Computes micro-batches until the worker ends. Then raises ChannelClosedError."""
@@ -69,7 +73,11 @@ class PipelineStage:
             remove_post_accumulate_hooks(parameter)
         while True:
             # Handle only one ready connection per poll, since ``_handle_message`` may also drain the others.
-            self._handle_message(wait(self._channels_to_poll())[0])
+            start_s = time.monotonic()
+            channel = wait(self._channels_to_poll())[0]
+            if self._first_batch_time_s is not None:
+                self._idle_s += time.monotonic() - start_s
+            self._handle_message(channel)
 
     def _channels_to_poll(self) -> list[Any]:
         return [self._prev_channel, self._next_channel]
@@ -101,6 +109,13 @@ class PipelineStage:
     def _forward(self, header: TensorHeader, x: Tensor, *extra_inputs: Tensor) -> tuple[TensorHeader, list[Tensor]]:
         if header.microbatch == 0:
             self._apply_batch_settings(header)
+        if header.needs_backward and self._first_batch_time_s is None:
+            self._first_batch_time_s = time.monotonic()
+        arguments = msgpack.decode(header.argument, type=dict[int, Any]) if header.argument else {}
+        layers = [
+            layer.with_arguments(arguments[index]) if index in arguments else layer
+            for index, layer in enumerate(self._layer_assignment.layers, self._layer_range.start)
+        ]
         inputs = [
             tensor.requires_grad_(bool(flag))
             for tensor, flag in zip((x, *extra_inputs), header.requires_grad_mask, strict=True)
@@ -108,8 +123,8 @@ class PipelineStage:
         with torch.set_grad_enabled(header.needs_backward):
             torch.set_autocast_enabled("cpu", bool(header.autocast_dtype))
             try:
-                used = header.used_layers_mask[self._layer_range] or bytes([1]) * len(self._layer_assignment.layers)
-                y = run_layers([*compress(self._layer_assignment.layers, used)], x, extra_inputs)
+                used = header.used_layers_mask[self._layer_range] or bytes([1]) * len(layers)
+                y = run_layers([*compress(layers, used)], x, extra_inputs)
             finally:
                 torch.set_autocast_enabled("cpu", False)  # the backward pass reuses the forward pass's dtypes
         if header.needs_backward:
@@ -136,7 +151,8 @@ class PipelineStage:
         if header.microbatch == 0:
             first = len(header.grad_reset_mask) - len(parameters)
             for parameter, buffer, overwrite in zip(parameters, gradients, header.grad_reset_mask[first:], strict=True):
-                parameter.grad = buffer.zero_() if overwrite else buffer
+                if parameter.requires_grad:
+                    parameter.grad = buffer.zero_() if overwrite else buffer
             header = replace(header, grad_reset_mask=header.grad_reset_mask[:first])
             self._grad_versions_before_backward = [buffer._version for buffer in gradients]
         # The backward pass handles the micro-batches in reverse order.
@@ -157,4 +173,5 @@ class PipelineStage:
         # Adds the later stages' gradients for inputs that several stages use.
         for input_gradient, later_gradient in zip(input_gradients[1:], extra_gradients, strict=False):
             input_gradient += later_gradient
-        return header, input_gradients
+        idle_percentage = round(100 * self._idle_s / (time.monotonic() - (self._first_batch_time_s or 0.0)))
+        return replace(header, argument=bytes([idle_percentage]) + header.argument), input_gradients

@@ -8,12 +8,11 @@ finds gradients in ``parameter.grad``.
 from __future__ import annotations
 
 import random
-import weakref
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
-from functools import partial, wraps
+from functools import partial
 from itertools import pairwise
-from typing import Any, Protocol
+from typing import Any
 
 import numpy as np
 import torch
@@ -23,12 +22,14 @@ from torch import Tensor, nn
 from paceline.core.memory.run_state import ReportWaiting
 from paceline.core.process.run_in_fork import ForkFailedError
 from paceline.errors import ConfigError, format_warning
+from paceline.extensions.layouts.attention_cache import call_without_default_cache
+from paceline.extensions.layouts.call_overrides import list_overridden_models, override_model_call
 from paceline.extensions.layouts.deferred_layers import (
-    LayerNotDeferrableError,
     patch_autograd_function,
     run_with_deferred_layers,
 )
 from paceline.extensions.layouts.equivalence_check import BatchFingerprints, fingerprint_forward_backward
+from paceline.extensions.layouts.host_partitioning import StageResources
 from paceline.extensions.layouts.layer_calls import (
     LayerCall,
     PipelineLayer,
@@ -41,10 +42,11 @@ from paceline.extensions.layouts.layer_calls import (
 from paceline.extensions.layouts.layer_partitioning import (
     cannot_pipeline_error,
     choose_verified_layers,
-    partition_chain,
+    partition_layers,
 )
-from paceline.extensions.layouts.layer_tracing import LayerChain, propose_layer_chain
+from paceline.extensions.layouts.layer_tracing import LAYER_REQUIREMENTS_TEXT, LayerChain, propose_layer_chain
 from paceline.extensions.layouts.pipeline_schedule import GPipeSchedule
+from paceline.extensions.layouts.resource_measurement import make_partitioner
 
 DEFAULT_MAX_MICRO_BATCHES = 4
 # Minimum FLOPs per parameter in a micro-batch; equivalent to a linear layer with 128 input rows. With smaller
@@ -56,11 +58,7 @@ _RECHECK_BATCH_INDICES = {16**power for power in range(2, 16)}
 # If one process does more than this fraction of the FLOPs, the user is warned that pipelining is useless.
 _MAX_STAGE_FLOPS_FRACTION = 0.9
 
-# A function that runs in place of ``model(*args, **kwargs)``. Its arguments: the model, args, kwargs, and a function
-# that makes the original call.
-ModelCallOverride = Callable[[nn.Module, tuple[Any, ...], dict[str, Any], Callable[[], Any]], Any]
-_LAYER_USE_CHANGED_TEXT = "the model uses its layers in another way than with its first batch, or they have new hooks"
-_call_overrides: weakref.WeakKeyDictionary[nn.Module, ModelCallOverride] = weakref.WeakKeyDictionary()
+LAYER_USE_CHANGED_TEXT = "the model uses its layers in another way than with its first batch, or they have new hooks"
 
 
 def install_model_pipeline(
@@ -70,10 +68,16 @@ def install_model_pipeline(
     num_micro_batches: int,
     notify_user: Callable[[str], None],
     report_waiting: ReportWaiting = nullcontext,  # a context manager that reports this process as waiting, not as stuck
-    remote_starter: RemoteStageStarter | None = None,
 ) -> PipelinedModel:
     """Spreads the layers of ``model`` over ``num_stages`` processes, from its first training batch on. Raises
     ConfigError."""
+    pipeline = PipelinedModel(num_stages, num_micro_batches, notify_user, report_waiting)
+    intercept_calls(model, pipeline)
+    return pipeline
+
+
+def intercept_calls(model: nn.Module, pipeline: PipelinedModel) -> None:
+    """Raises ConfigError."""
     if any(parameter.device.type != "cpu" for parameter in model.parameters()):
         raise cannot_pipeline_error(
             model, "it is on a GPU, and only paceline run spreads layers over GPUs, those of one machine"
@@ -81,9 +85,7 @@ def install_model_pipeline(
     check_not_compiled(model)
     patch_reentrant_checkpointing()
     patch_autograd_function()
-    pipeline = PipelinedModel(num_stages, num_micro_batches, notify_user, report_waiting, remote_starter)
     override_model_call(model, pipeline.call_model)
-    return pipeline
 
 
 def check_not_compiled(model: nn.Module) -> None:
@@ -94,46 +96,11 @@ def check_not_compiled(model: nn.Module) -> None:
         )
 
 
-def override_model_call(model: nn.Module, run: ModelCallOverride) -> None:
-    """Makes ``model(...)`` call ``run`` instead. Patches the model's class and adds no attribute to ``model``, so
-    copies of the model are not affected."""
-    model_class: Any = type(model)
-    if not hasattr(model_class.__call__, "spreads"):
-        model_class.__call__ = _wrap_module_call(model_class.__call__)
-    _call_overrides[model] = run
-
-
-def remove_call_overrides(model: nn.Module) -> None:
-    for module in model.modules():
-        _call_overrides.pop(module, None)
-
-
-def _wrap_module_call(original_call: Callable[..., Any]) -> Callable[..., Any]:
-    @wraps(original_call)
-    def call(model: nn.Module, *args: Any, **kwargs: Any) -> Any:
-        run = None if torch.compiler.is_compiling() else _call_overrides.get(model)
-        if run is None:
-            return original_call(model, *args, **kwargs)
-        return run(model, args, kwargs, lambda: original_call(model, *args, **kwargs))
-
-    call.spreads = True  # type: ignore[attr-defined]
-    return call
-
-
-class RemoteStageStarter(Protocol):
-    """Connects a worker with its pipeline stages on other hosts."""
-
-    def agree_on_layers(self, decide: Callable[[], LayerChain]) -> LayerChain:
-        """Calls ``decide`` in worker 0, and returns the result in all workers. Raises ConfigError if this fails."""
-
-    def start_stages(self, model: nn.Module, layers: Sequence[PipelineLayer], bounds: Sequence[int]) -> Any:
-        """Starts the pipeline stages on the other hosts. Returns a handle to them, with the methods of
-        ``ForkedStages``."""
-
-
 class PipelinedModel:
     """Runs one model as a pipeline over several processes. For batches without gradients, as in an evaluation, the
-    worker computes all layers itself, unless the stages are on other hosts (``remote_starter``)."""
+    worker computes all layers itself."""
+
+    has_separate_memory = False
 
     def __init__(
         self,
@@ -141,13 +108,12 @@ class PipelinedModel:
         num_micro_batches: int,
         notify_user: Callable[[str], None],
         report_waiting: ReportWaiting,
-        remote_starter: RemoteStageStarter | None,
     ) -> None:
         self._num_stages = num_stages
         self._num_micro_batches = num_micro_batches
         self._notify_user = notify_user
         self._report_waiting = report_waiting
-        self._remote_stage_starter = remote_starter
+        self.stage_resources: Sequence[StageResources] = ()  # empty if the processes share a host's memory
         # Process names shown to the user.
         self.stage_names = ["worker", *(f"stage {stage}" for stage in range(1, num_stages))]
         self.is_planned = False  # True once the first batch has shown which layers can be spread
@@ -156,11 +122,18 @@ class PipelinedModel:
         self._schedule: GPipeSchedule | None = None
         self._has_warned_of_unpipelined_batch = False
         self._num_batches_seen = 0
-        self._is_eval_pipelined = remote_starter is not None  # True if evaluation batches also go through the pipeline
+        self._idle_report = ""
+        self._is_eval_pipelined = False  # True if evaluation batches also go through the pipeline
 
     def peak_memory_bytes(self) -> list[int]:
         """Returns the peak memory of the worker and of each stage in bytes. Empty if there are no stages."""
         return self._schedule.peak_memory_bytes() if self._schedule is not None else []
+
+    def take_idle_report(self) -> str:
+        """Returns the text of a STAGE_IDLE notice if the stages' idle time has changed, else ""."""
+        report = " ".join(map(str, self._schedule.idle_percentages)) if self._schedule is not None else ""
+        previous, self._idle_report = self._idle_report, report
+        return report if report != previous else ""
 
     def close(self) -> None:
         """Ends the stage processes. The next training batch starts new ones."""
@@ -170,8 +143,14 @@ class PipelinedModel:
     def call_model(
         self, model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any], original_call: Callable[[], Any]
     ) -> Any:
-        if not self._is_eval_pipelined and not (model.training and torch.is_grad_enabled()):
-            return original_call()
+        pipelined_call = partial(self._call_pipelined, model, args, kwargs, original_call)
+        if model.training and torch.is_grad_enabled():
+            return call_without_default_cache(model, kwargs, pipelined_call)
+        return pipelined_call() if self._is_eval_pipelined else original_call()
+
+    def _call_pipelined(
+        self, model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any], original_call: Callable[[], Any]
+    ) -> Any:
         if not self.is_planned:
             self._plan_pipeline(model, args, kwargs, original_call)
             self.is_planned = True
@@ -184,18 +163,15 @@ class PipelinedModel:
             self._recheck_equivalence(model, args, kwargs)
         if self._layer_chain is None:
             return original_call()
-        if self._remote_stage_starter is not None:
-            try:
-                return run_with_deferred_layers(self._layers, original_call, self.compute_layers)
-            except LayerNotDeferrableError:
-                why = "other hosts compute them, so each batch must use them in the same way, with their own parameters"
-                raise ConfigError(_LAYER_USE_CHANGED_TEXT, why=why, fix="run without --layout") from None
+        return self._run_batch(original_call)
+
+    def _run_batch(self, original_call: Callable[[], Any]) -> Any:
         self.was_batch_pipelined = False
         output = run_with_deferred_layers(self._layers, original_call, self.compute_layers, self.recompute_layers)
         if not self.was_batch_pipelined and not self._has_warned_of_unpipelined_batch and torch.is_grad_enabled():
             self._has_warned_of_unpipelined_batch = True
             why = "these batches are not computed in parallel: the result is correct, but slower"
-            self._notify_user(format_warning(_LAYER_USE_CHANGED_TEXT, why=why))
+            self._notify_user(format_warning(LAYER_USE_CHANGED_TEXT, why=why))
         return output
 
     # --- which layers are spread ---
@@ -205,27 +181,20 @@ class PipelinedModel:
     ) -> None:
         """Decides which process gets which layers. If the layers of the script's largest model cannot be spread, raises
         ConfigError. A smaller model that cannot be spread stays in the worker."""
-        choice = partial(self.choose_layers_to_pipeline, model, args, kwargs)
         try:
             with self._report_waiting():
-                chain = (
-                    choice()
-                    if self._remote_stage_starter is None
-                    else self._remote_stage_starter.agree_on_layers(choice)
-                )
+                chain = self.choose_layers_to_pipeline(model, args, kwargs)
         except ForkFailedError as error:
             # Call the model in this process first, so that a bug in the script raises its own error.
             original_call()
             raise cannot_pipeline_error(model, f"its first batch could not be tried: {error}") from None
         except ConfigError as error:
-            if _num_trainable_params(model) == max(map(_num_trainable_params, _call_overrides)):
+            if _num_trainable_params(model) == max(map(_num_trainable_params, list_overridden_models())):
                 raise
             self._notify_user(f"{error.what}; each worker computes it alone")
             return
         self.partition_layer_chain(model, chain)
         self._report_stage_assignments(chain)
-        if self._remote_stage_starter is not None:
-            self._create_schedule(self._remote_stage_starter.start_stages(model, self._layers, self._layer_boundaries))
 
     def _recheck_equivalence(self, model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         """Checks again that the pipeline gives the same results as a single process. A layer may start to mix the
@@ -261,24 +230,25 @@ class PipelinedModel:
         max_work, busiest = max((work, name) for name, (_, _, work) in zip(self.stage_names, assignments, strict=True))
         if max_work > _MAX_STAGE_FLOPS_FRACTION:
             what = f"{busiest} has {max_work:.0%} of the work, so a batch takes about as long as without a layout"
-            self._notify_user(format_warning(what, why="its layers cannot be spread", fix="run without --layout"))
+            why = f"its layers cannot be spread: {chain.exclusion_reason or LAYER_REQUIREMENTS_TEXT}"
+            if self.stage_resources and sum(chain.layer_flops) > chain.model_flops / 2 > max(chain.layer_flops):
+                why = "the other machines are much slower, or have little memory"
+            self._notify_user(format_warning(what, why=why, fix="run without --layout"))
 
     def choose_layers_to_pipeline(self, model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> LayerChain:
         rng_states = random.getstate(), np.random.get_state()  # each forked copy then draws the same random numbers
 
         def observe_batch(chain: LayerChain | None, use_float64: bool) -> BatchFingerprints:
             """Runs the trial batch with ``chain`` pipelined, or unpipelined if None. Is called only in forked copies of
-            this process, so it may change ``self``."""
+            this process, so it may change the model."""
             random.setstate(rng_states[0])
             np.random.set_state(rng_states[1])
-            self.is_planned = True
-            self._remote_stage_starter = None
-            self._report_waiting = nullcontext
-            self._notify_user = raise_runtime_error
-            self._layer_chain = chain
+            trial = install_model_pipeline(model, self._num_stages, self._num_micro_batches, raise_runtime_error)
+            trial.is_planned = True
+            trial.stage_resources = self.stage_resources
             if chain is not None:
                 # ``uses_rng=False`` keeps the pipeline from drawing a seed from the RNG.
-                self.partition_layer_chain(model, replace(chain, uses_rng=False))
+                trial.partition_layer_chain(model, replace(chain, uses_rng=False))
             return fingerprint_forward_backward(model, args, kwargs, use_float64=use_float64)
 
         propose_layers = partial(
@@ -287,7 +257,7 @@ class PipelinedModel:
             args,
             kwargs,
             num_stages=self._num_stages,
-            has_separate_memory=self._remote_stage_starter is not None,
+            has_separate_memory=self.has_separate_memory,
         )
         return choose_verified_layers(
             model, propose_layers, observe_batch, self._notify_user, previous_chain=self._layer_chain
@@ -300,7 +270,10 @@ class PipelinedModel:
         self._num_micro_batches = self._num_micro_batches or min(
             max(sum(chain.layer_flops) // (_MIN_FLOPS_PER_PARAMETER * max(weights, 1)), 1), DEFAULT_MAX_MICRO_BATCHES
         )
-        self._layer_boundaries = partition_chain(model, chain, self._num_stages)
+        if self.stage_resources:
+            self._layer_boundaries = make_partitioner(model, chain, self.stage_resources).partition(chain.layer_flops)
+        else:
+            self._layer_boundaries = partition_layers(chain.layer_flops, self._num_stages)
         self._create_schedule()
 
     def _create_schedule(self, remote: Any = None) -> None:

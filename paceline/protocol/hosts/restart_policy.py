@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
+from itertools import cycle, islice
 
 from paceline.errors import ReplayError, ServerLost, WorkersLost
 
@@ -43,3 +44,10 @@ def choose_server_hosts(
     """Returns the hosts of the parameter servers. The coordinator's host is always the first, even if excluded."""
     others = sorted(set(available_hosts) - {coordinator_host, *excluded_hosts})
     return [coordinator_host, *others][:max_hosts]
+
+
+def choose_stage_hosts(host_by_process: Sequence[int], num_workers: int) -> list[int]:
+    """Returns the host of each worker and its stages, given the processes that the remaining hosts had. A worker keeps
+    one stage, if need be on a shared host, since only a pipeline checks that the model fits."""
+    num_stages = max(len(host_by_process) // num_workers, 2)
+    return [*islice(cycle(host_by_process), num_workers * num_stages)]

@@ -24,7 +24,7 @@ from paceline.events import Notice, Record
 from paceline.hosts.links.proxy_endpoints import ProxyEndpoints
 from paceline.protocol.hosts.cluster_membership import RenumberRanks, SetWaitReason
 from paceline.protocol.hosts.member_table import MachineReport, Member, MemberTable
-from paceline.protocol.hosts.restart_policy import choose_server_hosts
+from paceline.protocol.hosts.restart_policy import choose_server_hosts, choose_stage_hosts
 from paceline.starters.actor_task import RemoteProcessTask
 from paceline.starters.agent.agent_config import AgentConfig, plans_growth
 from paceline.starters.agent.agent_messages import HOST_UNREACHABLE_EXIT_CODE, StartWorker, TrainingProgress
@@ -59,6 +59,7 @@ class AgentStarter:
         self._reserved_port_sockets = reserved_port_sockets
         self._launcher: LauncherClient | None = None  # None until training has started for the first time
         self._attempts = count(1)
+        self._stage_hosts = list[int]()  # with --layout: the machine of each worker, followed by those of its stages
         self._trained_ranks = SimpleQueue[int]()
         self._failed_ranks = SimpleQueue[int]()
         self._exit_stack = ExitStack()
@@ -74,7 +75,7 @@ class AgentStarter:
             self._renumber_surviving_hosts(self._launcher)
         table = self._cluster.table
         starting_ranks = table.starting_ranks(self._available_hosts)
-        job = self._fit_job_to_hosts(table, len(starting_ranks) // self._requested_job.stages)
+        job = self._fit_job_to_hosts(table, starting_ranks)
         self._job = job
         self._saved_job = self._requested_job  # in config.toml, where the launcher writes it at its start
         self._due_time_s_by_process = dict[ProcessId, float]()  # process to start -> the earliest time for its start
@@ -93,6 +94,7 @@ class AgentStarter:
         )
         assert table.leader.address is not None
         has_other_hosts = len(table.members) > 1 or self._can_grow
+        members = [table[host] for host in self._stage_hosts] or [*table.member_by_rank.values()]
         endpoints = ProxyEndpoints(
             table.leader.address[0],
             ports,
@@ -101,7 +103,7 @@ class AgentStarter:
             job.insecure,
             server_ports,
             _FIRST_CONNECT_TIMEOUT_S,
-            tuple(member.name for member in table.member_by_rank.values())[:: job.stages],
+            tuple(member.name for member in members)[:: job.stages],
             reserve_file_port(config.listen_host, job, self._exit_stack) if has_other_hosts else 0,
         )
         placement = Placement(job, endpoints)
@@ -124,8 +126,7 @@ class AgentStarter:
 
     def _renumber_surviving_hosts(self, launcher: LauncherClient) -> None:
         """First waits a moment, since a dead process may be noticed before its machine is known to be lost. With
-        pipeline stages, waits for all their machines. Raises WorkersLost if one does not return, Interrupted if the run
-        is stopped."""
+        pipeline stages, gives their machines time to return. Raises Interrupted if the run is stopped."""
         cluster = self._cluster
         start_s = time.monotonic()
         has_lost_host = False
@@ -134,11 +135,9 @@ class AgentStarter:
             nonlocal has_lost_host
             waited_s = time.monotonic() - start_s
             has_lost_host |= any(cluster.table[host].is_lost for host in self._available_hosts)
-            if self._job.stages == 1 or all(each.is_connected for each in cluster.table.member_by_rank.values()):
+            if all(cluster.table[host].is_connected for host in self._stage_hosts):
                 return has_lost_host or waited_s > _HOST_LOSS_WAIT_S
-            if waited_s > self._job.return_timeout:
-                raise WorkersLost("a machine with pipeline stages has not returned")
-            return False
+            return waited_s > self._job.return_timeout
 
         cluster.wait_until(is_settled, launcher)
         self._available_hosts = [member.id for member in cluster.table.members if member.is_connected]
@@ -147,7 +146,7 @@ class AgentStarter:
         if cluster.should_stop_training:
             raise Interrupted.during("returning to its last checkpoint")
 
-    def _fit_job_to_hosts(self, table: MemberTable, num_workers: int) -> Job:
+    def _fit_job_to_hosts(self, table: MemberTable, ranks: Sequence[int]) -> Job:
         """Returns the job adapted to the available machines, and chooses the servers' hosts. If a machine with workers
         has taken over, it runs servers too."""
         job = self._requested_job
@@ -157,6 +156,12 @@ class AgentStarter:
             return job
         worker_hosts = set(table.initial_host_by_rank) if job.servers_apart else set()
         self._server_hosts = choose_server_hosts(local_id, self._available_hosts, worker_hosts, job.server_hosts)
+        num_workers = len(ranks)
+        if job.stages > 1:
+            num_workers = job.workers
+            self._stage_hosts = choose_stage_hosts([table.member_by_rank[rank].id for rank in ranks], num_workers)
+            kind, _, *micro_batches = job.layout.split(":")
+            job = replace(job, layout=":".join([kind, str(len(self._stage_hosts) // num_workers), *micro_batches]))
         may_lose_workers = table.min_workers < job.workers or self._can_grow
         return replace(
             job,
@@ -171,7 +176,9 @@ class AgentStarter:
         """Returns None for a rank that is not in the run."""
         if process.role == "server":
             return self._cluster.table[self._server_hosts[process.rank % len(self._server_hosts)]]
-        member = self._ranks.member_by_rank.get(process.rank * self._job.stages + process.stage)
+        if self._stage_hosts:
+            return self._cluster.table[self._stage_hosts[process.rank * self._job.stages + process.stage]]
+        member = self._ranks.member_by_rank.get(process.rank)
         return member and self._cluster.table[member.id]
 
     def on_record(self, record: Record) -> None:
@@ -268,7 +275,8 @@ class AgentStarter:
         job = self._job
         table = self._cluster.table
         machine = _machine_of(member)
-        num_processes = len(member.ranks) or len(job.servers_on(self._server_hosts.index(member.id)))
+        num_processes = self._stage_hosts.count(member.id) or len(member.ranks)
+        num_processes = num_processes or len(job.servers_on(self._server_hosts.index(member.id)))
         threads = threads_per_worker(job.threads, machine.cores, num_processes, machine.max_threads)
         self._tasks.set_hosts(self._list_host_ids())
         task = self._tasks.make_task(process, Script(Path(machine.script), machine.args), threads)
@@ -318,7 +326,7 @@ class AgentStarter:
         """Ends this attempt to train if a machine with servers or stages is lost, without waiting for links to time
         out."""
         table = self._cluster.table
-        hosts = table.initial_host_by_rank if self._job.stages > 1 else self._server_hosts[1:]
+        hosts = self._stage_hosts or self._server_hosts[1:]
         lost = [table[host].name for host in hosts if table[host].is_lost]
         if lost and not self._has_reported_lost_parameters:
             self._has_reported_lost_parameters = True

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from paceline.core.params.packing import TensorsByKey, pack
-from paceline.network.remote_tensors import RemoteTensorAccessor
+from paceline.network.remote_tensor_accessor import RemoteTensorAccessor
 from paceline.network.tensor_commands import ParameterOptimizerState, TensorRef, encode_argument
 
 

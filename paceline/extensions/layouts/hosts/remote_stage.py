@@ -17,6 +17,7 @@ from msgspec import msgpack
 from msgspec.structs import replace
 from torch import Tensor, nn, optim
 
+from paceline.core.memory import disk_tensors
 from paceline.core.memory.channel import ChannelClosedError
 from paceline.core.params import optimizers
 from paceline.core.params.packing import TensorsByKey, pack, unpack
@@ -25,9 +26,12 @@ from paceline.extensions.layouts.hosts.stage_replicas import PrimaryStageReplica
 from paceline.extensions.layouts.hosts.stage_ring import StageChannels
 from paceline.extensions.layouts.layer_calls import build_layers, layer_parameters
 from paceline.extensions.layouts.pipeline_stage import PipelineStage, StageAssignment
+from paceline.extensions.layouts.resource_measurement import measure_host
 from paceline.network import tensor_commands
+from paceline.network.remote_tensor_accessor import tensor_crc
 from paceline.network.tensor_channel import TensorHeader
 from paceline.network.tensor_commands import GradientNormRequest, ParameterOptimizerState, TensorRef, encode_argument
+from paceline.system.process_memory import return_freed_memory_to_os
 
 _tensor_data_descriptor: Any = torch.Tensor.data
 
@@ -35,18 +39,20 @@ _tensor_data_descriptor: Any = torch.Tensor.data
 def serve_remote_stage(
     stage_index: int, model: nn.Module, script_optimizers: Sequence[optim.Optimizer], channels: StageChannels
 ) -> None:
-    """Computes the layers of stage ``stage_index`` until the worker ends. The worker's first message assigns the
-    layers. ``script_optimizers``: the script's optimizers, in the order in which the script wrapped them."""
+    """Computes the layers of stage ``stage_index`` until the worker ends. ``script_optimizers``: the script's
+    optimizers, in the order in which the script wrapped them."""
     try:
         header, _ = channels.prev_stage.receive()
-        stage = RemoteStage(
-            stage_index,
-            model,
-            msgpack.decode(header.argument, type=stage_commands.StageLayerPlan),
-            script_optimizers,
-            channels,
-        )
-        channels.next_stage.send(header)
+        # With several workers, worker 0's stage holds their gradients, the mean, and the parameters that it sends.
+        num_replicas = len(channels.secondary_replicas)
+        exchange_copies = num_replicas + 2 if num_replicas else int(channels.primary_replica is not None)
+        resources = [*msgpack.decode(header.argument), measure_host(model, script_optimizers, exchange_copies)]
+        channels.next_stage.send(replace(header, argument=encode_argument(resources)))
+        header, _ = channels.prev_stage.receive()
+        plan = msgpack.decode(header.argument, type=stage_commands.StageLayerPlan)
+        stage = RemoteStage(stage_index, model, plan, script_optimizers, channels)
+        plan = replace(plan, crc_by_name=plan.crc_by_name | stage.compute_crcs())
+        channels.next_stage.send(replace(header, argument=encode_argument(plan)))
         stage.serve()
     except ChannelClosedError:
         pass
@@ -77,17 +83,18 @@ class RemoteStage(PipelineStage):
         local_ids = {
             id(tensor) for layer in local_layers for tensor in (*layer.module.parameters(), *layer.module.buffers())
         }
-        for tensor in tensors.values():
-            is_local = id(tensor) in local_ids
-            _tensor_data_descriptor.__set__(
-                tensor, torch.empty_like(tensor) if is_local else tensor.new_zeros(()).expand(tensor.shape)
-            )
+        for tensor in sorted(tensors.values(), key=lambda tensor: id(tensor) in local_ids):  # frees before it copies
+            if id(tensor) not in local_ids:
+                _tensor_data_descriptor.__set__(tensor, tensor.new_zeros(()).expand(tensor.shape))
+            elif tensor.requires_grad or not disk_tensors.is_in_file(tensor):  # each step would rewrite a file
+                _tensor_data_descriptor.__set__(tensor, tensor.detach().clone())
+        return_freed_memory_to_os()
         self._local_tensors_by_name = {name: tensor for name, tensor in tensors.items() if id(tensor) in local_ids}
         self._optimizers = script_optimizers
         for group in (group for optimizer in script_optimizers for group in optimizer.param_groups):
             group["params"] = [parameter for parameter in group["params"] if id(parameter) in local_ids]
         assignment = StageAssignment(
-            local_layers, local_parameters, [torch.zeros_like(parameter) for parameter in local_parameters]
+            local_layers, local_parameters, [parameter.new_zeros(0) for parameter in local_parameters]
         )
         super().__init__(stage_index, assignment, layers, channels.prev_stage, channels.next_stage)
         if channels.primary_replica is None:
@@ -96,6 +103,23 @@ class RemoteStage(PipelineStage):
             )
         else:
             self._replica_synchronizer = SecondaryStageReplica(channels.primary_replica, local_parameters)
+
+    def compute_crcs(self) -> dict[str, int]:
+        return {name: tensor_crc(tensor) for name, tensor in self._local_tensors_by_name.items()}
+
+    def _apply_batch_settings(self, header: TensorHeader) -> None:
+        super()._apply_batch_settings(header)
+        for index, parameter in enumerate(self._layer_assignment.parameters):
+            if parameter.requires_grad and header.needs_backward:
+                self._allocate_gradient(index)
+
+    def _allocate_gradient(self, index: int) -> Tensor:
+        """A parameter gets memory for its gradient only once it is trained."""
+        parameter = self._layer_assignment.parameters[index]
+        gradients = self._layer_assignment.gradients
+        if gradients[index].shape != parameter.shape:
+            gradients[index] = torch.zeros_like(parameter)
+        return gradients[index]
 
     def _channels_to_poll(self) -> list[Any]:
         return [*super()._channels_to_poll(), *self._replica_synchronizer.channels]
@@ -125,7 +149,9 @@ class RemoteStage(PipelineStage):
             case tensor_commands.READ if (
                 ref := msgpack.decode(payload, type=TensorRef)
             ).name in self._local_tensors_by_name:
-                return _command_done_header(), [self._resolve_tensor_ref(ref).clone()]
+                tensor = self._resolve_tensor_ref(ref)
+                is_known = ref.known_crc is not None and ref.known_crc == tensor_crc(tensor)
+                return _command_done_header(), [] if is_known else [tensor.clone()]
             case tensor_commands.WRITE_STATE if (
                 state := msgpack.decode(payload, type=ParameterOptimizerState)
             ).name in self._local_tensors_by_name:
@@ -162,8 +188,7 @@ class RemoteStage(PipelineStage):
         tensor = self._local_tensors_by_name[ref.name]
         if not ref.is_gradient:
             return tensor
-        pairs = zip(self._layer_assignment.parameters, self._layer_assignment.gradients, strict=True)
-        return next(gradient for parameter, gradient in pairs if parameter is tensor)
+        return self._allocate_gradient([*map(id, self._layer_assignment.parameters)].index(id(tensor)))
 
     def _find_parameter_optimizer(self, parameter: Tensor) -> optim.Optimizer | None:
         groups = ((optimizer, group["params"]) for optimizer in self._optimizers for group in optimizer.param_groups)

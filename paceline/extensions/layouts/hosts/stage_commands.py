@@ -12,7 +12,8 @@ import msgspec
 
 from paceline.extensions.layouts.layer_calls import LayerCall
 
-ASSIGN_LAYERS = "layers"  # the first command: tells the stages which layers to compute
+MEASURE_HOSTS = "measure"  # the first command: each stage adds its ``StageResources`` to a list
+ASSIGN_LAYERS = "layers"  # the second command: tells the stages which layers to compute
 COMPUTE_GRAD_NORM = "norm"  # requests the gradient norm; each stage adds the contribution of its own parameters
 OPTIMIZER_STEP = "step"  # makes all stages do an optimizer step
 BROADCAST_PARAMETERS = "share"  # copies the parameters of worker 0's stages to the stages of all other workers
@@ -25,6 +26,7 @@ class StageLayerPlan(msgspec.Struct, frozen=True):
 
     layers: list[LayerCall]
     layer_boundaries: list[int]
+    crc_by_name: dict[str, int] = {}  # each stage adds those of its tensors, as its own script has built them
 
 
 class StageStep(msgspec.Struct, frozen=True):

@@ -15,10 +15,12 @@ from msgspec import msgpack
 from torch import Tensor
 
 from paceline.extensions.layouts.hosts.stage_commands import COMPUTE_GRAD_NORM, OPTIMIZER_STEP, StageStep
+from paceline.network.remote_tensor_accessor import tensor_crc
 from paceline.network.tensor_channel import TensorHeader
 from paceline.network.tensor_commands import GradientNormRequest, encode_argument, weighted_mean_gradients
 
-# Message types: new parameters, and the acknowledgement that they have arrived.
+# Message types: the CRCs of the initial parameters, new parameters, and the answer to either.
+_CRCS_MESSAGE = "crcs"
 _PARAMETERS_MESSAGE = "values"
 _ACK_MESSAGE = "taken"
 _REQUEST_TYPES: dict[str, Any] = {COMPUTE_GRAD_NORM: GradientNormRequest, OPTIMIZER_STEP: StageStep}
@@ -48,8 +50,11 @@ class PrimaryStageReplica:
         return list(self._channel_by_rank.values())
 
     def sync_initial_parameters(self) -> None:
-        """Sends the initial parameters to the stages of all other workers."""
-        self._send_parameters(self._channel_by_rank)
+        """Sends the stages of all other workers those initial parameters that differ there."""
+        crcs = [*map(tensor_crc, self._parameters)] if self._channel_by_rank else []
+        for worker, channel in self._channel_by_rank.items():
+            channel.send(_make_header(_CRCS_MESSAGE, crcs))
+            self._send_parameters([worker], msgpack.decode(channel.receive()[0].argument, type=list[int]))
 
     def receive(self, channel: Any) -> None:
         """Receives a request with gradients from another worker's stage. If worker 0 is not among the averaged workers,
@@ -71,15 +76,17 @@ class PrimaryStageReplica:
         gradients = {worker: self._received_gradients_by_rank.pop(worker) for worker in siblings}
         if local_gradients is not None:
             gradients[0] = local_gradients
-        partial_norm = self._step_or_compute_norm(request, weighted_mean_gradients(gradients, request.gradient_weights))
-        is_step = isinstance(request, StageStep)
-        if is_step:
+        means = weighted_mean_gradients(gradients, request.gradient_weights)
+        partial_norm = self._step_or_compute_norm(request, means)
+        trained = []
+        if isinstance(request, StageStep):
+            trained = [i for i, each in enumerate(self._parameters) if each.requires_grad or means[i] is not None]
             # Send the new parameters first to the stages that contributed no gradient. They must have them before the
             # replies below unblock the other workers.
-            self._send_parameters([worker for worker in self._channel_by_rank if worker not in siblings])
+            self._send_parameters([worker for worker in self._channel_by_rank if worker not in siblings], trained)
         for worker in siblings:
             self._channel_by_rank[worker].send(
-                _make_header(_PARAMETERS_MESSAGE, partial_norm), self._clone_parameters() if is_step else []
+                _make_header(_PARAMETERS_MESSAGE, (trained, partial_norm)), self._clone_parameters(trained)
             )
         return partial_norm
 
@@ -92,15 +99,17 @@ class PrimaryStageReplica:
         ]
         return request
 
-    def _send_parameters(self, workers: Iterable[int]) -> None:
+    def _send_parameters(self, workers: Iterable[int], indices: Sequence[int]) -> None:
         """Sends the newest parameters to the stages of these workers. Blocks until all parameters have arrived."""
         for worker in workers:
-            self._channel_by_rank[worker].send(_make_header(_PARAMETERS_MESSAGE), self._clone_parameters())
+            self._channel_by_rank[worker].send(
+                _make_header(_PARAMETERS_MESSAGE, (indices, 0.0)), self._clone_parameters(indices)
+            )
         for worker in workers:
             self._channel_by_rank[worker].receive()
 
-    def _clone_parameters(self) -> list[Tensor]:
-        return [parameter.detach().clone() for parameter in self._parameters]
+    def _clone_parameters(self, indices: Sequence[int]) -> list[Tensor]:
+        return [self._parameters[index].detach().clone() for index in indices]
 
 
 class SecondaryStageReplica:
@@ -108,19 +117,23 @@ class SecondaryStageReplica:
     server."""
 
     def __init__(self, channel: Any, parameters: Sequence[Tensor]) -> None:
-        self.channels = [channel]
+        # Polled only once the worker has sent its own initial values, which would overwrite those of worker 0.
+        self.channels = list[Any]()
         self._primary_channel = channel
         self._parameters = parameters
-        self._has_initial_parameters = False
 
     def sync_initial_parameters(self) -> None:
         """Waits for the initial parameters from worker 0's stage."""
-        if not self._has_initial_parameters:
-            self.receive(self._primary_channel)
+        self.receive(self._primary_channel)
+        self.channels = [self._primary_channel]
 
     def receive(self, channel: Any) -> None:
-        _, values = channel.receive()
-        self._load_parameters(values)
+        header, values = channel.receive()
+        if header.command == _CRCS_MESSAGE:
+            pairs = enumerate(zip(self._parameters, msgpack.decode(header.argument, type=list[int]), strict=True))
+            channel.send(_make_header(_ACK_MESSAGE, [index for index, (own, crc) in pairs if tensor_crc(own) != crc]))
+            header, values = channel.receive()
+        self._load_parameters(header, values)
         channel.send(_make_header(_ACK_MESSAGE))
 
     def average_then_step_or_norm(self, request: StageRequest, local_gradients: GradientList | None) -> float:
@@ -131,16 +144,15 @@ class SecondaryStageReplica:
             _make_header(OPTIMIZER_STEP if is_step else COMPUTE_GRAD_NORM, request),
             [gradient for gradient in local_gradients if gradient is not None],
         )
-        header, values = self._primary_channel.receive()
-        if is_step:
-            self._load_parameters(values)
-        return float(msgpack.decode(header.argument))
+        return self._load_parameters(*self._primary_channel.receive())
 
-    def _load_parameters(self, values: Sequence[Tensor]) -> None:
-        self._has_initial_parameters = True
+    def _load_parameters(self, header: TensorHeader, values: Sequence[Tensor]) -> float:
+        """Returns the norm in the message."""
+        indices, partial_norm = msgpack.decode(header.argument, type=tuple[list[int], float])
         with torch.no_grad():
-            for parameter, value in zip(self._parameters, values, strict=True):
-                parameter.copy_(value)
+            for index, value in zip(indices, values, strict=True):
+                self._parameters[index].copy_(value)
+        return partial_norm
 
 
 def _make_header(command: str, payload: Any = None) -> TensorHeader:

@@ -29,9 +29,11 @@ from paceline.core.worker.extension import Extension
 from paceline.errors import ConfigError, HostError
 from paceline.network.advertised_address import detect_local_address
 from paceline.network.job_key import JobKey
+from paceline.protocol.messages import STAGE_IDLE
 
 if TYPE_CHECKING:
     from paceline.core.worker.runtime import WorkerRuntime
+    from paceline.extensions.layouts.host_partitioning import StageResources
     from paceline.extensions.layouts.hosts.remote_stages_client import RemoteStagesClient
     from paceline.extensions.layouts.layer_calls import PipelineLayer
     from paceline.extensions.layouts.layer_tracing import LayerChain
@@ -101,35 +103,36 @@ class MultiHostPipeline(_WrappedObjectRecorder, Extension):
     """Used in a worker: connects to the worker's pipeline stages, and spreads the script's largest model over them."""
 
     def __init__(self, stage_config: StageConfig) -> None:
+        from paceline.extensions.layouts.hosts.remote_stages_client import RemoteStagesClient
         from paceline.extensions.layouts.hosts.stage_ring import connect_to_stages
         from paceline.network.remote_tensor_channel import ChannelConnector
 
         super().__init__()
         addresses = _wait_for_stage_addresses(stage_config, stage_config.worker_rank, range(1, stage_config.num_stages))
         self._stage_config = stage_config
-        self._first_and_last_channels = connect_to_stages(
-            ChannelConnector(stage_config.worker_rank, stage_config.job_id, stage_config.job_key), addresses
+        connector = ChannelConnector(stage_config.worker_rank, stage_config.job_id, stage_config.job_key)
+        self._stages_client = RemoteStagesClient(
+            connect_to_stages(connector, addresses), has_replicas=stage_config.num_workers > 1
         )
-        for channel in self._first_and_last_channels:
-            atexit.register(channel.close)  # closing the connections also ends the stages
+        atexit.register(self._stages_client.close)  # closing the connections also ends the stages
         self._deferred_wrap_calls: list[Callable[[], None]] = []
-        self._stages_client: RemoteStagesClient | None = None
+        self._has_assigned_layers = False
 
-    def attach(self, worker: WorkerRuntime, notify_user: Callable[[str], None]) -> None:
+    def attach(self, worker: WorkerRuntime, notify_user: Callable[..., None]) -> None:
         self._worker = worker
         self._notify_user = notify_user
 
     def before_wrap(self, objects: Sequence[Any]) -> None:
         """Arranges for the largest model in ``objects`` to be spread over the stages at its first batch."""
-        from paceline.extensions.layouts.pipelined_model import install_model_pipeline
+        from paceline.extensions.layouts.hosts.remote_model import RemotePipelinedModel
 
         if (model := self._record_wrapped_objects(objects)) is not None:
-            install_model_pipeline(
+            self._pipeline = RemotePipelinedModel(
                 model,
                 self._stage_config.num_stages,
                 self._stage_config.num_micro_batches,
                 self._notify_user,
-                remote_starter=self,
+                starter=self,
             )
 
     def defer_wrap(self, item: nn.Module | optim.Optimizer, wrap: Callable[[], None]) -> bool:
@@ -140,7 +143,7 @@ class MultiHostPipeline(_WrappedObjectRecorder, Extension):
     def _may_move_to_remote_stage(self, item: Any) -> bool:
         """True if ``item``, a model or optimizer, has parameters that may still move to a pipeline stage. They move
         when the script runs its first batch."""
-        if self._model is None or self._stages_client is not None:
+        if self._model is None or self._has_assigned_layers:
             return False
         if isinstance(item, optim.Optimizer):
             param_ids = {id(parameter) for group in item.param_groups for parameter in group["params"]}
@@ -149,9 +152,24 @@ class MultiHostPipeline(_WrappedObjectRecorder, Extension):
 
     def after_applied_step(self, optimizer: optim.Optimizer) -> None:
         """Does an optimizer step in the stages, after ``optimizer`` has changed the worker's own parameters."""
-        if self._stages_client is not None:
+        if self._has_assigned_layers:
             index = next(n for n, candidate in enumerate(self._optimizers) if candidate is optimizer)
             self._stages_client.step_stage_optimizers(index, optimizer, self._worker.gradient_weight_by_rank)
+            if report := self._pipeline.take_idle_report():
+                self._notify_user(report, STAGE_IDLE)
+
+    def measure_stages(self, model: nn.Module) -> list[StageResources]:
+        from paceline.extensions.layouts.host_partitioning import StageResources, merge_workers
+        from paceline.extensions.layouts.resource_measurement import measure_host
+
+        config = self._stage_config
+        stages = self._stages_client.measure_hosts()
+        # The run's shared memory has the worker's parameters, and on the first host each worker's gradient.
+        own = measure_host(model, self._optimizers, 2 if config.worker_rank else 1 + config.num_workers)
+        keys = [f"worker/{rank}/resources" for rank in range(config.num_workers)]
+        config.store.set(keys[config.worker_rank], msgspec.msgpack.encode([own, *stages]))
+        config.store.wait(keys, _RENDEZVOUS_TIMEOUT)
+        return merge_workers([msgspec.msgpack.decode(config.store.get(key), type=list[StageResources]) for key in keys])
 
     def agree_on_layers(self, decide: Callable[[], LayerChain]) -> LayerChain:
         """Calls ``decide`` in worker 0, and returns its result in all workers. Raises ConfigError if this fails."""
@@ -173,10 +191,9 @@ class MultiHostPipeline(_WrappedObjectRecorder, Extension):
     def start_stages(
         self, model: nn.Module, layers: Sequence[PipelineLayer], bounds: Sequence[int]
     ) -> RemoteStagesClient:
-        from paceline.extensions.layouts.hosts.remote_stages_client import RemoteStagesClient
-
         self._disk_parameters_context.close()
-        self._stages_client = RemoteStagesClient(model, layers, bounds, self._first_and_last_channels)
+        self._stages_client.assign_layers(model, layers, bounds)
+        self._has_assigned_layers = True
         for action in self._deferred_wrap_calls:
             action()
         if (restore := self._worker.script_state.deferred_load_callback) is not None:
@@ -239,7 +256,7 @@ class StageScriptRunner(_WrappedObjectRecorder):
     def wrap(self, objects: Sequence[Any]) -> None:
         """Patches the largest model in ``objects``: its first call never returns to the script, but computes this
         pipeline stage's layers until the worker ends."""
-        from paceline.extensions.layouts.pipelined_model import override_model_call
+        from paceline.extensions.layouts.call_overrides import override_model_call
 
         if (model := self._record_wrapped_objects(objects)) is not None:
             override_model_call(model, self.serve_stage)

@@ -7,11 +7,8 @@ from itertools import combinations, pairwise
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from torch import nn
 
-from paceline.extensions.layouts.layer_calls import LayerCall
-from paceline.extensions.layouts.layer_partitioning import partition_chain, partition_layers
-from paceline.extensions.layouts.layer_tracing import LayerChain
+from paceline.extensions.layouts.layer_partitioning import partition_layers
 
 
 @pytest.mark.parametrize(
@@ -46,19 +43,4 @@ def test_cut_is_optimal(work: list[int], stages: int) -> None:
     ],
 )
 def test_cut_respects_memory_limits(sizes: list[int], room: list[float], bounds: list[int]) -> None:
-    assert partition_layers([5, 5, 5, 5], 2, sizes, room) == bounds
-
-
-@pytest.mark.parametrize(
-    ("free_bytes", "is_table_trained", "num_worker_layers"),
-    [(None, True, 3), (10**6, True, 3), (15_500, True, 1), (15_500, False, 3)],
-)
-def test_cut_relieves_worker_only_if_host_lacks_memory(
-    free_bytes: int | None, is_table_trained: bool, num_worker_layers: int
-) -> None:
-    """Each layer has 400 bytes. The table, which stays in the worker, has 1,600."""
-    table = nn.Embedding(40, 10).requires_grad_(is_table_trained)
-    model = nn.Sequential(table, *(nn.Linear(10, 10, bias=False) for _ in range(6)))
-    layers = [LayerCall(str(index), -1) for index in range(1, 7)]
-    chain = LayerChain(layers, [1] * 6, 6, None, uses_rng=False, host_free_bytes=free_bytes)
-    assert partition_chain(model, chain, 2) == [0, num_worker_layers, 6]
+    assert partition_layers([5, 5, 5, 5], 2, [sizes] * 2, room) == bounds

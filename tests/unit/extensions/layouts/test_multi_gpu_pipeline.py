@@ -16,9 +16,9 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from paceline.errors import ConfigError
 from paceline.extensions.layouts import multi_gpu_pipeline
+from paceline.extensions.layouts.call_overrides import remove_call_overrides
 from paceline.extensions.layouts.memory_estimator import MemoryEstimator
 from paceline.extensions.layouts.multi_gpu_pipeline import select_stage_devices
-from paceline.extensions.layouts.pipelined_model import remove_call_overrides
 from paceline.paces import Local, Pace, Sync
 from tests.support.jobs.device_layouts import compare_with_one_device, on_devices, train_text
 from tests.support.jobs.driver import run_job

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-import threading
-from collections.abc import Callable, Iterator, Sequence
+import copy
+import io
+from collections.abc import Iterator
+from contextlib import closing
 from typing import Any
 
 import pytest
@@ -11,12 +13,8 @@ import torch
 from torch import nn
 
 from paceline.errors import ConfigError, WorkersLost
-from paceline.extensions.layouts.hosts.remote_stage import serve_remote_stage
-from paceline.extensions.layouts.hosts.remote_stages_client import RemoteStagesClient
-from paceline.extensions.layouts.hosts.stage_ring import StageListener, connect_to_stages
-from paceline.extensions.layouts.pipelined_model import install_model_pipeline
-from paceline.network.remote_tensor_channel import ChannelConnector
 from paceline.network.remote_tensors import RemoteTensor
+from tests.support.layouts.thread_stages import ThreadStages
 
 SIZES = (8, 8, 6, 3, 1, 8)
 
@@ -49,40 +47,6 @@ class Model(nn.Module):
         return {"out": self.end(y), "inner": y}
 
 
-class ThreadStages:
-    """Starts the stages of a worker as threads."""
-
-    def __init__(self, models: Sequence[tuple[nn.Module, torch.optim.Optimizer]]) -> None:
-        endpoints = [
-            StageListener(ChannelConnector(0, "job", None), number, "127.0.0.1") for number in range(1, len(models) + 1)
-        ]
-        self.addresses = [endpoint.address for endpoint in endpoints]
-        self.threads = [
-            threading.Thread(
-                target=lambda n, d, m, o: serve_remote_stage(n, m, [o], d.connect_channels(self.addresses)),
-                args=(n, endpoint, *of),
-            )
-            for n, (endpoint, of) in enumerate(zip(endpoints, models, strict=True), 1)
-        ]
-        for thread in self.threads:
-            thread.start()
-
-    def agree_on_layers(self, decide: Callable[[], Any]) -> Any:
-        return decide()
-
-    def start_stages(self, model: nn.Module, layers: Any, bounds: Any) -> RemoteStagesClient:
-        self.remote = RemoteStagesClient(
-            model, layers, bounds, connect_to_stages(ChannelConnector(0, "job", None), self.addresses)
-        )
-        return self.remote
-
-    def close(self) -> None:
-        self.remote.close()
-        for thread in self.threads:
-            thread.join(10)
-            assert not thread.is_alive()
-
-
 def build(**options: Any) -> tuple[nn.Module, torch.optim.Optimizer]:
     torch.manual_seed(0)
     model = Model(**options).double()
@@ -98,16 +62,13 @@ def batches() -> Iterator[torch.Tensor]:
 def step(
     model: nn.Module, optimizer: torch.optim.Optimizer, x: torch.Tensor, stages: ThreadStages | None = None
 ) -> None:
-    """One step of a plain loop. ``paceline.run`` does what is done here for the stages."""
     optimizer.zero_grad()
     loss = sum((output - x).square().mean() for output in model(x).values())
     loss.backward()
-    if stages is not None:
-        away = set(map(id, stages.remote.parameters))
-        stages.remote.step_stage_optimizers(0, optimizer, {0: 1.0})
-        optimizer.param_groups[0]["params"] = [p for p in model.parameters() if id(p) not in away]
-    optimizer.step()
-    optimizer.param_groups[0]["params"] = list(model.parameters())
+    if stages is None:
+        optimizer.step()
+    else:
+        stages.step(optimizer)
 
 
 @pytest.mark.slow
@@ -115,7 +76,7 @@ def step(
 def test_multi_host_model_trains_like_unsplit_model(stages: int, tied: bool, batches: Iterator[torch.Tensor]) -> None:
     plain, model = build(tied=tied), build(tied=tied)
     there = ThreadStages([build(tied=tied) for _ in range(stages - 1)])
-    install_model_pipeline(model[0], stages, 4, lambda _: None, remote_starter=there)
+    there.spread(model[0], 4)
     for x in batches:
         step(*plain, x)
         step(*model, x, there)
@@ -138,7 +99,7 @@ def test_multi_host_model_trains_like_unsplit_model(stages: int, tied: bool, bat
 def test_script_writes_reach_remote_stages(batches: Iterator[torch.Tensor]) -> None:
     plain, model = build(), build()
     there = ThreadStages([build()])
-    install_model_pipeline(model[0], 2, 1, lambda _: None, remote_starter=there)
+    there.spread(model[0], 1)
     other = Model().double().state_dict()
     for x in batches:
         step(*plain, x)
@@ -160,7 +121,7 @@ def test_remote_gradients_need_full_backward(batches: Iterator[torch.Tensor]) ->
     """With a penalty on all parameters, and with gradients that the script sets itself."""
     plain, model = build(), build()
     there = ThreadStages([build()])
-    install_model_pipeline(model[0], 2, 1, lambda _: None, remote_starter=there)
+    there.spread(model[0], 1)
     for number, x in enumerate(batches):
         for each in (plain[0], model[0]):
             output = each(x)["out"]
@@ -179,7 +140,7 @@ def test_remote_gradients_need_full_backward(batches: Iterator[torch.Tensor]) ->
 def test_reassigning_remote_buffer_is_rejected(batches: Iterator[torch.Tensor]) -> None:
     (plain, _), (model, _) = build(), build()
     there = ThreadStages([build()])
-    install_model_pipeline(model, 2, 1, lambda _: None, remote_starter=there)
+    there.spread(model, 1)
     model(x := next(batches))
     for each in (plain, model):
         each.get_buffer("layers.4.shift").copy_(torch.ones(8))
@@ -193,7 +154,7 @@ def test_reassigning_remote_buffer_is_rejected(batches: Iterator[torch.Tensor]) 
 def test_lost_stage_ends_worker_with_message(batches: Iterator[torch.Tensor]) -> None:
     model, optimizer = build()
     there = ThreadStages([build()])
-    install_model_pipeline(model, 2, 1, lambda _: None, remote_starter=there)
+    there.spread(model, 1)
     step(model, optimizer, next(batches), there)
     there.close()
     with pytest.raises(WorkersLost, match="a process that computes layers of this worker has ended"):
@@ -203,7 +164,7 @@ def test_lost_stage_ends_worker_with_message(batches: Iterator[torch.Tensor]) ->
 def test_run_may_start_with_evaluation(batches: Iterator[torch.Tensor]) -> None:
     plain, model = build(), build()
     there = ThreadStages([build()])
-    install_model_pipeline(model[0], 2, 4, lambda _: None, remote_starter=there)
+    there.spread(model[0], 4)
     x = next(batches)
     with torch.no_grad():
         torch.testing.assert_close(model[0].eval()(x), plain[0].eval()(x), rtol=0, atol=1e-12)
@@ -213,3 +174,77 @@ def test_run_may_start_with_evaluation(batches: Iterator[torch.Tensor]) -> None:
         step(model[0].train(), model[1], x, there)
     torch.testing.assert_close(model[0].state_dict(), plain[0].state_dict(), rtol=0, atol=1e-12)
     there.close()
+
+
+def _add_to_data(weight: nn.Parameter) -> None:
+    weight.data += 0.1
+
+
+def _swap_and_restore(weight: nn.Parameter) -> None:
+    old, weight.data = weight.data, torch.ones_like(weight)
+    weight.data = old + 0.1 * weight.data
+
+
+WRITES = [
+    _add_to_data,
+    _swap_and_restore,
+    lambda weight: weight.data.clamp_(-0.2, 0.2),
+    lambda weight: weight.data.__setitem__((0, slice(3)), 0.5),
+    lambda weight: weight.detach().T[2].mul_(2).add_(0.1),
+    lambda weight: [row.neg_() for row in weight.data.view(2, -1)],
+    lambda weight: torch.add(weight.data, 0.1, out=weight.data),
+    lambda weight: torch._foreach_mul_([weight.data], 0.9),
+    lambda weight: setattr(weight, "data", weight.data.T),
+    lambda weight: nn.init.eye_(weight),
+    torch.no_grad()(lambda weight: weight[1].fill_(0.3)),
+    torch.inference_mode()(lambda weight: weight.data[:, 1].fill_(0.4)),
+]
+
+
+@pytest.mark.parametrize("is_trained", [True, False])
+def test_writes_through_data_and_views_arrive(is_trained: bool, batches: Iterator[torch.Tensor]) -> None:
+    plain, model, other = build(), build(), build()
+    expected, weight, held = (
+        each[0].layers[4].linear.weight.requires_grad_(is_trained) for each in (plain, model, other)
+    )
+    x = next(batches)
+    with closing(ThreadStages([other])) as there:
+        there.spread(model[0], 1)
+        for number, write in enumerate(WRITES):
+            step(*plain, x)
+            step(*model, x, there)
+            write(expected)
+            write(weight)
+            torch.testing.assert_close(held, expected, msg=f"write {number}")
+        with pytest.raises(ValueError, match="read-only"):
+            weight.detach().numpy()[0] = 1
+
+
+def test_kept_views_follow_parameter_but_not_next_gradient(batches: Iterator[torch.Tensor]) -> None:
+    def train(model: Model, optimizer: torch.optim.Optimizer, stages: ThreadStages | None) -> list:
+        step(model, optimizer, x, stages)
+        weight = model.layers[4].linear.weight
+        weight.grad.data.clamp_(max=0)
+        state, gradient = model.state_dict(), weight.grad.detach()
+        before = copy.deepcopy(state)
+        step(model, optimizer, x, stages)
+        state["layers.4.linear.weight"][0] = 1
+        step(model, optimizer, x, stages)
+        torch.save([state, gradient, before], file := io.BytesIO())  # noqa: TID251  as scripts do
+        file.seek(0)
+        with torch.no_grad():
+            return [*torch.load(file, weights_only=True), model.float()(x.float())]  # noqa: TID251
+
+    x, model = next(batches), build()
+    with closing(ThreadStages([build()])) as there:
+        there.spread(model[0], 1)
+        torch.testing.assert_close(train(*model, there), train(*build(), None))
+
+
+def test_start_sends_only_tensors_that_differ(batches: Iterator[torch.Tensor]) -> None:
+    (plain, _), (model, _), other = build(), build(), build()
+    other[0].layers[3].linear.weight.data[0, 0] += 1
+    with closing(ThreadStages([other])) as there:
+        there.spread(model, 1)
+        torch.testing.assert_close(model(x := next(batches)), plain(x))
+    assert there.moved == ["layers.3.linear.weight"]
