@@ -1,6 +1,7 @@
 """How fast is one unchanged script under paceline and under torchrun, and how soon does it train again after a kill?
 
     python -m benchmarks.ddp_scripts --jobs mlp,gpt,trainer
+    python -m benchmarks.ddp_scripts --jobs fsdp2,zero,tensor,pipeline --rounds 7 --seconds 1
     python -m benchmarks.ddp_scripts --jobs tiny --restart-after 1000,100000
 
 Both runs have 2 ranks with one thread each. They are started once, and take turns with the same number of steps.
@@ -24,8 +25,9 @@ from statistics import median
 
 from benchmarks.harness.option_types import names, positive
 from benchmarks.workloads.ddp_training import NUMBER
+from benchmarks.workloads.sharded_training import SHARDED_KINDS
 
-_JOBS = ("mlp", "mlp10m", "cnn", "gpt", "trainer", "tiny", "tiny_trainer")
+_JOBS = ("mlp", "mlp10m", "cnn", "gpt", "trainer", "tiny", "tiny_trainer", *SHARDED_KINDS)
 _ROOT = Path(__file__).resolve().parent.parent
 _LAUNCHERS = {
     "torchrun": ("-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1"),
@@ -118,8 +120,9 @@ def started_run(launcher: str, job: str) -> Iterator[GatedRun]:
         listener.listen()
         listener.settimeout(1)
         run, script = GatedRun(listener, Path(directory)), str(_ROOT / "benchmarks/workloads/ddp_training.py")
+        groups = ("--process-groups", "torch") if launcher == "paceline" and job in SHARDED_KINDS else ()
         try:
-            run.start((*_LAUNCHERS[launcher], "--nproc-per-node", "2", script, job, path))
+            run.start((*_LAUNCHERS[launcher], *groups, "--nproc-per-node", "2", script, job, path))
             yield run
         finally:
             run.stop()
@@ -128,8 +131,9 @@ def started_run(launcher: str, job: str) -> Iterator[GatedRun]:
 def compare_speed(job: str, rounds: int, seconds: float) -> str:
     with ExitStack() as stack:
         runs = {launcher: stack.enter_context(started_run(launcher, job)) for launcher in _LAUNCHERS}
-        warm_up_s = {launcher: run.time_steps(20) for launcher, run in runs.items()}
-        steps = max(round(seconds / warm_up_s["torchrun"] * 20), 3)
+        num_warm_up_steps = 5 if job in SHARDED_KINDS else 20
+        warm_up_s = {launcher: run.time_steps(num_warm_up_steps) for launcher, run in runs.items()}
+        steps = max(round(seconds / warm_up_s["torchrun"] * num_warm_up_steps), 3)
         rates = {launcher: list[float]() for launcher in runs}
         for number in range(rounds):
             for launcher in list(runs)[:: (-1) ** number]:
@@ -166,6 +170,8 @@ def main() -> None:
         help="measure restarts after these numbers of steps, in place of speed",
     )
     options = parser.parse_args()
+    if options.restart_after and {*options.jobs} & {*SHARDED_KINDS}:
+        parser.error("--restart-after replaces a single rank, which torch's process groups do not allow")
     for job in options.jobs:
         if options.restart_after is None:
             print(compare_speed(job, options.rounds or 9, options.seconds), flush=True)

@@ -19,6 +19,8 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
+from benchmarks.workloads.sharded_training import SHARDED_KINDS, train_sharded
+
 NUMBER = struct.Struct("=Q")
 
 
@@ -99,6 +101,8 @@ def main(name: str, path: str) -> None:
         train_with_trainer(gate, width=256, num_layers=4, length=64)
     elif name == "tiny_trainer":
         train_with_trainer(gate, width=8, num_layers=1, length=4)
+    elif name in SHARDED_KINDS:
+        train_sharded(name, gate.after_step)
     elif name == "tiny":
         train_epochs(gate)
     else:

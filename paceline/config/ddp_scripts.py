@@ -26,6 +26,12 @@ OWN_OPTIMIZER = "each rank of the script has the whole model and its optimizer"
 OWN_EPOCHS = "the script counts its epochs itself; --steps and --until-loss work"
 OWN_WEIGHTS = "the script loads and saves its weights itself"
 NEEDS_COLUMNS = "parties need a script that calls run.columns"
+_OWN_EXCHANGE = "the script exchanges and applies its gradients itself"
+# Option -> why it must keep its default on torch's process groups
+_TORCH_GROUP_REASONS = {
+    **dict.fromkeys(("pace", "codec", "scale_lr", "watch_gradients"), _OWN_EXCHANGE),
+    **dict.fromkeys(("open", "copy_to"), "each rank's shards stay on its machine"),
+}
 
 
 def check_ddp_script_settings(job: JobView, declarations: Mapping[str, Option]) -> None:
@@ -51,3 +57,20 @@ def check_ddp_script_settings(job: JobView, declarations: Mapping[str, Option]) 
         if settings["script_kind"] == "plain":
             why += "; if one of the script's packages calls run.wrap, add --script-kind wrap"
         raise UsageError(f"{flag} does not work with this {label}", why=why, options=options, refused_flag=flag)
+
+
+def check_torch_group_settings(job: JobView, declarations: Mapping[str, Option]) -> None:
+    """Raises UsageError for the first setting that does not work on torch's process groups."""
+    settings = vars(job)
+    if not job.is_ddp_script:
+        raise UsageError("--process-groups torch is for scripts without run.wrap", options={"process_groups": None})
+    if job.engine not in ("local", "ssh"):
+        what = f"torch's process groups do not work in a run that {job.engine} starts"
+        raise UsageError(what, fix="paceline run --hosts localhost,ADDRESS --trust-network SCRIPT")
+    if settings["keep_choosing"]:
+        raise UsageError("auto does not work with torch's process groups", why=_OWN_EXCHANGE, fix="leave out auto")
+    refused = [name for name in _TORCH_GROUP_REASONS if str(settings[name]) != str(declarations[name].default)]
+    for name in refused:
+        flag = declarations[name].flag + ("" if settings[name] is True else f" {settings[name]}")
+        what = f"{flag} does not work with torch's process groups"
+        raise UsageError(what, why=_TORCH_GROUP_REASONS[name], options=dict.fromkeys(refused))

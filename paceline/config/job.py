@@ -27,6 +27,7 @@ from paceline.config.ddp_scripts import (
     OWN_OPTIMIZER,
     OWN_WEIGHTS,
     check_ddp_script_settings,
+    check_torch_group_settings,
 )
 from paceline.config.option import HelpGroup, Option
 from paceline.config.value_types import (
@@ -579,6 +580,20 @@ class Job:
         help="the options that were auto, and that a run with --hosts keeps choosing: pace, codec, balance",
         identifies_job=False, plan_baseline=None,
     ).with_default(None)
+    process_groups: str | None = Option(
+        "--process-groups WHOSE", one_of(("paceline", "torch")), HelpGroup.TORCHRUN,
+        help="paceline: a dead rank is replaced alone; torch: FSDP and the like work, and all ranks restart together "
+        "(beta)",
+        default_help="torch if the script needs them",
+        identifies_job=False,
+        instead_of_init="paceline run --process-groups torch SCRIPT",
+    ).with_default(None)
+    trust_network: bool = Option(
+        "--trust-network", SWITCH, HelpGroup.TORCHRUN,
+        help="let torch's process groups connect the machines, without encryption and authentication",
+        identifies_job=False, needs_several_hosts=True,
+        instead_of_init="paceline run --hosts localhost,ADDRESS --trust-network SCRIPT",
+    ).with_default(False)
     # Add a new option here, at the end: programs may pass the others by position.
     # fmt: on
 
@@ -612,6 +627,8 @@ class Job:
         ray_places_servers = self.engine == "ray" and self.servers > 1 and not self.servers_apart and self.stages == 1
         if not self.server_hosts and not (ray_places_servers and server_sharding_conflict(self) is None):
             attributes["server_hosts"] = 1
+        if self.uses_torch_groups:
+            check_torch_group_settings(self, OPTIONS)
         check_conflicts(self)
 
     def setting(self, name: str) -> Any:
@@ -625,6 +642,16 @@ class Job:
     def is_ddp_script(self) -> bool:
         """True if the script is written for torchrun, and so divides its data itself (docs/design/ddp-scripts.md)."""
         return self.script_kind not in (None, "wrap")
+
+    @property
+    def uses_torch_groups(self) -> bool:
+        """True if the script keeps torch's process groups and its own optimizers, so its ranks restart together."""
+        return self.process_groups == "torch"
+
+    @property
+    def has_host_parts(self) -> bool:
+        """True if remote workers write their large state to their own disks (``core/checkpoint/host_parts.py``)."""
+        return self.pace.averages_parameters or self.uses_torch_groups
 
     @property
     def has_data_per_host(self) -> bool:

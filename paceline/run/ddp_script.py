@@ -27,7 +27,10 @@ from paceline.extensions.ddp.libraries import adapt_libraries
 from paceline.extensions.ddp.process_group import RecordedProcessGroup, install_process_group
 from paceline.extensions.ddp.replay_failures import raise_for_fallback
 from paceline.extensions.ddp.spawned_ranks import SpawnRunner
-from paceline.extensions.ddp.torch_hooks import hook_backward, live_optimizers
+from paceline.extensions.ddp.torch_groups.group_store import bind_groups_to_network
+from paceline.extensions.ddp.torch_groups.torch_group_worker import TorchGroupWorker
+from paceline.extensions.ddp.torch_groups.training_observer import observe_training
+from paceline.extensions.ddp.torch_hooks import hook_backward, live_optimizers, share_overflows
 from paceline.extensions.first_step.input_reporter import create_input_reporters
 from paceline.network.link import LinkEndedError
 from paceline.protocol.lockstep import RankGoneError
@@ -36,9 +39,12 @@ from paceline.run.wrapping import WrappedOptimizer
 _REPLAY_NOTICE = "the script repeats its last steps; what it prints there is left out"
 
 
-def run_script(script: str, args: Sequence[str], local_rank: int, host_by_rank: Sequence[str]) -> None:
-    """Runs a torchrun script as one rank. ``host_by_rank``: empty if unknown; each rank then counts as a host."""
-    with _torchrun_environment(local_rank, host_by_rank) as worker:
+def run_script(
+    script: str, args: Sequence[str], local_rank: int, host_by_rank: Sequence[str], local_address: str = "127.0.0.1"
+) -> None:
+    """Runs a torchrun script as one rank. ``host_by_rank``: empty if unknown; each rank then counts as a host.
+    ``local_address``: the address from which this worker reaches the coordinator."""
+    with _torchrun_environment(local_rank, host_by_rank, local_address) as worker:
         try:
             SpawnRunner(worker, script, args).run()
         finally:
@@ -48,7 +54,7 @@ def run_script(script: str, args: Sequence[str], local_rank: int, host_by_rank: 
 
 
 @contextmanager
-def _torchrun_environment(local_rank: int, host_by_rank: Sequence[str]) -> Iterator[DdpWorker]:
+def _torchrun_environment(local_rank: int, host_by_rank: Sequence[str], local_address: str) -> Iterator[DdpWorker]:
     runtime = _connect_to_run()
     job = runtime.job
     rank = runtime.rank
@@ -56,30 +62,50 @@ def _torchrun_environment(local_rank: int, host_by_rank: Sequence[str]) -> Itera
     # as under torchrun, each rank gets different random numbers unless the script sets a seed
     seed_all(job.seed + rank)
     files = script_files.current_tracker or script_files.ScriptFileTracker(runtime.directory)
-    worker = DdpWorker(runtime, files, WrappedOptimizer)
+    worker: DdpWorker
+    if job.uses_torch_groups:
+        address = bind_groups_to_network(job, local_address, num_hosts=int(os.environ["GROUP_WORLD_SIZE"]))
+        worker = TorchGroupWorker(runtime, files, WrappedOptimizer, address)
+        observe_training(worker)
+        handle_failures = worker.around_script()
+    else:
+        worker = DdpWorker(runtime, files, WrappedOptimizer)
+        _take_over_training(worker)
+        handle_failures = _falling_back(worker)
     contexts.current_worker = worker
     worker.extensions += create_input_reporters(runtime)
     if job.is_trial:
         from paceline.run.trial_meter import TrialMeter
 
         worker.extensions.append(TrialMeter(worker))
-    make_group = partial(RecordedProcessGroup, rank, job.workers, worker.log, worker.average_local_steps)
-    install_process_group(make_group, worker.log, insecure=job.insecure)
-    patch_distributed_data_parallel(worker)
-    live_optimizers.install(worker.wrap_new_optimizers, worker.check_unwrapped_step)
-    hook_backward(worker.before_backward)
     adapt_libraries(worker)
     if worker.log.has_steps_to_replay:
         notify = partial(runtime.show_notice, kind="note") if rank == 0 else lambda _: None
         StdoutSilencer(lambda: worker.log.has_steps_to_replay, notify, _REPLAY_NOTICE)
+    with handle_failures, _finishing(worker):
+        yield worker
+
+
+def _take_over_training(worker: DdpWorker) -> None:
+    """Makes the script's collectives and optimizer steps go through paceline."""
+    job = worker.job
+    make_group = partial(RecordedProcessGroup, worker.rank, job.workers, worker.log, worker.average_local_steps)
+    install_process_group(make_group, worker.log, insecure=job.insecure)
+    patch_distributed_data_parallel(worker)
+    live_optimizers.install(worker.wrap_new_optimizers, worker.check_unwrapped_step)
+    hook_backward(worker.before_backward)
+    share_overflows()
+
+
+@contextmanager
+def _falling_back(worker: DdpWorker) -> Iterator[None]:
     try:
-        with _finishing(worker):
-            yield worker
+        yield
     except (ChannelClosedError, LinkEndedError, RankGoneError):
         raise
     except Exception as error:
         with suppress(RunAbortedError, ChannelClosedError, LinkEndedError):
-            raise_for_fallback(error, worker.log, rank)
+            raise_for_fallback(error, worker.log, worker.rank)
         raise
 
 

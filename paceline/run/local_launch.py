@@ -18,7 +18,7 @@ from paceline.protocol.hosts.restart_policy import RestartPolicy
 from paceline.starters.entry_points import ENTRY_POINTS
 from paceline.starters.run_supervisor import describe_restart, latest_checkpoint_or_reset
 
-_ON_DEVICE_REASON = "the newer parameters were only in the worker, so the later steps are trained again"
+_ONLY_COPY_REASON = "the newer parameters were only in the worker, so the later steps are trained again"
 
 
 def launch_locally(
@@ -29,16 +29,16 @@ def launch_locally(
     resume: LoadedCheckpoint | None = None,
     **options: Any,
 ) -> Summary:
-    """Calls ``run_local`` with ``options``. If the only worker dies with the parameters on its device, or a replay
+    """Calls ``run_local`` with ``options``. If a worker dies with the only copy of its parameters, or a replay
     fails, continues from the newest checkpoint, at most ``job.restarts`` times from the same one."""
     policy = RestartPolicy(job.restarts, has_stages=False, checkpoint_step=None if resume is None else resume.step)
     options |= {"entry_points": ENTRY_POINTS, "roles": reserve_party_ports_and_roles}
-    is_on_device = False
+    has_only_copy = job.uses_torch_groups
     summary: Summary | None = None
 
     def on_record(record: Record) -> None:
-        nonlocal is_on_device, summary
-        is_on_device |= isinstance(record, Wrapped) and record.groups == ON_DEVICE
+        nonlocal has_only_copy, summary
+        has_only_copy |= isinstance(record, Wrapped) and record.groups == ON_DEVICE
         if isinstance(record, Started):
             options["directory"] = Path(record.directory)
         if isinstance(record, Summary) and job.is_ddp_script and record.status == "failed":
@@ -51,7 +51,7 @@ def launch_locally(
             try:
                 return run_local(job, program, watch=on_record, resume=resume, **options)
             except (WorkersLost, ReplayError) as lost:
-                if summary is None or (isinstance(lost, WorkersLost) and (lost.stopped_by or not is_on_device)):
+                if summary is None or (isinstance(lost, WorkersLost) and (lost.stopped_by or not has_only_copy)):
                     raise
                 resume = latest_checkpoint_or_reset(options["directory"])
                 next_policy = policy.after_restart(None if resume is None else resume.step)
@@ -60,7 +60,7 @@ def launch_locally(
                 policy = next_policy
                 for damage in () if resume is None else resume.warnings:
                     watch(Notice(summary.seconds, "warning", format_warning(f"{damage}; an older checkpoint is used")))
-                why = _ON_DEVICE_REASON if isinstance(lost, WorkersLost) else lost.why
+                why = _ONLY_COPY_REASON if isinstance(lost, WorkersLost) else lost.why
                 text = format_warning(f"{lost.what}; {describe_restart(resume, job.workers)}", why=why)
                 watch(Notice(summary.seconds, "warning", text))
                 summary = None

@@ -100,7 +100,7 @@ def main(
         sys.exit(error.exit_code)
     if agent_fd >= 0 and isinstance(worker, RemoteWorker):
         worker.enable_standby_checkpoint(socket.socket(fileno=agent_fd), task.file_snapshot)
-    if isinstance(worker, RemoteWorker) and worker.job.pace.averages_parameters:
+    if isinstance(worker, RemoteWorker) and worker.job.has_host_parts:
         if before_failover is None:
             worker.enable_local_checkpoint_parts(
                 node_parts_directory(worker.job.run_dir, worker.directory.name, task.rank)
@@ -145,7 +145,7 @@ def main(
         if worker.job.is_ddp_script:
             # Ray shows each actor only its own GPUs, so under Ray each actor counts as a host with one local rank.
             resolve_name(ENTRY_POINTS.ddp_script_runner)(
-                task.script, task.args, task.local_rank, task.script_host_by_rank
+                task.script, task.args, task.local_rank, task.script_host_by_rank, local_address_for_peer(endpoint.host)
             )
         else:
             main_module.run_as_main(task.script, task.args)

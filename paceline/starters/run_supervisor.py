@@ -99,7 +99,8 @@ class Supervisor:
                 watch(self._last_summary)
 
     def _train_with_restarts(self, resume: LoadedCheckpoint | None, watch: Callable[[Record], None]) -> Summary:
-        policy = RestartPolicy(self._job.restarts, self._job.stages > 1, None if resume is None else resume.step)
+        is_model_split = self._job.stages > 1 or self._job.uses_torch_groups
+        policy = RestartPolicy(self._job.restarts, is_model_split, None if resume is None else resume.step)
         placement = self._starter.place(resume)
         while True:
             try:

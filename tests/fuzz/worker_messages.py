@@ -238,6 +238,7 @@ def _calls() -> list[Any]:
     proxy.count_pushed_steps(0)
     proxy.count_checkpoint_steps()
     proxy.join_after_replay(True)
+    proxy.save_checkpoint_if_due()
     proxy.average_last_changes()
     proxy.save_before_local_step(0)
     proxy.may_fragment_arrive(0, 1)

@@ -138,7 +138,7 @@ def _not_running_error(run: RunDirectoryContents) -> PacelineError:
 def _result_and_resume_hint_lines(directory: Path, summary: Summary) -> list[str]:
     run = read_run_directory(directory)
     engine = run.info.engine if run.info is not None else "local"
-    lines = [format_result_line(summary)]
+    lines = [format_result_line(summary, with_time_shares=run.read_setting("process_groups") != "torch")]
     if load_run_hosts(directory) is not None and (state_on_hosts := describe_state_on_hosts(directory, engine)):
         lines.append(state_on_hosts)
     if summary.status != "done" and engine == "ssh" and load_run_hosts(directory) is None:

@@ -1,4 +1,4 @@
-"""Starts a command again if its script, once it runs, needs another kind or number of workers than paceline assumed."""
+"""Starts a command again if its script, once it runs, needs other options than paceline assumed."""
 
 from __future__ import annotations
 
@@ -38,5 +38,5 @@ def find_correctable_options(job: Job, settings: RunOptions) -> set[str]:
     """Returns the options that the script may correct. The user has set none of them."""
     if not job.is_ddp_script:
         return set()
-    options = ("script_kind", "workers") if job.engine == "local" else ("script_kind",)
+    options = ["script_kind", "process_groups", *["workers"] * (job.engine == "local")]
     return {option for option in options if not settings.is_set_by_user(option)}

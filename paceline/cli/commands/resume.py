@@ -294,6 +294,9 @@ def check_ddp_script_unchanged(job: Job, run_files: RunDirectoryContents) -> Non
     if (job.script_kind or "wrap") != kind:
         what = f"run {run_files.name!r} has script-kind {kind}, and cannot continue with {job.script_kind}"
         raise UsageError(what, why="its checkpoints fit only that kind", options={"script_kind": kind})
+    if (job.process_groups or "paceline") != (groups := saved.get("process_groups", "paceline")):
+        what = f"run {run_files.name!r} has process-groups {groups}, and cannot continue with others"
+        raise UsageError(what, why="its checkpoints fit only these", options={"process_groups": groups})
     if job.is_ddp_script and job.workers != workers:
         hosts = saved.get("hosts") or f"localhost:{workers}"
         raise UsageError(

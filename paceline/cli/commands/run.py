@@ -346,7 +346,7 @@ def _print_result(console: Console, extras: ExtraResultOutput, next_command: str
     image = plot_loss(directory)
     plot = formatting.format_path_relative_to_cwd(image) if image is not None else None
     if summary.steps or summary.status == "done":
-        console.log(format_result_line(summary, *extras.line_items))
+        console.log(format_result_line(summary, *extras.line_items, with_time_shares=not job.uses_torch_groups))
     why = (
         explain_waiting(job, summary, usable_cores(), has_lost_worker=console.has_lost_process)
         if extras.slowdown_reason is None

@@ -44,6 +44,8 @@ def _run_trials(arguments: Sequence[str], flags: Flags) -> int:
     if not job.pace.is_synchronous:
         why = "its results depend on timing, so no two runs are equal"
         raise UsageError(f"paceline check does not work with --pace {job.pace}", why=why, options={"pace": "sync"})
+    if job.uses_torch_groups:
+        raise UsageError("paceline check does not work with torch's process groups", why="it cannot compare shards")
     console = create_console(job, show)
     console.log(f"checking {program.name} with {count_with_plural_noun(job.workers, 'worker')}; {describe_sandbox()}")
     max_steps = job.steps

@@ -164,6 +164,9 @@ class Console:
                     if not CAN_READ_STACK and self._job.save_variables:
                         self.log(_UNREADABLE_LOOPS_WARNING)
                 self.run_directory = record.directory
+            case Wrapped() if self._job.uses_torch_groups:
+                restart = "after a kill, all ranks return to the newest checkpoint"
+                self.log(f"{self._job.name} · on torch's process groups (beta; {restart})")
             case Wrapped():
                 line = (
                     f"{self._job.name} · {formatting.format_abbreviated_count(record.parameters)} parameters · "
@@ -434,7 +437,7 @@ def format_logged_values(values: Mapping[str, float | None]) -> list[str]:
     return [f"{name} {formatting.format_logged_value(value)}" for name, value in [*values.items()][-MAX_LOGGED_VALUES:]]
 
 
-def format_result_line(summary: Summary, *extra_items: str) -> str:
+def format_result_line(summary: Summary, *extra_items: str, with_time_shares: bool = True) -> str:
     """Returns ``done in 0:58 · loss 1.98 · waited 4 % of the time``, with ``extra_items`` after the loss."""
     seconds = formatting.format_duration(summary.seconds)  # excludes start-up time, as the printed speed does
     parts = [f"done in {seconds}" if summary.status == "done" else f"{summary.status} after {seconds} of training"]
@@ -448,7 +451,8 @@ def format_result_line(summary: Summary, *extra_items: str) -> str:
             parts.append(f"{formatting.format_rate(summary.samples_per_s)} samples/s")
         else:  # the number of samples is unknown if the script has not wrapped its DataLoader
             parts.append(f"{formatting.format_rate(summary.steps / summary.seconds)} steps/s")
-        parts.append(_format_time_shares(summary))
+        if with_time_shares:
+            parts.append(_format_time_shares(summary))
         if summary.staleness >= 0.05:
             parts.append(f"staleness {summary.staleness:.1f}")
         if summary.dropped:

@@ -15,6 +15,8 @@ def explain_waiting(job: Job, summary: Summary, cores: int, *, has_lost_worker: 
     """Returns why workers waited, and what to change; "" if they hardly waited, or the reason is
     unknown. ``cores``: the number of this machine's cores. ``has_lost_worker``: True if a worker was lost, so the
     others may have waited for it."""
+    if job.uses_torch_groups:
+        return ""  # the waits within their collectives are not measured
     # With a codec, sending even less costs accuracy. And the time to detect a lost machine may count as the network's.
     min_network = HIGH_WAIT_FRACTION if job.codec == "none" and not has_lost_worker else 0.5
     if summary.network >= max(min_network, summary.waiting):

@@ -42,7 +42,7 @@ class SlowNetworkCheck:
         window.remove(max(window))  # one outage does not make a network slow
         network_s, total_s = map(sum, zip(*window, strict=True))
         window.clear()
-        if network_s <= total_s / 2:
+        if network_s <= total_s / 2 or self._job.uses_torch_groups:  # which have no option that sends less
             return ""
         self._has_reported = True
         return slow_network_advice(self._job, network_s / total_s)

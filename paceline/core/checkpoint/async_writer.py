@@ -17,7 +17,7 @@ from typing import Any
 
 import msgspec
 
-from paceline.core.checkpoint.checkpoint_format import EMBEDDING_FILE_PREFIX
+from paceline.core.checkpoint.checkpoint_format import EMBEDDING_FILE_PREFIX, HAS_SHARDS_KEY
 from paceline.core.checkpoint.checkpoints import CheckpointCleanupError, CheckpointStore, UnnamedFile
 from paceline.core.checkpoint.embedding_manifest import EmbeddingManifest, EmbeddingServerHandle
 from paceline.core.checkpoint.missing_workers import (
@@ -54,6 +54,9 @@ class _PendingCheckpoint:
         worker_documents = [text for name, text in self.json_documents.items() if name.startswith("worker-")]
         return any(not msgspec.json.decode(text).get("is_behind") for text in worker_documents)
 
+    def has_shards_of(self, rank: int) -> bool:
+        return bool(msgspec.json.decode(self.json_documents.get(f"worker-{rank}", b"{}")).get(HAS_SHARDS_KEY))
+
 
 class AsyncCheckpointWriter:
     """Writes checkpoints in a background thread.
@@ -79,6 +82,7 @@ class AsyncCheckpointWriter:
         self._has_cleanup_failed = False  # True if deleting old checkpoints failed after the last save
         self._active_ranks = set(range(workers))
         self._ranks_lost_in_stop = set[int]()
+        self.ranks_with_shards = range(0)  # a checkpoint that lacks the shards of one of these is dropped
         self._incomplete_checkpoints: dict[int, _PendingCheckpoint] = {}
         self._last_complete_id = 0
         self._queued_checkpoints = list[_PendingCheckpoint]()
@@ -193,7 +197,7 @@ class AsyncCheckpointWriter:
         """Replaces older checkpoints that are waiting to be written, but a whole one only by a whole one."""
         misplaced = find_misplaced_ranks(pending.json_documents)
         drop_parts(misplaced, pending.json_documents, pending.tensors, pending.unnamed_files)
-        if not pending.has_script_state:
+        if not (pending.has_script_state and all(map(pending.has_shards_of, self.ranks_with_shards))):
             return
         if self._ranks_lost_in_stop:
             pending.json_documents[LOST_WORKERS_DOCUMENT] = msgspec.json.encode(sorted(self._ranks_lost_in_stop))

@@ -18,6 +18,8 @@ MAX_SAVE_TIME_FRACTION = 0.005
 def is_worth_saving_on_error(job: Job, trained_s: float) -> bool:
     """True if a run that fails after ``trained_s`` should save a checkpoint first: the user wants checkpoints, or the
     run is long enough for automatic ones."""
+    if job.uses_torch_groups:
+        return False  # a checkpoint needs all ranks at the same step
     return trained_s >= FIRST_SAVE_DELAY_S if job.saves_by_itself else job.checkpoint_every != NEVER
 
 

@@ -18,7 +18,7 @@ from paceline.core.checkpoint.checkpoint_reader import read_documents
 from paceline.core.checkpoint.host_parts import HostParts
 from paceline.core.checkpoint.part_positions import drop_parts, find_misplaced_ranks
 from paceline.core.checkpoint.safetensors import InvalidFileError
-from paceline.errors import format_names, format_warning
+from paceline.errors import ConfigError, format_names, format_warning
 
 LOST_WORKERS_DOCUMENT = "lost"
 
@@ -68,6 +68,14 @@ def missing_workers_warning(step: int, ranks: Sequence[int], paths: Sequence[Pat
         "variables and buffers of that step, nor its own optimizer at local:H. So further steps may differ from those "
         "of an uninterrupted run",
         fix=fix,
+    )
+
+
+def missing_shards_error(step: int, rank: int, parts: HostParts) -> ConfigError:
+    return ConfigError(
+        f"the checkpoint of step {step} lacks the shards of worker {rank}, which were saved on {parts.display_host}",
+        why=f"its files in {parts.directory} are gone, damaged or out of reach",
+        fix="resume when that machine has them again, or start a new run",
     )
 
 

@@ -20,6 +20,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from paceline.core.checkpoint import schedulers
 from paceline.core.checkpoint.changed_parameters import ChangedParameters
+from paceline.core.checkpoint.checkpoint_format import HAS_SHARDS_KEY
 from paceline.core.checkpoint.embedding_manifest import EmbeddingManifest
 from paceline.core.checkpoint.host_parts import HostParts
 from paceline.core.checkpoint.kept_values import KeptValues, Values
@@ -103,6 +104,9 @@ class ScriptState:
         # True if a replacement worker gets this state from the snapshot of the script's variables
         # (``single_worker_state.py``).
         self.is_saved_in_variable_snapshot = False
+        # On torch's process groups, a rank's shards take the place of its optimizers' local state. The owner sets
+        # ``shards`` in ``snapshot_for_checkpoint``, and reads them after ``load_state``.
+        self.shards: dict[str, Any] | None = None
 
     def register_owner(self, owner: StateOwner) -> None:
         self._owner = owner
@@ -161,6 +165,10 @@ class ScriptState:
         if with_rng and self._owner is not None and (variables := self._owner.snapshot_for_checkpoint()) is not None:
             states[VARIABLES_KEY] = variables[0]
             tensors[VARIABLES_KEY] = spill_files.read_only_tensor(variables[1], torch.uint8)
+        local_states: list[Any] = [each.local_state() for each in dist_optimizers if with_optimizers]
+        if self.shards is not None:
+            states[HAS_SHARDS_KEY] = True
+            local_states = [self.shards]
         buffers = [buffer for model in self.model_buffers for _, buffer in model]
         objects = self._non_scheduler_objects()
         found = self.find_schedulers(dist_optimizers)
@@ -174,10 +182,7 @@ class ScriptState:
                 pack(dist_optimizer.hyperparameters, tensors, f"settings.{i}")
                 for i, dist_optimizer in enumerate(dist_optimizers)
             ],
-            "own": [
-                pack(dist_optimizer.local_state(), tensors, f"own.{i}")
-                for i, dist_optimizer in enumerate(dist_optimizers if with_optimizers else ())
-            ],
+            "own": [pack(state, tensors, f"own.{i}") for i, state in enumerate(local_states)],
             "setup": None if self.setup_checker is None else self.setup_checker.state_dict(is_checkpoint=with_rng),
             "scalings": table_scalings.fitted_scalings,
             "buffers": [pack(buffer, tensors, f"buffers.{i}") for i, buffer in enumerate(buffers)],
@@ -234,7 +239,10 @@ class ScriptState:
     def load_local_states(
         self, document: dict[str, Any], tensors: TensorsByKey, dist_optimizers: Sequence[LocalOptimizerState]
     ) -> None:
-        """Restores only the state of the optimizers that take local steps."""
+        """Restores only the state of the optimizers that take local steps, or the shards."""
+        if document.get(HAS_SHARDS_KEY):
+            self.shards = unpack(document["own"][0], tensors, copy=False)
+            return
         for dist_optimizer, local_state in zip(dist_optimizers, document["own"], strict=False):
             dist_optimizer.load_local_state(unpack(local_state, tensors, copy=False))
 

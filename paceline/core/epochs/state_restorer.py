@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 
 from paceline.core.checkpoint.checkpoint_tensors import ResumeCheckpoint, SavedWorkerState
-from paceline.core.checkpoint.missing_workers import missing_parts_warning
+from paceline.core.checkpoint.missing_workers import missing_parts_warning, missing_shards_error
 from paceline.core.checkpoint.script_state import WITHOUT_KEPT_OBJECTS, WITHOUT_LOCAL_STATE, WITHOUT_SCHEDULE
 from paceline.core.epochs.batch_gradients import BatchGradients
 from paceline.core.epochs.worker_components import WorkerComponents
@@ -252,6 +252,8 @@ class ScriptStateRestorer:
         saved_state = resumed.worker_state(self._rank, self._dist_optimizers)
         progress = self._progress
         if parts := resumed.find_missing_parts(self._rank, self._script_state.has_part):
+            if self._context.job.uses_torch_groups:
+                raise missing_shards_error(resumed.training_state["step"], self._rank, parts)
             warning = missing_parts_warning(resumed.training_state["step"], self._rank, parts)
             self._context.channel.send(messages.UserNotice(warning))
         if saved_state is not None:

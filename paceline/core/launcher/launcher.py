@@ -81,7 +81,8 @@ class Launcher:
         self._forkserver_process = forkserver
         self._interrupt_counter = interrupts
         # Dead workers are not replaced if worker 0 reads all workers' data, or if pipeline stages are remote processes.
-        restarts = 0 if job.data == "served" or job.has_remote_stages else job.restarts
+        # Nor can a new process join torch's process groups.
+        restarts = 0 if job.data == "served" or job.has_remote_stages or job.uses_torch_groups else job.restarts
         min_workers = None if job.has_remote_stages else job.min_workers
         coordinator = Coordinator(
             job.workers,
@@ -102,6 +103,7 @@ class Launcher:
             reporter.show_notice,
             reporter.report_automatic_checkpoint if job.saves_by_itself else None,
         )
+        self._checkpoint_writer.ranks_with_shards = range(job.workers if job.uses_torch_groups else 0)
         self._checkpoint_writer.before_write = reporter.write_metrics_up_to_checkpoint
         self._checkpoint_writer.launcher_json_documents[SNAPSHOT_DOCUMENT] = config.file_snapshot.without_contents()
         self._cross_worker_checks = CrossWorkerChecks(compares_epochs=not job.is_ddp_script)

@@ -348,7 +348,7 @@ DATA_PARALLEL = Patch(
         )
     ),
     when=_IN_UNCHANGED_SCRIPTS,
-    why="gradients are averaged in optimizer.step(), not in backward; hooks for communication and join are refused",
+    why="gradients are averaged in optimizer.step(), not in backward; communication hooks and join are detected",
 )
 LISTED_OPTIMIZERS = Patch(
     "torch.optim:Optimizer.__new__",
@@ -403,7 +403,16 @@ REFUSED_STRATEGIES = Patch(
     "deepspeed:initialize",
     "accelerate.accelerator:Accelerator.__init__",
     when=_IN_UNCHANGED_SCRIPTS,
-    why="sharded models are refused by name",
+    why="a sharded model starts the run again on torch's process groups; DeepSpeed and Megatron-LM are refused",
+)
+TORCH_GROUPS = Patch(
+    "torch.distributed.rendezvous:_create_c10d_store",
+    "torch.distributed:barrier",
+    "torch.distributed.algorithms.join:Join.__enter__",
+    "torch.distributed.pipelining.schedules:_PipelineSchedule._compute_loss",
+    "torch.optim:Optimizer._patch_step_function",
+    when=f"{_IN_UNCHANGED_SCRIPTS}, with --process-groups torch",
+    why="ranks meet in the run's store and get worker 0's files; losses and each optimizer class's step are observed",
 )
 ACCELERATE = Patch(
     "accelerate.state:AcceleratorState.__init__",

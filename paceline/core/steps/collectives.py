@@ -55,6 +55,7 @@ class Collectives:
         self._run_state = context.run_state
         self._channel = context.channel
         self._rank = context.rank
+        self._uses_torch_groups = context.job.uses_torch_groups
         self._lock = context.lock
         self.last_collective_id = 0
         self._before_collective_callback = before_call
@@ -276,6 +277,8 @@ class Collectives:
         remote: list[Any] = [p for p in parameter_set(dist_optimizer.optimizer) if is_remote(p) and p.requires_grad]
         num_parameters = spec.param_layout.numel + sum(p.numel() for p in remote if not p.home.is_private)
         wrapped = Wrapped(0.0, num_parameters, 0, type(dist_optimizer.optimizer).__name__, backend, reason)
+        if self._uses_torch_groups:  # this optimizer only counts steps, and the model's size is unknown
+            wrapped = Wrapped(0.0, 0, 0, "")
         description = f"{wrapped.optimizer} over {spec.param_layout.numel} parameters"
         description += f" by {backend}" if backend else f" ({reason})" if reason else ""
         data = msgspec.msgpack.encode(spec)

@@ -24,7 +24,8 @@ _SAMPLED_ITEMS_BY_DEPTH = (32, 8, 4)  # items sampled from a container, by nesti
 def sampled_checksum(value: Any, depth: int = 0) -> int:
     """Returns a checksum that is the same in every process."""
     if isinstance(value, torch.Tensor):
-        return _tensor_checksum(value) if is_plain_dense(value) else 0
+        local = getattr(value, "_local_tensor", value)  # of a DTensor
+        return _tensor_checksum(local) if is_plain_dense(local) and not has_freed_storage(local) else 0
     if isinstance(value, np.ndarray):
         return _array_checksum(value)
     if type(value) in SCALAR_TYPES or isinstance(value, np.generic):
@@ -52,6 +53,11 @@ def is_plain_dense(tensor: torch.Tensor) -> bool:
         tensor.is_meta or tensor.is_quantized or tensor.is_nested or is_remote(tensor) or is_active_rows_weight(tensor)
     )
     return is_plain and not is_special
+
+
+def has_freed_storage(tensor: torch.Tensor) -> bool:
+    """True for a tensor that has kept only its shape, as FSDP's gathered weights do between their uses."""
+    return is_plain_dense(tensor) and tensor.numel() > 0 and not tensor.untyped_storage().nbytes()
 
 
 def as_byte_array(value: torch.Tensor | np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:

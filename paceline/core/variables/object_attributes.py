@@ -51,6 +51,8 @@ def state_attributes(value: Any) -> dict[str, Any] | None:
             return None
         cells = zip(value.__code__.co_freevars, map(cell_value, value.__closure__), strict=True)
         return {name: content for name, content in cells if content is not UNSET}
+    if issubclass(value_type, torch.Tensor) and (inner := inner_tensors(value)):
+        return inner
     if value_type is MethodType:
         return {"__self__": value.__self__}
     if issubclass(value_type, type):
@@ -73,6 +75,12 @@ def state_attributes(value: Any) -> dict[str, Any] | None:
     if issubclass(value_type, nn.Module):
         return {name: attributes[name] for name in attributes if name not in _NN_MODULE_INTERNALS}
     return attributes | {name: getattr(value, name) for name in _slot_names(value_type) if hasattr(value, name)}  # type: ignore[arg-type]
+
+
+def inner_tensors(tensor: Any) -> dict[str, torch.Tensor]:
+    """Returns the tensors within a wrapper such as ``DTensor``, by attribute; none for an ordinary tensor."""
+    names = tensor.__tensor_flatten__()[0] if hasattr(type(tensor), "__tensor_flatten__") else ()
+    return {name: inner for name in names if isinstance(inner := getattr(tensor, name), torch.Tensor)}
 
 
 def set_attribute(owner: Any, name: str, value: Any) -> None:

@@ -29,6 +29,9 @@ class LockstepCalls(Protocol):
     @property
     def allreduce(self) -> ChunkedAllReduce: ...
 
+    @property
+    def is_stop_requested(self) -> bool: ...
+
     def all_gather(self, call_id: int, data: bytes) -> list[bytes]:
         """Returns each rank's ``data``; waits for the replacements of dead ranks. If this rank's dead predecessor had
         already entered the call, the predecessor's data is used. Raises RankGoneError, HostError."""
@@ -53,6 +56,9 @@ class LockstepCalls(Protocol):
         """Joins the run's steps and loads the run's parameters. Waits for the dead process's last step.
         ``has_stepped``: True if the script has replayed a step since an optimizer was last wrapped."""
 
+    def save_checkpoint_if_due(self) -> None:
+        """Saves this rank's part of a checkpoint now, instead of before the next step."""
+
     def average_local_steps(self) -> None:
         """Ends the current ``local:H`` period early. All ranks must call this after the same step."""
 
@@ -76,6 +82,10 @@ class LockstepRuntime:
         )
         self.replace_history = components.stored_variables.replace_history
         self.append_history = components.stored_variables.append_history
+
+    @property
+    def is_stop_requested(self) -> bool:
+        return self._run_state.is_interrupted
 
     @cached_property
     def _part_fds(self) -> list[list[int]]:
@@ -140,6 +150,9 @@ class LockstepRuntime:
         self._steps.join_run_unless_replaying()
         self._components.fast_forward.restore_if_pending()
         self._components.fast_forward.clear_restore_callback()
+
+    def save_checkpoint_if_due(self) -> None:
+        self._components.checkpointer.save_if_due()
 
     def average_local_steps(self) -> None:
         components = self._components

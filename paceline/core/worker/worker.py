@@ -161,7 +161,7 @@ class Worker:
         # Skip remote workers: their parameters may be views of memory that all workers on their host share.
         is_trained = isinstance(dist_optimizer, DistOptimizer) and dist_optimizer.step > 0
         self.script_loops.initial_weights.add(initial_values if is_trained else ())
-        if self.job.pace.averages_gradients:
+        if self.job.pace.averages_gradients and not self.job.uses_torch_groups:
             clipping.patch_clipping(self)  # makes torch clip by the norm of the averaged gradient
         return dist_optimizer
 

@@ -19,7 +19,7 @@ from torch.distributed.utils import _to_kwargs
 from paceline.core.data.sample_count import iter_leaves
 from paceline.core.patches import patch_list
 from paceline.core.variables.checksums import sampled_checksum
-from paceline.extensions.ddp.refusals import refuse, refusing_function
+from paceline.extensions.ddp.refusals import require_torch_groups, requiring_torch_groups
 from paceline.extensions.ddp.replay_log import ReplayLog, tensor_from_bytes, tensor_to_bytes
 
 # Buffers are compared between ranks in the first few forward passes, then once every _COMPARISON_INTERVAL passes.
@@ -105,9 +105,9 @@ def patch_distributed_data_parallel(trainer: ModelTrainer) -> None:
     def init(self: Any, module: nn.Module, device_ids: Any = None, *args: Any, **options: Any) -> None:
         options |= zip(("output_device", "dim", "broadcast_buffers"), args, strict=False)
         for name in filter(options.get, _UNSUPPORTED_ARGUMENTS):
-            refuse(f"DistributedDataParallel({name}=...)")
+            require_torch_groups(f"DistributedDataParallel({name}=...)")
         if getattr(module, "_ddp_params_and_buffers_to_ignore", None) or options.get("init_sync") is False:
-            refuse("parameters that DistributedDataParallel does not synchronize")
+            require_torch_groups("parameters that DistributedDataParallel does not synchronize")
         nn.Module.__init__(self)
         self.process_group = torch.distributed.distributed_c10d._get_default_group()
         self.module = module
@@ -161,10 +161,10 @@ def patch_distributed_data_parallel(trainer: ModelTrainer) -> None:
         "__setstate__": _setstate,
         "_get_ddp_logging_data": lambda _: {},
         "_set_static_graph": _do_nothing,
-        "register_comm_hook": refusing_function("DDP's register_comm_hook"),
-        "_register_builtin_comm_hook": refusing_function("DDP's register_comm_hook"),
-        "join": refusing_function("DDP's join for uneven inputs"),
-        "join_hook": refusing_function("DDP's join for uneven inputs"),
+        "register_comm_hook": requiring_torch_groups("DDP's register_comm_hook"),
+        "_register_builtin_comm_hook": requiring_torch_groups("DDP's register_comm_hook"),
+        "join": requiring_torch_groups("DDP's join for uneven inputs"),
+        "join_hook": requiring_torch_groups("DDP's join for uneven inputs"),
     }.items():
         patch_list.DATA_PARALLEL.replace(name, method)
 

@@ -41,7 +41,7 @@ from paceline.extensions.ddp.history import FIRST_STEP_BEFORE_SKIP
 from paceline.extensions.ddp.loader_positions import LoaderTracker
 from paceline.extensions.ddp.metric_states import MetricStates
 from paceline.extensions.ddp.plain_models import PlainModels
-from paceline.extensions.ddp.refusals import refuse
+from paceline.extensions.ddp.refusals import refuse, require_torch_groups
 from paceline.extensions.ddp.replay_log import ReplayLog
 from paceline.extensions.ddp.replay_warnings import ReplayWarnings
 from paceline.extensions.ddp.replayed_files import FileLookups, NewFileHider, RepeatedLineRemover
@@ -79,7 +79,7 @@ class DdpWorker(Worker):
         self._last_buffer_broadcast_step = 0  # only with local steps
         self._loaders = LoaderTracker(lambda: self.log.num_steps, self._after_training_epoch)
         self._gradient_averager = None
-        if self.job.workers > 1 and self.is_exact:
+        if self.job.workers > 1 and self.is_exact and not self.job.uses_torch_groups:
             averages = GradientAverages(
                 self.log, self._lockstep.allreduce, self.job.workers, self.models, self._report_unrecorded_gradients
             )
@@ -150,6 +150,9 @@ class DdpWorker(Worker):
     is_behind = has_steps_to_replay  # the rest of ``CatchUpProgress``: a replay of steps has only one stage
     is_past_setup = has_steps_to_replay
 
+    def share_secrets(self, index: int, data: bytes) -> bytes:
+        return self._lockstep.share_secrets(index, data)
+
     # --- models and optimizers ---
 
     def register_model(self, model: nn.Module, *, sync_buffers: bool) -> None:
@@ -182,7 +185,7 @@ class DdpWorker(Worker):
         self.runtime.script_state.models = list(self.models)
         self.shared_param_ids.update(map(id, model.parameters()))
 
-    def _check_initial_weights(self, name: str, parameters: list[nn.Parameter]) -> None:
+    def _check_initial_weights(self, name: str, parameters: Sequence[Tensor]) -> None:
         fingerprint = b"%d" % params_fingerprint(parameters)
         if self.log.remember(name, lambda: fingerprint) != fingerprint and self.log.has_steps_to_replay:
             raise _other_initial_weights_error(self.rank)
@@ -245,6 +248,8 @@ class DdpWorker(Worker):
             return
         if not self.shared_param_ids.isdisjoint(map(id, parameter_set(optimizer))) or self.job.workers == 1:
             refuse("an optimizer's first step with a closure, or without a backward pass", why=_TAKEOVER_REASON)
+        if not self.models and dist.is_initialized():
+            require_torch_groups("optimizer.step() without DistributedDataParallel")
         if not self.models:
             why = "paceline averages, saves and restores only the weights of models in DistributedDataParallel"
             refuse("optimizer.step() without DistributedDataParallel", why=why)
@@ -323,6 +328,7 @@ class DdpWorker(Worker):
         if not self._syncs_gradients:
             refuse(
                 "optimizer.step() after a backward pass within no_sync",
+                why="paceline averages the gradients in every step",
                 fix="paceline run --pace local:8 ..., without no_sync",
             )
         if self.runtime.finished and not self.runtime.may_finish_batch(index):

@@ -15,6 +15,7 @@ from typing import Any, Protocol
 
 import torch
 
+from paceline.config import Job
 from paceline.core.patches import patch_list
 from paceline.core.patches.after_import import call_after_import
 from paceline.core.patches.patch import Patch
@@ -22,7 +23,7 @@ from paceline.core.variables import value_nodes
 from paceline.core.variables.object_attributes import capture_library_state
 from paceline.core.variables.value_nodes import ValueNode
 from paceline.extensions.ddp.evaluations import EvaluationRecorder
-from paceline.extensions.ddp.refusals import refuse, refusing_function
+from paceline.extensions.ddp.refusals import refuse, refusing_function, require_torch_groups, requiring_torch_groups
 from paceline.extensions.ddp.replay_log import ReplayLog
 
 _LIGHTNING_PACKAGES = ("lightning.pytorch", "pytorch_lightning")
@@ -31,6 +32,7 @@ _FABRIC_PACKAGES = ("lightning.fabric", "lightning_fabric")
 # count steps and epochs, track the best score, and prefetch batches.
 _STATEFUL_MODULES = (
     "torch.optim.lr_scheduler",
+    *(f"torch.distributed.algorithms.{name}" for name in ("ddp_comm_hooks", "model_averaging")),
     *(f"accelerate.{name}" for name in ("accelerator", "data_loader", "scheduler", "utils.memory")),
     "transformers.trainer",
     "transformers.optimization",
@@ -55,9 +57,11 @@ _MACHINERY_PACKAGES = (
     *("torch.distributed.", "torch.utils.data.", "torch.amp.", "torch.autograd.", "functools.", "weakref."),
     "mmengine.visualization.",
 )
+_OWN_ENGINE_REASON = "it keeps weights and optimizer state where a checkpoint would miss them"
 
 
 class LibraryHooks(Protocol):
+    job: Job
     log: ReplayLog
     evaluations: EvaluationRecorder
     has_true_outputs: bool
@@ -83,9 +87,7 @@ def is_library_machinery(value: ValueNode) -> bool:
 def adapt_libraries(hooks: LibraryHooks) -> None:
     capture_library_state(_STATEFUL_MODULES, excluded=_PROGRESS_BAR_MODULES)
     adapters: dict[str, Callable[[Any], None]] = {
-        "torch.distributed.fsdp": _refuse_fsdp,
-        "torch.distributed.optim": _refuse_zero,
-        "deepspeed": lambda _: patch_list.REFUSED_STRATEGIES.replace("initialize", refusing_function("DeepSpeed")),
+        "deepspeed": _refuse_deepspeed,
         "accelerate.state": _adapt_accelerator_state,
         "accelerate.accelerator": _adapt_accelerator,
         "transformers.training_args": _adapt_training_arguments,
@@ -93,6 +95,8 @@ def adapt_libraries(hooks: LibraryHooks) -> None:
         **{package: partial(_adapt_lightning, hooks) for package in _LIGHTNING_PACKAGES},
         **{package: partial(_adapt_fabric, hooks) for package in _FABRIC_PACKAGES},
     }
+    if not hooks.job.uses_torch_groups:
+        adapters |= {"torch.distributed.fsdp": _detect_fsdp, "torch.distributed.optim": _detect_zero}
     call_after_import(adapters)
 
 
@@ -108,21 +112,25 @@ def _call_before(patch: Patch, name: str, callback: Callable[[Any, dict[str, Any
     patch.replace(name, method)
 
 
-# --- torch ---
+# --- torch and DeepSpeed ---
 
 
-def _refuse_fsdp(module: Any) -> None:
-    patch_list.REFUSED_STRATEGIES.replace("FullyShardedDataParallel.__init__", refusing_function("FSDP"))
+def _detect_fsdp(module: Any) -> None:
+    patch_list.REFUSED_STRATEGIES.replace("FullyShardedDataParallel.__init__", requiring_torch_groups("FSDP"))
     if hasattr(module, "fully_shard"):
         patch_list.REFUSED_STRATEGIES.replace(
-            "fully_shard", wraps(module.fully_shard)(refusing_function("FSDP (fully_shard)"))
+            "fully_shard", wraps(module.fully_shard)(requiring_torch_groups("FSDP (fully_shard)"))
         )
 
 
-def _refuse_zero(_: Any) -> None:
+def _detect_zero(_: Any) -> None:
     patch_list.REFUSED_STRATEGIES.replace(
-        "ZeroRedundancyOptimizer.__init__", refusing_function("ZeroRedundancyOptimizer")
+        "ZeroRedundancyOptimizer.__init__", requiring_torch_groups("ZeroRedundancyOptimizer")
     )
+
+
+def _refuse_deepspeed(_: Any) -> None:
+    patch_list.REFUSED_STRATEGIES.replace("initialize", refusing_function("DeepSpeed", _OWN_ENGINE_REASON))
 
 
 # --- Hugging Face ---
@@ -139,18 +147,18 @@ def _adapt_accelerator_state(_: Any) -> None:
 
 def _adapt_accelerator(_: Any) -> None:
     def check(_: Any, options: dict[str, Any]) -> None:
-        for name, prefix in (("DeepSpeed", "deepspeed"), ("FSDP", "fsdp"), ("Megatron-LM", "megatron_lm")):
+        for name, prefix in (("DeepSpeed", "deepspeed"), ("Megatron-LM", "megatron_lm")):
             is_chosen = os.environ.get(f"ACCELERATE_USE_{prefix.upper()}", "").lower() == "true"
             if is_chosen or options.get(f"{prefix}_plugin"):
-                refuse(name)
+                refuse(name, why=_OWN_ENGINE_REASON)
 
     _call_before(patch_list.REFUSED_STRATEGIES, "Accelerator.__init__", check)
 
 
 def _adapt_training_arguments(_: Any) -> None:
     def check(arguments: Any, _: Any) -> None:
-        if arguments.deepspeed or arguments.fsdp:
-            refuse("DeepSpeed" if arguments.deepspeed else "FSDP")
+        if arguments.deepspeed:
+            refuse("DeepSpeed", why=_OWN_ENGINE_REASON)
         # Without a GPU, the Trainer uses DDP only if ``use_cpu`` is set.
         arguments.use_cpu = arguments.use_cpu or not torch.accelerator.is_available()
 
@@ -203,7 +211,7 @@ def _adapt_lightning(hooks: LibraryHooks, package: Any) -> None:
     _call_before(
         patch_list.LIGHTNING,
         f"{package.__name__}.Trainer.__init__",
-        partial(_set_lightning_strategy, hooks.log, strategy),
+        partial(_set_lightning_strategy, hooks, strategy),
     )
 
     def on_train_start(*_: Any) -> None:
@@ -261,7 +269,7 @@ def _adapt_fabric(hooks: LibraryHooks, package: Any) -> None:
     _call_before(
         patch_list.LIGHTNING,
         f"{package.__name__}.Fabric.__init__",
-        partial(_set_lightning_strategy, hooks.log, strategy),
+        partial(_set_lightning_strategy, hooks, strategy),
     )
     if hasattr(package.Fabric, "_validate_launched"):  # a script for ``fabric run`` does not call ``launch``
         name = f"{package.__name__}.Fabric._validate_launched"
@@ -269,7 +277,7 @@ def _adapt_fabric(hooks: LibraryHooks, package: Any) -> None:
     _remember_log_versions(hooks, package)
 
 
-def _set_lightning_strategy(log: ReplayLog, strategy_class: type, _: Any, options: dict[str, Any]) -> None:
+def _set_lightning_strategy(hooks: LibraryHooks, strategy_class: type, _: Any, options: dict[str, Any]) -> None:
     """Sets the ``strategy`` and ``devices`` options of a ``Trainer`` or ``Fabric`` to match the run's workers."""
     strategy = options.get("strategy", "auto")
     devices = options.get("devices", "auto")
@@ -279,8 +287,8 @@ def _set_lightning_strategy(log: ReplayLog, strategy_class: type, _: Any, option
         return  # keep one device: Lightning recommends that for testing after training
     # With one worker, keep the single-device strategy: DDP adds a DistributedSampler, which changes the sample order.
     is_single_device = strategy == "auto" or "SingleDevice" in type(strategy).__name__
-    if size > 1 or log.began_before_0_6 or not is_single_device:
-        options["strategy"] = _as_ddp_strategy(strategy, strategy_class)
+    if size > 1 or hooks.log.began_before_0_6 or not is_single_device:
+        options["strategy"] = _choose_strategy(strategy, strategy_class, hooks.job)
     if devices in ("auto", -1, "-1", None):
         is_uniform = torch.accelerator.is_available() and size % local_size == 0
         options.update(devices=local_size if is_uniform else size, num_nodes=size // local_size if is_uniform else 1)
@@ -296,12 +304,17 @@ def _set_lightning_strategy(log: ReplayLog, strategy_class: type, _: Any, option
             )
 
 
-def _as_ddp_strategy(strategy: Any, ddp_class: type) -> Any:
-    """Raises ConfigError for a strategy other than DDP."""
+def _choose_strategy(strategy: Any, ddp_class: type, job: Job) -> Any:
+    """Raises ConfigError for a strategy that does not work on the job's process groups."""
+    name = strategy if isinstance(strategy, str) else type(strategy).__name__
+    if name.lower().startswith(("fsdp", "modelparallel")):
+        return strategy if job.uses_torch_groups else require_torch_groups(f"Lightning's strategy {name}")
+    if job.uses_torch_groups and name.endswith("find_unused_parameters_true"):
+        return "ddp_find_unused_parameters_true"
     if isinstance(strategy, str) and strategy.startswith(("auto", "ddp")):
         return "ddp"
     if not isinstance(strategy, ddp_class) or getattr(strategy, "_start_method", "popen") != "popen":
-        refuse(f"Lightning's strategy {strategy if isinstance(strategy, str) else type(strategy).__name__}")
+        refuse(f"Lightning's strategy {name}", why="only DDP, FSDP and ModelParallelStrategy are adapted")
     return strategy
 
 

@@ -16,7 +16,7 @@ from torch import Tensor
 from torch._C._distributed_c10d import HashStore, Store
 
 from paceline.core.patches import patch_list
-from paceline.extensions.ddp.refusals import refuse, refusing_function
+from paceline.extensions.ddp.refusals import refuse, refusing_function, require_torch_groups, requiring_torch_groups
 from paceline.extensions.ddp.replay_log import ReplayLog, tensor_from_bytes, tensor_to_bytes
 
 BACKEND = "paceline"
@@ -86,7 +86,7 @@ class RecordedProcessGroup(dist.ProcessGroup):
     def _reduce(self, name: str, tensor: Tensor, op: Any) -> Tensor:
         op_name = next((each for each in _REDUCTIONS if op == getattr(dist.ReduceOp, each)), None)
         if op_name is None or tensor.is_sparse:
-            refuse(f"{name} with a sparse tensor or a scaled sum", why="only the usual reductions are implemented")
+            require_torch_groups(f"{name} with a sparse tensor or a scaled sum")
 
         # A history from an earlier paceline version may contain AVG here: Lightning chose it by the backend's old name.
         if op_name == "SUM" and self._log.next_collective_name == f"{name}(AVG)":
@@ -195,11 +195,11 @@ class RecordedProcessGroup(dist.ProcessGroup):
     reduce_scatter_tensor_coalesced = reduce_scatter_single
     alltoall_base = all_to_all_single
 
-    send = refusing_function("torch.distributed.send (or isend, send_object_list, batch_isend_irecv)")
-    recv = refusing_function("torch.distributed.recv (or irecv, recv_object_list, batch_isend_irecv)")
+    send = requiring_torch_groups("torch.distributed.send (or isend, send_object_list, batch_isend_irecv)")
+    recv = requiring_torch_groups("torch.distributed.recv (or irecv, recv_object_list, batch_isend_irecv)")
     recv_anysource = recv
-    split_group = refusing_function("ProcessGroup.split_group")
-    merge_remote_group = refusing_function("ProcessGroup.merge_remote_group")
+    split_group = requiring_torch_groups("ProcessGroup.split_group")
+    merge_remote_group = requiring_torch_groups("ProcessGroup.merge_remote_group")
 
 
 class FinishedWork(dist.Work):
@@ -306,7 +306,7 @@ def install_process_group(make_group: Callable[[], RecordedProcessGroup], log: R
         """Replaces torch's helper that creates every group. Patching ``new_group`` would miss DeviceMesh, which has
         already imported that function."""
         if size != group.size() or ranks != sorted(ranks):
-            refuse(f"new_group with the ranks {ranks}, and not all ranks in their order")
+            require_torch_groups(f"new_group with the ranks {ranks}")
         new_group, store = original_create(size, rank, ranks, BACKEND, *args, **kwargs | {"device_id": None})
         _name_backend(new_group, backend)
         return new_group, store
@@ -322,8 +322,9 @@ def install_process_group(make_group: Callable[[], RecordedProcessGroup], log: R
 
     for function in (init_process_group, _new_process_group_helper, broadcast_object_list):
         patch_list.PROCESS_GROUP.replace(function.__name__, function)
+    why = "all ranks must keep taking their steps together"
     for name in filter(partial(hasattr, dist), ("breakpoint", "shrink_group")):
-        patch_list.PROCESS_GROUP.replace(name, refusing_function(f"torch.distributed.{name}"))
+        patch_list.PROCESS_GROUP.replace(name, refusing_function(f"torch.distributed.{name}", why))
     if insecure:
         patch_list.REFUSED_OBJECTS.replace("_object_to_tensor", _refuse_objects)
         patch_list.REFUSED_OBJECTS.replace("_tensor_to_object", _refuse_objects)

@@ -1,4 +1,4 @@
-"""Raises the error for a feature of a torchrun script that ``paceline run`` does not support."""
+"""Raises the error for a feature of a torchrun script that needs torch's process groups, or is not supported."""
 
 from __future__ import annotations
 
@@ -10,10 +10,24 @@ from typing import Any, NoReturn
 
 from paceline.errors import ConfigError
 
-_WHY = "every worker has the whole model, and a replacement can repeat only collectives of all ranks"
+
+def require_torch_groups(what: str) -> NoReturn:
+    """Ends the run. ``paceline run`` then starts it again, unless the user has chosen the process groups."""
+    raise ConfigError(
+        f"the script uses {what}, which needs torch's own process groups",
+        why="with paceline's, every worker has the whole model, and all ranks take part in every collective",
+        required_options={"process_groups": "torch"},
+    )
 
 
-def refuse(what: str, *, why: str = _WHY, fix: str = "") -> NoReturn:
+def requiring_torch_groups(what: str) -> Callable[..., NoReturn]:
+    def requiring(*_: Any, **__: Any) -> NoReturn:
+        require_torch_groups(what)
+
+    return requiring
+
+
+def refuse(what: str, *, why: str, fix: str = "") -> NoReturn:
     raise ConfigError(
         f"the script uses {what}, which paceline run does not support", why=why, fix=fix or torchrun_command()
     )
@@ -26,8 +40,8 @@ def torchrun_command() -> str:
     return shlex.join(["torchrun", "--nproc-per-node", os.environ["WORLD_SIZE"], *script, *sys.argv[1:]])
 
 
-def refusing_function(what: str) -> Callable[..., NoReturn]:
+def refusing_function(what: str, why: str) -> Callable[..., NoReturn]:
     def refusing(*_: Any, **__: Any) -> NoReturn:
-        refuse(what)
+        refuse(what, why=why)
 
     return refusing

@@ -12,14 +12,13 @@ import weakref
 import zlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import GeneratorType, SimpleNamespace
-from typing import Any
+from typing import Any, Protocol
 
 import msgspec
 import torch
 from torch import nn
 
-from paceline.core.checkpoint.schedulers import find_schedulers
-from paceline.core.exchange.dist_optimizer_base import DistOptimizerBase
+from paceline.core.checkpoint.schedulers import HasOptimizer, find_schedulers
 from paceline.core.interpreter.bytecode import analyze_liveness, innermost_loop_head
 from paceline.core.interpreter.loop_positions import LoopPositions, loop_positions, restore_loop_positions
 from paceline.core.interpreter.stack_frames import VariableScope, is_user_code
@@ -70,12 +69,22 @@ class _SavedScript(msgspec.Struct, frozen=True):
     model_devices: tuple[str, ...] = ()  # the model's accelerators
 
 
+class SavedOptimizer(HasOptimizer, Protocol):
+    """An optimizer whose ``parameters`` are saved outside of snapshots."""
+
+    @property
+    def parameters(self) -> Sequence[nn.Parameter]: ...
+
+    @property
+    def has_state_in_snapshots(self) -> bool: ...
+
+
 class ScriptSnapshotter:
     def __init__(
         self,
         models: Sequence[nn.Module],
         buffer_broadcaster_by_model: Mapping[nn.Module, BufferBroadcaster],
-        dist_optimizers: Sequence[DistOptimizerBase],
+        dist_optimizers: Sequence[SavedOptimizer],
         loaders: LoaderTracker,
         max_bytes: int,
         show_notice: Callable[[str, str], None],
@@ -101,14 +110,17 @@ class ScriptSnapshotter:
         trained = [parameter for each in self._dist_optimizers for parameter in each.parameters]
         # Leave out evaluation loaders: libraries make one for each evaluation, and a snapshot would copy its data set.
         ignored = [*(each.optimizer for each in self._dist_optimizers), *self._loaders.evaluation_loaders()]
-        capture = ValueCapture(trained, set(map(id, ignored)))
+        capture = self._create_capture(trained, set(map(id, ignored)))
         # Capture the models first, so that a large model does not use up another variable's size budget.
         for model in self._models:
             capture.describe(model)
         return capture
 
+    def _create_capture(self, trained: list[nn.Parameter], ignored_ids: set[int]) -> ValueCapture:
+        return ValueCapture(trained, ignored_ids)
+
     def _scopes(self) -> dict[str, VariableScope]:
-        groups = [_as_object(group) for each in self._dist_optimizers for group in each.optimizer.param_groups]
+        groups = [as_object(group) for each in self._dist_optimizers for group in each.optimizer.param_groups]
         lists = {
             "model": self._models,
             "param_group": groups,
@@ -117,7 +129,7 @@ class ScriptSnapshotter:
             "iterator": self._position.iterator_objects,
             "buffer_sync": [each.state for each in self._buffer_broadcaster_by_model.values()],
             "optimizer": [
-                _as_object(vars(each.optimizer)) for each in self._dist_optimizers if each.has_state_in_snapshots
+                as_object(vars(each.optimizer)) for each in self._dist_optimizers if each.has_state_in_snapshots
             ],
         }
         objects = {f"{kind}_{index}": item for kind, items in lists.items() for index, item in enumerate(items)}
@@ -155,7 +167,7 @@ class ScriptSnapshotter:
         self.unsaved_names = [
             *position.immovable_iterators,
             *(format_variable_path(change.path) for change in changes if not _is_saved(change)),
-            *self._hidden_iterators(view),
+            *self._find_hidden_state(view),
             *["what made an earlier replay fail"] * (not self.is_trusted),
         ]
         saved = _SavedScript(
@@ -181,7 +193,7 @@ class ScriptSnapshotter:
         training = [list(self._loaders.open_iterations()), step_kind, modes, trainable, schedulers]
         return zlib.crc32(repr(self._position.signature + training).encode())
 
-    def _hidden_iterators(self, view: VariablesView) -> list[str]:
+    def _find_hidden_state(self, view: VariablesView) -> list[str]:
         """Returns the names of iterators in the script's variables whose position can be neither saved nor observed."""
         values = view.value_capture.values_by_id.values()
         generators = (value for value in values if type(value) is GeneratorType and is_suspended_in_script(value))
@@ -220,7 +232,7 @@ class ScriptSnapshotter:
                 view = self._variables.current_view()
                 view.describe_live_variables()
                 reason = "the replay took another path, and this position cannot be set"
-                report.add_unrestored(self._hidden_iterators(view), reason, suggests_keep=False)
+                report.add_unrestored(self._find_hidden_state(view), reason, suggests_keep=False)
             self._restore_variables(saved, report)
 
         self._at_current_position(restore)
@@ -330,7 +342,7 @@ def _other_position_error() -> ConfigError:
     )
 
 
-def _as_object(attributes: dict[str, Any]) -> argparse.Namespace:
+def as_object(attributes: dict[str, Any]) -> argparse.Namespace:
     """Returns an object whose ``__dict__`` is ``attributes``, so that restoring the object updates the dict in
     place."""
     holder = argparse.Namespace()

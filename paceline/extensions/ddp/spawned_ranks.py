@@ -61,8 +61,7 @@ class SpawnRunner:
         self._args = args
         self._python_command = shlex.join(["python", script, *args])
         path = [script_import_directory(script), *(entry or os.getcwd() for entry in sys.path)]
-        share_secrets = worker.runtime.lockstep_calls.share_secrets
-        self._inherited = InheritedState(path, [*args[script == MODULE_FLAG :]], share_secrets)
+        self._inherited = InheritedState(path, [*args[script == MODULE_FLAG :]], worker.share_secrets)
         self._importer = ScriptImporter(path, worker.runtime.show_notice)
         self._settings = ProcessSettings(self._importer.is_script_file)
         self._are_others_waiting = worker.job.script_kind == "spawn"

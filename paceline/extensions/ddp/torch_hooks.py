@@ -102,11 +102,9 @@ def _are_master_weights(tensors: Sequence[Tensor], models: Sequence[nn.Module]) 
 
 
 def hook_backward(before_backward: Callable[[Tensor, float], None]) -> None:
-    """Patches backward to call ``before_backward`` with the loss and a GradScaler's factor. Also makes every rank's
-    GradScaler see an overflow that occurs on any rank."""
+    """Patches backward to call ``before_backward`` with the loss and a GradScaler's factor."""
     original_backward = Tensor.backward
     original_scale = GradScaler.scale
-    original_unscale = GradScaler._unscale_grads_
     scales: list[float] = []
 
     @wraps(original_backward)
@@ -120,6 +118,14 @@ def hook_backward(before_backward: Callable[[Tensor, float], None]) -> None:
         scales[:] = [scaler.get_scale()]
         return original_scale(scaler, outputs)
 
+    patch_list.OBSERVED_BACKWARD.replace("backward", backward)
+    patch_list.OBSERVED_BACKWARD.replace("scale", scale)
+
+
+def share_overflows() -> None:
+    """Makes every rank's GradScaler see an overflow that occurs on any rank."""
+    original_unscale = GradScaler._unscale_grads_
+
     @wraps(original_unscale)
     def unscale(scaler: GradScaler, *args: Any, **kwargs: Any) -> dict[torch.device, Tensor]:
         found_by_device = original_unscale(scaler, *args, **kwargs)
@@ -127,6 +133,4 @@ def hook_backward(before_backward: Callable[[Tensor, float], None]) -> None:
             dist.all_reduce(found_inf, dist.ReduceOp.MAX)
         return found_by_device
 
-    patch_list.OBSERVED_BACKWARD.replace("backward", backward)
-    patch_list.OBSERVED_BACKWARD.replace("scale", scale)
     patch_list.OBSERVED_BACKWARD.replace("_unscale_grads_", unscale)

@@ -35,7 +35,7 @@ class ProxyParts:
         self._host = host
         self._store = CheckpointStore(context.directory)
         self._directory = context.directory / host_parts.PARTS_DIRECTORY
-        self.run_id = host_parts.claim_directory(self._directory) if self._job.pace.averages_parameters else ""
+        self.run_id = host_parts.claim_directory(self._directory) if self._job.has_host_parts else ""
         self._wanted_name = ""
         self._newest_names: Sequence[str] = ()
         self._last_names: Sequence[str] = ()  # the parts of the run's last checkpoint

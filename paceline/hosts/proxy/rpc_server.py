@@ -377,6 +377,9 @@ class WorkerProxy(ProxyEpochHandler, ProxyCalls):
     def join_after_replay(self, has_stepped: bool) -> None:
         self._runtime.lockstep_calls.join_after_replay(has_stepped)
 
+    def save_checkpoint_if_due(self) -> None:
+        self._runtime.lockstep_calls.save_checkpoint_if_due()
+
     def pull_exact_parameters(self) -> None:
         """Does nothing: the answer carries the parameters."""
 

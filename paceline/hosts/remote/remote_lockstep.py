@@ -33,7 +33,12 @@ class RemoteLockstepCalls:
         self.count_pushed_steps = rpc_client.proxy.count_pushed_steps
         self.join_after_replay = rpc_client.proxy.join_after_replay
         self.count_checkpoint_steps = rpc_client.proxy.count_checkpoint_steps
+        self.save_checkpoint_if_due = rpc_client.proxy.save_checkpoint_if_due
         self.report_batches = rpc_client.notification_stub.report_batches
+
+    @property
+    def is_stop_requested(self) -> bool:
+        return self._client.channel.is_stop_requested
 
     def all_gather(self, call_id: int, data: bytes) -> list[bytes]:
         self._client.channel.send_tensor(LOCKSTEP_TENSOR_NAME, bytes_to_tensor(data))

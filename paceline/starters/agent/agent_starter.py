@@ -134,7 +134,8 @@ class AgentStarter:
             nonlocal has_lost_host
             waited_s = time.monotonic() - start_s
             has_lost_host |= any(cluster.table[host].is_lost for host in self._available_hosts)
-            if self._job.stages == 1 or all(each.is_connected for each in cluster.table.member_by_rank.values()):
+            needs_all = self._job.stages > 1 or self._job.uses_torch_groups
+            if not needs_all or all(each.is_connected for each in cluster.table.member_by_rank.values()):
                 return has_lost_host or waited_s > _HOST_LOSS_WAIT_S
             if waited_s > self._job.return_timeout:
                 raise WorkersLost("a machine with pipeline stages has not returned")
@@ -318,11 +319,12 @@ class AgentStarter:
         """Ends this attempt to train if a machine with servers or stages is lost, without waiting for links to time
         out."""
         table = self._cluster.table
-        hosts = table.initial_host_by_rank if self._job.stages > 1 else self._server_hosts[1:]
+        is_model_split = self._job.stages > 1 or self._job.uses_torch_groups
+        hosts = table.initial_host_by_rank if is_model_split else self._server_hosts[1:]
         lost = [table[host].name for host in hosts if table[host].is_lost]
         if lost and not self._has_reported_lost_parameters:
             self._has_reported_lost_parameters = True
-            if self._job.stages > 1:
+            if is_model_split:
                 fix = "check that machine; --reconnect-timeout S waits longer for it"
                 launcher.fail_run(WorkersLost(f"the layers on {lost[0]} are lost", why="it does not answer", fix=fix))
             else:

@@ -34,7 +34,7 @@ def min_viable_workers(job: Job) -> int:
     has pipeline stages. For a torchrun script, returns how many workers must be on surviving machines; these machines
     then restart the lost ranks."""
     if job.is_ddp_script:
-        return job.workers if job.standby == "none" else 1
+        return job.workers if job.standby == "none" or job.uses_torch_groups else 1
     for workers in range(job.min_workers or 1, job.workers) if job.data == "shared" and job.stages == 1 else ():
         with suppress(UsageError):  # the job is invalid with so few workers, for example below its quorum
             return replace(job, workers=workers).workers
@@ -52,6 +52,10 @@ def move_job_to_hosts(job: Job, hosts: str) -> Job:
     if job.engine != "ssh":
         fix = f"paceline stop; paceline resume --hosts {hosts}" if job.engine == "local" else ""
         raise UsageError("the machines of this run cannot change", why="it was started without --hosts", fix=fix)
+    if job.uses_torch_groups:
+        why = "each rank's shards are on its machine"
+        fix = f"paceline stop; paceline resume --hosts {hosts}"
+        raise UsageError("the machines of this run cannot change while it trains", why=why, fix=fix)
     workers = count_workers_on_hosts(hosts, job.stages, job.server_hosts if job.servers_apart else 0)
     if workers != job.workers and job.data == "own":
         why = FIXED_WORLD_SIZE_REASON if job.is_ddp_script else "with --data own, each worker has its part of the data"

@@ -286,7 +286,7 @@ class SshClusterRunner:
             host_by_rank,
             rank_limit=job.worker_limit * job.stages,
             min_workers=min_viable_workers(job) if self._may_have_other_hosts(job) else job.workers,
-            has_standby=can_continue and job.standby != "none",
+            has_standby=can_continue and job.standby != "none" and not job.uses_torch_groups,
             has_fixed_ranks=job.is_ddp_script,
         )
         return table.with_joining_hosts(self._added_hosts)

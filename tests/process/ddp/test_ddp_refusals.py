@@ -13,16 +13,17 @@ from tests.support.processes.runner import Runner
 pytestmark = [pytest.mark.timeout(400), pytest.mark.long]
 
 
-@pytest.mark.parametrize("case", snippets.UNSUPPORTED)
-def test_unsupported_feature_is_refused_by_name(case: str, runner: Runner) -> None:
-    script, pattern = snippets.UNSUPPORTED[case]
-    assert_refused(runner.run(script, "--workers", "2"), pattern, fix="torchrun")
+@pytest.mark.parametrize("case", snippets.NEED_TORCH_GROUPS)
+def test_feature_is_refused_by_name_on_paceline_groups(case: str, runner: Runner) -> None:
+    script, pattern = snippets.NEED_TORCH_GROUPS[case]
+    ended = runner.run(script, "--workers", "2", "--process-groups", "paceline")
+    assert_refused(ended, pattern, fix="--process-groups torch")
 
 
-@pytest.mark.parametrize("strategy", ["fsdp", "deepspeed"])
-def test_lightning_sharding_strategy_is_refused_by_name(strategy: str, runner: Runner) -> None:
-    ended = start_paceline(runner, f"lightning_module.py --strategy {strategy}").end()
-    assert_refused(ended, f"(?i){strategy}", fix="torchrun")
+@pytest.mark.parametrize(("strategy", "fix"), [("fsdp", "--process-groups torch"), ("deepspeed", "torchrun")])
+def test_lightning_sharding_strategy_is_refused_by_name(strategy: str, fix: str, runner: Runner) -> None:
+    ended = start_paceline(runner, f"lightning_module.py --strategy {strategy}", "--process-groups", "paceline").end()
+    assert_refused(ended, f"(?i){strategy}", fix=fix)
 
 
 def test_lightning_devices_other_than_workers_are_refused(runner: Runner) -> None:

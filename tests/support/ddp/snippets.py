@@ -51,7 +51,7 @@ with model.join():
 """
 
 # By case: the script, and a regular expression for what the error must name.
-UNSUPPORTED = {
+NEED_TORCH_GROUPS = {
     "send": (SETUP + _SEND + TRAIN, r"\b(send|recv)\b"),
     "subgroup": (SETUP + "dist.new_group([0])\n" + TRAIN, "new_group"),
     "fsdp": (SETUP + _FSDP, "FSDP|FullyShardedDataParallel"),
@@ -60,6 +60,46 @@ UNSUPPORTED = {
     "join": (SETUP + _JOIN, r"\b[Jj]oin\b"),
     "no_ddp": (SETUP + "train(module)\n", "DDP|DistributedDataParallel"),
 }
+
+_STEP = """
+optimizer = torch.optim.SGD(module.parameters(), lr=0.1)
+for _ in range(8):
+    module(torch.ones(2)).sum().backward()
+    {}
+    optimizer.step()
+    {}
+"""
+_IN_BACKWARD = "module.bias.register_post_accumulate_grad_hook(lambda _: optimizer.step())"
+# On torch's process groups, by case: the script, and the reason that the warning must give.
+WITHOUT_CHECKPOINTS = {
+    "message_after_step": (
+        SETUP + _STEP.format("if rank: dist.recv(torch.ones(1), 0)", "if not rank: dist.send(torch.ones(1), 1)"),
+        "do not reach optimizer.step() together",
+    ),
+    "unequal_steps": (SETUP + "train(module, 3 + 4 * rank)\n", "do not reach optimizer.step() together"),
+    "join": (SETUP + _JOIN, "with DDP's join"),
+    "open_call": (
+        SETUP + _STEP.format("work = dist.all_reduce(torch.ones(1), async_op=True)", "work.wait()"),
+        "an asynchronous call",
+    ),
+    "object_in_state": (SETUP + _STEP.format("optimizer.state[module.bias]['a'] = object()", ""), "builtins.object"),
+    "step_in_backward": (SETUP + _IN_BACKWARD + _STEP.format("", ""), "within the backward pass"),
+}
+LISTS_LISTENERS = """
+import glob, os
+import torch
+
+
+def main(rank):
+    torch.distributed.init_process_group("gloo", "tcp://127.0.0.2:1", rank=rank, world_size=2)
+    files = " ".join(map(os.path.realpath, glob.glob("/proc/self/fd/*")))
+    rows = [line.split() for path in glob.glob("/proc/self/net/tcp*") for line in open(path)]
+    print("listens on", {row[1].split(":")[0] for row in rows if row[3] == "0A" and f"[{row[9]}]" in files})
+
+
+if __name__ == "__main__":
+    torch.multiprocessing.spawn(main, nprocs=2)
+"""
 
 GRAD_LINE = "        if _ == 2: print(getattr(module.weight, 'grad').norm())"  # not in the first step, nor plain
 READS_GRAD = SETUP.replace("        optimizer.step()", f"{GRAD_LINE}\n        optimizer.step()") + TRAIN

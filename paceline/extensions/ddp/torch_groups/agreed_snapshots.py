@@ -1,0 +1,84 @@
+"""Takes the snapshots of all ranks together, so that all restarted scripts skip the same steps."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Callable
+
+import msgspec
+from torch import nn, optim
+
+from paceline.core.interpreter.stack_frames import VariableScope
+from paceline.core.params.packing import pack
+from paceline.core.variables.value_capture import ValueCapture
+from paceline.core.variables.variable_changes import VariablesView
+from paceline.errors import ConfigError, format_names
+from paceline.extensions.ddp.history import ScriptSnapshot
+from paceline.extensions.ddp.loader_positions import LoaderTracker
+from paceline.extensions.ddp.plain_models import find_outermost_modules
+from paceline.extensions.ddp.script_snapshots import ScriptSnapshotter, as_object
+from paceline.extensions.ddp.torch_groups.local_shards import ScriptOptimizer, read_shards
+from paceline.extensions.ddp.torch_groups.sharded_capture import ShardedValueCapture, describe_hidden_state
+from paceline.extensions.ddp.torch_groups.store_barrier import StoreBarrier
+
+
+class _RankPosition(msgspec.Struct, frozen=True):
+    site: int
+    loop_counters: list[int]
+    unsaved_names: str
+
+
+class AgreedSnapshotter(ScriptSnapshotter):
+    """Gives each snapshot the sites, counters and completeness of all ranks. A history decides by these alone what its
+    replay skips, so the ranks' collectives stay matched."""
+
+    def __init__(
+        self, barrier: StoreBarrier, loaders: LoaderTracker, max_bytes: int, show_notice: Callable[[str, str], None]
+    ) -> None:
+        self.optimizers = list[ScriptOptimizer]()
+        self._trained_models = list[nn.Module]()
+        self._attributes_by_name = dict[str, object]()  # of each optimizer
+        self._barrier = barrier
+        super().__init__(self._trained_models, {}, self.optimizers, loaders, max_bytes, show_notice)
+
+    def add_optimizer(self, optimizer: optim.Optimizer) -> bool:
+        """Returns True if the optimizer is new."""
+        if any(each.optimizer is optimizer for each in self.optimizers):
+            return False
+        self._attributes_by_name[f"optimizer_{len(self.optimizers)}"] = as_object(vars(optimizer))
+        self.optimizers.append(ScriptOptimizer(optimizer))
+        known = {id(parameter) for model in self._models for parameter in model.parameters()}
+        if missing := [each for each in self.optimizers[-1].parameters if id(each) not in known]:
+            self._trained_models += find_outermost_modules(missing)
+        return True
+
+    def take(self, num_calls: tuple[int, int], step_kind: tuple[int, ...]) -> ScriptSnapshot:
+        """A collective."""
+        snapshot = super().take(num_calls, step_kind)
+        try:
+            pack(read_shards(self.optimizers), {}, "optimizer")
+        except ConfigError as error:
+            self.unsaved_names.append(f"an optimizer's tensors or state ({error.__cause__ or error.what})")
+        own = _RankPosition(snapshot.site, snapshot.loop_counters, format_names(self.unsaved_names))
+        texts = self._barrier.all_gather(msgspec.json.encode(own).decode())
+        ranks = [msgspec.json.decode(text, type=_RankPosition) for text in texts]
+        self.unsaved_names = [each.unsaved_names for each in ranks if each.unsaved_names]
+        self.unsaved_names += ["the state of a rank that does not answer"] * (not ranks)
+        return msgspec.structs.replace(
+            snapshot,
+            site=zlib.crc32(repr([each.site for each in ranks]).encode()),
+            loop_counters=[counter for each in ranks for counter in each.loop_counters],
+            is_complete=not self.unsaved_names,
+        )
+
+    def _create_capture(self, trained: list[nn.Parameter], ignored_ids: set[int]) -> ValueCapture:
+        optimizers = [each.optimizer for each in self.optimizers]
+        saved_apart = {id(value) for each in optimizers for value in (each.state, each.param_groups)}
+        return ShardedValueCapture(trained, ignored_ids | saved_apart)
+
+    def _scopes(self) -> dict[str, VariableScope]:
+        return super()._scopes() | {"(optimizers)": VariableScope(dict(self._attributes_by_name))}
+
+    def _find_hidden_state(self, view: VariablesView) -> list[str]:
+        values = view.value_capture.values_by_id.values()
+        return [*super()._find_hidden_state(view), *filter(None, map(describe_hidden_state, values))]

@@ -1,0 +1,71 @@
+"""A barrier that the ranks can give up together.
+
+A checkpoint needs all ranks at the same step, but torchrun does not: a rank may take its step only after a message that
+another rank sends after its own. An ordinary barrier would then deadlock.
+"""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from datetime import timedelta
+
+import torch.distributed as dist
+
+# A script's order of steps and messages shows in its first steps. A later delay is more likely a slow rank.
+_NUM_FIRST_ROUNDS = 5
+_FIRST_TIMEOUT_S = 30.0
+_PASSED = "passed"
+_BROKEN = "broken"
+
+
+class StoreBarrier:
+    """All ranks get the same outcome in each round. Once a round has failed, the barrier stays broken."""
+
+    def __init__(self, store: dist.Store, rank: int, size: int, timeout_s: float) -> None:
+        self._store = store
+        self._rank = rank
+        self._size = size
+        self._timeout_s = timeout_s
+        self._round = 0
+        self._last_round_s = time.monotonic()
+        self.is_broken = False
+
+    def wait(self) -> bool:
+        """Returns True once all ranks have arrived. Waits for the timeout plus this rank's time since the last round.
+        Raises DistNetworkError if rank 0 is lost."""
+        if self.is_broken:
+            return False
+        self._round += 1
+        key = f"outcome-{self._round}"
+        if self._store.add("arrivals", 1) == self._round * self._size:
+            self._store.delete_key(f"outcome-{self._round - 1}")
+            outcome = self._store.compare_set(key, "", _PASSED)
+        else:
+            timeout_s = min(self._timeout_s, _FIRST_TIMEOUT_S) if self._round <= _NUM_FIRST_ROUNDS else self._timeout_s
+            with suppress(dist.DistStoreError):  # the timeout
+                self._store.wait([key], timedelta(seconds=timeout_s + time.monotonic() - self._last_round_s))
+            outcome = self._store.compare_set(key, "", _BROKEN)  # returns the earlier outcome, if there is one
+        self._last_round_s = time.monotonic()
+        self.is_broken = outcome.decode() == _BROKEN
+        return not self.is_broken
+
+    def all_gather(self, text: str) -> list[bytes]:
+        """Returns each rank's text; nothing if the barrier breaks."""
+        keys = [f"text-{self._round % 2}-{rank}" for rank in range(self._size)]
+        self._store.set(keys[self._rank], text)
+        return [*map(self._store.get, keys)] if self.wait() else []
+
+    def abort(self) -> None:
+        """Breaks the next round, so that no rank waits for this one."""
+        if not self.is_broken:
+            self.is_broken = True
+            self._store.set(f"outcome-{self._round + 1}", _BROKEN)
+
+    def close(self) -> None:
+        """Aborts. Rank 0 serves the store, so it gives the others some time to close too."""
+        with suppress(dist.DistError):
+            self.abort()
+            self._store.add(f"closed-{self._rank}", 1)
+            if self._rank == 0:
+                self._store.wait([f"closed-{rank}" for rank in range(self._size)], timedelta(seconds=_FIRST_TIMEOUT_S))

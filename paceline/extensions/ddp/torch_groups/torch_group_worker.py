@@ -1,0 +1,183 @@
+"""The worker of a script that keeps torch's process groups and its own optimizers, as FSDP needs.
+
+In each iteration, the worker steps a *clock*: a wrapped optimizer of one number. So progress, stops and checkpoints are
+the usual ones. No collective is recorded: all ranks restart together, train two steps, skip to the checkpoint's
+snapshot, and overwrite their shards.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn, optim
+
+from paceline.core.restart.script_files import ScriptFileTracker
+from paceline.core.variables.checksums import is_plain_dense
+from paceline.core.worker.runtime import WorkerRuntime
+from paceline.errors import ConfigError, WorkersLost, format_names, format_warning
+from paceline.extensions.ddp.ddp_worker import DdpWorker, WrapOptimizerFn
+from paceline.extensions.ddp.history import FIRST_STEP_BEFORE_SKIP
+from paceline.extensions.ddp.torch_groups.agreed_snapshots import AgreedSnapshotter
+from paceline.extensions.ddp.torch_groups.group_store import is_connection_error, open_store, redirect_rendezvous
+from paceline.extensions.ddp.torch_groups.local_shards import local_shard, read_shards, write_shards
+from paceline.extensions.ddp.torch_groups.store_barrier import StoreBarrier
+from paceline.protocol.messages import SHOW_ONCE
+
+_CAUSE_DELAY_S = 1.5  # a rank that loses a connection waits this long, so that the launcher hears of the cause first
+_BACKWARD_PASSES_BEFORE_WARNING = 200
+_RESTART_TEXT = "without an earlier checkpoint, the script restarts from its first line, as under torchrun"
+
+
+class TorchGroupWorker(DdpWorker):
+    """Implements ``TrainingObserver``. Creating it is a collective. ``address``: where rank 0 serves the store."""
+
+    _snapshotter: AgreedSnapshotter
+
+    def __init__(
+        self, runtime: WorkerRuntime, files: ScriptFileTracker, wrap_optimizer: WrapOptimizerFn, address: str
+    ) -> None:
+        super().__init__(runtime, files, wrap_optimizer)
+        store = open_store(self.rank, address, partial(self._lockstep.share_secrets, 0))
+        redirect_rendezvous(store)
+        self._barrier = StoreBarrier(store, self.rank, self.job.workers, self.job.hang_timeout)
+        max_bytes = self.job.save_variables << 20
+        self._snapshotter = AgreedSnapshotter(self._barrier, self._loaders, max_bytes, runtime.show_notice)
+        self._snapshotter.closure_results.append(self.closure_result)
+        self._clock = nn.Parameter(torch.zeros(1, dtype=torch.float32, device="cpu"))
+        self._are_gradients_averaged = True  # the clock's are the same on all ranks
+        self._is_in_clock_step = False
+        self._stepped_ids = set[int]()  # of the optimizers that have stepped in this iteration
+        self._num_uncounted_steps = 0
+
+    def share_secrets(self, index: int, data: bytes) -> bytes:
+        return super().share_secrets(index + 1, data)  # the first is the store's address
+
+    @contextmanager
+    def around_script(self) -> Iterator[None]:
+        """Raises WorkersLost if the script loses its connection to another rank, so that all ranks restart."""
+        try:
+            yield
+        except (KeyboardInterrupt, SystemExit) as request:
+            if not getattr(request, "code", None):
+                self._barrier.close()
+            raise
+        except Exception as error:
+            if not is_connection_error(error):
+                raise
+            if self._lockstep.is_stop_requested:
+                raise KeyboardInterrupt from None
+            time.sleep(_CAUSE_DELAY_S)
+            what = f"worker {self.rank} has lost its connection to another rank"
+            raise WorkersLost(what, why=str(error).partition("\n")[0]) from error
+        self._barrier.close()
+
+    # --- forward and backward ---
+
+    def before_training_forward(self, inputs: Any, *, syncs_gradients: bool) -> None:
+        """Counts no samples, since several ranks may work on the same batch."""
+
+    def before_backward(self, loss: Tensor, scale: float) -> None:
+        self.add_loss(loss, scale)
+        self._num_backward_passes += 1
+        if self._num_backward_passes == _BACKWARD_PASSES_BEFORE_WARNING and not self._stepped_ids:
+            self._warn_of_restart("no checkpoint is saved so far", "the script has stepped no torch.optim.Optimizer")
+
+    def add_loss(self, loss: Tensor, divisor: float) -> None:
+        if loss.numel() == 1:
+            self._loss = (0 if self._loss is None else self._loss) + local_shard(loss) / divisor
+
+    # --- steps ---
+
+    def before_script_step(self, optimizer: optim.Optimizer) -> None:
+        if self._is_in_clock_step:
+            return
+        if torch._C._current_graph_task_id() != -1:
+            self.stop_counting_steps("an optimizer steps within the backward pass")
+        is_at_limit = self.job.steps is not None and self.log.num_steps + self._num_uncounted_steps >= self.job.steps
+        if (self.runtime.finished or is_at_limit) and self._begins_iteration(optimizer) and not self.log.is_replaying:
+            raise SystemExit(0)  # ``--steps`` or ``--until-loss`` is reached
+        if not self._barrier.is_broken and self._snapshotter.add_optimizer(optimizer):
+            self._num_registrations += 1
+            if not self.log.num_steps:
+                shards = map(local_shard, self._snapshotter.optimizers[-1].parameters)
+                self._check_initial_weights("the first step's weights", [*filter(is_plain_dense, shards)])
+
+    def after_script_step(self, optimizer: optim.Optimizer, result: Any) -> Any:
+        if not self._begins_iteration(optimizer):
+            self._stepped_ids.add(id(optimizer))
+            return result
+        self._stepped_ids = {id(optimizer)}
+        if not (self.log.is_replaying or self._barrier.is_broken or self._barrier.wait()):
+            self.stop_counting_steps("the ranks do not reach optimizer.step() together")
+        if self._barrier.is_broken:
+            self._num_uncounted_steps += 1
+            if self._lockstep.is_stop_requested:
+                raise KeyboardInterrupt
+            return result
+        self.closure_result.loss = result  # a restore replaces it
+        self._is_in_clock_step = True
+        try:
+            self._step_clock()
+        finally:
+            self._is_in_clock_step = False
+            self.runtime.script_state.shards = None
+        result, self.closure_result.loss = self.closure_result.loss, None
+        return result
+
+    def _begins_iteration(self, optimizer: optim.Optimizer) -> bool:
+        """True for the first optimizer that steps again. Ranks may have different numbers of optimizers."""
+        return not self._stepped_ids or id(optimizer) in self._stepped_ids
+
+    def _step_clock(self) -> None:
+        if not self.dist_optimizers:
+            self._wrap_optimizer(optim.SGD([self._clock], lr=0.0), self, [])
+        was_replaying = self.log.is_replaying
+        self._clock.grad = torch.zeros_like(self._clock)
+        self.step_optimizer(0)
+        if was_replaying and not self.log.is_replaying:
+            self._load_shards()
+        elif not was_replaying and self.runtime.loop_state.is_checkpoint_due:
+            self._lockstep.save_checkpoint_if_due()  # now, since the script is about to change its shards
+            self._clean_up_after_restart()
+
+    def stop_counting_steps(self, why: str) -> None:
+        """Lets the script run on as under torchrun."""
+        if self.log.has_steps_to_replay:
+            raise self.log.divergence_error("optimizer.step", "steps that cannot be saved")
+        self._barrier.abort()
+        if not self._num_uncounted_steps:
+            self._warn_of_restart("from here on, the run shows no progress and saves no checkpoint", why)
+            self.flush_metrics()
+
+    def _warn_of_restart(self, what: str, why: str) -> None:
+        self.runtime.show_notice(format_warning(f"{what}; {_RESTART_TEXT}", why=why), SHOW_ONCE)
+
+    # --- checkpoints ---
+
+    def _is_snapshot_due(self, number: int) -> bool:
+        """Uses no time budget, since all ranks must decide alike."""
+        return self._must_snapshot or number == FIRST_STEP_BEFORE_SKIP
+
+    def _take_snapshot(self, store_history: Callable[[bytes], None]) -> None:
+        super()._take_snapshot(store_history)
+        if (names := self._snapshotter.unsaved_names) and self.rank == 0:
+            self._warn_of_restart("the script's state cannot be saved", f"no checkpoint can hold {format_names(names)}")
+
+    def snapshot_for_checkpoint(self) -> tuple[int, bytes] | None:
+        """Also provides the shards if they belong to a complete snapshot. Without them, the checkpoint is dropped."""
+        history = super().snapshot_for_checkpoint()
+        if self._is_in_clock_step and not self._snapshotter.unsaved_names:
+            origin = {"rank": self.rank, "step": self.log.num_steps}
+            self.runtime.script_state.shards = read_shards(self._snapshotter.optimizers) | origin
+        return history
+
+    def _load_shards(self) -> None:
+        saved = self.runtime.script_state.shards or {}
+        if (saved.get("rank"), saved.get("step")) != (self.rank, self.log.num_steps):
+            raise ConfigError(f"the checkpoint of step {self.log.num_steps} lacks the shards of worker {self.rank}")
+        write_shards(self._snapshotter.optimizers, saved)
