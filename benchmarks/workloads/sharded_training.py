@@ -35,10 +35,11 @@ def train_sharded(kind: str, after_step: Callable[[], None]) -> None:
 
 def _distribute(kind: str, model: Any) -> Any:
     from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
+    from torch.distributed.device_mesh import init_device_mesh
     from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
     from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
-    mesh = dist.init_device_mesh("cpu", (2,))
+    mesh = init_device_mesh("cpu", (2,))
     match kind:
         case "fsdp2":
             for part in (*model.blocks, model):

@@ -8,6 +8,8 @@ from dataclasses import dataclass, field
 from types import FrameType, GeneratorType
 from typing import Any
 
+from torch.optim import Optimizer
+
 from paceline.core.interpreter.iterator_positions import (
     COUNTING_ITERATOR_TYPES,
     RANGE_ITERATOR,
@@ -126,4 +128,6 @@ def _remaining_items(counter: Any) -> Any:
     items = counter.__reduce__()[1][0]
     if type(counter) is RANGE_ITERATOR:
         return items.stop, items.step
+    if isinstance(items, list | tuple) and all(isinstance(item, Optimizer) for item in items):
+        return len(items), None  # their checksum would change as they step
     return len(items), sampled_checksum(items) if counter.__length_hint__() else None

@@ -115,13 +115,15 @@ def test_script_error_ends_run_without_restart(runner: Runner) -> None:
 
 @pytest.mark.slow
 def test_groups_listen_on_loopback_whatever_script_names(runner: Runner) -> None:
-    ended = runner.run(snippets.LISTS_LISTENERS, "--workers", "2", *TORCH_GROUPS, GLOO_SOCKET_IFNAME="absent0")
+    ended = runner.run(snippets.LISTS_LISTENERS, "--workers", "2", *TORCH_GROUPS, "--env", "GLOO_SOCKET_IFNAME=absent0")
     assert_finished(ended)
-    assert "listens on {'0100007F'}" in ended.out
+    assert "listens on {'0100007F'}" in ended.out + ended.err
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("option", ["--pace local:4", "--scale-lr sqrt", "--hosts localhost:2 --codec int8"])
+@pytest.mark.parametrize(
+    "option", ["--workers 2 --pace local:4", "--workers 2 --scale-lr sqrt", "--hosts localhost:2 --codec int8"]
+)
 def test_option_for_gradients_is_refused(option: str, runner: Runner) -> None:
-    ended = runner.run(snippets.NEED_TORCH_GROUPS["send"][0], "--workers", "2", *option.split())
+    ended = runner.run(snippets.NEED_TORCH_GROUPS["send"][0], *option.split())
     assert_refused(ended, f"{' '.join(option.split()[-2:])} does not work with torch's process groups")

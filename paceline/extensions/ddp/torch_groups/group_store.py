@@ -11,6 +11,7 @@ from datetime import timedelta
 from typing import Any
 
 import torch.distributed as dist
+from torch._C._distributed_c10d import PrefixStore, Store, TCPStore
 
 from paceline.config import Job
 from paceline.core.patches import patch_list
@@ -41,19 +42,19 @@ def bind_groups_to_network(job: Job, local_address: str, *, num_hosts: int) -> s
     return local.address
 
 
-def open_store(rank: int, address: str, broadcast: Callable[[bytes], bytes]) -> dist.TCPStore:
+def open_store(rank: int, address: str, broadcast: Callable[[bytes], bytes]) -> TCPStore:
     """Returns a client of the store, which rank 0 serves at ``address`` for as long as it keeps the result.
     A collective. Raises HostError."""
     if rank == 0:
         # torch would listen on all interfaces.
         listener = socket.create_server((address, 0), family=socket.AF_INET6 if ":" in address else socket.AF_INET)
         port = listener.getsockname()[1]
-        store = dist.TCPStore(address, port, is_master=True, wait_for_workers=False, master_listen_fd=listener.detach())
+        store = TCPStore(address, port, is_master=True, wait_for_workers=False, master_listen_fd=listener.detach())
         broadcast(f"{address} {port}".encode())
         return store
     host, port_text = broadcast(b"").decode().split()
     try:
-        return dist.TCPStore(host, int(port_text), timeout=_CONNECT_TIMEOUT)
+        return TCPStore(host, int(port_text), timeout=_CONNECT_TIMEOUT)
     except dist.DistError as error:
         raise HostError(
             f"worker {rank} cannot reach worker 0 at {host}, port {port_text}",
@@ -62,13 +63,13 @@ def open_store(rank: int, address: str, broadcast: Callable[[bytes], bytes]) -> 
         ) from error
 
 
-def redirect_rendezvous(store: dist.TCPStore) -> None:
+def redirect_rendezvous(store: TCPStore) -> None:
     """Makes ``init_process_group`` use this store, even if the script names an address. In torch 2.13, both ``env://``
     and ``tcp://`` call ``_create_c10d_store``."""
     counter = itertools.count()
 
-    def connect(host: str, port: int, rank: int, size: int, timeout: timedelta, *_: Any, **__: Any) -> dist.Store:
-        return dist.PrefixStore(f"script-{next(counter)}", dist.TCPStore(store.host, store.port, timeout=timeout))
+    def connect(host: str, port: int, rank: int, size: int, timeout: timedelta, *_: Any, **__: Any) -> Store:
+        return PrefixStore(f"script-{next(counter)}", TCPStore(store.host, store.port, timeout=timeout))
 
     os.environ.update(MASTER_ADDR=store.host, MASTER_PORT=str(store.port))
     patch_list.TORCH_GROUPS.replace("_create_c10d_store", connect)

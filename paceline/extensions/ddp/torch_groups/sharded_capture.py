@@ -10,6 +10,7 @@ import torch
 import torch.distributed as dist
 from msgspec.structs import replace
 from torch import Tensor, nn, optim
+from torch._C._distributed_c10d import Store
 
 from paceline.core.process.user_traceback import defining_module_name
 from paceline.core.variables import value_nodes
@@ -47,6 +48,8 @@ class ShardedValueCapture(ValueCapture):
         make_node = partial(ValueNode, type_name=qualified_type_name(kind), object_id=identity)
         if issubclass(kind, nn.Module):
             self._gathered_addresses.update(filter(None, map(_storage_address, _gathered_weights(value))))
+            if (handles := vars(value).get("_fully_sharded_module_to_handle")) is not None:
+                self._ignored_ids |= {id(handles)}  # its keys are modules, so it would seem to change with them
         elif issubclass(kind, Tensor):
             if has_freed_storage(local_shard(value)) or _storage_address(value) in self._gathered_addresses:
                 return make_node(value_nodes.IGNORED)
@@ -63,7 +66,7 @@ def describe_hidden_state(value: Any) -> str:
     kind: type = type(value)
     if issubclass(kind, dist.Work | torch.Future):
         return "an asynchronous call that outlasts the step"
-    if issubclass(kind, dist.Store):
+    if issubclass(kind, Store):
         return "a key-value store"
     is_optimizer = defining_module_name(kind).startswith("torch.distributed.optim")
     return "an optimizer within DDP's hook" if is_optimizer and not issubclass(kind, optim.Optimizer) else ""

@@ -11,6 +11,7 @@ from contextlib import suppress
 from datetime import timedelta
 
 import torch.distributed as dist
+from torch._C._distributed_c10d import Store
 
 # A script's order of steps and messages shows in its first steps. A later delay is more likely a slow rank.
 _NUM_FIRST_ROUNDS = 5
@@ -22,7 +23,7 @@ _BROKEN = "broken"
 class StoreBarrier:
     """All ranks get the same outcome in each round. Once a round has failed, the barrier stays broken."""
 
-    def __init__(self, store: dist.Store, rank: int, size: int, timeout_s: float) -> None:
+    def __init__(self, store: Store, rank: int, size: int, timeout_s: float) -> None:
         self._store = store
         self._rank = rank
         self._size = size
