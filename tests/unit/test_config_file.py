@@ -150,7 +150,7 @@ def test_dump_writes_plain_toml_and_omits_none() -> None:
         "audit = 0.0",
         "save_variables = 256",
         "open = false",
-        "trust-network = false",
+        "trust_network = false",
     ]
 
 

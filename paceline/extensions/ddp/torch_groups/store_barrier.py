@@ -34,7 +34,7 @@ class StoreBarrier:
 
     def wait(self) -> bool:
         """Returns True once all ranks have arrived. Waits for the timeout plus this rank's time since the last round.
-        Raises DistNetworkError if rank 0 is lost."""
+        If rank 0 is lost, raises the error of torch's store."""
         if self.is_broken:
             return False
         self._round += 1

@@ -109,7 +109,10 @@ def test_every_option_has_environment_variable() -> None:
     }
     at_sync = {"batches_per_step": "8", "audit": "0.01"}
     when_open = {"open": "1", "min_hosts": "3"}
-    assert {*texts, *at_sync, *when_open} == set(OPTION_FIELDS)
+    when_sharded = {"script_kind": "ddp", "process_groups": "torch", "trust_network": "1"}
+    assert {*texts, *at_sync, *when_open, *when_sharded} == set(OPTION_FIELDS)
+    sharded = resolve_options({}, {env_var_name(option): text for option, text in when_sharded.items()}).to_job("train")
+    assert (sharded.uses_torch_groups, sharded.trust_network) == (True, True)
     opened = resolve_options({}, {env_var_name(option): text for option, text in when_open.items()}).to_job("train")
     assert (opened.hosts, opened.port, opened.min_hosts) == ("localhost", 29500, 3)
     audited = resolve_options({}, {env_var_name(option): text for option, text in at_sync.items()}).to_job("train")
