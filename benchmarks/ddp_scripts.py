@@ -1,7 +1,7 @@
 """How fast is one unchanged script under paceline and under torchrun, and how soon does it train again after a kill?
 
     python -m benchmarks.ddp_scripts --jobs mlp,gpt,trainer
-    python -m benchmarks.ddp_scripts --jobs fsdp2,zero,tensor,pipeline --rounds 7 --seconds 1
+    python -m benchmarks.ddp_scripts --jobs fsdp2,zero,tensor,pipeline --rounds 5 --seconds 1
     python -m benchmarks.ddp_scripts --jobs tiny --restart-after 1000,100000
 
 Both runs have 2 ranks with one thread each. They are started once, and take turns with the same number of steps.

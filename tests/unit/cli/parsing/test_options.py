@@ -183,7 +183,7 @@ def test_every_option_has_environment_variable() -> None:
     truths = dict.fromkeys(BOOLEAN_OPTIONS, True) | {"balance": False, "split_batches": False}  # they need pace sync
     del truths["open"]
     assert dict(settings.sources) == {option: env_var_name(option) for option in texts} | dict.fromkeys(
-        [*at_sync, *when_open], "default"
+        [*at_sync, *when_open, *when_sharded.keys() - texts.keys()], "default"
     )
     assert settings.to_job("train") == resolve_options(texts | truths, {}).to_job("train")
 
