@@ -22,6 +22,7 @@ class RestartRequestError(Exception):
         sys.stderr.write(
             f"note: {self.what}\nnote: it starts again from its first line; to start it only once, add {words}\n"
         )
+        sys.stderr.flush()
 
 
 def run_with_corrected_options(command: Callable[[Flags], int], flags: Flags) -> int:

@@ -181,7 +181,7 @@ def test_every_option_has_environment_variable() -> None:
         adapt=",",
     )
     truths = dict.fromkeys(BOOLEAN_OPTIONS, True) | {"balance": False, "split_batches": False}  # they need pace sync
-    del truths["open"]
+    del truths["open"], truths["trust_network"]
     assert dict(settings.sources) == {option: env_var_name(option) for option in texts} | dict.fromkeys(
         [*at_sync, *when_open, *when_sharded.keys() - texts.keys()], "default"
     )
