@@ -124,9 +124,13 @@ class AgentStarter:
         id_by_rank = {rank: member.machine.host_id for rank, member in owners.items() if member.machine}
         return [id_by_rank.get(rank, "") for rank in range(0, max(owners) + 1, self._job.stages)]
 
+    @property
+    def _hosts_with_model_parts(self) -> Sequence[int]:
+        return self._cluster.table.initial_host_by_rank if self._job.uses_torch_groups else self._stage_hosts
+
     def _renumber_surviving_hosts(self, launcher: LauncherClient) -> None:
         """First waits a moment, since a dead process may be noticed before its machine is known to be lost. With
-        pipeline stages, gives their machines time to return. Raises Interrupted if the run is stopped."""
+        stages or shards, gives their machines time to return. Raises WorkersLost, Interrupted."""
         cluster = self._cluster
         start_s = time.monotonic()
         has_lost_host = False
@@ -135,9 +139,12 @@ class AgentStarter:
             nonlocal has_lost_host
             waited_s = time.monotonic() - start_s
             has_lost_host |= any(cluster.table[host].is_lost for host in self._available_hosts)
-            if all(cluster.table[host].is_connected for host in self._stage_hosts):
+            if all(cluster.table[host].is_connected for host in self._hosts_with_model_parts):
                 return has_lost_host or waited_s > _HOST_LOSS_WAIT_S
-            return waited_s > self._job.return_timeout
+            is_overdue = waited_s > self._job.return_timeout
+            if is_overdue and self._job.uses_torch_groups:
+                raise WorkersLost("a machine with shards has not returned")
+            return is_overdue
 
         cluster.wait_until(is_settled, launcher)
         self._available_hosts = [member.id for member in cluster.table.members if member.is_connected]
@@ -326,11 +333,11 @@ class AgentStarter:
         """Ends this attempt to train if a machine with servers or stages is lost, without waiting for links to time
         out."""
         table = self._cluster.table
-        hosts = self._stage_hosts or self._server_hosts[1:]
+        hosts = self._hosts_with_model_parts or self._server_hosts[1:]
         lost = [table[host].name for host in hosts if table[host].is_lost]
         if lost and not self._has_reported_lost_parameters:
             self._has_reported_lost_parameters = True
-            if self._job.stages > 1:
+            if self._hosts_with_model_parts:
                 fix = "check that machine; --reconnect-timeout S waits longer for it"
                 launcher.fail_run(WorkersLost(f"the layers on {lost[0]} are lost", why="it does not answer", fix=fix))
             else:
