@@ -91,7 +91,7 @@ class RemoteParameter(RemoteTensor, nn.Parameter): ...
 
 
 class RemoteTensorView(_SynchronizedTensor):
-    """A view of the ``LocalCopy`` of a ``RemoteTensor``."""
+    """The result of ``.data``, ``detach()`` or slicing on a remote tensor. Writes to it reach the other process."""
 
 
 def _call_with_values(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:

@@ -279,7 +279,7 @@ class ScriptState:
         positions = [(model, index) for model in self.model_buffers for index in range(len(model))]
         buffers = [buffer for model in self.model_buffers for _, buffer in model]
         if stop := max((index + 1 for index, buffer in enumerate(buffers) if is_remote(buffer)), default=0):
-            # Up to version 0.6.0, a worker's state lacked the buffers of its pipeline's last layers.
+            # Checkpoints of 0.6.0 and earlier have no entries for the buffers of remote stages, so skip those.
             del positions[max(stop - len(positions) + len(document["buffers"]), 0) : stop]
         for (model, index), value in zip(positions, document["buffers"], strict=bool(document["buffers"])):
             model.assign(index, unpack(value, tensors))

@@ -48,7 +48,7 @@ def measure_host(model: nn.Module, optimizers: Sequence[optim.Optimizer], exchan
 
 
 def _time_matrix_products(dtype: torch.dtype) -> float:
-    """Returns the FLOPs a second of the fastest try. Other programs may disturb most tries."""
+    """Returns this host's FLOP/s. Uses the fastest product, since other programs may slow down the rest."""
     matrix = torch.ones(_MATRIX_SIZE, _MATRIX_SIZE, dtype=dtype, device="cpu")
     product = torch.empty_like(matrix)
     fastest_s = math.inf

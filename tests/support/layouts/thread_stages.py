@@ -60,7 +60,7 @@ class ThreadStages:
         return self.remote
 
     def step(self, optimizer: torch.optim.Optimizer) -> None:
-        """Does what a wrapped optimizer does."""
+        """Steps the stages' optimizers, then ``optimizer`` on the worker's own parameters."""
         self.remote.step_stage_optimizers(0, optimizer, {0: 1.0})
         (group,) = optimizer.param_groups
         parameters, remote = group["params"], {*map(id, self.remote.parameters)}
